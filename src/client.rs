@@ -1,4 +1,4 @@
-//! Makes the API client from the global options.
+//! Builds the API client from the global options.
 
 pub(crate) mod contexts;
 mod find;
@@ -14,7 +14,7 @@ use std::path::Path;
 /// The default of `api.listen`.
 const DEFAULT_ADDRESS: &str = "http://127.0.0.1:8138";
 
-/// A client of the control node that the operator means.
+/// Returns a client for the control node that the global options select, with the token and timeout set.
 pub(crate) async fn control(globals: &Globals) -> anyhow::Result<Client> {
     let (client, saved_token) = target(globals).await?;
     let client = client.with_timeout(globals.timeout);
@@ -34,14 +34,14 @@ pub(crate) async fn control(globals: &Globals) -> anyhow::Result<Client> {
     }
 }
 
-/// The token in a file.
+/// Reads a token file and trims surrounding whitespace.
 pub(crate) fn read_token(path: &Path) -> anyhow::Result<String> {
     let text = longshore_input::read_text(path);
     let text = text.with_context(|| format!("cannot read the token file {}", path.display()))?;
     Ok(longshore_input::trim(&text).to_owned())
 }
 
-/// Where requests go, and the token that is saved for there.
+/// Selects the API address. Returns a client for it, and the saved token if a context is used.
 async fn target(globals: &Globals) -> anyhow::Result<(Client, Option<String>)> {
     let given = globals.api.as_deref().filter(|text| !text.is_empty());
     match (&globals.context, given) {
@@ -54,7 +54,7 @@ async fn target(globals: &Globals) -> anyhow::Result<(Client, Option<String>)> {
             output::say(&format!("using the running `longshore dev`; for the context '{name}', add --context {name}"));
             return Ok((Client::new(&dev)?, None));
         }
-        // The same command went to `longshore dev` while that ran.
+        // Name the context, because the same command targets `longshore dev` whenever that is running.
         if std::io::stderr().is_terminal() {
             output::say(&format!("context: {name}"));
         }
@@ -70,12 +70,12 @@ async fn target(globals: &Globals) -> anyhow::Result<(Client, Option<String>)> {
     Ok((Client::new(address.as_deref().unwrap_or(DEFAULT_ADDRESS))?, None))
 }
 
-/// A context, or `only` one of its addresses.
+/// Returns the client and token of a saved context. With `only`, the client uses just that address of the context.
 fn saved(name: &str, only: Option<&str>) -> anyhow::Result<(Client, Option<String>)> {
     let mut context = contexts::load(name)?;
     if let Some(address) = only {
         let only = Client::new(address)?.addresses();
-        // Either choice could send a command to the wrong cluster.
+        // The two options disagree, and following either one could send the command to the wrong cluster.
         if !context.client()?.addresses().contains(&only[0]) {
             let why = format!("{address} (--api or LONGSHORE_API) is not an address of the context '{name}'");
             return Err(Failed::usage(format!("{why}; use only one of the two")).into());
@@ -86,7 +86,7 @@ fn saved(name: &str, only: Option<&str>) -> anyhow::Result<(Client, Option<Strin
     Ok((context.client()?, Some(context.token)))
 }
 
-/// A client of the worker on this machine.
+/// Returns a client for the local worker's socket.
 pub(crate) async fn worker(globals: &Globals, socket: Option<&Path>) -> anyhow::Result<Client> {
     let socket = match socket {
         Some(socket) => socket.to_owned(),
@@ -95,7 +95,7 @@ pub(crate) async fn worker(globals: &Globals, socket: Option<&Path>) -> anyhow::
     Ok(Client::unix(socket).with_timeout(globals.timeout))
 }
 
-/// Reads a file and shows the progress.
+/// Wraps a file in an async reader that updates `progress` as it is read.
 pub(crate) fn reader(file: std::fs::File, mut progress: Progress) -> impl tokio::io::AsyncRead + Send {
     tokio_util::io::InspectReader::new(tokio::fs::File::from_std(file), move |bytes| progress.add(bytes.len() as u64))
 }

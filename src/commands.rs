@@ -1,4 +1,4 @@
-//! Commands that ask the API of a control node, and print its answer.
+//! Commands that call the API of a control node and print the response.
 
 pub(crate) mod app;
 pub(crate) mod apply;

@@ -1,4 +1,4 @@
-//! How a command fails: one sentence on standard error, and an exit code that scripts can rely on.
+//! Command errors: a one-sentence message on standard error, and an exit code that scripts can rely on.
 
 mod certificate;
 
@@ -7,28 +7,28 @@ use longshore_wire::{Code, Failure, Outcome};
 use std::fmt;
 use std::sync::OnceLock;
 
-/// Where a control node was looked for, if none was named or found.
+/// The directories that were searched for a local control node. Set only if no address was given and none was found.
 pub(crate) static SEARCHED: OnceLock<String> = OnceLock::new();
 
 /// The name of the context in use.
 pub(crate) static CONTEXT: OnceLock<String> = OnceLock::new();
 
-/// The exit codes.
+/// The exit codes of a failed command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Exit {
-    /// Everything else.
+    /// Any failure without a more specific code.
     Failed = 1,
-    /// The command line is wrong.
+    /// The command line or its input is invalid.
     Usage = 2,
-    /// The named thing does not exist.
+    /// The named resource does not exist.
     NotFound = 3,
-    /// The state is not the one expected.
+    /// The resource is not in the expected state.
     Conflict = 4,
     /// The deadline passed.
     TimedOut = 5,
-    /// No quorum, or no answer.
+    /// The cluster has no quorum, or a node is unreachable.
     Unreachable = 6,
-    /// Not authenticated, or not allowed.
+    /// Authentication failed, or permission was denied.
     Unauthenticated = 7,
 }
 
@@ -62,46 +62,45 @@ impl From<api::Code> for Exit {
     }
 }
 
-/// A failure with its exit code.
+/// A command error with its exit code.
 #[derive(Debug, Clone)]
 pub(crate) struct Failed {
     exit: u8,
-    /// Without one, nothing more is printed.
+    /// `None` if the failure has already been reported, so that nothing more is printed.
     message: Option<String>,
-    /// Whether the request was carried out, as the API says.
+    /// Whether the request was executed, according to the API.
     outcome: Option<Outcome>,
     /// Whether the API's response body ended early.
     is_truncated: bool,
 }
 
 impl Failed {
-    /// A failure with a sentence for the operator.
+    /// Creates an error with a message for the operator.
     pub(crate) fn new(exit: Exit, message: impl Into<String>) -> Self {
         Self { exit: exit as u8, message: Some(message.into()), outcome: None, is_truncated: false }
     }
 
-    /// The failure in an error, if it has one or comes from the API.
+    /// Extracts a command error from `error`, converting an API error if necessary.
     pub(crate) fn of(error: &anyhow::Error) -> Option<Self> {
         error.downcast_ref().cloned().or_else(|| error.downcast_ref::<api::Error>().cloned().map(Self::from))
     }
 
-    /// Ends with another program's exit code.
+    /// Creates an error that only sets the exit code, such as that of a remote command.
     pub(crate) fn with_code(code: u8) -> Self {
         Self { exit: code, message: None, outcome: None, is_truncated: false }
     }
 
-    /// The exit code of the process.
+    /// Returns the exit code for the process.
     pub(crate) fn exit(&self) -> u8 {
-        // Worth a retry, but scripts know it by exit code 1.
+        // A truncated response is temporary, but scripts expect exit code 1 for it.
         if self.is_truncated { Exit::Failed as u8 } else { self.exit }
     }
 
-    /// Whether there is something to print.
     pub(crate) const fn has_message(&self) -> bool {
         self.message.is_some()
     }
 
-    /// Whether the request was carried out, if the API has said so.
+    /// Returns whether the request was executed, if the API reported that.
     pub(crate) const fn outcome(&self) -> Option<Outcome> {
         self.outcome
     }
@@ -111,12 +110,12 @@ impl Failed {
         self.exit == Exit::TimedOut as u8 || self.exit == Exit::Unreachable as u8
     }
 
-    /// The same with advice at the end.
+    /// Returns a copy with `advice` appended to the message.
     pub(crate) fn with_advice(&self, advice: &str) -> Self {
         Self { message: Some(format!("{self}; {advice}")), ..*self }
     }
 
-    /// The command line is wrong.
+    /// Creates an error for an invalid command line.
     pub(crate) fn usage(message: impl Into<String>) -> Self {
         Self::new(Exit::Usage, message)
     }
@@ -144,28 +143,31 @@ impl From<Failure> for Failed {
 
 impl From<api::Error> for Failed {
     fn from(error: api::Error) -> Self {
-        let outcome = (error.kind() == ErrorKind::Api).then(|| match error.outcome() {
-            api::Outcome::Done => Outcome::Done,
-            api::Outcome::NotDone => Outcome::NotDone,
-            api::Outcome::Unknown => Outcome::Unknown,
-        });
+        let outcome = match error.outcome() {
+            _ if error.kind() != ErrorKind::Api => None,
+            api::Outcome::Done => Some(Outcome::Done),
+            api::Outcome::NotDone => Some(Outcome::NotDone),
+            api::Outcome::Unknown => Some(Outcome::Unknown),
+        };
         Self { outcome, is_truncated: error.is_truncated(), ..Self::new(error.code().into(), explain(&error)) }
     }
 }
 
-/// The text of an error, with the options that may help.
+/// Formats an API error, with a hint about the options that may help.
 pub(crate) fn explain(error: &api::Error) -> String {
     let hint =
         "start a control node (`longshore run` or `longshore dev`), or name a running one with --api or LONGSHORE_API";
-    // A TLS alert is not an HTTP response.
+    // A TLS server responds to plain HTTP with an alert, which is not valid HTTP.
     let tls_hint = "if the API uses TLS, write https:// instead of http://. Its port is normally 8138";
     match error.kind() {
         ErrorKind::Connect if let Some(text) = certificate::explain(error.connect_errors()) => text,
-        ErrorKind::Connect if error.connect_errors().iter().any(|each| each.kind == ConnectErrorKind::NotHttp) => {
+        ErrorKind::Connect
+            if error.connect_errors().iter().any(|attempt| attempt.kind == ConnectErrorKind::NotHttp) =>
+        {
             format!("{error}; {tls_hint}")
         }
         ErrorKind::Transport if error.is_not_http() => {
-            format!("{}; {tls_hint}", error.clone().with_message("the answer is not HTTP"))
+            format!("{}; {tls_hint}", error.clone().with_message("the response is not HTTP"))
         }
         ErrorKind::Connect if let Some(name) = CONTEXT.get() => {
             format!("{error}; no control node of the context '{name}' can be reached")
@@ -184,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_outcome_is_said() {
+    fn unknown_outcome_is_mentioned_in_the_message() {
         assert_eq!(Failed::from(Failure::new(Code::NotFound, "no such key")).to_string(), "no such key");
         let failed = Failed::from(Failure::unknown(Code::Timeout, "late"));
         assert!(failed.to_string().contains("may have been carried out"));

@@ -1,7 +1,8 @@
-//! What the command prints: data on standard output, messages on standard error.
+//! Command output: data goes to standard output, messages to standard error.
 //!
-//! The only place that writes to either. Control characters never reach a terminal, except through [`styled`]. When the reader is
-//! gone (`longshore exec … | head -1`), output is discarded: the work goes on, and the exit code is that of the work.
+//! Only this module writes to either stream. Control characters never reach a terminal, except through [`styled`]. Once
+//! the reader closes the pipe (`longshore exec … | head -1`), output is discarded: the command continues, and its exit
+//! code is unaffected.
 
 mod file;
 mod lines;
@@ -21,17 +22,17 @@ use serde::Serialize;
 use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Whether the reader of standard output has gone.
+/// Whether a write to standard output has failed with a broken pipe.
 static CLOSED: AtomicBool = AtomicBool::new(false);
 
 /// How results are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Format {
-    /// For people.
+    /// Human-readable text.
     Table,
-    /// For people, with more columns.
+    /// Human-readable text with additional columns.
     Wide,
-    /// For programs.
+    /// Machine-readable JSON.
     Json,
 }
 
@@ -44,40 +45,44 @@ pub(crate) fn raw(bytes: &[u8]) -> anyhow::Result<()> {
     }
 }
 
-/// Whether nobody reads standard output any more. A command that only follows a stream should then end.
+/// Whether the reader has closed standard output. A command that only follows a stream should then exit.
 pub(crate) fn is_closed() -> bool {
     CLOSED.load(Ordering::Relaxed)
 }
 
-/// Prints bytes with our own colours. For a terminal, all text from elsewhere must have passed [`plain`].
+/// Prints bytes unfiltered, including colour codes. For a terminal, untrusted text must first pass through [`plain`].
 pub(crate) fn styled(bytes: &[u8]) -> anyhow::Result<()> {
     let mut stdout = io::stdout().lock();
     check(stdout.write_all(bytes).and_then(|()| stdout.flush()))
 }
 
-/// Prints a line.
+/// Prints a line to standard output.
 pub(crate) fn line(text: &str) -> anyhow::Result<()> {
     raw(format!("{text}\n").as_bytes())
 }
 
-/// Prints what belongs to standard error, such as that of another program.
+/// Like [`raw`], but writes to standard error, for example to relay that of a remote command.
 pub(crate) fn raw_error(bytes: &[u8]) {
-    let safe = io::stderr().is_terminal().then(|| plain_lines(&String::from_utf8_lossy(bytes)));
-    drop(io::stderr().lock().write_all(safe.as_ref().map_or(bytes, String::as_bytes)));
+    if io::stderr().is_terminal() {
+        let sanitized = plain_lines(&String::from_utf8_lossy(bytes));
+        drop(io::stderr().lock().write_all(sanitized.as_bytes()));
+    } else {
+        drop(io::stderr().lock().write_all(bytes));
+    }
 }
 
-/// Prints JSON over several lines.
+/// Prints a value as indented JSON.
 pub(crate) fn json(value: &impl Serialize) -> anyhow::Result<()> {
     safe_json(&serde_json::to_string_pretty(value)?)
 }
 
-/// Prints JSON as one line.
+/// Prints a value as JSON on a single line.
 pub(crate) fn json_line(value: &impl Serialize) -> anyhow::Result<()> {
     safe_json(&serde_json::to_string(value)?)
 }
 
 fn safe_json(text: &str) -> anyhow::Result<()> {
-    // JSON allows these control characters as they are, but some terminals obey them.
+    // JSON allows these control characters unescaped, but some terminals interpret them.
     let mut safe = String::with_capacity(text.len());
     for letter in text.chars() {
         match letter {
@@ -88,22 +93,22 @@ fn safe_json(text: &str) -> anyhow::Result<()> {
     line(&safe)
 }
 
-/// Prints a message for the operator. A closed standard error is not an error.
+/// Prints a message for the operator to standard error. Write errors are ignored.
 pub(crate) fn say(text: &str) {
     drop(writeln!(io::stderr().lock(), "{}", plain_lines(text)));
 }
 
-/// How this program was started, so that printed commands work when they are copied.
+/// Returns the name by which this binary was invoked, so that printed commands work when they are copied.
 pub(crate) fn program() -> String {
     std::env::args().next().unwrap_or_else(|| "longshore".to_owned())
 }
 
-/// Makes text from elsewhere safe for a terminal: it can neither steer it nor turn the direction of writing.
+/// Makes untrusted text safe for a terminal by replacing control and bidirectional formatting characters with spaces.
 pub(crate) fn plain(text: &str) -> String {
     text.replace(steers, " ")
 }
 
-/// Like [`plain`], but keeps line ends and tabs.
+/// Like [`plain`], but preserves newlines and tabs.
 pub(crate) fn plain_lines(text: &str) -> String {
     text.replace("\r\n", "\n").replace(|letter| steers(letter) && !matches!(letter, '\n' | '\t'), " ")
 }

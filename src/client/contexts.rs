@@ -1,6 +1,7 @@
-//! Saved contexts: `~/.longshore/contexts/NAME.toml`, and the file `current` with a name.
+//! Saved contexts: one `~/.longshore/contexts/NAME.toml` each, and a file `current` that names the selected one.
 //!
-//! Each change replaces one file atomically, so concurrent commands need no lock. Errors never quote a file: it holds a token.
+//! Each change replaces one file atomically, so concurrent commands need no lock. Error messages never quote a context
+//! file, because it contains a token.
 
 use crate::error::{Exit, Failed};
 use crate::output::OutputFile;
@@ -16,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 const CURRENT: &str = "current";
 
-/// How to reach one cluster.
+/// The addresses and credentials for one cluster.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Context {
     pub(crate) api: Vec<String>,
@@ -26,7 +27,7 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// A client without the token, which the command line may override.
+    /// Builds a client without the token, because the command line may override the token.
     pub(crate) fn client(&self) -> Result<Client, longshore_api::Error> {
         let client = Client::with_failover(&self.api)?;
         match &self.ca {
@@ -36,12 +37,14 @@ impl Context {
     }
 }
 
-/// The name of the current context.
+/// Returns the name of the current context, if one is selected.
 pub(crate) fn current() -> anyhow::Result<Option<String>> {
-    // A service may have no home, or one that it cannot read.
-    let Some(path) = folder().ok().map(|folder| folder.join(CURRENT)).filter(|path| path.exists()) else {
+    // A system service may have no home directory, or one that it cannot read.
+    let Ok(dir) = folder() else { return Ok(None) };
+    let path = dir.join(CURRENT);
+    if !path.exists() {
         return Ok(None);
-    };
+    }
     let text = longshore_input::read_text(&path).with_context(|| format!("cannot read {}", path.display()))?;
     Ok(Some(longshore_input::trim(&text).to_owned()).filter(|name| !name.is_empty()))
 }
@@ -54,7 +57,7 @@ pub(crate) fn set_current(name: Option<&str>) -> anyhow::Result<()> {
     }
 }
 
-/// All names, sorted.
+/// Returns the names of all saved contexts, sorted.
 pub(crate) fn names() -> anyhow::Result<Vec<String>> {
     let folder = folder()?;
     let entries = found(fs::read_dir(&folder)).with_context(|| format!("cannot read {}", folder.display()))?;
@@ -109,8 +112,13 @@ fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     file.commit(0o600)
 }
 
+/// Maps a `NotFound` error to `None`.
 fn found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    result.map(Some).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) })
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 fn missing(name: &str) -> Failed {

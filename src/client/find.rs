@@ -1,4 +1,4 @@
-//! Finds the API when the operator names no address.
+//! Discovers a local node's API socket when the operator gives no address.
 
 use crate::error::{Exit, Failed};
 use crate::output::plain;
@@ -11,21 +11,22 @@ use std::time::Duration;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep};
 
-/// Time for a control node of this machine to say which cluster it belongs to.
+/// How long a local control node may take to report which cluster it belongs to.
 const ANSWER: Duration = Duration::from_secs(2);
-/// Time for one that is starting to answer, and then to write the link to its socket.
+/// How long a control node that is still starting may take to respond.
 const STARTING: Duration = Duration::from_secs(15);
+/// How long a node that has responded may take to create the link to its socket.
 const LINKING: Duration = Duration::from_secs(2);
 
-/// The address of a control node that runs on this machine; `None` if there is none that this user may command.
+/// Returns the address of a local control node, or `None` if this user has access to none.
 ///
 /// # Errors
-/// When there are nodes of several clusters.
+/// Fails if the local control nodes belong to more than one cluster.
 pub(super) async fn local_node() -> anyhow::Result<Option<String>> {
     one_cluster(running::sockets()).await
 }
 
-/// The same for a node that is starting: it has the port of `api` before it can be found.
+/// Like [`local_node`], but waits for a node that is starting. A node binds its API port before its socket is linked.
 pub(super) async fn starting_node(api: &Client, timeout: Duration) -> anyhow::Result<Option<String>> {
     let answers = api.call(health::LIVE, []).timeout(timeout.min(STARTING)).send().await.is_ok();
     let deadline = Instant::now() + LINKING;
@@ -38,11 +39,12 @@ pub(super) async fn starting_node(api: &Client, timeout: Duration) -> anyhow::Re
     }
 }
 
-/// The same among the clusters of this user's `longshore dev`.
+/// Like [`local_node`], but considers only the clusters of this user's `longshore dev`.
 pub(super) async fn dev_node() -> anyhow::Result<Option<String>> {
     one_cluster(running::dev_sockets()).await
 }
 
+/// Returns the address of one live socket. Fails if the live sockets belong to more than one cluster.
 async fn one_cluster(sockets: Vec<PathBuf>) -> anyhow::Result<Option<String>> {
     let mut living = Vec::new();
     for socket in sockets {
@@ -64,14 +66,14 @@ async fn one_cluster(sockets: Vec<PathBuf>) -> anyhow::Result<Option<String>> {
     }
     let lines = clusters.values().map(|(name, target)| format!("\n  --api {target}    # cluster {}", plain(name)));
     let lines: String = lines.collect();
-    let why = "control nodes of several clusters run on this machine; say which one you mean (or set LONGSHORE_API):";
+    let why = "control nodes of several clusters run on this machine; choose one (or set LONGSHORE_API):";
     Err(Failed::usage(format!("{why}{lines}")).into())
 }
 
-/// The worker that runs on this machine.
+/// Returns the socket of the local worker.
 ///
 /// # Errors
-/// When there is none that this user may command, or several.
+/// Fails unless this user has access to exactly one worker.
 pub(super) async fn local_worker() -> anyhow::Result<PathBuf> {
     let mut living = Vec::new();
     for socket in running::workers() {
@@ -90,13 +92,13 @@ pub(super) async fn local_worker() -> anyhow::Result<PathBuf> {
             .into())
         }
         None => {
-            let why = "no worker of this user runs on this machine; use the user that runs it, or `longshore node drain` on a control node";
+            let why = "no worker of this user runs on this machine; run this as the worker's user, or use `longshore node drain` on a control node";
             Err(Failed::new(Exit::Unreachable, why).into())
         }
     }
 }
 
-/// Where [`local_node`] looks.
+/// Lists the directories that [`local_node`] searches, for error messages.
 pub(super) fn places() -> String {
     let folders = running::folders().into_iter().map(|folder| folder.display().to_string());
     folders.collect::<Vec<_>>().join(" and ")

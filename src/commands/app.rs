@@ -1,4 +1,4 @@
-//! `longshore app`: archives.
+//! `longshore app`: packs, inspects, deploys and removes app archives.
 
 mod new;
 
@@ -49,13 +49,13 @@ pub(crate) async fn app(globals: &Globals, args: App) -> anyhow::Result<()> {
     }
 }
 
-/// What happens to the data of a removed app.
+/// Describes what happens to the data of a removed app.
 fn after_removal(removed: &AppRemoved) -> String {
-    let undo = "`longshore data restore` brings it back";
+    let undo = "`longshore data restore` restores it";
     match (removed.workers_pending, removed.retention_days) {
         (Some(0), _) => "its data is deleted".to_owned(),
         (Some(left), _) => format!(
-            "its data is being deleted; workers that have not confirmed it ({left}) do so within a minute, or when they connect"
+            "its data is being deleted; the remaining workers ({left}) delete it within a minute, or when they connect"
         ),
         (None, Some(days)) => format!("its data is set aside for {days} days: {undo}, and --purge deletes it now"),
         _ if removed.data.is_none() => {
@@ -65,13 +65,13 @@ fn after_removal(removed: &AppRemoved) -> String {
     }
 }
 
-/// A failed pack leaves no partial archive.
+/// Packs a directory into an archive file. A failure leaves no partial archive behind.
 fn pack(args: Pack) -> anyhow::Result<()> {
     let (report, out) = if let Some(name) = &args.file {
         let mut out = OutputFile::create(name.as_ref())?;
         (pack_into(&args.dir, args.name, out.file())?, out)
     } else {
-        // The file is named after the app, which only packing tells.
+        // The file is named after the app, and the app's name is known only after packing.
         let mut packed = tempfile::tempfile_in(".").context("cannot write to .")?;
         let report = pack_into(&args.dir, args.name, &mut packed)?;
         let mut out = OutputFile::create(format!("{}.tar", report.manifest.name).as_ref())?;
@@ -80,17 +80,22 @@ fn pack(args: Pack) -> anyhow::Result<()> {
     };
     let own = format!("{}.tar", report.manifest.name);
     let name = args.file.unwrap_or_else(|| own.clone());
-    let (into, from) = (out.temporary().with_file_name("").canonicalize()?, args.dir.canonicalize()?);
-    if into.starts_with(&from) && (into != from || Path::new(&name).file_name() != Some(own.as_ref())) {
-        let why = "is inside the directory that is packed, so the next archive would contain it; choose another place";
-        return Err(Failed::usage(format!("{name} {why}")).into());
+    let output_dir = out.temporary().with_file_name("").canonicalize()?;
+    let source_dir = args.dir.canonicalize()?;
+    let is_default_file = output_dir == source_dir && Path::new(&name).file_name() == Some(own.as_ref());
+    if output_dir.starts_with(&source_dir) && !is_default_file {
+        let reason =
+            "is inside the directory that is packed, so the next archive would contain it; choose another path";
+        return Err(Failed::usage(format!("{name} {reason}")).into());
     }
-    let (mode, is_stdout) = (out.existing_mode().unwrap_or(0o644), out.is_stdout());
+    let mode = out.existing_mode().unwrap_or(0o644);
+    let is_stdout = out.is_stdout();
     out.commit(mode)?;
     if is_stdout {
         return Ok(());
     }
-    let (app, files) = (&report.manifest.name, report.manifest.files.len());
+    let app = &report.manifest.name;
+    let files = report.manifest.files.len();
     output::line(&format!("{name}: {app}, {files} files, {}, sha256 {}", size(report.size), report.digest))
 }
 
@@ -160,7 +165,7 @@ pub(crate) async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Dep
     let archive = if is_folder {
         let (dir, name) = (args.path.clone(), args.name.clone());
         let packing = tokio::task::spawn_blocking(move || {
-            let mut file = tempfile::tempfile().context("cannot make a temporary file")?;
+            let mut file = tempfile::tempfile().context("cannot create a temporary file")?;
             pack_into(&dir, name, &mut file)?;
             file.rewind()?;
             Ok::<_, anyhow::Error>(file)
@@ -174,12 +179,13 @@ pub(crate) async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Dep
     upload(client, archive, &args.path).await
 }
 
-/// Uploads an archive that was made from `source`.
+/// Uploads an archive. `source` is the path that the user gave, and appears only in messages.
 pub(super) async fn upload(client: &Client, mut archive: File, source: &Path) -> anyhow::Result<Deployed> {
     let shown = source.display();
     longshore_archive::sniff(&archive).with_context(|| format!("cannot deploy {shown}"))?;
     archive.rewind()?;
-    let has_links = longshore_archive::peek(&archive, &Limits::default()).is_ok_and(|it| it.format == LINKS_FORMAT);
+    let has_links =
+        longshore_archive::peek(&archive, &Limits::default()).is_ok_and(|manifest| manifest.format == LINKS_FORMAT);
     archive.rewind()?;
     let bytes = archive.metadata()?.len();
     let progress = Progress::new(format!("deploying {shown}"), bytes);
@@ -233,7 +239,7 @@ async fn show(remote: &Remote, app: &str, reading: Reading) -> anyhow::Result<()
     })
 }
 
-/// An argument of a flow with its default.
+/// Formats a flow argument with its default value.
 fn argument(name: &str, default: &Value) -> String {
     if default.is_null() { format!("{name} (required)") } else { format!("{name}={default}") }
 }

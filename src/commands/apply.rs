@@ -1,10 +1,10 @@
 //! `longshore apply`: makes flows and topics match a file.
 //!
 //! ```text
-//! file ──▶ apps: packed ──▶ plan: the difference, checked ──▶ the cluster's own commands ──▶ wait
+//! file ──▶ pack the apps ──▶ plan and validate the changes ──▶ send ordinary API requests ──▶ wait
 //! ```
 //!
-//! Nothing is changed before the whole plan has passed its checks.
+//! Nothing is changed until the whole plan has been validated.
 
 mod apps;
 mod file;
@@ -20,7 +20,7 @@ use crate::args::apply::Apply;
 use crate::args::flow::Waves;
 use crate::error::{Exit, Failed};
 use crate::output;
-use longshore_api::instances::{self, Instance, InstanceState, RolloutState};
+use longshore_api::instances::{self, Instance, InstanceState};
 use longshore_api::topics::{self, Retention};
 use longshore_api::{Client, Empty, cluster};
 use longshore_control::Batch;
@@ -29,7 +29,7 @@ use plan::{FlowStep, Plan, TopicStep};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// A new cluster raises its feature level within this time.
+/// How long to wait for a new cluster to raise its feature level.
 const LEVEL_WAIT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn run(globals: &Globals, args: Apply) -> anyhow::Result<()> {
@@ -43,7 +43,7 @@ pub(crate) async fn run(globals: &Globals, args: Apply) -> anyhow::Result<()> {
     apply(&Remote::new(globals).await?, &file, apps, &args).await
 }
 
-/// Reads a file, packs its apps, and checks its flows against them.
+/// Reads an apply file, packs its apps, and validates its flows against their manifests.
 pub(crate) async fn load(path: PathBuf) -> anyhow::Result<(File, Apps)> {
     let load = move || {
         let file = File::read(&path)?;
@@ -53,7 +53,7 @@ pub(crate) async fn load(path: PathBuf) -> anyhow::Result<(File, Apps)> {
     tokio::task::spawn_blocking(load).await?
 }
 
-/// Prints the difference, and removes it unless this is a dry run.
+/// Prints the planned changes, and applies them unless this is a dry run.
 pub(crate) async fn apply(remote: &Remote, file: &File, mut apps: Apps, args: &Apply) -> anyhow::Result<()> {
     let client = &remote.api;
     if args.prune && file.name.is_none() {
@@ -64,7 +64,9 @@ pub(crate) async fn apply(remote: &Remote, file: &File, mut apps: Apps, args: &A
     apps.find_versions(client).await?;
     let plan = Plan::make(client, file, &apps, args).await?;
     remote.print(&plan.report, plan::print)?;
-    plan.warnings.iter().for_each(|warning| warn(Some(warning)));
+    for warning in &plan.warnings {
+        warn(Some(warning));
+    }
     if args.dry_run {
         output::say("dry run: nothing was changed");
         return Ok(());
@@ -78,7 +80,7 @@ pub(crate) async fn apply(remote: &Remote, file: &File, mut apps: Apps, args: &A
             }
         };
     }
-    // First, since a successor under another name may need the same port.
+    // Prune before starting anything: a renamed instance may need the same port as the one that it replaces.
     let mut stopped = Vec::new();
     for name in &plan.prune {
         let answer = client.call(instances::STOP, [name]).body(&Empty {}).await?;
@@ -90,8 +92,7 @@ pub(crate) async fn apply(remote: &Remote, file: &File, mut apps: Apps, args: &A
     for step in plan.flows {
         watched.push(match step {
             FlowStep::Keep(instance) => {
-                let since =
-                    instance.upgrade.as_ref().filter(|last| last.state == RolloutState::Running).map(|it| it.id);
+                let since = rollout::running(&instance).map(|rollout| rollout.id);
                 (*instance, since)
             }
             FlowStep::Start { archive, flow, mut request } => {
@@ -107,7 +108,7 @@ pub(crate) async fn apply(remote: &Remote, file: &File, mut apps: Apps, args: &A
     settle(client, watched, &args.waves).await
 }
 
-/// A refusal must come before the first change.
+/// Checks the cluster's feature level up front, so that no request is rejected for it after changes have been made.
 async fn check_level(client: &Client, needed: u32) -> anyhow::Result<()> {
     let start = Instant::now();
     loop {
@@ -126,18 +127,22 @@ async fn check_level(client: &Client, needed: u32) -> anyhow::Result<()> {
     }
 }
 
-/// Waits for every instance, also after one has failed. With a revision, it follows the rollout since then.
+/// Waits for every instance, even after one has failed. If an instance comes with a revision, first follows the rollout
+/// that started from that revision.
 async fn settle(client: &Client, watched: Vec<(Instance, Option<u64>)>, waves: &Waves) -> anyhow::Result<()> {
     if waves.detach {
         return Ok(());
     }
     let timeout = waves.deadline.unwrap_or(client.timeout());
-    let (mut deadline, mut failures) = (Instant::now() + timeout, Vec::new());
+    let mut deadline = Instant::now() + timeout;
+    let mut failures = Vec::new();
     for (instance, since) in watched {
         let name = output::plain(&instance.instance);
         let result = async {
             let mut instance = instance;
-            if let Some(since) = since.filter(|_| instance.upgrade.is_some()) {
+            if let Some(since) = since
+                && instance.upgrade.is_some()
+            {
                 instance = rollout::follow(client, instance, since).await?;
                 deadline = Instant::now() + timeout;
             }
@@ -145,13 +150,13 @@ async fn settle(client: &Client, watched: Vec<(Instance, Option<u64>)>, waves: &
         };
         match result.await {
             Ok(instance) => say_missing(&instance),
-            Err(error) => match Failed::of(&error).filter(|failed| failed.exit() != Exit::Unreachable as u8) {
-                Some(failed) => failures.push((name, failed)),
-                None => return Err(error),
+            Err(error) => match Failed::of(&error) {
+                Some(failure) if failure.exit() != Exit::Unreachable as u8 => failures.push((name, failure)),
+                _ => return Err(error),
             },
         }
     }
-    // A failure outweighs a timeout.
+    // The lowest exit code wins, so a failure takes precedence over a timeout.
     let Some(code) = failures.iter().map(|(_, failed)| failed.exit()).min() else { return Ok(()) };
     for (name, failed) in failures {
         let text = failed.to_string();
@@ -161,7 +166,7 @@ async fn settle(client: &Client, watched: Vec<(Instance, Option<u64>)>, waves: &
     Err(Failed::with_code(code).into())
 }
 
-/// Names what was not waited for.
+/// Warns about the parts of an instance that are not running and were not waited for.
 fn say_missing(instance: &Instance) {
     let name = &instance.instance;
     let offline = instance.tasks.iter().filter(|task| wait::is_offline(task) && !task.state.is_final()).count();
@@ -172,9 +177,9 @@ fn say_missing(instance: &Instance) {
         )));
     }
     if let Some(reason) = &instance.reason {
-        warn(Some(&format!("{name} runs nowhere: {reason}")));
+        warn(Some(&format!("{name} is not running on any worker: {reason}")));
     }
     if instance.wanted == InstanceState::Paused {
-        warn(Some(&format!("{name} is paused; `longshore flow resume {name}` lets it go on")));
+        warn(Some(&format!("{name} is paused; resume it with `longshore flow resume {name}`")));
     }
 }

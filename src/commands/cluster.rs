@@ -1,4 +1,4 @@
-//! `longshore cluster`: the control nodes, and the limits of the cluster.
+//! `longshore cluster`: status and membership of the control nodes, and cluster-wide limits.
 
 mod events;
 mod level;
@@ -36,13 +36,13 @@ pub(crate) async fn cluster(remote: &Remote, args: &Cluster) -> anyhow::Result<(
         _ => remote.print(&status.members, |list| members(remote, list))?,
     }
     if !status.quorum {
-        let why = "no quorum: a majority of the voters cannot be reached. This is what the asked control node knows; workers and their tasks run on";
+        let why = "no quorum: a majority of the voters cannot be reached. This is the local view of the queried control node; workers and their tasks keep running";
         return Err(Failed::new(Exit::Unreachable, why).into());
     }
     Ok(())
 }
 
-/// Shows how many control nodes vote, and changes that first if wanted.
+/// Prints the number of voters, after setting it if a count is given.
 async fn voters(remote: &Remote, wanted: Option<u32>) -> anyhow::Result<()> {
     let voters = match wanted {
         None => remote.api.call(cluster::VOTERS, []).await?,
@@ -55,10 +55,12 @@ async fn voters(remote: &Remote, wanted: Option<u32>) -> anyhow::Result<()> {
 
 async fn leave(remote: &Remote) -> anyhow::Result<()> {
     let left = remote.api.call(cluster::LEAVE, []).await?;
-    remote.print(&left, |left| output::line(&format!("control node {} has left the cluster and stops", cell(&left.id))))
+    remote.print(&left, |left| {
+        output::line(&format!("control node {} has left the cluster and is shutting down", cell(&left.id)))
+    })
 }
 
-/// Shows the limits of the cluster, and changes one of them first if wanted.
+/// Prints the cluster's limits, after setting `field` if a new value is given.
 async fn limits<T>(
     remote: &Remote,
     wanted: Option<Setting<T>>,
@@ -89,7 +91,7 @@ fn summary(status: &ClusterStatus) -> anyhow::Result<()> {
     let alive = voters.iter().filter(|voter| voter.alive).count();
     let alive = match voters.len() {
         voters if alive == voters => String::new(),
-        voters if alive == voters / 2 + 1 => format!(", {alive} alive: if one more fails, nothing can be changed"),
+        voters if alive == voters / 2 + 1 => format!(", {alive} alive: one more failure loses quorum"),
         _ => format!(", {alive} alive"),
     };
     let changing = if status.voters_changing { ", changing (the previous voters are still needed)" } else { "" };
@@ -149,9 +151,10 @@ fn members(remote: &Remote, list: &[Member]) -> anyhow::Result<()> {
     table.print()
 }
 
-/// The group notices only after some time, or without a majority never, that a node is down.
+/// Formats the ALIVE column. The cluster marks a node as down only after a delay, and never without a quorum, so a
+/// failed probe is shown separately.
 fn alive(member: &Member) -> String {
-    if member.alive && member.answers == Some(false) { "no answer".to_owned() } else { yes_no(member.alive) }
+    if member.alive && member.answers == Some(false) { "no response".to_owned() } else { yes_no(member.alive) }
 }
 
 fn old(millis: u64) -> String {

@@ -1,4 +1,4 @@
-//! `longshore credential`: secrets are generated here; the cluster gets only what verifies them.
+//! `longshore credential`: manages node credentials. Secrets are generated locally; the cluster gets only verifiers.
 
 use super::Remote;
 use super::node::details;
@@ -12,7 +12,7 @@ use longshore_wire::Role;
 use longshore_wire::credential::Verifier;
 use serde::Serialize;
 
-/// Random characters in a generated name.
+/// The number of random characters at the end of a generated name.
 const SUFFIX: usize = 6;
 
 pub(crate) async fn credential(remote: &Remote, args: Credential) -> anyhow::Result<()> {
@@ -67,13 +67,15 @@ async fn create(remote: &Remote, args: Create) -> anyhow::Result<()> {
 
 async fn rotate(remote: &Remote, name: &str) -> anyhow::Result<()> {
     let known = remote.api.call(credentials::SHOW, [name]).await?;
-    let (salt, iterations) =
-        known.salt.zip(known.iterations).context("the API's answer has no salt; does it have another version?")?;
+    let (salt, iterations) = known
+        .salt
+        .zip(known.iterations)
+        .context("the API response has no salt; the control node may run a different version")?;
     let role = match known.info.role {
         CredentialRole::Control => Role::Control,
         CredentialRole::Worker => Role::Worker,
         CredentialRole::Client => Role::Client,
-        CredentialRole::Other => anyhow::bail!("this release does not know the credential's role"),
+        CredentialRole::Other => anyhow::bail!("this release does not support the credential's role"),
     };
     let secret = Secret::generate();
     let owned = name.to_owned();
@@ -88,8 +90,8 @@ async fn rotate(remote: &Remote, name: &str) -> anyhow::Result<()> {
     let next = format!(
         "credential '{name}' now has two valid secrets. Next:\n\
          1. {others}.\n\
-         2. `longshore credential show {name}` shows who has proven the new one.\n\
-         3. End the old secret: `longshore credential rotate {name} --finish`\n\
+         2. `longshore credential show {name}` shows which nodes have authenticated with the new one.\n\
+         3. Retire the old secret: `longshore credential rotate {name} --finish`\n\
          The new secret"
     );
     reveal(remote, added, &secret, &next)
@@ -115,11 +117,12 @@ async fn finish(remote: &Remote, name: &str, force: bool) -> anyhow::Result<()> 
     let done = remote.api.call(credentials::FINISH, [name]).query(&FinishQuery { force }).await?;
     remote.print(&done, |done| {
         let retired = cell(&done.retired);
-        let still = match done.nodes_cut.is_empty() {
-            true => "no node was using it".to_owned(),
-            false => format!("these nodes still used it and were disconnected: {}", plain(&cell(&done.nodes_cut))),
+        let still = if done.nodes_cut.is_empty() {
+            "no node was using it".to_owned()
+        } else {
+            format!("these nodes still used it and were disconnected: {}", plain(&cell(&done.nodes_cut)))
         };
-        output::say(&format!("ended secret {retired} of credential '{name}'; {still}"));
+        output::say(&format!("retired secret {retired} of credential '{name}'; {still}"));
         Ok(())
     })
 }
@@ -155,7 +158,7 @@ fn list(remote: &Remote, all: &[credentials::Credential]) -> anyhow::Result<()> 
     table.print()
 }
 
-/// How many secrets are valid; during a rotation also how many nodes have proven the new one.
+/// Formats the number of valid secrets and, during a rotation, how many nodes have authenticated with the new one.
 fn secrets(credential: &credentials::Credential) -> String {
     let valid = credential.secrets.iter().filter(|secret| secret.retired.is_none());
     let nodes: Vec<usize> = valid.map(|secret| secret.nodes).collect();
@@ -168,15 +171,16 @@ fn secrets(credential: &credentials::Credential) -> String {
 fn show(CredentialDetails { info, in_use, .. }: &CredentialDetails) -> anyhow::Result<()> {
     details(&credentials::Credential { secrets: Vec::new(), ..info.clone() })?;
     for secret in &info.secrets {
-        let (number, sessions) = (secret.secret, secret.sessions);
+        let number = secret.secret;
+        let sessions = secret.sessions;
         let nodes = cell(&in_use.iter().find(|users| users.secret == number).map(|users| &users.nodes));
-        let ended = if secret.retired.is_none() { "" } else { ", ended" };
+        let ended = if secret.retired.is_none() { "" } else { ", retired" };
         output::line(&plain(&format!("secret {number}{ended}: {sessions} sessions, nodes {nodes}")))?;
     }
     Ok(())
 }
 
-/// Derives on a thread of its own, because it takes a moment.
+/// Derives a verifier on the blocking pool, because key derivation is CPU-intensive.
 async fn derive(
     secret: &Secret,
     make: impl FnOnce(&Secret) -> Verifier + Send + 'static,
@@ -195,7 +199,7 @@ async fn derive(
     Ok(credentials::Verifier { credential, role, salt, iterations, stored_key, server_key })
 }
 
-/// A generated name: role, node, and a few random characters.
+/// Generates a credential name from the role, the node name and a random suffix.
 pub(crate) fn generated_name(role: Role, node: Option<&str>) -> anyhow::Result<String> {
     let fine = |letter: &char| letter.is_ascii_alphanumeric() || "-_.".contains(*letter);
     let node: String = node.unwrap_or_default().chars().filter(fine).take(40).collect();
@@ -209,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_generated_name_has_role_and_node() {
+    fn generated_name_contains_role_and_node() {
         let name = generated_name(Role::Worker, Some("w/1 é")).unwrap();
         assert!(name.starts_with("worker-w1-") && name.len() == "worker-w1-".len() + SUFFIX, "{name}");
         assert!(generated_name(Role::Control, None).unwrap().starts_with("control-"));

@@ -1,4 +1,4 @@
-//! `longshore dashboard`: a link that signs a browser in.
+//! `longshore dashboard`: prints a single-use sign-in link for the dashboard.
 
 use super::Remote;
 use crate::error::{Exit, Failed};
@@ -13,7 +13,7 @@ pub(crate) async fn dashboard(remote: &Remote, request: &NewLink) -> anyhow::Res
         }
         link => link?,
     };
-    // The node does not know the proxy or tunnel through which it was reached.
+    // Use the client's address: the node cannot know about a proxy or tunnel in front of it.
     let address = remote.api.address();
     if address.starts_with("http") {
         link.url = Some(link.at(&address));

@@ -1,4 +1,4 @@
-//! `longshore events`: the history, one line per event. After a lost connection it continues with the next event.
+//! `longshore events`: prints the event history, one line per event. After a reconnect it resumes at the next event.
 
 use super::Remote;
 use super::reconnect::{Reconnect, SILENCE};
@@ -31,7 +31,7 @@ pub(crate) async fn run(remote: &Remote, args: &Events) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Prints one response, and advances `query.after`.
+/// Sends one request, prints the events of its response, and advances `query.after`.
 async fn print(
     remote: &Remote,
     args: &Events,
@@ -53,5 +53,5 @@ async fn print(
             return Ok(());
         }
     }
-    if args.follow { Err(Failed::new(Exit::Unreachable, "the connection to the API is lost").into()) } else { Ok(()) }
+    if args.follow { Err(Failed::new(Exit::Unreachable, "the connection to the API was lost").into()) } else { Ok(()) }
 }

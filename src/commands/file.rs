@@ -1,4 +1,4 @@
-//! `longshore file`.
+//! `longshore file`: sends files to workers and fetches files from them.
 
 use super::forward::{explain, lost, worker_streams};
 use super::{Remote, fleet};
@@ -16,11 +16,10 @@ use std::time::{Duration, Instant};
 use tokio::io::AsyncReadExt as _;
 use tokio::time::sleep;
 
-/// Pause before a transfer that was cut off goes on.
+/// The delay before an interrupted download is resumed.
 const AGAIN: Duration = Duration::from_millis(500);
-/// Bytes that are read at a time.
 const CHUNK: usize = 64 * 1024;
-/// Longest description of a file.
+/// The maximum size of the encoded [`FileHead`].
 const MAX_HEAD: u32 = 64 * 1024;
 
 pub(crate) async fn file(remote: &Remote, args: File) -> anyhow::Result<()> {
@@ -30,7 +29,7 @@ pub(crate) async fn file(remote: &Remote, args: File) -> anyhow::Result<()> {
     }
 }
 
-/// Gets a file. It has its name only when it is complete.
+/// Downloads a file from a worker. The destination is written only once the download is complete and verified.
 async fn fetch(remote: &Remote, args: &FetchFile) -> anyhow::Result<()> {
     let name = Path::new(&args.path).file_name().ok_or_else(|| Failed::usage("name a file, not a directory"))?;
     let target = match &args.local {
@@ -45,10 +44,11 @@ async fn fetch(remote: &Remote, args: &FetchFile) -> anyhow::Result<()> {
     if found != expected {
         anyhow::bail!("{} has changed on {} while it was read; fetch it again", args.path, args.node);
     }
-    // Whatever the worker says: no program of its runs here with the rights of this user.
-    let (mode, is_stdout) = (out.existing_mode().unwrap_or(head.mode & 0o777), out.is_stdout());
+    // Mask the mode that the worker reports, so that it cannot plant a setuid or setgid file owned by this user.
+    let mode = out.existing_mode().unwrap_or(head.mode & 0o777);
+    let is_stdout = out.is_stdout();
     match out.commit(mode) {
-        // The file is complete and verified; its reader wanted only the beginning.
+        // The download is complete and verified; the reader of the pipe just closed it early.
         Err(error) if is_stdout && error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::BrokenPipe) => {}
         result => result?,
     }
@@ -74,7 +74,7 @@ struct Fetching<'a> {
 }
 
 impl Fetching<'_> {
-    /// Gets all bytes, and goes on after a cut. Returns what the worker says of the file, and its SHA-256.
+    /// Downloads the file, resuming after interruptions. Returns the metadata and SHA-256 that the worker reports.
     async fn run(&mut self) -> anyhow::Result<(FileHead, Digest)> {
         let mut moved = Instant::now();
         loop {
@@ -97,7 +97,7 @@ impl Fetching<'_> {
         }
     }
 
-    /// Takes what comes over one connection.
+    /// Makes one download attempt over a new connection, starting at the current offset.
     async fn follow(&mut self) -> anyhow::Result<(FileHead, Digest)> {
         let session = worker_streams(&self.remote.api, &self.args.node).await?;
         let offset = self.file.count();
@@ -119,7 +119,7 @@ impl Fetching<'_> {
             if count == 0 {
                 break;
             }
-            self.file.write_all(&buffer[..count]).context("the file cannot be written")?;
+            self.file.write_all(&buffer[..count]).context("cannot write the file")?;
             progress.set(self.file.count());
         }
         let mut digest = [0; DIGEST];

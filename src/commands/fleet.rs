@@ -1,8 +1,8 @@
-//! Commands for many workers at once: `longshore exec`, `longshore request`, `longshore node info`, `longshore node upgrade`
-//! and `longshore file send`.
+//! Commands that fan out to many workers: `longshore exec`, `longshore request`, `longshore data`, `longshore node info`,
+//! `longshore node upgrade` and `longshore file send`.
 //!
-//! The answers are lines of JSON. They are printed as they come; at the end a summary names the workers that have not done what was
-//! asked. Ctrl-C closes the connection, which ends the work at the workers.
+//! The API responds with JSON lines, which are printed as they arrive. A final summary names the workers on which the
+//! request did not succeed. Ctrl-C closes the connection, which cancels the request on the workers.
 
 pub(super) mod data;
 mod exec;
@@ -38,12 +38,12 @@ use summary::Summary;
 use tokio::signal::ctrl_c;
 use tokio::time::timeout;
 
-/// A control node answers this much later than a worker may, at most.
+/// How much longer than the workers' timeout the control node may take to respond.
 const MARGIN: Duration = Duration::from_secs(10);
-/// Time to ask who has not answered.
+/// The timeout for looking up the names of the workers that have not responded.
 const LAST_QUESTION: Duration = Duration::from_secs(3);
 
-/// The fields that all requests to many workers have.
+/// The fields that all fan-out requests share.
 #[derive(Clone, Default)]
 struct Targets {
     selector: Option<String>,
@@ -63,11 +63,11 @@ impl Targets {
     }
 }
 
-/// The answers of many workers.
+/// The stream of per-worker responses to a fan-out request.
 struct Answers<'a, T> {
     remote: &'a Remote,
     response: Response<Lines<T>>,
-    /// How many workers will answer.
+    /// The number of workers that the request targets.
     total: usize,
     idle: Duration,
 }
@@ -79,25 +79,25 @@ impl<'a, T: DeserializeOwned> Answers<'a, T> {
         Ok(Self { remote, response, total, idle: remote.api.timeout() + MARGIN })
     }
 
-    /// The next line; `None` at the end.
+    /// Returns the next line, or `None` at the end of the stream.
     async fn next(&mut self) -> Result<Option<T>, Failed> {
         match timeout(self.idle, self.response.next()).await {
             Ok(Err(error)) if error.kind() == ErrorKind::Transport => {
-                Err(Failed::new(Exit::Unreachable, "the control node has stopped, or cannot be reached any more"))
+                Err(Failed::new(Exit::Unreachable, "the control node has stopped or is no longer reachable"))
             }
             Ok(line) => Ok(line?),
-            Err(_) => Err(Failed::new(Exit::TimedOut, "the control node sends nothing any more")),
+            Err(_) => Err(Failed::new(Exit::TimedOut, "timed out waiting for data from the control node")),
         }
     }
 
-    /// Gives every line to `each` until all workers have answered, or Ctrl-C was pressed, or the control node is lost. Then prints
-    /// what became of all, and fails unless it is good.
+    /// Passes each line to `each` until all workers have responded, Ctrl-C is pressed, or the connection is lost. Then
+    /// prints the summary, and fails unless the request succeeded everywhere.
     async fn print(
         mut self,
         targets: &Targets,
         mut each: impl FnMut(T, &mut Summary) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        // Output that cannot be written is no reason to stop the work halfway.
+        // A failed write to standard output must not cancel the request halfway.
         let mut printed = Ok(());
         let mut summary = Summary::new(self.total);
         let mut interrupted = std::pin::pin!(ctrl_c());
@@ -112,9 +112,9 @@ impl<'a, T: DeserializeOwned> Answers<'a, T> {
                 },
             }
         };
-        // It may still draw a progress.
+        // The callback may own a progress bar, which must be cleared before the summary is printed.
         drop(each);
-        // Closes the connection, so that no worker goes on.
+        // Closing the connection cancels the request on the workers.
         drop(self.response);
         let left = match &why {
             Some(_) => stragglers(self.remote, targets, &summary).await,
@@ -124,9 +124,9 @@ impl<'a, T: DeserializeOwned> Answers<'a, T> {
     }
 }
 
-/// How much of a file all nodes have got together.
+/// Tracks the total number of bytes of a file that the nodes have received.
 struct Received {
-    /// The file's length.
+    /// The file size in bytes.
     size: u64,
     of: HashMap<String, u64>,
     sum: u64,
@@ -137,8 +137,8 @@ impl Received {
         Self { size, of: HashMap::new(), sum: 0 }
     }
 
-    /// Counts what a line says, and returns the new sum. A node that begins again counts less than before; one that has ended
-    /// counts in full.
+    /// Records a node's progress, and returns the new total. The total decreases if a node restarts its download. A node
+    /// with a final outcome counts as the full size.
     fn add(&mut self, result: &NodeResult, received: Option<u64>) -> u64 {
         let now = if result.outcome.is_some() { self.size } else { received.unwrap_or_default() };
         self.sum += now;
@@ -147,11 +147,12 @@ impl Received {
     }
 }
 
-/// The names of those who were asked and have not answered, if the control node still says who they are.
+/// Returns the names of the targeted workers that have not responded, or nothing if the nodes cannot be listed.
 async fn stragglers(remote: &Remote, targets: &Targets, summary: &Summary) -> Vec<String> {
-    let (selector, named) = (targets.selector.clone(), &targets.nodes);
+    let selector = targets.selector.clone();
+    let named = &targets.nodes;
     if selector.is_none() && named.is_empty() {
-        // The worker of a task was asked, and its name is not known here.
+        // The request targeted a task, and the name of its worker is not known here.
         return Vec::new();
     }
     let query = NodeQuery { selector, consistency: Consistency::Local, ..NodeQuery::default() };
@@ -165,18 +166,18 @@ async fn stragglers(remote: &Remote, targets: &Targets, summary: &Summary) -> Ve
     nodes.iter().filter(was_asked).map(|node| output::plain(&node.name)).collect()
 }
 
-/// Uploads a file to the control node, and shows the progress.
+/// Uploads a file to the control node, with a progress bar.
 async fn upload(remote: &Remote, file: File, size: u64, name: impl Display) -> anyhow::Result<UploadedFile> {
     let content = reader(file, Progress::new(format!("uploading {name}"), size));
     Ok(remote.api.call(files::UPLOAD, []).upload(content, size).await?)
 }
 
-/// A worker's name, safe to print.
+/// Returns the node's name, or else its id, sanitized for printing.
 fn name(result: &NodeResult) -> String {
     output::plain(result.node_name.as_ref().unwrap_or(&result.node))
 }
 
-/// Lines of a worker, each behind its name.
+/// Sanitizes a worker's output, and prefixes each line with the worker's name.
 fn labelled(name: &str, text: &str) -> String {
     output::plain_lines(text).lines().map(|line| format!("{name} | {line}\n")).collect()
 }
@@ -186,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_line_has_its_name_and_steers_no_terminal() {
+    fn lines_are_prefixed_and_sanitized() {
         assert_eq!(labelled("w1", "a\tb\n\u{1b}[2Jc"), "w1 | a\tb\nw1 |  [2Jc\n");
         assert_eq!(labelled("w1", ""), "");
     }

@@ -1,4 +1,4 @@
-//! `longshore flow`: instances of flows.
+//! `longshore flow`: starts, inspects and changes flow instances.
 
 mod arguments;
 pub(super) mod rollout;
@@ -29,7 +29,7 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
             for (heading, warning) in warnings(&instance) {
                 output::say(&format!("{heading}: {warning}"));
             }
-            // The instance has started, so a failed look-up must not fail the command.
+            // The instance has already started, so a failed lookup must not fail the command.
             for topic in missing_topics(&remote.api, &instance).await.unwrap_or_default() {
                 warn(Some(&format!(
                     "the declared topic '{topic}' does not exist; run `longshore topic create {topic}`"
@@ -70,6 +70,7 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
     }
 }
 
+/// Formats a value from the API as sanitized text.
 fn text(value: &impl Serialize) -> String {
     output::plain(&cell(value))
 }
@@ -103,7 +104,7 @@ async fn change(
     remote.print(&instance, |instance| said(instance, if args.wait { done } else { doing }))
 }
 
-/// Stops an instance, and waits until its tasks have ended.
+/// Stops an instance, and waits until its tasks have exited.
 pub(crate) async fn stop_and_wait(client: &Client, instance: &str) -> anyhow::Result<()> {
     wait::settled(client, client.call(instances::STOP, [instance]).body(&Empty {}).await?.instance).await.map(drop)
 }
@@ -112,7 +113,7 @@ fn say_lease(instance: &Instance) {
     if instance.when_lost == WhenLost::Replace {
         let lease = lease(instance).unwrap_or_default();
         output::say(&format!(
-            "note: a task is stopped after {lease} without a majority of the control nodes, so that another worker can take it; `--when-lost wait` lets it run on",
+            "note: a task is stopped after {lease} without a majority of the control nodes, so that another worker can take over; use `--when-lost wait` to keep it running",
         ));
     }
 }
@@ -121,14 +122,15 @@ fn lease(instance: &Instance) -> Option<LeaseLength> {
     instance.lease_ms?.try_into().ok()
 }
 
-/// What has no task, and why.
+/// Describes how many tasks or partitions are unassigned, and why.
 fn pending(instance: &Instance) -> Option<String> {
-    let what = if instance.is_partitioned() { "partition" } else { "task" };
-    let (count, reason) = (instance.pending, output::plain(instance.reason.as_ref()?));
-    Some(format!("{count} {what}{}: {reason}", if count == 1 { "" } else { "s" }))
+    let unit = if instance.is_partitioned() { "partition" } else { "task" };
+    let count = instance.pending;
+    let reason = output::plain(instance.reason.as_ref()?);
+    Some(format!("{count} {unit}{}: {reason}", if count == 1 { "" } else { "s" }))
 }
 
-/// The answer to a dry run.
+/// Prints the placement that a dry run has computed.
 fn plan(instance: &Instance) -> anyhow::Result<()> {
     let mut table = Table::new(&["TASK", "NODE", "VERSION", "(PARTITIONS)"], instance.is_partitioned());
     for task in instance.tasks.iter().filter(|task| task.assigned) {
@@ -151,7 +153,7 @@ fn said(instance: &Instance, what: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts a flow.
+/// Sends the start request for a flow, without waiting for its tasks.
 pub(crate) async fn start(client: &Client, args: &Start) -> anyhow::Result<Instance> {
     let (app, flow) = args.flow.split_once('/').unwrap_or((&args.flow, "main"));
     let request = StartFlow {
@@ -191,11 +193,12 @@ fn list(remote: &Remote, instances: &[Instance]) -> anyhow::Result<()> {
     table.print()
 }
 
-/// The version, and the upgrade that is not complete.
-fn version(Instance { version, upgrade, .. }: &Instance) -> String {
-    match upgrade.as_ref().map(|upgrade| (upgrade.state, upgrade.to)) {
-        Some((RolloutState::Running, to)) if to == *version => format!("{version} (updating)"),
-        Some((RolloutState::Failed, to)) if to == *version => format!("{version} (update failed)"),
+/// Formats the version, with the state of a running or failed rollout.
+fn version(instance: &Instance) -> String {
+    let version = instance.version;
+    match instance.upgrade.as_ref().map(|upgrade| (upgrade.state, upgrade.to)) {
+        Some((RolloutState::Running, to)) if to == version => format!("{version} (updating)"),
+        Some((RolloutState::Failed, to)) if to == version => format!("{version} (update failed)"),
         Some((RolloutState::Running, to)) => format!("{version} (rolling out {to})"),
         Some((RolloutState::Failed, to)) => format!("{version} ({to} failed)"),
         _ => version.to_string(),

@@ -1,4 +1,4 @@
-//! `longshore forward`: TCP connections to a port of a worker.
+//! `longshore forward`: forwards local TCP connections to a port on a worker.
 
 use super::Remote;
 use crate::args::file::{Forward, Ports};
@@ -16,7 +16,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-/// Pause when no more connections can be accepted, for example since too many files are open.
+/// The delay after a failed `accept`, for example when the process has run out of file descriptors.
 const PAUSE: Duration = Duration::from_millis(500);
 
 pub(crate) async fn forward(remote: &Remote, args: &Forward) -> anyhow::Result<()> {
@@ -26,31 +26,30 @@ pub(crate) async fn forward(remote: &Remote, args: &Forward) -> anyhow::Result<(
         let stream = open(&session, port, false).await?;
         return join(stream, &mut Stdio::new()).await.map_err(|failure| explain(&session, &failure).into());
     }
-    // A port that the worker does not allow is said now, not at the first connection.
+    // Check now that the worker allows the port, rather than failing at the first connection.
     let allowed = open(&session, port, true).await?.chunk().await;
     allowed.map_err(|error| lost(&session, &error))?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, local)).await.map_err(|error| {
         let node = &args.node;
-        let why = format!(
-            "cannot listen on 127.0.0.1:{local}: {error}; take another port: longshore forward {node} 0:{port}"
-        );
+        let why =
+            format!("cannot listen on 127.0.0.1:{local}: {error}; use another port: longshore forward {node} 0:{port}");
         Failed::new(Exit::Failed, why)
     })?;
     let address = listener.local_addr()?;
-    output::say(&format!("{address} leads to port {port} of {}; Ctrl-C ends it", output::plain(&args.node)));
+    output::say(&format!("forwarding {address} to port {port} of {}; press Ctrl-C to stop", output::plain(&args.node)));
     accept(&listener, session, &remote.api, args).await
 }
 
-/// A session whose streams lead to this worker. It ends when the control node is lost.
+/// Opens a session whose streams are relayed to the worker. It closes when the connection to the control node is lost.
 pub(super) async fn worker_streams(client: &Client, node: &str) -> Result<Session, Failed> {
     let call = client.call(nodes::STREAMS, [node]).header("connection", "upgrade").header("upgrade", UPGRADE);
     let io = call.send().await?.upgrade().await?;
-    // Any control node may answer; nothing here depends on which one.
+    // Any control node may respond, and nothing here depends on its id.
     let link = AuthenticatedLink::over_http(io, NodeId::default(), Role::Control);
     Ok(Session::start(link, SessionOptions::default(), Arc::new(RefuseAll)))
 }
 
-/// Passes on connections until the command is stopped.
+/// Accepts and forwards connections until the process is stopped. Reopens the session if it has closed.
 async fn accept(listener: &TcpListener, mut session: Session, client: &Client, args: &Forward) -> anyhow::Result<()> {
     let mut running = JoinSet::new();
     loop {
@@ -77,7 +76,7 @@ async fn accept(listener: &TcpListener, mut session: Session, client: &Client, a
 }
 
 async fn pass_on(session: Session, port: u16, mut connection: TcpStream) {
-    // Keys that somebody types must not wait for more.
+    // Disable Nagle's algorithm, so that interactive input is not delayed.
     let _ = connection.set_nodelay(true);
     let ended = match open(&session, port, false).await {
         Ok(stream) => join(stream, &mut connection).await.map_err(|failure| explain(&session, &failure)),
@@ -89,7 +88,7 @@ async fn pass_on(session: Session, port: u16, mut connection: TcpStream) {
     }
 }
 
-/// Ends a connection so that its program notices: it must not take a part of the data for all of it.
+/// Makes the connection close with a TCP reset, so that the client cannot mistake truncated data for a clean EOF.
 fn cut(connection: &TcpStream) {
     let _ = connection.set_zero_linger();
 }
@@ -100,18 +99,19 @@ async fn open(session: &Session, port: u16, only_check: bool) -> Result<Stream, 
     opened.map_err(|failure| explain(session, &failure))
 }
 
-/// Why a stream has ended early.
+/// Converts a stream failure to an error for the operator.
 pub(super) fn explain(session: &Session, failure: &Failure) -> Failed {
-    match session.is_closed() {
-        true => Failed::new(Exit::Unreachable, "the connection to the control node was lost"),
-        false => Failed::new(failure.code.into(), failure.message.clone()),
+    if session.is_closed() {
+        Failed::new(Exit::Unreachable, "the connection to the control node was lost")
+    } else {
+        Failed::new(failure.code.into(), failure.message.clone())
     }
 }
 
-/// The same for an error of a read.
+/// Like [`explain`], for an IO error from reading a stream.
 pub(super) fn lost(session: &Session, error: &io::Error) -> Failed {
     match failure_of(error) {
         Some(failure) => explain(session, failure),
-        None => Failed::new(Exit::Unreachable, format!("the connection broke: {error}")),
+        None => Failed::new(Exit::Unreachable, format!("the connection was lost: {error}")),
     }
 }

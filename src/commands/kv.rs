@@ -21,7 +21,7 @@ pub(crate) async fn kv(remote: &Remote, args: Kv) -> anyhow::Result<()> {
         && key == "watch"
     {
         return Err(Failed::usage(
-            "only `kv list` and `kv txn` can read the key 'watch': in the API this path is the watch",
+            "only `kv list` and `kv txn` can read the key 'watch': its API path is reserved for watches",
         )
         .into());
     }
@@ -47,16 +47,18 @@ async fn delete(remote: &Remote, Delete { key, revision }: Delete) -> anyhow::Re
     }
     remote.print(&call.await?, |deleted| {
         let key = output::plain(&key);
-        output::say(&match deleted.existed {
-            true => format!("deleted '{key}' (revision {})", deleted.revision),
-            false => format!("there was no key '{key}'; nothing was changed"),
-        });
+        if deleted.existed {
+            output::say(&format!("deleted '{key}' (revision {})", deleted.revision));
+        } else {
+            output::say(&format!("there was no key '{key}'; nothing was changed"));
+        }
         Ok(())
     })
 }
 
 async fn cas(remote: &Remote, Cas { key, value, revision, expect }: Cas) -> anyhow::Result<()> {
-    let (value, put) = (read_value(value).await?, remote.api.call(kv::PUT, [&key]));
+    let value = read_value(value).await?;
+    let put = remote.api.call(kv::PUT, [&key]);
     let written = match (revision, expect) {
         (None | Some(0), None) => put.header("if-none-match", "*").bytes(value).await?,
         (Some(revision), None) => put.header("if-match", &revision.to_string()).bytes(value).await?,
@@ -67,7 +69,7 @@ async fn cas(remote: &Remote, Cas { key, value, revision, expect }: Cas) -> anyh
             let mut response = remote.api.call(kv::TXN, []).body(&Txn { compare, then, ..Txn::default() }).await?;
             check_conditions(&response)?;
             let Some(TxnResult::Written(written)) = response.results.pop() else {
-                anyhow::bail!("the transaction succeeded, but its answer lacks the write")
+                anyhow::bail!("the transaction succeeded, but its response has no write result")
             };
             written
         }
@@ -75,7 +77,7 @@ async fn cas(remote: &Remote, Cas { key, value, revision, expect }: Cas) -> anyh
     print_written(remote, &written)
 }
 
-/// Runs a transaction. Its answer is printed even if a condition was false, because the `else` part ran then.
+/// Runs a transaction. The response is printed even if a condition was false, because the `else` branch has run then.
 async fn txn(remote: &Remote, json: Vec<u8>) -> anyhow::Result<()> {
     if json.trim_ascii().is_empty() {
         return Err(Failed::usage("the input is empty; a transaction is a JSON object").into());
@@ -89,21 +91,25 @@ async fn txn(remote: &Remote, json: Vec<u8>) -> anyhow::Result<()> {
 }
 
 fn check_conditions(response: &TxnResponse) -> anyhow::Result<()> {
-    response.unmet.as_ref().map_or(Ok(()), |unmet| Err(Failed::new(Exit::Conflict, output::plain(unmet)).into()))
+    match &response.unmet {
+        Some(unmet) => Err(Failed::new(Exit::Conflict, output::plain(unmet)).into()),
+        None => Ok(()),
+    }
 }
 
 async fn get(remote: &Remote, key: &str, reading: Reading) -> anyhow::Result<()> {
     let call = remote.api.call(kv::GET, [key]).query(&reading.into());
     let response = call.send().await.map_err(|error| advise_local(error.into()))?;
     let number = |name| response.header(name).and_then(|text| text.parse::<u64>().ok());
-    let (revisions, lease) = (number(kv::REVISION).zip(number(kv::CREATED_REVISION)), number(kv::LEASE));
+    let revisions = number(kv::REVISION).zip(number(kv::CREATED_REVISION));
+    let lease = number(kv::LEASE);
     let value = response.bytes().await?;
     if remote.format != Format::Json {
         output::raw(&value)?;
         // Scripts get the exact bytes; on a terminal, the next prompt needs a new line.
         return if std::io::stdout().is_terminal() && !value.ends_with(b"\n") { output::raw(b"\n") } else { Ok(()) };
     }
-    let (revision, created_revision) = revisions.context("the API's answer lacks the key's revisions")?;
+    let (revision, created_revision) = revisions.context("the API response is missing the key's revisions")?;
     let (value, encoding) = Encoding::encode(value.into());
     output::json(&Entry { key: key.to_owned(), value, encoding, revision, created_revision, lease })
 }
@@ -132,25 +138,27 @@ async fn list(remote: &Remote, List { prefix, limit, after, reading }: List) -> 
     })
 }
 
-/// Characters of a value that a table shows.
+/// The maximum number of characters of a value that `kv list` shows in its table.
 const MAX_CELL: usize = 60;
 
-/// Bytes of a transaction that are read at most; the API accepts less.
+/// The maximum size of a transaction that is read from standard input. The API's own limit is lower.
 const MAX_FILE: u64 = 16 * 1024 * 1024;
 
-/// The value; `-` is read from standard input.
+/// Returns the argument's bytes, or reads standard input if the argument is `-`.
 async fn read_value(value: String) -> anyhow::Result<Vec<u8>> {
     if value != "-" {
         return Ok(value.into_bytes());
     }
     let reading = tokio::task::spawn_blocking(|| {
         let mut bytes = Vec::new();
-        // One byte more than allowed shows that it is too long.
+        // Read one byte past the limit to detect oversized input.
         std::io::stdin().lock().take(MAX_VALUE as u64 + 1).read_to_end(&mut bytes).map(|_| bytes)
     });
     let bytes = reading.await?.context("cannot read standard input")?;
     if bytes.len() > MAX_VALUE {
-        return Err(Failed::usage(format!("standard input is longer than a value may be ({MAX_VALUE} bytes)")).into());
+        return Err(
+            Failed::usage(format!("standard input exceeds the maximum size of a value ({MAX_VALUE} bytes)")).into()
+        );
     }
     Ok(bytes)
 }
@@ -158,13 +166,14 @@ async fn read_value(value: String) -> anyhow::Result<Vec<u8>> {
 /// Reads a text file as UTF-8, or standard input for `-`.
 async fn read_file(file: PathBuf) -> anyhow::Result<Vec<u8>> {
     let shown = file.display().to_string();
-    let reading = tokio::task::spawn_blocking(move || match file.as_os_str() == "-" {
-        true => {
+    let read_task = tokio::task::spawn_blocking(move || {
+        if file.as_os_str() == "-" {
             let mut bytes = Vec::new();
             std::io::stdin().lock().take(MAX_FILE).read_to_end(&mut bytes).map(|_| bytes)
+        } else {
+            std::fs::read(&file)
         }
-        false => std::fs::read(&file),
     });
-    let text = reading.await?.and_then(|bytes| longshore_input::decode(&bytes).map(String::into_bytes));
+    let text = read_task.await?.and_then(|bytes| longshore_input::decode(&bytes).map(String::into_bytes));
     text.with_context(|| format!("cannot read {shown}"))
 }

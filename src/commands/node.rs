@@ -1,4 +1,4 @@
-//! `longshore node`: all nodes.
+//! `longshore node`: lists, inspects and manages nodes.
 
 mod admit;
 mod change;
@@ -22,7 +22,9 @@ pub(crate) async fn node(remote: &Remote, args: args::Node) -> anyhow::Result<()
             let fetch = |query: &NodeQuery| remote.fetch(remote.api.call(nodes::LIST, []).query(query), reading);
             let machines = remote.format != Format::Table;
             let nodes = fetch(&NodeQuery { selector: selector.clone(), machines, ..unfiltered.clone() }).await?;
-            if let Some(selector) = selector.as_ref().filter(|_| nodes.is_empty()) {
+            if let Some(selector) = &selector
+                && nodes.is_empty()
+            {
                 output::say(&format!("no node matches `{}`", output::plain(selector)));
             }
             if format.as_deref() == Some("ansible") {
@@ -62,7 +64,7 @@ pub(crate) async fn node(remote: &Remote, args: args::Node) -> anyhow::Result<()
                 let left = removed.may_still_run.join(", ");
                 if !left.is_empty() {
                     output::say(&format!(
-                        "its tasks may still run there, until that machine is off or connects again: {left}"
+                        "its tasks may still run there, until that machine shuts down or reconnects: {left}"
                     ));
                 }
                 Ok(())
@@ -106,7 +108,7 @@ fn list(remote: &Remote, nodes: &[Node]) -> anyhow::Result<()> {
     table.print()
 }
 
-/// The state, what is wanted instead, and whether others have the node's id or name.
+/// Formats the node's state, the desired state if it differs, and whether another node has the same id or name.
 fn state(node: &Node) -> String {
     let wanted = match (node.wanted, node.state) {
         (None | Some(WantedState::Ready), _)
@@ -127,7 +129,7 @@ fn percent(fraction: f64) -> String {
     format!("{:.0} %", fraction * 100.0)
 }
 
-/// For how long nothing has been heard of a node that is away.
+/// Formats the time since the last contact with a node, or `now` if it is connected.
 fn last_seen(node: &Node) -> String {
     match node.last_seen {
         Some(seen) if node.state == NodeState::NotConnected => format!("{} ago", output::age(seen)),
@@ -136,7 +138,7 @@ fn last_seen(node: &Node) -> String {
     }
 }
 
-/// The fields of a record, one per line. Empty ones are left out.
+/// Prints the non-empty fields of a record, one per line.
 pub(super) fn details(record: &impl Serialize) -> anyhow::Result<()> {
     let Value::Object(fields) = serde_json::to_value(record)? else { return output::json(record) };
     let fields = fields.iter().filter(|(_, value)| cell(value) != "-");
@@ -154,5 +156,5 @@ pub(super) fn details(record: &impl Serialize) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Fields with a time in Unix milliseconds.
+/// The fields that hold a timestamp in Unix milliseconds.
 const TIMES: [&str; 7] = ["since", "last_seen", "started", "installed", "created", "revoked", "last_used"];

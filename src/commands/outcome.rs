@@ -1,4 +1,4 @@
-//! `longshore outcome`: what became of a request whose reply was lost.
+//! `longshore outcome`: looks up the outcome of a request whose reply was lost.
 
 use super::Remote;
 use crate::args::outcome::Outcome;
@@ -10,7 +10,7 @@ pub(crate) async fn outcome(remote: &Remote, args: &Outcome) -> anyhow::Result<(
     let query = OutcomeQuery { boot: args.boot.clone() };
     let answer = remote.api.call(requests::OUTCOME, [&args.node, &args.id]).query(&query).await?;
     match (&answer.reply, &answer.reply_base64) {
-        // Parsed again so that the reply is indented too.
+        // Parse the JSON again, so that the embedded reply is indented too.
         _ if remote.format == Format::Json => return output::json(&ExactJson::parse(&serde_json::to_vec(&answer)?)?),
         (Some(reply), _) => return output::json(&ExactJson::parse(reply.get().as_bytes())?),
         (_, Some(base64)) => return output::json(base64),
@@ -19,7 +19,7 @@ pub(crate) async fn outcome(remote: &Remote, args: &Outcome) -> anyhow::Result<(
     let (outcome, meaning) = match answer.outcome {
         RequestState::Done => ("done", "it has no reply"),
         RequestState::Running => ("running", "the worker is still working on it"),
-        RequestState::NotDone => ("not done", "it never reached the worker, and is refused if it still arrives"),
+        RequestState::NotDone => ("not done", "it never reached the worker, and will be rejected if it still arrives"),
         RequestState::Unknown => {
             ("unknown", "the worker has no record of it; it may have restarted or evicted the result")
         }

@@ -1,4 +1,4 @@
-//! When a command that follows a stream connects again.
+//! The reconnect policy of commands that follow a stream.
 
 use super::Remote;
 use crate::error::Failed;
@@ -6,10 +6,9 @@ use std::time::{Duration, Instant};
 
 /// The API sends a keep-alive every 10 s, so a connection that is silent for this long is dead.
 pub(super) const SILENCE: Duration = Duration::from_secs(30);
-/// Time between attempts.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Retries for `--timeout` after a stream has broken. The first connection is not retried.
+/// The connection state of a stream. A lost stream is retried for `--timeout`; the first connection is not retried.
 #[derive(Default)]
 pub(super) enum Reconnect {
     #[default]
@@ -19,7 +18,7 @@ pub(super) enum Reconnect {
 }
 
 impl Reconnect {
-    /// Waits for the next attempt, or returns the error.
+    /// Waits before the next attempt. Returns the error instead if it is permanent or the retry period is over.
     pub(super) async fn after(&mut self, remote: &Remote, error: anyhow::Error) -> anyhow::Result<()> {
         if matches!(self, Self::Connected) {
             *self = Self::LostAt(Instant::now());

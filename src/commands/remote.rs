@@ -1,4 +1,4 @@
-//! What every command shares that asks the API.
+//! The state and helpers shared by all commands that call the API.
 
 use crate::args::{Globals, Reading};
 use crate::client;
@@ -6,19 +6,19 @@ use crate::error::Failed;
 use crate::output::{self, Format};
 use longshore_api::{Consistency, ReadQuery};
 
-/// The API and how its answers are printed.
+/// An API client and the output format for its responses.
 pub(crate) struct Remote {
     pub(crate) api: longshore_api::Client,
     pub(crate) format: Format,
 }
 
 impl Remote {
-    /// The API that the global options name.
+    /// Builds the client that the global options select.
     pub(crate) async fn new(globals: &Globals) -> anyhow::Result<Self> {
         Ok(Self { api: client::control(globals).await?, format: globals.format() })
     }
 
-    /// Awaits a read, and says when its answer may be stale or `--local` would help.
+    /// Awaits a read request. Notes that a `--local` result may be stale, and suggests `--local` if there is no quorum.
     pub(crate) async fn fetch<T>(
         &self,
         call: impl IntoFuture<Output = Result<T, longshore_api::Error>>,
@@ -26,7 +26,7 @@ impl Remote {
     ) -> anyhow::Result<T> {
         let answer = call.await.map_err(|error| advise_local(error.into()))?;
         if reading.local {
-            output::say("what this control node knows, which may be old:");
+            output::say("this control node's local state, which may be stale:");
         }
         Ok(answer)
     }
@@ -36,7 +36,7 @@ impl Remote {
         self.format == Format::Wide
     }
 
-    /// Prints a value as JSON if wanted, else as `table` does.
+    /// Prints a value as JSON with `-o json`, and otherwise with `table`.
     pub(crate) fn print<T: serde::Serialize>(
         &self,
         value: &T,
@@ -58,11 +58,14 @@ impl From<Reading> for ReadQuery {
     }
 }
 
-/// Says how to read without a majority, if that is what was missing.
+/// Adds a hint about `--local` if the API responded with a temporary error, such as a lost quorum.
 pub(super) fn advise_local(error: anyhow::Error) -> anyhow::Error {
-    let failed = Failed::of(&error).filter(|failed| failed.is_temporary() && failed.outcome().is_some());
-    let advised = failed.map(|failed| failed.with_advice("--local shows what this control node knows"));
-    advised.map_or(error, Into::into)
+    match Failed::of(&error) {
+        Some(failure) if failure.is_temporary() && failure.outcome().is_some() => {
+            failure.with_advice("--local reads this control node's local state").into()
+        }
+        _ => error,
+    }
 }
 
 #[cfg(test)]
@@ -72,10 +75,10 @@ mod tests {
     use longshore_wire::{Code, Failure};
 
     #[test]
-    fn without_a_majority_local_is_advised() {
-        let advised = |failed: Failed| advise_local(failed.into()).to_string();
+    fn no_quorum_error_suggests_local() {
+        let advised = |error: Failed| advise_local(error.into()).to_string();
         let no_quorum = Failed::from(Failure::new(Code::NoQuorum, "no leader"));
-        assert_eq!(advised(no_quorum), "no leader; --local shows what this control node knows");
-        assert_eq!(advised(Failed::new(Exit::Unreachable, "no answer")), "no answer");
+        assert_eq!(advised(no_quorum), "no leader; --local reads this control node's local state");
+        assert_eq!(advised(Failed::new(Exit::Unreachable, "no response")), "no response");
     }
 }

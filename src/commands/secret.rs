@@ -1,4 +1,4 @@
-//! `longshore secret`: values that only tasks can read, and the key that seals them.
+//! `longshore secret`: manages values that only tasks can read, and the key that seals them.
 
 use super::Remote;
 use super::flow::warn;
@@ -16,19 +16,19 @@ use std::fs::File;
 use std::io::{self, IsTerminal as _, Read, Write as _};
 use std::path::Path;
 
-/// Bytes that are read: more than the longest value takes in UTF-16 with CRLF.
+/// The maximum number of bytes read. It exceeds the size of the longest value in UTF-16 with CRLF line endings.
 const MAX_INPUT: u64 = 4 * MAX_VALUE as u64 + 16;
 
 pub(crate) async fn secret(remote: &Remote, args: Args) -> anyhow::Result<()> {
     match args {
         Args::Put { value, .. } if !value.is_empty() => {
-            Err(Failed::usage("give the value on standard input: other users can read arguments").into())
+            Err(Failed::usage("pass the value on standard input: other users can read arguments").into())
         }
         Args::Put { target, .. } => {
             let (path, scope) = parse(&target)?;
             let value = read_value().await?;
             if !value.contains('\n') && longshore_input::trim(&value) != value {
-                output::say("the value begins or ends with white space, which is kept");
+                output::say("the value begins or ends with whitespace, which is preserved");
             }
             remote.print(&remote.api.call(secrets::PUT, path).query(&scope).bytes(value).await?, print_stored)?;
             warn(undeclared(remote, path).await.as_deref());
@@ -53,7 +53,9 @@ pub(crate) async fn secret(remote: &Remote, args: Args) -> anyhow::Result<()> {
                 output::line(&match loaded.key_missing {
                     0 => "loaded the secret key".to_owned(),
                     count => {
-                        format!("loaded the secret key; {count} values need another one, see `longshore secret list`")
+                        format!(
+                            "loaded the secret key; {count} values need a different key, see `longshore secret list`"
+                        )
                     }
                 })
             })
@@ -61,7 +63,8 @@ pub(crate) async fn secret(remote: &Remote, args: Args) -> anyhow::Result<()> {
     }
 }
 
-/// A warning for what is probably a typing error. The value is stored by now, so a failed look-up is no failure.
+/// Returns a warning if the app does not declare the secret, which suggests a typo. The value is already stored, so a
+/// failed lookup is ignored.
 async fn undeclared(remote: &Remote, [app, name]: [&str; 2]) -> Option<String> {
     let newest = remote.api.call(apps::SHOW, [app]).await.ok()?;
     let declared: BTreeSet<&str> = newest.flows.values().flat_map(|flow| &flow.secrets).map(String::as_str).collect();
@@ -86,18 +89,21 @@ async fn read_value() -> anyhow::Result<String> {
     Ok(normalize(&bytes.context("cannot read the value from standard input")?).map_err(Failed::usage)?)
 }
 
-/// The value in a file, as `secret put` would read it.
+/// Reads a secret value from a file, normalized as for `secret put`.
 pub(crate) fn read_file(path: &Path) -> anyhow::Result<String> {
-    // The path is not shown: it may be the value itself, given by mistake.
-    let bytes = File::open(path).and_then(read).context("cannot read the file of a secret")?;
+    // The error omits the path, because the user may have passed the value itself by mistake.
+    let bytes = File::open(path).and_then(read).context("cannot read the secret's file")?;
     Ok(normalize(&bytes).map_err(Failed::usage)?)
 }
 
-/// Drops what editors and `echo` add. Text of several lines keeps its last line end, which PEM and SSH keys need.
+/// Strips the byte order mark and line endings that editors and `echo` add. A multi-line value keeps its final newline,
+/// which PEM and SSH keys need.
 fn normalize(bytes: &[u8]) -> Result<String, &'static str> {
     let text = longshore_input::decode(bytes).map(|text| text.replace("\r\n", "\n"));
-    let first = text.as_ref().ok().and_then(|text| text.split_once(['\r', '\n']));
-    let value = first.filter(|(_, rest)| rest.trim().is_empty()).map(|(line, _)| line).or(text.as_deref().ok());
+    let value = text.as_deref().ok().map(|text| match text.split_once(['\r', '\n']) {
+        Some((line, rest)) if rest.trim().is_empty() => line,
+        _ => text,
+    });
     check_value(value.map_or(bytes, str::as_bytes))?;
     Ok(value.unwrap_or_default().to_owned())
 }
@@ -117,13 +123,13 @@ async fn prompt() -> io::Result<Vec<u8>> {
     tcsetattr(io::stdin(), OptionalActions::Now, &silent)?;
     output::say("type the value and press Enter; it is not shown. For several lines, redirect a file:");
     let (sender, typed) = tokio::sync::oneshot::channel();
-    // Not a task of the runtime, which would wait for it after Ctrl-C.
+    // Use a plain thread: after Ctrl-C, the runtime would wait for a blocking task.
     std::thread::spawn(move || sender.send(io::stdin().lines().next().unwrap_or(Ok(String::new()))));
     let line = tokio::select! {
         line = typed => line.map_err(io::Error::other).flatten(),
         _ = interrupted.recv() => Err(io::ErrorKind::Interrupted.into()),
     };
-    // Discards further pasted lines, which the shell would run.
+    // Flushing discards any further pasted lines, which the shell would otherwise run.
     tcsetattr(io::stdin(), OptionalActions::Flush, &before)?;
     line.map(String::into_bytes)
 }
@@ -143,7 +149,7 @@ fn print_stored(stored: &SecretStored) -> anyhow::Result<()> {
         output::say("no worker matches yet: only labels from `longshore node label` or a join token count");
     }
     if stored.new_key {
-        output::say("snapshots do not hold the key of this secret; back it up once: longshore secret key save FILE");
+        output::say("snapshots do not contain the key of this secret; back it up once: longshore secret key save FILE");
     }
     Ok(())
 }
@@ -173,7 +179,7 @@ fn list(remote: &Remote, all: &[Secret]) -> anyhow::Result<()> {
 async fn save_key(remote: &Remote, file: &Path) -> anyhow::Result<()> {
     let mut out = OutputFile::create(file)?;
     let mut response = remote.api.call(secrets::SAVE_KEY, []).send().await?;
-    let late = "the download was cut off: no data within --timeout";
+    let late = "the download was interrupted: no data within --timeout";
     while let Some(piece) = tokio::time::timeout(remote.api.timeout(), response.chunk()).await.context(late)?? {
         out.file().write_all(&piece).with_context(|| format!("cannot write {}", file.display()))?;
     }
@@ -192,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_the_same_however_it_was_saved() {
+    fn normalize_strips_bom_and_trailing_newlines() {
         for saved in ["pw 1 ", "pw 1 \n", "pw 1 \r", "pw 1 \n  \n", "\u{feff}pw 1 \r\n\r\n"] {
             assert_eq!(normalize(saved.as_bytes()).unwrap(), "pw 1 ");
         }

@@ -1,4 +1,4 @@
-//! `longshore task`: what runs on the workers.
+//! `longshore task`: lists, inspects, restarts and stops tasks.
 
 pub(crate) mod logs;
 
@@ -40,7 +40,7 @@ async fn change(
     })
 }
 
-/// The partitions of a task: `5 (0-3,9)`.
+/// Formats a task's partitions as ranges: `0-3,9 (5 in all)`.
 pub(super) fn partitions(task: &Task) -> String {
     let numbers = &task.partitions;
     let ranges = numbers.chunk_by(|a, b| a + 1 == *b).map(|range| match range {
@@ -54,7 +54,7 @@ pub(super) fn partitions(task: &Task) -> String {
     }
 }
 
-/// The table of tasks. A reason is shown if there is one, because it explains why a task is not running.
+/// Prints a table of tasks. The REASON column appears if any task has one, because it explains why a task is not running.
 pub(super) fn table(remote: &Remote, tasks: &[Task]) -> anyhow::Result<()> {
     let reason = if tasks.iter().any(|task| !reasons(task).is_empty()) { "REASON" } else { "(REASON)" };
     let held = if tasks.iter().all(|task| task.partitions.is_empty()) { "(PARTITIONS)" } else { "PARTITIONS" };
@@ -82,7 +82,7 @@ fn reasons(task: &Task) -> Vec<&str> {
     task.reason.iter().chain(&task.data_note).map(String::as_str).collect()
 }
 
-/// The state. For a task that nobody can see now, also since when.
+/// Formats a task's state. For the state `unknown`, adds the time at which it began.
 fn state(task: &Task) -> String {
     match task.since {
         Some(since) if task.state == TaskState::Unknown => format!("unknown since {}", output::clock(since)),
@@ -90,14 +90,15 @@ fn state(task: &Task) -> String {
     }
 }
 
-/// How many tasks of an instance run, and what the others do: `3/5 running, 1 lost, 1 pending`.
+/// Summarizes the task states of an instance: `3/5 running, 1 lost, 1 pending`.
 pub(super) fn summary(instance: &Instance) -> String {
     let tasks = &instance.tasks;
     let mut others: BTreeMap<String, usize> = BTreeMap::new();
     for task in tasks.iter().filter(|task| task.state != TaskState::Running) {
         *others.entry(cell(&task.state)).or_default() += 1;
     }
-    let (running, mut all) = (tasks.len() - others.values().sum::<usize>(), tasks.len());
+    let running = tasks.len() - others.values().sum::<usize>();
+    let mut all = tasks.len();
     *others.entry("complete".to_owned()).or_default() += instance.completed;
     all += instance.completed;
     if instance.is_partitioned() {

@@ -9,7 +9,7 @@ use serde::Serialize;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// A join token is in the history of a shell soon, so it ends by itself.
+/// The default lifetime of a join token. It is short because the token ends up in shell histories.
 const JOIN_EXPIRES: Duration = Duration::from_secs(24 * 3600);
 
 pub(crate) async fn token(remote: &Remote, args: Token) -> anyhow::Result<()> {
@@ -78,7 +78,7 @@ async fn create(remote: &Remote, args: &Create) -> anyhow::Result<()> {
         ));
         if made.uris.iter().flatten().any(|uri| is_loopback(uri)) {
             output::say(
-                "This cluster is only known by an address of this machine. Other machines need another one there.",
+                "The command contains a loopback address. On other machines, replace it with an address that they can reach.",
             );
         }
         return output::line(&command);
@@ -92,7 +92,7 @@ async fn create(remote: &Remote, args: &Create) -> anyhow::Result<()> {
     output::line(&made.token)
 }
 
-/// What makes a new machine a worker.
+/// Builds the command that joins a new machine to the cluster as a worker.
 fn join_command(made: &TokenCreated) -> String {
     let uris: String = made.uris.iter().flatten().map(|uri| format!(" '{uri}'")).collect();
     format!("longshore join{uris} --token {}", made.token)

@@ -1,4 +1,4 @@
-//! `longshore topic`.
+//! `longshore topic`: manages topics and consumer groups, and reads and appends records.
 
 mod append;
 
@@ -51,14 +51,14 @@ pub(crate) async fn topic(remote: &Remote, command: Topic) -> anyhow::Result<()>
 }
 
 async fn update(remote: &Remote, topic: String, keep: String) -> anyhow::Result<()> {
-    // Offsets without a record: appends in the meantime do not change their number.
+    // Count the offsets that have no record. Concurrent appends do not change that number.
     let gone =
         |topic: &topics::Topic| topic.offsets.iter().map(|each| u128::from(each.end - each.records)).sum::<u128>();
     let before = remote.api.call(topics::SHOW, [&topic]).await?;
     let done = remote.api.call(topics::SET_RETENTION, [&topic]).body(&Retention { keep }).await?;
     remote.print(&done, |_| output::line(&format!("changed the retention of topic '{topic}'")))?;
     output::say(&match remote.api.call(topics::SHOW, [&topic]).await {
-        // The leader expires records a moment later.
+        // The leader applies age-based retention asynchronously, so the count is not known yet.
         Ok(after) if humantime::parse_duration(&after.summary.keep).is_ok() => {
             format!(
                 "of its {} records, those older than {} are being dropped",
@@ -66,9 +66,13 @@ async fn update(remote: &Remote, topic: String, keep: String) -> anyhow::Result<
             )
         }
         Ok(after) => {
-            format!("records dropped: {}, kept: {}", gone(&after).saturating_sub(gone(&before)), after.summary.records)
+            format!(
+                "records dropped: {}, retained: {}",
+                gone(&after).saturating_sub(gone(&before)),
+                after.summary.records
+            )
         }
-        Err(error) => format!("cannot tell how many records were dropped: {error}"),
+        Err(error) => format!("cannot determine how many records were dropped: {error}"),
     });
     Ok(())
 }

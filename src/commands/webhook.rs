@@ -1,4 +1,4 @@
-//! `longshore webhook`: where the cluster posts its events.
+//! `longshore webhook`: manages the URLs to which the cluster posts its events.
 
 use super::Remote;
 use crate::args::webhook::Webhook as Args;
@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use longshore_api::webhooks::{self, NewWebhook, Webhook};
 use std::io::{self, IsTerminal as _, Read as _};
 
-/// Bytes read from standard input: more than the longest URL in UTF-16.
+/// The maximum number of bytes read from standard input. It exceeds the size of the longest URL in UTF-16.
 const MAX_INPUT: u64 = 12 * 1024;
 
 pub(crate) async fn webhook(remote: &Remote, args: Args) -> anyhow::Result<()> {
@@ -30,9 +30,11 @@ pub(crate) async fn webhook(remote: &Remote, args: Args) -> anyhow::Result<()> {
         }
         Args::Test { name } => {
             let tested = remote.api.call(webhooks::TEST, [&name]).await?;
-            remote.print(&tested, |tested| match tested.delivered {
-                true => output::line(&format!("delivered a test message to '{name}' (HTTP {})", cell(&tested.status))),
-                false => Ok(()),
+            remote.print(&tested, |tested| {
+                if !tested.delivered {
+                    return Ok(());
+                }
+                output::line(&format!("delivered a test message to '{name}' (HTTP {})", cell(&tested.status)))
             })?;
             let Some(error) = tested.error else { return Ok(()) };
             Err(Failed::new(Exit::Failed, format!("the test of webhook '{name}' failed: {}", plain(&error))).into())

@@ -3,7 +3,7 @@
 use super::CONTEXT;
 use longshore_api::{ConnectError, ConnectErrorKind as Kind};
 
-/// The message for a failure to connect, if a certificate caused it. Addresses that failed for the same reason are grouped.
+/// Builds the message for a connection failure that a certificate caused. Groups addresses that failed for the same reason.
 pub(super) fn explain(errors: &[ConnectError]) -> Option<String> {
     let advice = advice(errors)?;
     let mut groups: Vec<(Vec<&str>, String)> = Vec::new();
@@ -23,10 +23,10 @@ fn reason(error: &ConnectError) -> String {
     match error.kind {
         Kind::UntrustedCertificate => "the certificate is not trusted".to_owned(),
         Kind::CertificateNameMismatch => unwrap_names(&error.message),
-        Kind::CaCertificate => "the control node shows a CA certificate".to_owned(),
+        Kind::CaCertificate => "the control node presents a CA certificate".to_owned(),
         Kind::CertificateExpired => "the certificate has expired".to_owned(),
         Kind::CertificateNotYetValid => "the certificate is not valid yet".to_owned(),
-        Kind::InvalidCertificate => format!("the certificate is not acceptable ({})", error.message),
+        Kind::InvalidCertificate => format!("the certificate is invalid ({})", error.message),
         Kind::NotHttp | Kind::EmptyTrustStore | Kind::Other => error.message.clone(),
     }
 }

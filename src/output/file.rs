@@ -1,7 +1,7 @@
-//! A file that a command writes under a name that the user gave.
+//! Writes a command's output to a path that the user gave.
 //!
-//! Nothing reaches that name before the content is complete. A regular file is replaced atomically, also behind symbolic
-//! links. A device or a pipe is written to, never replaced.
+//! Nothing is written to that path until the content is complete. A regular file is replaced atomically, following
+//! symbolic links. A device or a pipe is written to, never replaced.
 
 use anyhow::Context as _;
 use longshore_archive::UNFINISHED;
@@ -13,7 +13,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 
-/// As many symbolic links as Linux follows.
+/// The maximum number of symbolic links to follow, as in Linux.
 const MAX_LINKS: usize = 40;
 
 /// An output file. Dropped without [`OutputFile::commit`], it leaves the destination untouched.
@@ -24,7 +24,7 @@ pub(crate) struct OutputFile {
 }
 
 enum Destination {
-    /// A regular file with links resolved, and what is there now.
+    /// The path of a regular file with links resolved, and the metadata of the existing file, if any.
     File(PathBuf, Option<Box<Metadata>>),
     /// A device, a pipe or an inherited descriptor.
     Stream,
@@ -43,12 +43,12 @@ impl OutputFile {
         Ok(Self { name: name.to_owned(), destination, temporary })
     }
 
-    /// Takes the content.
+    /// Returns the temporary file to write the content to.
     pub(crate) fn file(&mut self) -> &mut File {
         self.temporary.as_file_mut()
     }
 
-    /// Where the content is until it is committed.
+    /// Returns the path of the temporary file.
     pub(crate) fn temporary(&self) -> &Path {
         self.temporary.path()
     }
@@ -58,7 +58,7 @@ impl OutputFile {
         matches!(self.destination, Destination::Stdout)
     }
 
-    /// The destination with links resolved, if it is a regular file.
+    /// Returns the destination with links resolved, if it is a regular file.
     pub(crate) fn regular_path(&self) -> Option<&Path> {
         match &self.destination {
             Destination::File(path, _) => Some(path),
@@ -66,7 +66,7 @@ impl OutputFile {
         }
     }
 
-    /// The permissions of the regular file that will be replaced.
+    /// Returns the permissions of the regular file that will be replaced.
     pub(crate) fn existing_mode(&self) -> Option<u32> {
         match &self.destination {
             Destination::File(_, Some(old)) => Some(old.mode() & 0o777),
@@ -74,7 +74,7 @@ impl OutputFile {
         }
     }
 
-    /// Delivers the content. A regular file gets the permissions `mode`, and is synced.
+    /// Moves or copies the content to the destination. A regular file gets the permissions `mode`, and is synced.
     pub(crate) fn commit(self, mode: u32) -> anyhow::Result<()> {
         let failed = format!("cannot write {}", self.name.display());
         self.deliver(mode).context(failed)
@@ -92,7 +92,7 @@ impl OutputFile {
             }
             Destination::File(path, old) => {
                 if let Some(old) = old {
-                    // Only root may give a file away.
+                    // Preserve the file owner if possible. Only root may change it.
                     let _ = fchown(&*file, Some(old.uid()), Some(old.gid()));
                 }
                 file.set_permissions(Permissions::from_mode(mode))?;
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_stays_and_its_target_changes_only_on_commit() {
+    fn symlink_is_preserved_and_its_target_changes_only_on_commit() {
         let dir = tempfile::tempdir().unwrap();
         let link = dir.path().join("link");
         symlink("target", &link).unwrap();
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pipe_is_written_to() {
+    fn pipe_is_written_to_and_not_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let pipe = dir.path().join("pipe");
         mkfifoat(CWD, &pipe, Mode::RWXU).unwrap();

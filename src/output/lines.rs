@@ -1,11 +1,11 @@
-//! Joins lines that arrive in pieces, from many sources at once.
+//! Reassembles lines from chunks that arrive interleaved from many sources.
 
 use std::collections::BTreeMap;
 
-/// Bytes of all unfinished lines together. Beyond that a line is printed in parts.
+/// The maximum total size of all incomplete lines. Beyond it, a line is printed in parts.
 const MAX_BYTES: usize = 64 * 1024 * 1024;
 
-/// The unfinished line of each source.
+/// Buffers the incomplete line of each source.
 #[derive(Default)]
 pub(crate) struct PartialLines<K> {
     lines: BTreeMap<K, Vec<u8>>,
@@ -13,7 +13,7 @@ pub(crate) struct PartialLines<K> {
 }
 
 impl<K: Ord + Clone> PartialLines<K> {
-    /// Adds a piece, and returns the lines that it completes.
+    /// Adds a chunk, and returns the lines that it completes.
     pub(crate) fn push(&mut self, source: &K, piece: &[u8]) -> Vec<u8> {
         let complete = match piece.iter().rposition(|byte| *byte == b'\n') {
             _ if self.bytes + piece.len() > MAX_BYTES => piece.len(),
@@ -30,14 +30,14 @@ impl<K: Ord + Clone> PartialLines<K> {
         lines
     }
 
-    /// Takes a source's unfinished line, which may be empty.
+    /// Takes a source's incomplete line, which may be empty.
     pub(crate) fn take(&mut self, source: &K) -> Vec<u8> {
         let line = self.lines.remove(source).unwrap_or_default();
         self.bytes -= line.len();
         line
     }
 
-    /// All unfinished lines.
+    /// Returns all incomplete lines.
     pub(crate) fn into_rest(self) -> impl Iterator<Item = (K, Vec<u8>)> {
         self.lines.into_iter()
     }
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn interleaved_pieces_are_joined_by_source() {
+    fn interleaved_chunks_are_joined_by_source() {
         let mut lines = PartialLines::default();
         let pieces = [(1, "a"), (2, "x"), (1, "b\nc\nd"), (2, ""), (2, "y\n")];
         let seen = pieces.map(|(source, piece)| String::from_utf8(lines.push(&source, piece.as_bytes())).unwrap());
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endless_line_is_given_out_when_the_budget_is_used() {
+    fn incomplete_line_is_flushed_when_the_buffer_is_full() {
         let mut lines = PartialLines { bytes: MAX_BYTES - 3, ..PartialLines::default() };
         assert_eq!(lines.push(&1, b"ab"), b"");
         assert_eq!(lines.push(&1, b"cd"), b"abcd");

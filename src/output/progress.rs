@@ -1,16 +1,16 @@
-//! A progress line on a terminal; elsewhere nothing.
+//! A progress bar on standard error. It is drawn only on a terminal.
 
 use super::{plain, size};
 use std::io::{IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
-/// Time between two updates of the line.
+/// The minimum time between two redraws.
 const PACE: Duration = Duration::from_millis(100);
 
-/// Characters of the bar.
+/// The width of the bar in characters.
 const BAR: usize = 20;
 
-/// The progress of a transfer.
+/// A progress bar for a transfer. Dropping it clears the line.
 pub(crate) struct Progress {
     what: String,
     total: u64,
@@ -20,7 +20,7 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// A transfer of `total` bytes.
+    /// Creates a progress bar for a transfer of `total` bytes.
     pub(crate) fn new(what: impl Into<String>, total: u64) -> Self {
         Self { what: plain(&what.into()), total, done: 0, drawn: None, terminal: std::io::stderr().is_terminal() }
     }
@@ -30,7 +30,7 @@ impl Progress {
         self.set(self.done + bytes);
     }
 
-    /// Says how many bytes are transferred.
+    /// Sets the number of transferred bytes, and redraws the bar if that is due.
     pub(crate) fn set(&mut self, done: u64) {
         self.done = done;
         let due = self.drawn.is_none_or(|drawn| drawn.elapsed() > PACE);
@@ -38,7 +38,8 @@ impl Progress {
             self.drawn = Some(Instant::now());
             let percent = (self.done * 100).checked_div(self.total).unwrap_or(100);
             let bar = "=".repeat(BAR * percent.min(100) as usize / 100);
-            let (what, total) = (&self.what, size(self.total));
+            let what = &self.what;
+            let total = size(self.total);
             drop(write!(std::io::stderr().lock(), "\r\x1b[K{what} [{bar:<BAR$}] {percent} % of {total}"));
         }
     }

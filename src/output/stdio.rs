@@ -1,4 +1,4 @@
-//! Standard input and output as one connection.
+//! Standard input and output as one bidirectional stream.
 
 use std::fs::File;
 use std::io;
@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, Stdin, Stdout, stdin, stdout};
 
-/// Both, as the caller of a `ProxyCommand` has them.
+/// Reads from standard input and writes to standard output, as an SSH `ProxyCommand` must.
 pub(crate) struct Stdio {
     input: Stdin,
     output: Stdout,
@@ -33,7 +33,7 @@ impl AsyncWrite for Stdio {
         Pin::new(&mut self.output).poll_flush(cx)
     }
 
-    /// Closes the output: only so the reader sees its end while this program runs on.
+    /// Closes standard output by redirecting it to `/dev/null`, so that the reader sees EOF while this process still runs.
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.output).poll_flush(cx))?;
         let nothing = File::options().write(true).open("/dev/null")?;

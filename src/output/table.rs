@@ -1,4 +1,4 @@
-//! Tables with aligned columns. On a terminal, states have colours.
+//! Tables with aligned columns. On a terminal, states are coloured.
 
 use super::{line, plain, styled};
 use clap::builder::styling::AnsiColor;
@@ -6,13 +6,14 @@ use serde::Serialize;
 use serde_json::Value;
 use std::io::IsTerminal as _;
 
-/// Widest column that is aligned, in characters. A longer cell moves the rest of its line.
+/// The maximum column width in characters. A longer cell shifts the rest of its row.
 const MAX_WIDTH: usize = 128;
 
-/// Columns with states.
+/// The columns that contain states, and are therefore coloured.
 const COLOURED: [&str; 3] = ["STATE", "ALIVE", "TASKS"];
-/// Words that mean that something does not work, that it may not or not yet, and that it does.
+/// Words that indicate a failure.
 const RED: [&str; 4] = ["not_connected", "lost", "failed", "no"];
+/// Words that indicate an uncertain, transitional or inactive state.
 const YELLOW: [&str; 11] = [
     "unknown",
     "pending",
@@ -26,9 +27,10 @@ const YELLOW: [&str; 11] = [
     "wanted",
     "without",
 ];
+/// Words that indicate a healthy state.
 const GREEN: [&str; 3] = ["ready", "running", "yes"];
 
-/// A table: a heading and rows. Some columns are shown only with `-o wide`.
+/// A table with a header row. Some columns are shown only with `-o wide`.
 pub(crate) struct Table {
     columns: Vec<Column>,
     rows: Vec<Vec<String>>,
@@ -41,7 +43,7 @@ struct Column {
 }
 
 impl Table {
-    /// A table with these columns. A name in parentheses is shown only with `-o wide`.
+    /// Creates a table. A column whose name is in parentheses is shown only if `wide` is set.
     pub(crate) fn new(names: &[&'static str], wide: bool) -> Self {
         let column = |name: &&'static str| match name.strip_prefix('(').and_then(|name| name.strip_suffix(')')) {
             Some(name) => Column { name, wide: true },
@@ -50,13 +52,13 @@ impl Table {
         Self { columns: names.iter().map(column).collect(), rows: Vec::new(), wide }
     }
 
-    /// Adds a row: a cell for each column, also for those that are not shown.
+    /// Adds a row. It must have a cell for every column, including hidden ones.
     pub(crate) fn row(&mut self, cells: Vec<String>) {
-        debug_assert_eq!(cells.len(), self.columns.len(), "a cell for each column");
+        debug_assert_eq!(cells.len(), self.columns.len(), "a row must have one cell per column");
         self.rows.push(cells.iter().map(|cell| plain(cell)).collect());
     }
 
-    /// Prints it; without rows, only the heading.
+    /// Prints the table. The header is printed even if there are no rows.
     pub(crate) fn print(&self) -> anyhow::Result<()> {
         let heading: Vec<String> = self.columns.iter().map(|column| column.name.to_owned()).collect();
         let widths: Vec<usize> = (0..self.columns.len()).map(|at| self.width(&heading, at)).collect();
@@ -65,7 +67,7 @@ impl Table {
         self.rows.iter().try_for_each(|row| styled((self.render(row, &widths, coloured) + "\n").as_bytes()))
     }
 
-    /// Prints the rows without the heading, each after `indent`.
+    /// Prints the rows without the header, each prefixed with `indent`.
     pub(crate) fn print_rows(&self, indent: &str) -> anyhow::Result<()> {
         let heading = vec![String::new(); self.columns.len()];
         let widths: Vec<usize> = (0..self.columns.len()).map(|at| self.width(&heading, at)).collect();
@@ -80,19 +82,20 @@ impl Table {
     fn render(&self, row: &[String], widths: &[usize], coloured: bool) -> String {
         let shown = self.columns.iter().zip(row).zip(widths).filter(|((column, _), _)| self.wide || !column.wide);
         let padded: Vec<String> = shown
-            .map(|((column, cell), width)| match colour(cell).filter(|_| coloured && COLOURED.contains(&column.name)) {
-                Some(colour) => {
-                    let (style, blanks) = (colour.on_default(), width.saturating_sub(cell.chars().count()));
-                    format!("{style}{cell}{style:#}{:blanks$}", "")
+            .map(|((column, cell), width)| match colour(cell) {
+                Some(colour) if coloured && COLOURED.contains(&column.name) => {
+                    let style = colour.on_default();
+                    let padding = width.saturating_sub(cell.chars().count());
+                    format!("{style}{cell}{style:#}{:padding$}", "")
                 }
-                None => format!("{cell:<width$}"),
+                _ => format!("{cell:<width$}"),
             })
             .collect();
         padded.join("  ").trim_end().to_owned()
     }
 }
 
-/// The colour of a state: that of its worst word.
+/// Returns the colour for a state, which its most severe word determines.
 fn colour(cell: &str) -> Option<AnsiColor> {
     let has = |words: &[&str]| cell.split([' ', ',']).any(|word| words.contains(&word));
     [(&RED[..], AnsiColor::Red), (&YELLOW, AnsiColor::Yellow), (&GREEN, AnsiColor::Green)]
@@ -100,7 +103,7 @@ fn colour(cell: &str) -> Option<AnsiColor> {
         .find_map(|(words, colour)| has(words).then_some(colour))
 }
 
-/// A value as a cell: text without quotes, `-` for a missing or empty value.
+/// Formats a value as a table cell: strings without quotes, and `-` for a missing or empty value.
 pub(crate) fn cell(value: &(impl Serialize + ?Sized)) -> String {
     match serde_json::to_value(value).unwrap_or_default() {
         Value::Null => "-".to_owned(),
@@ -119,14 +122,14 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn cells() {
+    fn cell_joins_arrays_and_shows_empty_values_as_a_dash() {
         assert_eq!(cell(&json!(["a", 1])), "a,1");
         assert_eq!(cell(&json!("")), "-");
         assert_eq!(cell(&Value::Null), "-");
     }
 
     #[test]
-    fn odd_text_is_printed_without_a_panic_or_an_escape() {
+    fn unusual_text_is_rendered_without_panics_or_escape_sequences() {
         let mut table = Table::new(&["NAME", "MESSAGE", "AGE"], false);
         for odd in ["", "x\n\u{1b}[2J\u{9b}2Jy", "\u{202e}txet", "宽字符 👩‍👩‍👧", &"é".repeat(70_000)] {
             table.row(vec!["a".to_owned(), odd.to_owned(), "1s".to_owned()]);
@@ -143,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn wide_columns_are_dropped() {
+    fn wide_columns_are_hidden_by_default() {
         let mut table = Table::new(&["NAME", "(ID)", "AGE"], false);
         table.row(vec!["a\u{1b}b".to_owned(), "7".to_owned(), cell(&Value::Null)]);
         let widths = [4, 2, 3];
@@ -151,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_works_is_green() {
+    fn only_healthy_states_are_green() {
         for (cell, expected) in [
             ("ready", Some(AnsiColor::Green)),
             ("3/3 running", Some(AnsiColor::Green)),

@@ -1,18 +1,18 @@
-//! Sizes, durations and times as people write them.
+//! Formats sizes, durations and timestamps for people.
 
 use std::time::{Duration, SystemTime};
 
-/// Bytes with a unit.
+/// Formats a byte count with a binary unit, such as `1.5 KiB`.
 pub(crate) fn size(bytes: u64) -> String {
     const UNITS: [(&str, u64); 3] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
     match UNITS.iter().find(|(_, factor)| bytes >= *factor) {
-        // Tenths in whole numbers: sizes need no more.
+        // One truncated decimal is precise enough, and needs only integer arithmetic.
         Some((unit, factor)) => format!("{}.{} {unit}", bytes / factor, bytes % factor * 10 / factor),
         None => format!("{bytes} B"),
     }
 }
 
-/// A duration in its two largest units: `250ms`, `5s`, `2m 5s`, `3days 4h`.
+/// Formats a duration with its two largest units: `250ms`, `5s`, `2m 5s`, `3days 4h`.
 pub(crate) fn duration(time: Duration) -> String {
     let step = match time.as_secs() {
         0 => 1,
@@ -24,21 +24,21 @@ pub(crate) fn duration(time: Duration) -> String {
     text.to_string().split(' ').take(2).collect::<Vec<_>>().join(" ")
 }
 
-/// Unix milliseconds as a date and time.
+/// Formats Unix milliseconds as an RFC 3339 timestamp.
 pub(crate) fn time(millis: u64) -> String {
-    /// The end of the year 9999. `humantime` panics at later times, and a worker may report any.
+    /// The end of the year 9999. `humantime` panics on later times, and a worker may report any value.
     const LAST: u64 = 253_402_300_799_000;
     humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + Duration::from_millis(millis.min(LAST))).to_string()
 }
 
-/// Unix milliseconds as a time of day.
+/// Formats Unix milliseconds as a UTC time of day.
 pub(crate) fn clock(millis: u64) -> String {
     let time = time(millis);
     let clock = time.split('T').nth(1).unwrap_or_default().trim_end_matches('Z');
     format!("{clock} UTC")
 }
 
-/// How long ago a time in Unix milliseconds was.
+/// Formats the time that has elapsed since a timestamp in Unix milliseconds.
 pub(crate) fn age(millis: u64) -> String {
     let then = SystemTime::UNIX_EPOCH + Duration::from_millis(millis);
     duration(Duration::from_secs(then.elapsed().unwrap_or_default().as_secs()))
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn any_time_can_be_shown() {
+    fn extreme_timestamps_are_formatted_without_panics() {
         assert_eq!([0, u64::MAX].map(time), ["1970-01-01T00:00:00Z", "9999-12-31T23:59:59Z"]);
         assert_eq!((age(u64::MAX).as_str(), clock(61_000).as_str()), ("0s", "00:01:01 UTC"));
     }

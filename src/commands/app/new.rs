@@ -1,4 +1,4 @@
-//! `longshore app new`: writes one of the examples under a new name.
+//! `longshore app new`: creates an app from one of the built-in examples.
 
 use crate::args::app::{New, Template};
 use crate::error::{Exit, Failed};
@@ -12,10 +12,10 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-/// A directory of `examples`, built into the program.
+/// An app from the `examples` directory, embedded in the binary.
 struct Example {
     name: &'static str,
-    /// Paths and contents.
+    /// The relative path and content of each file.
     files: &'static [(&'static str, &'static str)],
 }
 
@@ -42,7 +42,9 @@ fn example(template: Template) -> Example {
 }
 
 pub(super) fn new(args: &New, format: Format) -> anyhow::Result<()> {
-    let (example, app, dir) = (example(args.template), app_name(&args.dir)?, args.dir.display());
+    let example = example(args.template);
+    let app = app_name(&args.dir)?;
+    let dir = args.dir.display();
     if fs::read_dir(&args.dir).is_ok_and(|entries| entries.flatten().any(|entry| entry.file_name() != ".git")) {
         return Err(Failed::new(Exit::Conflict, format!("{dir} is not empty; name a new directory")).into());
     }
@@ -61,13 +63,13 @@ pub(super) fn new(args: &New, format: Format) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The directory's name, with only the characters that an app's name may have.
+/// Derives a valid app name from the directory's name.
 fn app_name(dir: &Path) -> anyhow::Result<String> {
     let name = std::path::absolute(dir)?.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     let name = name.replace(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_', "-");
     let name = name.trim_matches(['-', '_']);
     check_name("app", name).map_err(|why| Failed::usage(format!("{why}; name another directory")))?;
-    // These are taken by the workers' built-in services.
+    // These names are reserved for the workers' built-in request handlers.
     Ok(if [service::ECHO, service::NODE].contains(&name) { format!("{name}-app") } else { name.to_owned() })
 }
 

@@ -1,4 +1,4 @@
-//! The apps of a file: packs each once, checks the flows against them, and finds or deploys their versions.
+//! The apps that an apply file refers to: packs each once, validates the flows, and finds or deploys the versions.
 
 use super::file::{File, Flow};
 use crate::commands::app::{pack_into, upload};
@@ -17,11 +17,12 @@ use std::io::BufReader;
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
-/// The archives, and what each instance wants of its own.
+/// The archives of an apply file, and the resolved flow of each instance.
 pub(crate) struct Apps {
-    /// Holds the archives of directories.
+    /// Temporary storage for the archives that were packed from directories.
     folder: TempDir,
     pub(super) archives: Vec<Archive>,
+    /// Keyed by instance name.
     pub(super) wanted: BTreeMap<String, Wanted>,
 }
 
@@ -30,11 +31,11 @@ pub(super) struct Archive {
     path: PathBuf,
     pub(super) manifest: Manifest,
     pub(super) sha256: String,
-    /// The versions in the cluster that are this archive.
+    /// The deployed versions of the app that have the same SHA-256 as this archive.
     pub(super) versions: BTreeSet<u32>,
 }
 
-/// What of a flow depends on its app.
+/// The settings of an instance that were resolved against its app's manifest.
 pub(super) struct Wanted {
     /// Index in [`Apps::archives`].
     pub(super) archive: usize,
@@ -44,21 +45,27 @@ pub(super) struct Wanted {
 }
 
 impl Apps {
-    /// Blocks.
+    /// Packs the file's apps and resolves its flows. Performs blocking IO.
     pub(super) fn pack(file: &File) -> anyhow::Result<Self> {
-        let folder = tempfile::tempdir().context("cannot make a temporary directory")?;
-        let (mut apps, mut known) = (Self { folder, archives: Vec::new(), wanted: BTreeMap::new() }, BTreeMap::new());
+        let folder = tempfile::tempdir().context("cannot create a temporary directory")?;
+        let mut apps = Self { folder, archives: Vec::new(), wanted: BTreeMap::new() };
+        let mut index_by_path = BTreeMap::new();
         for (name, flow) in &file.flows {
-            let (source, at) = (flow.app.get_ref(), flow.app.span().start);
-            let unreadable = |error| file.wrong(at, &format!("cannot read {}: {error}", source.display()));
-            let archive = *known.entry(source.canonicalize().map_err(unreadable)?).or_insert(apps.archives.len());
+            let source = flow.app.get_ref();
+            let offset = flow.app.span().start;
+            let read_error = |error| file.wrong(offset, &format!("cannot read {}: {error}", source.display()));
+            let canonical_path = source.canonicalize().map_err(read_error)?;
+            let archive = *index_by_path.entry(canonical_path).or_insert(apps.archives.len());
             if archive == apps.archives.len() {
                 let packed = Archive::read(source, apps.folder.path().join(archive.to_string()));
-                apps.archives.push(packed.map_err(|error| file.wrong(at, &format!("{error:#}")))?);
+                apps.archives.push(packed.map_err(|error| file.wrong(offset, &format!("{error:#}")))?);
             }
             let declared = declared(file, flow, &apps.archives[archive].manifest)?.clone();
-            let (args, when_lost) = (arguments(file, flow, &declared)?, when_lost(file, flow, &declared)?);
-            if let Some(lease) = flow.lease.as_ref().filter(|_| when_lost == WhenLost::Wait) {
+            let args = arguments(file, flow, &declared)?;
+            let when_lost = when_lost(file, flow, &declared)?;
+            if let Some(lease) = &flow.lease
+                && when_lost == WhenLost::Wait
+            {
                 let why = "tasks on all workers, with when_lost = \"wait\" or with pinned data have no lease";
                 return Err(file.wrong(lease.span().start, why).into());
             }
@@ -71,13 +78,15 @@ impl Apps {
         self.archives[archive].manifest.name.clone()
     }
 
-    /// The app's name and the flow of each instance.
+    /// Returns the app name and the flow declaration of each instance.
     pub(crate) fn flows(&self) -> impl Iterator<Item = (&str, &app::Flow)> {
         self.wanted.values().map(|wanted| (self.archives[wanted.archive].manifest.name.as_str(), &wanted.declared))
     }
 
+    /// Looks up which deployed versions are identical to each archive.
     pub(super) async fn find_versions(&mut self, client: &Client) -> anyhow::Result<()> {
-        let deployed: BTreeSet<String> = client.call(apps::LIST, []).await?.into_iter().map(|each| each.app).collect();
+        let deployed: BTreeSet<String> =
+            client.call(apps::LIST, []).await?.into_iter().map(|summary| summary.app).collect();
         for archive in self.archives.iter_mut().filter(|archive| deployed.contains(&archive.manifest.name)) {
             let versions = client.call(apps::SHOW, [&archive.manifest.name]).await?.versions.into_iter();
             archive.versions = versions.filter(|each| each.sha256 == archive.sha256).map(|each| each.version).collect();
@@ -85,7 +94,7 @@ impl Apps {
         Ok(())
     }
 
-    /// Deploys these archives. Returns the newest version of every archive.
+    /// Deploys the archives whose indexes are in `new`. Returns the newest version of every archive, by index.
     pub(super) async fn deploy(&self, client: &Client, new: &[usize]) -> anyhow::Result<BTreeMap<usize, u32>> {
         let known = self.archives.iter().enumerate().filter_map(|(index, each)| Some((index, *each.versions.last()?)));
         let mut versions: BTreeMap<usize, u32> = known.collect();
@@ -99,7 +108,7 @@ impl Apps {
 }
 
 impl Archive {
-    /// A directory is packed into `spare`.
+    /// Reads the manifest of an archive file, or packs a directory into `spare`.
     fn read(source: &Path, spare: PathBuf) -> anyhow::Result<Self> {
         let (path, manifest, digest) = if source.is_dir() {
             let report = pack_into(source, None, &mut fs::File::create(&spare).context("cannot write the archive")?)?;
@@ -137,7 +146,7 @@ fn arguments(file: &File, flow: &Flow, declared: &app::Flow) -> Result<BTreeMap<
         let wrong = |why: String| file.wrong(given.span().start, &why);
         let unknown = || wrong(format!("the flow has no such argument; it takes {}", names(&declared.args)));
         let value = match (declared.args.get(name).ok_or_else(unknown)?, given.get_ref()) {
-            // As with `--arg`, so that 1.10 does not become 1.1.
+            // Use the source text, as `--arg` does, so that 1.10 does not become 1.1.
             (Value::String(_), toml::Value::Integer(_) | toml::Value::Float(_) | toml::Value::Boolean(_)) => {
                 file.source(given).into()
             }
@@ -152,7 +161,8 @@ fn arguments(file: &File, flow: &Flow, declared: &app::Flow) -> Result<BTreeMap<
 }
 
 fn when_lost(file: &File, flow: &Flow, declared: &app::Flow) -> Result<WhenLost, Failed> {
-    let (on, is_pinned) = (flow.on.get_ref(), declared.data == DataPolicy::Pinned);
+    let on = flow.on.get_ref();
+    let is_pinned = declared.data == DataPolicy::Pinned;
     if is_pinned && on.is_partitioned() {
         return Err(
             file.wrong(flow.on.span().start, "the flow has data = \"pinned\", but partitions move between workers")

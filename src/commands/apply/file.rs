@@ -1,4 +1,4 @@
-//! Reads the file of `apply`, and checks all that needs neither the apps nor the cluster.
+//! Parses an apply file, and performs all validation that needs neither the apps nor the cluster.
 
 use crate::args;
 use crate::error::Failed;
@@ -15,10 +15,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use toml::{Spanned, Value};
 
-/// Among several TOML files in a directory, this is the one.
+/// The file that is used if a directory has several TOML files, or is an app.
 const USUAL_NAME: &str = "apply.toml";
 
-/// The checked content. Values keep their places, for messages.
+/// A validated apply file. Values carry their source spans for error messages.
 #[derive(Debug)]
 pub(crate) struct File {
     path: PathBuf,
@@ -28,11 +28,12 @@ pub(crate) struct File {
     pub(crate) topics: BTreeMap<String, Topic>,
 }
 
-/// `[flows.INSTANCE]`
+/// A `[flows.INSTANCE]` table.
 #[derive(Debug)]
 pub(crate) struct Flow {
+    /// The byte offset of the table's name in the file.
     pub(super) at: usize,
-    /// Relative to the working directory.
+    /// The app's directory or archive, relative to the working directory.
     pub(super) app: Spanned<PathBuf>,
     pub(super) flow: Spanned<String>,
     pub(super) on: Spanned<PlacementSpec>,
@@ -42,11 +43,11 @@ pub(crate) struct Flow {
     pub(super) args: BTreeMap<String, Spanned<Value>>,
 }
 
-/// `[topics.NAME]`
+/// A `[topics.NAME]` table.
 #[derive(Debug)]
 pub(crate) struct Topic {
     pub(super) partitions: Option<Spanned<u32>>,
-    /// As the API writes it.
+    /// The retention, normalized to the API's format.
     pub(super) keep: Option<String>,
 }
 
@@ -82,13 +83,15 @@ struct RawTopic {
 }
 
 impl File {
-    /// The file that a path names: itself, or the one in a directory that is no app.
+    /// Resolves a path to an apply file. In a directory, that is the only TOML file, or else `apply.toml`. In an app's
+    /// directory, only `apply.toml` counts.
     pub(crate) fn find(path: &Path) -> Option<PathBuf> {
         if !path.is_dir() {
             return Some(path.to_owned());
         }
         let entries = path.read_dir().ok()?.filter_map(|entry| Some(entry.ok()?.path()));
-        let mut files: Vec<PathBuf> = entries.filter(|file| file.extension().is_some_and(|it| it == "toml")).collect();
+        let mut files: Vec<PathBuf> =
+            entries.filter(|file| file.extension().is_some_and(|ext| ext == "toml")).collect();
         let is_app = ["app.toml", "main.troy"].iter().any(|name| path.join(name).exists());
         if files.len() > 1 || is_app {
             files.retain(|file| file.ends_with(USUAL_NAME));
@@ -132,18 +135,22 @@ impl File {
         Ok(file)
     }
 
-    /// File, line and key of this byte, to begin a message.
+    /// Formats the file name, line and TOML key at a byte offset, as a prefix for messages.
     pub(super) fn place(&self, at: usize) -> String {
         let line = 1 + self.text.bytes().take(at).filter(|byte| *byte == b'\n').count();
-        let key = toml_key_at(&self.text, at).filter(|_| at > 0).map(|key| format!(": {key}")).unwrap_or_default();
+        let key = match toml_key_at(&self.text, at) {
+            Some(key) if at > 0 => format!(": {key}"),
+            _ => String::new(),
+        };
         output::plain(&format!("{}, line {line}{key}", self.path.display()))
     }
 
+    /// Builds a usage error that points to a byte offset in the file.
     pub(super) fn wrong(&self, at: usize, why: &str) -> Failed {
         Failed::usage(format!("{}: {}", self.place(at), output::plain(why)))
     }
 
-    /// A value as it was typed.
+    /// Returns the source text of a value.
     pub(super) fn source<T>(&self, value: &Spanned<T>) -> &str {
         self.text.get(value.span()).unwrap_or_default()
     }
@@ -162,13 +169,13 @@ impl File {
         let default = |text: &str| Spanned::new(at..at, text.to_owned());
         let app = raw.app.ok_or_else(|| self.wrong(at, "app is missing; write for example app = \"./web\""))?;
         let app = self.check(app, |app| match app.as_str() {
-            "" => Err("it is empty; name a directory or an archive".to_owned()),
+            "" => Err("the path is empty; name a directory or an archive".to_owned()),
             _ => Ok(self.path.with_file_name("").join(app)),
         })?;
         let when_lost = |text: String| match text.as_str() {
             "replace" => Ok(WhenLost::Replace),
             "wait" => Ok(WhenLost::Wait),
-            _ => Err("write \"replace\" or \"wait\"".to_owned()),
+            _ => Err("expected \"replace\" or \"wait\"".to_owned()),
         };
         Ok(Flow {
             at,
@@ -185,14 +192,16 @@ impl File {
     fn topic(&self, raw: RawTopic) -> Result<Topic, Failed> {
         let partitions = |count: i64| match u32::try_from(count) {
             Ok(count @ 1..=MAX_PARTITIONS) => Ok(count),
-            _ => Err(format!("a topic has 1 to {MAX_PARTITIONS} partitions")),
+            _ => Err(format!("a topic must have 1 to {MAX_PARTITIONS} partitions")),
         };
         let keep = |value| match parse_keep(&text_or_number(value)?) {
             Ok(Keep::Records(0) | Keep::Bytes(0) | Keep::AgeMs(0)) => {
                 Err("0 would drop every record; use \"all\" for no limit".to_owned())
             }
             Ok(keep) => Ok(format_keep("", keep)),
-            Err(_) => Err("write an age (7d), a size (1GiB), a number of records, \"consumed\" or \"all\"".to_owned()),
+            Err(_) => {
+                Err("expected an age (7d), a size (1GiB), a number of records, \"consumed\" or \"all\"".to_owned())
+            }
         };
         Ok(Topic {
             partitions: raw.partitions.map(|count| self.check(count, partitions)).transpose()?,
@@ -202,7 +211,7 @@ impl File {
 }
 
 impl Flow {
-    /// The topic whose partitions its tasks share.
+    /// Returns the topic whose partitions are distributed over the flow's tasks, if any.
     pub(super) fn topic(&self) -> Option<&str> {
         self.on.get_ref().topic()
     }
@@ -212,7 +221,7 @@ fn text_or_number(value: Value) -> Result<String, String> {
     match value {
         Value::String(text) => Ok(text),
         Value::Integer(number) => Ok(number.to_string()),
-        other => Err(format!("expected a text in quotes or a whole number, found {}", other.type_str())),
+        other => Err(format!("expected a string or an integer, found {}", other.type_str())),
     }
 }
 
@@ -222,7 +231,7 @@ fn on(value: Value) -> Result<PlacementSpec, String> {
 
 fn selector(text: &str) -> Result<String, String> {
     if text.trim().is_empty() {
-        return Err("the selector is empty; for all workers leave the line out".to_owned());
+        return Err("the selector is empty; omit it to select all workers".to_owned());
     }
     let text = args::selector(text)?;
     Selector::parse_for_flow(&text).map(|_| text).map_err(|failure| failure.message)
@@ -237,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_written_as_the_api_writes_them() {
+    fn values_are_normalized_to_the_api_format() {
         let text = "[flows.web]\r\napp = 'web'\r\non = 3\r\nwhere = 'a=b&&c'\r\nargs.deep.x = 1\r\n[topics.t]\r\nkeep = '48h'\r\n";
         let file = parse(text).unwrap();
         let web = &file.flows["web"];
@@ -251,18 +260,18 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_named_with_its_line() {
+    fn errors_name_the_line_and_key() {
         for (more, expected) in [
             ("wher = 'a'", "line 4: flows.web.wher: unknown key; did you mean 'where'?"),
             ("where = ''", "line 4: flows.web.where: the selector is empty"),
             ("where = 'state=ready'", "line 4: flows.web.where: the selector"),
             ("on = 0", "line 4: flows.web.on: '0'"),
-            ("on = 1.5", "line 4: flows.web.on: expected a text"),
+            ("on = 1.5", "line 4: flows.web.on: expected a string"),
             ("app = 'again'", "line 4: duplicate key"),
             ("[flows.Big]\napp = 'x'", "line 4: flows.Big: instance 'Big'"),
             ("[flows.db]", "line 4: flows.db: app is missing"),
             ("[topics.events]", "line 4: topics.events: this topic is built in"),
-            ("[topics.t]\npartitions = 0", "line 5: topics.t.partitions: a topic has"),
+            ("[topics.t]\npartitions = 0", "line 5: topics.t.partitions: a topic must have"),
             ("[topics.t]\nkeep = 0", "line 5: topics.t.keep: 0 would drop"),
         ] {
             let error = parse(&format!("name = 'n'\n[flows.web]\napp = 'web'\n{more}\n")).unwrap_err();

@@ -1,4 +1,4 @@
-//! The difference between a file and the cluster, and the requests that remove it. It only reads.
+//! Compares an apply file with the cluster, and builds the requests that reconcile them. Planning changes nothing.
 
 use super::apps::{Apps, Wanted};
 use super::file::{File, Flow};
@@ -8,9 +8,7 @@ use crate::error::{Exit, Failed};
 use crate::output;
 use longshore_api::Client;
 use longshore_api::apps::DataPolicy;
-use longshore_api::instances::{
-    self, Instance, InstanceState, Placement, RolloutState, Specification, StartFlow, UpdateInstance,
-};
+use longshore_api::instances::{self, Instance, InstanceState, Placement, Specification, StartFlow, UpdateInstance};
 use longshore_api::secrets;
 use longshore_api::topics::{self, NewTopic, TopicSummary};
 use longshore_control::PlacementSpec;
@@ -24,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct Plan {
     pub(super) report: Report,
     pub(super) warnings: Vec<String>,
-    /// Indexes of archives.
+    /// The indexes of the archives to deploy.
     pub(super) deploy: Vec<usize>,
     pub(super) topics: Vec<TopicStep>,
     pub(super) prune: Vec<String>,
@@ -36,20 +34,20 @@ pub(super) enum TopicStep {
     Keep(String, String),
 }
 
-/// A request without a version gets the newest one of its archive.
+/// The action for one instance. A request without a version gets the newest version of its archive.
 pub(super) enum FlowStep {
     Keep(Box<Instance>),
     Start { archive: usize, flow: String, request: StartFlow },
     Update { archive: usize, name: String, request: UpdateInstance },
 }
 
-/// What is printed.
+/// The plan as it is printed.
 #[derive(Default, Serialize)]
 pub(super) struct Report {
     name: Option<String>,
     dry_run: bool,
     changes: Vec<Change>,
-    /// Instances and topics.
+    /// The number of instances and topics that already match the file.
     unchanged: usize,
 }
 
@@ -61,7 +59,7 @@ struct Change {
     fields: Vec<Field>,
 }
 
-/// `null` is a value that is not set.
+/// A changed field. `null` means that the value is unset.
 #[derive(Serialize)]
 struct Field {
     field: String,
@@ -69,7 +67,7 @@ struct Field {
     to: Value,
 }
 
-/// One flow of the file.
+/// One flow of the apply file, with everything that is needed to plan it.
 struct Entry<'a> {
     file: &'a File,
     apps: &'a Apps,
@@ -82,9 +80,10 @@ impl Plan {
     pub(super) async fn make(client: &Client, file: &File, apps: &Apps, args: &Apply) -> anyhow::Result<Self> {
         let report = Report { name: file.name.clone(), dry_run: args.dry_run, ..Report::default() };
         let mut plan = Self { report, ..Self::default() };
-        let (topics, instances) = (client.call(topics::LIST, []).await?, client.call(instances::LIST, []).await?);
-        let live = instances.into_iter().filter(|each| each.wanted != InstanceState::Stopped);
-        let mut live: BTreeMap<String, Instance> = live.map(|each| (each.instance.clone(), each)).collect();
+        let topics = client.call(topics::LIST, []).await?;
+        let instances = client.call(instances::LIST, []).await?;
+        let live = instances.into_iter().filter(|instance| instance.wanted != InstanceState::Stopped);
+        let mut live: BTreeMap<String, Instance> = live.map(|instance| (instance.instance.clone(), instance)).collect();
         for (index, archive) in apps.archives.iter().enumerate().filter(|(_, archive)| archive.versions.is_empty()) {
             plan.deploy.push(index);
             plan.note("deploy", "app", &archive.manifest.name, vec![field("sha256", Value::Null, &archive.sha256)]);
@@ -99,9 +98,8 @@ impl Plan {
                 None => plan.start(&entry)?,
             }
         }
-        for name in
-            live.into_values().filter(|each| each.owner.is_some() && each.owner == file.name).map(|it| it.instance)
-        {
+        let owned = live.into_values().filter(|instance| instance.owner.is_some() && instance.owner == file.name);
+        for name in owned.map(|instance| instance.instance) {
             if args.prune {
                 plan.note("stop", "instance", &name, Vec::new());
                 plan.prune.push(name);
@@ -118,8 +116,9 @@ impl Plan {
 
     fn compare_topics(&mut self, file: &File, existing: &[TopicSummary]) -> Result<(), Failed> {
         for (name, topic) in &file.topics {
-            let (partitions, keep) = (topic.partitions.as_ref(), topic.keep.clone());
-            let Some(found) = existing.iter().find(|each| each.name == *name) else {
+            let partitions = topic.partitions.as_ref();
+            let keep = topic.keep.clone();
+            let Some(found) = existing.iter().find(|summary| summary.name == *name) else {
                 let new = NewTopic { partitions: partitions.map(|count| *count.get_ref()), keep };
                 let fields = [field("partitions", Value::Null, new.partitions), field("keep", Value::Null, &new.keep)];
                 self.note("create", "topic", name, differing(fields));
@@ -134,7 +133,7 @@ impl Plan {
                 Some(keep) => {
                     self.note("update", "topic", name, vec![field("keep", &found.keep, &keep)]);
                     self.warnings.push(format!(
-                        "changing the retention of topic '{name}' from {} to {keep} may drop records for good; it has {}",
+                        "changing the retention of topic '{name}' from {} to {keep} may permanently drop records; it has {} records",
                         found.keep, found.records
                     ));
                     self.topics.push(TopicStep::Keep(name.clone(), keep));
@@ -147,8 +146,9 @@ impl Plan {
 
     fn check_topics(&mut self, entry: &Entry, existing: &[TopicSummary]) -> Result<(), Failed> {
         let Entry { file, name, flow, wanted, .. } = *entry;
-        let is_missing =
-            |topic: &&String| !file.topics.contains_key(*topic) && existing.iter().all(|it| it.name != **topic);
+        let is_missing = |topic: &&String| {
+            !file.topics.contains_key(*topic) && existing.iter().all(|summary| summary.name != **topic)
+        };
         for topic in wanted.declared.topics.iter().filter(is_missing) {
             let why = format!("the topic '{topic}' does not exist; add [topics.{topic}]");
             if flow.topic() == Some(topic) {
@@ -159,12 +159,13 @@ impl Plan {
         Ok(())
     }
 
-    /// Only a warning: the values of sites may be put later.
+    /// Warns about declared secrets without a value. This is not an error: per-site values may be stored later.
     async fn check_secrets(&mut self, client: &Client, apps: &Apps) -> anyhow::Result<()> {
         let declared = apps.flows().flat_map(|(app, flow)| flow.secrets.iter().map(move |name| (app, name.as_str())));
-        let (declared, stored): (BTreeSet<_>, _) = (declared.collect(), client.call(secrets::LIST, []).await?);
+        let declared: BTreeSet<_> = declared.collect();
+        let stored = client.call(secrets::LIST, []).await?;
         for (app, name) in declared {
-            if !stored.iter().any(|each| each.app == app && each.name == name) {
+            if !stored.iter().any(|secret| secret.app == app && secret.name == name) {
                 let advice = format!("its tasks wait for `longshore secret put {app}/{name}`");
                 self.warnings.push(format!("the secret {app}/{name} has no value; {advice}"));
             }
@@ -212,7 +213,7 @@ impl Plan {
         let base = instance.base_specification().ok_or_else(unknown)?;
         let (on, selector) = entry.placement(client, base).await?;
         let versions = &apps.archives[wanted.archive].versions;
-        let version = [base.version, instance.version].into_iter().find(|each| versions.contains(each));
+        let version = [base.version, instance.version].into_iter().find(|version| versions.contains(version));
         let mut fields = vec![
             field("version", base.version, version.or(versions.last().copied()).map_or(json!("new"), Value::from)),
             field("on", &base.on, &on),
@@ -226,9 +227,10 @@ impl Plan {
             fields.push(field("rollout", "failed", "running"));
         }
         if fields.is_empty() {
-            match instance.upgrade.as_ref().filter(|last| last.state == RolloutState::Running) {
-                Some(_) => self.note("wait", "instance", name, fields),
-                None => self.report.unchanged += 1,
+            if rollout::running(&instance).is_some() {
+                self.note("wait", "instance", name, fields);
+            } else {
+                self.report.unchanged += 1;
             }
             self.flows.push(FlowStep::Keep(Box::new(instance)));
             return Ok(());
@@ -252,7 +254,7 @@ impl Plan {
 }
 
 impl Entry<'_> {
-    /// Refuses what no rollout can change. Stopping the instance means an outage, so that is left to the operator.
+    /// Rejects changes that a rollout cannot make. Stopping the instance causes an outage, so that is left to the operator.
     fn check_updatable(&self, instance: &Instance) -> Result<(), Failed> {
         let Self { file, apps, name, flow, wanted } = *self;
         let is_pinned = wanted.declared.data == longshore_wire::data::DataPolicy::Pinned;
@@ -272,10 +274,11 @@ impl Entry<'_> {
             _ if is_pinned != (instance.data == Some(DataPolicy::Pinned)) && !is_everywhere => {
                 (flow.app.span().start, "cannot add or remove data = \"pinned\" while it runs".to_owned())
             }
-            // Also towards `wait`: the instance would keep its length, and use it again after a change back.
+            // This also applies when changing to `wait`: the instance would retain its lease length, and use it again
+            // after a change back to `replace`.
             _ if lease.term_ms() != has_lease_ms => {
                 let at = flow.lease.as_ref().map_or(flow.at, |lease| lease.span().start);
-                (at, "cannot get another lease while it runs".to_owned())
+                (at, "cannot change its lease while it runs".to_owned())
             }
             _ => return Ok(()),
         };
@@ -283,9 +286,10 @@ impl Entry<'_> {
         Err(conflict(file, at, &format!("the instance {why}; {advice}")))
     }
 
-    /// `on` and `where` as the cluster would store them. If they change, the cluster checks now that the tasks can move.
+    /// Returns `on` and `where` as the cluster would store them. If they change, a dry run checks that the tasks can move.
     async fn placement(&self, client: &Client, base: &Specification) -> anyhow::Result<(String, String)> {
-        let (on, selector) = (&self.flow.on, &self.flow.selector);
+        let on = &self.flow.on;
+        let selector = &self.flow.selector;
         let is_same_count = on.get_ref().is_single_task() && matches!(base.on.as_str(), "one" | "1");
         let count = if is_same_count { base.on.clone() } else { on.get_ref().to_string() };
         if (&count, selector.get_ref(), self.wanted.when_lost) == (&base.on, &base.selector, base.when_lost) {
@@ -301,7 +305,7 @@ impl Entry<'_> {
         let at = if count == base.on { selector.span().start } else { on.span().start };
         let planned = client.call(instances::UPDATE, [self.name]).body(&request).await;
         let planned = planned.map_err(|error| anyhow::Error::from(error).context(self.file.place(at)))?;
-        Ok((count, planned.base_specification().map_or(selector.get_ref(), |it| &it.selector).clone()))
+        Ok((count, planned.base_specification().map_or(selector.get_ref(), |spec| &spec.selector).clone()))
     }
 }
 

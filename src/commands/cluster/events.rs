@@ -1,4 +1,4 @@
-//! `longshore cluster events`: nodes that join, leave or change.
+//! `longshore cluster events`: streams membership changes.
 
 use crate::args::cluster::Events as Args;
 use crate::commands::Remote;
@@ -12,14 +12,17 @@ use std::collections::BTreeMap;
 pub(super) async fn events(remote: &Remote, args: &Args) -> anyhow::Result<()> {
     let query = MembershipQuery { after: args.after.clone(), follow: args.no_follow.then_some(false) };
     let mut response = remote.api.call(events::MEMBERSHIP, []).query(&query).send().await?;
-    let (mut names, mut advice) = (Names::default(), String::new());
+    let mut names = Names::default();
+    let mut advice = String::new();
     while !output::is_closed() {
         let Event { name, id, data } = match response.next().await {
             Ok(Some(event)) => event,
             Ok(None) if args.no_follow => break,
             Err(error) if error.kind() == ErrorKind::Protocol => return Err(error.into()),
             _ => {
-                return Err(Failed::new(Exit::Unreachable, format!("the connection to the API is lost{advice}")).into());
+                return Err(
+                    Failed::new(Exit::Unreachable, format!("the connection to the API was lost{advice}")).into()
+                );
             }
         };
         advice = format!("; continue with --after {id}");
@@ -83,8 +86,9 @@ impl Names {
         }
     }
 
-    fn node(&mut self, node: &Member, role: Option<&str>) -> String {
-        let Member { id, name, short_id, generation, state, owner, .. } = node;
+    /// Formats a node, and records its name for later events.
+    fn node(&mut self, member: &Member, role: Option<&str>) -> String {
+        let Member { id, name, short_id, generation, state, owner, .. } = member;
         self.0.insert(id.clone(), name.clone());
         let owner = owner.as_ref().map(|owner| format!(" at {}", self.name(Some(owner)))).unwrap_or_default();
         let role = role.map(|role| format!(" {role}")).unwrap_or_default();

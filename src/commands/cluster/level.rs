@@ -10,9 +10,9 @@ use serde::Serialize;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The key's value, for an operator who finds it in a list.
+/// The value of the hold key. It explains the key to an operator who finds it in a listing.
 const NOTE: &str = "set by `longshore cluster level --hold`";
-/// Time for the control nodes to register their levels after a release, so that the next command can use new features.
+/// How long `--release` waits for the feature level to rise, so that the next command can use the new features.
 const RISE: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(200);
 
@@ -42,13 +42,14 @@ pub(super) async fn level(remote: &Remote, args: &Level) -> anyhow::Result<()> {
     remote.print(&shown, |_| output::line(&format!("feature level {}", output::plain(&describe(&status)))))
 }
 
-/// The status of release 0.1.0 does not tell, so the key is read. A local read works without a quorum.
+/// Whether the feature level is held. Release 0.1.0 omits this from its status, so the hold key is read as well. The
+/// read is local, so it works without a quorum.
 pub(super) async fn is_held(remote: &Remote, status: &ClusterStatus) -> bool {
     let key = remote.api.call(kv::GET, [HOLD_KEY]).query(&ReadQuery { consistency: Consistency::Local });
     status.level_held || (status.feature_level <= FLEET && key.send().await.is_ok())
 }
 
-/// The level in a cluster's status, and what keeps it from rising.
+/// Describes the cluster's feature level, and what prevents it from rising.
 pub(super) fn describe(status: &ClusterStatus) -> String {
     let level = cell(&status.feature_level);
     match cell(&status.held_back_by).as_str() {
@@ -58,6 +59,7 @@ pub(super) fn describe(status: &ClusterStatus) -> String {
     }
 }
 
+/// Maps success to `true` and a `NotFound` error to `false`.
 fn exists<T>(result: Result<T, Error>) -> Result<bool, Error> {
     match result {
         Err(error) if error.code() == Code::NotFound => Ok(false),

@@ -1,4 +1,4 @@
-//! `longshore data`: the data directories of apps on workers.
+//! `longshore data`: lists, removes and restores the data directories of apps on workers.
 
 use super::{Answers, Targets, name};
 use crate::args::data::{Change, Data};
@@ -82,14 +82,17 @@ async fn change(
 ) -> anyhow::Result<()> {
     let targets = Targets::new(remote, &args.picked, &args.nodes);
     let Targets { selector, nodes, batch, timeout } = targets.clone();
-    let (instance, app) = (args.instance.clone(), args.app.clone());
+    let instance = args.instance.clone();
+    let app = args.app.clone();
     let request = DataSelection { selector, nodes, batch, timeout, instance, app, copy: args.copy };
-    let (instance, mut found) = (output::plain(&args.instance), false);
+    let instance = output::plain(&args.instance);
+    let mut found = false;
     Answers::open(remote, remote.api.call(route, []).body(&request))
         .await?
         .print(&targets, |line, summary| {
             summary.add(&line.result);
-            let (node, copies) = (name(&line.result), line.data.as_deref().unwrap_or_default());
+            let node = name(&line.result);
+            let copies = line.data.as_deref().unwrap_or_default();
             let updated = line.placement_updated == Some(true);
             found |= updated || !copies.is_empty();
             match remote.format {
@@ -115,7 +118,7 @@ fn which(copy: Option<u64>) -> String {
     copy.map(|id| format!(" (copy {id})")).unwrap_or_default()
 }
 
-/// Warns if some of these nodes delete unused data by their timers.
+/// Warns if any of these nodes runs a release that deletes unused data on a timer.
 pub(crate) fn warn_of_expiry(nodes: &[Node]) {
     warn(expiry_warning(nodes.iter().map(|node| (&*node.name, &*node.version))).as_deref());
 }

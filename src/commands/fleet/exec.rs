@@ -1,4 +1,4 @@
-//! `longshore exec`: runs a program on workers.
+//! `longshore exec`: runs a command on workers.
 
 mod input;
 
@@ -10,7 +10,7 @@ use longshore_api::requests::{self, ExecLine};
 use serde::Serialize;
 use std::collections::HashMap;
 
-/// Most bytes of an output that `-o json` shows of one worker.
+/// The maximum number of bytes that `-o json` captures per worker and output stream.
 const MAX_OUTPUT: usize = 1024 * 1024;
 
 pub(crate) async fn exec(remote: &Remote, args: &Exec) -> anyhow::Result<()> {
@@ -31,7 +31,7 @@ pub(crate) async fn exec(remote: &Remote, args: &Exec) -> anyhow::Result<()> {
     }
 }
 
-/// Prints each line when it is complete, behind the worker's name.
+/// Prints each output line as soon as it is complete, prefixed with the worker's name.
 async fn print_lines(answers: Answers<'_, ExecLine>, targets: &Targets) -> anyhow::Result<()> {
     let mut partial = PartialLines::default();
     let result = answers
@@ -42,7 +42,7 @@ async fn print_lines(answers: Answers<'_, ExecLine>, targets: &Targets) -> anyho
             }
             [("stdout", line.stdout_bytes()), ("stderr", line.stderr_bytes())].into_iter().try_for_each(
                 |(stream, bytes)| {
-                    // Two workers may have the same name.
+                    // The key includes the node id, because two workers may have the same name.
                     let source = (name(&line.result), stream, line.result.node.clone());
                     let lines = if is_end { partial.take(&source) } else { partial.push(&source, &bytes) };
                     write(&source.0, stream, &lines)
@@ -61,7 +61,7 @@ fn write(name: &str, stream: &str, lines: &[u8]) -> anyhow::Result<()> {
             out.extend_from_slice(labelled(name, text).as_bytes());
             continue;
         }
-        // In an unknown encoding, only ASCII's control characters can be recognized.
+        // The encoding is unknown, so only ASCII control characters can be recognized.
         let line = line.strip_suffix(b"\r\n").or(line.strip_suffix(b"\n")).unwrap_or(line);
         let safe = line.iter().map(|&byte| if byte.is_ascii_control() && byte != b'\t' { b' ' } else { byte });
         out.extend(format!("{name} | ").bytes().chain(safe).chain(*b"\n"));
@@ -74,7 +74,7 @@ fn write(name: &str, stream: &str, lines: &[u8]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Prints one line for each worker: its result, with all that the program wrote.
+/// Prints one JSON line per worker, with its result and the command's captured output.
 async fn print_json(answers: Answers<'_, ExecLine>, targets: &Targets) -> anyhow::Result<()> {
     let mut written: HashMap<String, [Captured; 2]> = HashMap::new();
     answers
@@ -102,7 +102,7 @@ struct Finished {
     truncated: bool,
 }
 
-/// The beginning of one output.
+/// The first [`MAX_OUTPUT`] bytes, at most, of one output stream.
 #[derive(Default)]
 struct Captured {
     bytes: Vec<u8>,

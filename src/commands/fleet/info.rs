@@ -1,4 +1,4 @@
-//! `longshore node info`: what the machines of workers are, and how much of them is in use now.
+//! `longshore node info`: the hardware, operating system and current resource usage of workers.
 
 use super::{Answers, Targets, name};
 use crate::args::fleet::Picked;
@@ -22,8 +22,9 @@ pub(crate) async fn info(remote: &Remote, picked: &Picked, nodes: &[String]) -> 
                 return output::json_line(&line);
             }
             if let Some(reply) = line.reply {
-                let (name, machine) = (name(&result), serde_json::from_str(reply.get()));
-                let machine = machine.with_context(|| format!("cannot read the reply of {name}; -o json shows it"))?;
+                let name = name(&result);
+                let machine = serde_json::from_str(reply.get())
+                    .with_context(|| format!("cannot parse the reply from {name}; use -o json to see it"))?;
                 machines.push((name, machine));
             }
             Ok(())
@@ -59,7 +60,7 @@ fn table(remote: &Remote, machines: &[(String, MachineInfo)]) -> anyhow::Result<
     table.print()
 }
 
-/// One machine, a fact per line.
+/// Prints one machine, one field per line.
 fn details(name: &str, machine: &MachineInfo) -> anyhow::Result<()> {
     let load: Vec<String> = machine.load.iter().map(cell).collect();
     let mut facts = vec![
@@ -83,7 +84,7 @@ fn uptime(machine: &MachineInfo) -> String {
     machine.uptime_s.map_or_else(|| "-".to_owned(), |up| output::duration(Duration::from_secs(up)))
 }
 
-/// How much is in use: `1.2 GiB of 7.7 GiB (15 %)`.
+/// Formats the usage of memory or a disk: `1.2 GiB of 7.7 GiB (15 %)`.
 fn used(&Space { total, available }: &Space) -> String {
     let used = total.saturating_sub(available);
     let percent = (u128::from(used) * 100).checked_div(u128::from(total)).unwrap_or_default();
@@ -95,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_in_use_is_said_in_parts() {
+    fn usage_shows_used_total_and_percentage() {
         assert_eq!(used(&Space { total: 4 << 30, available: 3 << 30 }), "1.0 GiB of 4.0 GiB (25 %)");
         assert_eq!(used(&Space { total: 0, available: 9 }), "0 B of 0 B (0 %)");
         assert_eq!(cell(&MachineInfo::default().memory.as_ref().map(used)), "-");

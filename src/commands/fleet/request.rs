@@ -1,4 +1,4 @@
-//! `longshore request`: asks an app, or a built-in service, on workers.
+//! `longshore request`: sends a request to an app or a built-in handler on workers.
 
 use super::{Answers, Targets, labelled, name};
 use crate::args::fleet::{Question, Request};
@@ -12,7 +12,7 @@ use longshore_wire::json::ExactJson;
 use serde_json::value::{RawValue, to_raw_value};
 use tokio::io::AsyncReadExt as _;
 
-/// Bytes that the API refuses. More need not be read.
+/// The maximum number of bytes read from standard input. The API rejects a body of this size anyway.
 const TOO_LONG: u64 = 2 * 1024 * 1024;
 
 pub(crate) async fn request(remote: &Remote, args: &Request) -> anyhow::Result<()> {
@@ -22,8 +22,13 @@ pub(crate) async fn request(remote: &Remote, args: &Request) -> anyhow::Result<(
     let Targets { selector, nodes, batch, timeout } = targets.clone();
     let mut request =
         FleetRequest { selector, nodes, batch, timeout, task: args.task.clone(), ..FleetRequest::default() };
-    (request.app, request.name) =
-        app.split_once('/').map_or((app.into(), None), |(app, name)| (app.into(), Some(name.into())));
+    match app.split_once('/') {
+        Some((app, name)) => {
+            request.app = app.into();
+            request.name = Some(name.into());
+        }
+        None => request.app = app.into(),
+    }
     let body = match body {
         Some("-") => {
             let mut bytes = Vec::new();
@@ -52,10 +57,12 @@ pub(crate) async fn request(remote: &Remote, args: &Request) -> anyhow::Result<(
         .await
 }
 
-/// Prints a reply as it came; a text ends its line.
+/// Prints a reply without a prefix. A text reply is terminated with a newline.
 fn print_reply(line: &RequestResult) -> anyhow::Result<()> {
     match (&line.reply_base64, serde_json::from_str::<String>(json(line))) {
-        (Some(bytes), _) => output::raw(&BASE64_STANDARD.decode(bytes).context("the API's answer is not base64")?),
+        (Some(bytes), _) => {
+            output::raw(&BASE64_STANDARD.decode(bytes).context("the reply in the API response is not valid base64")?)
+        }
         (None, Ok(text)) => {
             let end = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
             output::raw(format!("{text}{end}").as_bytes())
@@ -64,7 +71,7 @@ fn print_reply(line: &RequestResult) -> anyhow::Result<()> {
     }
 }
 
-/// A reply in one or more lines.
+/// Formats a reply as text, which may span several lines.
 fn text(line: &RequestResult) -> String {
     match &line.reply_base64 {
         Some(bytes) => format!("base64: {bytes}"),

@@ -1,4 +1,4 @@
-//! `longshore file send`: uploads a file once, and has workers write it.
+//! `longshore file send`: uploads a file once, and has the workers download and write it.
 
 use super::summary::Summary;
 use super::{Answers, MARGIN, Received, Targets, labelled, name, upload};
@@ -16,9 +16,13 @@ pub(crate) async fn send(remote: &Remote, args: &SendFile) -> anyhow::Result<()>
     let shown = args.local.display();
     let local = File::open(&args.local).with_context(|| format!("cannot read {shown}"))?;
     let about = local.metadata().with_context(|| format!("cannot read {shown}"))?;
-    let name = args.local.file_name().and_then(|name| name.to_str()).filter(|_| about.is_file());
-    let name = name
-        .ok_or_else(|| Failed::usage(format!("{shown} is not a file; pack a directory first, for example with tar")))?;
+    let name = match args.local.file_name().and_then(|name| name.to_str()) {
+        Some(name) if about.is_file() => name,
+        _ => {
+            let message = format!("{shown} is not a file; pack a directory first, for example with tar");
+            return Err(Failed::usage(message).into());
+        }
+    };
     let size = about.len();
     let targets = Targets::new(remote, &args.picked, &args.nodes);
     let Targets { selector, nodes, batch, timeout } = targets.clone();
@@ -39,8 +43,10 @@ pub(crate) async fn send(remote: &Remote, args: &SendFile) -> anyhow::Result<()>
         return Ok(());
     }
     let uploaded = upload(remote, local, size, &shown).await?;
-    (request.sha256, request.holder) = (Some(uploaded.sha256), Some(uploaded.holder));
-    (request.rate, request.total_rate) = (args.limit_rate, args.limit_total);
+    request.sha256 = Some(uploaded.sha256);
+    request.holder = Some(uploaded.holder);
+    request.rate = args.limit_rate;
+    request.total_rate = args.limit_total;
     deliver(remote, &request, &targets, format!("sending {shown}")).await
 }
 
@@ -48,21 +54,22 @@ async fn open<'a>(remote: &'a Remote, request: &files::SendFile) -> anyhow::Resu
     Answers::open(remote, remote.api.call(files::SEND, []).body(request)).await
 }
 
-/// Asks the workers before anything is uploaded in vain. When none would take the file, says why and fails.
+/// Checks before the upload that at least one worker would accept the file. If none would, prints why and fails.
 async fn would_take(remote: &Remote, request: &mut files::SendFile) -> anyhow::Result<bool> {
     let mut answers = match open(remote, request).await {
-        // Release 0.1.0 knows neither `keep_mode` nor `owner`.
+        // Release 0.1.0 supports neither `keep_mode` nor `owner`.
         Err(error) if error.downcast_ref().is_some_and(legacy::is_unknown_field) => {
             anyhow::ensure!(request.owner.is_none(), "this control node does not support --owner; upgrade it");
             output::say(
-                "warning: this control node cannot keep the mode of a replaced file; upgrade it, or use --mode",
+                "warning: this control node cannot preserve the mode of a replaced file; upgrade it, or use --mode",
             );
             request.keep_mode = false;
             open(remote, request).await?
         }
         answers => answers?,
     };
-    let (mut summary, mut refusals) = (Summary::new(answers.total), Vec::new());
+    let mut summary = Summary::new(answers.total);
+    let mut refusals = Vec::new();
     while let Some(line) = answers.next().await? {
         if line.result.error.is_none() {
             return Ok(true);
@@ -77,11 +84,13 @@ async fn would_take(remote: &Remote, request: &mut files::SendFile) -> anyhow::R
 }
 
 async fn deliver(remote: &Remote, request: &files::SendFile, targets: &Targets, what: String) -> anyhow::Result<()> {
-    let (mut answers, size) = (open(remote, request).await?, request.size);
-    // A worker that is cut off has the whole timeout to come back, and says nothing meanwhile.
+    let mut answers = open(remote, request).await?;
+    let size = request.size;
+    // A disconnected worker has the full timeout to reconnect, and no lines arrive in the meantime.
     answers.idle = answers.idle * 2 + MARGIN;
     let total = size.saturating_mul(u64::try_from(answers.total).unwrap_or(u64::MAX));
-    let (mut progress, mut received) = (Progress::new(what, total), Received::new(size));
+    let mut progress = Progress::new(what, total);
+    let mut received = Received::new(size);
     answers
         .print(targets, move |line, summary| {
             let sum = received.add(&line.result, line.received);

@@ -1,4 +1,4 @@
-//! What became of a question to many workers: how many have done it, and who has not.
+//! Summarizes a fan-out request: counts the outcomes, and names the nodes on which it did not succeed.
 
 use super::name;
 use crate::error::{Exit, Failed};
@@ -7,36 +7,35 @@ use longshore_api::Outcome;
 use longshore_api::requests::NodeResult;
 use std::collections::{BTreeMap, HashSet};
 
-/// Most workers that are named for one reason.
+/// The maximum number of names in one list.
 const MAX_NAMED: usize = 20;
 
-/// Counts the answers.
+/// Collects the final result of each node.
 pub(super) struct Summary {
-    /// Who is asked, such as workers.
+    /// The plural noun for the targets in messages: "workers" or "nodes".
     who: &'static str,
     total: usize,
     done: usize,
-    /// The node ids of all that have answered.
+    /// The ids of the nodes that have responded.
     answered: HashSet<String>,
-    /// Those who have not done it, by outcome and kind of failure; with the first one's reason.
+    /// The names of the failed nodes and the first node's error message, by outcome and error code.
     others: BTreeMap<(&'static str, String), (Vec<String>, String)>,
-    /// Those whose program has failed, by exit code.
+    /// The names of the nodes whose command exited with a non-zero code, by that code.
     codes: BTreeMap<u8, Vec<String>>,
     exit: u8,
 }
 
 impl Summary {
-    /// For questions to workers.
+    /// Creates a summary for a request to `total` workers.
     pub(super) fn new(total: usize) -> Self {
         Self::of("workers", total)
     }
 
     pub(super) fn of(who: &'static str, total: usize) -> Self {
-        let (answered, others, codes) = (HashSet::new(), BTreeMap::new(), BTreeMap::new());
-        Self { who, total, done: 0, answered, others, codes, exit: 0 }
+        Self { who, total, done: 0, answered: HashSet::new(), others: BTreeMap::new(), codes: BTreeMap::new(), exit: 0 }
     }
 
-    /// Notes the end of a worker's answer.
+    /// Records a node's final result.
     pub(super) fn add(&mut self, result: &NodeResult) {
         self.answered.insert(result.node.clone());
         let Some(error) = &result.error else {
@@ -53,10 +52,10 @@ impl Summary {
         group.or_insert_with(|| (Vec::new(), error.detail.clone())).0.push(name(result));
     }
 
-    /// Notes the end of a program on a worker.
+    /// Records a node's final result and the exit code of its command.
     pub(super) fn add_exit(&mut self, result: &NodeResult, code: Option<i32>) {
         self.add(result);
-        // 128 and a signal's number are at most 192.
+        // A command killed by a signal reports 128 plus the signal number. That is at most 192, so it fits.
         let code = code.map_or(0, |code| u8::try_from(code).unwrap_or(u8::MAX));
         if code != 0 {
             self.exit = self.exit.max(code);
@@ -64,16 +63,15 @@ impl Summary {
         }
     }
 
-    /// Whether this node has answered.
     pub(super) fn has(&self, node: &str) -> bool {
         self.answered.contains(node)
     }
 
-    /// Prints it, unless a single worker has done what it should. `why`: not all answers have come; `left` are the names of the
-    /// others, as far as known.
+    /// Prints the summary, unless the only target succeeded. `why` is set if the stream ended early, and `left` then
+    /// lists the nodes that are known not to have responded.
     ///
     /// # Errors
-    /// With the exit code, unless all is good.
+    /// Fails with the highest exit code unless the request succeeded on every node.
     pub(super) fn finish(self, why: Option<&str>, left: &[String]) -> anyhow::Result<()> {
         for line in self.lines(why, left) {
             output::say(&line);
@@ -84,8 +82,8 @@ impl Summary {
 
     fn lines(&self, why: Option<&str>, left: &[String]) -> Vec<String> {
         let count = |outcome: &str| {
-            let fits = self.others.iter().filter(|((of, _), _)| *of == outcome);
-            fits.map(|(_, (names, _))| names.len()).sum::<usize>()
+            let groups = self.others.iter().filter(|((group_outcome, _), _)| *group_outcome == outcome);
+            groups.map(|(_, (names, _))| names.len()).sum::<usize>()
         };
         let outcomes = ["done", "not done", "unknown"].map(|outcome| (outcome, count(outcome)));
         let answered = self.done + outcomes.iter().map(|(_, count)| count).sum::<usize>();
@@ -108,13 +106,13 @@ impl Summary {
         if let Some(why) = why {
             let names = if left.is_empty() { String::new() } else { format!(": {}", some(left)) };
             let count = self.total.saturating_sub(answered);
-            lines.push(format!("{why}; {count} of {} {} had not answered{names}", self.total, self.who));
+            lines.push(format!("{why}; {count} of {} {} had not responded{names}", self.total, self.who));
         }
         lines
     }
 }
 
-/// The first names, and how many more there are.
+/// Joins the first [`MAX_NAMED`] names with commas, and appends the number of omitted names.
 pub(crate) fn some(names: &[String]) -> String {
     let shown = names.iter().take(MAX_NAMED).map(String::as_str).collect::<Vec<_>>().join(", ");
     match names.len().saturating_sub(MAX_NAMED) {
@@ -135,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn stragglers_are_named_with_a_reason() {
+    fn summary_names_failed_and_pending_workers_with_reasons() {
         let mut summary = Summary::new(6);
         summary.add_exit(&result("a", Outcome::Done, None), Some(0));
         summary.add_exit(&result("b", Outcome::Done, None), Some(3));
@@ -149,14 +147,14 @@ mod tests {
             "exit code 3: b",
             "not done: c, d: for example: worker 'c' is not connected",
             "unknown: e: late",
-            "stopped by Ctrl-C; 1 of 6 workers had not answered: f",
+            "stopped by Ctrl-C; 1 of 6 workers had not responded: f",
         ];
         assert_eq!(summary.lines(Some("stopped by Ctrl-C"), &["f".to_owned()]), expected);
         assert_eq!(summary.exit, Exit::Unreachable as u8);
     }
 
     #[test]
-    fn one_worker_that_has_done_it_needs_no_summary() {
+    fn single_successful_worker_prints_no_summary() {
         let mut summary = Summary::new(1);
         summary.add(&result("a", Outcome::Done, None));
         assert!(summary.lines(None, &[]).is_empty());

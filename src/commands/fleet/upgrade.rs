@@ -1,13 +1,14 @@
-//! `longshore node upgrade`: gives nodes another program, and has them go on with it.
+//! `longshore node upgrade`: sends a new binary to nodes, and restarts them with it.
 //!
 //! ```text
-//! all nodes get the program ─▶ control nodes, one by one, the leader last ─▶ workers, wave after wave
+//! send the binary to all nodes ─▶ restart control nodes one by one, leader last ─▶ restart workers in waves
 //! ```
 //!
-//! With several files, each node gets the one for its architecture, in the same order.
+//! With several files, each node gets the one for its architecture. The order stays the same.
 //!
-//! Only this command knows how far it is. When it ends early, no further node begins, and those that have begun finish by themselves.
-//! The same command goes on later: a node that runs the program already says so.
+//! Only this command tracks the overall progress. If it exits early, no further node is upgraded, and the upgrades in
+//! progress complete on their own. Running it again resumes the rollout, because upgraded nodes report that they already
+//! run the binary.
 
 mod binaries;
 mod choice;
@@ -33,36 +34,35 @@ use std::time::Duration;
 use tokio::signal::ctrl_c;
 use tokio::time::{Instant, sleep};
 
-/// Longest silence while all nodes get the program.
+/// The idle timeout of the response stream while the nodes download the binary.
 const SILENCE: Duration = Duration::from_secs(600);
-/// Time for a node to be back, with the new program or the old one. The trial takes 2 minutes at most, unless configured otherwise.
+/// How long a node may take to come back with the new or the old binary. By default its trial takes at most 2 minutes.
 const BACK: Duration = Duration::from_secs(300);
-/// Time for the control nodes to be a healthy group again.
+/// How long to wait until the next control node can restart without breaking quorum.
 const HEALTHY: Duration = Duration::from_secs(60);
-/// Pause between two questions.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// A node that shall get the program.
+/// A node to upgrade.
 struct Target {
     id: String,
     name: String,
     is_control: bool,
-    /// As it has reported it, or named it when asked.
+    /// The CPU architecture, from the node's report or from its response to the probe.
     arch: Option<String>,
-    /// Its index in [`Rollout::programs`], once that is chosen.
+    /// The index of the node's binary in [`Rollout::programs`], once one has been selected.
     program: usize,
 }
 
-/// How far the upgrade is.
+/// The state of the upgrade.
 struct Rollout<'a> {
     remote: &'a Remote,
-    /// The files that some node needs, as the API knows them.
+    /// The uploaded binaries. A file that no node needs is not uploaded.
     programs: Vec<UploadedFile>,
     summary: Summary,
-    /// Nodes that have failed. Those that are away do not count.
+    /// The number of nodes that have failed, not counting unreachable ones.
     failures: usize,
     max_failures: usize,
-    /// Nodes that have the program, and wait for their turn.
+    /// The nodes that have received the binary and are waiting to be restarted.
     waiting: Vec<Target>,
 }
 
@@ -87,19 +87,19 @@ pub(crate) async fn upgrade(remote: &Remote, args: &Upgrade) -> anyhow::Result<(
     }
     let stopped = tokio::select! {
         biased;
-        _ = ctrl_c() => Err("stopped by Ctrl-C; nodes that have begun finish by themselves".to_owned()),
+        _ = ctrl_c() => Err("stopped by Ctrl-C; upgrades in progress will complete on their own".to_owned()),
         result = rollout.run(targets, args) => result,
     };
     let Rollout { summary, waiting, .. } = rollout;
     let result = summary.finish(None, &[]);
     let Err(why) = stopped else { return result };
     let left: Vec<String> = waiting.into_iter().map(|node| node.name).collect();
-    let left = if left.is_empty() { String::new() } else { format!("; not begun: {}", some(&left)) };
+    let left = if left.is_empty() { String::new() } else { format!("; not started: {}", some(&left)) };
     output::say(&format!("{why}{left}"));
     result.and(Err(Failed::with_code(Exit::Failed as u8).into()))
 }
 
-/// The nodes that are meant, by their ids.
+/// Resolves node names or a selector to the nodes to upgrade, keyed by id.
 async fn targets(remote: &Remote, names: &[&str], selector: Option<&str>) -> anyhow::Result<HashMap<String, Target>> {
     let mut nodes = Vec::new();
     if names.is_empty() {
@@ -113,8 +113,10 @@ async fn targets(remote: &Remote, names: &[&str], selector: Option<&str>) -> any
             }
             found => found?,
         };
-        // A name means both roles of a machine, so that its control node gets the quorum check.
-        if let Some(other) = found.other_role.as_ref().filter(|_| found.name.eq_ignore_ascii_case(node)) {
+        // A name selects both roles of a machine, so that the quorum check covers its control node.
+        if let Some(other) = &found.other_role
+            && found.name.eq_ignore_ascii_case(node)
+        {
             nodes.push(remote.api.call(nodes::SHOW, [&other.id]).await?);
         }
         nodes.push(found);
@@ -136,50 +138,50 @@ async fn targets(remote: &Remote, names: &[&str], selector: Option<&str>) -> any
 }
 
 impl<'a> Rollout<'a> {
-    /// Upgrades all.
+    /// Upgrades all targets.
     ///
     /// # Errors
-    /// Why it has stopped before.
+    /// Returns the reason if the rollout stopped early.
     async fn run(&mut self, targets: HashMap<String, Target>, args: &Upgrade) -> Result<(), String> {
         self.send(targets).await.map_err(|error| error.to_string())?;
-        self.check("nothing was stopped anywhere")?;
+        self.check("no node was restarted")?;
         while self.waiting.iter().any(|node| node.is_control) {
             let node = self.next_control().await?;
             self.start(vec![node]).await;
-            self.check("no further node begins")?;
+            self.check("no further nodes will be upgraded")?;
         }
         let batch = args.batch.of(self.waiting.len());
         while !self.waiting.is_empty() {
             let wave = self.waiting.drain(..batch.min(self.waiting.len())).collect();
             self.start(wave).await;
-            self.check("no further wave begins")?;
+            self.check("no further waves will be started")?;
         }
         Ok(())
     }
 
-    /// Whether the nodes that wait may begin.
+    /// Fails if nodes are still waiting and more than `--max-failures` have failed. `end` completes the error message.
     fn check(&self, end: &str) -> Result<(), String> {
-        match self.failures > self.max_failures && !self.waiting.is_empty() {
-            true => Err(format!("{} failed, and --max-failures is {}: {end}", self.failures, self.max_failures)),
-            false => Ok(()),
+        if self.failures > self.max_failures && !self.waiting.is_empty() {
+            return Err(format!("{} failed, and --max-failures is {}: {end}", self.failures, self.max_failures));
         }
+        Ok(())
     }
 
-    /// Has all nodes get the program and look whether it runs there.
+    /// Has every target download its binary and verify that it can run it.
     async fn send(&mut self, mut targets: HashMap<String, Target>) -> anyhow::Result<()> {
         if targets.is_empty() {
             return Ok(());
         }
-        let sizes: Vec<String> = self.programs.iter().map(|program| output::size(program.size)).collect();
-        output::say(&format!("sending the program ({}); each node checks that it runs there", sizes.join(", ")));
+        let sizes: Vec<String> = self.programs.iter().map(|upload| output::size(upload.size)).collect();
+        output::say(&format!("sending the binary ({}); each node verifies that it can run it", sizes.join(", ")));
         if targets.values().any(|node| !node.is_control) {
             output::say("the first downloads may wait until a control node has compressed it, about 1 s per MB");
         }
         let total = targets.values().map(|node| self.programs[node.program].size).sum();
-        let mut progress = Progress::new("sending the program", total);
-        let mut received: Vec<Received> = self.programs.iter().map(|program| Received::new(program.size)).collect();
-        // All at once: a control node drops an upload that is unused for 10 minutes.
-        let requests = self.by_program(targets.values()).map(|(program, nodes)| self.ask(program, nodes, false));
+        let mut progress = Progress::new("sending the binary", total);
+        let mut received: Vec<Received> = self.programs.iter().map(|upload| Received::new(upload.size)).collect();
+        // Send all requests concurrently, because a control node discards an upload that is unused for 10 minutes.
+        let requests = self.by_program(targets.values()).map(|(upload, nodes)| self.ask(upload, nodes, false));
         let mut lines = stream::select_all(try_join_all(requests).await?.into_iter().map(|answers| {
             let next = async |mut answers: Answers<'a, UpgradeLine>| {
                 anyhow::Ok(answers.next().await?.map(|line| (line, answers)))
@@ -191,7 +193,7 @@ impl<'a> Rollout<'a> {
             let Some(target) = targets.get(&line.result.node) else { continue };
             releases.extend(line.release.as_deref().map(|release| (target.program, output::plain(release))));
             received[target.program].add(&line.result, line.received);
-            progress.set(received.iter().map(|program| program.sum).sum());
+            progress.set(received.iter().map(|transfer| transfer.sum).sum());
             if line.result.outcome.is_none() {
                 continue;
             }
@@ -207,13 +209,13 @@ impl<'a> Rollout<'a> {
         let are_alike = releases.iter().all(|release| *release == releases[0]);
         anyhow::ensure!(
             are_alike,
-            "the files differ in their release: {}; nothing was stopped anywhere",
+            "the files are from different releases: {}; no node was restarted",
             releases.join(", ")
         );
         Ok(())
     }
 
-    /// The next control node: the leader last. Waits until the others are a healthy group without it.
+    /// Picks the next control node, the leader last, and waits until the other voters have a quorum without it.
     async fn next_control(&mut self) -> Result<Target, String> {
         let deadline = Instant::now() + HEALTHY;
         loop {
@@ -225,7 +227,9 @@ impl<'a> Rollout<'a> {
                     let (index, node) = next.ok_or("no control node is left")?;
                     match away(&status.members, &node.id) {
                         None => return Ok(self.waiting.remove(index)),
-                        Some(away) => format!("without '{}' there is no majority, because of {away}", node.name),
+                        Some(unhealthy) => {
+                            format!("without '{}' there is no majority; unavailable: {unhealthy}", node.name)
+                        }
                     }
                 }
                 Err(error) => error.to_string(),
@@ -237,17 +241,17 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    /// Has nodes go on with the program, and waits until each runs it or has failed.
+    /// Restarts nodes with the new binary, and waits until each one runs it or has failed.
     async fn start(&mut self, mut nodes: Vec<Target>) {
         let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
-        output::say(&format!("trying the new program on {}", some(&names)));
+        output::say(&format!("trying the new binary on {}", some(&names)));
         let deadline = Instant::now() + BACK;
         loop {
             for line in self.states(&nodes).await {
                 let has_failed = line.result.error.as_ref().is_some_and(|error| !is_away(error));
                 if has_failed || line.state == Some(UpgradePhase::Running) {
                     nodes.retain(|node| line.result.node != node.id);
-                    // A closed output does not stop an upgrade.
+                    // A failed write to standard output must not abort the upgrade.
                     let _ = self.end(&line, false);
                 }
             }
@@ -260,16 +264,17 @@ impl<'a> Rollout<'a> {
             sleep(PAUSE).await;
         }
         for node in nodes {
-            let detail = format!("it is not back after {} minutes; its log says more", BACK.as_secs() / 60);
+            let detail = format!("the node did not come back within {} minutes; check its log", BACK.as_secs() / 60);
             let _ = self.end(&failure(node, Outcome::Unknown, Code::Timeout, detail), false);
         }
     }
 
-    /// How far nodes are. Those that say nothing now are left out: the control node that is asked may be away itself.
+    /// Requests the restart, which is idempotent, and returns each node's upgrade state. Errors are ignored and nodes may
+    /// be missing from the result, because the queried control node may itself be restarting.
     async fn states(&self, nodes: &[Target]) -> Vec<UpgradeLine> {
-        let requests = self.by_program(nodes.iter()).map(|(program, nodes)| async move {
+        let requests = self.by_program(nodes.iter()).map(|(upload, nodes)| async move {
             let mut lines = Vec::new();
-            if let Ok(mut answers) = self.ask(program, nodes, true).await {
+            if let Ok(mut answers) = self.ask(upload, nodes, true).await {
                 while let Ok(Some(line)) = answers.next().await {
                     lines.push(line);
                 }
@@ -279,30 +284,33 @@ impl<'a> Rollout<'a> {
         join_all(requests).await.into_iter().flatten().collect()
     }
 
-    /// Groups nodes by the program that they get.
+    /// Groups nodes by the binary that they receive.
     fn by_program<'b>(
         &'b self,
         nodes: impl Iterator<Item = &'b Target>,
     ) -> impl Iterator<Item = (&'b UploadedFile, Vec<&'b Target>)> {
         let mut groups = vec![Vec::new(); self.programs.len()];
-        nodes.for_each(|node| groups[node.program].push(node));
+        for node in nodes {
+            groups[node.program].push(node);
+        }
         self.programs.iter().zip(groups).filter(|(_, nodes)| !nodes.is_empty())
     }
 
+    /// Sends an upgrade request. Without `start`, the nodes only download and verify the binary.
     async fn ask(
         &self,
-        program: &UploadedFile,
+        upload: &UploadedFile,
         nodes: Vec<&Target>,
         start: bool,
     ) -> anyhow::Result<Answers<'a, UpgradeLine>> {
-        let UploadedFile { sha256, size, holder } = program.clone();
+        let UploadedFile { sha256, size, holder } = upload.clone();
         let nodes = nodes.into_iter().map(|node| node.id.clone()).collect();
         let request = NodeUpgrade { nodes, sha256, size, holder: Some(holder), start };
         let answers = Answers::open(self.remote, self.remote.api.call(upgrades::UPGRADE, []).body(&request)).await?;
         Ok(if start { answers } else { Answers { idle: SILENCE, ..answers } })
     }
 
-    /// Notes and prints what became of a node.
+    /// Records and prints a node's final result.
     fn end(&mut self, line: &UpgradeLine, is_away: bool) -> anyhow::Result<()> {
         self.summary.add(&line.result);
         if line.result.error.is_some() && !is_away {
@@ -318,29 +326,31 @@ impl<'a> Rollout<'a> {
     }
 }
 
-/// The line for a node that has not sent one itself.
+/// Builds a failure result for a node that has not reported one itself.
 fn failure(node: Target, outcome: Outcome, code: Code, detail: String) -> UpgradeLine {
     let error = Some(NodeError { code, detail, outcome: None });
     let result = NodeResult { node: node.id, node_name: Some(node.name), outcome: Some(outcome), error };
     UpgradeLine { result, ..UpgradeLine::default() }
 }
 
-/// Whether a node could not be asked now.
+/// Whether the error means that the node is temporarily unreachable or busy.
 fn is_away(&NodeError { code, .. }: &NodeError) -> bool {
     code == Code::Busy || [Exit::Unreachable, Exit::TimedOut].contains(&code.into())
 }
 
-/// The control nodes that are missing for a majority without `node`; `None` if there is one. A group of one or two has none.
+/// Names the unhealthy voters if restarting `node` would break quorum. Returns `None` if the other voters are a healthy
+/// majority, or are all healthy: a cluster of one or two voters cannot keep its quorum during a restart.
 fn away(members: &[Member], node: &str) -> Option<String> {
     let voters = || members.iter().filter(|member| member.role == Some(MemberRole::Voter));
     let others = || voters().filter(|voter| voter.id != node);
     let is_healthy = |voter: &&Member| voter.alive && voter.answers == Some(true);
-    let (healthy, all) = (others().filter(is_healthy).count(), others().count());
+    let healthy = others().filter(is_healthy).count();
+    let all = others().count();
     if healthy == all || healthy > voters().count() / 2 {
         return None;
     }
-    let away: Vec<String> = others().filter(|voter| !is_healthy(voter)).map(name_of).collect();
-    Some(some(&away))
+    let unhealthy: Vec<String> = others().filter(|voter| !is_healthy(voter)).map(name_of).collect();
+    Some(some(&unhealthy))
 }
 
 fn name_of(member: &Member) -> String {
@@ -352,7 +362,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_control_node_waits_for_a_majority_without_it() {
+    fn control_node_restart_requires_quorum_without_it() {
         let status = |alive: &[bool]| {
             let member = |(number, alive): (usize, bool)| Member {
                 id: number.to_string(),
@@ -372,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_that_cannot_be_asked_is_away() {
+    fn only_temporary_errors_count_as_unreachable() {
         let is_away = |code| is_away(&NodeError { code, ..NodeError::default() });
         assert!([Code::NotConnected, Code::Unavailable, Code::Timeout, Code::Busy].into_iter().all(is_away));
         assert!(![Code::Forbidden, Code::Unsupported, Code::Internal, Code::NotFound].into_iter().any(is_away));

@@ -1,4 +1,4 @@
-//! Turns `--arg` values into JSON, by the types of the flow's defaults.
+//! Converts `--arg` values to JSON, using the types of the flow's default values.
 
 use crate::error::Failed;
 use crate::output;
@@ -8,7 +8,7 @@ use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 use std::collections::BTreeMap;
 
-/// The arguments for a flow of an app's version, by default the newest.
+/// Parses the arguments for a flow of the given app version, or of the newest version.
 pub(super) async fn resolve(
     client: &Client,
     (app, version): (&str, Option<u32>),
@@ -22,7 +22,8 @@ pub(super) async fn resolve(
     let app = client.call(apps::SHOW, [app]).await?;
     let defaults = defaults(&app, flow, version);
     for (name, text) in args {
-        let (shown, default) = (output::plain(name), defaults.and_then(|defaults| defaults.get(name)));
+        let shown = output::plain(name);
+        let default = defaults.and_then(|defaults| defaults.get(name));
         let value = longshore_input::argument(text, default.unwrap_or(&Value::Null))
             .map_err(|why| Failed::usage(format!("--arg {shown}: {why}")))?;
         if let (Some(Value::Null), Value::String(_), Ok(Value::Number(number))) = (default, &value, text.parse()) {
@@ -37,9 +38,9 @@ pub(super) async fn resolve(
     Ok(given)
 }
 
-/// A control node of release 0.1.0 tells only the defaults of the newest version.
+/// Returns the flow's default arguments. Falls back to the newest version's, the only ones that release 0.1.0 reports.
 fn defaults<'a>(app: &'a AppDetails, flow: &str, version: Option<u32>) -> Option<&'a BTreeMap<String, Value>> {
-    let chosen = app.versions.iter().find(|each| Some(each.version) == version);
+    let chosen = app.versions.iter().find(|entry| Some(entry.version) == version);
     chosen.and_then(|version| version.args.get(flow)).or_else(|| Some(&app.flows.get(flow)?.args))
 }
 
@@ -49,7 +50,7 @@ mod tests {
     use longshore_api::apps::{AppVersion, Flow};
 
     #[test]
-    fn defaults_are_those_of_the_chosen_version() {
+    fn defaults_come_from_the_selected_version() {
         let args = |default: Value| BTreeMap::from([("x".to_owned(), default)]);
         let version = |version, args| AppVersion { version, args, ..AppVersion::default() };
         let app = AppDetails {

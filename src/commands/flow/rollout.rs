@@ -1,4 +1,4 @@
-//! Begins upgrades, updates and rollbacks, and follows them. The cluster does the work; this only watches.
+//! Starts upgrades, updates and rollbacks, and reports their progress. The cluster runs the rollout; the CLI only polls.
 
 use super::{Remote, arguments, specifications, text, wait, when_lost};
 use crate::args::flow::{Update, Waves};
@@ -14,7 +14,7 @@ use longshore_api::tasks::TaskState;
 use std::time::Instant;
 
 pub(super) enum Roll {
-    /// To this version, or the newest.
+    /// Upgrade to the given version, or to the newest.
     Upgrade(Option<u32>),
     Back,
 }
@@ -29,10 +29,10 @@ pub(in crate::commands) fn options(waves: &Waves) -> StartRollout {
     }
 }
 
-pub(super) async fn roll(client: &Client, name: &str, roll: Roll, waves: &Waves) -> anyhow::Result<Instance> {
-    let (route, verb, to, since) = match roll {
+pub(super) async fn roll(client: &Client, name: &str, kind: Roll, waves: &Waves) -> anyhow::Result<Instance> {
+    let (route, verb, to, since) = match kind {
         Roll::Upgrade(to) => (instances::UPGRADE, "upgrade", to, client.call(instances::SHOW, [name]).await?.revision),
-        // It may join an automatic rollback, which is what it asks for.
+        // The request may join an automatic rollback, which then counts as success rather than as a failed upgrade.
         Roll::Back => (instances::ROLLBACK, "rollback", None, u64::MAX),
     };
     let instance = client.call(route, [name]).body(&StartRollout { to, ..options(waves) }).await?;
@@ -64,21 +64,21 @@ pub(super) async fn update(remote: &Remote, args: &Update) -> anyhow::Result<()>
         return Ok(());
     }
     if instance.revision == before.revision && running(&instance).is_none() && !has_failed(&instance) {
-        output::say(&format!("{} has this specification already", text(name)));
+        output::say(&format!("{} already has this specification", text(name)));
         return remote.print(&instance, |_| Ok(()));
     }
     if has_failed(&before) {
-        output::say("note: this builds on the current specification, not on the one that has failed");
+        output::say("note: this update is based on the current specification, not on the one that failed");
     }
     let mut instance = begun(client, instance, ("update", before.revision), &args.waves).await?;
-    // Waves do not wait for a task that no worker can take.
+    // The rollout does not wait for tasks that have no worker yet, so wait for them here.
     if !args.waves.detach && instance.pending > 0 {
         instance = wait::settled_where_connected(client, instance, Instant::now() + client.timeout()).await?;
     }
     remote.print(&instance, |_| Ok(()))
 }
 
-/// Upgrades the instances of an app that was just deployed, until one fails.
+/// Upgrades the instances of a newly deployed app one by one. After a failure, the remaining instances are skipped.
 pub(in crate::commands) async fn upgrade_all(
     client: &Client,
     deployed: &Deployed,
@@ -92,20 +92,24 @@ pub(in crate::commands) async fn upgrade_all(
     let mut result = Ok(());
     let mut has_failed = false;
     for instance in instances {
-        let (name, tasks) = (text(&instance.instance), &instance.tasks);
+        let name = text(&instance.instance);
+        let tasks = &instance.tasks;
         let has_worked = !tasks.is_empty() || instance.completed != 0;
-        // After a failed upgrade, complete tasks may be a service that has exited.
+        // Skip finished jobs. After a failed upgrade, however, complete tasks may be servers that have exited.
         if has_worked
             && instance.upgrade.as_ref().is_none_or(|upgrade| upgrade.state != RolloutState::Failed)
             && tasks.iter().all(|task| task.state == TaskState::Complete)
         {
             output::say(&format!(
-                "{name} is complete and stays so; `longshore flow upgrade {name}` would run it again"
+                "{name} is complete and was not upgraded; `longshore flow upgrade {name}` would run it again"
             ));
         } else if has_failed {
-            output::say(&format!("{name} keeps version {}, since another instance has failed", instance.version));
+            output::say(&format!(
+                "{name} stays at version {}, because the upgrade of another instance failed",
+                instance.version
+            ));
         } else if let Err(error) = roll(client, &name, Roll::Upgrade(Some(deployed.version)), waves).await {
-            // One that only waits must not keep the others from theirs.
+            // A rollout that is merely waiting must not block the upgrades of the other instances.
             has_failed = Failed::of(&error).is_none_or(|failed| failed.exit() != Exit::TimedOut as u8);
             result = Err(error);
         }
@@ -113,11 +117,12 @@ pub(in crate::commands) async fn upgrade_all(
     result
 }
 
-fn running(instance: &Instance) -> Option<&Rollout> {
+/// Returns the rollout in progress, if any.
+pub(in crate::commands) fn running(instance: &Instance) -> Option<&Rollout> {
     instance.upgrade.as_ref().filter(|rollout| rollout.state == RolloutState::Running)
 }
 
-/// Whether the last rollout has stopped, and waits for an operator.
+/// Whether the last rollout failed and needs an operator's action.
 pub(in crate::commands) fn has_failed(instance: &Instance) -> bool {
     instance.upgrade.as_ref().is_some_and(|rollout| rollout.state == RolloutState::Failed)
 }
@@ -131,43 +136,48 @@ async fn begun(
     if running(&instance).is_some() {
         let name = text(&instance.instance);
         output::say(&format!(
-            "the {verb} has begun, and goes on without this command; see `longshore flow show {name}`"
+            "the {verb} has started, and continues even if this command exits; see `longshore flow show {name}`"
         ));
     }
     if waves.detach { Ok(instance) } else { follow(client, instance, since).await }
 }
 
-/// Shows the progress of a rollout, and of its automatic rollback, until the end. Fails when it has failed or cannot go on.
-/// `since` is the instance's revision before the command: an older failure is not this command's.
+/// Prints the progress of a rollout, and of its automatic rollback, until it ends. Fails if it fails or stalls.
+/// `since` is the instance's revision before this command, so that older failures are not attributed to it.
 pub(in crate::commands) async fn follow(
     client: &Client,
     mut instance: Instance,
     since: u64,
 ) -> anyhow::Result<Instance> {
-    let (name, id) = (text(&instance.instance), instance.upgrade.as_ref().map(|rollout| rollout.id));
+    let name = text(&instance.instance);
+    let id = instance.upgrade.as_ref().map(|rollout| rollout.id);
     let undone = |instance: &Instance| instance.upgrade.as_ref()?.undoes.clone().filter(|failed| failed.id >= since);
-    let (mut said, mut moved) = (String::new(), Instant::now());
+    let mut said = String::new();
+    let mut moved = Instant::now();
     while let Some(rollout) = running(&instance) {
         let failed = undone(&instance).map(|failed| failure(&instance, &failed));
         let line =
             format!("{}{}", if failed.is_some() { "rolling back to " } else { "" }, progress(&instance, rollout));
         if line != said {
             output::say(&format!("{name}: {line}"));
-            (said, moved) = (line, Instant::now());
+            said = line;
+            moved = Instant::now();
         }
         if instance.wanted == InstanceState::Paused || (rollout.waits.is_some() && moved.elapsed() > client.timeout()) {
-            let advice = format!("waits, and goes on by itself; see `longshore flow show {name}`");
+            let advice = format!("is waiting, and will resume automatically; see `longshore flow show {name}`");
             return Err(match failed {
                 Some(failed) => Failed::new(Exit::Failed, format!("{name}: {failed}. The rollback {advice}")),
                 None => Failed::new(Exit::TimedOut, format!("the upgrade of {name} {advice}")),
             }
             .into());
         }
-        let lost = format!("the upgrade goes on without this command; see `longshore flow show {name}`");
+        let lost = format!("the upgrade continues without this command; see `longshore flow show {name}`");
         instance = wait::next(client, &instance).await.inspect_err(|_| output::say(&lost))?;
         if instance.upgrade.as_ref().map(|rollout| rollout.id) != id && undone(&instance).map(|failed| failed.id) != id
         {
-            return Err(Failed::new(Exit::Conflict, format!("another command has ended this upgrade of {name}")).into());
+            return Err(
+                Failed::new(Exit::Conflict, format!("another command has superseded this upgrade of {name}")).into()
+            );
         }
     }
     match undone(&instance) {
@@ -180,25 +190,24 @@ fn rolled_back(instance: &Instance, failed: &FailedRollout) -> String {
     let name = text(&instance.instance);
     let result = match &instance.upgrade {
         Some(back) if back.state == RolloutState::Failed => {
-            format!("The rollback has failed too: {}", progress(instance, back))
+            format!("The rollback also failed: {}", progress(instance, back))
         }
-        _ => format!("It is rolled back to {}", target(instance, instance.version, instance.specification)),
+        _ => format!("It was rolled back to {}", target(instance, instance.version, instance.specification)),
     };
     format!("{name}: {}. {result}; `longshore task logs {name}` shows the output", failure(instance, failed))
 }
 
 fn ended(instance: Instance) -> anyhow::Result<Instance> {
-    let (name, version) = (text(&instance.instance), instance.version);
+    let name = text(&instance.instance);
+    let version = instance.version;
     let Some(rollout) = &instance.upgrade else {
-        output::say(&format!("{name} has version {version} already"));
+        output::say(&format!("{name} is already at version {version}"));
         return Ok(instance);
     };
     let line = format!("{name}: {}", progress(&instance, rollout));
     if rollout.state == RolloutState::Failed {
-        let back = match rollout.to < version {
-            true => format!("upgrade {name} --to {version}"),
-            false => format!("rollback {name}"),
-        };
+        let back =
+            if rollout.to < version { format!("upgrade {name} --to {version}") } else { format!("rollback {name}") };
         let current = target(&instance, version, instance.specification);
         let advice =
             format!("`longshore task logs {name}` shows the output; `longshore flow {back}` returns to {current}");
@@ -208,27 +217,29 @@ fn ended(instance: Instance) -> anyhow::Result<Instance> {
     Ok(instance)
 }
 
-/// Names a specification by its version, as long as that is enough.
+/// Names a specification by its version, adding its number only if several specifications share that version.
 fn target(instance: &Instance, version: u32, specification: Option<u32>) -> String {
-    let is_ambiguous = instance.specifications.iter().filter(|each| each.version == version).count() > 1;
-    match specification.filter(|_| is_ambiguous) {
-        Some(number) => format!("specification {number} of version {version}"),
-        None => format!("version {version}"),
+    let is_ambiguous = instance.specifications.iter().filter(|spec| spec.version == version).count() > 1;
+    match specification {
+        Some(number) if is_ambiguous => format!("specification {number} of version {version}"),
+        _ => format!("version {version}"),
     }
 }
 
-/// Why an automatic rollback began.
+/// Describes the failure that triggered an automatic rollback.
 pub(super) fn failure(instance: &Instance, failed: &FailedRollout) -> String {
     let target = target(instance, failed.to, Some(failed.specification));
     format!("{target} stopped in wave {} ({})", failed.wave, text(&failed.reason))
 }
 
-/// A rollout in one line.
+/// Describes the progress of a rollout in one line.
 pub(super) fn progress(instance: &Instance, upgrade: &Rollout) -> String {
     let Rollout { state, to, wave, ready, complete, tasks, away, failures, .. } = *upgrade;
     let target = target(instance, to, upgrade.specification);
     let mut line = match state {
-        RolloutState::Running if upgrade.waits.is_some() => format!("{target} waits because {}", text(&upgrade.waits)),
+        RolloutState::Running if upgrade.waits.is_some() => {
+            format!("{target} is waiting because {}", text(&upgrade.waits))
+        }
         RolloutState::Running => format!("{target}, wave {wave}"),
         RolloutState::Failed => format!("{target} stopped in wave {wave}"),
         _ => format!("{target} is rolled out"),
@@ -239,7 +250,7 @@ pub(super) fn progress(instance: &Instance, upgrade: &Rollout) -> String {
         line += &format!(", {complete} complete");
     }
     if away != 0 && state != RolloutState::Failed {
-        line += &format!(", {away} follow when their workers connect");
+        line += &format!(", {away} will follow when their workers connect");
     }
     if failures != 0 {
         line += &format!(", {failures} failed ({})", text(&upgrade.reason));

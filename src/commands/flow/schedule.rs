@@ -1,4 +1,4 @@
-//! Scheduled flows: `flow run`, and their part of `flow show`.
+//! Scheduled flows: `flow run`, and the schedule sections of `flow show`.
 
 use super::{text, wait};
 use crate::args::flow::Run;
@@ -12,7 +12,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// Runs in the table of `flow show`, of all tasks together.
+/// The maximum number of runs that `flow show` lists, across all tasks.
 const SHOWN_RUNS: usize = 10;
 
 pub(super) async fn run(remote: &Remote, args: Run) -> anyhow::Result<()> {
@@ -24,7 +24,7 @@ pub(super) async fn run(remote: &Remote, args: Run) -> anyhow::Result<()> {
         let is_meant = |task: &Task| {
             request.node.as_ref().is_none_or(|node| *node == task.node || Some(node) == task.node_name.as_ref())
         };
-        // A quick run may have ended before the response was made.
+        // A short run may have finished before the response was built.
         let has_run = |task: &Task, runs| scheduled(&before).any(|(old, was)| old.task == task.task && was.runs < runs);
         let asked =
             scheduled(&instance).filter(|(task, now)| is_meant(task) && (now.requested || has_run(task, now.runs)));
@@ -32,37 +32,44 @@ pub(super) async fn run(remote: &Remote, args: Run) -> anyhow::Result<()> {
         instance = ended(&remote.api, instance, &asked).await?;
     }
     remote.print(&instance, |_| {
-        output::say(&match args.wait {
-            true => format!("the run of {name} has succeeded"),
-            false => format!("requested a run of {name}; `longshore flow show {name}` will have the result"),
-        });
+        if args.wait {
+            output::say(&format!("the run of {name} has succeeded"));
+        } else {
+            output::say(&format!("requested a run of {name}; `longshore flow show {name}` will show the result"));
+        }
         Ok(())
     })
 }
 
 /// Waits for the requested runs of these tasks. Fails unless all succeed.
 async fn ended(client: &Client, mut instance: Instance, asked: &BTreeSet<String>) -> anyhow::Result<Instance> {
-    let (name, start) = (text(&instance.instance), Instant::now());
+    let name = text(&instance.instance);
+    let start = Instant::now();
     loop {
         let tasks: Vec<_> = scheduled(&instance).filter(|(task, _)| asked.contains(&task.task)).collect();
         if tasks.len() < asked.len() {
-            let why = format!("a task of {name} was stopped or moved, so the result of its run is unknown");
-            return Err(Failed::new(Exit::Conflict, why).into());
+            let message = format!("a task of {name} was stopped or moved, so the result of its run is unknown");
+            return Err(Failed::new(Exit::Conflict, message).into());
         }
         let Some((open, _)) = tasks.iter().find(|(_, schedule)| schedule.requested) else {
             let failures = tasks.iter().filter_map(|(task, schedule)| {
                 Some((task, schedule.last_runs.iter().rfind(|run| run.requested)?.failure.as_ref()?))
             });
             let failures: Vec<_> = failures.collect();
-            let Some((task, why)) = failures.first() else { return Ok(instance) };
-            let (count, all, task, why) = (failures.len(), asked.len(), text(&task.task), text(why));
-            let why =
-                format!("{count} of {all} runs have failed: task {task}: {why}; see `longshore task logs {task}`");
-            return Err(Failed::new(Exit::Failed, why).into());
+            let Some((task, reason)) = failures.first() else { return Ok(instance) };
+            let task = text(&task.task);
+            let message = format!(
+                "{} of {} runs have failed: task {task}: {}; see `longshore task logs {task}`",
+                failures.len(),
+                asked.len(),
+                text(reason)
+            );
+            return Err(Failed::new(Exit::Failed, message).into());
         };
         if start.elapsed() > client.timeout() {
-            let why = format!("the run has not ended yet: {}; see `longshore flow show {name}`", wait::describe(open));
-            return Err(Failed::new(Exit::TimedOut, why).into());
+            let message =
+                format!("the run has not finished yet: {}; see `longshore flow show {name}`", wait::describe(open));
+            return Err(Failed::new(Exit::TimedOut, message).into());
         }
         instance = wait::next(client, &instance).await?;
     }
@@ -72,7 +79,7 @@ fn scheduled(instance: &Instance) -> impl Iterator<Item = (&Task, &TaskSchedule)
     instance.tasks.iter().filter(|task| task.assigned).filter_map(|task| Some((task, task.schedule.as_ref()?)))
 }
 
-/// The lines `schedule` and `next run`.
+/// Returns the `schedule` and `next run` rows of `flow show`.
 pub(super) fn rows(instance: &Instance) -> impl Iterator<Item = (&'static str, String)> {
     let schedule =
         scheduled(instance).next().map(|(_, each)| format!("{} ({})", text(&each.cron), text(&each.time_zone)));
@@ -80,7 +87,7 @@ pub(super) fn rows(instance: &Instance) -> impl Iterator<Item = (&'static str, S
     [("schedule", schedule), ("next run", next)].into_iter().filter_map(|(name, value)| Some((name, value?)))
 }
 
-/// The newest runs, if there are any.
+/// Prints the most recent runs, if there are any.
 pub(super) fn table(instance: &Instance) -> anyhow::Result<()> {
     let runs = scheduled(instance).flat_map(|(task, schedule)| schedule.last_runs.iter().map(move |run| (task, run)));
     let mut runs: Vec<_> = runs.collect();

@@ -1,4 +1,4 @@
-//! The table of an instance's specifications.
+//! Prints the table of an instance's specifications.
 
 use crate::output::{Table, cell};
 use longshore_api::instances::{Instance, RolloutState};

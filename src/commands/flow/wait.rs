@@ -1,4 +1,4 @@
-//! Waits for an instance: until its tasks are as wanted. The cluster does the work; this only watches.
+//! Polls an instance until its tasks have reached the desired state.
 
 use super::text;
 use crate::error::{Exit, Failed};
@@ -10,13 +10,14 @@ use longshore_api::tasks::{Task, TaskState};
 use longshore_api::{Client, Error};
 use std::time::{Duration, Instant};
 
-/// Time between two questions, and more for each task in the answer.
+/// The base polling interval.
 const POLL: Duration = Duration::from_millis(200);
+/// Added to the interval for each task, because large instances have large responses.
 const POLL_PER_TASK: Duration = Duration::from_micros(300);
-/// A task that is not ready after so many restarts has failed, although its worker goes on trying.
+/// A task that is not ready after this many restarts counts as failed, although its worker keeps restarting it.
 const RESTARTS: u32 = 3;
 
-/// The instance a moment later. While the control nodes elect a leader, it asks again.
+/// Fetches the instance again after one polling interval. Retries temporary errors, such as during a leader election.
 pub(super) async fn next(client: &Client, instance: &Instance) -> anyhow::Result<Instance> {
     tokio::time::sleep(POLL + POLL_PER_TASK * u32::try_from(instance.tasks.len())?).await;
     refresh(client, instance).await
@@ -33,12 +34,12 @@ async fn refresh(client: &Client, instance: &Instance) -> anyhow::Result<Instanc
     }
 }
 
-/// Waits until all tasks are as the instance wants them, or have ended. Fails when one has failed.
+/// Waits until every task has reached the desired state or exited. Fails if a task has failed.
 pub(super) async fn settled(client: &Client, instance: Instance) -> anyhow::Result<Instance> {
     until(client, instance, Instant::now() + client.timeout(), missing).await
 }
 
-/// The same without waiting for workers that are offline, or for a first one to match `--on all`.
+/// Like [`settled`], but does not wait for disconnected workers, or for a first worker to match `--on all`.
 pub(in crate::commands) async fn settled_where_connected(
     client: &Client,
     instance: Instance,
@@ -55,7 +56,7 @@ pub(in crate::commands) async fn settled_where_connected(
     until(client, instance, deadline, connected).await
 }
 
-/// Whether its worker is not connected.
+/// Whether the task's worker is disconnected.
 pub(in crate::commands) fn is_offline(task: &Task) -> bool {
     task.node_state == Some(NodeState::NotConnected)
 }
@@ -64,27 +65,30 @@ async fn until(
     client: &Client,
     mut instance: Instance,
     deadline: Instant,
-    missing: fn(&Instance) -> Option<String>,
+    find_blocker: fn(&Instance) -> Option<String>,
 ) -> anyhow::Result<Instance> {
-    // The caller may have waited for other instances since it read this one.
-    let (name, wanted, mut is_fresh) = (text(&instance.instance), instance.wanted, false);
-    while let Some(missing) = missing(&instance) {
+    let name = text(&instance.instance);
+    let wanted = instance.wanted;
+    // The caller's copy may be stale: it may have waited for other instances since reading this one.
+    let mut is_fresh = false;
+    while let Some(blocker) = find_blocker(&instance) {
         if is_fresh && Instant::now() > deadline {
             check_failed(&instance)?;
-            let why = format!("{name} is not {} yet: {missing}; see `longshore flow show {name}`", text(&wanted));
+            let why = format!("{name} is not {} yet: {blocker}; see `longshore flow show {name}`", text(&wanted));
             return Err(Failed::new(Exit::TimedOut, why).into());
         }
         instance = if is_fresh { next(client, &instance).await? } else { refresh(client, &instance).await? };
         is_fresh = true;
         if instance.wanted != wanted {
-            let why = format!("another command has changed {name}: it shall be {} now", text(&instance.wanted));
+            let why =
+                format!("another command has changed {name}: its desired state is now {}", text(&instance.wanted));
             return Err(Failed::new(Exit::Conflict, why).into());
         }
     }
     check_failed(&instance).map(|()| instance)
 }
 
-/// The first thing that is still waited for.
+/// Describes the first thing that keeps the instance from being settled. Returns `None` if it is settled.
 fn missing(instance: &Instance) -> Option<String> {
     let wanted = match instance.wanted {
         InstanceState::Paused => TaskState::Paused,
@@ -102,7 +106,7 @@ fn missing(instance: &Instance) -> Option<String> {
     reason.map(output::plain).or_else(|| instance.tasks.iter().find(is_open).map(describe))
 }
 
-/// Also after a failed run.
+/// Whether a scheduled task is waiting for its next run, even if its last run failed.
 fn awaits_tick(task: &Task) -> bool {
     let has_next_run = task.schedule.as_ref().is_some_and(|schedule| schedule.next_run.is_some());
     task.state == TaskState::Scheduled || (task.state == TaskState::Failed && has_next_run)
@@ -119,8 +123,13 @@ fn check_failed(instance: &Instance) -> anyhow::Result<()> {
     let tasks = &instance.tasks;
     let failed: Vec<&Task> = tasks.iter().filter(|task| has_failed(task)).collect();
     let Some(first) = failed.first() else { return Ok(()) };
-    let (count, all, task) = (failed.len(), tasks.len(), text(&first.task));
-    let why = format!("{count} of {all} tasks have failed: {}; see `longshore task logs {task}`", describe(first));
+    let task = text(&first.task);
+    let why = format!(
+        "{} of {} tasks have failed: {}; see `longshore task logs {task}`",
+        failed.len(),
+        tasks.len(),
+        describe(first)
+    );
     Err(Failed::new(Exit::Failed, why).into())
 }
 

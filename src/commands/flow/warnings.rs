@@ -1,22 +1,24 @@
-//! What an operator would not expect of an instance: matching workers without a task, and a version that went wrong before.
+//! Warnings about an instance: matching workers that got no task, missing topics, and a version that failed before.
 
 use super::text;
 use longshore_api::apps::VersionWarning;
 use longshore_api::instances::{Instance, SkipReason, SkippedWorkers};
 use longshore_api::{Client, apps, topics};
 
-/// Each warning with its heading.
+/// Returns the instance's warnings as pairs of heading and text.
 pub(super) fn warnings(instance: &Instance) -> Vec<(&'static str, String)> {
     let runtime = text(&instance.runtime);
     let skipped = instance.skipped.iter().map(|group| ("skipped", skipped(group, &runtime)));
     skipped.chain(version(instance).map(|warning| ("warning", warning))).collect()
 }
 
-/// The declared topics that do not exist. The API shows the declarations of an app's newest version only.
+/// Returns the declared topics that do not exist. The API has declarations only for an app's newest version.
 pub(super) async fn missing_topics(client: &Client, instance: &Instance) -> anyhow::Result<Vec<String>> {
     let mut app = client.call(apps::SHOW, [&instance.app]).await?;
-    let flow = app.flows.remove(&instance.flow).filter(|_| app.version == instance.version);
-    let mut names = flow.map(|flow| flow.topics).unwrap_or_default();
+    if app.version != instance.version {
+        return Ok(Vec::new());
+    }
+    let mut names = app.flows.remove(&instance.flow).map(|flow| flow.topics).unwrap_or_default();
     if !names.is_empty() {
         let existing = client.call(topics::LIST, []).await?;
         names.retain(|name| existing.iter().all(|topic| topic.name != *name));
@@ -43,11 +45,12 @@ fn skipped(group: &SkippedWorkers, runtime: &str) -> String {
 fn version(instance: &Instance) -> Option<String> {
     let what = match instance.version_warning? {
         VersionWarning::RolledBack => "was rolled back",
-        _ => "has failed in an upgrade",
+        _ => "failed in an upgrade",
     };
-    let (app, version) = (text(&instance.app), &instance.version);
+    let app = text(&instance.app);
+    let version = &instance.version;
     Some(format!(
-        "version {version} of {app} {what}; `flow start --app-version N` or `flow upgrade --to N` takes another"
+        "version {version} of {app} {what}; select another with `flow start --app-version N` or `flow upgrade --to N`"
     ))
 }
 
@@ -56,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_list_of_workers_is_counted() {
+    fn long_worker_list_is_abbreviated() {
         let group = SkippedWorkers { reason: SkipReason::NotConnected, count: 40, nodes: vec!["a".into(), "b".into()] };
         assert_eq!(skipped(&group, "exec"), "40 not connected: a, b and 38 more");
     }

@@ -1,4 +1,4 @@
-//! `longshore kv lease`: keys that are deleted unless their lease is renewed.
+//! `longshore kv lease`: manages leases. The keys attached to a lease are deleted unless the lease is renewed.
 
 use crate::args::kv::Lease;
 use crate::commands::Remote;
@@ -16,14 +16,14 @@ pub(super) async fn lease(remote: &Remote, args: Lease) -> anyhow::Result<()> {
         Lease::Keep { lease } => {
             let answer = remote.api.call(leases::KEEP, [&lease.to_string()]).await?;
             remote.print(&answer, |answer| {
-                output::say(&format!("lease {lease} is renewed for {}", ttl(answer.ttl_ms)));
+                output::say(&format!("lease {lease} was renewed for {}", ttl(answer.ttl_ms)));
                 Ok(())
             })
         }
         Lease::Revoke { lease } => {
             let answer = remote.api.call(leases::REVOKE, [&lease.to_string()]).await?;
             remote.print(&answer, |answer| {
-                output::say(&format!("lease {lease} has ended; deleted keys: {}", cell(&answer.keys)));
+                output::say(&format!("revoked lease {lease}; deleted keys: {}", cell(&answer.keys)));
                 Ok(())
             })
         }

@@ -1,4 +1,4 @@
-//! `longshore kv watch`: one line per change. After a lost connection it continues with the next change.
+//! `longshore kv watch`: prints one line per change. After a reconnect it resumes at the next change.
 
 use crate::args::kv::Watch;
 use crate::commands::Remote;
@@ -9,12 +9,12 @@ use longshore_api::watch::{KEYS, WatchEvent, WatchQuery};
 use longshore_api::{ErrorKind, Event};
 use serde::Serialize;
 
-/// How far a watch is.
+/// The state of a watch that survives reconnects.
 #[derive(Default)]
 struct Progress {
-    /// Revision of the last event.
+    /// The revision of the last event.
     last: Option<u64>,
-    /// Changes printed so far.
+    /// The number of changes printed so far.
     printed: u64,
     reconnect: Reconnect,
 }
@@ -34,7 +34,7 @@ pub(super) async fn watch(remote: &Remote, args: &Watch) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Prints events until enough have come or the connection breaks.
+/// Prints events until `--count` is reached or the connection is lost.
 async fn follow(remote: &Remote, args: &Watch, progress: &mut Progress) -> anyhow::Result<()> {
     let query =
         WatchQuery { prefix: args.prefix.clone(), from: args.from, since: progress.last, ..WatchQuery::default() };
@@ -45,14 +45,15 @@ async fn follow(remote: &Remote, args: &Watch, progress: &mut Progress) -> anyho
             Err(error) if error.kind() == ErrorKind::Protocol => return Err(error.into()),
             _ => {
                 return Err(
-                    Failed::new(Exit::Unreachable, "the watch has ended: the connection to the API is lost").into()
+                    Failed::new(Exit::Unreachable, "the watch has ended: the connection to the API was lost").into()
                 );
             }
         };
         if progress.last.is_none() {
             output::say(&format!("watching for changes after revision {}", plain(&id)));
         }
-        (progress.last, progress.reconnect) = (id.parse().ok().or(progress.last), Reconnect::Connected);
+        progress.last = id.parse().ok().or(progress.last);
+        progress.reconnect = Reconnect::Connected;
         let text = match (name.as_str(), &data) {
             ("put", WatchEvent::Put(entry)) => format!("{id} put {} {}", entry.key, entry.value),
             ("delete", WatchEvent::Delete { key, .. }) => format!("{id} delete {key}"),

@@ -1,4 +1,4 @@
-//! `longshore node waiting` and `node admit`: workers whose secret the cluster has lost.
+//! `longshore node waiting` and `node admit`: readmits workers whose secret the cluster has lost.
 
 use crate::args::node::Admit;
 use crate::commands::Remote;
@@ -7,7 +7,7 @@ use crate::output::{self, Table, cell, plain};
 use longshore_api::admissions::{self, Admission, AdmissionState};
 use longshore_api::{Consistency, ReadQuery};
 
-/// Most workers that the note below `node list` names.
+/// The maximum number of workers named in the note below `node list`.
 const MAX_NAMED: usize = 10;
 
 pub(super) async fn waiting(remote: &Remote) -> anyhow::Result<()> {
@@ -20,14 +20,16 @@ pub(super) async fn waiting(remote: &Remote) -> anyhow::Result<()> {
     })
 }
 
-/// Names the waiting workers, which have no place in the list of nodes. An older control node has none.
+/// Prints a note about workers that await admission, which `node list` omits. Errors are ignored, because older control
+/// nodes lack the route.
 pub(super) async fn mention_waiting(remote: &Remote) {
     let query = ReadQuery { consistency: Consistency::Local };
     let workers = remote.api.call(admissions::LIST, []).query(&query).await.unwrap_or_default();
     let waiting = || workers.iter().filter(|worker| worker.state == AdmissionState::Waiting);
     let names: Vec<String> = waiting().take(MAX_NAMED).map(|worker| plain(&worker.name)).collect();
     if !names.is_empty() {
-        let (count, names) = (waiting().count(), names.join(", "));
+        let count = waiting().count();
+        let names = names.join(", ");
         output::say(&format!("{count} waiting for `longshore node admit`: {names}; see `longshore node waiting`"));
     }
 }
@@ -35,9 +37,10 @@ pub(super) async fn mention_waiting(remote: &Remote) {
 pub(super) async fn admit(remote: &Remote, args: &Admit) -> anyhow::Result<()> {
     let request = admissions::Admit { nodes: args.nodes.clone(), all: args.all };
     let result = remote.api.call(admissions::ADMIT, []).body(&request).await?;
-    let (admitted, refused) = (&result.admitted, &result.refused);
+    let admitted = &result.admitted;
+    let rejected = &result.refused;
     remote.print(&result, |_| {
-        if admitted.is_empty() && refused.is_empty() {
+        if admitted.is_empty() && rejected.is_empty() {
             output::say("no worker is waiting");
         }
         for worker in admitted {
@@ -45,7 +48,7 @@ pub(super) async fn admit(remote: &Remote, args: &Admit) -> anyhow::Result<()> {
         }
         Ok(())
     })?;
-    let Some(first) = refused.first() else { return Ok(()) };
-    let why = format!("{} not admitted; {}: {}", refused.len(), cell(&first.name), cell(&first.reason));
+    let Some(first) = rejected.first() else { return Ok(()) };
+    let why = format!("{} not admitted; {}: {}", rejected.len(), cell(&first.name), cell(&first.reason));
     Err(Failed::new(Exit::Conflict, plain(&why)).into())
 }

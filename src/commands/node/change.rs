@@ -8,17 +8,17 @@ use longshore_api::nodes::{self, Node, NodeSelector, NodeState, NodeUpdate, Want
 use longshore_wire::Labels;
 use std::collections::BTreeMap;
 
-/// Changes nodes, and gives them as they are then.
+/// Applies an update to the target nodes, and returns the updated nodes.
 pub(super) async fn change(remote: &Remote, targets: &Targets, update: &NodeUpdate) -> anyhow::Result<Vec<Node>> {
     if let Some(selector) = targets.selector.clone() {
         return Ok(remote.api.call(nodes::UPDATE_ALL, []).query(&NodeSelector { selector }).body(update).await?);
     }
-    // Nothing changes unless all names are right.
+    // Resolve all names first, so that an unknown name changes nothing.
     let mut nodes = Vec::new();
     for node in &targets.nodes {
         nodes.push((node, remote.api.call(nodes::SHOW, [node]).await?));
     }
-    // Control nodes first: they may refuse it.
+    // Update control nodes first, because the update may be rejected for them.
     nodes.sort_by_key(|(_, node)| node.is_worker());
     let mut changed = Vec::new();
     for (name, _) in nodes {
@@ -27,10 +27,10 @@ pub(super) async fn change(remote: &Remote, targets: &Targets, update: &NodeUpda
     Ok(changed)
 }
 
-/// `ready` and `standby`
+/// Runs `node ready` or `node standby`.
 pub(super) async fn set_state(remote: &Remote, targets: &Targets, state: WantedState) -> anyhow::Result<()> {
     let changed = change(remote, targets, &NodeUpdate { state: Some(state), ..NodeUpdate::default() }).await?;
-    let does = if state == WantedState::Ready { "takes tasks" } else { "takes no new tasks" };
+    let does = if state == WantedState::Ready { "accepts tasks" } else { "accepts no new tasks" };
     remote.print(&changed, |nodes| {
         for node in nodes {
             let away = if node.state == NodeState::NotConnected { ", but is not connected" } else { "" };
@@ -44,7 +44,7 @@ pub(super) async fn label(remote: &Remote, args: Label) -> anyhow::Result<()> {
     let Label { mut words, selector } = args;
     let nodes = if selector.is_some() { Vec::new() } else { vec![words.remove(0)] };
     if words.is_empty() {
-        return Err(Failed::usage("name the labels too, for example: rack=7 gpu old-").into());
+        return Err(Failed::usage("no labels given; for example: rack=7 gpu old-").into());
     }
     let labels: BTreeMap<&str, Edit<'_>> = words.iter().map(|word| edit(word)).collect();
     let mut update = NodeUpdate::default();
@@ -74,7 +74,7 @@ enum Edit<'a> {
     Remove,
 }
 
-/// `rack=7`, `gpu` or `gpu-`
+/// Parses `rack=7` or `gpu`, which set a label, or `gpu-`, which removes one.
 fn edit(word: &str) -> (&str, Edit<'_>) {
     match (word.split_once('='), word.strip_suffix('-')) {
         (Some((name, value)), _) => (name, Edit::Set(Some(value))),
@@ -83,12 +83,14 @@ fn edit(word: &str) -> (&str, Edit<'_>) {
     }
 }
 
-/// Names the labels that were to be removed and are still there.
+/// Warns about labels that remain after their removal, because a node's configuration file sets them.
 fn still_there(nodes: &[Node], labels: &BTreeMap<&str, Edit<'_>>) {
     for (name, _) in labels.iter().filter(|(_, edit)| **edit == Edit::Remove) {
         if nodes.iter().any(|node| node.labels.parse::<Labels>().is_ok_and(|labels| labels.get(name).is_some())) {
             let name = plain(name);
-            output::say(&format!("the label '{name}' stays where it is in the node's own configuration (node.labels)"));
+            output::say(&format!(
+                "the label '{name}' remains on nodes that set it in their own configuration (node.labels)"
+            ));
         }
     }
 }
@@ -98,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_on_the_command_line() {
+    fn label_edits_are_parsed() {
         assert_eq!(edit("rack=7-"), ("rack", Edit::Set(Some("7-"))));
         assert_eq!(edit("gpu"), ("gpu", Edit::Set(None)));
         assert_eq!(edit("gpu-"), ("gpu", Edit::Remove));

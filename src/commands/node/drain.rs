@@ -1,4 +1,4 @@
-//! `longshore node drain` and `longshore drain`: wait until the tasks have ended, and say how it goes on.
+//! `longshore node drain` and `longshore drain`: drains workers, and reports progress until their tasks have stopped.
 
 use super::change::change;
 use crate::args::Globals;
@@ -11,15 +11,15 @@ use longshore_api::nodes::{self, DrainQuery, Node, NodeQuery, NodeState, NodeUpd
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// Time between two questions.
 const POLL: Duration = Duration::from_millis(300);
-/// Time for all that is not the end of tasks: the workers hear of it, and report.
+/// Time allowed on top of the stop timeout, for workers to receive the drain and report back.
 const REST: Duration = Duration::from_secs(30);
-/// The longest stop timeout of a task that sets none: that of a flow in Troy.
+/// The longest default stop timeout of any task, which is that of a Troy flow.
 const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(super) async fn drain(remote: &Remote, args: &Drain) -> anyhow::Result<()> {
-    let (state, deadline_ms) = (Some(WantedState::Drained), args.deadline.map(millis));
+    let state = Some(WantedState::Drained);
+    let deadline_ms = args.deadline.map(millis);
     let told = change(remote, &args.targets, &NodeUpdate { state, deadline_ms, ..NodeUpdate::default() }).await?;
     fleet::data::warn_of_expiry(&told);
     let ids: BTreeSet<String> = told.into_iter().map(|node| node.id).collect();
@@ -52,29 +52,33 @@ pub(super) async fn drain(remote: &Remote, args: &Drain) -> anyhow::Result<()> {
     }
 }
 
-/// How long a drain may take, given the longest stop timeout that one of the tasks sets.
+/// Returns how long a drain may take, given the longest stop timeout among the tasks.
 fn time_for(deadline: Option<Duration>, stop_timeout_ms: Option<u64>) -> Duration {
     deadline.unwrap_or(DEFAULT_STOP_TIMEOUT.max(Duration::from_millis(stop_timeout_ms.unwrap_or(0)))) + REST
 }
 
-/// Names each instance that lacks a worker without these.
+/// Warns about each instance that has too few workers once these are drained.
 fn warn_of_stranded<'a>(stranded: impl Iterator<Item = &'a Stranded>) {
     let warning = |stranded: &Stranded| {
-        let (instance, reason) = (plain(&stranded.instance), plain(&stranded.reason));
+        let instance = plain(&stranded.instance);
+        let reason = plain(&stranded.reason);
         match stranded.remaining {
-            0 => format!("warning: {instance} now runs nowhere: {reason}"),
+            0 => format!("warning: {instance} is no longer running on any worker: {reason}"),
             count => format!("warning: {instance} has too few tasks ({count} left): {reason}"),
         }
     };
     let warnings: BTreeSet<String> = stranded.map(warning).collect();
-    warnings.iter().for_each(|warning| output::say(warning));
+    for warning in &warnings {
+        output::say(warning);
+    }
 }
 
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Those of the nodes that are still to be drained. While the control nodes elect a leader, it asks again.
+/// Fetches the nodes in `ids` whose desired state is still `drained`. Retries temporary errors, such as during a leader
+/// election.
 async fn drained(client: &Client, ids: &BTreeSet<String>, until: Instant) -> anyhow::Result<Vec<Node>> {
     let query = NodeQuery { selector: Some("wanted=drained".to_owned()), ..NodeQuery::default() };
     loop {
@@ -86,13 +90,14 @@ async fn drained(client: &Client, ids: &BTreeSet<String>, until: Instant) -> any
     }
 }
 
-/// How far workers are drained.
+/// The progress of draining a set of workers.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Progress {
     done: usize,
     ending: usize,
-    /// Tasks that have not ended.
+    /// The number of tasks that have not stopped yet.
     tasks: usize,
+    /// The names of the workers that are not connected.
     away: Vec<String>,
 }
 
@@ -116,7 +121,7 @@ impl Progress {
         if !self.away.is_empty() {
             let away = fleet::some(&self.away);
             let why = format!(
-                "not connected, so their tasks may still run: {away}. They are drained as soon as they connect"
+                "not connected, so their tasks may still run: {away}. They will be drained as soon as they connect"
             );
             return Err(Failed::new(Exit::Unreachable, why).into());
         }
@@ -135,7 +140,7 @@ impl std::fmt::Display for Progress {
     }
 }
 
-/// `longshore drain`
+/// Runs `longshore drain`, which drains the local worker through its socket.
 pub(crate) async fn drain_here(globals: &Globals, args: &DrainHere) -> anyhow::Result<()> {
     let client = crate::client::worker(globals, args.socket.as_deref()).await?;
     let query = DrainQuery { deadline_ms: args.deadline.map(millis) };
@@ -150,16 +155,17 @@ pub(crate) async fn drain_here(globals: &Globals, args: &DrainHere) -> anyhow::R
         }
         if Instant::now() > until {
             let why = match left {
-                0 => "no task runs here, but the cluster has not confirmed the drain; the worker's log says more"
-                    .to_owned(),
-                _ => format!("{left} tasks have not ended in time; the worker's log says more"),
+                0 => {
+                    "no task runs here, but the cluster has not confirmed the drain; check the worker's log".to_owned()
+                }
+                _ => format!("{left} tasks did not stop in time; check the worker's log"),
             };
             return Err(Failed::new(Exit::TimedOut, why).into());
         }
         tokio::time::sleep(POLL).await;
         match progress.stranded {
             Some(_) => progress = client.call(nodes::DRAIN_PROGRESS, []).await?,
-            // A worker of release 0.1.0 knows only its own state.
+            // A worker of release 0.1.0 reports only its own state.
             None => progress.worker = client.call(nodes::WORKER, []).await?,
         }
     }
@@ -173,7 +179,7 @@ pub(crate) async fn drain_here(globals: &Globals, args: &DrainHere) -> anyhow::R
         return output::json(&progress);
     }
     let name = plain(&progress.worker.name);
-    output::say(&format!("{name} is drained; `longshore node ready {name}` lets it take tasks again"));
+    output::say(&format!("{name} is drained; `longshore node ready {name}` makes it accept tasks again"));
     Ok(())
 }
 
@@ -183,7 +189,7 @@ mod tests {
     use NodeState::{Connecting, NotConnected, Stopped, Stopping};
 
     #[test]
-    fn without_a_deadline_the_longest_stop_timeout_is_waited_for() {
+    fn drain_timeout_defaults_to_the_longest_stop_timeout() {
         let seconds = |deadline: Option<u64>, longest| time_for(deadline.map(Duration::from_secs), longest).as_secs();
         assert_eq!(
             [seconds(None, None), seconds(None, Some(600_000)), seconds(Some(5), Some(600_000))],
@@ -192,19 +198,23 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_that_is_away_is_not_drained() {
+    fn disconnected_worker_does_not_count_as_drained() {
         let node = |name: &str, state| Node {
             name: name.into(),
             state,
             tasks: if state == Stopped { 0 } else { 2 },
             ..Node::default()
         };
-        assert_eq!(Progress::of(&[Node { tasks: 1, ..node("a", Stopped) }]).ending, 1, "its end is not committed");
+        assert_eq!(
+            Progress::of(&[Node { tasks: 1, ..node("a", Stopped) }]).ending,
+            1,
+            "the task's exit is not committed yet"
+        );
         let busy = Progress::of(&[node("a", Stopped), node("b", Stopping), node("c", Connecting)]);
         assert_eq!(busy.to_string(), "1 of 3 workers drained, 4 tasks left");
         let away = Progress::of(&[node("a", Stopped), node("b", NotConnected)]);
         assert_eq!((away.ending, away.to_string().as_str()), (0, "1 of 2 workers drained"));
         assert!(away.result(2).unwrap_err().to_string().contains(": b."));
-        assert!(Progress::of(&[node("a", Stopped)]).result(2).is_err(), "the other one was made ready");
+        assert!(Progress::of(&[node("a", Stopped)]).result(2).is_err(), "the second worker was made ready");
     }
 }

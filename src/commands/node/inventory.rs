@@ -1,14 +1,14 @@
-//! `longshore node list -o ansible`: an inventory for Ansible, which reaches the workers with OpenSSH through `longshore forward`.
+//! `longshore node list -o ansible`: an Ansible inventory that reaches workers over SSH through `longshore forward`.
 
 use longshore_api::Empty;
 use longshore_api::nodes::Node;
 use serde::{Serialize, Serializer};
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-/// How OpenSSH gets to a worker.
+/// The OpenSSH option that tunnels a connection to a worker.
 const PROXY: &str = "-o ProxyCommand='longshore forward --stdio %h %p'";
 
-/// Names with a meaning of their own in Ansible.
+/// Names that have a special meaning in Ansible.
 const RESERVED: [&str; 4] = ["all", "ungrouped", "localhost", "_meta"];
 
 #[derive(Serialize)]
@@ -38,7 +38,7 @@ struct Variables {
     ansible_ssh_common_args: &'static str,
 }
 
-/// A map that keeps its order, which is the order in which Ansible runs hosts.
+/// A map that serializes in insertion order, which is the order in which Ansible runs hosts.
 struct Ordered<T>(Vec<(String, T)>);
 
 impl<T: Serialize> Serialize for Ordered<T> {
@@ -47,9 +47,9 @@ impl<T: Serialize> Serialize for Ordered<T> {
     }
 }
 
-/// The `selected` workers, and a group for each of their labels. It is JSON, which every reader of YAML takes.
+/// Builds an inventory of the `selected` workers, with one group per label. It is printed as JSON, which is valid YAML.
 ///
-/// Names are chosen among `all` nodes, so they do not depend on the selection.
+/// Names are made unique across `all` nodes, so they do not depend on the selection.
 pub(super) fn inventory(selected: &[Node], all: &[Node]) -> Inventory {
     let selected: HashSet<&String> = selected.iter().map(|node| &node.id).collect();
     let workers: Vec<&Node> = all.iter().filter(|node| node.is_worker()).collect();
@@ -57,10 +57,12 @@ pub(super) fn inventory(selected: &[Node], all: &[Node]) -> Inventory {
     let mut taken: HashSet<String> =
         workers.iter().map(|node| node.name.clone()).chain(RESERVED.map(str::to_owned)).collect();
     let group_of = group_names(&workers.iter().flat_map(|node| labels(node)).collect(), &mut taken);
-    // OpenSSH passes a host name on in lower case.
+    // OpenSSH lowercases the host name that it passes to the proxy command.
     let spellings: HashSet<String> = all.iter().map(|node| node.name.clone()).collect();
     let spellings = counts(spellings.iter().map(|name| name.to_ascii_lowercase()));
-    let (mut hosts, mut groups, mut positions) = (Vec::new(), Vec::new(), HashMap::new());
+    let mut hosts = Vec::new();
+    let mut groups = Vec::new();
+    let mut positions = HashMap::new();
     for node in workers {
         let name = node.name.clone();
         let is_usable = node.same_name.is_empty() && !RESERVED.contains(&name.as_str());
@@ -86,14 +88,15 @@ fn labels(node: &Node) -> impl Iterator<Item = &str> {
     node.labels.split(", ").filter(|label| !label.is_empty())
 }
 
-/// Whether OpenSSH may take a name for an IPv4 address: it rewrites `3` to `0.0.0.3`.
+/// Whether OpenSSH may parse a name as an IPv4 address: it rewrites `3` to `0.0.0.3`.
 fn is_numeric(name: &str) -> bool {
     name.to_ascii_lowercase()
         .split('.')
         .all(|part| part.starts_with("0x") || part.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
-/// The group of each label. Labels that would share a group are spelled out, so that a play never runs on the hosts of another.
+/// Maps each label to a group name. Labels whose names would collide are escaped instead, so that a play never runs on
+/// the hosts of another label.
 fn group_names<'a>(labels: &BTreeSet<&'a str>, taken: &mut HashSet<String>) -> HashMap<&'a str, String> {
     let short = |label: &str| identifier(label, |_| "_".to_owned());
     let uses = counts(labels.iter().map(|label| short(label)));
@@ -104,7 +107,7 @@ fn group_names<'a>(labels: &BTreeSet<&'a str>, taken: &mut HashSet<String>) -> H
     labels.iter().map(group).collect()
 }
 
-/// A label as Ansible allows names of groups: letters, digits and `_`.
+/// Converts a label to a valid Ansible group name, which has only letters, digits and `_`.
 fn identifier(label: &str, replace: fn(char) -> String) -> String {
     let convert = |letter: char| if letter.is_ascii_alphanumeric() { letter.to_string() } else { replace(letter) };
     let name: String = label.chars().map(convert).collect();
@@ -128,7 +131,9 @@ fn unique(mut name: String, taken: &mut HashSet<String>) -> String {
 
 fn counts(names: impl Iterator<Item = String>) -> HashMap<String, usize> {
     let mut counts = HashMap::new();
-    names.for_each(|name| *counts.entry(name).or_default() += 1);
+    for name in names {
+        *counts.entry(name).or_default() += 1;
+    }
     counts
 }
 
@@ -146,13 +151,13 @@ mod tests {
         Node { id, short_id, roles: vec![role], name: name.into(), labels: labels.into(), ..Node::default() }
     }
 
-    /// A control node, and workers with these names and labels. Their short ids count from 2.
+    /// Builds a control node, and workers with these names and labels. The workers' short ids start at 2.
     fn nodes(workers: &[(&str, &str)]) -> Vec<Node> {
         let control = node(1, Role::Control, "c1", "dc=eu");
         let worker = |(id, (name, labels)): (u32, &(&str, &str))| {
-            let twins: Vec<u32> =
-                (2..).zip(workers).filter(|(other, it)| *other != id && it.0 == *name).map(|it| it.0).collect();
-            Node { same_name: twins, ..node(id, Role::Worker, name, labels) }
+            let others = (2..).zip(workers).filter(|(other_id, other)| *other_id != id && other.0 == *name);
+            let same_name: Vec<u32> = others.map(|(other_id, _)| other_id).collect();
+            Node { same_name, ..node(id, Role::Worker, name, labels) }
         };
         std::iter::once(control).chain((2..).zip(workers).map(worker)).collect()
     }
@@ -184,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn every_label_gets_a_group_of_its_own() {
+    fn every_label_gets_a_distinct_group() {
         let nodes = nodes(&[("db", "all, dc=eu-1"), ("w", "db, dc=eu_1, ungrouped")]);
         let expected = [
             ("label_all", "db"),

@@ -1,11 +1,11 @@
-//! Shows a machine with both roles as one. The API lists its control node and its worker separately.
+//! Presents a machine that has both roles as one node. The API lists its control node and its worker separately.
 
 use longshore_api::nodes::{Node, NodeState, OtherRole, Role};
 use serde::Serialize;
 use std::collections::{BTreeMap, HashMap};
 
-/// One row for each machine: a node, after the control node that shares its row. The roles stay apart if only one is connected or
-/// their versions differ, since one row would hide that.
+/// Returns one row per machine: the control node that shares the row, if any, and the node. The two roles get separate
+/// rows if only one is connected or their versions differ, because a shared row would hide that.
 pub(super) fn rows(nodes: &[Node]) -> Vec<(Option<&Node>, &Node)> {
     let by_id: HashMap<&String, &Node> = nodes.iter().map(|node| (&node.id, node)).collect();
     let is_down = |node: &Node| matches!(node.state, NodeState::NotConnected | NodeState::Unknown);
@@ -26,7 +26,8 @@ pub(super) struct Flattened {
 }
 
 pub(super) fn flattened(node: &Node) -> Flattened {
-    let (mut node, mut other) = (node.clone(), BTreeMap::new());
+    let mut node = node.clone();
+    let mut other = BTreeMap::new();
     if let Some(OtherRole { role, id, short_id, state }) = node.other_role.take() {
         node.roles = vec![Role::Control, Role::Worker];
         let fields = [("id", id), ("short_id", short_id.to_string()), ("state", state.to_string())];

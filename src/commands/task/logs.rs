@@ -1,4 +1,4 @@
-//! `longshore task logs`: prints the output of tasks, which a control node merges.
+//! `longshore task logs`: prints the output of tasks, as merged by a control node.
 
 mod join;
 
@@ -16,27 +16,27 @@ use std::io::{IsTerminal as _, stdout};
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// ANSI colours for workers, in turn. No red, which looks like an error.
+/// The ANSI colours that are assigned to workers in rotation. Red is omitted, because it suggests an error.
 const COLOURS: [u8; 10] = [36, 33, 32, 35, 34, 96, 93, 92, 95, 94];
-/// ANSI: faint text.
+/// The ANSI code for faint text.
 const FAINT: u8 = 2;
-/// Most entries that are printed with one write.
+/// The maximum number of entries printed with one write.
 const BATCH: usize = 1024;
-/// An unfinished line, such as a prompt, is printed after this much silence.
+/// An unterminated line, such as a prompt, is printed once no output has arrived for this long.
 const SILENCE: Duration = Duration::from_secs(2);
 
-/// How a line is printed.
+/// The format of a printed log line.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Layout {
-    /// As the task has written it. The starts and ends of runs go to standard error.
+    /// Exactly as the task wrote it. Events, such as the start and exit of a run, go to standard error.
     Bare,
-    /// After the name of its worker.
+    /// Prefixed with the worker's name.
     Named,
-    /// After the name of its task.
+    /// Prefixed with the task's name.
     Tasks,
-    /// After its time and the name of its worker.
+    /// Prefixed with the timestamp and the worker's name.
     Timed,
-    /// As JSON.
+    /// One JSON object per line.
     Json,
 }
 
@@ -72,7 +72,7 @@ pub(super) async fn logs(remote: &Remote, args: &Logs) -> anyhow::Result<()> {
     }
 }
 
-/// Prints an answer of the API to its end. Returns the number of lines.
+/// Prints a log stream until it ends. Returns the number of lines printed.
 pub(crate) async fn print(mut answer: Response<Lines<LogEntry>>, layout: Layout) -> anyhow::Result<u64> {
     let is_terminal = stdout().is_terminal();
     let mut printer = Printer {
@@ -98,7 +98,7 @@ struct Printer {
     layout: Layout,
     is_terminal: bool,
     has_colours: bool,
-    /// Of the column with the workers' names.
+    /// The width of the label column.
     width: usize,
     colours: HashMap<String, u8>,
     lines: u64,
@@ -106,14 +106,14 @@ struct Printer {
 }
 
 impl Printer {
-    /// Prints until the answer ends or nobody reads the output.
+    /// Prints entries until the stream ends or standard output is closed.
     async fn follow(&mut self, answer: &mut Response<Lines<LogEntry>>, joiner: &mut Joiner) -> anyhow::Result<()> {
-        let why = "the output was cut off: the control node has stopped or is too busy; run the command again";
+        let why = "the output was interrupted: the control node has stopped or is too busy; run the command again";
         while !output::is_closed() {
             let mut ready = timeout(SILENCE, answer.next()).await.ok();
             let mut items = if ready.is_none() { joiner.prompts() } else { Vec::new() };
             while let Some(Ok(Some(item))) = ready {
-                // A pipe gets one task's bytes as they come, also without a newline.
+                // A pipe receives a single task's bytes as they arrive, without waiting for a newline.
                 if matches!(self.layout, Layout::Bare) && !self.is_terminal {
                     items.push(item);
                 } else {
@@ -133,16 +133,18 @@ impl Printer {
     }
 
     fn print(&mut self, items: Vec<LogEntry>) -> anyhow::Result<()> {
-        let (mut out, mut unreachable, mut why) = (Vec::new(), Vec::new(), String::new());
+        let mut out = Vec::new();
+        let mut unreachable = Vec::new();
+        let mut unreachable_reason = String::new();
         for item in items {
             let name = output::plain(&item.node_name);
             self.lines += u64::from(item.notice.is_none());
             match (item.notice.as_deref(), self.layout) {
                 (Some("unreachable"), _) => {
                     unreachable.push(name);
-                    why = output::plain(item.detail.as_deref().unwrap_or_default());
+                    unreachable_reason = output::plain(item.detail.as_deref().unwrap_or_default());
                 }
-                (Some("reachable"), _) => output::say(&format!("{name} answers again")),
+                (Some("reachable"), _) => output::say(&format!("{name} is reachable again")),
                 (Some("missed"), _) => {
                     output::say(&format!(
                         "{name}: {} of output were removed before they were read",
@@ -157,7 +159,9 @@ impl Printer {
                 }
                 (None, Layout::Bare) => {
                     out.extend(item.content());
-                    out.extend((!item.partial).then_some(b'\n'));
+                    if !item.partial {
+                        out.push(b'\n');
+                    }
                 }
                 (None, Layout::Tasks) => out.extend(self.labelled(output::plain(&cell(&item.task)), item)),
                 (None, Layout::Named | Layout::Timed) => out.extend(self.labelled(name, item)),
@@ -165,7 +169,10 @@ impl Printer {
         }
         if !unreachable.is_empty() {
             self.unreachable += unreachable.len();
-            output::say(&format!("cannot reach {}, so output may be missing: {why}", some(&unreachable)));
+            output::say(&format!(
+                "cannot reach {}, so output may be missing: {unreachable_reason}",
+                some(&unreachable)
+            ));
         }
         output::styled(&out)
     }
@@ -182,7 +189,7 @@ impl Printer {
         };
         let text = match item.stream.as_deref().unwrap_or_default() {
             "event" => self.paint(FAINT, event(&item)).into_bytes(),
-            // A task must not steer the operator's terminal. Tabs do no harm.
+            // A task must not be able to send escape sequences to the operator's terminal. Tabs are harmless.
             _ if self.is_terminal => output::plain_lines(&String::from_utf8_lossy(&item.content())).into_bytes(),
             _ => item.content(),
         };

@@ -1,4 +1,4 @@
-//! `longshore topic append`. Lines of standard input go in batches as they arrive, so `tail -f` can feed a topic.
+//! `longshore topic append`. Lines from standard input are sent in batches as they arrive, so `tail -f` can feed a topic.
 
 use crate::args::topic::Append;
 use crate::commands::Remote;
@@ -15,9 +15,10 @@ use tokio::time::{Instant, timeout_at};
 
 /// How long a batch waits for more lines.
 const LINGER: Duration = Duration::from_millis(200);
-/// Lines that are read ahead; each may have 1 MiB.
+/// The number of lines that are read ahead. Each line may be up to 1 MiB.
 const READ_AHEAD: usize = 128;
-/// Most ranges in the summary. Endless input that alternates with other writers would add them for ever.
+/// The maximum number of offset ranges in the summary. Without it, endless input that interleaves with other writers
+/// would grow the list without bound.
 const MAX_RANGES: usize = 4096;
 
 type Line = anyhow::Result<Vec<u8>>;
@@ -38,15 +39,17 @@ pub(super) async fn append(remote: &Remote, Append { topic, text, key }: Append)
 }
 
 async fn append_lines(remote: &Remote, query: &AppendQuery, total: &mut Appended) -> anyhow::Result<()> {
-    // A wrong name must fail before any input is awaited.
+    // Fail on an unknown topic before waiting for input.
     remote.api.call(topics::SHOW, [&total.topic]).await?;
     let (sender, mut lines) = mpsc::channel(READ_AHEAD);
-    // A thread, because the runtime would wait at exit for a blocked read of its own.
+    // Use a plain thread: at exit, the runtime would wait for a blocking task that is stuck in a read.
     std::thread::spawn(move || read_lines(&sender).or_else(|error| sender.blocking_send(Err(error))));
     let size = |line: &[u8]| line.len() + query.key.as_ref().map_or(0, String::len);
     let mut next = lines.recv().await.transpose()?;
     while next.is_some() {
-        let (mut batch, mut bytes, deadline) = (Vec::new(), 0, Instant::now() + LINGER);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let deadline = Instant::now() + LINGER;
         while batch.len() < MAX_BATCH
             && let Some(line) = next.take_if(|line| batch.is_empty() || bytes + size(line) <= MAX_BATCH_BYTES)
         {
@@ -65,7 +68,8 @@ async fn append_lines(remote: &Remote, query: &AppendQuery, total: &mut Appended
 
 fn add(total: &mut Appended, batch: Appended) {
     if total.count == 0 {
-        (total.partition, total.offset) = (batch.partition, batch.offset);
+        total.partition = batch.partition;
+        total.offset = batch.offset;
     }
     total.count += batch.count;
     for range in batch.ranges {
@@ -86,10 +90,13 @@ fn read_lines(sender: &mpsc::Sender<Line>) -> anyhow::Result<()> {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
             let mut bytes = Vec::new();
             input.read_to_end(&mut bytes)?;
-            // Text in UTF-16 has a zero byte in each line end, so without one this is binary data.
-            let text = bytes.contains(&0).then(|| longshore_input::decode(&bytes)).transpose();
-            let text = text.map_err(|error| Failed::usage(format!("cannot read standard input: {error}")))?;
-            input = Box::new(io::Cursor::new(text.map_or(bytes, String::into_bytes)));
+            // UTF-16 text has a zero byte in every line ending, so input without one is binary data.
+            if bytes.contains(&0) {
+                let text = longshore_input::decode(&bytes)
+                    .map_err(|error| Failed::usage(format!("cannot read standard input: {error}")))?;
+                bytes = text.into_bytes();
+            }
+            input = Box::new(io::Cursor::new(bytes));
         }
         _ => {}
     }

@@ -1,4 +1,4 @@
-//! The standard input of `longshore exec`.
+//! Passes standard input to the command of `longshore exec`.
 
 use crate::commands::Remote;
 use crate::commands::fleet::upload;
@@ -12,15 +12,16 @@ use std::fs::File;
 use std::io::{self, IsTerminal as _, Seek as _};
 use tokio::io::AsyncReadExt as _;
 
-/// Input up to this size travels inside the request and touches no disk. As base64 it must fit into the API's 1 MiB.
+/// Input up to this size is sent inline and never written to disk. In base64 it must fit the API's 1 MiB body limit.
 const MAX_INLINE: usize = 512 * 1024;
 
-/// Reads standard input to its end, and adds it to the request. No command starts with half of its input.
+/// Reads standard input to EOF and adds it to the request, so that no command starts with partial input.
 pub(super) async fn attach(remote: &Remote, request: &mut Exec) -> anyhow::Result<()> {
     if io::stdin().is_terminal() {
         output::say("reading standard input; the command starts after Ctrl-D");
     }
-    let (mut stdin, mut head) = (tokio::io::stdin(), Vec::new());
+    let mut stdin = tokio::io::stdin();
+    let mut head = Vec::new();
     (&mut stdin).take(MAX_INLINE as u64 + 1).read_to_end(&mut head).await.context("cannot read standard input")?;
     if head.len() <= MAX_INLINE {
         request.stdin_base64 = Some(BASE64_STANDARD.encode(head));
@@ -39,7 +40,8 @@ async fn spool(head: &[u8], rest: tokio::io::Stdin) -> io::Result<(File, u64)> {
     Ok((spooled, size))
 }
 
-/// Warns if there is input that the command will not get. Reads none of it: it may belong to a `while read` loop.
+/// Warns if standard input has data that the command will not receive. Consumes nothing, because the input may belong
+/// to a shell's `while read` loop.
 pub(super) fn warn_if_ignored() {
     let stdin = io::stdin();
     let has_data = || rustix::io::ioctl_fionread(&stdin).is_ok_and(|bytes| bytes > 0);

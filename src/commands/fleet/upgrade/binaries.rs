@@ -1,4 +1,4 @@
-//! The files of `node upgrade`, and the architectures of files and nodes, named as in the label `arch`.
+//! The binaries given to `node upgrade`, and architecture detection. Architectures are named as in the `arch` label.
 
 use crate::commands::Remote;
 use crate::error::Failed;
@@ -10,17 +10,17 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-/// Control nodes report no architecture, nor do workers before 0.3. But every release names its own when it refuses a file. So
-/// they get this one, which spares a metered line the download of a wrong binary.
+/// A tiny file that every node rejects. Control nodes, and workers before 0.3, do not report their architecture, but
+/// every release names it when rejecting a file. Probing avoids downloading the wrong binary over a metered link.
 const PROBE: &[u8] = b"#!/bin/sh\nexit 1\n";
 
 /// An ELF header up to and including `e_machine`.
 type Header = [u8; 20];
 
-/// A local file.
+/// A local file to upgrade nodes with.
 pub(super) struct Binary {
     pub(super) path: PathBuf,
-    /// `None` for a single file: it goes to every node, and may be a script.
+    /// `None` if this is the only file. It is then sent to every node, and may be a script.
     pub(super) arch: Option<&'static str>,
     file: File,
     size: u64,
@@ -35,7 +35,8 @@ impl Binary {
             if paths.len() > 1 {
                 let arch = binary.read_arch()?;
                 if let Some(other) = binaries.iter().find(|other| other.arch == Some(arch)) {
-                    let (other, path) = (other.path.display(), path.display());
+                    let other = other.path.display();
+                    let path = path.display();
                     let why = format!("{other} and {path} are both for {arch}; give one file for each architecture");
                     return Err(Failed::usage(why).into());
                 }
@@ -46,12 +47,12 @@ impl Binary {
         Ok(binaries)
     }
 
-    /// Whether it is the file for a node of this architecture.
+    /// Whether this file is the one for nodes of the given architecture.
     pub(super) fn fits(&self, arch: Option<&str>) -> bool {
         self.arch.is_none() || self.arch == arch
     }
 
-    /// Gives it to a control node.
+    /// Uploads the file to the control node.
     pub(super) async fn upload(self, remote: &Remote) -> anyhow::Result<UploadedFile> {
         super::super::upload(remote, self.file, self.size, self.path.display()).await
     }
@@ -67,7 +68,8 @@ impl Binary {
     }
 
     fn read_arch(&self) -> anyhow::Result<&'static str> {
-        let (mut header, shown) = (Header::default(), self.path.display());
+        let mut header = Header::default();
+        let shown = self.path.display();
         self.file.read_at(&mut header, 0).with_context(|| format!("cannot read {shown}"))?;
         let why =
             || format!("{shown} is not an ELF binary of a known architecture, so it cannot be one of several files");
@@ -75,17 +77,17 @@ impl Binary {
     }
 }
 
-/// The architecture that a node has reported. Not its label `arch`, which an operator may have set to anything.
+/// Returns the architecture that a node has reported. The `arch` label is not used, because operators can override it.
 pub(super) fn reported_arch(node: &Node) -> Option<String> {
     node.platform.split(',').find_map(|label| label.trim().strip_prefix("arch=")).map(str::to_owned)
 }
 
-/// Uploads a file that every node refuses. See [`refused_arch`].
+/// Uploads a file that every node rejects. See [`refused_arch`].
 pub(super) async fn upload_probe(remote: &Remote) -> anyhow::Result<UploadedFile> {
     Ok(remote.api.call(files::UPLOAD, []).upload(PROBE, PROBE.len() as u64).await?)
 }
 
-/// The architecture that a node names when it refuses a file.
+/// Extracts a node's architecture from the error with which it rejected a file.
 pub(super) fn refused_arch(error: &NodeError) -> Option<String> {
     longshore_wire::legacy::wrong_binary_arch(&error.detail).map(str::to_owned)
 }
@@ -118,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_elf_header_gives_the_name_that_a_node_reports() {
+    fn elf_arch_matches_the_names_that_nodes_report() {
         let own = Binary::open(&std::env::current_exe().unwrap()).unwrap();
         assert_eq!(own.read_arch().unwrap(), std::env::consts::ARCH);
         for (header, expected) in [

@@ -1,4 +1,4 @@
-//! Chooses each node's file, before anything is sent.
+//! Selects the binary for each node by architecture, before any binary is sent.
 
 use super::binaries::{self, Binary};
 use super::{Rollout, Target, failure, is_away};
@@ -7,7 +7,7 @@ use longshore_api::{Code, Outcome};
 use std::collections::HashMap;
 
 impl Rollout<'_> {
-    /// Learns the architecture of the nodes that have reported none. Those that do not answer with it are left out.
+    /// Probes the nodes that have not reported an architecture. Nodes whose error names none are removed from `targets`.
     pub(super) async fn ask_architectures(&mut self, targets: &mut HashMap<String, Target>) -> anyhow::Result<()> {
         let unknown: Vec<&Target> = targets.values().filter(|node| node.arch.is_none()).collect();
         if unknown.is_empty() {
@@ -25,7 +25,7 @@ impl Rollout<'_> {
         Ok(())
     }
 
-    /// Uploads the files that are needed, and returns the nodes that have one. The others have failed.
+    /// Uploads the binaries that some node needs, and returns the nodes that have one. The others are recorded as failed.
     pub(super) async fn upload(
         &mut self,
         binaries: Vec<Binary>,
@@ -33,10 +33,11 @@ impl Rollout<'_> {
     ) -> anyhow::Result<HashMap<String, Target>> {
         let mut targets = HashMap::new();
         for binary in binaries {
-            let (program, before) = (self.programs.len(), targets.len());
-            let fitting = left.extract_if(|_, node| binary.fits(node.arch.as_deref()));
-            targets.extend(fitting.map(|(id, node)| (id, Target { program, ..node })));
-            let count = targets.len() - before;
+            let index = self.programs.len();
+            let count_before = targets.len();
+            let matching = left.extract_if(|_, node| binary.fits(node.arch.as_deref()));
+            targets.extend(matching.map(|(id, node)| (id, Target { program: index, ..node })));
+            let count = targets.len() - count_before;
             if let Some(arch) = binary.arch {
                 output::say(&format!("{} is for {arch}; nodes: {count}", binary.path.display()));
             }
@@ -47,7 +48,8 @@ impl Rollout<'_> {
         let mut left: Vec<Target> = left.into_values().collect();
         left.sort_by(|a, b| a.name.cmp(&b.name));
         for node in left {
-            let detail = format!("no file is for its architecture, {}", node.arch.as_deref().unwrap_or("unknown"));
+            let detail =
+                format!("no file matches the node's architecture, {}", node.arch.as_deref().unwrap_or("unknown"));
             self.end(&failure(node, Outcome::NotDone, Code::Unsupported, detail), false)?;
         }
         Ok(targets)

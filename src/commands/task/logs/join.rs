@@ -1,37 +1,41 @@
-//! Joins the pieces of a long line into one entry again.
+//! Reassembles a long log line from its chunks.
 
 use crate::output::PartialLines;
 use longshore_api::logs::LogEntry;
 use std::collections::BTreeMap;
 
-/// Guards cut long lines into pieces of about 16 KiB. A shorter piece was written because the task fell silent, as at a prompt.
+/// Guards split long lines into chunks of about 16 KiB. A shorter chunk means that the task stopped writing, as it does
+/// at a prompt.
 const FULL_PIECE: usize = 16_000;
 
-/// Holds pieces back until their line ends.
+/// Buffers chunks until their line is complete.
 #[derive(Default)]
 pub(super) struct Joiner {
     lines: PartialLines<(String, Option<String>)>,
-    /// The latest piece of each unfinished line, by task and stream.
+    /// The latest chunk of each incomplete line, by task and stream.
     latest: BTreeMap<(String, Option<String>), LogEntry>,
 }
 
 impl Joiner {
-    /// Takes an item, and returns those that can be printed now.
+    /// Adds an entry, and returns the entries that are ready to be printed.
     pub(super) fn push(&mut self, item: LogEntry) -> Vec<LogEntry> {
         if item.notice.is_some() || item.is_event() {
-            // No line continues over the end of a run or a gap.
+            // A line never continues across the end of a run or a gap in the log.
             let mut ready = self.flush(|held| held.task == item.task);
             if item.notice.is_none() {
-                // A line has the time of its end, which keeps the merged output in order.
-                ready.iter_mut().for_each(|held| held.time.clone_from(&item.time));
+                // A line is stamped with the time at which it ended, which keeps the merged output in order.
+                for entry in &mut ready {
+                    entry.time.clone_from(&item.time);
+                }
             }
             ready.push(item);
             return ready;
         }
         let key = (item.task.clone(), item.stream.clone());
-        let content = match item.partial {
-            true => self.lines.push(&key, &item.content()),
-            false => [self.lines.take(&key), item.content()].concat(),
+        let content = if item.partial {
+            self.lines.push(&key, &item.content())
+        } else {
+            [self.lines.take(&key), item.content()].concat()
         };
         if item.partial && content.is_empty() {
             self.latest.insert(key, item);
@@ -41,12 +45,12 @@ impl Joiner {
         vec![item.with_content(&content)]
     }
 
-    /// The unfinished lines whose rest is not simply still in transit.
+    /// Takes the incomplete lines whose last chunk is short. After a full chunk, the rest is probably still in transit.
     pub(super) fn prompts(&mut self) -> Vec<LogEntry> {
         self.flush(|held| held.content().len() < FULL_PIECE)
     }
 
-    /// All unfinished lines.
+    /// Takes all incomplete lines.
     pub(super) fn rest(&mut self) -> Vec<LogEntry> {
         self.flush(|_| true)
     }
@@ -63,18 +67,19 @@ mod tests {
     use serde_json::{Value, json};
 
     #[test]
-    fn pieces_are_joined_for_each_task_but_not_over_the_end_of_a_run() {
+    fn chunks_are_joined_per_task_but_not_across_runs() {
         let mut joiner = Joiner::default();
         let mut push = |mut line: Value| -> Vec<Value> {
-            (line["node"], line["node_name"]) = ("n".into(), "w".into());
+            line["node"] = "n".into();
+            line["node_name"] = "w".into();
             let mut ready = json!(joiner.push(serde_json::from_value(line).unwrap())).as_array().unwrap().clone();
-            ready.iter_mut().for_each(|item| item.as_object_mut().unwrap().retain(|key, _| !key.starts_with("node")));
+            for item in &mut ready {
+                item.as_object_mut().unwrap().retain(|key, _| !key.starts_with("node"));
+            }
             ready
         };
-        let (prompt, end) = (
-            json!({"task": "b", "text": "> ", "partial": true}),
-            json!({"task": "b", "stream": "event", "text": "ended"}),
-        );
+        let prompt = json!({"task": "b", "text": "> ", "partial": true});
+        let end = json!({"task": "b", "stream": "event", "text": "ended"});
         assert!(push(json!({"task": "a", "text": "S\u{fffd}", "text_base64": "U/w=", "partial": true})).is_empty());
         assert!(push(prompt.clone()).is_empty());
         assert_eq!(push(end.clone()), [prompt, end]);
