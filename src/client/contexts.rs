@@ -74,7 +74,8 @@ pub(crate) fn load(name: &str) -> anyhow::Result<Context> {
     let text = text.ok_or_else(|| missing(name))?;
     toml::from_str(&text).map_err(|error| {
         let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
-        let (path, line) = (path.display(), 1 + before.matches('\n').count());
+        let path = path.display();
+        let line = 1 + before.matches('\n').count();
         anyhow::anyhow!(
             "{path}, line {line}: not a valid context; `longshore context add {name} --replace …` rewrites it"
         )

@@ -163,7 +163,8 @@ pub(crate) async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Dep
     let shown = args.path.display();
     let is_folder = std::fs::metadata(&args.path).with_context(|| format!("cannot read {shown}"))?.is_dir();
     let archive = if is_folder {
-        let (dir, name) = (args.path.clone(), args.name.clone());
+        let dir = args.path.clone();
+        let name = args.name.clone();
         let packing = tokio::task::spawn_blocking(move || {
             let mut file = tempfile::tempfile().context("cannot create a temporary file")?;
             pack_into(&dir, name, &mut file)?;

@@ -1,5 +1,5 @@
-//! Commands that fan out to many workers: `longshore exec`, `longshore request`, `longshore data`, `longshore node info`,
-//! `longshore node upgrade` and `longshore file send`.
+//! Commands that fan out to many workers: `longshore exec`, `longshore request`, `longshore data`, `longshore node
+//! info`, `longshore node upgrade` and `longshore file send`.
 //!
 //! The API responds with JSON lines, which are printed as they arrive. A final summary names the workers on which the
 //! request did not succeed. Ctrl-C closes the connection, which cancels the request on the workers.
@@ -137,8 +137,8 @@ impl Received {
         Self { size, of: HashMap::new(), sum: 0 }
     }
 
-    /// Records a node's progress, and returns the new total. The total decreases if a node restarts its download. A node
-    /// with a final outcome counts as the full size.
+    /// Records a node's progress, and returns the new total. The total decreases if a node restarts its download. A
+    /// node with a final outcome counts as the full size.
     fn add(&mut self, result: &NodeResult, received: Option<u64>) -> u64 {
         let now = if result.outcome.is_some() { self.size } else { received.unwrap_or_default() };
         self.sum += now;

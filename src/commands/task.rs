@@ -54,7 +54,8 @@ pub(super) fn partitions(task: &Task) -> String {
     }
 }
 
-/// Prints a table of tasks. The REASON column appears if any task has one, because it explains why a task is not running.
+/// Prints a table of tasks. The REASON column appears if any task has one, because it explains why a task is not
+/// running.
 pub(super) fn table(remote: &Remote, tasks: &[Task]) -> anyhow::Result<()> {
     let reason = if tasks.iter().any(|task| !reasons(task).is_empty()) { "REASON" } else { "(REASON)" };
     let held = if tasks.iter().all(|task| task.partitions.is_empty()) { "(PARTITIONS)" } else { "PARTITIONS" };

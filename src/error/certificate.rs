@@ -3,7 +3,8 @@
 use super::CONTEXT;
 use longshore_api::{ConnectError, ConnectErrorKind as Kind};
 
-/// Builds the message for a connection failure that a certificate caused. Groups addresses that failed for the same reason.
+/// Builds the message for a connection failure that a certificate caused. Groups addresses that failed for the same
+/// reason.
 pub(super) fn explain(errors: &[ConnectError]) -> Option<String> {
     let advice = advice(errors)?;
     let mut groups: Vec<(Vec<&str>, String)> = Vec::new();

@@ -33,7 +33,8 @@ impl AsyncWrite for Stdio {
         Pin::new(&mut self.output).poll_flush(cx)
     }
 
-    /// Closes standard output by redirecting it to `/dev/null`, so that the reader sees EOF while this process still runs.
+    /// Closes standard output by redirecting it to `/dev/null`, so that the reader sees EOF while this process still
+    /// runs.
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.output).poll_flush(cx))?;
         let nothing = File::options().write(true).open("/dev/null")?;

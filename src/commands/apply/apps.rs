@@ -127,7 +127,8 @@ fn names<T>(map: &BTreeMap<String, T>) -> String {
 }
 
 fn declared<'a>(file: &File, flow: &Flow, manifest: &'a Manifest) -> Result<&'a app::Flow, Failed> {
-    let (app, name) = (&manifest.name, flow.flow.get_ref());
+    let app = &manifest.name;
+    let name = flow.flow.get_ref();
     let why =
         || format!("the app '{app}' has no flow '{name}'; set `flow` to one of its flows: {}", names(&manifest.flows));
     let declared = manifest.flows.get(name).ok_or_else(|| file.wrong(flow.flow.span().start, &why()))?;

@@ -254,7 +254,8 @@ impl Plan {
 }
 
 impl Entry<'_> {
-    /// Rejects changes that a rollout cannot make. Stopping the instance causes an outage, so that is left to the operator.
+    /// Rejects changes that a rollout cannot make. Stopping the instance causes an outage, so that is left to the
+    /// operator.
     fn check_updatable(&self, instance: &Instance) -> Result<(), Failed> {
         let Self { file, apps, name, flow, wanted } = *self;
         let is_pinned = wanted.declared.data == longshore_wire::data::DataPolicy::Pinned;
@@ -286,7 +287,8 @@ impl Entry<'_> {
         Err(conflict(file, at, &format!("the instance {why}; {advice}")))
     }
 
-    /// Returns `on` and `where` as the cluster would store them. If they change, a dry run checks that the tasks can move.
+    /// Returns `on` and `where` as the cluster would store them. If they change, a dry run checks that the tasks can
+    /// move.
     async fn placement(&self, client: &Client, base: &Specification) -> anyhow::Result<(String, String)> {
         let on = &self.flow.on;
         let selector = &self.flow.selector;

@@ -7,8 +7,8 @@
 //! With several files, each node gets the one for its architecture. The order stays the same.
 //!
 //! Only this command tracks the overall progress. If it exits early, no further node is upgraded, and the upgrades in
-//! progress complete on their own. Running it again resumes the rollout, because upgraded nodes report that they already
-//! run the binary.
+//! progress complete on their own. Running it again resumes the rollout, because upgraded nodes report that they
+//! already run the binary.
 
 mod binaries;
 mod choice;
@@ -269,8 +269,8 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    /// Requests the restart, which is idempotent, and returns each node's upgrade state. Errors are ignored and nodes may
-    /// be missing from the result, because the queried control node may itself be restarting.
+    /// Requests the restart, which is idempotent, and returns each node's upgrade state. Errors are ignored and nodes
+    /// may be missing from the result, because the queried control node may itself be restarting.
     async fn states(&self, nodes: &[Target]) -> Vec<UpgradeLine> {
         let requests = self.by_program(nodes.iter()).map(|(upload, nodes)| async move {
             let mut lines = Vec::new();

@@ -1,4 +1,5 @@
-//! Starts upgrades, updates and rollbacks, and reports their progress. The cluster runs the rollout; the CLI only polls.
+//! Starts upgrades, updates and rollbacks, and reports their progress. The cluster runs the rollout; the CLI only
+//! polls.
 
 use super::{Remote, arguments, specifications, text, wait, when_lost};
 use crate::args::flow::{Update, Waves};
@@ -40,7 +41,8 @@ pub(super) async fn roll(client: &Client, name: &str, kind: Roll, waves: &Waves)
 }
 
 pub(super) async fn update(remote: &Remote, args: &Update) -> anyhow::Result<()> {
-    let (client, name) = (&remote.api, &args.instance.instance);
+    let client = &remote.api;
+    let name = &args.instance.instance;
     if let Some((both, _)) = args.args.iter().find(|(key, _)| args.unset_args.contains(key)) {
         return Err(Failed::usage(format!("the argument {} is both set and unset", output::plain(both))).into());
     }

@@ -1,4 +1,5 @@
-//! `longshore topic append`. Lines from standard input are sent in batches as they arrive, so `tail -f` can feed a topic.
+//! `longshore topic append`. Lines from standard input are sent in batches as they arrive, so `tail -f` can feed a
+//! topic.
 
 use crate::args::topic::Append;
 use crate::commands::Remote;

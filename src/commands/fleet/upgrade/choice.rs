@@ -7,7 +7,8 @@ use longshore_api::{Code, Outcome};
 use std::collections::HashMap;
 
 impl Rollout<'_> {
-    /// Probes the nodes that have not reported an architecture. Nodes whose error names none are removed from `targets`.
+    /// Probes the nodes that have not reported an architecture. Nodes whose error names none are removed from
+    /// `targets`.
     pub(super) async fn ask_architectures(&mut self, targets: &mut HashMap<String, Target>) -> anyhow::Result<()> {
         let unknown: Vec<&Target> = targets.values().filter(|node| node.arch.is_none()).collect();
         if unknown.is_empty() {
@@ -25,7 +26,8 @@ impl Rollout<'_> {
         Ok(())
     }
 
-    /// Uploads the binaries that some node needs, and returns the nodes that have one. The others are recorded as failed.
+    /// Uploads the binaries that some node needs, and returns the nodes that have one. The others are recorded as
+    /// failed.
     pub(super) async fn upload(
         &mut self,
         binaries: Vec<Binary>,
