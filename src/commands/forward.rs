@@ -36,7 +36,8 @@ pub(crate) async fn forward(remote: &Remote, args: &Forward) -> anyhow::Result<(
         Failed::new(Exit::Failed, why)
     })?;
     let address = listener.local_addr()?;
-    output::say(&format!("forwarding {address} to port {port} of {}; press Ctrl-C to stop", output::plain(&args.node)));
+    // Scripts read the address from the first word of this line.
+    output::say(&format!("{address} forwards to port {port} of {}; press Ctrl-C to stop", output::plain(&args.node)));
     accept(&listener, session, &remote.api, args).await
 }
 
