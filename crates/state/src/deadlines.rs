@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 /// A task in a wave counts as successful once it has been ready for this long without a restart.
 const STEADY_MS: u64 = 10_000;
-const EXITED: &str = "exited with code 0, but the previous version kept running; a service must stay in the foreground, and a job can declare restart.policy = \"never\"";
+const EXITED: &str = "exited with code 0, but the previous version kept running; a long-running task must stay in the foreground, and a job can declare restart.policy = \"never\"";
 
 /// Tracks how long conditions in the state have held, and produces the commands that are due.
 #[derive(Debug, Default)]
@@ -162,7 +162,7 @@ impl Deadlines {
         let delay = match state.ending_in_wave(instance) {
             // The task's lease will expire, so the wait is bounded.
             Some((_, node)) if node.is_away() => return true,
-            Some((task, node)) => format!("task {} on '{}' did not end", task.id, node.name),
+            Some((task, node)) => format!("task {} on '{}' did not stop", task.id, node.name),
             None if state.is_placing_wave(instance) => "a new task was not placed".to_owned(),
             None => return false,
         };
@@ -190,7 +190,7 @@ fn failure(task: &Task, missed_deadline_ms: Option<u64>) -> Option<String> {
         _ if status.is_some_and(|status| status.restarts > 0) => "had to be restarted".to_owned(),
         // The task has not restarted, so the exit code belongs to the process that it replaced.
         TaskState::Running if status.is_some_and(|status| status.exit_code.is_some_and(|code| code != 0)) => {
-            "was replaced with events under way".to_owned()
+            "was replaced with events in flight".to_owned()
         }
         TaskState::Running | TaskState::Complete => return None,
         _ => format!("was not ready within {} s", missed_deadline_ms? / 1000),
@@ -198,7 +198,7 @@ fn failure(task: &Task, missed_deadline_ms: Option<u64>) -> Option<String> {
     let message = status.and_then(|status| status.message.as_ref()).or(task.problem.as_ref());
     Some(match (message, status.and_then(|status| status.exit_code)) {
         (Some(message), _) => format!("{summary}: {message}"),
-        (None, Some(code)) => format!("{summary}: ended with code {code}"),
+        (None, Some(code)) => format!("{summary}: exited with code {code}"),
         (None, None) => summary,
     })
 }

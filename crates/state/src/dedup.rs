@@ -104,7 +104,7 @@ impl CachedReply {
             Self::Written(..) | Self::Other(_) => checksum.is_none(),
         };
         if !is_retry {
-            let message = "the request id belongs to another request; each write needs an id of its own";
+            let message = "the request id was already used for a different request; each write needs a unique id";
             return Err(Failure::unknown(Code::Conflict, message));
         }
         self.outcome()
@@ -138,7 +138,7 @@ fn uses_topics(reply: &TxnReply) -> bool {
 }
 
 fn not_cached() -> Failure {
-    let message = "this request was carried out when it came first; its answer was too large to be remembered";
+    let message = "the first attempt of this request succeeded, but its response was too large to cache";
     Failure { code: Code::Forgotten, message: message.to_owned(), outcome: longshore_wire::Outcome::Done }
 }
 

@@ -4,8 +4,9 @@
 //! performs IO, reads a clock, uses randomness or depends on the order of a hash map. Apply never fails: a rejection is
 //! an outcome like any other. Loops outside this crate read the new state and act on it.
 //!
-//! Text that apply produces is part of the state too. That includes events, and the rejection messages that `dedup`
-//! caches and snapshots store.
+//! The text of events and data notes that apply writes is frozen: an old log must replay to the same bytes, so changing
+//! that text needs a feature level. Rejection messages can be reworded, because their text affects no decision and no
+//! eviction from the `dedup` cache. So can rollout failure reasons, which the leader composes and the log carries.
 //!
 //! Each module owns its records and rules. `kv` and `topics` are independent. The others are layers: [`State`] contains
 //! [`Flows`], which contains [`Auth`], which contains [`Nodes`]. Each layer dereferences to the one below, so a rule

@@ -110,7 +110,7 @@ impl State {
     #[allow(clippy::too_many_lines, reason = "one arm for each command")]
     pub(crate) fn execute(&mut self, at: At, command: &Command) -> Outcome {
         if self.cluster.is_none() && !matches!(command, Command::InitCluster { .. }) {
-            let why = "the cluster is not founded yet; bootstrap its first control node";
+            let why = "the cluster is not bootstrapped yet; bootstrap its first control node";
             return Err(Failure::new(Code::Conflict, why));
         }
         match command {

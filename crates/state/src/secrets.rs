@@ -155,9 +155,9 @@ impl Secrets {
         let (key, _) = self.locate(secret)?;
         let is_new_expression = matches!(key.2, Scope::Expression(_)) && !self.entries.contains_key(&key);
         let why = if self.bytes + value.bytes.len() > QUOTA {
-            format!("secrets may take {} MiB, old versions included; remove some", QUOTA >> 20)
+            format!("secrets are limited to {} MiB in total, including old versions; remove some", QUOTA >> 20)
         } else if is_new_expression && self.expressions(&secret.app, &secret.name).count() >= MAX_EXPRESSIONS {
-            format!("a secret has at most {MAX_EXPRESSIONS} selectors other than LABEL=VALUE")
+            format!("a secret can have at most {MAX_EXPRESSIONS} selectors other than LABEL=VALUE")
         } else {
             return Ok(());
         };

@@ -104,7 +104,7 @@ impl Topics {
         check_not_builtin(name)?;
         check_keep(keep)?;
         if !(1..=MAX_PARTITIONS).contains(&partitions) {
-            return Err(invalid(format!("a topic has 1 to {MAX_PARTITIONS} partitions, not {partitions}")));
+            return Err(invalid(format!("a topic must have 1 to {MAX_PARTITIONS} partitions, not {partitions}")));
         }
         let total = partitions + self.iter().map(Topic::partitions).sum::<u32>();
         if self.by_name.len() >= MAX_TOPICS || total > MAX_TOTAL_PARTITIONS {
@@ -122,7 +122,7 @@ impl Topics {
         let why = if partitions.is_some_and(|wanted| wanted != topic.partitions()) {
             format!("with {} partitions, and that number cannot change", topic.partitions())
         } else if keep.is_some_and(|wanted| wanted != topic.keep) {
-            format!("with another retention; change it with `longshore topic update {name} --keep …`")
+            format!("with a different retention; change it with `longshore topic update {name} --keep …`")
         } else {
             return Ok(());
         };
@@ -149,7 +149,7 @@ impl Topics {
 
     pub(crate) fn set_quota(&mut self, bytes: Option<u64>) -> Result<(), Failure> {
         if bytes == Some(0) {
-            return Err(invalid("a quota of 0 would refuse every append".to_owned()));
+            return Err(invalid("a quota of 0 would reject every append".to_owned()));
         }
         self.quota = bytes;
         Ok(())
@@ -242,7 +242,7 @@ pub fn check_append(append: &Append) -> Result<usize, Failure> {
     let mut bytes = 0;
     for (number, record) in (1_u64..).zip(&append.records) {
         match record.key.as_ref().map(String::len) {
-            Some(0) => return Err(invalid(format!("the key of record {number} is empty; leave it out instead"))),
+            Some(0) => return Err(invalid(format!("the key of record {number} is empty; omit it instead"))),
             Some(length) if length > MAX_KEY => {
                 return too_large(format!("the key of record {number} has {length} bytes; the limit is {MAX_KEY}"));
             }

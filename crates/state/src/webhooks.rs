@@ -147,13 +147,14 @@ impl Webhooks {
 
     fn check_new(&self, name: &str) -> Result<(), Failure> {
         // The message must not quote the name: if the operator swapped the arguments, it is the confidential URL.
-        let rule = "a webhook's name has 1 to 64 characters a-z 0-9 - _ . and starts with a letter or digit";
+        let rule =
+            "a webhook name must have 1 to 64 characters (a-z, 0-9, '-', '_' or '.') and start with a letter or digit";
         check_name("webhook", name).map_err(|_| Failure::new(Code::Invalid, rule))?;
         if self.0.contains_key(name) {
             return Err(Failure::new(Code::Conflict, format!("webhook '{name}' already exists; remove it first")));
         }
         if self.0.len() >= MAX_WEBHOOKS {
-            return Err(Failure::new(Code::Conflict, format!("a cluster has at most {MAX_WEBHOOKS} webhooks")));
+            return Err(Failure::new(Code::Conflict, format!("a cluster can have at most {MAX_WEBHOOKS} webhooks")));
         }
         Ok(())
     }

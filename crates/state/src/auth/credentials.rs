@@ -123,10 +123,7 @@ impl Auth {
     pub(crate) fn create_credential(&mut self, at: At, verifier: &Verifier, holder: Option<&Holder>) -> Outcome {
         check_verifier(verifier)?;
         if holder.is_some() && verifier.role == Role::Client {
-            return Err(Failure::new(
-                Code::Invalid,
-                "a client's credential cannot belong to one node; leave out `--node`",
-            ));
+            return Err(Failure::new(Code::Invalid, "a client credential cannot be bound to a node; omit `--node`"));
         }
         if let Some(Holder::Node(node)) = holder {
             let has_role = self.node(*node).is_some_and(|node| node.roles.contains(&verifier.role));
@@ -139,14 +136,15 @@ impl Auth {
         match self.credentials.get(&verifier.credential) {
             Some(existing) if existing.revoked_ms.is_none() => {
                 let message = format!(
-                    "there is a credential '{0}' already; choose another name, or give it a new secret with `longshore credential rotate {0}`",
+                    "credential '{0}' already exists; choose another name, or give it a new secret with `longshore credential rotate {0}`",
                     existing.name
                 );
                 return Err(Failure::new(Code::Conflict, message));
             }
             Some(existing) => credential.secrets[0].number = existing.next_number(),
             None if self.credentials.len() >= MAX_CREDENTIALS => {
-                let message = format!("there are {MAX_CREDENTIALS} credentials already; use one for several nodes");
+                let message =
+                    format!("the limit of {MAX_CREDENTIALS} credentials is reached; share one between several nodes");
                 return Err(Failure::new(Code::TooLarge, message));
             }
             None => (),
@@ -164,7 +162,7 @@ impl Auth {
         let valid_count = credential.valid().count();
         if valid_count >= MAX_VALID {
             let message = format!(
-                "credential '{name}' has {valid_count} valid secrets; end the older one first with `longshore credential rotate {name} --finish`"
+                "credential '{name}' has {valid_count} valid secrets; retire the older one first with `longshore credential rotate {name} --finish`"
             );
             return Err(Failure::new(Code::Conflict, message));
         }
@@ -180,7 +178,7 @@ impl Auth {
             return Err(Failure::new(Code::Invalid, message));
         }
         if credential.secrets.iter().any(|secret| secret.verifier.stored_key == verifier.stored_key) {
-            let message = format!("credential '{name}' has or had this very secret; generate another one");
+            let message = format!("credential '{name}' has already used this secret; generate another one");
             return Err(Failure::new(Code::Invalid, message));
         }
         let number = credential.next_number();
@@ -201,7 +199,7 @@ impl Auth {
         }
         if valid_count < MAX_VALID {
             let message = format!(
-                "secret {number} is the only one of credential '{name}'; add another first with `longshore credential rotate {name}`"
+                "secret {number} is the only secret of credential '{name}'; add another first with `longshore credential rotate {name}`"
             );
             return Err(Failure::new(Code::Conflict, message));
         }
@@ -223,7 +221,7 @@ impl Auth {
             |other: &Credential| is_shared_control(other) && other.name != name && other.revoked_ms.is_none();
         if is_shared_control(target) && !self.credentials().any(is_alternative) {
             let message = format!(
-                "'{name}' is the last credential that all control nodes may use: without it they could not talk to each other, and nothing could be mended; rotate it instead"
+                "'{name}' is the last credential that all control nodes may use: without it they could not connect to each other, and the cluster could not be repaired; rotate it instead"
             );
             return Err(Failure::new(Code::Conflict, message));
         }
@@ -250,7 +248,7 @@ impl Auth {
                 }
                 Some(known) => {
                     let message = format!(
-                        "credential '{name}' is for a new worker, and this is '{known}' ({node}), which the cluster knows already; use its own credential, or empty its node.data_dir to make it a new worker"
+                        "credential '{name}' is for a new worker, but this is '{known}' ({node}), which is already registered; use its own credential, or empty its node.data_dir to make it a new worker"
                     );
                     Err(Failure::new(Code::Forbidden, message))
                 }
@@ -279,7 +277,7 @@ impl Auth {
 /// The error message for a node that uses a credential bound to another node.
 pub fn not_its_holder(name: &str, holder: NodeId, node: NodeId) -> String {
     format!(
-        "credential '{name}' belongs to node {holder}, not to node {node}; give this node a credential of its own (`longshore credential create`)"
+        "credential '{name}' belongs to node {holder}, not to node {node}; give this node its own credential (`longshore credential create`)"
     )
 }
 
@@ -292,15 +290,15 @@ pub(crate) fn is_name(text: &str) -> bool {
 /// Validates the properties of a verifier that the handshake relies on.
 pub(crate) fn check_verifier(verifier: &Verifier) -> Result<(), Failure> {
     let why = if !is_name(&verifier.credential) {
-        format!("a credential's name is 1 to {MAX_NAME} of letters, digits, - _ .")
+        format!("a credential name must have 1 to {MAX_NAME} characters: letters, digits, '-', '_' or '.'")
     } else if verifier.role == Role::Joiner {
-        "a credential is for the role control, worker or client; a machine joins with a token".to_owned()
+        "a credential's role must be control, worker or client; to let a machine join, use a join token".to_owned()
     } else if !SALTS.contains(&verifier.salt.len()) {
-        format!("a salt of {} bytes; {} to {} are allowed", verifier.salt.len(), SALTS.start(), SALTS.end())
+        format!("the salt has {} bytes; {} to {} are allowed", verifier.salt.len(), SALTS.start(), SALTS.end())
     } else if !(MIN_ITERATIONS..=MAX_ITERATIONS).contains(&verifier.iterations) {
-        format!("{} rounds; {MIN_ITERATIONS} to {MAX_ITERATIONS} are allowed", verifier.iterations)
+        format!("the verifier uses {} rounds; {MIN_ITERATIONS} to {MAX_ITERATIONS} are allowed", verifier.iterations)
     } else if verifier.stored_key.len() != KEY || verifier.server_key.len() != KEY {
-        format!("both keys of a verifier have {KEY} bytes")
+        format!("both keys of a verifier must have {KEY} bytes")
     } else {
         return Ok(());
     };

@@ -37,8 +37,9 @@ impl Auth {
             .last()
             .is_some_and(|newest| newest.number == number && has_same_parameters(&newest.verifier))
         {
-            let message =
-                format!("secret {number} is not the newest one of credential '{name}', or has another salt or rounds");
+            let message = format!(
+                "secret {number} is not the newest secret of credential '{name}', or the salt or number of rounds differs"
+            );
             return Err(Failure::new(Code::Conflict, message));
         }
         let valid_numbers: Vec<u32> = credential.valid().map(|secret| secret.number).collect();

@@ -84,10 +84,16 @@ impl Auth {
 
     pub(crate) fn create_token(&mut self, at: At, token: &Token) -> Outcome {
         if !is_name(&token.name) {
-            return Err(Failure::new(Code::Invalid, "a token's name has 1 to 64 letters, digits and - _ ."));
+            return Err(Failure::new(
+                Code::Invalid,
+                "a token name must have 1 to 64 characters: letters, digits, '-', '_' or '.'",
+            ));
         }
         if (token.scope == Scope::Join) != token.join.as_ref().is_some_and(|grant| grant.uses > 0) {
-            return Err(Failure::new(Code::Invalid, "a join token, and no other one, has a number of uses"));
+            return Err(Failure::new(
+                Code::Invalid,
+                "a number of uses is required for join tokens, and not allowed for others",
+            ));
         }
         if let Some(grant) = &token.join {
             check_set_labels(&grant.labels)?;
@@ -99,11 +105,11 @@ impl Auth {
             }
         }
         if self.tokens.contains_key(&token.name) {
-            let message = format!("there is a token '{}'; revoke it first, or take another name", token.name);
+            let message = format!("token '{}' already exists; revoke it first, or choose another name", token.name);
             return Err(Failure::new(Code::Conflict, message));
         }
         if self.tokens.len() >= MAX_TOKENS {
-            let message = format!("there are {MAX_TOKENS} tokens, the most that may be; revoke some");
+            let message = format!("there are {MAX_TOKENS} tokens, which is the limit; revoke some");
             return Err(Failure::new(Code::Conflict, message));
         }
         let token = Token { created_ms: at.now_ms, ..token.clone() };
@@ -130,7 +136,7 @@ impl Auth {
     /// Creates a worker credential for a machine with a join token. A retry does not consume another use.
     pub(crate) fn join(&mut self, at: At, token: &str, name: &str, verifier: &Verifier) -> Outcome {
         let reject = |reason: &str| {
-            let advice = "ask for a new one (`longshore token create NAME --scope join`)";
+            let advice = "request a new one (`longshore token create NAME --scope join`)";
             Err(Failure::new(Code::Forbidden, format!("the join token '{token}' {reason}; {advice}")))
         };
         let stored = self.tokens.get(token).and_then(|stored| Some((stored.expires_ms, stored.join.as_ref()?)));
@@ -139,7 +145,8 @@ impl Auth {
             if credential.secrets.iter().any(|secret| secret.verifier == *verifier) {
                 return Ok(Reply::Done);
             }
-            let message = format!("there is or was a credential '{}' already; choose another name", credential.name);
+            let message =
+                format!("credential '{}' already exists or was revoked; choose another name", credential.name);
             return Err(Failure::new(Code::Conflict, message));
         }
         if expires_ms.is_some_and(|expires| expires <= at.now_ms) {
@@ -151,7 +158,7 @@ impl Auth {
         if verifier.role != Role::Worker || !is_name(name) {
             return Err(Failure::new(
                 Code::Invalid,
-                "only a worker joins with a token, and its name has 1 to 64 letters, digits and - _ .",
+                "only a worker can join with a token, and its name must have 1 to 64 characters: letters, digits, '-', '_' or '.'",
             ));
         }
         let reply = self.create_credential(at, verifier, Some(&Holder::Awaited(name.to_owned())))?;

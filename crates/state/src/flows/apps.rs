@@ -114,7 +114,7 @@ impl Flows {
         {
             let id = &task.id;
             let node = self.node_name(task.node);
-            let message = format!("task {id} on '{node}' has not ended yet; see `longshore task show {id}`");
+            let message = format!("task {id} on '{node}' has not stopped yet; see `longshore task show {id}`");
             return Err(Failure::new(Code::Conflict, message));
         }
         for instance in app_instances().map(|instance| instance.name.clone()).collect::<Vec<_>>() {
@@ -148,12 +148,13 @@ fn check_manifest(manifest: &Manifest) -> Result<(), Failure> {
     let invalid = |message: String| Failure::new(Code::Invalid, message);
     check_name("app", &manifest.name).map_err(invalid)?;
     if [service::ECHO, service::NODE].contains(&manifest.name.as_str()) {
-        let message = format!("'{}' is a built-in service of all workers; give the app another name", manifest.name);
+        let message =
+            format!("'{}' is a built-in request handler on all workers; give the app another name", manifest.name);
         return Err(invalid(message));
     }
     if ![MANIFEST_FORMAT, LINKS_FORMAT].contains(&manifest.format) {
         let message = format!(
-            "app '{}': manifest format {} is unknown here; this release reads up to {LINKS_FORMAT}",
+            "app '{}': manifest format {} is not supported; this release reads up to {LINKS_FORMAT}",
             manifest.name, manifest.format
         );
         return Err(Failure::new(Code::Unsupported, message));

@@ -42,7 +42,10 @@ impl Flows {
         let Assignment { instance: name, revision, moves } = assignment;
         let instance = self.find_instance(name)?.clone();
         if instance.revision != *revision || instance.wanted == Wanted::Stopped {
-            return Err(Failure::new(Code::Conflict, format!("the instance '{name}' has changed since; plan again")));
+            return Err(Failure::new(
+                Code::Conflict,
+                format!("the instance '{name}' has changed since the plan was made; plan again"),
+            ));
         }
         let placing = instance.placing();
         self.check_moves(&placing, moves)?;
@@ -101,9 +104,11 @@ impl Flows {
             };
             match each {
                 Move::Add if node.wanted != WantedState::Ready => {
-                    return reject(format!("worker '{}' shall take no new tasks", node.name));
+                    return reject(format!("worker '{}' does not accept new tasks", node.name));
                 }
-                Move::Add if remaining == 0 => return reject(format!("the instance '{name}' has all its tasks")),
+                Move::Add if remaining == 0 => {
+                    return reject(format!("the instance '{name}' already has all its tasks"));
+                }
                 Move::Add => remaining -= 1,
                 Move::Give(partitions) => {
                     if let Some(held) = partitions.iter().find(|number| !free.remove(number)) {

@@ -31,7 +31,7 @@ impl Closing {
         let until_ms = self.until_ms.saturating_sub(LEASE_WAIT_MS - lease.wait_ms());
         let unix_s = until_ms.div_ceil(1000);
         match until_ms.saturating_sub(now_ms).div_ceil(1000) {
-            0 => format!("soon (a new leader waits {} s again)", lease.wait_ms().div_ceil(1000)),
+            0 => format!("soon (a new leader restarts the {} s wait)", lease.wait_ms().div_ceil(1000)),
             remaining_s => format!(
                 "at {:02}:{:02}:{:02} UTC, in {remaining_s} s",
                 unix_s / 3600 % 24,
@@ -45,7 +45,7 @@ impl Closing {
 /// The length of a new instance's leases.
 pub(crate) fn lease_length(spec: &InstanceSpec, when_lost: WhenLost) -> Result<LeaseLength, Failure> {
     if spec.lease.is_some() && when_lost == WhenLost::Wait {
-        let why = "`--lease` is for tasks that leave a lost worker; those of `--on all`, `--when-lost wait` and pinned data have no lease";
+        let why = "`--lease` applies only to tasks that move off a lost worker; tasks with `--on all`, `--when-lost wait` or pinned data have no lease";
         return Err(Failure::new(Code::Invalid, why));
     }
     Ok(spec.lease.unwrap_or_default())
@@ -140,10 +140,12 @@ impl Flows {
             let upcoming = Closing { revision: 0, until_ms: now_ms.saturating_add(LEASE_WAIT_MS) };
             let when = node.closing.unwrap_or(upcoming).when(longest, now_ms);
             format!(
-                "exclusive tasks may still run on '{name}' ({tasks}) until their leases end {when}. Then they move by themselves, and the node can be removed; --force does not shorten this"
+                "exclusive tasks may still run on '{name}' ({tasks}) until their leases expire {when}. Then they move automatically, and the node can be removed; --force does not shorten this"
             )
         } else {
-            format!("exclusive tasks run on '{name}' ({tasks}); move them first with `longshore node drain {name}`")
+            format!(
+                "exclusive tasks are running on '{name}' ({tasks}); move them first with `longshore node drain {name}`"
+            )
         };
         Err(Failure::new(Code::Conflict, why))
     }
@@ -152,7 +154,7 @@ impl Flows {
     pub(crate) fn check_fence(&self, id: &TaskId, fence: Fence) -> Result<(), Failure> {
         let reject = |reason: String| Err(Failure::new(Code::Conflict, format!("{reason}; nothing was written")));
         let Some(task) = self.task(id).filter(|task| task.may_run(fence.revision)) else {
-            return reject(format!("the lease {} of task {id} has ended", fence.revision));
+            return reject(format!("lease {} of task {id} is no longer valid", fence.revision));
         };
         let Some((number, fencing_number)) = fence.partition else { return Ok(()) };
         let held = task.partitions.get(&number).or_else(|| task.leaving.get(&number).map(|leaving| &leaving.fence));

@@ -40,7 +40,7 @@ impl Flows {
         let app = app.ok_or_else(|| Failure::new(Code::NotFound, missing()))?;
         let flow = app.manifest.flows.get(&spec.flow).ok_or_else(|| flow_not_found(spec, &app.manifest.flows))?;
         if self.instance(name).is_some_and(|existing| existing.wanted != Wanted::Stopped) {
-            let why = format!("there is an instance '{name}' already; stop it, or choose another name with `--name`");
+            let why = format!("instance '{name}' already exists; stop it, or choose another name with `--name`");
             return Err(Failure::new(Code::Conflict, why));
         }
         check_args(spec, flow)?;
@@ -200,7 +200,8 @@ impl Flows {
 pub(crate) fn when_lost(spec: &InstanceSpec, flow: &Flow) -> Result<WhenLost, Failure> {
     match (spec.on, super::data::when_lost(spec, flow)?) {
         (On::All, Some(WhenLost::Replace)) => {
-            let why = "tasks on all workers cannot move; `--when-lost replace` needs another `--on`";
+            let why =
+                "`--when-lost replace` cannot be used with `--on all`, whose tasks cannot move; choose another `--on`";
             Err(Failure::new(Code::Invalid, why))
         }
         (On::All, _) => Ok(WhenLost::Wait),
@@ -237,7 +238,7 @@ pub(crate) fn check_args(spec: &InstanceSpec, flow: &Flow) -> Result<(), Failure
     }
     let missing = missing_args(&spec.args, flow);
     if !missing.is_empty() {
-        let message = format!("the flow '{}' needs the argument {}; give it with --arg", spec.flow, missing.join(", "));
+        let message = format!("the flow '{}' needs the argument {}; pass it with --arg", spec.flow, missing.join(", "));
         return Err(Failure::new(Code::Invalid, message));
     }
     Ok(())

@@ -103,10 +103,12 @@ impl FromStr for On {
             ("one", _) => Ok(Self::One),
             (_, Some(count)) => match count.parse() {
                 Ok(count @ 1..=MAX_PARTITIONS) => Ok(Self::Partitions(count)),
-                _ => Err(format!("'{text:.80}': the number of partitions is 1 to {MAX_PARTITIONS}")),
+                _ => Err(format!("'{text:.80}': the number of partitions must be 1 to {MAX_PARTITIONS}")),
             },
             (_, None) => text.parse().map(Self::Count).map_err(|_| {
-                format!("'{text:.80}': an instance runs on `all`, `one`, a number of workers, `partitions:N` or `partitions:TOPIC`")
+                format!(
+                    "'{text:.80}': expected `all`, `one`, a number of workers, `partitions:N` or `partitions:TOPIC`"
+                )
             }),
         }
     }

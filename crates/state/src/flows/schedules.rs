@@ -69,7 +69,7 @@ impl Flows {
         let nodes: Vec<NodeId> =
             tasks.into_iter().filter(|task| self.schedule_of(task).is_some()).map(|task| task.node).collect();
         if nodes.is_empty() {
-            return conflict("has no schedule; `longshore task restart` runs a task again".to_owned());
+            return conflict("has no schedule; to run a task again, use `longshore task restart`".to_owned());
         }
         let stamp = self.next_stamp(at);
         for node in nodes {
@@ -87,11 +87,12 @@ impl Flows {
         let TickClaim { task: id, revision, tick_ms, token } = claim;
         let holds = |task: &&Task| task.node == node && task.is_wanted() && task.may_run(*revision);
         // Retryable: the worker may get a new revision of the task, which inherits the tick.
-        let lease_expired = || Failure::new(Code::NotFound, format!("the lease {revision} of task {id} has ended"));
+        let lease_expired =
+            || Failure::new(Code::NotFound, format!("lease {revision} of task {id} is no longer valid"));
         let task = self.task(id).filter(holds).ok_or_else(lease_expired)?;
         let instance = self.live_instance(&task.instance)?;
         if *tick_ms > at.now_ms.saturating_add(MAX_AHEAD_MS) {
-            return Err(Failure::new(Code::Invalid, "the worker's clock is ahead of the control nodes'"));
+            return Err(Failure::new(Code::Invalid, "the worker's clock is ahead of the control nodes' clocks"));
         }
         let Claims { tick_ms: newest, mut holders } = instance.claims.clone();
         if newest != *tick_ms {
@@ -110,7 +111,10 @@ impl Flows {
             }
         };
         if !is_free || *tick_ms < newest.max(instance.started_ms) || holders.iter().any(|holder| holder.node == node) {
-            return Err(Failure::new(Code::Conflict, "this tick is taken, or was before the instance's start"));
+            return Err(Failure::new(
+                Code::Conflict,
+                "this scheduled run is already claimed, or was due before the instance started",
+            ));
         }
         holders.push(Holder { node, token: *token, partitions });
         let name = instance.name.clone();

@@ -41,7 +41,7 @@ impl Flows {
         credential: &str,
     ) -> Result<Vec<&SecretVersion>, Failure> {
         let task = self.task(&spec.task).filter(|task| task.node == worker && self.task_secrets(task) == spec.secrets);
-        let task = task.ok_or_else(|| Failure::new(Code::Conflict, "the task's secrets have changed meanwhile"))?;
+        let task = task.ok_or_else(|| Failure::new(Code::Conflict, "the task's secrets were modified concurrently"))?;
         let found = self.resolve_secrets(task).into_iter().filter_map(|(_, found)| found);
         found.map(|stored| self.check_recipient(stored, worker, credential).map(|()| stored)).collect()
     }
@@ -134,7 +134,7 @@ impl Flows {
                 let id = &task.id;
                 let instance = &task.instance;
                 let why = format!(
-                    "task {id} needs the secret {app}/{name} and has no other value; put one, or run `longshore flow stop {instance}` first"
+                    "task {id} needs the secret {app}/{name} and would be left without a value; put another value, or run `longshore flow stop {instance}` first"
                 );
                 return Err(Failure::new(Code::Conflict, why));
             }
@@ -156,7 +156,7 @@ impl Flows {
         }
         let node = self.node_name(worker);
         let why = format!(
-            "a site's value of the secret {app}/{name} needs a worker with a credential of its own; run `longshore credential create worker --node {node}` and install it there"
+            "a site-specific value of the secret {app}/{name} requires a worker with its own credential; run `longshore credential create worker --node {node}` and install it there"
         );
         Err(Failure::new(Code::Forbidden, why))
     }

@@ -204,7 +204,10 @@ impl Flows {
         let mut task = self.find_task(id)?.clone();
         let instance = self.live_instance(&task.instance)?;
         if !task.assigned || self.node(task.node).is_some_and(|node| node.wanted == WantedState::Drained) {
-            let why = format!("the task '{id}' must leave its worker; see `longshore flow show {}`", task.instance);
+            let why = format!(
+                "the task '{id}' is being removed from its worker; see `longshore flow show {}`",
+                task.instance
+            );
             return Err(Failure::new(Code::Conflict, why));
         }
         // Rollouts skip stopped tasks, so this one may have an outdated specification.

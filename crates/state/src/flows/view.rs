@@ -32,7 +32,7 @@ impl Flows {
         let name = self.node_name(task.node);
         let never_started = task.status.is_none() && task.assigned;
         let lease_note = match self.node(task.node).and_then(|node| node.closing) {
-            Some(closing) if task.leased => format!("; its lease ends {}", closing.when(task.lease, now_ms)),
+            Some(closing) if task.leased => format!("; its lease expires {}", closing.when(task.lease, now_ms)),
             _ => String::new(),
         };
         let is_being_delivered = never_started && task.is_wanted() && task.problem.is_none();

@@ -47,7 +47,7 @@ impl Leases {
     pub(super) fn check(&self, lease: u64, key: &str) -> Result<(), Failure> {
         let held = self.0.get(&lease).ok_or_else(|| missing(lease))?;
         if held.keys.len() >= MAX_KEYS && !held.keys.contains(key) {
-            let message = format!("lease {lease} has {MAX_KEYS} keys already, which is the limit; grant another one");
+            let message = format!("lease {lease} already has {MAX_KEYS} keys, which is the limit; grant another lease");
             return Err(Failure::new(Code::TooLarge, message));
         }
         Ok(())
@@ -80,7 +80,7 @@ impl Store {
 
     pub(crate) fn grant(&mut self, id: u64, ttl_ms: u64) -> Outcome {
         if !(MIN_TTL_MS..=MAX_TTL_MS).contains(&ttl_ms) {
-            let message = format!("a lease must live for 1 second to 24 hours, not {ttl_ms} ms");
+            let message = format!("the lease TTL must be between 1 second and 24 hours, not {ttl_ms} ms");
             return Err(Failure::new(Code::Invalid, message));
         }
         if self.leases.0.len() >= MAX_LEASES {
@@ -100,7 +100,7 @@ impl Store {
     pub(crate) fn revoke(&mut self, id: u64, renewals: Option<u64>) -> Outcome {
         let held = self.leases.0.get(&id).ok_or_else(|| missing(id))?;
         if renewals.is_some_and(|seen| seen != held.lease.renewals) {
-            let message = format!("lease {id} has been kept alive in the meantime");
+            let message = format!("lease {id} was renewed in the meantime");
             return Err(Failure::new(Code::Conflict, message));
         }
         let keys = held.keys.clone();
@@ -116,7 +116,7 @@ fn missing(lease: u64) -> Failure {
     Failure::new(
         Code::NotFound,
         format!(
-            "there is no lease {lease}; if it has ended, its keys were deleted. Create another one with `longshore kv lease grant`"
+            "there is no lease {lease}; if it expired or was revoked, its keys were deleted. Create another one with `longshore kv lease grant`"
         ),
     )
 }

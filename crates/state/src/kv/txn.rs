@@ -70,7 +70,7 @@ pub fn check_txn(txn: &Txn) -> Result<(), Failure> {
     let most = txn.compare.len().max(txn.then.len()).max(txn.otherwise.len());
     if most > MAX_TXN {
         let message =
-            format!("a transaction with {most} comparisons or operations in one list; the limit is {MAX_TXN}");
+            format!("the transaction has {most} comparisons or operations in one list; the limit is {MAX_TXN}");
         return Err(Failure::new(Code::TooLarge, message));
     }
     let compared = txn.compare.iter().map(|compare| match &compare.condition {
@@ -87,7 +87,7 @@ pub fn check_txn(txn: &Txn) -> Result<(), Failure> {
     });
     let bytes: usize = compared.chain(written).sum();
     if bytes > MAX_TXN_BYTES {
-        let message = format!("a transaction with {bytes} bytes of keys and values; the limit is {MAX_TXN_BYTES}");
+        let message = format!("the transaction has {bytes} bytes of keys and values; the limit is {MAX_TXN_BYTES}");
         return Err(Failure::new(Code::TooLarge, message));
     }
     let records: usize =
@@ -95,7 +95,7 @@ pub fn check_txn(txn: &Txn) -> Result<(), Failure> {
     if records > MAX_BATCH {
         return Err(Failure::new(
             Code::TooLarge,
-            format!("a transaction with {records} records; the limit is {MAX_BATCH}"),
+            format!("the transaction has {records} records; the limit is {MAX_BATCH}"),
         ));
     }
     let compared = txn.compare.iter().map(|compare| compare.key.as_str());
@@ -104,7 +104,7 @@ pub fn check_txn(txn: &Txn) -> Result<(), Failure> {
 
 fn check_answer(bytes: usize, room: usize) -> Result<(), Failure> {
     if bytes > MAX_TXN_BYTES {
-        let message = format!("the transaction would read more than {MAX_TXN_BYTES} bytes; read less in one");
+        let message = format!("the transaction would read more than {MAX_TXN_BYTES} bytes; split it");
         return Err(Failure::new(Code::TooLarge, message));
     }
     if bytes > room {

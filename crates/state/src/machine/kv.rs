@@ -72,7 +72,7 @@ impl State {
         if writes == Some(0) {
             return Err(Failure::new(
                 Code::Invalid,
-                "a write limit of 0 would refuse every write; set at least 1 a second, or `off` for no limit",
+                "a write limit of 0 would reject every write; set at least 1 per second, or `off` for no limit",
             ));
         }
         if let Some(cluster) = &mut self.cluster {

@@ -21,7 +21,7 @@ impl State {
 
     pub(super) fn set_platform(&mut self, node: NodeId, platform: &Labels) -> Outcome {
         if !is_platform(platform) {
-            return Err(Failure::new(Code::Invalid, "a platform has the labels `arch` and `os`"));
+            return Err(Failure::new(Code::Invalid, "a platform must have the labels `arch` and `os`"));
         }
         self.worker_mut(node)?.platform = Arc::new(platform.clone());
         Ok(Reply::Done)

@@ -27,7 +27,7 @@ impl Node {
 /// The binary is too old for the cluster's feature level.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the cluster uses feature level {level}, and this program knows only level {supported}; install release {release} of longshore or a newer one"
+    "the cluster uses feature level {level}, and this binary supports only level {supported}; install release {release} of longshore or a newer one"
 )]
 pub struct TooOld {
     /// The cluster's level.
@@ -71,7 +71,7 @@ impl Nodes {
     pub(crate) fn set_worker_level(&mut self, node: NodeId, boot: RequestId, level: u32) -> Outcome {
         let record = self.worker_mut(node)?;
         if record.is_control() || record.boot(Role::Worker) != Some(boot) {
-            return Err(Failure::new(Code::Conflict, format!("worker {node} has registered again meanwhile")));
+            return Err(Failure::new(Code::Conflict, format!("worker {node} has re-registered in the meantime")));
         }
         record.level = level;
         Ok(Reply::Done)
@@ -80,7 +80,7 @@ impl Nodes {
     pub(crate) fn set_level(&mut self, level: u32) -> Outcome {
         if level <= self.level() || self.next_level().is_none_or(|next| next < level) {
             let message = format!(
-                "the feature level cannot rise from {} to {level}: not all control nodes know it",
+                "the feature level cannot be raised from {} to {level}: not all control nodes support it",
                 self.level()
             );
             return Err(Failure::new(Code::Conflict, message));

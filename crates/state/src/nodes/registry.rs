@@ -32,7 +32,7 @@ impl Nodes {
                 return Ok(Reply::Done);
             }
             let message = format!(
-                "the cluster '{}' ({}) is founded already; a second one needs its own data folders",
+                "the cluster '{}' ({}) already exists; a second cluster needs its own data directories",
                 cluster.name, cluster.id
             );
             return Err(Failure::new(Code::Conflict, message));
@@ -59,7 +59,7 @@ impl Nodes {
 
     pub(crate) fn set_voters(&mut self, wanted: u32) -> Outcome {
         if wanted.is_multiple_of(2) || wanted > MAX_VOTERS {
-            let message = format!("{wanted} voters: the number must be odd and at most {MAX_VOTERS}");
+            let message = format!("the number of voters must be odd and at most {MAX_VOTERS}, not {wanted}");
             return Err(Failure::new(Code::Invalid, message));
         }
         if let Some(cluster) = &mut self.cluster {
@@ -152,7 +152,7 @@ impl Nodes {
     pub(crate) fn set_ring(&mut self, owners: &[NodeId]) -> Outcome {
         let invalid = owners.iter().find(|owner| !self.node(**owner).is_some_and(Node::is_control));
         if let Some(owner) = invalid {
-            let message = format!("{owner} is no control node, so it cannot own a part of the ring");
+            let message = format!("{owner} is not a control node, so it cannot own slots");
             return Err(Failure::new(Code::Invalid, message));
         }
         if owners.is_empty() {
@@ -168,7 +168,7 @@ impl Nodes {
             let rest: Vec<NodeId> = owners.iter().copied().filter(|owner| *owner != node.id).collect();
             if rest.is_empty() {
                 let message =
-                    format!("{} is the only control node that drives workers; it cannot be removed", node.name);
+                    format!("{} is the only control node that manages workers; it cannot be removed", node.name);
                 return Err(Failure::new(Code::Conflict, message));
             }
             self.ring.set_owners(&rest);
@@ -251,8 +251,8 @@ fn record_boot(node: &mut Node, role: Role, boot: RequestId) {
 }
 
 pub(crate) fn stale(worker: NodeId, epoch: Epoch, current: Option<Epoch>) -> Failure {
-    let current = current.map_or_else(|| "nobody drives it".to_owned(), |current| format!("the epoch is {current}"));
-    Failure::new(Code::StaleEpoch, format!("worker {worker} is not driven under epoch {epoch} by this node: {current}"))
+    let current = current.map_or_else(|| "it has no owner".to_owned(), |current| format!("the epoch is {current}"));
+    Failure::new(Code::StaleEpoch, format!("this node does not own worker {worker} under epoch {epoch}: {current}"))
 }
 
 /// Validates a node or cluster name. Names appear in shell commands that operators, OpenSSH and Ansible run, so a
@@ -264,7 +264,7 @@ fn check_name(what: &str, name: &str) -> Result<(), Failure> {
     }
     let shown: String = name.chars().take(80).filter(|c| !c.is_control()).collect();
     let message = format!(
-        "the {what}'s name '{shown}' must have 1 to {MAX_NAME} letters, digits, - _ or ., and not begin with -"
+        "the {what} name '{shown}' must have 1 to {MAX_NAME} letters, digits, '-', '_' or '.', and not start with '-'"
     );
     Err(Failure::new(Code::Invalid, message))
 }

@@ -132,7 +132,7 @@ impl Selector {
         let selector = Self::parse_stored(text)?;
         if selector.test.as_ref().is_some_and(Test::depends_on_state) {
             let message = format!(
-                "the selector `{selector}` of a flow cannot use `state` or `wanted`, because its tasks would move with each change; tasks are only given to workers that are ready anyway"
+                "the selector `{selector}` of a flow cannot use `state` or `wanted`, because its tasks would move with each change; tasks are only assigned to ready workers anyway"
             );
             return Err(Failure::new(Code::Invalid, message));
         }

@@ -16,7 +16,7 @@ impl Nodes {
     /// Sets the desired state of workers. Ignores removed nodes and nodes that are not workers.
     pub(crate) fn set_wanted(&mut self, nodes: &[NodeId], wanted: WantedState, grace_ms: Option<u64>) -> Outcome {
         if grace_ms.is_some_and(|grace| grace > MAX_GRACE_MS) {
-            return Err(Failure::new(Code::Invalid, "tasks may take at most 30 days to end"));
+            return Err(Failure::new(Code::Invalid, "the grace period for stopping tasks must be at most 30 days"));
         }
         let differs = |node: &Node| node.is_worker() && (node.wanted, node.grace_ms) != (wanted, grace_ms);
         for id in nodes {
@@ -71,7 +71,7 @@ impl Nodes {
 /// Rejects labels with keys (`item;key`), which only a node's own configuration may set.
 pub(crate) fn check_set_labels(set: &Labels) -> Result<(), Failure> {
     if set.to_string().contains(';') {
-        let why = "a label that is set here has a name and perhaps a value, without `;`: rack=7, gpu";
+        let why = "an assigned label must be NAME or NAME=VALUE, without `;`: rack=7, gpu";
         return Err(Failure::new(Code::Invalid, why));
     }
     Ok(())

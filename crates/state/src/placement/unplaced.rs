@@ -107,11 +107,11 @@ impl State {
 
     fn waits_for(&self, task: &Task, now_ms: u64) -> Option<String> {
         let node = self.node(task.node)?;
-        let action = if task.assigned { "let go of partitions" } else { "end" };
+        let action = if task.assigned { "release partitions" } else { "stop" };
         let detail = match node.closing {
-            Some(closing) if task.leased => format!("; its lease ends {}", closing.when(task.lease, now_ms)),
+            Some(closing) if task.leased => format!("; its lease expires {}", closing.when(task.lease, now_ms)),
             _ if node.is_away() && !task.leased => {
-                format!("; if that machine is off for good, run `longshore node remove {} --force`", node.name)
+                format!("; if that machine is permanently offline, run `longshore node remove {} --force`", node.name)
             }
             _ => String::new(),
         };
@@ -125,7 +125,7 @@ impl State {
             (0, format!("without the runtime '{}'", needs.runtime)),
             (0, "not connected".to_owned()),
             (0, "on standby or drained".to_owned()),
-            (0, "with a task of this instance already".to_owned()),
+            (0, "already assigned a task of this instance".to_owned()),
         ];
         for node in self.workers() {
             let matches = needs.selector.matches(node, node.state);

@@ -98,7 +98,7 @@ impl Topic {
 pub fn check_commit(commit: &Commit) -> Result<(), Failure> {
     check_name(&commit.topic).and_then(|()| check_group_name(&commit.group)).map_err(invalid)?;
     if commit.offsets.len() > MAX_PARTITIONS as usize {
-        return Err(invalid(format!("a commit has at most {MAX_PARTITIONS} offsets")));
+        return Err(invalid(format!("a commit can have at most {MAX_PARTITIONS} offsets")));
     }
     Ok(())
 }

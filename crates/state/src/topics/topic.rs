@@ -101,7 +101,10 @@ impl Topic {
         self.partitions.get(&number).map(Arc::as_ref).ok_or_else(|| {
             let name = &self.name;
             let last = self.partitions() - 1;
-            Failure::new(Code::Invalid, format!("topic '{name}' has no partition {number}; it has 0 to {last}"))
+            Failure::new(
+                Code::Invalid,
+                format!("topic '{name}' has no partition {number}; its partitions are 0 to {last}"),
+            )
         })
     }
 

@@ -91,7 +91,7 @@ impl Flows {
             }),
         };
         let to = to.ok_or_else(|| {
-            let why = format!("the instance '{name}' has had no other version; choose one with `longshore flow upgrade {name} --to VERSION`");
+            let why = format!("the instance '{name}' has no previous version; choose one with `longshore flow upgrade {name} --to VERSION`");
             Failure::new(Code::Conflict, why)
         })?;
         self.roll(at, instance, to, options, target == Target::Back)
@@ -101,7 +101,7 @@ impl Flows {
         let name = &update.instance;
         let mut instance = self.numbered(self.live_instance(name)?);
         if update.expected.is_some_and(|expected| expected != instance.spec_revision()) {
-            let why = format!("another command has changed the instance '{name}' meanwhile; try again");
+            let why = format!("the instance '{name}' was modified concurrently; try again");
             return Err(Failure::new(Code::Conflict, why));
         }
         let wanted = self.updated(&instance, update)?;

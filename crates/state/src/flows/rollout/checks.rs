@@ -92,12 +92,12 @@ impl Flows {
         let name = &instance.name;
         let selector = &target.selector;
         if instance.adopt_after.is_some() {
-            return Some(format!("the instance '{name}' waits after a restore; see `longshore flow show {name}`"));
+            return Some(format!("the instance '{name}' is waiting after a restore; see `longshore flow show {name}`"));
         }
         let mut unleased = self.placed(instance).filter(|(task, _)| !task.leased && !places.suits(task));
         if let Some((task, node)) = unleased.find(|(_, node)| node.is_away()) {
             return Some(format!(
-                "task {} must end for this change, but its worker '{}' is not connected",
+                "task {} must stop for this change, but its worker '{}' is not connected",
                 task.id, node.name
             ));
         }

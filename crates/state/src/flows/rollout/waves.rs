@@ -35,7 +35,7 @@ impl Flows {
         let Some(mut rollout) =
             instance.rolling().filter(|running| running.wave_revision == result.wave_revision).cloned()
         else {
-            return Err(Failure::new(Code::Conflict, format!("this wave of '{name}' has ended already")));
+            return Err(Failure::new(Code::Conflict, format!("this rollout wave of '{name}' has already finished")));
         };
         rollout.good += result.good;
         rollout.failures += result.failures;

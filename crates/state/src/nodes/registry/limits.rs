@@ -23,7 +23,7 @@ pub const WORKERS_PER_CREDENTIAL: u32 = 16_384;
 impl Nodes {
     pub(crate) fn set_worker_limit(&mut self, workers: Option<u32>) -> Outcome {
         if workers == Some(0) {
-            return Err(Failure::new(Code::Invalid, "a limit of 0 would refuse every new worker; set at least 1"));
+            return Err(Failure::new(Code::Invalid, "a limit of 0 would reject every new worker; set at least 1"));
         }
         if let Some(cluster) = &mut self.cluster {
             Arc::make_mut(cluster).worker_limit = workers;
@@ -56,7 +56,7 @@ impl Nodes {
             return Ok(());
         }
         let message = format!(
-            "{count} workers are registered with the credential '{credential}', and the limit is {limit}. Remove old ones with `longshore node remove`, create another credential, or raise the limit with `longshore cluster worker-limit`. Workers that start with an empty data folder each time, as containers do, should set node.ephemeral = true"
+            "{count} workers are registered with the credential '{credential}', and the limit is {limit}. Remove old ones with `longshore node remove`, create another credential, or raise the limit with `longshore cluster worker-limit`. Workers that start with an empty data directory each time, as containers do, should set node.ephemeral = true"
         );
         Err(Failure::new(Code::TooLarge, message))
     }
@@ -71,7 +71,7 @@ pub(super) fn check_control(control: &ControlNode) -> Result<(), Failure> {
 fn check_text(name: &str, release: &str) -> Result<(), Failure> {
     check_name("node", name)?;
     if release.len() > MAX_RELEASE {
-        let message = format!("the node's release has {} bytes; the limit is {MAX_RELEASE}", release.len());
+        let message = format!("the node's release string has {} bytes; the limit is {MAX_RELEASE}", release.len());
         return Err(Failure::new(Code::TooLarge, message));
     }
     Ok(())
@@ -87,6 +87,6 @@ fn check_list(what: &str, most: usize, sizes: impl ExactSizeIterator<Item = usiz
     if count <= most && sizes.sum::<usize>() <= MAX_LIST {
         return Ok(());
     }
-    let message = format!("the node names {count} {what}; at most {most} are allowed, with {MAX_LIST} bytes in all");
+    let message = format!("the node lists {count} {what}; at most {most} are allowed, with {MAX_LIST} bytes in total");
     Err(Failure::new(Code::TooLarge, message))
 }

@@ -71,7 +71,7 @@ pub(super) fn parse(text: &str, grammar: Grammar) -> Result<Option<Test>, Failur
             "" => "at its end".to_owned(),
             shown => format!("at character {} (`{shown}`)", text[..at].chars().count() + 1),
         };
-        Failure::new(Code::Invalid, format!("the selector is wrong {place}: {why}"))
+        Failure::new(Code::Invalid, format!("invalid selector {place}: {why}"))
     };
     check_length(text)?;
     let tokens = tokens(text, grammar).map_err(located)?;
@@ -82,7 +82,7 @@ pub(super) fn parse(text: &str, grammar: Grammar) -> Result<Option<Test>, Failur
     let test = parser.any(0).map_err(located)?;
     match parser.tokens.first() {
         None => Ok(Some(test)),
-        Some((at, Token::Close)) => Err(located((*at, "there is no ( for this )".to_owned()))),
+        Some((at, Token::Close)) => Err(located((*at, "unmatched closing parenthesis".to_owned()))),
         Some((at, _)) => Err(located((*at, "write && (and) or || (or) between two conditions".to_owned()))),
     }
 }
@@ -194,14 +194,18 @@ impl<'a> Parser<'a> {
     fn test(&mut self, depth: usize) -> Located<Test> {
         let at = self.at();
         if depth > MAX_DEPTH {
-            return Err((at, format!("more than {MAX_DEPTH} parentheses and ! are inside each other")));
+            return Err((at, format!("more than {MAX_DEPTH} parentheses and ! are nested")));
         }
         match self.next() {
             Some(Token::Not) => Ok(Test::Not(Box::new(self.test(depth + 1)?))),
             Some(Token::Open) => {
                 let test = self.any(depth + 1)?;
                 let end = self.at();
-                if self.take(Token::Close) { Ok(test) } else { Err((end, "a ) is missing".to_owned())) }
+                if self.take(Token::Close) {
+                    Ok(test)
+                } else {
+                    Err((end, "a closing parenthesis is missing".to_owned()))
+                }
             }
             Some(Token::Word(name)) => match FIELDS.iter().find(|(field, _)| *field == name) {
                 Some((_, field)) => self.parse_field(name, *field),
@@ -218,7 +222,7 @@ impl<'a> Parser<'a> {
     fn label(&mut self, at: usize, name: &str) -> Located<Test> {
         let parts: Vec<&str> = name.split(';').collect();
         if parts.len() > 2 || parts.iter().any(|part| part.trim().is_empty()) {
-            return Err((at, "a label has a name, or a name and a key: core or core;group".to_owned()));
+            return Err((at, "a label must be NAME or NAME;KEY, such as core or core;group".to_owned()));
         }
         Ok(match self.comparison()? {
             Some(comparison) => comparison.of(Subject::Label(name.to_owned())),
@@ -257,7 +261,7 @@ impl<'a> Parser<'a> {
             _ => return Err((at, "a value is missing".to_owned())),
         };
         if value.contains(';') {
-            let why = "a value has no ; in it; write && between two conditions: core;group=a && core;master";
+            let why = "a value cannot contain `;`; write && between two conditions: core;group=a && core;master";
             return Err((at, why.to_owned()));
         }
         // `!=` is rejected even with quotes: patterns are often quoted, and this error would match every node.
@@ -269,7 +273,7 @@ impl<'a> Parser<'a> {
         let pattern = match sign {
             Token::Like | Token::NotLike => Pattern::Like(value.to_owned()),
             Token::Order(accepted) => {
-                let why = "< and > compare plain numbers, such as 16 or 0.5; quote a text that contains them";
+                let why = "< and > compare plain numbers, such as 16 or 0.5; quote any text that contains them";
                 Pattern::Order(accepted, Number::parse(value).ok_or_else(|| (at, why.to_owned()))?)
             }
             _ => Pattern::Equal(value.to_owned()),
@@ -307,7 +311,7 @@ impl Field {
         if values.is_empty() || values.iter().any(|allowed| allowed == value) {
             return Ok(());
         }
-        Err(format!("`{value}` is none of {}", values.join(", ")))
+        Err(format!("`{value}` is not one of {}", values.join(", ")))
     }
 
     const fn example(self) -> &'static str {
