@@ -1,4 +1,4 @@
-"""An arm64 worker joins an x86-64 cluster, runs tasks, and is upgraded in the same rollout. `run` provides the emulator."""
+"""Tests that an arm64 worker joins an x86-64 cluster, runs tasks and is upgraded with it. `run` sets up QEMU."""
 
 import filecmp
 import sys
@@ -6,8 +6,8 @@ from pathlib import Path
 
 from harness import HERE, Cluster, Node, wait_for
 
-X86, ARM = (Path(folder).resolve(strict=True) for folder in sys.argv[1:])
-FOLDERS = {"c1": X86, "w1": X86, "w2": ARM}
+X86, ARM = (Path(arg).resolve(strict=True) for arg in sys.argv[1:])
+BINARY_DIRS = {"c1": X86, "w1": X86, "w2": ARM}
 
 
 def joins(cluster):
@@ -38,19 +38,19 @@ def task_on(cluster, instance, node):
     return next(task["task"] for task in cluster.json(f"task list --instance {instance}") if task["node_name"] == node)
 
 
-def upgrade(cluster, program, stored):
-    """Upgrades all nodes in one wave, and checks that each has stored the file for its architecture."""
-    lines = cluster.lines(f"node upgrade '{ARM / program}' '{X86 / program}' --batch 2")
+def upgrade(cluster, binary, subdir):
+    """Upgrades all nodes in one wave, and checks that each stores the binary for its architecture under `subdir`."""
+    lines = cluster.lines(f"node upgrade '{ARM / binary}' '{X86 / binary}' --batch 2")
     assert [line["state"] for line in lines] == ["running"] * 3 and lines[0]["node_name"] == "c1", lines
-    for name, folder in FOLDERS.items():
-        (file,) = cluster.nodes[name].data.glob(f"{stored}/*/{program}")
-        assert filecmp.cmp(file, folder / program, shallow=False), f"{name} has the wrong {program}"
+    for name, source_dir in BINARY_DIRS.items():
+        (file,) = cluster.nodes[name].data.glob(f"{subdir}/*/{binary}")
+        assert filecmp.cmp(file, source_dir / binary, shallow=False), f"{name} has the wrong {binary}"
 
 
-def is_upgraded_while_its_task_runs_on(cluster):
+def is_upgraded_without_restarting_its_task(cluster):
     before = cluster.report("before", "w2")
-    mixed_up = cluster.run(f"node upgrade '{X86 / 'longshore'}' '{ARM / 'longshore-flow'}'")
-    assert mixed_up.returncode == 1 and "differ in their release" in mixed_up.stderr, mixed_up.stderr
+    mismatched = cluster.run(f"node upgrade '{X86 / 'longshore'}' '{ARM / 'longshore-flow'}'")
+    assert mismatched.returncode == 1 and "differ in their release" in mismatched.stderr, mismatched.stderr
     upgrade(cluster, "longshore", "program")
     for node in cluster.nodes.values():
         cmdline = Path(f"/proc/{node.process.pid}/cmdline")
@@ -67,15 +67,15 @@ def runs_troy_with_an_upgraded_runtime(cluster):
     cluster.text("kv put apps/lookup/price 42")
     cluster.text(f"app deploy '{HERE.parent.parent / 'examples/lookup'}'")
     cluster.text("flow start lookup --name troy --on all --wait")
-    # A worker that had no runtime offers it a few seconds later.
+    # A worker that had no Troy runtime advertises the new one after a few seconds.
     cluster.wait_tasks("troy", "running", "running")
     task = task_on(cluster, "troy", "w2")
     wait_for("the flow's output", lambda: "the price is 42" in cluster.text(f"task logs {task}"))
 
 
 if __name__ == "__main__":
-    with Cluster(X86 / "longshore") as started:
-        for case in (joins, runs_a_task, is_upgraded_while_its_task_runs_on, runs_troy_with_an_upgraded_runtime):
+    with Cluster(X86 / "longshore") as test_cluster:
+        for case in (joins, runs_a_task, is_upgraded_without_restarting_its_task, runs_troy_with_an_upgraded_runtime):
             print(f"the arm64 worker {case.__name__.replace('_', ' ')} ... ", end="", flush=True)
-            case(started)
+            case(test_cluster)
             print("ok", flush=True)

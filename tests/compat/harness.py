@@ -1,4 +1,4 @@
-"""A cluster on loopback addresses in which each node, and the CLI, can be of a different release."""
+"""A test cluster on loopback addresses in which each node and the CLI can run a different release."""
 
 import contextlib
 import http.client
@@ -20,32 +20,32 @@ HERE = Path(__file__).resolve().parent
 FIXTURES = HERE / "a29bf41"
 FIXTURES_0_2 = HERE / "5349b65"
 FIXTURES_0_3 = HERE / "8d48eca"
-# It has the level, stored formats and API of 0.3.0.
+# 0.4.0 has the same feature level, stored formats and API as 0.3.0.
 FIXTURES_0_4 = HERE / "18cb03b1"
 FIXTURES_0_4_2 = HERE / "bcc92d44"
 # The releases that have a full set of fixtures, oldest first.
 RELEASES = {(0, 1, 0): FIXTURES, (0, 2, 0): FIXTURES_0_2, (0, 3, 0): FIXTURES_0_3, (0, 4, 2): FIXTURES_0_4_2}
-# Seconds. Generous: no test depends on speed.
+# In seconds. Generous, because no test depends on timing.
 TIMEOUT = 120
 
 
-def binary(which):
-    """The binary that LONGSHORE_OLD or LONGSHORE_NEW names."""
-    return Path(os.environ[f"LONGSHORE_{which}"]).resolve(strict=True)
+def binary_from_env(suffix):
+    """Returns the path in LONGSHORE_OLD or LONGSHORE_NEW."""
+    return Path(os.environ[f"LONGSHORE_{suffix}"]).resolve(strict=True)
 
 
-def feature_level(program):
-    return json.loads(subprocess.check_output([program, "version", "-o", "json"]))["feature_level"]
+def feature_level(binary):
+    return json.loads(subprocess.check_output([binary, "version", "-o", "json"]))["feature_level"]
 
 
-def release(program):
-    """The release of a binary, such as (0, 4, 2)."""
-    text = json.loads(subprocess.check_output([program, "version", "-o", "json"]))["release"]
+def release(binary):
+    """Returns the release of a binary, such as (0, 4, 2)."""
+    text = json.loads(subprocess.check_output([binary, "version", "-o", "json"]))["release"]
     return tuple(map(int, re.findall(r"\d+", text)[:3]))
 
 
 def wait_for(what, probe):
-    """Polls until `probe` returns something true. A failed assertion counts as "not yet"."""
+    """Polls until `probe` returns a truthy value, and returns that. Retries after AssertionError and OSError."""
     deadline = time.monotonic() + TIMEOUT
     while True:
         try:
@@ -53,7 +53,7 @@ def wait_for(what, probe):
                 return last
         except (AssertionError, OSError) as error:
             last = error
-        assert time.monotonic() < deadline, f"waited {TIMEOUT} s for {what}: {last}"
+        assert time.monotonic() < deadline, f"timed out after {TIMEOUT} s waiting for {what}: {last}"
         time.sleep(0.2)
 
 
@@ -68,8 +68,8 @@ def call(path, request, body=None, headers=None):
 
 
 class Node:
-    def __init__(self, cluster, name, program):
-        self.cluster, self.name, self.program = cluster, name, program
+    def __init__(self, cluster, name, binary):
+        self.cluster, self.name, self.binary = cluster, name, binary
         self.data = cluster.dir / name
         self.socket = self.data / "api.sock"
         self.log = cluster.dir / f"{name}.log"
@@ -78,21 +78,21 @@ class Node:
     def start(self, *flags):
         with self.log.open("a") as log:
             self.process = subprocess.Popen(
-                [self.program, "run", "-c", self.cluster.dir / f"{self.name}.toml", *flags],
+                [self.binary, "run", "-c", self.cluster.dir / f"{self.name}.toml", *flags],
                 env=self.cluster.env,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
             )
 
-    def stop(self, how=signal.SIGTERM):
-        self.process.send_signal(how)
+    def stop(self, signum=signal.SIGTERM):
+        self.process.send_signal(signum)
         self.process.wait(TIMEOUT)
 
-    def restart(self, program=None, how=signal.SIGTERM):
-        """With `program`, this is an upgrade or a downgrade by package."""
-        self.stop(how)
-        self.program = program or self.program
+    def restart(self, binary=None, signum=signal.SIGTERM):
+        """Restarts the node. Passing `binary` simulates a package upgrade or downgrade."""
+        self.stop(signum)
+        self.binary = binary or self.binary
         self.start()
         self.wait_up()
 
@@ -100,19 +100,19 @@ class Node:
         if self.name.startswith("c"):
             wait_for(f"{self.name} to serve reads", lambda: self.cluster.text("node list", at=self.name))
         else:
-            wait_for(f"{self.name} to answer", lambda: self.cluster.text(f"request {self.name} echo 1"))
+            wait_for(f"{self.name} to respond", lambda: self.cluster.text(f"request {self.name} echo 1"))
         wait_for(f"{self.name} to be ready", lambda: self.cluster.json(f"node show {self.name}")["state"] == "ready")
 
 
 class Cluster:
-    """Control nodes are c1, c2, …, workers w1, w2, …. Leaving the `with` block ends all nodes and tasks."""
+    """Control nodes are c1, c2, …, workers w1, w2, …. Exiting the `with` block kills all nodes and tasks."""
 
-    def __init__(self, cli, folder=None):
+    def __init__(self, cli, directory=None):
         self.cli = cli
-        self.dir = Path(folder or tempfile.mkdtemp()).resolve()
+        self.dir = Path(directory or tempfile.mkdtemp()).resolve()
         self.dir.chmod(0o711)
         self.env = {"PATH": os.environ["PATH"], "HOME": str(self.dir)}
-        # Above the subnets of tests/e2e.
+        # This range does not overlap the subnets of tests/e2e.
         self.subnet = f"127.{random.randrange(230, 255)}.{random.randrange(256)}"
         self.nodes = {}
         shutil.copytree(HERE / "apps", self.dir / "apps")
@@ -131,12 +131,12 @@ class Cluster:
         shutil.rmtree(self.dir, ignore_errors=True)
 
     def guards(self):
-        found = []
-        for line in Path("/proc").glob("[0-9]*"):
+        pids = []
+        for proc_dir in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):
-                if (line / "cmdline").read_bytes().startswith(f"longshore\0guard\0{self.dir}/".encode()):
-                    found.append(int(line.name))
-        return found
+                if (proc_dir / "cmdline").read_bytes().startswith(f"longshore\0guard\0{self.dir}/".encode()):
+                    pids.append(int(proc_dir.name))
+        return pids
 
     def kill_all(self):
         for node in self.nodes.values():
@@ -148,13 +148,13 @@ class Cluster:
     def uri(self, number=1):
         return f"longshore://{self.subnet}.{number}:8139;transport=tls"
 
-    def add(self, name, program, *flags, settings=None):
+    def add(self, name, binary, *flags, settings=None):
         """Configures a node, starts it, and waits until it is ready."""
-        node = self.launch(name, program, *flags, settings=settings)
+        node = self.launch(name, binary, *flags, settings=settings)
         node.wait_up()
         return node
 
-    def launch(self, name, program, *flags, settings=None):
+    def launch(self, name, binary, *flags, settings=None):
         role = "control" if name.startswith("c") else "worker"
         keys = {
             "node.name": name,
@@ -166,7 +166,7 @@ class Cluster:
         }
         if role == "control":
             keys |= {"auth.verifiers_file": "init/verifiers.json", "api.listen": f"{self.subnet}.{name[1:]}:8138"}
-            # No elections just because the machine is busy.
+            # Long timeouts avoid spurious elections on a busy machine.
             keys |= {"timers.election_min": "1s", "timers.election_max": "2s"}
         else:
             keys |= {"node.labels": f"edge;site={name}", "worker.runtimes": ["exec", "troy"]}
@@ -175,18 +175,18 @@ class Cluster:
         if role == "control":
             text += f'[[listen]]\nuri = "{self.uri(name[1:])}"\n'
         (self.dir / f"{name}.toml").write_text(text)
-        node = self.nodes[name] = Node(self, name, program)
+        node = self.nodes[name] = Node(self, name, binary)
         node.start(*flags)
         return node
 
     def start(self, controls, workers=(), settings=None):
-        """Creates the cluster, with a node for each binary. `settings` go to the control nodes."""
+        """Bootstraps the cluster with one node per binary. `settings` apply to the control nodes."""
         self.text("init init --cluster compat --iterations 4096", cli=controls[0])
-        for number, program in enumerate(controls, 1):
-            self.add(f"c{number}", program, *["--bootstrap=force"] if number == 1 else [], settings=settings)
+        for number, binary in enumerate(controls, 1):
+            self.add(f"c{number}", binary, *["--bootstrap=force"] if number == 1 else [], settings=settings)
         self.wait_voters(len(controls))
-        for number, program in enumerate(workers, 1):
-            self.add(f"w{number}", program)
+        for number, binary in enumerate(workers, 1):
+            self.add(f"w{number}", binary)
 
     def wait_voters(self, count):
         def settled():
@@ -198,7 +198,7 @@ class Cluster:
         return wait_for(f"{count} live voters", settled)
 
     def run(self, line, at="c1", cli=None, stdin=""):
-        """With `at=None` the CLI uses its current context."""
+        """Runs a CLI command against node `at`. With `at=None`, the CLI uses its current context."""
         return subprocess.run(
             [cli or self.cli, f"--timeout={TIMEOUT}s", *shlex.split(line)],
             env=self.env | ({"LONGSHORE_API": f"unix://{self.dir}/{at}/api.sock"} if at else {}),
@@ -211,9 +211,11 @@ class Cluster:
         )
 
     def text(self, line, **options):
-        done = self.run(line, **options)
-        assert done.returncode == 0, f"longshore {line}: exit code {done.returncode}: {done.stdout}{done.stderr}"
-        return done.stdout
+        result = self.run(line, **options)
+        assert result.returncode == 0, (
+            f"longshore {line}: exit code {result.returncode}: {result.stdout}{result.stderr}"
+        )
+        return result.stdout
 
     def json(self, line, **options):
         return json.loads(self.text(f"{line} -o json", **options))
@@ -223,12 +225,12 @@ class Cluster:
 
     def api(self, request, body=None, at="c1"):
         with call(self.nodes[at].socket, request, body) as response:
-            answer = response.read()
-        assert response.status < 300, f"{request}: {response.status} {answer}"
-        return json.loads(answer)
+            payload = response.read()
+        assert response.status < 300, f"{request}: {response.status} {payload}"
+        return json.loads(payload)
 
     def compact(self):
-        """Writes the 64 MiB after which c1 takes a snapshot, and returns that file."""
+        """Writes more than 64 MiB to trigger a snapshot on c1, and returns the snapshot's path."""
         for _ in range(65):
             self.api("PUT /v1/kv/ballast", bytes(2**20))
         return wait_for("a snapshot", lambda: next(self.dir.glob("c1/snapshots/*.snap"), None))
@@ -238,7 +240,7 @@ class Cluster:
         self.text(f"app deploy apps/ledger --name {name}")
 
     def report(self, instance, node="w1", app="ledger", after=None):
-        """What a task of apps/ledger has published. With `after`, waits for a later run than that one."""
+        """Returns the report that a task of apps/ledger published. With `after`, waits for a different report."""
 
         def published():
             value = self.json(f"kv get apps/{app}/{instance}/{node}")["value"]

@@ -1,6 +1,6 @@
-//! The built program with what earlier releases wrote and printed.
+//! Tests the current binary against the data and output of earlier releases.
 //!
-//! The tests are in test_fixtures*.py, since they share their steps with the recipe of the fixtures and `just compat`.
+//! The test bodies are in test_fixtures*.py, because they share code with the fixture recorders and `just compat`.
 
 use longshore_testkit::skip;
 use std::path::Path;
@@ -24,8 +24,8 @@ fn run_in(class: &str, test: &str) {
 }
 
 #[test]
-fn old_control_and_worker_folders_open_with_all_their_data() {
-    run("folders");
+fn old_control_and_worker_data_dirs_open_with_all_their_data() {
+    run("data_dirs");
 }
 
 #[test]
@@ -39,22 +39,22 @@ fn old_configuration_files_keep_their_meaning() {
 }
 
 #[test]
-fn old_archives_deploy_and_their_folders_pack_to_the_same_bytes() {
+fn old_archives_deploy_and_their_sources_pack_to_the_same_bytes() {
     run("archives");
 }
 
 #[test]
-fn no_command_flag_or_default_is_gone() {
+fn no_command_flag_or_default_is_removed() {
     run("usage");
 }
 
 #[test]
-fn no_route_json_field_or_exit_code_is_gone() {
+fn no_route_json_field_or_exit_code_is_removed() {
     run("shapes");
 }
 
 #[test]
-fn the_openapi_document_keeps_what_each_release_described() {
+fn the_openapi_document_is_compatible_with_each_release() {
     run("openapi");
 }
 
@@ -73,8 +73,8 @@ fn an_old_troy_archive_runs() {
 }
 
 #[test]
-fn folders_of_0_2_open_with_their_topics_events_webhooks_and_pins() {
-    run_in("test_fixtures_0_2.Fixtures", "folders");
+fn data_dirs_of_0_2_open_with_their_topics_events_webhooks_and_pins() {
+    run_in("test_fixtures_0_2.Fixtures", "data_dirs");
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn a_snapshot_of_0_2_restores() {
 fn data_and_snapshots_of_0_3_and_0_4_open_with_their_secrets_schedules_and_tokens() {
     // Sequential, because all of them receive the webhook at the same stored address.
     for class in ["test_fixtures_0_3.Fixtures", "test_fixtures_0_3.Fixtures042"] {
-        run_in(class, "folders");
+        run_in(class, "data_dirs");
         run_in(class, "snapshot");
     }
 }

@@ -1,9 +1,9 @@
-"""Compares the OpenAPI document of a release with today's. Names of schemas and descriptions do not count."""
+"""Compares a release's OpenAPI document with the current one. Schema names and descriptions are ignored."""
 
 # Each scope includes those before it.
 SCOPES = ["public", "metrics", "read", "operate", "admin"]
-# The tags that say who may call an operation.
-CALLERS = {"control", "app-socket", "worker-socket", "site"}
+# Tags that specify which callers may use an operation.
+CALLER_TAGS = {"control", "app-socket", "worker-socket", "site"}
 
 
 def resolve(document, value):
@@ -15,38 +15,38 @@ def resolve(document, value):
 
 
 def fields(document, schema, path):
-    """`PATH:TYPE` and `PATH=VALUE` for what the schema allows, and `PATH!` for what is required and never null."""
+    """Flattens a schema into facts: `PATH:TYPE` and `PATH=VALUE` if allowed, `PATH!` if required and non-null."""
     schema = resolve(document, schema)
     types = schema.get("type", [] if schema.keys() & {"allOf", "anyOf", "oneOf"} else "any")
-    found = {f"{path}:{each}" for each in ([types] if isinstance(types, str) else types)}
-    found |= {f"{path}={value}" for value in schema.get("enum", ())}
+    facts = {f"{path}:{each}" for each in ([types] if isinstance(types, str) else types)}
+    facts |= {f"{path}={value}" for value in schema.get("enum", ())}
     for name, inner in schema.get("properties", {}).items():
-        found |= fields(document, inner, f"{path}.{name}")
-    found |= {f"{path}.{name}!" for name in schema.get("required", ()) if f"{path}.{name}:null" not in found}
+        facts |= fields(document, inner, f"{path}.{name}")
+    facts |= {f"{path}.{name}!" for name in schema.get("required", ()) if f"{path}.{name}:null" not in facts}
     for key, step in (("items", "[]"), ("additionalProperties", ".*")):
         if isinstance(schema.get(key), dict):
-            found |= fields(document, schema[key], path + step)
+            facts |= fields(document, schema[key], path + step)
     for part in schema.get("allOf", ()):
-        found |= fields(document, part, path)
+        facts |= fields(document, part, path)
     variants = [fields(document, each, path) for each in schema.get("anyOf", schema.get("oneOf", ()))]
     objects = [each for each in variants if f"{path}:object" in each]
-    # Required is only what every variant requires.
-    return found | {fact for each in variants for fact in each if fact[-1] != "!" or all(fact in o for o in objects)}
+    # A field is required only if every variant requires it.
+    return facts | {fact for each in variants for fact in each if fact[-1] != "!" or all(fact in o for o in objects)}
 
 
 def describe(document, operation):
     scope = min((SCOPES.index(each["token"][0]) for each in operation.get("security", ())), default=0)
-    found = {f"scope={each}" for each in SCOPES[scope:]} | {f"tag={tag}" for tag in CALLERS & {*operation["tags"]}}
+    facts = {f"scope={each}" for each in SCOPES[scope:]} | {f"tag={tag}" for tag in CALLER_TAGS & {*operation["tags"]}}
     for parameter in operation.get("parameters", ()):
         path = f"{parameter['in']} {parameter['name']}"
-        found |= fields(document, parameter["schema"], path) | ({f"{path}!"} if parameter["required"] else set())
+        facts |= fields(document, parameter["schema"], path) | ({f"{path}!"} if parameter["required"] else set())
     for body in operation.get("requestBody", {}).get("content", {}).values():
-        found |= fields(document, body.get("schema", {}), "request")
+        facts |= fields(document, body.get("schema", {}), "request")
     for status, response in operation["responses"].items():
         response = resolve(document, response)
         for name, part in (response.get("headers", {}) | response.get("content", {})).items():
-            found |= fields(document, part.get("schema", {}), f"response {status} {name}")
-    return found
+            facts |= fields(document, part.get("schema", {}), f"response {status} {name}")
+    return facts
 
 
 def operations(document):
@@ -54,20 +54,20 @@ def operations(document):
     return {f"{verb.upper()} {path}": describe(document, each) for path in paths for verb, each in paths[path].items()}
 
 
-def broken(old, new):
-    """A line for each change that can break a client of the old document."""
-    lines, now = [], operations(new)
+def breaking_changes(old, new):
+    """Returns one line per change that can break a client of the old document."""
+    lines, current = [], operations(new)
     for route, before in operations(old).items():
-        if route not in now:
-            lines.append(f"{route}: is gone")
+        if route not in current:
+            lines.append(f"{route}: was removed")
             continue
-        for fact in sorted(before - now[route]):
-            # A request may require less, and a response may stop being null.
+        for fact in sorted(before - current[route]):
+            # A request field may become optional, and a response field may become non-null.
             if not fact.endswith(":null" if fact.startswith("response") else "!"):
                 lines.append(f"{route}: lacks {fact}")
-        for fact in sorted(now[route] - before):
+        for fact in sorted(current[route] - before):
             parent, dot, _ = fact.rpartition(".")
-            # An old client sends no object that is new.
+            # Required fields inside a new object are harmless, because an old client never sends that object.
             if fact.endswith("!") and not fact.startswith("response") and (not dot or f"{parent}:object" in before):
                 lines.append(f"{route}: requires {fact[:-1]}")
     return lines

@@ -1,9 +1,9 @@
-"""Has release 0.2.0 write what it added to the stored formats. `just fixtures-0-2 [PART…]` runs this."""
+"""Records the stored formats that release 0.2.0 added. Run it with `just fixtures-0-2 [PART…]`."""
 
 import shutil
 
 from harness import FIXTURES_0_2, call, wait_for
-from record import OLD, archive_folders, do, interface, main, save, wait_logged
+from record import OLD, archive_data_dirs, interface, main, run_and_save, save, wait_logged
 
 # Nothing listens here during the recording, so the webhook's events stay pending.
 WEBHOOK = "http://127.229.0.1:18139/hook?token=of-the-fixture"
@@ -15,18 +15,24 @@ STREAMS = ["topic read orders", "topic read jobs --group billing", "topic read r
 
 
 def write_topics(cluster):
-    do(cluster, "topic quota 256MiB", "topic create orders --partitions 4", "topic create jobs --keep consumed")
-    do(cluster, "topic create recent --keep 3", "topic create brief --keep 1s", "topic create gone")
-    do(cluster, *(f"topic append {topic} --key shop-{n} größe-{n}" for n in range(5) for topic in ("orders", "recent")))
-    do(cluster, "topic append brief old", *(f"topic append jobs job-{n}" for n in range(4)))
+    run_and_save(
+        cluster, "topic quota 256MiB", "topic create orders --partitions 4", "topic create jobs --keep consumed"
+    )
+    run_and_save(cluster, "topic create recent --keep 3", "topic create brief --keep 1s", "topic create gone")
+    run_and_save(
+        cluster, *(f"topic append {topic} --key shop-{n} größe-{n}" for n in range(5) for topic in ("orders", "recent"))
+    )
+    run_and_save(cluster, "topic append brief old", *(f"topic append jobs job-{n}" for n in range(4)))
     cluster.api("POST /v1/topics/orders/records", b"\xff\x00\n")
-    do(cluster, "topic commit jobs billing 1", "topic commit orders gone start", "topic delete-group orders gone")
+    run_and_save(
+        cluster, "topic commit jobs billing 1", "topic commit orders gone start", "topic delete-group orders gone"
+    )
     commit = {"commit": "jobs", "group": "billing", "partition": 0, "offset": 2, "expect": 1}
     cluster.api(
         "POST /v1/kv/txn", {"then": [{"put": "total", "value": "2"}, {"append": "orders", "value": "x"}, commit]}
     )
     wait_logged(cluster, "expire")
-    do(cluster, "topic update recent --keep 2", "topic delete gone")
+    run_and_save(cluster, "topic update recent --keep 2", "topic delete gone")
 
 
 def run_flows(cluster):
@@ -35,35 +41,37 @@ def run_flows(cluster):
     (app / "link").symlink_to("run.sh")
     flow = 'entry = ["./run.sh"]\nready = "socket"\nstop.timeout = "20s"\ntopics = ["orders"]\nargs.count = 3\n'
     (app / "app.toml").write_text(f'name = "pinned"\n[flows.db]\n{flow}data = "pinned"\n[flows.main]\n{flow}')
-    do(cluster, "app deploy apps/pinned", "node label w1 ram=32")
-    do(cluster, "flow start pinned/db --name db --on one --where 'ram>=16' --wait")
-    do(cluster, "flow start pinned/main --name parts --on partitions:orders --arg count=4 --wait")
+    run_and_save(cluster, "app deploy apps/pinned", "node label w1 ram=32")
+    run_and_save(cluster, "flow start pinned/db --name db --on one --where 'ram>=16' --wait")
+    run_and_save(cluster, "flow start pinned/main --name parts --on partitions:orders --arg count=4 --wait")
     (app / "release").write_text("2\n")
-    do(cluster, "app deploy apps/pinned", "flow upgrade parts", "flow rollback parts", "flow upgrade parts")
+    run_and_save(cluster, "app deploy apps/pinned", "flow upgrade parts", "flow rollback parts", "flow upgrade parts")
     cluster.deploy(1, "purged")
-    do(cluster, "flow start purged --on one --wait", "flow stop purged --wait", "data remove purged w1")
+    run_and_save(cluster, "flow start purged --on one --wait", "flow stop purged --wait", "data remove purged w1")
     request_id = {"X-Longshore-Request-Id": "01ARZ3NDEKTSV4RRFFQ69G5FAV"}
     call(cluster.nodes["c1"].socket, "DELETE /v1/topics/brief", headers=request_id).close()
     wait_logged(cluster, "set_data_location", "response")
-    do(cluster, "app remove purged --purge")
+    run_and_save(cluster, "app remove purged --purge")
 
 
-def folders(cluster):
+def data_dirs(cluster):
     cluster.start([OLD], [OLD], {"control.voters": 1})
     wait_for("feature level 5", lambda: cluster.json("cluster level")["level"] == 5)
     key = cluster.text(f"webhook add ops '{WEBHOOK}' --kind app").strip()
-    do(cluster, f"webhook add gone '{WEBHOOK}'", "webhook remove gone", "token create ci --scope operate --expires 99y")
+    run_and_save(
+        cluster, f"webhook add gone '{WEBHOOK}'", "webhook remove gone", "token create ci --scope operate --expires 99y"
+    )
     write_topics(cluster)
     run_flows(cluster)
-    do(cluster, "snapshot save saved.snap")
-    answers = {
+    run_and_save(cluster, "snapshot save saved.snap")
+    responses = {
         "reads": {line: cluster.json(line) for line in READS},
         "streams": {line: cluster.lines(line) for line in STREAMS},
         "webhook": {"url": WEBHOOK, "key": key},
     }
-    save(FIXTURES_0_2 / "answers.json", answers)
-    archive_folders(cluster, FIXTURES_0_2, ["c1", "w1", "states", "init", "saved.snap"])
+    save(FIXTURES_0_2 / "answers.json", responses)
+    archive_data_dirs(cluster, FIXTURES_0_2, ["c1", "w1", "states", "init", "saved.snap"])
 
 
 if __name__ == "__main__":
-    main(FIXTURES_0_2, folders, interface)
+    main(FIXTURES_0_2, data_dirs, interface)

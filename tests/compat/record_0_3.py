@@ -4,9 +4,9 @@ import shutil
 import signal
 
 from harness import HERE, wait_for
-from record import OLD, OUT, archive_folders, do, interface, main, pack, save, wait_logged
+from record import OLD, OUT_DIR, archive_data_dirs, interface, main, pack, run_and_save, save, wait_logged
 
-# Fixed, since the saved context and the certificate of c1 name its address.
+# Fixed, because the saved context and c1's certificate contain c1's address.
 SUBNET = "127.229.3"
 CONTROL = {"control.voters": 1, "api.listen": f"{SUBNET}.1:8138", "api.tls": "on"}
 WORKER = {"auth.secret_file": "init/bound.secret", "auth.credential": "bound"}
@@ -21,10 +21,12 @@ def grant_access(cluster):
     secret.chmod(0o600)
     cluster.add("w1", OLD, settings=WORKER)
     cluster.add("w2", OLD, settings={"worker.metered": True})
-    do(cluster, "node label w1 shop=north", "token create scraper --scope metrics")
+    run_and_save(cluster, "node label w1 shop=north", "token create scraper --scope metrics")
     (cluster.dir / "north.token").write_text(cluster.text("token create north --scope read --where shop=north"))
-    do(cluster, f"context add north --api https://{SUBNET}.1:8138 --token-file north.token --ca-file c1/tls.crt")
-    do(cluster, "context use north")
+    run_and_save(
+        cluster, f"context add north --api https://{SUBNET}.1:8138 --token-file north.token --ca-file c1/tls.crt"
+    )
+    run_and_save(cluster, "context use north")
     return cluster.json("token create south --scope join --label shop=south --uses 5 --expires 99y")["token"]
 
 
@@ -33,35 +35,39 @@ def put_secrets(cluster):
     for name, value in (values | {"pin": "1111", "gone": "x"}).items():
         cluster.text(f"secret put till/{name}", stdin=value)
     cluster.text("secret put private/pull", stdin="user:of-the-fixture")
-    do(cluster, "secret remove till/gone", "secret key save saved.key", "kv put apps/till/price 4.20")
+    run_and_save(cluster, "secret remove till/gone", "secret key save saved.key", "kv put apps/till/price 4.20")
 
 
 def run_flows(cluster):
-    do(cluster, f"app deploy '{OUT}/till.tar'", f"app deploy '{OUT}/private.tar'")
+    run_and_save(cluster, f"app deploy '{OUT_DIR}/till.tar'", f"app deploy '{OUT_DIR}/private.tar'")
     (cluster.dir / "fleet.toml").write_text('name = "fleet"\n[flows.till]\napp = "apps/till"\nwhere = "shop"\n')
-    do(cluster, "apply -f fleet.toml", "flow update till --arg banner=wrong --auto-rollback", "flow rollback till")
-    # A rollback now leads to the old value, which only the previous specification refers to.
+    run_and_save(
+        cluster, "apply -f fleet.toml", "flow update till --arg banner=wrong --auto-rollback", "flow rollback till"
+    )
+    # A rollback now restores the old value, which only the previous specification references.
     cluster.text("secret put till/pin", stdin="2222")
     wait_for("the new value", lambda: cluster.report("till", app="till")["PIN"] == "2222")
-    wait_for("its rollout", lambda: cluster.json("flow show till")["upgrade"]["state"] == "complete")
-    do(cluster, "flow start till/dump --name dump --where name=w1 --wait", "flow run dump --wait")
-    do(cluster, "flow start till/sick --name sick --where name=w1")
+    wait_for("the rollout", lambda: cluster.json("flow show till")["upgrade"]["state"] == "complete")
+    run_and_save(cluster, "flow start till/dump --name dump --where name=w1 --wait", "flow run dump --wait")
+    run_and_save(cluster, "flow start till/sick --name sick --where name=w1")
     cluster.wait_tasks("sick", "failed")
-    do(cluster, "flow start till/often --name often --on one --where name=w1")
+    run_and_save(cluster, "flow start till/often --name often --on one --where name=w1")
     wait_logged(cluster, "claim_tick")
-    do(cluster, "flow stop often --wait", "flow start till --name fast --on one --lease 6s --where name=w2 --wait")
+    run_and_save(
+        cluster, "flow stop often --wait", "flow start till --name fast --on one --lease 6s --where name=w2 --wait"
+    )
     cluster.nodes["w2"].stop(signal.SIGKILL)
     wait_logged(cluster, "release_leases", "report_changes", "set_platform")
-    do(cluster, "flow update fast --where name=w1")
+    run_and_save(cluster, "flow update fast --where name=w1")
     cluster.wait_tasks("fast", "running")
-    wait_for("its rollout", lambda: cluster.json("flow show fast")["upgrade"]["state"] == "complete")
+    wait_for("the rollout", lambda: cluster.json("flow show fast")["upgrade"]["state"] == "complete")
 
 
 def archives(cluster):
     pack(cluster, "till", "private")
 
 
-def folders(cluster):
+def data_dirs(cluster):
     cluster.subnet = SUBNET
     cluster.start([OLD], settings=CONTROL)
     wait_for("feature level 8", lambda: cluster.json("cluster level")["level"] == 8)
@@ -69,11 +75,11 @@ def folders(cluster):
     token = grant_access(cluster)
     put_secrets(cluster)
     run_flows(cluster)
-    do(cluster, "snapshot save saved.snap")
+    run_and_save(cluster, "snapshot save saved.snap")
     shutil.copytree(HERE / "config", cluster.dir / "config")
     (cluster.dir / "config/conf.d/0.3").mkdir()
     (cluster.dir / "config/conf.d/0.3/line.toml").write_text("worker.metered = true\n")
-    answers = {
+    responses = {
         "reads": {line: cluster.json(line) for line in READS},
         "streams": {"events --kind app": cluster.lines("events --kind app")},
         "config": cluster.json("config show -c config/every-key.toml"),
@@ -82,10 +88,10 @@ def folders(cluster):
         "webhook": {"url": WEBHOOK, "key": key},
         "join": token,
     }
-    save(OUT / "answers.json", answers)
+    save(OUT_DIR / "answers.json", responses)
     saved = ["saved.snap", "saved.snap.archives", "saved.key"]
-    archive_folders(cluster, OUT, ["c1", "w1", "states", "init", "config", ".longshore", *saved])
+    archive_data_dirs(cluster, OUT_DIR, ["c1", "w1", "states", "init", "config", ".longshore", *saved])
 
 
 if __name__ == "__main__":
-    main(OUT, archives, folders, interface)
+    main(OUT_DIR, archives, data_dirs, interface)

@@ -1,4 +1,4 @@
-"""Records the commands and flags of release 0.4.0. `just fixtures-0-4` runs this."""
+"""Records the commands and flags of release 0.4.0. Run it with `just fixtures-0-4`."""
 
 from harness import FIXTURES_0_4, Cluster
 from record import OLD, save

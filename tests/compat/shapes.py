@@ -1,4 +1,4 @@
-"""Compares JSON with what a release printed. Additions are allowed, removals and changes are not."""
+"""Compares JSON with a release's recorded output. Additions are allowed; removals and changes are not."""
 
 import re
 
@@ -7,21 +7,21 @@ NODE_ID = re.compile("[0-9A-Z]{26}")
 
 
 def shape(value, path=""):
-    """`PATH:TYPE` for each value in it. The elements of an array share one path."""
-    found = {f"{path}:{TYPES.get(type(value), 'null')}"}
+    """Returns a `PATH:TYPE` entry for each nested value. The elements of an array share one path."""
+    entries = {f"{path}:{TYPES.get(type(value), 'null')}"}
     if isinstance(value, dict):
         for key, inner in value.items():
-            found |= shape(inner, f"{path}.{NODE_ID.sub('ID', key)}")
+            entries |= shape(inner, f"{path}.{NODE_ID.sub('ID', key)}")
     elif isinstance(value, list):
         for inner in value:
-            found |= shape(inner, f"{path}[]")
-    return found
+            entries |= shape(inner, f"{path}[]")
+    return entries
 
 
-def missing(old, new, settled=True):
-    """What the old shape has and the new one lacks. An old null matches every type.
+def missing_entries(old, new, settled=True):
+    """Returns the entries of the old shape that the new one lacks. An old null matches every type.
 
-    The reply to a change shows a passing state. Unless `settled`, a null or an empty array therefore matches too.
+    The response to a write shows a transient state, so unless `settled` is set, a new null or empty array also matches.
     """
     paths = {entry.rpartition(":")[0] for entry in new}
     unset = []
@@ -34,12 +34,12 @@ def missing(old, new, settled=True):
     return sorted(entry for entry in lost if not entry.startswith(tuple(unset)))
 
 
-def changed(old, new, ignore=(), path=""):
-    """The values of `old` that differ in `new`. Fields named in `ignore` are not compared."""
+def changed_values(old, new, ignore=(), path=""):
+    """Describes each value of `old` that differs in `new`. Fields named in `ignore` are not compared."""
     if isinstance(old, dict) and isinstance(new, dict):
         pairs = [(key, value, new.get(key, "(absent)")) for key, value in old.items() if key not in ignore]
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         pairs = zip(range(len(old)), old, new)
     else:
         return [] if old == new else [f"{path}: {old!r} is now {new!r}"]
-    return [line for key, before, now in pairs for line in changed(before, now, ignore, f"{path}.{key}")]
+    return [line for key, before, current in pairs for line in changed_values(before, current, ignore, f"{path}.{key}")]

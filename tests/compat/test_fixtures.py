@@ -1,4 +1,4 @@
-"""The binary in LONGSHORE_NEW with what a29bf41 wrote, and what all releases printed. main.rs runs these tests."""
+"""Tests LONGSHORE_NEW against the data of a29bf41 and the output of all releases. main.rs runs these tests."""
 
 import gzip
 import http.client
@@ -7,14 +7,25 @@ import json
 import subprocess
 import unittest
 
-from harness import FIXTURES, FIXTURES_0_3, FIXTURES_0_4, FIXTURES_0_4_2, HERE, RELEASES, Cluster, binary, feature_level, wait_for
-from openapi import broken
-from shapes import changed, missing, shape
-from tour import Tour, load, recorded, usage
+from harness import (
+    FIXTURES,
+    FIXTURES_0_3,
+    FIXTURES_0_4,
+    FIXTURES_0_4_2,
+    HERE,
+    RELEASES,
+    Cluster,
+    binary_from_env,
+    feature_level,
+    wait_for,
+)
+from openapi import breaking_changes
+from shapes import changed_values, missing_entries, shape
+from tour import Tour, load, recorded_shapes, usage
 
-NEW = binary("NEW")
-# What a restart changes, or what is not stored.
-VOLATILE = {
+NEW = binary_from_env("NEW")
+# Fields that change on restart or are not persisted.
+VOLATILE_FIELDS = {
     "node list": set("state reason since last_seen generation version address addresses transport rtt_ms".split()),
     "flow list": {"state", "node_state", "since", "reason", "message", "ready", "away"},
     "credential list": {"sessions", "last_used", "nodes"},
@@ -22,15 +33,15 @@ VOLATILE = {
 
 
 def unpack(cluster, fixtures=FIXTURES):
-    """Unpacks the folders, and returns what the release said about them."""
-    # With fresh times, since workers delete old logs.
+    """Unpacks the recorded data directories, and returns the release's recorded responses."""
+    # `-m` resets modification times, because workers delete old logs.
     subprocess.run(["tar", "-xmzf", fixtures / "folders.tar.gz", "-C", cluster.dir], check=True)
-    answers = (fixtures / "answers.json").read_text(encoding="utf-8")
-    return json.loads(answers.replace("/tmp/longshore-fixtures", str(cluster.dir)))
+    responses = (fixtures / "answers.json").read_text(encoding="utf-8")
+    return json.loads(responses.replace("/tmp/longshore-fixtures", str(cluster.dir)))
 
 
 def assert_same(what, old, new, ignore=()):
-    differences = changed(old, new, ignore)
+    differences = changed_values(old, new, ignore)
     assert not differences, f"{what}: " + "\n".join(differences)
 
 
@@ -44,61 +55,61 @@ def deploy(cluster, app, fixtures=FIXTURES):
 
 
 class Fixtures(unittest.TestCase):
-    def test_folders(self):
+    def test_data_dirs(self):
         with Cluster(NEW) as cluster:
-            answers = unpack(cluster)
+            responses = unpack(cluster)
             cluster.add("c1", NEW)
-            for line, old in answers["reads"].items():
-                assert_same(line, old, cluster.json(line), VOLATILE.get(line, ()))
+            for line, old in responses["reads"].items():
+                assert_same(line, old, cluster.json(line), VOLATILE_FIELDS.get(line, ()))
             token = (cluster.dir / "init/ci.token").read_text().strip()
             api = http.client.HTTPConnection(f"{cluster.subnet}.1", 8138)
             api.request("GET", "/v1/kv/stored/bytes", headers={"Authorization": f"Bearer {token}"})
             self.assertEqual(api.getresponse().read(), b"\xff\x00\n")
             api.close()
 
-            services = {name: cluster.report(name) for name in ("web", "moved", "parts", "waits", "stopped")}
-            ended = {name: cluster.report(name) for name in ("done", "failed")}
+            long_running = {name: cluster.report(name) for name in ("web", "moved", "parts", "waits", "stopped")}
+            finished = {name: cluster.report(name) for name in ("done", "failed")}
             records = [cluster.dir / "w1/cluster.json", *cluster.dir.glob("w1/tasks/*/task.json")]
             records = {file: shape(json.loads(file.read_bytes())) for file in records}
             worker = cluster.add("w1", NEW)
             cluster.text("flow start ledger --name stopped --where name=w1")
-            for name, before in services.items():
-                now = cluster.report(name, after=before)
-                for kept in ("FIRST_RUN", "LONGSHORE_ARGS", "LONGSHORE_TASK"):
-                    self.assertEqual(now[kept], before[kept], f"{kept} of {name}")
+            for name, before in long_running.items():
+                current = cluster.report(name, after=before)
+                for variable in ("FIRST_RUN", "LONGSHORE_ARGS", "LONGSHORE_TASK"):
+                    self.assertEqual(current[variable], before[variable], f"{variable} of {name}")
                 self.assertIn(before["LONGSHORE_RUN_ID"], cluster.text(f"task logs {name}"))
             self.assertEqual(cluster.text("request w1 ledger other").strip(), "stored")
             cluster.wait_tasks("done", "complete")
             cluster.wait_tasks("failed", "failed")
-            self.assertEqual({name: cluster.report(name) for name in ended}, ended, "an ended task ran again")
-            self.assertNotRegex(worker.log.read_text(), "ERROR|damaged")
+            self.assertEqual({name: cluster.report(name) for name in finished}, finished, "a finished task ran again")
+            self.assertNotRegex(worker.log.read_text(), "ERROR|damaged|corrupt")
             for file, old in records.items():
                 rewritten = shape(json.loads(file.read_bytes()))
-                self.assertEqual(missing(old, rewritten, settled=False), [], f"a29bf41 needs these in {file}")
+                self.assertEqual(missing_entries(old, rewritten, settled=False), [], f"a29bf41 needs these in {file}")
 
-            credential = answers["configs"]["joined/worker.toml"]["auth"]["credential"]
+            credential = responses["configs"]["joined/worker.toml"]["auth"]["credential"]
             cluster.add("w9", NEW, settings={"auth.credential": credential, "auth.secret_file": "joined/worker.secret"})
 
     def test_snapshots(self):
         for restored_by in ("old", "new"):
             with self.subTest(restored_by), Cluster(NEW) as cluster:
-                answers = unpack(cluster)
+                responses = unpack(cluster)
                 (cluster.dir / "saved.snap").symlink_to(FIXTURES / "saved.snap")
-                assert_same("snapshot verify", answers["snapshot"], cluster.json("snapshot verify saved.snap"))
+                assert_same("snapshot verify", responses["snapshot"], cluster.json("snapshot verify saved.snap"))
                 (cluster.dir / "c1").rename(cluster.dir / "lost")
                 if restored_by == "old":
                     (cluster.dir / "restored").rename(cluster.dir / "c1")
                 else:
                     cluster.text("snapshot restore saved.snap --data c1")
                 cluster.add("c1", NEW)
-                for line, old in answers["reads"].items():
-                    # A restore makes a new control node, and moves the store's revision and the fencing numbers ahead.
+                for line, old in responses["reads"].items():
+                    # A restore creates a new control node, and advances the store's revision and the fencing numbers.
                     if line.startswith("kv list"):
                         assert_same(line, old["entries"], cluster.json(line)["entries"])
                     elif line == "flow list":
                         assert_same(line, old, cluster.json(line), {"tasks", "reason", "pending", "upgrade"})
                     elif line != "node list":
-                        assert_same(line, old, cluster.json(line), VOLATILE.get(line, ()))
+                        assert_same(line, old, cluster.json(line), VOLATILE_FIELDS.get(line, ()))
 
     def test_configuration(self):
         with Cluster(NEW) as cluster:
@@ -115,7 +126,7 @@ class Fixtures(unittest.TestCase):
             for fixtures, app in archives:
                 old = deploy(cluster, app, fixtures)
                 packed = cluster.json(f"app deploy apps/{app}")
-                self.assertEqual(packed["sha256"], old["sha256"], "the same folder gives the same archive")
+                self.assertEqual(packed["sha256"], old["sha256"], "the same directory must pack to the same archive")
             cluster.text("flow start ledger --wait")
 
     def test_troy(self):
@@ -127,35 +138,37 @@ class Fixtures(unittest.TestCase):
 
     def test_usage(self):
         with Cluster(NEW) as cluster:
-            now = usage(cluster)
+            current = usage(cluster)
         for release, fixtures in [*RELEASES.items(), ((0, 4, 0), FIXTURES_0_4)]:
-            lost = {command: flags - now.get(command, set()) for command, flags in load("usage.json", fixtures).items()}
-            gone = lost.keys() - now.keys()
-            # Since 0.3 a drain grants each task its stop timeout, which is these 10 s unless its app asks for another.
+            lost = {
+                command: flags - current.get(command, set()) for command, flags in load("usage.json", fixtures).items()
+            }
+            gone = lost.keys() - current.keys()
+            # Since 0.3, a drain gives each task its stop timeout, which is also 10 s unless the app overrides it.
             for command in ("drain", "node drain") if release < (0, 3, 0) else ():
                 lost[command].remove("default:10s")
             self.assertEqual({name: flags for name, flags in lost.items() if flags or name in gone}, {}, fixtures.name)
 
     def test_openapi(self):
-        now = json.loads((HERE / "../../docs/openapi.json").read_bytes())
+        current = json.loads((HERE / "../../docs/openapi.json").read_bytes())
         # 0.1.0 had no such document.
         for fixtures in list(RELEASES.values())[1:]:
             old = json.loads(gzip.decompress((fixtures / "openapi.json.gz").read_bytes()))
-            lines = broken(old, now)
+            lines = breaking_changes(old, current)
             assert not lines, f"since {fixtures.name}:\n" + "\n".join(lines)
 
     def test_shapes(self):
         with Cluster(NEW) as cluster:
             cluster.start([NEW], [NEW])
-            Tour(cluster, feature_level(NEW), recorded(max(RELEASES))).run()
+            Tour(cluster, feature_level(NEW), recorded_shapes(max(RELEASES))).run()
 
     def test_comparison(self):
         old = shape({"a": [{"b": 1}], "c": None})
-        self.assertEqual(missing(old, shape({"a": [{"b": 2, "new": 1}], "c": "set"})), [])
-        self.assertEqual(missing(old, shape({"a": [{"b": "1"}]}), settled=False), [".a[].b:number", ".c:null"])
-        self.assertEqual(missing(old, shape({"a": [], "c": None}), settled=False), [])
-        self.assertEqual(missing(old, shape({"a": [], "c": None})), [".a[].b:number", ".a[]:object"])
-        self.assertEqual(changed({"a": [1], "b": 2}, {"a": [3], "b": 2, "new": 1}), [".a.0: 1 is now 3"])
+        self.assertEqual(missing_entries(old, shape({"a": [{"b": 2, "new": 1}], "c": "set"})), [])
+        self.assertEqual(missing_entries(old, shape({"a": [{"b": "1"}]}), settled=False), [".a[].b:number", ".c:null"])
+        self.assertEqual(missing_entries(old, shape({"a": [], "c": None}), settled=False), [])
+        self.assertEqual(missing_entries(old, shape({"a": [], "c": None})), [".a[].b:number", ".a[]:object"])
+        self.assertEqual(changed_values({"a": [1], "b": 2}, {"a": [3], "b": 2, "new": 1}), [".a.0: 1 is now 3"])
 
     def test_openapi_comparison(self):
         def document(fields, required=(), scope="operate"):
@@ -164,14 +177,14 @@ class Fixtures(unittest.TestCase):
             schema = {"type": "object", "properties": fields, "required": required}
             return {"paths": {"/p": {"put": operation}}, "body": schema}
 
-        def assert_broken(new, *lines):
-            self.assertEqual(broken(document({"a": text}, ["a"]), new), [f"PUT /p: {line}" for line in lines])
+        def assert_breaks(new, *lines):
+            self.assertEqual(breaking_changes(document({"a": text}, ["a"]), new), [f"PUT /p: {line}" for line in lines])
 
         text = {"type": "string", "enum": ["x"]}
         optional = {"type": "object", "properties": {"c": text}, "required": ["c"]}
-        assert_broken(document({"a": text | {"enum": ["x", "y"]}, "b": optional}, ["a"], "read"))
-        assert_broken(document({"a": text, "b": text}, ["a", "b"]), "requires request.b")
-        assert_broken(document({"a": text}), "lacks response 200 json.a!")
-        assert_broken(document({"a": text}, ["a"], "admin"), "lacks scope=operate")
-        assert_broken(document({"a": {"type": "string"}}, ["a"]), "lacks request.a=x", "lacks response 200 json.a=x")
-        assert_broken({"paths": {}}, "is gone")
+        assert_breaks(document({"a": text | {"enum": ["x", "y"]}, "b": optional}, ["a"], "read"))
+        assert_breaks(document({"a": text, "b": text}, ["a", "b"]), "requires request.b")
+        assert_breaks(document({"a": text}), "lacks response 200 json.a!")
+        assert_breaks(document({"a": text}, ["a"], "admin"), "lacks scope=operate")
+        assert_breaks(document({"a": {"type": "string"}}, ["a"]), "lacks request.a=x", "lacks response 200 json.a=x")
+        assert_breaks({"paths": {}}, "was removed")

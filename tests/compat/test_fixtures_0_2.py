@@ -1,4 +1,4 @@
-"""The binary in LONGSHORE_NEW with what release 0.2.0 wrote. main.rs runs these tests."""
+"""Tests LONGSHORE_NEW against the data of release 0.2.0. main.rs runs these tests."""
 
 import base64
 import hmac
@@ -8,7 +8,7 @@ import unittest
 from urllib.parse import urlsplit
 
 from harness import FIXTURES_0_2, TIMEOUT, Cluster
-from test_fixtures import NEW, VOLATILE, assert_same, unpack
+from test_fixtures import NEW, VOLATILE_FIELDS, assert_same, unpack
 
 
 def receive(url):
@@ -28,43 +28,43 @@ def receive(url):
     return received
 
 
-def assert_webhook_delivers(answers):
-    url = urlsplit(answers["webhook"]["url"])
+def assert_webhook_delivers(responses):
+    url = urlsplit(responses["webhook"]["url"])
     path, headers, body = receive(url)
     assert_same("path", f"{url.path}?{url.query}", path)
-    key = base64.b64decode(answers["webhook"]["key"].removeprefix("whsec_"))
+    key = base64.b64decode(responses["webhook"]["key"].removeprefix("whsec_"))
     signed = f"{headers['webhook-id']}.{headers['webhook-timestamp']}.".encode() + body
     signature = base64.b64encode(hmac.digest(key, signed, "sha256")).decode()
     assert_same("signature", f"v1,{signature}", headers["webhook-signature"])
-    assert_same("pending events", answers["streams"]["events --kind app"], json.loads(body)["events"])
+    assert_same("pending events", responses["streams"]["events --kind app"], json.loads(body)["events"])
 
 
 class Fixtures(unittest.TestCase):
-    def test_folders(self):
+    def test_data_dirs(self):
         with Cluster(NEW) as cluster:
-            answers = unpack(cluster, FIXTURES_0_2)
+            responses = unpack(cluster, FIXTURES_0_2)
             cluster.add("c1", NEW)
-            for line, old in answers["reads"].items():
-                assert_same(line, old, cluster.json(line), VOLATILE.get(line, ()))
-            for line, old in answers["streams"].items():
+            for line, old in responses["reads"].items():
+                assert_same(line, old, cluster.json(line), VOLATILE_FIELDS.get(line, ()))
+            for line, old in responses["streams"].items():
                 assert_same(line, old, cluster.lines(line))
-            assert_webhook_delivers(answers)
+            assert_webhook_delivers(responses)
 
             before = {name: cluster.report(name, app="pinned") for name in ("db", "parts")}
             cluster.add("w1", NEW)
             for name, old in before.items():
-                now = cluster.report(name, app="pinned", after=old)
-                for kept in ("FIRST_RUN", "LONGSHORE_ARGS", "LONGSHORE_TASK"):
-                    self.assertEqual(now[kept], old[kept], f"{kept} of {name}")
+                current = cluster.report(name, app="pinned", after=old)
+                for variable in ("FIRST_RUN", "LONGSHORE_ARGS", "LONGSHORE_TASK"):
+                    self.assertEqual(current[variable], old[variable], f"{variable} of {name}")
             self.assertEqual(cluster.json("flow rollback parts")["version"], 1)
 
     def test_snapshot(self):
         with Cluster(NEW) as cluster:
-            answers = unpack(cluster, FIXTURES_0_2)
+            responses = unpack(cluster, FIXTURES_0_2)
             (cluster.dir / "c1").rename(cluster.dir / "lost")
             cluster.text("snapshot restore saved.snap --data c1")
             cluster.add("c1", NEW)
-            for line, old in answers["streams"].items():
+            for line, old in responses["streams"].items():
                 # A restore adds a gap to each partition.
                 assert_same(line, old, [each for each in cluster.lines(line) if "gap" not in each])
             self.assertEqual([each["name"] for each in cluster.json("webhook list")], ["ops"])

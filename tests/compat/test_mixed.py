@@ -1,4 +1,4 @@
-"""The binaries in LONGSHORE_OLD and LONGSHORE_NEW in one cluster. `just compat` runs these tests."""
+"""Tests clusters that mix the binaries in LONGSHORE_OLD and LONGSHORE_NEW. `just compat` runs these tests."""
 
 import contextlib
 import filecmp
@@ -9,17 +9,17 @@ import threading
 import unittest
 from pathlib import Path
 
-from harness import TIMEOUT, Cluster, binary, feature_level, release, wait_for
-from tour import Tour, recorded
+from harness import TIMEOUT, Cluster, binary_from_env, feature_level, release, wait_for
+from tour import Tour, recorded_shapes
 
-OLD, NEW = binary("OLD"), binary("NEW")
+OLD, NEW = binary_from_env("OLD"), binary_from_env("NEW")
 OLD_LEVEL, NEW_LEVEL = feature_level(OLD), feature_level(NEW)
-SHAPES = recorded(release(OLD))
+SHAPES = recorded_shapes(release(OLD))
 PLACEMENTS = {"agent": "all", "solo": "one", "parts": "partitions:4"}
 
 
 class Writer:
-    """Writes keys through all control nodes in turn. At the end, each node must have every acknowledged one."""
+    """Writes keys through each control node in turn. On exit, asserts that every node has all acknowledged keys."""
 
     def __init__(self, cluster):
         self.cluster, self.acknowledged, self.done = cluster, {}, threading.Event()
@@ -62,15 +62,15 @@ class Writer:
         return True
 
 
-def runs(pid, program):
-    # `cmp` caches by path, and a process keeps its id when it becomes another program.
+def is_running(pid, binary):
+    # `filecmp.cmp` caches by path, and a process keeps its pid when it executes another binary.
     filecmp.clear_cache()
-    return filecmp.cmp(f"/proc/{pid}/exe", program, shallow=False)
+    return filecmp.cmp(f"/proc/{pid}/exe", binary, shallow=False)
 
 
-def wait_all_run(cluster, program):
+def wait_all_running(cluster, binary):
     for node in cluster.nodes.values():
-        wait_for(f"{node.name} to run {program}", lambda node=node: runs(node.process.pid, program))
+        wait_for(f"{node.name} to run {binary}", lambda node=node: is_running(node.process.pid, binary))
         node.wait_up()
 
 
@@ -82,21 +82,21 @@ def wait_new_level(cluster):
     wait_for(f"feature level {NEW_LEVEL}", lambda: level(cluster) == NEW_LEVEL)
 
 
-def elect(cluster, program):
-    """Kills and restarts leaders until one runs this binary."""
+def elect(cluster, binary):
+    """Kills and restarts leaders until the leader runs `binary`."""
     for _ in range(30):
         status = cluster.wait_voters(3)
         leader = next(cluster.nodes[each["name"]] for each in status["members"] if each["id"] == status["leader"])
-        if leader.program == program:
+        if leader.binary == binary:
             return
         # A node that never restarts can lose every election to the other two.
-        next(node for name, node in cluster.nodes.items() if name[0] == "c" and node.program == program).restart()
+        next(node for name, node in cluster.nodes.items() if name[0] == "c" and node.binary == binary).restart()
         cluster.wait_voters(3)
         leader.stop(signal.SIGKILL)
         other = "c2" if leader.name == "c1" else "c1"
         wait_for("another leader", lambda other=other: cluster.json("kv put elected yes", at=other))
         leader.restart()
-    raise AssertionError(f"no node with {program} was elected")
+    raise AssertionError(f"no node with {binary} was elected")
 
 
 def start_tasks(cluster, prefix=""):
@@ -113,7 +113,7 @@ def assert_undisturbed(cluster, tasks):
 
 
 def assert_controllable(cluster, tasks):
-    """The worker can pause, read and replace these tasks, and their next runs find their data."""
+    """Asserts that the worker can pause, resume and restart these tasks, and that their logs and data survive."""
     for name, before in tasks.items():
         process = Path("/proc", before["PID"])
         cluster.text(f"flow pause {name} --wait")
@@ -122,7 +122,7 @@ def assert_controllable(cluster, tasks):
         assert before["LONGSHORE_RUN_ID"] in cluster.text(f"task logs {name}")
         cluster.text(f"task restart {before['LONGSHORE_TASK']}")
         assert cluster.report(name, after=before)["FIRST_RUN"] == before["FIRST_RUN"], f"{name} lost its data"
-        assert not process.exists(), f"{name} runs twice"
+        assert not process.exists(), f"{name} is running twice"
 
 
 class Interfaces(unittest.TestCase):
@@ -144,7 +144,7 @@ class Interfaces(unittest.TestCase):
             if OLD_LEVEL > 2:
                 Tour(cluster, OLD_LEVEL, SHAPES).run()
                 return
-            # The one exception: the CLI of a29bf41 verifies the snapshot that it saves, and cannot read the new level.
+            # The only exception: a29bf41's CLI verifies a snapshot after saving it, and cannot read the new level.
             Tour(cluster, OLD_LEVEL, SHAPES | {"snapshot save tour.snap": {"exit=1"}}).run()
             self.assertIn("install release", cluster.run("snapshot save tour.snap").stderr)
             self.assertFalse((cluster.dir / "tour.snap").exists())
@@ -158,7 +158,7 @@ class Interfaces(unittest.TestCase):
                 cluster.start([control], [OLD, NEW])
                 cluster.text("credential rotate worker")
                 wait_for("the rotation", lambda: cluster.run("credential rotate worker --finish").returncode == 0)
-                # Each gets in with the secret that the other release has stored.
+                # Each worker must authenticate with the secret that the other release stored.
                 cluster.nodes["w1"].restart(NEW)
                 cluster.nodes["w2"].restart(OLD)
 
@@ -196,15 +196,15 @@ class Upgrades(unittest.TestCase):
             tasks, guards = start_tasks(cluster), cluster.guards()
             with Writer(cluster) as writer:
                 cluster.text(f"node upgrade '{NEW}'")
-                wait_all_run(cluster, NEW)
+                wait_all_running(cluster, NEW)
                 wait_new_level(cluster)
                 writer.wait_progress()
-            # The installed old binary hands over at every start.
+            # On every start, the installed old binary executes the upgraded one.
             for name in ("c1", "w1"):
-                cluster.nodes[name].restart(how=signal.SIGKILL)
-            wait_all_run(cluster, NEW)
+                cluster.nodes[name].restart(signum=signal.SIGKILL)
+            wait_all_running(cluster, NEW)
             assert_undisturbed(cluster, tasks)
-            self.assertEqual([runs(guard, OLD) for guard in guards], [True] * len(tasks))
+            self.assertEqual([is_running(guard, OLD) for guard in guards], [True] * len(tasks))
             assert_controllable(cluster, tasks)
 
     def test_node_upgrade_with_the_new_cli(self):
@@ -213,14 +213,14 @@ class Upgrades(unittest.TestCase):
     def test_node_upgrade_with_the_old_cli(self):
         self.upgrade(OLD, controls=1)
 
-    def there_and_back(self, cluster, change):
+    def upgrade_and_downgrade(self, cluster, switch_to):
         tasks = start_tasks(cluster)
         cluster.text("cluster level --hold")
         with Writer(cluster) as writer:
-            change(NEW)
-            wait_all_run(cluster, NEW)
+            switch_to(NEW)
+            wait_all_running(cluster, NEW)
             assert_undisturbed(cluster, tasks)
-            # The new release writes all it can. The tour drains w1, so these tasks get new guards.
+            # Make the new release write as many record types as possible. The tour drains w1, so tasks get new guards.
             Tour(cluster, OLD_LEVEL, SHAPES).run()
             del cluster.nodes["w6"], cluster.nodes["w7"]
             for name, before in tasks.items():
@@ -229,40 +229,40 @@ class Upgrades(unittest.TestCase):
             tasks |= start_tasks(cluster, "new-")
             self.assertEqual(level(cluster), OLD_LEVEL)
             cluster.text("snapshot save held.snap", cli=OLD)
-            change(OLD)
-            wait_all_run(cluster, OLD)
+            switch_to(OLD)
+            wait_all_running(cluster, OLD)
             writer.wait_progress()
         assert_undisturbed(cluster, tasks)
         assert_controllable(cluster, tasks)
 
-    def test_way_back_with_node_upgrade(self):
-        def upgrade(program):
-            # The other release starts from a snapshot here, and from the log in the next test.
-            if program == OLD:
+    def test_downgrade_with_node_upgrade(self):
+        def upgrade(binary):
+            # The old release recovers from a snapshot in this test, and from the log in the next one.
+            if binary == OLD:
                 cluster.compact()
-            cluster.text(f"node upgrade '{program}'")
+            cluster.text(f"node upgrade '{binary}'")
 
         with Cluster(NEW) as cluster:
             cluster.start([OLD], [OLD])
-            self.there_and_back(cluster, upgrade)
+            self.upgrade_and_downgrade(cluster, upgrade)
 
-    def test_way_back_by_package_until_the_hold_is_released(self):
-        def install(program):
+    def test_downgrade_by_package_until_the_hold_is_released(self):
+        def install(binary):
             for node in cluster.nodes.values():
-                node.restart(program)
+                node.restart(binary)
 
         with Cluster(NEW) as cluster:
             cluster.start([OLD] * 3, [OLD])
-            self.there_and_back(cluster, install)
+            self.upgrade_and_downgrade(cluster, install)
             install(NEW)
             cluster.text("cluster level --release")
             wait_new_level(cluster)
             control = cluster.nodes["c1"]
             control.stop()
-            control.program = OLD
+            control.binary = OLD
             control.start()
             if NEW_LEVEL > OLD_LEVEL:
-                self.assertNotEqual(control.process.wait(TIMEOUT), 0, "the old binary refuses the new level")
+                self.assertNotEqual(control.process.wait(TIMEOUT), 0, "the old binary must reject the new level")
             else:
                 control.wait_up()
             control.restart(NEW)

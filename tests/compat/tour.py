@@ -1,11 +1,11 @@
-"""Uses the commands and routes of the releases as a script would, and records or compares the shape of each answer."""
+"""Exercises the releases' commands and routes as a script would, and records or compares each response's shape."""
 
 import contextlib
 import json
 import re
 
 from harness import FIXTURES, RELEASES, call, wait_for
-from shapes import missing, shape
+from shapes import missing_entries, shape
 
 TXN = {
     "if": [{"key": "t/a", "exists": True}, {"key": "t/none", "absent": True}],
@@ -15,7 +15,7 @@ TXN = {
 
 
 def usage(cluster, command=""):
-    """Each command with its flags, their values, defaults and variables, from `-h`."""
+    """Parses `-h` recursively into each command's flags, possible values, defaults and environment variables."""
     text = cluster.text(f"{command} -h")
     entries = re.findall(r"^ {2,6}(?:(-\w), )?(--[\w-]+)( <)?", text, re.MULTILINE)
     flags = {flag + ("=" if value else "") for short, long, value in entries for flag in (short, long) if flag}
@@ -23,19 +23,19 @@ def usage(cluster, command=""):
         # Defaults in prose may be reworded.
         if " " not in values.replace(", ", ""):
             flags |= {f"{kind.split()[0]}:{value}" for value in values.split(", ")}
-    found = {command: flags}
+    commands = {command: flags}
     for name in re.findall(r"^  ([a-z][\w-]*)", text.partition("Commands:\n")[2].split("\n\n")[0], re.MULTILINE):
         if name != "help":
-            found |= usage(cluster, f"{command} {name}".strip())
-    return found
+            commands |= usage(cluster, f"{command} {name}".strip())
+    return commands
 
 
 def load(name, fixtures):
     return {key: set(words.split()) for key, words in json.loads((fixtures / name).read_text()).items()}
 
 
-def recorded(newest):
-    """The shapes of the releases up to `newest`. Each has stored only what it added."""
+def recorded_shapes(newest):
+    """Merges the recorded shapes of all releases up to `newest`. Each release's file holds only its additions."""
     shapes = {}
     for fixtures in (fixtures for release, fixtures in RELEASES.items() if release <= newest):
         for step, words in load("shapes.json", fixtures).items():
@@ -44,30 +44,35 @@ def recorded(newest):
 
 
 def parse(text):
-    """The JSON values in a document, in JSON lines or in server-sent events."""
+    """Returns the JSON values in a single document, JSON lines or server-sent events."""
     with contextlib.suppress(ValueError):
         return [json.loads(text)]
     return [json.loads(line) for line in re.findall(r"^(?:data: ?)?(\{.*)$", text, re.MULTILINE)]
 
 
 class Tour:
-    """Needs the nodes c1 and w1. Steps may name earlier results as `{name}`, and ` # TEXT` tells equal ones apart."""
+    """Runs the steps against a cluster with nodes c1 and w1.
+
+    A step can refer to an earlier result as `{name}`. A ` # TEXT` suffix distinguishes otherwise identical steps.
+    """
 
     def __init__(self, cluster, level, expected=None):
         self.cluster, self.level, self.expected = cluster, level, expected
         self.names = {"dir": cluster.dir, "uri": cluster.uri()}
-        self.seen, self.broken = {}, []
+        self.shapes, self.failures = {}, []
 
     def run(self):
         for part in (self.keys, self.access, self.flows, self.flow_routes, self.fleet, self.nodes, self.local):
             part()
-        # Later releases only append steps, so that the earlier ones see the same cluster.
-        for since, part in ((5, self.topics), (5, self.operations), (8, self.services), (8, self.contexts)):
+        # Later releases only append steps, so that earlier steps always see the same cluster state.
+        for since, part in ((5, self.topics), (5, self.operations), (8, self.secrets_and_apply), (8, self.contexts)):
             if since <= self.level:
                 part()
-        assert not self.broken, "\n".join(self.broken)
-        assert self.expected is None or self.expected.keys() == self.seen.keys(), "record the interface again"
-        return self.seen
+        assert not self.failures, "\n".join(self.failures)
+        assert self.expected is None or self.expected.keys() == self.shapes.keys(), (
+            "the steps changed; re-record `interface`"
+        )
+        return self.shapes
 
     def attempt(self, line, body, settled):
         step = line.partition(" # ")[0].format(**self.names)
@@ -77,34 +82,36 @@ class Tour:
                 headers = [name for name in map(str.lower, response.headers) if re.match("x-longshore|etag", name)]
                 kind = response.headers.get_content_type()
                 facts = {f"status={response.status}", f"type={kind}", *headers}
-                # Event streams do not end: the first event is enough.
+                # Event streams never close, so read only the first event.
                 lines = iter(lambda: response.readline().strip(), b"") if kind == "text/event-stream" else response
-                said = text = b"\n".join(lines).decode(errors="replace")
+                output = text = b"\n".join(lines).decode(errors="replace")
             facts |= set(re.findall(r"^# TYPE (\w+)", text, re.MULTILINE))
         else:
             command, dashes, rest = step.partition(" -- ")
-            done = self.cluster.run(f"{command} -o json{dashes}{rest}", stdin=body if isinstance(body, str) else "")
-            facts, text, said = {f"exit={done.returncode}"}, done.stdout, done.stderr + done.stdout
+            result = self.cluster.run(f"{command} -o json{dashes}{rest}", stdin=body if isinstance(body, str) else "")
+            facts = {f"exit={result.returncode}"}
+            text = result.stdout
+            output = result.stderr + result.stdout
         values = parse(text)
         self.last = values[0] if values else None
-        self.seen[line] = facts.union(*map(shape, values))
-        lost = missing(self.expected[line], self.seen[line], settled) if self.expected else []
-        assert not lost, f"{line}: lacks {lost}; it said: {said[:500]}"
+        self.shapes[line] = facts.union(*map(shape, values))
+        lost = missing_entries(self.expected[line], self.shapes[line], settled) if self.expected else []
+        assert not lost, f"{line}: lacks {lost}; output: {output[:500]}"
         return True
 
     def do(self, *lines, body=None):
         """Runs each step once: `METHOD /path`, `APP METHOD /path` on a task's socket, or a command."""
         for line in lines:
-            assert line not in self.seen, f"two steps are called {line}"
+            assert line not in self.shapes, f"duplicate step: {line}"
             try:
                 self.attempt(line, body, settled=False)
             except AssertionError as error:
-                self.broken.append(str(error))
+                self.failures.append(str(error))
         return self.last
 
     def read(self, *lines):
-        """Repeats each step until its answer has every recorded field."""
-        assert not self.broken, "\n".join(self.broken)
+        """Retries each step until its response has every recorded field."""
+        assert not self.failures, "\n".join(self.failures)
         for line in lines:
             wait_for("the recorded fields", lambda line=line: self.attempt(line, None, settled=True))
 
@@ -148,7 +155,7 @@ class Tour:
         do("flow upgrade web --to 2 --batch 50% --max-failures 1 --deadline 5m", "flow rollback web")
         do("flow pause web --wait", "flow resume web --wait")
         report = cluster.report("web", app="shop")
-        self.seen["environment of a task"] = set(report)
+        self.shapes["environment of a task"] = set(report)
         assert not self.expected or self.expected["environment of a task"] <= set(report), report
         self.names |= {"task": report["LONGSHORE_TASK"], "socket": report["LONGSHORE_SOCKET"]}
         do("APP PUT /v1/kv/t/a", body=b"1")
@@ -179,7 +186,7 @@ class Tour:
         do("DELETE /v1/apps/boxed")
 
     def fleet(self):
-        do, folder = self.do, self.cluster.dir
+        do, root = self.do, self.cluster.dir
         do("request w1 shop hello", "request --all --batch 1 echo 1", "request nobody echo 1", "node info w1")
         do("exec w1 -- sh -c 'echo out; echo err >&2'", "exec --where name=w1 -- sh -c 'exit 3'")
         do("POST /v1/requests", body={"where": "", "app": "shop", "body": "x", "timeout": "60s", "batch": 1})
@@ -187,13 +194,13 @@ class Tour:
         do("POST /v1/nodes/w1/request", body={"class": "shop/main", "body": "x", "timeout_ms": 60000})
         assert "größe" in self.cluster.text("exec w1 -- echo größe")
         content = bytes(range(256)) * 4096
-        (folder / "sent").write_bytes(content)
+        (root / "sent").write_bytes(content)
         do("file send sent w1 --to {dir}/inbox/ --limit-rate 100MiB", "file fetch w1 {dir}/inbox/sent fetched")
-        held = do("PUT /v1/files", body=content)
-        target = {"nodes": ["w1"], "to": f"{folder}/inbox/", "name": "posted", "mode": 0o644}
-        do("POST /v1/files", body=target | {key: held[key] for key in ("sha256", "size", "holder")})
-        assert not self.broken, "\n".join(self.broken)
-        assert (folder / "fetched").read_bytes() == (folder / "inbox/posted").read_bytes() == content
+        upload = do("PUT /v1/files", body=content)
+        target = {"nodes": ["w1"], "to": f"{root}/inbox/", "name": "posted", "mode": 0o644}
+        do("POST /v1/files", body=target | {key: upload[key] for key in ("sha256", "size", "holder")})
+        assert not self.failures, "\n".join(self.failures)
+        assert (root / "fetched").read_bytes() == (root / "inbox/posted").read_bytes() == content
         do("app remove shop")
 
     def nodes(self):
@@ -206,8 +213,10 @@ class Tour:
         read("cluster events --no-follow", "GET /v1/cluster", "GET /v1/cluster/voters", "GET /v1/events")
         read("GET /v1/nodes?where=edge", "GET /v1/nodes/w1", "GET /livez", "GET /readyz", "GET /metrics")
         for name, step in (("w6", "node remove w6 --force"), ("w7", "DELETE /v1/nodes/w7?force=true")):
-            self.cluster.add(name, self.cluster.nodes["w1"].program).stop()
-            wait_for("its absence", lambda name=name: self.cluster.json(f"node show {name}")["state"] != "ready")
+            self.cluster.add(name, self.cluster.nodes["w1"].binary).stop()
+            wait_for(
+                f"{name} to disconnect", lambda name=name: self.cluster.json(f"node show {name}")["state"] != "ready"
+            )
             do(step)
 
     def local(self):
@@ -222,7 +231,7 @@ class Tour:
         do, read = self.do, self.read
         do("topic quota 256MiB", "topic create jobs --partitions 2 --keep consumed", "topic create jobs")
         do("topic append jobs --key a 1", "topic commit jobs billing start", "topic update jobs --keep 9")
-        # The control node refuses these messages, which is an answer too.
+        # The webhook points at the control node, which rejects the message. That still exercises the commands.
         self.names["api"] = f"http://{self.cluster.subnet}.1:8138"
         do("webhook add ops {api}/hook --kind app", "webhook test ops")
         read("topic list", "topic show jobs", "topic show none", "topic quota", "topic read jobs --group billing")
@@ -245,7 +254,7 @@ class Tour:
         do("data restore kept w1", "data remove kept w1", "app remove kept --purge", "node admit --all")
         do("credential rekey", "snapshot save bare.snap --no-archives", "snapshot verify tour.snap")
 
-    def services(self):
+    def secrets_and_apply(self):
         do, read, cluster = self.do, self.read, self.cluster
         cluster.text("kv put apps/till/price 1")
         do("secret put till/db", "secret put till/pin", "secret put till/db --where shop=none", body="hidden")

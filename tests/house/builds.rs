@@ -1,10 +1,10 @@
-//! The README's two commands share their builds.
+//! Checks that `cargo run` and `cargo test --workspace` share their build artifacts.
 
 use super::root;
 use std::collections::BTreeSet;
 use std::process::Command;
 
-/// Each package with its features, once for each set of them.
+/// Returns one `package features` line per distinct feature set in the output of `cargo tree`.
 fn packages(args: &[&str]) -> BTreeSet<String> {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["tree", "--offline", "--prefix=none", "--format={p} {f}"]).args(args).current_dir(root());
@@ -14,11 +14,12 @@ fn packages(args: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
-fn the_tests_compile_no_crate_of_the_program_again() {
-    let (program, tests) = (packages(&["--edges=no-dev"]), packages(&["--workspace"]));
-    assert!(program.iter().any(|package| package.starts_with("tokio v")), "{program:?}");
-    assert!(!program.iter().any(|package| package.starts_with("tremor")), "`cargo run` must not build Tremor");
-    let differing: Vec<_> = program.difference(&tests).collect();
+fn tests_do_not_recompile_dependencies_of_the_binary() {
+    let binary = packages(&["--edges=no-dev"]);
+    let tests = packages(&["--workspace"]);
+    assert!(binary.iter().any(|package| package.starts_with("tokio v")), "{binary:?}");
+    assert!(!binary.iter().any(|package| package.starts_with("tremor")), "`cargo run` must not build Tremor");
+    let differing: Vec<_> = binary.difference(&tests).collect();
     assert!(
         differing.is_empty(),
         "the workspace has more features; add them to crates/features/Cargo.toml: {differing:#?}"

@@ -1,4 +1,4 @@
-//! Every relative link and anchor in the Markdown files leads somewhere.
+//! Checks that every relative link and anchor in the Markdown files resolves.
 
 use super::{files, root};
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
@@ -15,12 +15,12 @@ fn relative_links_and_anchors_resolve() {
 }
 
 #[test]
-fn missing_files_and_headings_are_found() {
+fn missing_files_and_headings_are_reported() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let page = dir.path().join("a.md");
     let text = "# Keys: `/v1/kv`\n# Twice\n# Twice\n[a](#keys-v1kv) [b](a.md#twice-1) [c](https://example.com/#c) `[d](code.md)`\n\n\
                 | table |\n|---|\n| [e](#twice-2) ![f](gone.png) |\n";
-    std::fs::write(&page, text).expect("it is writable");
+    std::fs::write(&page, text).expect("the page is writable");
     assert_eq!(broken_links(&page), ["#twice-2", "gone.png"].map(|link| format!("{}:8: {link}", page.display())));
 }
 
@@ -47,9 +47,10 @@ fn resolves(page: &Path, link: &str) -> bool {
     read_to_string(target).is_ok_and(|text| anchors(&text).contains(anchor))
 }
 
-/// The anchors of the headings, as GitHub makes them.
+/// Returns the heading anchors that GitHub generates for `text`.
 fn anchors(text: &str) -> BTreeSet<String> {
-    let (mut anchors, mut title) = (BTreeSet::new(), String::new());
+    let mut anchors = BTreeSet::new();
+    let mut title = String::new();
     for event in Parser::new_ext(text, Options::ENABLE_TABLES) {
         match event {
             Event::Start(Tag::Heading { .. }) => title.clear(),
@@ -58,8 +59,8 @@ fn anchors(text: &str) -> BTreeSet<String> {
                 let mut slug = title.to_lowercase().replace(' ', "-");
                 slug.retain(|letter| letter.is_alphanumeric() || "-_".contains(letter));
                 let mut names = [slug.clone()].into_iter().chain((1..).map(|count| format!("{slug}-{count}")));
-                let free = names.find(|name| !anchors.contains(name));
-                anchors.extend(free);
+                let unused = names.find(|name| !anchors.contains(name));
+                anchors.extend(unused);
             }
             _ => (),
         }

@@ -1,14 +1,15 @@
-//! The rules of the house as tests: who may import whom, and what no source file may hold.
+//! Project rules as tests: allowed imports, source file conventions, links and vocabulary.
 
 mod builds;
 mod links;
+mod words;
 
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Crate → the crates of this workspace that it may import. Imports go down, never sideways, never up.
+/// Each crate and the workspace crates that it may depend on. A crate depends only on lower layers.
 const MAY_IMPORT: &[(&str, &[&str])] = &[
     (
         "longshore",
@@ -65,16 +66,16 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     // Public: users depend on it without the server.
     ("longshore-api", &[]),
     ("longshore-archive", &["longshore-input", "longshore-util", "longshore-wire"]),
-    // Not shipped: it uses the built program from outside.
+    // Not shipped: it drives the built binary as an external client.
     ("longshore-bench", &["longshore-api", "longshore-input", "longshore-transport", "longshore-wire"]),
     ("longshore-config", &["longshore-input", "longshore-wire"]),
     ("longshore-discovery", &["longshore-wire"]),
-    // Holds no code.
+    // Contains no code.
     ("longshore-features", &["longshore-transport"]),
-    // A program of its own, which talks to the worker like any task. No crate imports it.
+    // A separate binary that talks to the worker like any task. No crate imports it.
     ("longshore-flow", &["longshore-api", "longshore-input", "longshore-util"]),
     ("longshore-http", &["longshore-api", "longshore-input", "longshore-transport", "longshore-wire"]),
-    // A leaf, so that both programs parse input alike.
+    // A leaf, so that both binaries parse input identically.
     ("longshore-input", &[]),
     ("longshore-state", &["longshore-wire"]),
     // Only tests import it.
@@ -86,9 +87,9 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("longshore-wire", &[]),
 ];
 
-/// Source directory of a crate → its rooms, from top to bottom. A room is a directory with its `.rs` file, or one file. A file may
-/// import its own room and the rooms below it. So no circle of imports crosses rooms. Tests may import everything.
-const ROOMS: &[(&str, &str)] = &[
+/// Each crate's source directory and its top-level modules, from the highest layer to the lowest. A file may import its
+/// own top-level module and those listed after it, which rules out import cycles between them. Tests are exempt.
+const MODULE_LAYERS: &[(&str, &str)] = &[
     (
         "control/src",
         "lib node api sessions workers services leader webhooks secret_keys consensus peers lifecycle options clock metrics",
@@ -108,11 +109,11 @@ const ROOMS: &[(&str, &str)] = &[
         "lib worker link services tasks download socket status users fence data_folder reserve log_index background options error",
     ),
 ];
-/// Source directory, a room, and the only room that may import it.
+/// (source directory, top-level module, the only module that may import it).
 const IMPORTED_ONLY_BY: &[(&str, &str, &str)] = &[("control/src", "leader", "node")];
 
-/// Longest source file, in lines. Beyond it, look for the missing concept.
-const MAX_LINES: usize = 500;
+/// Maximum length of a source file. A longer file usually hides a concept that deserves its own module.
+const MAX_FILE_LINES: usize = 500;
 
 fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
@@ -129,13 +130,15 @@ fn metadata() -> Value {
 }
 
 #[test]
-fn imports_go_down() {
+fn crates_depend_only_on_lower_layers() {
     let allowed: BTreeMap<&str, BTreeSet<&str>> =
         MAY_IMPORT.iter().map(|(name, imports)| (*name, imports.iter().copied().collect())).collect();
     let metadata = metadata();
     for package in metadata["packages"].as_array().expect("packages") {
         let name = package["name"].as_str().expect("a name");
-        let may = allowed.get(name).unwrap_or_else(|| panic!("crate {name} is not in the table: add it, and say why"));
+        let allowed_imports = allowed
+            .get(name)
+            .unwrap_or_else(|| panic!("crate {name} is missing from MAY_IMPORT; add it with a reason"));
         for dependency in package["dependencies"].as_array().expect("dependencies") {
             let import = dependency["name"].as_str().expect("a name");
             assert!(
@@ -144,8 +147,8 @@ fn imports_go_down() {
             );
             if import.starts_with("longshore") && dependency["kind"].is_null() {
                 assert!(
-                    may.contains(import),
-                    "{name} must not import {import}: imports go down, never sideways, never up"
+                    allowed_imports.contains(import),
+                    "{name} must not import {import}: a crate may depend only on lower layers"
                 );
             }
         }
@@ -153,37 +156,38 @@ fn imports_go_down() {
 }
 
 #[test]
-fn rooms_import_only_the_rooms_below_them() {
-    let mut wrong = Vec::new();
-    for (folder, rooms) in ROOMS {
-        let source = root().join(folder);
-        let level = |room: &str| rooms.split(' ').position(|known| known == room);
-        for file in sources(&source) {
-            let shown = file.strip_prefix(&source).expect("below the directory").with_extension("");
-            let names: Vec<String> = shown.iter().map(|name| name.to_string_lossy().into_owned()).collect();
+fn modules_import_only_lower_layers() {
+    let mut violations = Vec::new();
+    for (dir, modules) in MODULE_LAYERS {
+        let source_dir = root().join(dir);
+        let layer_of = |module: &str| modules.split(' ').position(|known| known == module);
+        for file in sources(&source_dir) {
+            let module_path = file.strip_prefix(&source_dir).expect("the file is in the directory").with_extension("");
+            let names: Vec<String> = module_path.iter().map(|name| name.to_string_lossy().into_owned()).collect();
             if names.iter().any(|name| name == "tests" || name == "testing") {
                 continue;
             }
-            let own = &names[0];
-            let Some(own_level) = level(own) else {
-                wrong.push(format!("{folder}/{own} is in no room: add it to the list"));
+            let module = &names[0];
+            let Some(own_layer) = layer_of(module) else {
+                violations.push(format!("{dir}/{module} is missing from MODULE_LAYERS"));
                 continue;
             };
             for import in imports(&std::fs::read_to_string(&file).expect("a source file is readable")) {
-                let is_below = level(&import).is_some_and(|level| level > own_level);
-                let is_reserved =
-                    IMPORTED_ONLY_BY.iter().any(|(of, room, by)| of == folder && *room == import && by != own);
-                if import != *own && (!is_below || is_reserved) {
-                    wrong.push(format!("{folder}/{}.rs imports crate::{import}", shown.display()));
+                let is_below = layer_of(&import).is_some_and(|layer| layer > own_layer);
+                let is_reserved = IMPORTED_ONLY_BY
+                    .iter()
+                    .any(|(rule_dir, target, importer)| rule_dir == dir && *target == import && importer != module);
+                if import != *module && (!is_below || is_reserved) {
+                    violations.push(format!("{dir}/{}.rs imports crate::{import}", module_path.display()));
                 }
             }
         }
     }
-    assert!(wrong.is_empty(), "a file may import its own room and the rooms below it: {wrong:#?}");
+    assert!(violations.is_empty(), "a file may import only its own top-level module and lower ones: {violations:#?}");
 }
 
-/// The rooms that a source file names: the words after `crate::`, up to its tests. Write one `use` for each room: braces
-/// are not read.
+/// Returns the top-level modules that a source file references: the names after `crate::`, up to the first
+/// `#[cfg(test)]`. Grouped imports (`crate::{a, b}`) are not parsed, so write one `use` per module.
 fn imports(text: &str) -> BTreeSet<String> {
     let name = |after: &str| after.chars().take_while(|letter| letter.is_alphanumeric() || *letter == '_').collect();
     let code = text.split("#[cfg(test)]").next().unwrap_or_default();
@@ -191,33 +195,33 @@ fn imports(text: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn files_stay_readable() {
-    let mut long = Vec::new();
+fn source_files_have_module_docs_and_bounded_length() {
+    let mut too_long = Vec::new();
     for file in sources(&root()) {
         let text = std::fs::read_to_string(&file).expect("a source file is readable");
-        let shown = file.strip_prefix(root()).expect("below the root").display();
-        assert!(text.starts_with("//!"), "{shown} does not open with `//!`: say what it owns");
-        assert!(file.file_name().is_none_or(|name| name != "mod.rs"), "{shown}: write foo.rs beside foo/");
-        if text.lines().count() > MAX_LINES {
-            long.push(format!("{shown}: {} lines", text.lines().count()));
+        let path = file.strip_prefix(root()).expect("the file is in the workspace").display();
+        assert!(text.starts_with("//!"), "{path} must start with a `//!` comment that describes the module");
+        assert!(file.file_name().is_none_or(|name| name != "mod.rs"), "{path}: use foo.rs next to foo/ instead");
+        if text.lines().count() > MAX_FILE_LINES {
+            too_long.push(format!("{path}: {} lines", text.lines().count()));
         }
     }
-    assert!(long.is_empty(), "files over {MAX_LINES} lines; look for the missing concept: {long:#?}");
+    assert!(too_long.is_empty(), "files exceed {MAX_FILE_LINES} lines; extract a module: {too_long:#?}");
 }
 
-/// Every Rust file of the workspace.
-fn sources(folder: &Path) -> Vec<PathBuf> {
-    files(folder, "rs")
+fn sources(dir: &Path) -> Vec<PathBuf> {
+    files(dir, "rs")
 }
 
-fn files(folder: &Path, wanted: &str) -> Vec<PathBuf> {
+/// Lists the files with this extension under `dir`, skipping hidden directories, `target` and `node_modules`.
+fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(folder).expect("a directory is readable").flatten() {
+    for entry in std::fs::read_dir(dir).expect("a directory is readable").flatten() {
         let path = entry.path();
         let name = entry.file_name();
         if path.is_dir() && name != "target" && name != "node_modules" && !name.to_string_lossy().starts_with('.') {
-            found.extend(files(&path, wanted));
-        } else if path.extension().is_some_and(|extension| extension == wanted) {
+            found.extend(files(&path, extension));
+        } else if path.extension().is_some_and(|actual| actual == extension) {
             found.push(path);
         }
     }

@@ -1,4 +1,4 @@
-"""Joins standard input and output with a port on the host's loopback. QEMU runs it for each connection of the guest."""
+"""Relays stdin and stdout to a port on the host's loopback. QEMU runs this script for each guest connection."""
 
 import contextlib
 import select

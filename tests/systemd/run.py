@@ -11,154 +11,158 @@ import sys
 import tempfile
 from pathlib import Path
 
-from rig import HERE, IMAGE, ROOT, Rig, run, wait_for
+from testbed import HERE, IMAGE, ROOT, Testbed, run, wait_for
 
 RELEASE = "a29bf41"
-TASKS = "/system.slice/longshore-worker-tasks.service"
+TASKS_CGROUP = "/system.slice/longshore-worker-tasks.service"
 
 
-def same(found, expected):
-    assert found == expected, f"expected {expected!r}, found {found!r}"
+def assert_equal(actual, expected):
+    assert actual == expected, f"expected {expected!r}, got {actual!r}"
 
 
-def start_task(rig, name):
-    rig.cli("flow", "start", "probe/main", "--name", name, "--where", f"name={rig.worker}", "--wait")
-    return task_pid(rig, name)
+def start_task(testbed, name):
+    testbed.cli("flow", "start", "probe/main", "--name", name, "--where", f"name={testbed.worker}", "--wait")
+    return task_pid(testbed, name)
 
 
-def task_pid(rig, name):
-    return wait_for(f"task {name}", lambda: rig.ssh(f"ps -o pid= -p $(cat /srv/{name}.pid)", check=False))
+def task_pid(testbed, name):
+    return wait_for(f"task {name}", lambda: testbed.ssh(f"ps -o pid= -p $(cat /srv/{name}.pid)", check=False))
 
 
-def worker_pid(rig):
-    return rig.ssh("systemctl show --property=MainPID --value longshore-worker")
+def worker_pid(testbed):
+    return testbed.ssh("systemctl show --property=MainPID --value longshore-worker")
 
 
-def check_limits(rig, pid):
-    cgroup = rig.ssh(f"cut -d: -f3 /proc/{pid}/cgroup")
-    same(str(Path(cgroup).parent), TASKS)
-    same(rig.ssh(f"cd /sys/fs/cgroup{cgroup}; cat memory.max cpu.max"), "67108864\n50000 100000")
+def check_limits(testbed, pid):
+    cgroup = testbed.ssh(f"cut -d: -f3 /proc/{pid}/cgroup")
+    assert_equal(str(Path(cgroup).parent), TASKS_CGROUP)
+    assert_equal(testbed.ssh(f"cd /sys/fs/cgroup{cgroup}; cat memory.max cpu.max"), "67108864\n50000 100000")
 
 
-def check_reboot(rig, *names):
-    before = rig.boot_id()
-    rig.ssh("rm -f /var/tmp/*.stop")
-    rig.exec("systemctl reboot", timeout="60s", check=False)
-    wait_for("the reboot", lambda: rig.boot_id() not in ("", before))
+def check_reboot(testbed, *names):
+    before = testbed.boot_id()
+    testbed.ssh("rm -f /var/tmp/*.stop")
+    testbed.exec("systemctl reboot", timeout="60s", check=False)
+    wait_for("the reboot", lambda: testbed.boot_id() not in ("", before))
     for name in names:
-        same(rig.ssh(f"cat /var/tmp/{name}.stop").split(), ["TERM", "mounted", "online"])
-        check_limits(rig, task_pid(rig, name))
-    rig.wait_connected()
+        assert_equal(testbed.ssh(f"cat /var/tmp/{name}.stop").split(), ["TERM", "mounted", "online"])
+        check_limits(testbed, task_pid(testbed, name))
+    testbed.wait_connected()
 
 
-def tasks_have_limits_in_a_delegated_cgroup(rig):
-    pid = start_task(rig, "first")
-    rig.ssh("systemctl daemon-reload; test ! -e /sys/fs/cgroup/longshore")
-    same(rig.ssh("systemctl show --property=Delegate --value longshore-worker-tasks"), "yes")
-    check_limits(rig, pid)
-    rig.cli("flow", "start", "probe/hog", "--name", "hog", "--where", f"name={rig.worker}")
-    wait_for("the OOM kill", lambda: "out of memory (its limit is 32 MiB)" in rig.cli("task", "logs", "hog").stdout)
-    same(task_pid(rig, "first"), pid)
+def tasks_have_limits_in_a_delegated_cgroup(testbed):
+    pid = start_task(testbed, "first")
+    testbed.ssh("systemctl daemon-reload; test ! -e /sys/fs/cgroup/longshore")
+    assert_equal(testbed.ssh("systemctl show --property=Delegate --value longshore-worker-tasks"), "yes")
+    check_limits(testbed, pid)
+    testbed.cli("flow", "start", "probe/hog", "--name", "hog", "--where", f"name={testbed.worker}")
+    wait_for("the OOM kill", lambda: "out of memory (its limit is 32 MiB)" in testbed.cli("task", "logs", "hog").stdout)
+    assert_equal(task_pid(testbed, "first"), pid)
 
 
-def commands_have_the_users_variables(rig):
-    same(rig.exec("echo $HOME $USER $LOGNAME $SHELL").stdout, f"{rig.worker} | /root root root /bin/bash\n")
+def commands_get_the_users_environment(testbed):
+    assert_equal(
+        testbed.exec("echo $HOME $USER $LOGNAME $SHELL").stdout, f"{testbed.worker} | /root root root /bin/bash\n"
+    )
 
 
-def commands_may_use_chrt_and_setarch(rig):
-    rig.exec("chrt --fifo 1 true; setarch --addr-no-randomize true")
+def commands_may_use_chrt_and_setarch(testbed):
+    testbed.exec("chrt --fifo 1 true; setarch --addr-no-randomize true")
 
 
-def setsid_always_detaches(rig):
+def setsid_always_detaches(testbed):
     for number in range(3):
         script = f"sleep 3; echo late; touch /srv/detached-{number}"
-        rig.cli("exec", rig.worker, "--", "setsid", "sh", "-c", script)
-        rig.exec(f"setsid sh -c '{script}-shell' &")
-    wait_for("all detached commands", lambda: rig.ssh("ls /srv | grep -c detached", check=False) == "6")
+        testbed.cli("exec", testbed.worker, "--", "setsid", "sh", "-c", script)
+        testbed.exec(f"setsid sh -c '{script}-shell' &")
+    wait_for("all detached commands", lambda: testbed.ssh("ls /srv | grep -c detached", check=False) == "6")
 
 
-def dpkg_through_exec_restarts_the_worker_and_completes(rig):
-    task, worker = task_pid(rig, "first"), worker_pid(rig)
-    assert rig.exec("dpkg -i /root/new.deb; echo installed").stdout.endswith("| installed\n")
-    same(rig.ssh("dpkg --audit"), "")
-    wait_for("the restart", lambda: worker_pid(rig) not in ("0", worker))
-    rig.wait_connected()
-    same(task_pid(rig, "first"), task)
+def dpkg_through_exec_restarts_the_worker_and_completes(testbed):
+    task, worker = task_pid(testbed, "first"), worker_pid(testbed)
+    assert testbed.exec("dpkg -i /root/new.deb; echo installed").stdout.endswith("| installed\n")
+    assert_equal(testbed.ssh("dpkg --audit"), "")
+    wait_for("the restart", lambda: worker_pid(testbed) not in ("0", worker))
+    testbed.wait_connected()
+    assert_equal(task_pid(testbed, "first"), task)
 
 
-def the_timeout_holds_while_the_worker_is_stopped(rig):
+def exec_timeout_is_enforced_while_the_worker_is_stopped(testbed):
     script = "trap 'touch /srv/term' TERM; echo $$ >/srv/late; systemctl stop longshore-worker; "
-    done = rig.exec(script + "while :; do sleep 5 || :; done", timeout="30s", check=False)
-    assert done.returncode and "unknown: " in done.stderr, done
-    wait_for("SIGKILL", lambda: rig.ssh("test -e /proc/$(cat /srv/late) || echo gone"))
-    rig.ssh("test -e /srv/term; systemctl start longshore-worker")
-    rig.wait_connected()
+    result = testbed.exec(script + "while :; do sleep 5 || :; done", timeout="30s", check=False)
+    assert result.returncode and "unknown: " in result.stderr, result
+    wait_for("SIGKILL", lambda: testbed.ssh("test -e /proc/$(cat /srv/late) || echo gone"))
+    testbed.ssh("test -e /srv/term; systemctl start longshore-worker")
+    testbed.wait_connected()
 
 
-def a_reinstall_through_exec_brings_the_worker_back(rig):
-    task = task_pid(rig, "first")
-    # On a slow host the control node may give up before the worker is back.
-    rig.exec(f"dpkg -r longshore; test ! -e /proc/{task}; dpkg -i /root/new.deb; touch /srv/reinstalled", check=False)
-    wait_for("the reinstall", lambda: rig.ssh("ls /srv/reinstalled", check=False))
-    rig.wait_connected()
-    same(rig.ssh("dpkg --audit; systemctl is-enabled longshore-worker"), "enabled")
-    check_limits(rig, task_pid(rig, "first"))
+def a_reinstall_through_exec_restarts_the_worker(testbed):
+    task = task_pid(testbed, "first")
+    # On a slow host the control node may time out before the worker reconnects.
+    testbed.exec(
+        f"dpkg -r longshore; test ! -e /proc/{task}; dpkg -i /root/new.deb; touch /srv/reinstalled", check=False
+    )
+    wait_for("the reinstall", lambda: testbed.ssh("ls /srv/reinstalled", check=False))
+    testbed.wait_connected()
+    assert_equal(testbed.ssh("dpkg --audit; systemctl is-enabled longshore-worker"), "enabled")
+    check_limits(testbed, task_pid(testbed, "first"))
 
 
-def a_reboot_sends_one_sigterm_while_network_and_mounts_are_up(rig):
-    check_reboot(rig, "first")
+def a_reboot_sends_one_sigterm_while_network_and_mounts_are_up(testbed):
+    check_reboot(testbed, "first")
 
 
-def purge_leaves_nothing(rig):
-    rig.ssh("dpkg -P longshore")
-    same(rig.ssh("find /etc /var/lib -maxdepth 4 -name 'longshore*'; pgrep -x longshore-guard || :"), "")
-    wait_for("the end of the tasks' unit", lambda: rig.ssh(f"test -e /sys/fs/cgroup{TASKS} || echo gone"))
+def purge_leaves_nothing(testbed):
+    testbed.ssh("dpkg -P longshore")
+    assert_equal(testbed.ssh("find /etc /var/lib -maxdepth 4 -name 'longshore*'; pgrep -x longshore-guard || :"), "")
+    wait_for("the tasks' unit to stop", lambda: testbed.ssh(f"test -e /sys/fs/cgroup{TASKS_CGROUP} || echo gone"))
 
 
-def the_released_worker_survives_dpkg_through_exec(rig):
-    task, worker = start_task(rig, "kept"), worker_pid(rig)
-    rig.exec("dpkg -i /root/new.deb")
-    wait_for("the restart", lambda: worker_pid(rig) not in ("0", worker))
-    rig.wait_connected()
-    same((rig.ssh("dpkg --audit"), task_pid(rig, "kept")), ("", task))
+def the_released_worker_survives_dpkg_through_exec(testbed):
+    task, worker = start_task(testbed, "kept"), worker_pid(testbed)
+    testbed.exec("dpkg -i /root/new.deb")
+    wait_for("the restart", lambda: worker_pid(testbed) not in ("0", worker))
+    testbed.wait_connected()
+    assert_equal((testbed.ssh("dpkg --audit"), task_pid(testbed, "kept")), ("", task))
 
 
-def node_upgrade_keeps_old_guards_and_delegates_under_the_old_unit(rig):
-    task = start_task(rig, "old")
-    rig.cli("node", "upgrade", rig.binary, rig.worker)
-    rig.wait_connected()
-    same(task_pid(rig, "old"), task)
-    check_limits(rig, start_task(rig, "new"))
-    assert rig.exec("systemctl restart longshore-worker; echo back").stdout.endswith("| back\n")
+def node_upgrade_keeps_old_guards_and_delegates_under_the_old_unit(testbed):
+    task = start_task(testbed, "old")
+    testbed.cli("node", "upgrade", testbed.binary, testbed.worker)
+    testbed.wait_connected()
+    assert_equal(task_pid(testbed, "old"), task)
+    check_limits(testbed, start_task(testbed, "new"))
+    assert testbed.exec("systemctl restart longshore-worker; echo back").stdout.endswith("| back\n")
 
 
-def a_reboot_stops_old_and_new_guards_in_order(rig):
-    check_reboot(rig, "old", "new")
+def a_reboot_stops_old_and_new_guards_in_order(testbed):
+    check_reboot(testbed, "old", "new")
 
 
-def a_reinstall_enables_the_worker_that_the_released_package_disabled(rig):
-    rig.ssh("dpkg -r longshore; dpkg -i /root/new.deb; systemctl is-enabled longshore-worker")
-    rig.wait_connected()
+def a_reinstall_enables_the_worker_that_the_released_package_disabled(testbed):
+    testbed.ssh("dpkg -r longshore; dpkg -i /root/new.deb; systemctl is-enabled longshore-worker")
+    testbed.wait_connected()
 
 
-# The package that is installed first, and the cases.
+# Each scenario lists the package to install first, followed by its cases.
 SCENARIOS = {
     "fresh": (
         "new.deb",
         tasks_have_limits_in_a_delegated_cgroup,
-        commands_have_the_users_variables,
+        commands_get_the_users_environment,
         commands_may_use_chrt_and_setarch,
         setsid_always_detaches,
         dpkg_through_exec_restarts_the_worker_and_completes,
-        the_timeout_holds_while_the_worker_is_stopped,
-        a_reinstall_through_exec_brings_the_worker_back,
+        exec_timeout_is_enforced_while_the_worker_is_stopped,
+        a_reinstall_through_exec_restarts_the_worker,
         a_reboot_sends_one_sigterm_while_network_and_mounts_are_up,
     ),
     "package-upgrade": ("old.deb", the_released_worker_survives_dpkg_through_exec, commands_may_use_chrt_and_setarch),
     "node-upgrade": (
         "old.deb",
         node_upgrade_keeps_old_guards_and_delegates_under_the_old_unit,
-        commands_have_the_users_variables,
+        commands_get_the_users_environment,
         a_reboot_stops_old_and_new_guards_in_order,
         a_reinstall_enables_the_worker_that_the_released_package_disabled,
     ),
@@ -167,15 +171,15 @@ SCENARIOS = {
 
 def binary_of(source, variable, target, name="longshore"):
     if variable in os.environ:
-        given = Path(os.environ[variable]).resolve()
-        return given if name == "longshore" else given.with_name(name)
+        prebuilt = Path(os.environ[variable]).resolve()
+        return prebuilt if name == "longshore" else prebuilt.with_name(name)
     build = ["cargo", "build", "--release", "--locked", "-p", name, "--target-dir", target]
     subprocess.run(build, cwd=source, check=True)
     return target / "release" / name
 
 
 def prepare(directory, packages):
-    """Builds the image, the packages, and the stripped binary, which it returns."""
+    """Builds the image, the packages and the stripped binary, and returns the binary's path."""
     if not (IMAGE / "disk.raw").exists():
         subprocess.run([HERE / "build-image", IMAGE], check=True)
     binary = directory / "longshore"
@@ -199,17 +203,17 @@ def main():
     packages = {"new.deb"} | {package for package, *_ in scenarios.values()}
     directory = Path(tempfile.mkdtemp(prefix="longshore-systemd-"))
     print(f"logs are in {directory}, which is kept after a failure", flush=True)
-    with Rig(prepare(directory, packages), directory) as rig:
-        rig.start()
-        rig.callback(lambda: (directory / "journal.log").write_text(rig.ssh("journalctl -n 2000", check=False)))
+    with Testbed(prepare(directory, packages), directory) as testbed:
+        testbed.start()
+        testbed.callback(lambda: (directory / "journal.log").write_text(testbed.ssh("journalctl -n 2000", check=False)))
         for package in packages:
-            rig.copy(directory / package, f"/root/{package}")
-        rig.cli("app", "deploy", HERE / "probe")
+            testbed.copy(directory / package, f"/root/{package}")
+        testbed.cli("app", "deploy", HERE / "probe")
         for name, (package, *cases) in scenarios.items():
-            rig.install(f"/root/{package}", name)
+            testbed.install(f"/root/{package}", name)
             for case in [*cases, purge_leaves_nothing]:
                 print(f"{name}: {case.__name__} ... ", end="", flush=True)
-                case(rig)
+                case(testbed)
                 print("ok", flush=True)
     shutil.rmtree(directory)
 

@@ -11,11 +11,11 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 IMAGE = Path(os.environ.get("SYSTEMD_TEST_IMAGE", ROOT / "target/systemd-image")).resolve()
-# Seconds for any one step. Emulation on a busy host is very slow.
-DEADLINE = 900
-TIMERS = '[timers]\nsession_lost_after = "60s"\nconnect_timeout = "60s"\nupgrade_grace = "10m"\n'
+# Timeout of a single step, in seconds. Emulation on a busy host is very slow.
+STEP_TIMEOUT = 900
+TIMERS_CONFIG = '[timers]\nsession_lost_after = "60s"\nconnect_timeout = "60s"\nupgrade_grace = "10m"\n'
 # Plain TCP: under emulation, decrypting a whole binary starves the session of a debug build.
-CONTROL = """[node]
+CONTROL_CONFIG = """[node]
 name = "control"
 roles = ["control"]
 data_dir = "data"
@@ -30,7 +30,7 @@ uri = "longshore://127.0.0.1:{port};transport=tcp"
 [api]
 listen = "127.0.0.1:{api}"
 """
-WORKER = """[node]
+WORKER_CONFIG = """[node]
 name = "{name}"
 roles = ["worker"]
 data_dir = "/var/lib/longshore/worker"
@@ -44,20 +44,20 @@ exec = "any"
 """
 
 
-def run(*words, check=True, stdin=subprocess.DEVNULL):
-    done = subprocess.run(
-        [*map(str, words)], stdin=stdin, capture_output=True, text=True, timeout=DEADLINE, check=False
+def run(*args, check=True, stdin=subprocess.DEVNULL):
+    result = subprocess.run(
+        [*map(str, args)], stdin=stdin, capture_output=True, text=True, timeout=STEP_TIMEOUT, check=False
     )
-    assert not (check and done.returncode), f"{words[-4:]}: exit {done.returncode}\n{done.stdout}{done.stderr}"
-    return done
+    assert not (check and result.returncode), f"{args[-4:]}: exit {result.returncode}\n{result.stdout}{result.stderr}"
+    return result
 
 
 def wait_for(what, probe):
-    end = time.monotonic() + DEADLINE
-    while not (found := probe()):
-        assert time.monotonic() < end, f"timed out waiting for {what}"
+    deadline = time.monotonic() + STEP_TIMEOUT
+    while not (value := probe()):
+        assert time.monotonic() < deadline, f"timed out waiting for {what}"
         time.sleep(3)
-    return found
+    return value
 
 
 def free_port():
@@ -65,7 +65,7 @@ def free_port():
         return server.getsockname()[1]
 
 
-class Rig(contextlib.ExitStack):
+class Testbed(contextlib.ExitStack):
     def __init__(self, binary, directory):
         super().__init__()
         self.binary, self.dir = binary, directory
@@ -75,7 +75,7 @@ class Rig(contextlib.ExitStack):
     def start(self):
         control = self.dir / "control"
         run(self.binary, "init", control, "--cluster", "test", "--iterations", "4096")
-        (control / "control.toml").write_text(CONTROL.format(port=self.port, api=free_port()) + TIMERS)
+        (control / "control.toml").write_text(CONTROL_CONFIG.format(port=self.port, api=free_port()) + TIMERS_CONFIG)
         self.spawn("control.log", self.binary, "run", "-c", control / "control.toml", "--bootstrap")
         network = f"user,id=n,restrict=on,hostfwd=tcp:127.0.0.1:{self.ssh_port}-:22"
         network += f",guestfwd=tcp:10.0.2.100:8139-cmd:{sys.executable} {HERE / 'relay.py'} {self.port}"
@@ -92,15 +92,15 @@ class Rig(contextlib.ExitStack):
         # Tasks write to /srv, and systemd-tmpfiles resets its mode at each boot.
         self.ssh("ln -s /dev/null /etc/tmpfiles.d/home.conf; chmod 1777 /srv")
 
-    def spawn(self, log, *words):
+    def spawn(self, log, *args):
         with open(self.dir / log, "w") as output:
-            process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+            process = subprocess.Popen(args, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
         self.callback(process.wait)
         self.callback(process.terminate)
         return process
 
     def ssh(self, script, **options):
-        """Runs a script in the guest without Longshore, and returns its output."""
+        """Runs a script in the guest over SSH, bypassing Longshore, and returns its output."""
         settings = ["StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "LogLevel=error", "BatchMode=yes"]
         settings += ["ControlMaster=auto", f"ControlPath={self.dir}/ssh", "ControlPersist=120", "IdentitiesOnly=yes"]
         settings += ["ConnectTimeout=30", "ServerAliveInterval=20", "KexAlgorithms=curve25519-sha256"]
@@ -114,9 +114,9 @@ class Rig(contextlib.ExitStack):
     def boot_id(self):
         return self.ssh("cat /proc/sys/kernel/random/boot_id", check=False)
 
-    def cli(self, *words, timeout="10m", check=True):
+    def cli(self, *args, timeout="10m", check=True):
         api = f"unix://{self.dir}/control/data/api.sock"
-        return run(self.binary, "--api", api, "--timeout", timeout, *words, check=check)
+        return run(self.binary, "--api", api, "--timeout", timeout, *args, check=check)
 
     def exec(self, script, **options):
         return self.cli("exec", self.worker, "--", "sh", "-ec", script, **options)
@@ -125,10 +125,10 @@ class Rig(contextlib.ExitStack):
         wait_for("the worker", lambda: self.exec("true", timeout="60s", check=False).returncode == 0)
 
     def install(self, package, name):
-        """Makes the guest a new worker."""
+        """Installs the package in the guest, and starts it as a new worker."""
         self.worker = name
         self.ssh(f"dpkg -i {package}; mkdir -p /etc/longshore")
-        (self.dir / "worker.toml").write_text(WORKER.format(name=name) + TIMERS)
+        (self.dir / "worker.toml").write_text(WORKER_CONFIG.format(name=name) + TIMERS_CONFIG)
         self.copy(self.dir / "worker.toml", "/etc/longshore/worker.toml")
         self.copy(self.dir / "control/worker.secret", "/etc/longshore/worker.secret")
         self.ssh("systemctl enable --now longshore-worker")

@@ -1,4 +1,4 @@
-"""examples/chat on a cluster of processes, with its clients, a load balancer and lines that can be cut."""
+"""Runs examples/chat on a local cluster, with clients, a load balancer and network links that can be cut."""
 
 import contextlib
 import http.client
@@ -18,10 +18,10 @@ from time import monotonic as now
 
 from harness import HERE, TIMEOUT, Cluster, wait_for
 
-FAILURES = (OSError, http.client.HTTPException)
+REQUEST_ERRORS = (OSError, http.client.HTTPException)
 
 
-def background(action, *args):
+def spawn_thread(action, *args):
     threading.Thread(target=action, args=args, daemon=True).start()
 
 
@@ -34,7 +34,7 @@ def seconds_until(probe, since):
 
 @contextlib.contextmanager
 def paced(rate, action):
-    """Calls `action` so often a second, however long a call takes. The list has the results after the block."""
+    """Calls `action` `rate` times per second, regardless of latency. The yielded list gets the results on exit."""
     calls, results, done, started = [], [], threading.Event(), now()
 
     def schedule():
@@ -61,12 +61,12 @@ class Server:
         return connection.getresponse()
 
     def call(self, request, body=None):
-        """The status and the JSON body. The status is 0 if there is no response."""
+        """Returns the status and the JSON body. The status is 0 if there is no response."""
         try:
             with self.open(request, body) as response:
                 assert response.headers["Content-Type"] == "application/json"
                 return response.status, json.load(response)
-        except FAILURES as error:
+        except REQUEST_ERRORS as error:
             return 0, {"error": str(error)}
 
     def is_ready(self):
@@ -78,14 +78,14 @@ class Server:
         return [(each["seq"], each["text"]) for each in body["messages"]]
 
     def list(self, channel="general", after=0):
-        found = []
-        while page := self.page(f"channel={channel}&after={found[-1][0] if found else after}"):
-            found += page
-        return found
+        messages = []
+        while page := self.page(f"channel={channel}&after={messages[-1][0] if messages else after}"):
+            messages += page
+        return messages
 
     def live(self, after):
-        """Yields messages until the connection ends."""
-        with contextlib.suppress(*FAILURES), self.open(f"GET /live?after={after}") as response:
+        """Yields messages until the connection closes."""
+        with contextlib.suppress(*REQUEST_ERRORS), self.open(f"GET /live?after={after}") as response:
             for line in response:
                 if line.startswith(b'data: {"seq"') and line.endswith(b"\n"):
                     message = json.loads(line[6:])
@@ -94,22 +94,22 @@ class Server:
     def watch(self):
         """Records in `arrived` when each message reaches a live client."""
         self.arrived = {}
-        background(self.arrived.update, ((seq, now()) for seq, _ in self.live(0)))
+        spawn_thread(self.arrived.update, ((seq, now()) for seq, _ in self.live(0)))
 
 
-class Line:
-    """An HTTP proxy to the cluster's control nodes, which silently drops all bytes while it is down."""
+class Link:
+    """An HTTP CONNECT proxy to the control nodes that silently drops all bytes while `up` is clear."""
 
     def __init__(self, subnet):
         self.controls = [f"{subnet}.{number}" for number in (1, 2, 3)]
         self.listener, self.up = socket.create_server((f"{subnet}.60", 0)), threading.Event()
         self.url = "http://{}:{}".format(*self.listener.getsockname())
         self.up.set()
-        background(self.serve)
+        spawn_thread(self.serve)
 
     def serve(self):
         while True:
-            background(self.connect, self.listener.accept()[0])
+            spawn_thread(self.connect, self.listener.accept()[0])
 
     def connect(self, client):
         with contextlib.suppress(OSError, IndexError), client:
@@ -117,7 +117,7 @@ class Line:
             assert host in self.controls, host
             with socket.create_connection((host, port)) as control:
                 client.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
-                background(self.copy, control, client)
+                spawn_thread(self.copy, control, client)
                 self.copy(client, control)
 
     def copy(self, source, target):
@@ -131,9 +131,9 @@ class Line:
 
 
 class Chat(Cluster):
-    def launch(self, workers=3, lines=()):
+    def start_servers(self, workers=3, links=()):
         self.servers, self.numbers, self.turns = [], itertools.count(), itertools.count()
-        # Of each acknowledged message: sequence number, text, channel, server, and the time of its request.
+        # One tuple per acknowledged message: (sequence number, text, channel, server, request start time).
         self.acknowledged = []
         self.start([self.cli] * 3)
         self.controls = list(self.nodes.values())
@@ -141,13 +141,15 @@ class Chat(Cluster):
         wait_for("the topic", lambda: self.json("topic create chat"))
         self.text("app deploy chat")
         self.text(f"flow start chat --arg host={self.subnet}.80")
-        return [self.add_server({"proxy.url": lines[i].url} if lines else {}) for i in range(workers)]
+        return [self.add_server({"proxy.url": links[i].url} if links else {}) for i in range(workers)]
 
     def add_server(self, settings=None):
         name = f"w{len(self.nodes) - 2}"
         self.add(name, self.cli, settings={"worker.runtimes": ["exec"]} | (settings or {}))
         tasks = wait_for("a task", lambda: [it["task"] for it in self.json("task list") if it["node_name"] == name])
-        printed = wait_for("its address", lambda: re.search("open http://(.*)/", self.text(f"task logs {tasks[0]}")))
+        printed = wait_for(
+            "the server's address", lambda: re.search("open http://(.*)/", self.text(f"task logs {tasks[0]}"))
+        )
         server = Server(name, printed[1])
         seconds_until(server.is_ready, now())
         self.servers.append(server)
@@ -162,12 +164,12 @@ class Chat(Cluster):
                 os.kill(guard, signal.SIGKILL)
         seconds_until(lambda: server.call("GET /health")[0] == 0, now())
 
-    def revive(self, server):
+    def restart_worker(self, server):
         self.nodes[server.name].start()
         seconds_until(server.is_ready, now())
 
     def balancer(self):
-        """Keeps `healthy` current, with a check every second."""
+        """Returns a context manager that refreshes `healthy` every second."""
 
         def check():
             self.healthy = [server for server in self.servers if server.is_ready()]
@@ -180,7 +182,7 @@ class Chat(Cluster):
         return servers[next(self.turns) % len(servers)]
 
     def send(self, servers, channel="general"):
-        """One attempt, through the next of these servers. Returns the sequence number if it was acknowledged."""
+        """Sends one message to the next server, round-robin. Returns its sequence number if it is acknowledged."""
         server, text, started = self.pick(servers), f"message {next(self.numbers)}", now()
         status, body = server.call(f"POST /messages?channel={channel}", {"name": "load", "text": text})
         if status == 200:
@@ -188,7 +190,7 @@ class Chat(Cluster):
         return body.get("seq")
 
     def flood(self, count, clients, channel="general"):
-        """Sends without a pause until so many messages are acknowledged."""
+        """Sends as fast as possible until `count` messages are acknowledged."""
         with ThreadPoolExecutor(clients) as pool:
             list(pool.map(lambda _: seconds_until(lambda: self.send(self.servers, channel), now()), range(count)))
 
@@ -199,16 +201,16 @@ class Chat(Cluster):
         subprocess.run(command, input=lines.encode(), env=self.env, capture_output=True, check=True)
 
     def log(self, channel="general", after=0):
-        """The channel as the topic has it. Asserts that no message is lost or doubled."""
+        """Reads the channel's messages from the topic, and asserts that none is lost or duplicated."""
         records = map(json.loads, self.text(f"topic read chat --from {after} -o json").splitlines())
         log = [(it["offset"] + 1, json.loads(it["value"])["text"]) for it in records if it.get("key") == channel]
-        assert len({text for _, text in log}) == len(log), "a message is doubled"
+        assert len({text for _, text in log}) == len(log), "a message is duplicated"
         lost = {(seq, text) for seq, text, to, *_ in self.acknowledged if to == channel and seq > after} - set(log)
         assert not lost, f"{len(lost)} acknowledged messages are lost"
         return log
 
     def converge(self, after=0):
-        """One more message reaches every server, which then lists exactly the topic."""
+        """Sends one more message, waits until every server's list equals the topic, and returns that list."""
         self.flood(1, 1)
         log = self.log(after=after)
         for server in self.servers:
