@@ -26,14 +26,15 @@ pub(crate) async fn increment(client: &Client) -> Result<u64, Box<dyn Error>> {
     loop {
         let put = client.call(kv::PUT, [KEY]);
         let (put, count) = match client.call(kv::GET, [KEY]).send().await {
-            Ok(found) => {
-                let put = put.header("if-match", found.header(kv::REVISION).ok_or("the key has no revision")?);
-                (put, str::from_utf8(&found.bytes().await?)?.parse::<u64>()? + 1)
+            Ok(response) => {
+                let put = put.header("if-match", response.header(kv::REVISION).ok_or("the key has no revision")?);
+                (put, str::from_utf8(&response.bytes().await?)?.parse::<u64>()? + 1)
             }
             Err(error) if error.code() == Code::NotFound => (put.header("if-none-match", "*"), 1),
             Err(error) => return Err(error.into()),
         };
-        // If the answer is lost, the client retries with the same request id, so a conflict always means another writer.
+        // If the response is lost, the client retries with the same request id, so a conflict always means that another
+        // client wrote the key.
         match put.bytes(count.to_string()).await {
             Ok(_) => return Ok(count),
             Err(error) if error.code() == Code::Conflict => (),

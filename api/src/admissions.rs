@@ -1,67 +1,67 @@
-//! Workers that wait to be let in again, after a restore or a removal.
+//! Admission of workers that need an admin's approval to rejoin, after a restore or a removal.
 
 use crate::ReadQuery;
 
 routes! {
-    /// Lists the workers that wait for admission.
+    /// Lists the workers that are waiting for admission.
     LIST: GET "/v1/admissions", Read, (ReadQuery, ()) -> Json<Vec<Admission>>;
     /// Admits waiting workers.
     ADMIT: POST "/v1/admissions", Admin, ((), Json<Admit>) -> Json<AdmitResult>;
-    /// Replaces the key that seals the workers' tickets.
+    /// Replaces the key that encrypts the workers' admission tickets.
     REKEY: POST "/v1/admissions/key", Admin, ((), ()) -> Json<KeyReplaced>;
 }
 
 requests! {
-    /// The workers to admit: either `nodes` or `all`.
+    /// The workers to admit. Set either `nodes` or `all`.
     pub struct Admit {
-        /// Names or ids.
+        /// The names or ids of the workers to admit.
         #[serde(default)]
         pub nodes: Vec<String>,
-        /// Every waiting worker.
+        /// Whether to admit every waiting worker.
         #[serde(default)]
         pub all: bool,
     }
 }
 
 responses! {
-    /// A worker that waits, or is admitted and has not connected yet.
+    /// A worker that is waiting for admission, or was admitted and has not connected yet.
     pub struct Admission {
-        /// Its id.
+        /// The worker's node id.
         pub id: String,
-        /// Its name.
+        /// The worker's name.
         pub name: String,
-        /// Its credential.
+        /// The name of the credential that the worker uses.
         pub credential: String,
-        /// Its state.
+        /// Whether the worker is still waiting or already admitted.
         pub state: AdmissionState,
-        /// Why it waits.
+        /// Why the worker needs admission.
         pub reason: Option<AdmissionReason>,
-        /// Where it connected from.
+        /// The address that the worker connected from.
         pub address: Option<String>,
-        /// When it got this state, in Unix milliseconds.
+        /// When the admission entered this state, in Unix milliseconds.
         pub since: u64,
     }
 
-    /// The result of an admission.
+    /// The result of a request to admit workers.
     pub struct AdmitResult {
-        /// The workers that may connect now.
+        /// The workers that may now connect.
         pub admitted: Vec<AdmitOutcome>,
-        /// The others.
+        /// The workers that were not admitted.
         pub refused: Vec<AdmitOutcome>,
     }
 
-    /// The result for one worker.
+    /// The admission result for one worker.
     pub struct AdmitOutcome {
-        /// Its id.
+        /// The worker's node id.
         pub id: String,
-        /// Its name.
+        /// The worker's name.
         pub name: String,
-        /// Why it was refused.
+        /// Why the worker was not admitted.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub reason: Option<String>,
     }
 
-    /// The ticket key was replaced.
+    /// Confirms that the key for admission tickets was replaced.
     pub struct KeyReplaced {
         /// Always true.
         pub replaced: bool,
@@ -71,17 +71,17 @@ responses! {
 enums! {
     /// The state of an admission.
     pub enum AdmissionState {
-        /// An admin must decide.
+        /// The worker is waiting for an admin's approval.
         Waiting,
-        /// The worker gets in at its next attempt.
+        /// The worker will be accepted on its next connection attempt.
         Admitted,
     }
 
-    /// Why a worker waits.
+    /// Why a worker needs admission.
     pub enum AdmissionReason {
-        /// An operator removed it.
+        /// An operator removed the worker from the cluster.
         Removed,
-        /// Its secret is newer than the restored snapshot.
+        /// The worker's secret is newer than the restored snapshot.
         UnknownSecret,
     }
 }

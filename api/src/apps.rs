@@ -17,247 +17,247 @@ routes! {
 }
 
 responses! {
-    /// How to remove an app. Unknown parameters are ignored, as in release 0.1.0.
+    /// Options for removing an app. Unknown parameters are ignored, for compatibility with release 0.1.0.
     pub struct RemoveAppQuery {
-        /// Deletes its data on the workers instead of setting it aside.
+        /// Whether to delete the app's data on the workers instead of setting it aside.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub purge: bool,
     }
 
-    /// An app, with its newest version.
+    /// An app and its latest version.
     pub struct App {
-        /// Its name.
+        /// The app's name.
         pub app: String,
-        /// The version.
+        /// The number of the latest version.
         pub version: u32,
-        /// The archive's hash.
+        /// The archive's SHA-256 digest, in hexadecimal.
         pub sha256: String,
         /// The archive's size in bytes.
         pub size: u64,
-        /// The names of its flows.
+        /// The names of the app's flows.
         pub flows: Vec<String>,
     }
 
-    /// A deployed archive.
+    /// The result of deploying an archive.
     pub struct Deployed {
         /// The app's name.
         pub app: String,
-        /// The version that the archive has become.
+        /// The version number assigned to the archive.
         pub version: u32,
-        /// Its hash.
-        pub sha256: String,
-        /// Its size in bytes.
-        pub size: u64,
-    }
-
-    /// An app, with the manifest of its newest version.
-    pub struct AppDetails {
-        /// Its name.
-        pub app: String,
-        /// The version.
-        pub version: u32,
-        /// The archive's hash.
+        /// The archive's SHA-256 digest, in hexadecimal.
         pub sha256: String,
         /// The archive's size in bytes.
         pub size: u64,
-        /// Its flows, by name.
+    }
+
+    /// An app with the manifest of its latest version.
+    pub struct AppDetails {
+        /// The app's name.
+        pub app: String,
+        /// The number of the latest version.
+        pub version: u32,
+        /// The archive's SHA-256 digest, in hexadecimal.
+        pub sha256: String,
+        /// The archive's size in bytes.
+        pub size: u64,
+        /// The app's flows, by name.
         pub flows: BTreeMap<String, Flow>,
-        /// What runs its tasks: `exec`, `docker` or `troy`.
+        /// The runtime of the app's tasks: `exec`, `docker` or `troy`.
         pub runtime: String,
-        /// The requests that it answers, by name.
+        /// The app's request handlers, by request name.
         pub requests: BTreeMap<String, RequestHandler>,
-        /// Its files, in archive order.
+        /// The files in the archive, in archive order.
         pub files: Vec<AppFile>,
         /// All versions, oldest first.
         pub versions: Vec<AppVersion>,
     }
 
-    /// A startable entry of an app.
+    /// A part of an app that can be started.
     pub struct Flow {
-        /// The command line.
+        /// The executable and its arguments.
         pub entry: Vec<String>,
-        /// Arguments with their defaults; `null` marks a required one.
+        /// The flow's arguments with their defaults; `null` marks a required argument.
         pub args: BTreeMap<String, Value>,
-        /// When an ended task is restarted.
+        /// Whether a task is restarted after it exits.
         pub restart: RestartPolicy,
-        /// What a task may use.
+        /// The resource limits of each task.
         pub limits: TaskLimits,
         /// When a task counts as ready.
         pub ready: ReadyWhen,
-        /// Its health check.
+        /// The health check, if the flow has one.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub health: Option<HealthCheck>,
-        /// When it runs, if not all the time.
+        /// The cron schedule. Absent if the flow runs continuously.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub schedule: Option<Schedule>,
-        /// The Docker image.
+        /// The Docker image that the tasks run in.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub image: Option<String>,
-        /// The user that runs it, instead of the app's own.
+        /// The Unix user that runs the tasks instead of the app's own user.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub user: Option<String>,
-        /// Absent for `keep`.
+        /// The retention policy for the tasks' data. Absent for `keep`.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub data: Option<DataPolicy>,
-        /// The topics that its tasks may use.
+        /// The topics that the tasks may use.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub topics: Vec<String>,
-        /// The secrets that its tasks get.
+        /// The names of the secrets that the tasks receive.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub secrets: Vec<String>,
-        /// The secret that is the login for the registry of its image.
+        /// The name of the secret that holds the login for the image's registry.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub registry_login: Option<String>,
-        /// How long a task may take to end after SIGTERM.
+        /// How long a task may take to exit after the stop signal, in milliseconds.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stop_timeout_ms: Option<u64>,
-        /// The signal that asks a task to end, such as `INT`. Absent for `TERM`.
+        /// The signal that stops a task, such as `INT`. Absent for `TERM`.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stop_signal: Option<String>,
-        /// Environment variables, with their templates.
+        /// The templates of environment variables, by variable name.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         pub env: BTreeMap<String, String>,
-        /// Rendered files, with the paths of their templates.
+        /// The files to render, each mapped to the path of its template.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         pub files: BTreeMap<String, String>,
     }
 
-    /// A health check. It has one of `http`, `tcp` and `command`.
+    /// A health check. Exactly one of `http`, `tcp` and `command` is set.
     pub struct HealthCheck {
-        /// The URL to get.
+        /// The URL that an HTTP check requests with GET.
         pub http: Option<String>,
-        /// The address to connect to.
+        /// The address that a TCP check connects to.
         pub tcp: Option<String>,
-        /// The command line to run.
+        /// The executable and arguments that a command check runs.
         pub command: Option<Vec<String>>,
-        /// The time between two checks.
+        /// The interval between checks, in milliseconds.
         pub interval_ms: u64,
-        /// The time for one check.
+        /// The timeout of one check, in milliseconds.
         pub timeout_ms: u64,
-        /// Consecutive failures that make a task unhealthy.
+        /// The number of consecutive failures that make a task unhealthy.
         pub failures: u32,
-        /// The time to pass the first check, if the flow sets it.
+        /// How long a task may take to pass its first check, in milliseconds, if the flow sets a limit.
         pub start_timeout_ms: Option<u64>,
     }
 
-    /// When a flow runs.
+    /// The schedule on which a flow runs.
     pub struct Schedule {
         /// The cron expression.
         pub cron: String,
-        /// Its time zone.
+        /// The time zone in which the expression is evaluated.
         pub time_zone: String,
-        /// The time after which a run is stopped.
+        /// The time after which a run is stopped, in milliseconds.
         pub timeout_ms: Option<u64>,
     }
 
     /// The resource limits of one task.
     pub struct TaskLimits {
-        /// Bytes of memory.
+        /// The memory limit, in bytes.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub memory: Option<u64>,
-        /// Thousandths of a CPU.
+        /// The CPU limit, in thousandths of a CPU.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub cpu: Option<u32>,
-        /// Open files per process.
+        /// The maximum number of open files per process.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub open_files: Option<u64>,
     }
 
-    /// How an app answers a request.
+    /// How an app handles a request.
     pub struct RequestHandler {
-        /// The command line; empty if a running task answers.
+        /// The executable and its arguments. Empty if a running task handles the request.
         pub entry: Vec<String>,
-        /// The app's own timeout.
+        /// The timeout that the app sets for this request, in milliseconds.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub timeout_ms: Option<u64>,
     }
 
     /// A file in an archive.
     pub struct AppFile {
-        /// Its path.
+        /// The file's path within the archive.
         pub path: String,
-        /// Its size in bytes.
+        /// The file's size in bytes.
         pub size: u64,
-        /// Its hash.
+        /// The file's SHA-256 digest, in hexadecimal.
         pub sha256: String,
-        /// Whether it is executable.
+        /// Whether the file is executable.
         pub executable: bool,
-        /// The target of a symbolic link.
+        /// The link target, if the file is a symbolic link.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub link: Option<String>,
     }
 
     /// One version of an app.
     pub struct AppVersion {
-        /// Its number.
+        /// The version number.
         pub version: u32,
-        /// The archive's hash.
+        /// The archive's SHA-256 digest, in hexadecimal.
         pub sha256: String,
         /// The archive's size in bytes.
         pub size: u64,
-        /// When it was deployed, in Unix milliseconds.
+        /// When the version was deployed, in Unix milliseconds.
         pub installed: u64,
         /// The default arguments of each flow. Release 0.1.0 omits them.
         #[serde(default)]
         pub args: BTreeMap<String, BTreeMap<String, Value>>,
-        /// What went wrong with it.
+        /// Set if a rollout of this version failed or was rolled back.
         pub warning: Option<VersionWarning>,
     }
 
-    /// A removed app.
+    /// The result of removing an app.
     pub struct AppRemoved {
-        /// Its name.
+        /// The app's name.
         pub app: String,
         /// Always true.
         pub removed: bool,
-        /// What happens to its data. Release 0.1.0 omits this.
+        /// What happens to the app's data. Release 0.1.0 omits this.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub data: Option<RemovedData>,
-        /// After a purge: how many workers have not confirmed it yet.
+        /// After a purge, the number of workers that have not confirmed it yet.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub workers_pending: Option<usize>,
-        /// How long data that is set aside is kept.
+        /// How many days the set-aside data is retained.
         pub retention_days: Option<u64>,
-        /// Names the workers whose release deletes unused data by a timer.
+        /// A warning that lists the workers whose release deletes unused data on a timer.
         pub data_warning: Option<String>,
     }
 }
 
 enums! {
-    /// When an ended task is restarted.
+    /// Whether a task is restarted after it exits.
     pub enum RestartPolicy {
-        /// However it ended.
+        /// The task is restarted regardless of its exit status.
         Always,
-        /// After a signal or an exit code other than 0.
+        /// The task is restarted if it was killed by a signal or exited with a nonzero code.
         #[serde(rename = "on-failure")]
         OnFailure,
-        /// Never.
+        /// The task is never restarted.
         Never,
     }
 
     /// What happens to a task's data while no task uses it.
     pub enum DataPolicy {
-        /// It stays until a command deletes it.
+        /// The data is retained until an operator deletes it.
         Keep,
-        /// The worker may delete it.
+        /// The worker may delete the data.
         Scratch,
-        /// It stays, and the task waits for its machine.
+        /// The data is retained, and the task runs only on the worker that has it.
         Pinned,
     }
 
-    /// What went wrong with a version.
+    /// A problem that occurred with an app version.
     pub enum VersionWarning {
-        /// An upgrade to it failed.
+        /// An upgrade to this version failed.
         UpgradeFailed,
-        /// An operator rolled it back.
+        /// An operator rolled this version back.
         RolledBack,
     }
 
     /// What happens to a removed app's data.
     pub enum RemovedData {
-        /// It can still be restored.
+        /// The data is set aside and can still be restored.
         SetAside,
-        /// It is deleted.
+        /// The data is deleted.
         Purged,
     }
 }
@@ -267,11 +267,11 @@ enums! {
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum ReadyWhen {
-    /// After it has run for this many milliseconds.
+    /// After the task has run for this many milliseconds.
     After(u64),
-    /// When it says so on its app socket.
+    /// When the task reports readiness on its app socket.
     Socket,
-    /// A value that this release does not know.
+    /// A value that this release does not recognize.
     #[default]
     #[serde(other)]
     Other,

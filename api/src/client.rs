@@ -1,7 +1,7 @@
-//! The client: settings, idle connections, timeouts and retries.
+//! The HTTP client: settings, connection pool, timeouts and retries.
 //!
-//! It retries only writes whose request id is committed with them, and reads if it has several addresses. Any other change with an
-//! unknown outcome is left to the caller.
+//! The client retries only writes that the server deduplicates by request id, and reads if there are several addresses.
+//! For any other write with an unknown outcome, the caller decides whether to retry.
 
 mod address;
 mod call;
@@ -26,24 +26,25 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Long enough for an election and a retry.
+/// Long enough for a leader election and a retry.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time between attempts.
+/// The delay between attempts of a write.
 const PAUSE: Duration = Duration::from_millis(200);
-/// How long a log index is used for new request ids. At its highest write rate, a cluster remembers outcomes for about 5 s.
+/// How long a cached log index is used for new request ids. At its highest write rate, a cluster retains the outcomes
+/// of writes for about 5 s.
 const INDEX_AGE: Duration = Duration::from_secs(1);
 
-/// A client of the API or of an app socket. Clones share their connections. It needs a Tokio runtime.
+/// A client for the API or an app socket. Clones share a connection pool. Requires a Tokio runtime.
 #[derive(Debug, Clone)]
 pub struct Client {
     pool: Arc<Pool>,
     token: Option<HeaderValue>,
     timeout: Duration,
-    /// A recent log index, and when it was seen.
+    /// A recent log index and the time at which it was received.
     index: Arc<Mutex<Option<(u64, Instant)>>>,
 }
 
-/// Identifies one write across all its attempts, on any control node. It can be stored, to retry after a restart.
+/// Identifies one write across all attempts and control nodes. It can be persisted, to retry after a restart.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct RequestId {
     id: String,
@@ -51,30 +52,31 @@ pub struct RequestId {
 }
 
 impl Client {
-    /// A client for `unix:///PATH`, `http://HOST:PORT` or `https://HOST:PORT`. It connects on the first call.
+    /// Creates a client for `unix:///PATH`, `http://HOST:PORT` or `https://HOST:PORT`. It connects on the first call.
     ///
     /// # Errors
-    /// When the address is malformed.
+    /// Fails if the address is malformed.
     pub fn new(address: &str) -> Result<Self, Error> {
         Self::with_failover([address])
     }
 
-    /// A client for several control nodes of one cluster. Each new connection goes to one that is ready, or else to one that answers.
+    /// Creates a client for several control nodes of one cluster. Each new connection goes to a node that is ready, or
+    /// else to any node that responds.
     ///
     /// # Errors
-    /// When there is no address, or one is malformed.
+    /// Fails if there is no address, or an address is malformed.
     pub fn with_failover(addresses: impl IntoIterator<Item: AsRef<str>>) -> Result<Self, Error> {
         let addresses = addresses.into_iter().map(|text| Address::parse(text.as_ref()));
         let addresses = addresses.collect::<Result<Vec<_>, _>>()?;
-        if addresses.is_empty() { Err(Error::usage("there is no API address")) } else { Ok(Self::at(addresses)) }
+        if addresses.is_empty() { Err(Error::usage("no API address was given")) } else { Ok(Self::at(addresses)) }
     }
 
-    /// Its addresses, in canonical form.
+    /// Returns the configured addresses in canonical form.
     pub fn addresses(&self) -> Vec<String> {
         self.pool.addresses.iter().map(ToString::to_string).collect()
     }
 
-    /// A client for a Unix socket, such as a task's `$LONGSHORE_SOCKET`.
+    /// Creates a client for a Unix socket, such as a task's `$LONGSHORE_SOCKET`.
     pub fn unix(path: impl Into<std::path::PathBuf>) -> Self {
         Self::at(vec![Address::Unix(path.into())])
     }
@@ -88,10 +90,10 @@ impl Client {
         }
     }
 
-    /// A client that sends this token.
+    /// Returns a client that authenticates with this bearer token.
     ///
     /// # Errors
-    /// When the token is malformed, or would cross the network unencrypted.
+    /// Fails if the token is malformed, or would cross the network unencrypted.
     pub fn with_token(&self, token: &str) -> Result<Self, Error> {
         let value = HeaderValue::from_str(&format!("Bearer {token}"));
         let mut value = value.map_err(|_| Error::usage("the token contains invalid characters"))?;
@@ -104,56 +106,58 @@ impl Client {
         Ok(Self { token: Some(value), ..self.clone() })
     }
 
-    /// A client that trusts these PEM certificates instead of the system's.
+    /// Returns a client that trusts these PEM certificates instead of the system's trust store.
     ///
     /// # Errors
-    /// When there is no valid certificate.
+    /// Fails if `pem` contains no valid certificate.
     pub fn with_ca(&self, pem: &[u8]) -> Result<Self, Error> {
         let tls = address::trust_pem(pem).map_err(Error::usage)?;
         Ok(Self { pool: Arc::new(Pool::new(self.pool.addresses.clone(), Some(tls))), ..self.clone() })
     }
 
-    /// A client with another timeout; the default is 30 s. It covers a response with all retries, but not the items of a stream.
+    /// Returns a client with a different timeout; the default is 30 s. The timeout covers a call including its retries,
+    /// but not the items of a stream.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
     }
 
-    /// The address that it has connected to last, or else the first one.
+    /// Returns the address of the most recent connection, or the first address if there has been none.
     pub fn address(&self) -> String {
         self.pool.addresses[self.pool.preferred.load(std::sync::atomic::Ordering::Relaxed)].to_string()
     }
 
-    /// The timeout of a call.
+    /// Returns the timeout of a call.
     pub fn timeout(&self) -> Duration {
         self.timeout
     }
 
-    /// Prepares a call of a route with its path parameters.
+    /// Prepares a call to a route with the given path parameters.
     pub fn call<const N: usize, Q, B, R>(&self, route: Route<N, Q, B, R>, path: [&str; N]) -> Call<Q, B, R> {
         Call::new(self.clone(), route.spec(), &path)
     }
 
-    /// A new id for [`Call::request_id`].
+    /// Generates an id for [`Call::request_id`].
     ///
     /// # Errors
-    /// When the cluster's log index cannot be read.
+    /// Fails if the cluster's log index cannot be read.
     pub async fn request_id(&self) -> Result<RequestId, Error> {
         self.new_id(Instant::now()).await
     }
 
     async fn new_id(&self, start: Instant) -> Result<RequestId, Error> {
-        let recent = lock(&self.index).filter(|(_, seen)| seen.elapsed() < INDEX_AGE);
+        let recent = lock(&self.index).filter(|(_, received_at)| received_at.elapsed() < INDEX_AGE);
         let since = match recent {
             Some((index, _)) => index,
             None => {
-                // A linearizable read, because a node that has just started may be far behind. No key has this prefix.
+                // The read is linearizable, because a node that has just started may be far behind. No key has this
+                // prefix.
                 let mut read = Request::new(http::Method::GET, "/v1/kv".to_owned());
                 read.query = "limit=1&prefix=%F4%8F%BF%BF".to_owned();
                 let mut response = self.read(&mut read, start).await?;
                 response.buffer().await?;
                 self.note_index(&response)
-                    .ok_or_else(|| Error::protocol("the API's answer has no X-Longshore-Index"))?
+                    .ok_or_else(|| Error::protocol("the API response has no X-Longshore-Index header"))?
             }
         };
         Ok(RequestId { id: ulid::Ulid::generate().to_string(), since })
@@ -165,7 +169,7 @@ impl Client {
         Some(index)
     }
 
-    /// Sends a read. If its node fails meanwhile or has lost the quorum, another one gets it.
+    /// Sends a read. Fails over to another node if the connection breaks or the node has no quorum.
     async fn read(&self, request: &mut Request, start: Instant) -> Result<Incoming, Error> {
         for _ in 1..self.pool.addresses.len() {
             match connection::exchange(self, request, start).await {
@@ -200,7 +204,7 @@ impl Client {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
-            // A later refusal says nothing about an earlier attempt.
+            // Rejection of a retry does not prove that an earlier attempt had no effect.
             if error.outcome != Outcome::NotDone && outcome != Outcome::Done {
                 outcome = error.outcome;
             }

@@ -1,4 +1,5 @@
-//! The control nodes and the cluster's limits. Reads show what the asked node knows, so they work without a quorum.
+//! Control nodes and cluster-wide limits. Reads return the local view of the responding node, so they work without a
+//! quorum.
 
 use crate::snapshots::SnapshotSchedule;
 use serde::{Deserialize, Deserializer};
@@ -6,9 +7,9 @@ use serde::{Deserialize, Deserializer};
 routes! {
     /// Shows the leader, the feature level and the health of each control node.
     STATUS: GET "/v1/cluster", Read, ((), ()) -> Json<ClusterStatus>;
-    /// Shows the voters.
+    /// Shows the desired number of voters and the current voters.
     VOTERS: GET "/v1/cluster/voters", Read, ((), ()) -> Json<Voters>;
-    /// Sets the number of voters.
+    /// Sets the desired number of voters.
     SET_VOTERS: PUT "/v1/cluster/voters", Admin, ((), Json<SetVoters>) -> Json<Voters>;
     /// Removes this control node from the cluster permanently, and stops it.
     LEAVE: POST "/v1/cluster/leave", Admin, ((), ()) -> Json<NodeLeft>;
@@ -19,37 +20,37 @@ routes! {
 }
 
 requests! {
-    /// A change of the number of voters.
+    /// A request to change the number of voters.
     pub struct SetVoters {
-        /// How many control nodes should vote.
+        /// The desired number of voting control nodes.
         pub voters: u32,
     }
 
-    /// A change of limits. An absent field changes nothing; `null` restores the default.
+    /// A request to change limits. An absent field is left unchanged; `null` restores the default.
     pub struct SetLimits {
-        /// Bytes of keys and values.
+        /// The maximum total size of keys and values, in bytes.
         #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
         pub quota: Option<Option<u64>>,
-        /// Key writes per second.
+        /// The maximum number of key writes per second.
         #[serde(default, alias = "brake", deserialize_with = "present", skip_serializing_if = "Option::is_none")]
         pub write_limit: Option<Option<u32>>,
-        /// Workers per credential.
+        /// The maximum number of workers per credential.
         #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
         pub worker_limit: Option<Option<u32>>,
-        /// How many outcomes of writes are kept for retries. For tests.
+        /// How many write outcomes are retained to deduplicate retries. Intended for tests.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub outcomes: Option<u32>,
     }
 }
 
 responses! {
-    /// The cluster, as one control node sees it.
+    /// The status of the cluster, as seen by one control node.
     pub struct ClusterStatus {
-        /// Its name.
+        /// The cluster's name.
         pub cluster: String,
-        /// Its id; `null` until the node has joined.
+        /// The cluster's id; `null` until the node has joined.
         pub cluster_id: Option<String>,
-        /// The id of the node that answers.
+        /// The id of the responding node.
         pub node: String,
         /// The leader's id.
         pub leader: Option<String>,
@@ -63,106 +64,106 @@ responses! {
         pub applied: Option<u64>,
         /// Whether there is a leader with a majority.
         pub quorum: bool,
-        /// This node's scheduled backups.
+        /// The status of this node's scheduled backups.
         pub saved_snapshots: Option<SnapshotSchedule>,
-        /// The feature level in force.
+        /// The cluster's current feature level.
         pub feature_level: u32,
-        /// Whether an operator holds the level.
+        /// Whether an operator has put the feature level on hold.
         #[serde(default)]
         pub level_held: bool,
-        /// The control nodes whose release keeps the level from rising.
+        /// The names of the control nodes whose release prevents the feature level from rising.
         #[serde(default)]
         pub held_back_by: Vec<String>,
-        /// How many control nodes should vote.
+        /// The desired number of voting control nodes.
         pub voters_wanted: Option<u32>,
-        /// Whether both the old and the new voters are needed for a quorum.
+        /// Whether a membership change is in progress, so that both the old and the new voters must form a quorum.
         #[serde(default)]
         pub voters_changing: bool,
-        /// The control nodes, by name.
+        /// The control nodes, sorted by name.
         pub members: Vec<Member>,
     }
 
     /// A control node. Until it has registered, only `id`, `role` and `alive` are known.
     pub struct Member {
-        /// Its id.
+        /// The node id.
         pub id: String,
-        /// Its name.
+        /// The node's name.
         pub name: Option<String>,
-        /// Its short id.
+        /// A small number that identifies the node within the cluster.
         pub short_id: Option<u32>,
-        /// Rises with every boot.
+        /// A counter that increases each time the node starts.
         pub generation: Option<u64>,
-        /// `null` while it is outside the Raft group.
+        /// The node's Raft role; `null` while it is not in the Raft group.
         pub role: Option<MemberRole>,
-        /// Whether it is connected to the leader. Without a leader, the same as `answers`.
+        /// Whether the node is connected to the leader. Equal to `answers` if there is no leader.
         pub alive: bool,
         /// The first of `addresses`.
         pub address: Option<String>,
-        /// Where it can be dialled.
+        /// The addresses at which the node can be dialed.
         pub addresses: Vec<String>,
-        /// Its release.
+        /// The Longshore release that the node runs.
         pub version: Option<String>,
-        /// Its build.
+        /// The build identifier of the node's binary.
         pub build: Option<String>,
-        /// The highest level that it has registered.
+        /// The highest feature level that the node has registered.
         pub feature_level: Option<u32>,
-        /// Whether it answered just now.
+        /// Whether the node responded to this status query.
         pub answers: Option<bool>,
-        /// How many log entries it lacks.
+        /// How many log entries the node is behind.
         pub lag: Option<u64>,
-        /// Present if it answered.
+        /// The state of the node's log and disk. Present if the node responded.
         #[serde(flatten)]
         #[schema(value_type = MemberHealth)]
         pub health: Option<MemberHealth>,
     }
 
-    /// The log and disk of a control node.
+    /// The state of a control node's log and disk.
     pub struct MemberHealth {
-        /// The last log index that it has applied.
+        /// The last log index that the node has applied.
         pub applied: Option<u64>,
-        /// The size of its log.
+        /// The size of the Raft log, in bytes.
         #[schema(required = false)]
         pub log_bytes: u64,
-        /// The last log index in its newest snapshot.
+        /// The last log index included in the node's latest snapshot.
         pub snapshot: Option<u64>,
-        /// The age of that snapshot.
+        /// The age of the latest snapshot, in milliseconds.
         pub snapshot_age_ms: Option<u64>,
-        /// Free bytes on its disk.
+        /// The free disk space, in bytes.
         pub disk_free: Option<u64>,
-        /// The size of its disk.
+        /// The total disk space, in bytes.
         pub disk_total: Option<u64>,
-        /// Whether it refuses writes for lack of space.
+        /// Whether the node rejects writes because disk space is low.
         #[serde(default)]
         pub disk_short: bool,
     }
 
-    /// The wanted and the actual voters.
+    /// The desired number of voters and the current voters.
     pub struct Voters {
-        /// How many control nodes should vote.
+        /// The desired number of voting control nodes.
         pub voters: Option<u32>,
-        /// The ids of those that do.
+        /// The ids of the current voters.
         pub now: Vec<String>,
     }
 
-    /// A control node that has left.
+    /// Confirms that a control node has left the cluster.
     pub struct NodeLeft {
-        /// Its id.
+        /// The id of the node that left.
         pub id: String,
         /// Always true.
         pub left: bool,
     }
 
-    /// The limits in force.
+    /// The cluster's current limits.
     pub struct ClusterLimits {
-        /// Most bytes of keys and values.
+        /// The maximum total size of keys and values, in bytes.
         pub quota: u64,
-        /// Bytes of keys and values now.
+        /// The current total size of keys and values, in bytes.
         pub used: u64,
-        /// Most key writes per second.
+        /// The maximum number of key writes per second.
         pub write_limit: Option<u32>,
         /// The former name of `write_limit`.
         pub brake: Option<u32>,
-        /// Most workers per credential.
+        /// The maximum number of workers per credential.
         pub worker_limit: u32,
     }
 }
@@ -170,14 +171,14 @@ responses! {
 enums! {
     /// A control node's role in the Raft group.
     pub enum MemberRole {
-        /// Counts for the quorum.
+        /// The node votes and counts toward the quorum.
         Voter,
-        /// Only replicates the log.
+        /// The node replicates the log but does not vote.
         Learner,
     }
 }
 
-/// Tells `null` from an absent field.
+/// Distinguishes `null` from an absent field.
 fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Option<T>>, D::Error> {
     Option::deserialize(deserializer).map(Some)
 }

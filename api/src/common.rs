@@ -1,38 +1,39 @@
-//! Types and headers that several subjects share.
+//! Types and headers shared by several API modules.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Names of headers.
+/// HTTP header names.
 pub mod header {
-    /// A committed log index. Every response has it.
+    /// A committed log index. Present in every response.
     pub const INDEX: &str = "x-longshore-index";
-    /// The id of a write, a ULID.
+    /// The request id of a write, a ULID.
     pub const REQUEST_ID: &str = "x-longshore-request-id";
     /// A log index from before the first attempt of a write.
     pub const SINCE: &str = "x-longshore-since";
-    /// The `after` of the next page of a list.
+    /// The `after` parameter for the next page of a list.
     pub const NEXT: &str = "x-longshore-next";
 }
 
-/// How fresh a read must be.
+/// The consistency level of a read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum Consistency {
-    /// Includes every acknowledged write. Needs a quorum.
+    /// The read reflects every acknowledged write. Requires a quorum.
     #[default]
     Linearizable,
-    /// What the control node has applied, which may be stale.
+    /// The read uses the control node's local state, which may be stale.
     Local,
-    /// Only for one key on the app socket: linearizable if the cluster answers, else the worker's last known value.
+    /// The read is linearizable if the cluster is reachable, and otherwise returns the worker's cached value. Supported
+    /// only for single keys on the app socket.
     Cached,
 }
 
 requests! {
-    /// The query of a read.
+    /// The query parameters of a read.
     pub struct ReadQuery {
-        /// How fresh the answer must be.
+        /// The consistency level of the read.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub consistency: Consistency,
     }
@@ -42,16 +43,16 @@ requests! {
 }
 
 responses! {
-    /// The items of a list, counted by the value of one field.
+    /// Counts of items, grouped by the value of one field.
     pub struct Summary {
-        /// The number of items.
+        /// The total number of items.
         pub total: u64,
         /// The number of items for each value.
         pub counts: BTreeMap<String, u64>,
-        /// With `states=true`: for each value, the number of items in each state.
+        /// The number of items in each state, for each value. Present with `states=true`.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         pub states: BTreeMap<String, BTreeMap<String, u64>>,
-        /// How many values `limit` has left out.
+        /// The number of values omitted because of `limit`.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub omitted: u64,
     }

@@ -1,4 +1,4 @@
-//! The credentials of nodes. Callers generate secrets and send only verifiers, which no route returns.
+//! Node credentials. Callers generate secrets locally and send only verifiers, which no route returns.
 
 use crate::ReadQuery;
 
@@ -18,23 +18,24 @@ routes! {
 }
 
 requests! {
-    /// A credential to create.
+    /// A request to create a credential.
     pub struct NewCredential {
-        /// The verifier of its first secret.
+        /// The verifier of the credential's first secret.
         pub verifier: Verifier,
-        /// Binds it to a registered node, by name or id, or to the first that registers with this name.
+        /// Binds the credential to a registered node, by name or id, or to the first node that registers with this
+        /// name.
         pub node: Option<String>,
     }
 
-    /// A credential's next secret.
+    /// A request to add a credential's next secret.
     pub struct Rotate {
-        /// Derived with the credential's salt and iterations.
+        /// The verifier of the new secret, derived with the credential's salt and iteration count.
         pub verifier: Verifier,
     }
 
-    /// How to finish a rotation.
+    /// Options for finishing a rotation.
     pub struct FinishQuery {
-        /// Retires the secret even if nodes still use it.
+        /// Whether to retire the old secret even if nodes still use it.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub force: bool,
     }
@@ -45,112 +46,113 @@ responses! {
     pub struct Verifier {
         /// The credential's name.
         pub credential: String,
-        /// The role that it grants.
+        /// The role that the credential grants.
         pub role: CredentialRole,
         /// The salt of the key derivation.
         pub salt: Vec<u8>,
-        /// PBKDF2 rounds.
+        /// The PBKDF2 iteration count.
         pub iterations: u32,
         /// SHA-256 of the client key.
         pub stored_key: Vec<u8>,
-        /// The key with which the server proves itself.
+        /// The key with which the server authenticates itself to the client.
         pub server_key: Vec<u8>,
     }
 
-    /// A credential. Times are Unix milliseconds.
+    /// A node credential. Times are in Unix milliseconds.
     pub struct Credential {
-        /// Its name.
+        /// The credential's name.
         pub credential: String,
-        /// The role that it grants.
+        /// The role that the credential grants.
         pub role: CredentialRole,
-        /// The id of the node that it is bound to.
+        /// The id of the node that the credential is bound to.
         pub node: Option<String>,
-        /// That node's name.
+        /// The name of the node that the credential is bound to.
         pub node_name: Option<String>,
-        /// The name of the node that it will be bound to.
+        /// The name of a node that has not registered yet, and to which the credential will be bound.
         pub awaits: Option<String>,
-        /// When it was created.
+        /// When the credential was created.
         pub created: u64,
-        /// When it was revoked.
+        /// When the credential was revoked.
         pub revoked: Option<u64>,
         /// The number of valid secrets.
         pub valid: usize,
         /// The number of open sessions.
         pub sessions: u64,
-        /// When it was last used.
+        /// When the credential was last used.
         pub last_used: Option<u64>,
-        /// Its secrets, oldest first.
+        /// The credential's secrets, oldest first.
         pub secrets: Vec<CredentialSecret>,
     }
 
-    /// The usage of one secret. Times are Unix milliseconds.
+    /// Usage of one secret of a credential. Times are in Unix milliseconds.
     pub struct CredentialSecret {
-        /// Its number.
+        /// The secret's sequence number within the credential.
         pub secret: u32,
-        /// When it was created.
+        /// When the secret was created.
         pub created: u64,
-        /// When it was retired.
+        /// When the secret was retired.
         pub retired: Option<u64>,
-        /// The number of open sessions.
+        /// The number of open sessions that authenticated with the secret.
         pub sessions: u64,
-        /// The number of nodes that use it.
+        /// The number of nodes that use the secret.
         pub nodes: usize,
-        /// When it was last used.
+        /// When the secret was last used.
         pub last_used: Option<u64>,
     }
 
-    /// A credential, with what a rotation needs. Salt and iterations are public: every handshake shows them.
+    /// A credential with the parameters needed to rotate it. The salt and iteration count are public: they are sent in
+    /// every handshake.
     pub struct CredentialDetails {
-        /// What the list shows.
+        /// The fields that also appear in the list of credentials.
         #[serde(flatten)]
         pub info: Credential,
         /// The salt of the key derivation.
         pub salt: Option<Vec<u8>>,
-        /// PBKDF2 rounds.
+        /// The PBKDF2 iteration count.
         pub iterations: Option<u32>,
-        /// Who uses each secret.
+        /// The nodes that use each secret.
         pub in_use: Vec<SecretUsers>,
     }
 
     /// The nodes that use one secret.
     pub struct SecretUsers {
-        /// The secret's number.
+        /// The secret's sequence number within the credential.
         pub secret: u32,
-        /// Their names.
+        /// The names of the nodes.
         pub nodes: Vec<String>,
     }
 
-    /// A started rotation.
+    /// The result of starting a rotation.
     pub struct RotationStarted {
         /// The credential's name.
         pub credential: String,
-        /// The number of the new secret.
+        /// The sequence number of the new secret.
         pub secret_number: Option<u32>,
         /// The number of valid secrets.
         pub valid: usize,
     }
 
-    /// A finished rotation.
+    /// The result of finishing a rotation.
     pub struct RotationFinished {
         /// The credential's name.
         pub credential: String,
-        /// The number of the retired secret.
+        /// The sequence number of the retired secret.
         pub retired: u32,
         /// The number of valid secrets.
         pub valid: usize,
-        /// The nodes that still used the retired one.
+        /// The names of the nodes that were still using the retired secret.
         pub nodes_cut: Vec<String>,
-        /// The number of closed sessions.
+        /// The number of sessions that were closed.
         pub sessions_cut: u64,
     }
 
-    /// A revoked credential.
+    /// The result of revoking a credential.
     pub struct CredentialRevoked {
-        /// Its name.
+        /// The credential's name.
         pub credential: String,
         /// Always true.
         pub revoked: bool,
-        /// The number of closed sessions.
+        /// The number of sessions that were closed.
         pub sessions_cut: u64,
     }
 }
@@ -162,7 +164,7 @@ enums! {
         Control,
         /// A worker.
         Worker,
-        /// A program that speaks the session protocol.
+        /// A client that uses the session protocol directly.
         Client,
     }
 }

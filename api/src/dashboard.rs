@@ -1,25 +1,25 @@
-//! Signing in to the dashboard: a link's one-time code is exchanged for a short-lived token.
+//! Dashboard sign-in: the one-time code in a link is exchanged for a short-lived token.
 
 use crate::tokens::Scope;
 
 routes! {
-    /// Creates a one-time link to the dashboard, with the caller's rights.
+    /// Creates a one-time link to the dashboard, with the caller's permissions.
     CREATE_LINK: POST "/v1/dashboard/links", Read, ((), Json<NewLink>) -> Json<Link>, site();
     /// Exchanges a link's code for a short-lived token.
     ///
-    /// Only the control node that made the link knows its code. The others answer `unavailable`.
+    /// Only the control node that created the link accepts its code. Other nodes respond with `unavailable`.
     SIGN_IN: POST "/v1/dashboard/sessions", Public, ((), Json<SignIn>) -> Json<Session>;
 }
 
 requests! {
-    /// A link to create.
+    /// A request to create a sign-in link.
     pub struct NewLink {
-        /// Limits the session to the scope `read`.
+        /// Whether to limit the session to the scope `read`.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub read_only: bool,
     }
 
-    /// The code to exchange.
+    /// A request to exchange a one-time code for a token.
     pub struct SignIn {
         /// The `code` of a link.
         pub code: String,
@@ -27,34 +27,34 @@ requests! {
 }
 
 responses! {
-    /// A link that works once.
+    /// A single-use sign-in link.
     pub struct Link {
-        /// The link, at the node's first `api.listen` address. Null if it has none.
+        /// The link, using the node's first `api.listen` address; `null` if the node has no such address.
         pub url: Option<String>,
-        /// The code in its fragment.
+        /// The one-time code in the URL's fragment.
         pub code: String,
         /// When the code expires, in Unix milliseconds.
         pub expires: u64,
     }
 
-    /// A token for the API that ends with the token that made the link.
+    /// A short-lived API token. It also becomes invalid when the token that created the link does.
     pub struct Session {
-        /// The secret.
+        /// The bearer token.
         pub token: String,
-        /// The name of the token that made the link, or `socket`. Audit records use it.
+        /// The name of the token that created the link, or `socket`. It identifies the caller in audit records.
         pub who: String,
-        /// What it allows.
+        /// The token's permission level.
         pub scope: Scope,
-        /// The selector that limits it to some nodes.
+        /// The selector that restricts the token to matching nodes.
         #[serde(rename = "where")]
         pub selector: Option<String>,
-        /// When it expires, in Unix milliseconds.
+        /// When the token expires, in Unix milliseconds.
         pub expires: u64,
     }
 }
 
 impl Link {
-    /// The link at an API address such as `https://control-1.example.com:8138`.
+    /// Returns the link's URL for an API address such as `https://control-1.example.com:8138`.
     pub fn at(&self, address: &str) -> String {
         format!("{address}/ui/#code={}", self.code)
     }

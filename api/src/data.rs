@@ -12,30 +12,30 @@ routes! {
 }
 
 requests! {
-    /// Selects the workers to ask.
+    /// Selects the workers to query.
     pub struct DataQuery {
-        /// A selector.
+        /// Only workers that match this selector.
         #[serde(rename = "where")]
         pub selector: Option<String>,
-        /// How long each worker may take, such as `30s`.
+        /// The timeout for each worker, such as `30s`.
         pub timeout: Option<String>,
     }
 
     /// Selects data to delete or restore.
     pub struct DataSelection {
-        /// A selector; empty for all workers. Excludes `nodes`.
+        /// Selects the workers; empty for all. Mutually exclusive with `nodes`.
         #[serde(rename = "where")]
         pub selector: Option<String>,
-        /// Names, ids or short ids of workers.
+        /// The names, ids or short ids of the target workers.
         #[serde(default)]
         pub nodes: Vec<String>,
-        /// How many workers at a time.
+        /// How many workers to process concurrently.
         pub batch: Option<Batch>,
-        /// How long each worker may take.
+        /// The timeout for each worker.
         pub timeout: Option<Timeout>,
-        /// The instance, or `APP/requests`.
+        /// The name of the instance whose data is selected, or `APP/requests`.
         pub instance: String,
-        /// Required if several apps have had an instance of this name.
+        /// The app's name. Required if several apps have had an instance with this name.
         pub app: Option<String>,
         /// Only the set-aside copy with this id.
         pub copy: Option<u64>,
@@ -43,38 +43,38 @@ requests! {
 }
 
 responses! {
-    /// The result of one worker.
+    /// The result from one worker.
     pub struct DataLine {
         /// The node and its outcome.
         #[serde(flatten)]
         pub result: NodeResult,
-        /// What was found, deleted or restored.
+        /// The directories that were found, deleted or restored.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub data: Option<Vec<DataFolder>>,
-        /// Whether the cluster has changed its record of where the instance has data.
+        /// Whether the cluster has updated its record of which workers hold the instance's data.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub placement_updated: Option<bool>,
     }
 
     /// A data directory on a worker.
     pub struct DataFolder {
-        /// The app.
+        /// The name of the app that the data belongs to.
         pub app: String,
-        /// The instance, or `APP/requests` for the directory that an app's requests share.
+        /// The instance's name, or `APP/requests` for the directory that an app's request handlers share.
         pub instance: String,
-        /// `keep`, `scratch` or `pinned`.
+        /// The retention policy: `keep`, `scratch` or `pinned`.
         pub policy: String,
-        /// Bytes on disk.
+        /// The size on disk, in bytes.
         pub size: u64,
-        /// Unix milliseconds, by the worker's clock.
+        /// When the directory was last used, in Unix milliseconds by the worker's clock.
         pub last_used: u64,
-        /// Whether a task or request uses it.
+        /// Whether a task or request is using the directory.
         pub in_use: bool,
-        /// Its id, if it is set aside.
+        /// The id of the copy, if the directory is set aside.
         pub copy: Option<u64>,
-        /// Its path on the worker.
+        /// The directory's path on the worker.
         pub path: String,
-        /// When a set-aside copy will be deleted, in Unix milliseconds; null if only a command deletes it.
+        /// When a set-aside copy will be deleted, in Unix milliseconds; `null` if it is never deleted automatically.
         pub expires: Option<u64>,
     }
 }

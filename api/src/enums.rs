@@ -1,6 +1,7 @@
-//! Enums that are names in JSON.
+//! The macro for enums that are serialized as JSON strings.
 
-/// Declares enums with the further variant `Other`, so that a name of a later release does not spoil a whole response.
+/// Declares enums with an extra variant `Other`, so that a value from a later release does not fail the decoding of a
+/// whole response.
 macro_rules! enums {
     ($($(#[doc = $doc:literal])+ pub enum $name:ident { $($variants:tt)* })*) => {$(
         $(#[doc = $doc])+
@@ -9,7 +10,7 @@ macro_rules! enums {
         #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
         pub enum $name {
             $($variants)*
-            /// A value that this release does not know. A server never sends or accepts it.
+            /// A value that this release does not recognize. A server never sends or accepts it.
             #[default]
             #[serde(other)]
             Other,

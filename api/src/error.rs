@@ -7,7 +7,7 @@ use std::fmt;
 use std::time::Duration;
 use utoipa::ToSchema;
 
-/// The kind of a failure.
+/// The machine-readable code of an error.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
@@ -16,13 +16,13 @@ pub enum Code {
     Invalid,
     /// The resource does not exist.
     NotFound,
-    /// A condition failed, or the name is taken.
+    /// A precondition failed, or the name is already in use.
     Conflict,
     /// A size limit is exceeded.
     TooLarge,
-    /// This node or release cannot do that.
+    /// This node or release does not support the operation.
     Unsupported,
-    /// The worker's state forbids it now.
+    /// The worker's current state does not allow the operation.
     NotReady,
     /// The worker is not connected.
     NotConnected,
@@ -36,21 +36,21 @@ pub enum Code {
     Unavailable,
     /// A queue is full; retry later.
     Busy,
-    /// The deadline passed.
+    /// The deadline was exceeded.
     Timeout,
     /// The token is missing or invalid.
     Unauthenticated,
-    /// The caller may not do that.
+    /// The caller lacks permission.
     Forbidden,
     /// Data does not match its digest.
     Corrupt,
     /// The control nodes' disks are full.
     NoSpace,
-    /// The first answer to this request id is no longer stored.
+    /// The original response for this request id is no longer stored.
     Forgotten,
-    /// A fault of the server.
+    /// An internal server error.
     Internal,
-    /// Any other failure, such as a code of a newer release.
+    /// Any other error, such as a code from a later release.
     #[default]
     #[serde(other)]
     Other,
@@ -60,18 +60,18 @@ pub enum Code {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// It did.
+    /// The request took effect.
     Done,
-    /// It did not, and never will.
+    /// The request did not take effect, and never will.
     NotDone,
-    /// It may have, or may yet.
+    /// The request may have taken effect, or may still do so.
     #[default]
     #[serde(other)]
     Unknown,
 }
 
 enums! {
-    /// Distinguishes failures that have the same code.
+    /// Distinguishes errors that have the same code.
     pub enum ProblemReason {
         /// The key that was read does not exist.
         KeyNotFound,
@@ -87,15 +87,15 @@ responses! {
         /// The reason phrase of the status.
         #[serde(default)]
         pub title: String,
-        /// The HTTP status.
+        /// The HTTP status code.
         #[serde(default)]
         pub status: u16,
-        /// The kind of failure, for programs.
+        /// The machine-readable error code.
         pub code: Code,
-        /// A more specific cause than `code`, for programs. Only some failures have one.
+        /// A machine-readable cause that is more specific than `code`. Only some errors have one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub reason: Option<ProblemReason>,
-        /// What happened, for people.
+        /// A human-readable description of the error.
         pub detail: String,
         /// Whether the request took effect.
         #[serde(default)]
@@ -109,19 +109,19 @@ responses! {
 pub enum ErrorKind {
     /// The client's settings or the request are invalid. Nothing was sent.
     Usage,
-    /// No connection could be made.
+    /// No connection could be established.
     Connect,
-    /// The client's timeout passed.
+    /// The client's timeout expired.
     Timeout,
     /// The connection broke.
     Transport,
-    /// The response is not one of this API; a proxy may have sent it.
+    /// The response does not conform to this API; an HTTP proxy may have sent it.
     Protocol,
-    /// The server answered with a [`Problem`].
+    /// The server responded with a [`Problem`].
     Api,
 }
 
-/// A failed call.
+/// The error of a failed call.
 #[derive(Debug, Clone)]
 pub struct Error {
     pub(crate) kind: ErrorKind,
@@ -138,7 +138,7 @@ pub(crate) enum Cause {
     Unspecified,
     /// No address accepted a connection.
     Connect(Vec<ConnectError>),
-    /// The peer responded in another protocol than HTTP.
+    /// The peer responded in a protocol other than HTTP.
     NotHttp,
     /// The response body ended early.
     Truncated,
@@ -152,7 +152,7 @@ impl Error {
         self.kind
     }
 
-    /// The server's code, or the nearest one if the server did not answer.
+    /// The server's error code, or the closest equivalent if the server did not respond.
     pub fn code(&self) -> Code {
         self.code
     }
@@ -162,12 +162,12 @@ impl Error {
         self.outcome
     }
 
-    /// What happened, without the outcome.
+    /// The description of the error, without the outcome.
     pub fn message(&self) -> &str {
         &self.message
     }
 
-    /// A more specific cause than [`Self::code`], if the server named one.
+    /// A more specific cause than [`Self::code`], if the server sent one.
     pub fn reason(&self) -> Option<ProblemReason> {
         self.reason
     }
@@ -178,7 +178,7 @@ impl Error {
         Some(status)
     }
 
-    /// A header of the error response, if it is present and is text.
+    /// A header of the error response, if it is present and is valid text.
     pub fn header(&self, name: &str) -> Option<&str> {
         let Cause::Status(_, headers) = &self.cause else { return None };
         headers.get(name)?.to_str().ok()
@@ -190,7 +190,7 @@ impl Error {
         errors
     }
 
-    /// Whether the peer responded to the request in another protocol than HTTP, such as TLS.
+    /// Whether the peer responded to the request in a protocol other than HTTP, such as TLS.
     pub fn is_not_http(&self) -> bool {
         matches!(self.cause, Cause::NotHttp)
     }
@@ -200,7 +200,7 @@ impl Error {
         matches!(self.cause, Cause::Truncated)
     }
 
-    /// The same error with another message, for example one with advice added.
+    /// Returns the error with a different message, for example to add advice.
     #[must_use]
     pub fn with_message(self, message: impl Into<String>) -> Self {
         Self { message: message.into(), ..self }
@@ -223,8 +223,8 @@ impl Error {
     }
 
     pub(crate) fn connect(errors: Vec<ConnectError>) -> Self {
-        let each: Vec<String> = errors.iter().map(ToString::to_string).collect();
-        let message = format!("cannot connect to {}", each.join(", nor to "));
+        let failures: Vec<String> = errors.iter().map(ToString::to_string).collect();
+        let message = format!("cannot connect to {}", failures.join(", nor to "));
         Self::new(ErrorKind::Connect, message).with_cause(Cause::Connect(errors))
     }
 
@@ -232,12 +232,12 @@ impl Error {
         Self::new(ErrorKind::Usage, message.to_string())
     }
 
-    pub(crate) fn protocol(what: impl fmt::Display) -> Self {
-        Self::new(ErrorKind::Protocol, format!("{what}; is it a Longshore control node?"))
+    pub(crate) fn protocol(message: impl fmt::Display) -> Self {
+        Self::new(ErrorKind::Protocol, format!("{message}; is it a Longshore control node?"))
     }
 
     pub(crate) fn timeout(timeout: Duration) -> Self {
-        Self::new(ErrorKind::Timeout, format!("no answer within {}", humantime::format_duration(timeout)))
+        Self::new(ErrorKind::Timeout, format!("no response within {}", humantime::format_duration(timeout)))
     }
 
     pub(crate) fn with_code(self, code: Code) -> Self {

@@ -1,4 +1,4 @@
-//! The members of the cluster as they change, and the history of what happened.
+//! The stream of membership changes, and the cluster's event history.
 
 mod history;
 mod membership;
@@ -14,6 +14,6 @@ routes! {
         headers(&[("Last-Event-ID", "Resume after this event.")]), app_socket();
     /// Streams the event history, oldest first.
     HISTORY: GET "/v1/events/history", Read, (HistoryQuery, ()) -> Lines<HistoryEvent>, site();
-    /// Adds a task's own event to the history.
+    /// Adds a custom event from a task to the history.
     SEND: POST "/v1/events", Task, ((), Json<CustomEvent>) -> Json<RecordedEvent>, dedup();
 }

@@ -1,9 +1,9 @@
-//! Probes and metrics of the control node that answers.
+//! Health probes and metrics of the responding control node.
 
 routes! {
-    /// Succeeds while the node runs.
+    /// Liveness probe: succeeds while the node is running.
     LIVE: GET "/livez", Public, ((), ()) -> Raw, media("text/plain");
-    /// Succeeds while the node can serve requests.
+    /// Readiness probe: succeeds while the node can serve requests.
     READY: GET "/readyz", Public, (ReadyQuery, ()) -> Raw, media("text/plain");
     /// Returns metrics for Prometheus.
     METRICS: GET "/metrics", Metrics, ((), ()) -> Raw, media("application/openmetrics-text");
@@ -12,7 +12,7 @@ routes! {
 requests! {
     /// Options of the readiness probe.
     pub struct ReadyQuery {
-        /// Lists each check as text, unless it is `false` or `0`.
+        /// Lists the result of each check if set to any value other than `false` or `0`.
         pub verbose: Option<String>,
     }
 }

@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 routes! {
     /// Starts a flow.
     START: POST "/v1/apps/{app}/flows/{flow}", Operate, ((), Json<StartFlow>) -> Json<Instance>, status(201), also_status(200);
-    /// Lists the instances, by name.
+    /// Lists the instances, sorted by name.
     LIST: GET "/v1/instances", Read, (InstanceQuery, ()) -> Json<Vec<Instance>>, site(), paged();
-    /// Counts instances by wanted state, app or rollout state.
+    /// Counts instances by desired state, app or rollout state.
     SUMMARY: GET "/v1/summary/instances", Read, (InstanceSummaryQuery, ()) -> Json<Summary>, site();
     /// Shows an instance and its tasks.
     SHOW: GET "/v1/instances/{instance}", Read, (ReadQuery, ()) -> Json<Instance>, site();
@@ -24,7 +24,7 @@ routes! {
     RESUME: POST "/v1/instances/{instance}/resume", Operate, ((), Json<Empty>) -> Json<Instance>;
     /// Starts the tasks that are held back after a restore.
     RELEASE: POST "/v1/instances/{instance}/release", Operate, ((), Json<Empty>) -> Json<Instance>;
-    /// Asks the tasks of a scheduled instance for a run now.
+    /// Triggers an immediate run of a scheduled instance.
     RUN: POST "/v1/instances/{instance}/run", Operate, ((), Json<RunFlow>) -> Json<Instance>;
     /// Stops an instance.
     STOP: POST "/v1/instances/{instance}/stop", Operate, ((), Json<Empty>) -> Json<InstanceStopped>;
@@ -32,116 +32,118 @@ routes! {
     UPGRADE: POST "/v1/instances/{instance}/upgrade", Operate, ((), Json<StartRollout>) -> Json<Instance>;
     /// Changes arguments, count, selector or version in waves.
     ///
-    /// It builds on the target of a running rollout, and otherwise on the current specification.
+    /// The change applies on top of the target of a running rollout, or else on top of the current specification.
     UPDATE: POST "/v1/instances/{instance}/update", Operate, ((), Json<UpdateInstance>) -> Json<Instance>;
-    /// Returns to the specification before the last rollout.
+    /// Rolls back to the specification before the last rollout.
     ROLLBACK: POST "/v1/instances/{instance}/rollback", Operate, ((), Json<StartRollout>) -> Json<Instance>;
 }
 
 requests! {
-    /// Which tasks shall run now.
+    /// Selects the tasks of a scheduled instance to run immediately.
     pub struct RunFlow {
-        /// Only the one on this worker, by name or id.
+        /// Only the task on this worker, by name or id.
         pub node: Option<String>,
     }
 
-    /// How to start a flow.
+    /// Options for starting a flow.
     pub struct StartFlow {
         /// The instance's name; by default `APP-FLOW`, or `APP` for the flow `main`.
         pub instance: Option<String>,
-        /// The app's version; by default the newest.
+        /// The app's version; by default the latest.
         pub version: Option<u32>,
-        /// The arguments. An integer beyond 64 bits is refused rather than rounded.
+        /// The flow's arguments. An integer that exceeds 64 bits is rejected rather than rounded.
         #[serde(default)]
         #[schema(value_type = BTreeMap<String, Value>)]
         pub args: BTreeMap<String, Box<RawValue>>,
-        /// On how many workers; by default `all`.
+        /// How many workers the instance runs on; by default `all`.
         pub on: Option<Placement>,
-        /// On which workers.
+        /// Selects the workers that the instance may run on.
         #[serde(rename = "where")]
         pub selector: Option<String>,
-        /// By default `wait` for an instance on all workers, else `replace`.
+        /// What happens to a task whose worker is lost; by default `wait` for an instance on all workers, and otherwise
+        /// `replace`.
         pub when_lost: Option<WhenLost>,
-        /// The length of its tasks' leases, from 5,000 to 30,000, which is the default. Only with `replace`.
+        /// The duration of the tasks' leases in milliseconds, from 5,000 to 30,000 (the default). Valid only with
+        /// `replace`.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub lease_ms: Option<u64>,
-        /// Starts it paused.
+        /// Whether to start the instance paused.
         #[serde(default)]
         pub paused: bool,
-        /// Only shows the placement.
+        /// Whether to only show the placement, without starting anything.
         #[serde(default)]
         pub dry_run: bool,
-        /// The `name` of the file that applies it.
+        /// The `name` of the `longshore apply` file that manages the instance.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub owner: Option<String>,
     }
 
-    /// A change of an instance. What is unset stays as it is.
+    /// An update of an instance. Unset fields are left unchanged.
     pub struct UpdateInstance {
-        /// The app's version.
+        /// The app version to run.
         pub version: Option<u32>,
         /// Arguments to set.
         #[serde(default)]
         #[schema(value_type = BTreeMap<String, Value>)]
         pub args: BTreeMap<String, Box<RawValue>>,
-        /// Arguments that return to their defaults.
+        /// Arguments to reset to their defaults.
         #[serde(default)]
         pub unset_args: Vec<String>,
-        /// On how many workers. Partitions cannot change.
+        /// How many workers the instance runs on. Partitions cannot be changed.
         pub on: Option<Placement>,
-        /// On which workers; empty for all.
+        /// Selects the workers that the instance may run on; empty for all.
         #[serde(rename = "where")]
         pub selector: Option<String>,
         /// What happens to a task whose worker is lost.
         pub when_lost: Option<WhenLost>,
-        /// The `name` of the file that applies it.
+        /// The `name` of the `longshore apply` file that manages the instance.
         pub owner: Option<String>,
-        /// Refuses the change with `conflict` unless this is the instance's `revision`.
+        /// Rejects the update with `conflict` unless this is the instance's current `revision`.
         pub expected_revision: Option<u64>,
-        /// The options of the waves, without `to`.
+        /// The rollout options. `to` must not be set.
         #[serde(default)]
         pub rollout: StartRollout,
-        /// Only checks the change, and shows the instance as it would be in the first wave.
+        /// Whether to only validate the update and show the instance as it would be in the first wave.
         #[serde(default)]
         pub dry_run: bool,
     }
 
-    /// How to roll out a version. Unset options keep their values if that rollout is already running.
+    /// Options for a rollout. If that rollout is already running, unset options keep their values.
     pub struct StartRollout {
-        /// The version; for an upgrade, by default the newest.
+        /// The target version; for an upgrade, by default the latest.
         pub to: Option<u32>,
-        /// Tasks per wave; by default 10%.
+        /// The number of tasks per wave; by default 10%.
         pub batch: Option<Batch>,
-        /// The rollout stops when more tasks have failed; by default 0.
+        /// The number of failed tasks to tolerate before the rollout stops; by default 0.
         pub max_failures: Option<usize>,
-        /// The time for a task to become ready; by default 2 minutes.
+        /// How long a task may take to become ready, in milliseconds; by default 2 minutes.
         pub deadline_ms: Option<u64>,
-        /// Whether the cluster rolls back after a failure; by default not.
+        /// Whether the cluster rolls back automatically after a failure; by default false.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub auto_rollback: Option<bool>,
     }
 
-    /// Which instances to list.
+    /// Selects the instances to list.
     pub struct InstanceQuery {
         /// Only the instance with this name.
         pub instance: Option<String>,
-        /// Leaves `tasks` empty. `/v1/tasks` has them in pages.
+        /// Whether to leave `tasks` empty. Use `/v1/tasks` to list the tasks in pages.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub brief: bool,
-        /// The most items in the response; by default all.
+        /// The maximum number of items in the response; unlimited by default.
         pub limit: Option<u32>,
-        /// The header `X-Longshore-Next` of the previous page.
+        /// The pagination cursor: the `X-Longshore-Next` header of the previous page.
         pub after: Option<String>,
-        /// How fresh the answer must be.
+        /// The consistency level of the read.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub consistency: Consistency,
     }
 
-    /// How to count instances.
+    /// Options for counting instances.
     pub struct InstanceSummaryQuery {
-        /// `state` (the wanted one; the default), `app` or `upgrade`.
+        /// The field to group by: `state` (the desired state; the default), `app` or `upgrade`.
         pub by: Option<String>,
-        /// How fresh the answer must be.
+        /// The consistency level of the read.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub consistency: Consistency,
     }
@@ -150,188 +152,188 @@ requests! {
 responses! {
     /// A started flow.
     pub struct Instance {
-        /// Its name.
+        /// The instance's name.
         pub instance: String,
-        /// Its app.
+        /// The app's name.
         pub app: String,
-        /// The version that new tasks get.
+        /// The app version that new tasks run.
         pub version: u32,
-        /// Its flow.
+        /// The name of the flow that the instance runs.
         pub flow: String,
-        /// `all`, `one`, a number of workers, or `partitions:…`.
+        /// How many workers the instance runs on: `all`, `one`, a number, or `partitions:…`.
         pub on: String,
-        /// Selects its workers; empty for all.
+        /// Selects the workers that the instance may run on; empty for all.
         #[serde(rename = "where")]
         pub selector: String,
-        /// Its arguments, including defaults.
+        /// The instance's arguments, including defaults.
         pub args: BTreeMap<String, Value>,
         /// What happens to a task whose worker is lost.
         pub when_lost: WhenLost,
-        /// The length of its tasks' leases, if they have any. Releases before 0.3.0 omit this.
+        /// The duration of the tasks' leases in milliseconds, if they have leases. Releases before 0.3.0 omit this.
         pub lease_ms: Option<u64>,
-        /// What happens to unused data. Release 0.1.0 omits this.
+        /// The retention policy for unused data. Release 0.1.0 omits this.
         pub data: Option<DataPolicy>,
         /// The version before the last rollout.
         pub previous_version: Option<u32>,
-        /// Rises with each start and rollout; 0 from releases before 0.3.
+        /// A number that increases with each start and rollout. Releases before 0.3 report 0.
         #[serde(default)]
         pub revision: u64,
-        /// The number of the specification that new tasks get.
+        /// The number of the specification that new tasks run.
         pub specification: Option<u32>,
-        /// The number of the one before.
+        /// The number of the previous specification.
         pub previous_specification: Option<u32>,
-        /// Those in use and the last few others, oldest first.
+        /// The specifications in use and the most recent unused ones, oldest first.
         #[serde(default)]
         pub specifications: Vec<Specification>,
-        /// The `name` of the file that has applied it.
+        /// The `name` of the `longshore apply` file that manages the instance.
         pub owner: Option<String>,
-        /// The last rollout.
+        /// The most recent rollout.
         pub upgrade: Option<Rollout>,
-        /// How many tasks completed on workers that were removed since.
+        /// The number of tasks that completed on workers that have since been removed.
         pub completed: usize,
-        /// How many tasks or partitions have no worker.
+        /// The number of tasks or partitions that have no worker.
         pub pending: usize,
-        /// Why they have no worker, as a message for people.
+        /// A human-readable explanation of why work is pending.
         pub reason: Option<String>,
-        /// Why they have no worker, for programs. Releases before 0.5 do not send it.
+        /// The machine-readable reason why work is pending. Releases before 0.5 omit this.
         pub reason_code: Option<PendingReason>,
-        /// The runtime that its tasks need.
+        /// The runtime that the tasks require.
         pub runtime: Option<String>,
-        /// Matching workers that cannot take a task.
+        /// Workers that match the selector but cannot take a task.
         #[serde(default)]
         pub skipped: Vec<SkippedWorkers>,
-        /// What went wrong with this version before.
+        /// Set if an earlier rollout of this version failed or was rolled back.
         pub version_warning: Option<VersionWarning>,
-        /// The wanted state.
+        /// The desired state.
         pub wanted: InstanceState,
-        /// When it was started, in Unix milliseconds.
+        /// When the instance was started, in Unix milliseconds.
         pub started: u64,
-        /// Its tasks, by worker.
+        /// The instance's tasks, sorted by worker.
         pub tasks: Vec<Task>,
-        /// Set if nothing was started or changed.
+        /// True for a dry run, in which nothing was started or changed.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub dry_run: bool,
     }
 
-    /// An instance that was told to stop.
+    /// The result of stopping an instance.
     pub struct InstanceStopped {
-        /// The instance.
+        /// The instance after the stop request.
         #[serde(flatten)]
         pub instance: Instance,
-        /// Names the workers whose release deletes unused data by a timer.
+        /// A warning that lists the workers whose release deletes unused data on a timer.
         pub data_warning: Option<String>,
     }
 
-    /// What an instance's tasks run, and where. Rollouts go from one to another.
+    /// What an instance's tasks run, and where. A rollout moves the tasks from one specification to another.
     pub struct Specification {
-        /// Its number within the instance.
+        /// The specification's sequence number within the instance.
         pub number: u32,
         /// The app's version.
         pub version: u32,
-        /// The arguments that were given, without defaults.
+        /// The arguments that were set explicitly, without defaults.
         pub args: BTreeMap<String, Value>,
-        /// On how many workers.
+        /// How many workers the instance runs on: `all`, `one`, a number, or `partitions:…`.
         pub on: String,
         /// Selects the workers; empty for all.
         #[serde(rename = "where")]
         pub selector: String,
         /// What happens to a task whose worker is lost.
         pub when_lost: WhenLost,
-        /// Tasks get the secrets as they were at this revision.
+        /// The revision at which the secret values for the tasks are read.
         pub secrets: u64,
     }
 
-    /// A rollout that has failed and is rolled back automatically.
+    /// A failed rollout that is rolled back automatically.
     pub struct FailedRollout {
-        /// Its id.
+        /// The rollout's id.
         pub id: u64,
-        /// Its target version.
+        /// The target version.
         pub to: u32,
-        /// Its target specification.
+        /// The number of the target specification.
         pub specification: u32,
-        /// The wave in which it stopped.
+        /// The wave in which the rollout stopped.
         pub wave: u32,
-        /// The last failure.
+        /// A description of the last failure.
         pub reason: Option<String>,
     }
 
     /// The progress of an upgrade, update or rollback.
     pub struct Rollout {
-        /// Tells it from the instance's other rollouts.
+        /// The rollout's id, which is unique within the instance.
         pub id: u64,
         /// The target version.
         pub to: u32,
         /// The number of the target specification.
         pub specification: Option<u32>,
-        /// Its state.
+        /// Whether the rollout is running, failed or complete.
         pub state: RolloutState,
-        /// The current wave, from 1.
+        /// The current wave, starting at 1.
         pub wave: u32,
-        /// The number of tasks.
+        /// The total number of tasks.
         pub tasks: usize,
-        /// How many have the target and are ready or complete.
+        /// The number of tasks that have the target specification and are ready or complete.
         pub ready: usize,
-        /// How many of those are complete.
+        /// How many of the tasks counted in `ready` are complete.
         #[serde(default)]
         pub complete: usize,
-        /// How many follow when their workers connect.
+        /// The number of tasks that will be updated when their workers reconnect.
         pub away: usize,
-        /// How many have failed.
+        /// The number of failed tasks.
         pub failures: usize,
-        /// The last failure.
+        /// A description of the last failure.
         pub reason: Option<String>,
-        /// Why it makes no progress.
+        /// Why the rollout is not making progress.
         pub waits: Option<String>,
-        /// Set if this is an automatic rollback.
+        /// The rollout being reverted, if this is an automatic rollback.
         pub undoes: Option<FailedRollout>,
     }
 
     /// The workers that an instance skips for one reason.
     pub struct SkippedWorkers {
-        /// The reason.
+        /// Why the workers cannot take a task.
         pub reason: SkipReason,
-        /// How many they are.
+        /// The number of skipped workers.
         pub count: usize,
-        /// The names of the first ten.
+        /// The names of the first ten skipped workers.
         pub nodes: Vec<String>,
     }
 }
 
-/// On how many workers an instance runs.
+/// How many workers an instance runs on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(untagged, expecting = "on: an instance runs on `all`, `one`, a number of workers, or `partitions:N`")]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum Placement {
-    /// On this many.
+    /// A fixed number of workers.
     Count(u32),
     /// `all`, `one`, a number, or `partitions:…`.
     Text(String),
 }
 
 enums! {
-    /// What an operator wants of an instance.
+    /// The desired state of an instance.
     pub enum InstanceState {
-        /// Its tasks run.
+        /// The instance's tasks should run.
         Running,
-        /// Its tasks are suspended.
+        /// The instance's tasks should be suspended.
         Paused,
-        /// It has no tasks.
+        /// The instance should have no tasks.
         Stopped,
     }
 
     /// What happens to a task whose worker is lost.
     pub enum WhenLost {
-        /// It moves when its lease has expired.
+        /// The task moves to another worker after its lease has expired.
         Replace,
-        /// It keeps running there.
+        /// The task stays assigned to the lost worker and may keep running there.
         Wait,
     }
 
     /// The state of a rollout.
     pub enum RolloutState {
-        /// Waves are under way.
+        /// The rollout is in progress.
         Running,
-        /// It has stopped, and an operator must decide.
+        /// The rollout has stopped and needs operator action.
         Failed,
         /// The instance has the new specification.
         Complete,
@@ -355,27 +357,27 @@ enums! {
 
     /// Why a matching worker cannot take a task.
     pub enum SkipReason {
-        /// It lacks the app's runtime.
+        /// The worker lacks the app's runtime.
         NoRuntime,
-        /// It is drained.
+        /// The worker is drained.
         Drained,
-        /// It is on standby.
+        /// The worker is on standby.
         Standby,
-        /// It is offline.
+        /// The worker is not connected.
         NotConnected,
     }
 }
 
 impl Instance {
-    /// Whether its workers share partitions.
+    /// Whether the instance distributes partitions among its workers.
     pub fn is_partitioned(&self) -> bool {
         self.on.starts_with("partitions")
     }
 
-    /// The specification that an update builds on: the target of a running rollout, or else the current one.
+    /// The specification that an update applies to: the target of a running rollout, or else the current one.
     pub fn base_specification(&self) -> Option<&Specification> {
         let running = self.upgrade.as_ref().filter(|rollout| rollout.state == RolloutState::Running);
         let number = running.map_or(self.specification, |rollout| rollout.specification)?;
-        self.specifications.iter().find(|each| each.number == number)
+        self.specifications.iter().find(|spec| spec.number == number)
     }
 }

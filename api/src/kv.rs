@@ -15,7 +15,8 @@ pub const REVISION: &str = "x-longshore-revision";
 pub const CREATED_REVISION: &str = "x-longshore-created-revision";
 /// Header: the key's lease.
 pub const LEASE: &str = "x-longshore-lease";
-/// Header: the answer is the worker's last known one, which the cluster confirmed so many seconds ago.
+/// Header: present if the response comes from the worker's cache. The value is the number of seconds since the cluster
+/// last confirmed it.
 pub const STALE: &str = "x-longshore-stale";
 
 const FENCE: (&str, &str) =
@@ -26,7 +27,7 @@ const METADATA: Headers = &[
     (REVISION, "The revision of the key's last write."),
     (CREATED_REVISION, "The revision that created the key."),
     (LEASE, "The key's lease, if it has one."),
-    (STALE, "With `consistency=cached`, if the answer is the worker's last known one: its age in seconds."),
+    (STALE, "With `consistency=cached`, the age in seconds of a value from the worker's cache."),
 ];
 
 routes! {
@@ -43,23 +44,23 @@ routes! {
 }
 
 requests! {
-    /// Which keys to list.
+    /// Selects the keys to list.
     pub struct KeysQuery {
-        /// Only keys that start with this.
+        /// Only keys with this prefix.
         #[serde(default)]
         pub prefix: String,
-        /// Only keys after this one.
+        /// Only keys that sort after this key.
         pub after: Option<String>,
         /// The maximum number of keys.
         pub limit: Option<u32>,
-        /// How fresh the answer must be.
+        /// The consistency level of the read.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub consistency: Consistency,
     }
 
     /// Options of a write.
     pub struct PutQuery {
-        /// The id of a lease, or a duration such as `30s` for a new one.
+        /// The lease to attach the key to: a lease id, or a duration such as `30s` to grant a new lease.
         pub lease: Option<String>,
     }
 }
@@ -67,7 +68,7 @@ requests! {
 responses! {
     /// A key with its value.
     pub struct Entry {
-        /// The key.
+        /// The key's name.
         pub key: String,
         /// The encoded value.
         pub value: String,
@@ -77,15 +78,15 @@ responses! {
         pub revision: u64,
         /// The revision that created the key.
         pub created_revision: u64,
-        /// The lease whose end deletes the key.
+        /// The id of the attached lease. The key is deleted when the lease expires or is revoked.
         pub lease: Option<u64>,
     }
 
     /// A page of keys.
     pub struct KeyList {
-        /// The keys, sorted.
+        /// The entries, sorted by key.
         pub entries: Vec<Entry>,
-        /// Whether more follow; pass the last key as `after`.
+        /// Whether more keys follow. Pass the last key as `after` to get them.
         pub more: bool,
         /// The store's revision.
         pub revision: u64,
@@ -93,17 +94,17 @@ responses! {
 
     /// The result of a write.
     pub struct KeyWritten {
-        /// The key.
+        /// The key that was written.
         pub key: String,
         /// The revision of the write.
         pub revision: u64,
-        /// Whether the key is new.
+        /// Whether the write created the key.
         pub created: bool,
     }
 
     /// The result of a deletion.
     pub struct KeyDeleted {
-        /// The key.
+        /// The key to which the deletion applied.
         pub key: String,
         /// The store's revision.
         pub revision: u64,
@@ -112,19 +113,19 @@ responses! {
     }
 }
 
-/// How bytes are written in JSON.
+/// How bytes are encoded in a JSON string.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Encoding {
-    /// As text.
+    /// UTF-8 text.
     #[default]
     Utf8,
-    /// As padded base64 (RFC 4648 §4).
+    /// Padded base64 (RFC 4648 §4).
     Base64,
 }
 
 impl Encoding {
-    /// Encodes bytes: as text if they are UTF-8, else as base64.
+    /// Encodes bytes as text if they are valid UTF-8, and otherwise as base64.
     pub fn encode(bytes: Vec<u8>) -> (String, Self) {
         match String::from_utf8(bytes) {
             Ok(text) => (text, Self::Utf8),
@@ -132,7 +133,7 @@ impl Encoding {
         }
     }
 
-    /// The bytes; `None` for malformed base64.
+    /// Decodes `text` to bytes. Returns `None` for malformed base64.
     pub fn decode(self, text: String) -> Option<Vec<u8>> {
         match self {
             Self::Utf8 => Some(text.into_bytes()),

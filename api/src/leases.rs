@@ -1,4 +1,4 @@
-//! Leases: their keys are deleted unless the lease is renewed in time.
+//! Leases. The keys attached to a lease are deleted unless the lease is renewed in time.
 
 use crate::ReadQuery;
 
@@ -9,16 +9,16 @@ routes! {
     GRANT: POST "/v1/leases", Operate, ((), Json<NewLease>) -> Json<LeaseTtl>, status(201), dedup();
     /// Returns a lease with its keys.
     SHOW: GET "/v1/leases/{lease}", Read, (ReadQuery, ()) -> Json<LeaseDetail>;
-    /// Ends a lease and deletes its keys.
+    /// Revokes a lease and deletes its keys.
     REVOKE: DELETE "/v1/leases/{lease}", Operate, ((), ()) -> Json<LeaseRevoked>, dedup();
     /// Renews a lease.
     KEEP: POST "/v1/leases/{lease}/keep", Operate, ((), ()) -> Json<LeaseTtl>;
 }
 
 requests! {
-    /// A lease to grant.
+    /// A request to grant a lease.
     pub struct NewLease {
-        /// Its time to live, in milliseconds.
+        /// The lease's time to live, in milliseconds.
         pub ttl_ms: u64,
     }
 }
@@ -26,39 +26,39 @@ requests! {
 responses! {
     /// A lease that was granted or renewed.
     pub struct LeaseTtl {
-        /// Its id.
+        /// The lease id.
         pub lease: u64,
-        /// Its time to live, in milliseconds.
+        /// The lease's time to live, in milliseconds.
         pub ttl_ms: u64,
     }
 
     /// A lease in a list.
     pub struct Lease {
-        /// Its id.
+        /// The lease id.
         pub lease: u64,
-        /// Its time to live, in milliseconds.
+        /// The lease's time to live, in milliseconds.
         pub ttl_ms: u64,
-        /// How often it was renewed.
+        /// The number of times that the lease was renewed.
         pub renewals: u64,
-        /// The number of its keys.
+        /// The number of attached keys.
         pub keys: usize,
     }
 
     /// A lease with its keys.
     pub struct LeaseDetail {
-        /// Its id.
+        /// The lease id.
         pub lease: u64,
-        /// Its time to live, in milliseconds.
+        /// The lease's time to live, in milliseconds.
         pub ttl_ms: u64,
-        /// How often it was renewed.
+        /// The number of times that the lease was renewed.
         pub renewals: u64,
-        /// Its keys.
+        /// The keys attached to the lease.
         pub keys: Vec<String>,
     }
 
     /// A lease that was revoked.
     pub struct LeaseRevoked {
-        /// Its id.
+        /// The lease id.
         pub lease: u64,
         /// The number of deleted keys.
         pub keys: u32,

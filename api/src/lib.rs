@@ -1,9 +1,11 @@
 //! Types and an async client for the HTTP API of Longshore.
 //!
-//! Each subject's module declares its routes as constants. [`Client::call`] takes one and its path parameters; the server's
-//! router and the [OpenAPI document](openapi) are built from the same constants. `examples/counter.rs` is a complete program.
+//! Each module declares the routes of one resource as constants. [`Client::call`] takes a route and its path
+//! parameters. The server's router and the [OpenAPI document](openapi) are built from the same constants. See
+//! `examples/counter.rs` for a complete example.
 //!
-//! Later releases add fields and variants, so the types are `#[non_exhaustive]`: start a request from `default()` and set its fields.
+//! Later releases add fields and variants, so the types are `#[non_exhaustive]`. Create a request with `default()` and
+//! set its fields.
 
 #![warn(missing_docs)]
 
@@ -50,7 +52,7 @@ pub use common::{Consistency, Empty, ReadQuery, Summary, header};
 pub use error::{Code, Error, ErrorKind, Outcome, Problem, ProblemReason};
 pub use route::{Access, Events, Json, Lines, Raw, Route, Upload};
 
-/// Every route, by subject.
+/// All routes, grouped by module.
 const SUBJECTS: &[&[route::Spec]] = &[
     admissions::ROUTES,
     apps::ROUTES,
@@ -79,12 +81,12 @@ const SUBJECTS: &[&[route::Spec]] = &[
     webhooks::ROUTES,
 ];
 
-/// Every route of the API, the app socket and the worker's socket.
+/// Returns every route of the API, the app socket and the worker's socket.
 pub fn routes() -> impl Iterator<Item = &'static route::Spec> {
     SUBJECTS.iter().copied().flatten()
 }
 
-/// Requests omit default values, because an older server refuses fields that it does not know.
+/// Requests omit default values, because an older server rejects unknown fields.
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

@@ -1,4 +1,4 @@
-//! The output of tasks. Reading it needs no quorum.
+//! Task logs. Reading them requires no quorum.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::{Deserialize, Serialize};
@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 pub const NAME_WIDTH: &str = "x-longshore-name-width";
 
 routes! {
-    /// Streams the output of a task, also of one that has ended.
+    /// Streams the output of a task, even if it has exited.
     ///
     /// The default format is `text`.
     TASK: GET "/v1/tasks/{task}/logs", Read, (LogQuery, ()) -> Lines<LogEntry>, site(), media("application/octet-stream");
@@ -20,13 +20,13 @@ routes! {
 }
 
 requests! {
-    /// Which output to read.
+    /// Selects the output to read.
     pub struct LogQuery {
-        /// Whether to wait for more.
+        /// Whether to wait for new output.
         pub follow: Option<LogFollow>,
         /// Start this many lines before the end.
         pub tail: Option<u64>,
-        /// Only this run, from 1.
+        /// Only the output of this run, starting at 1.
         pub run: Option<u32>,
         /// Only workers that match this selector.
         #[serde(rename = "where")]
@@ -36,22 +36,22 @@ requests! {
     }
 }
 
-/// When the stream ends.
+/// When a log stream ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum LogFollow {
-    /// After the output so far.
+    /// The stream ends after the existing output.
     #[serde(rename = "false", alias = "0")]
     No,
-    /// When the tasks have ended.
+    /// The stream ends when the tasks have exited.
     #[serde(rename = "true", alias = "1", alias = "")]
     ToEnd,
-    /// Never.
+    /// The stream stays open until the client closes it.
     #[serde(rename = "forever")]
     Forever,
 }
 
-/// The format of output.
+/// The format of a log stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
@@ -63,58 +63,58 @@ pub enum LogFormat {
 }
 
 responses! {
-    /// A line of output, or a notice about missing output.
+    /// A line of output, or a notice that output is missing.
     pub struct LogEntry {
-        /// RFC 3339, by the worker's clock.
+        /// When the line was written, as an RFC 3339 timestamp by the worker's clock.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub time: Option<String>,
-        /// The run of the task, from 1.
+        /// The number of the task's run, starting at 1.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub run: Option<u32>,
-        /// `stdout`, `stderr`, or `event` for the start or end of a run.
+        /// The source of the line: `stdout`, `stderr`, or `event` for the start or end of a run.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stream: Option<String>,
         /// The line, with invalid UTF-8 replaced.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub text: Option<String>,
-        /// The exact bytes, if they are not UTF-8.
+        /// The exact bytes in base64, if they are not valid UTF-8.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub text_base64: Option<String>,
-        /// Whether the line has no newline yet.
+        /// Whether the line is incomplete: no newline has been written yet.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub partial: bool,
-        /// `unreachable`, `reachable` or `missed`. A notice has none of the fields above.
+        /// The kind of notice: `unreachable`, `reachable` or `missed`. A notice has none of the fields of a line.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub notice: Option<String>,
         /// Why the worker is unreachable.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub detail: Option<String>,
-        /// How many bytes were rotated away before they were read.
+        /// The number of bytes lost to log rotation before they were read.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub bytes: Option<u64>,
-        /// The task.
+        /// The task's id.
         pub task: String,
-        /// Its worker's id.
+        /// The worker's node id.
         pub node: String,
-        /// Its worker's name.
+        /// The worker's name.
         pub node_name: String,
     }
 }
 
 impl LogEntry {
-    /// The bytes that the task wrote.
+    /// Returns the exact bytes that the task wrote.
     pub fn content(&self) -> Vec<u8> {
         let exact = self.text_base64.as_ref().and_then(|text| BASE64_STANDARD.decode(text).ok());
         exact.unwrap_or_else(|| self.text.clone().unwrap_or_default().into_bytes())
     }
 
-    /// Sets `text` and `text_base64`.
+    /// Sets `text`, and also `text_base64` if the bytes are not valid UTF-8.
     pub fn with_content(self, bytes: &[u8]) -> Self {
         let text_base64 = str::from_utf8(bytes).is_err().then(|| BASE64_STANDARD.encode(bytes));
         Self { text: Some(String::from_utf8_lossy(bytes).into_owned()), text_base64, ..self }
     }
 
-    /// Whether it marks the start or end of a run.
+    /// Whether the entry marks the start or end of a run.
     pub fn is_event(&self) -> bool {
         self.stream.as_deref() == Some("event")
     }

@@ -13,152 +13,157 @@ routes! {
     LIST: GET "/v1/nodes", Read, (NodeQuery, ()) -> Json<Vec<Node>>, site(), paged();
     /// Counts nodes by state, role, version or the value of a label.
     SUMMARY: GET "/v1/summary/nodes", Read, (NodeSummaryQuery, ()) -> Json<Summary>, site();
-    /// Sets the wanted state or labels of all nodes that match a selector.
+    /// Sets the desired state or labels of all nodes that match a selector.
     UPDATE_ALL: PATCH "/v1/nodes", Operate, (NodeSelector, Json<NodeUpdate>) -> Json<Vec<Node>>, site();
-    /// Dials a worker that listens.
+    /// Connects to a worker that listens for incoming connections.
     CONNECT: POST "/v1/nodes/connect", Admin, ((), Json<Connect>) -> Json<Connected>;
-    /// Shows a node, given by name, id or short id.
+    /// Shows a node by name, id or short id.
     SHOW: GET "/v1/nodes/{node}", Read, (ReadQuery, ()) -> Json<Node>, site();
-    /// Sets the wanted state or labels of a node.
+    /// Sets the desired state or labels of a node.
     UPDATE: PATCH "/v1/nodes/{node}", Operate, ((), Json<NodeUpdate>) -> Json<Node>, site();
     /// Removes a disconnected node.
     REMOVE: DELETE "/v1/nodes/{node}", Admin, (RemoveNodeQuery, ()) -> Json<RemovedNode>;
-    /// Upgrades the connection to a session whose streams reach a worker's ports and files.
+    /// Upgrades the connection to a session for port forwarding and file transfers with a worker.
     STREAMS: POST "/v1/nodes/{node}/streams", Admin, ((), ()) -> Raw, site(), status(101),
         headers(&[("Upgrade", "`longshore/1`, with `Connection: upgrade`")]);
     /// Shows the worker that serves this socket.
     WORKER: GET "/v1/worker", Worker, ((), ()) -> Json<LocalWorker>;
     /// Drains the worker that serves this socket.
     DRAIN: POST "/v1/worker/drain", Worker, (DrainQuery, ()) -> Json<DrainProgress>;
-    /// Shows the progress of that drain.
+    /// Shows the progress of the local worker's drain.
     DRAIN_PROGRESS: GET "/v1/worker/drain", Worker, ((), ()) -> Json<DrainProgress>;
 }
 
 requests! {
     /// Selects the nodes to list.
     pub struct NodeQuery {
-        /// A selector, such as `dc=eu && !gpu`.
+        /// Only nodes that match this selector, such as `dc=eu && !gpu`.
         #[serde(rename = "where")]
         pub selector: Option<String>,
         /// Whether to include the load, memory and disk use of connected workers.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub machines: bool,
-        /// How fresh the list must be.
+        /// The consistency level of the read.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub consistency: Consistency,
-        /// The page size.
+        /// The maximum number of items in the response.
         pub limit: Option<u32>,
-        /// `X-Longshore-Next` of the previous page.
+        /// The pagination cursor: the `X-Longshore-Next` header of the previous page.
         pub after: Option<String>,
     }
 
     /// Selects the nodes to count.
     pub struct NodeSummaryQuery {
-        /// A selector.
+        /// Only nodes that match this selector.
         #[serde(rename = "where")]
         pub selector: Option<String>,
-        /// `state` (default), `role`, `version` or `label:NAME`. A missing label counts as `""`, one without a value as `true`.
-        /// `labels` counts the names of labels, so a node counts once for each of its labels.
+        /// The field to group by: `state` (the default), `role`, `version`, `label:NAME` or `labels`. A missing label
+        /// counts as `""`, and a label without a value as `true`. `labels` groups by label name, so a node is counted
+        /// once for each of its labels.
         pub by: Option<String>,
-        /// Whether to count the states within each value.
+        /// Whether to also count the nodes in each state within each group.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub states: bool,
-        /// The most values: those with the most failed or unreachable items, then the largest.
+        /// The maximum number of groups. Those with the most failed or unreachable items are kept first, then the
+        /// largest.
         pub limit: Option<u32>,
-        /// How fresh the counts must be.
+        /// The consistency level of the read.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub consistency: Consistency,
     }
 
     /// Selects the nodes to update.
     pub struct NodeSelector {
-        /// A selector; empty for all nodes.
+        /// Only nodes that match this selector; empty for all nodes.
         #[serde(rename = "where")]
         pub selector: String,
     }
 
-    /// An update of nodes. What is absent stays unchanged.
+    /// An update of one or more nodes. Absent fields are left unchanged.
     pub struct NodeUpdate {
-        /// The wanted state; for workers only.
+        /// The desired state. Applies to workers only.
         pub state: Option<WantedState>,
-        /// How long the tasks of a drained worker may take to stop; by default each one's stop timeout.
+        /// How long the tasks of a drained worker may take to stop, in milliseconds; by default each task's stop
+        /// timeout.
         pub deadline_ms: Option<u64>,
-        /// A string or number sets a label, `true` sets it without a value, and `null` removes it.
+        /// The labels to change. A string or number sets a label, `true` sets it without a value, and `null` removes
+        /// it.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         #[schema(value_type = Object)]
         pub labels: BTreeMap<String, Box<RawValue>>,
     }
 
-    /// The worker to dial.
+    /// A request to connect to a listening worker.
     pub struct Connect {
-        /// Its `longshore://` URI.
+        /// The worker's `longshore://` URI.
         pub uri: String,
     }
 
-    /// Options of a removal.
+    /// Options for removing a node.
     pub struct RemoveNodeQuery {
-        /// Whether to remove a worker that has pinned data, or whose tasks without a lease may still run.
+        /// Whether to remove a worker even if it has pinned data, or tasks without a lease that may still be running.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub force: bool,
     }
 
-    /// Options of a drain.
+    /// Options for draining a worker.
     pub struct DrainQuery {
-        /// How long tasks may take to stop; by default each one's stop timeout.
+        /// How long tasks may take to stop, in milliseconds; by default each task's stop timeout.
         pub deadline_ms: Option<u64>,
     }
 }
 
 responses! {
-    /// A worker that was dialled.
+    /// The worker that the control node connected to.
     pub struct Connected {
-        /// Its id.
+        /// The worker's node id.
         pub node: String,
-        /// Its IP address and port.
+        /// The worker's IP address and port.
         pub address: Option<String>,
         /// The session's transport.
         pub transport: String,
-        /// Its release.
+        /// The Longshore release that the worker runs.
         pub version: String,
     }
 
-    /// A removed node.
+    /// The result of removing a node.
     pub struct RemovedNode {
-        /// Its id.
+        /// The id of the removed node.
         pub id: String,
-        /// Its name.
+        /// The name of the removed node.
         pub name: String,
         /// Always true.
         pub removed: bool,
-        /// Tasks that may run until the machine is off or reconnects.
+        /// Tasks that may keep running until the machine shuts down or reconnects.
         pub may_still_run: Vec<String>,
     }
 
-    /// A worker's view of itself.
+    /// The local worker's status, as reported by the worker itself.
     pub struct LocalWorker {
-        /// Its id.
+        /// The worker's node id.
         pub id: String,
-        /// Its name.
+        /// The worker's name.
         pub name: String,
-        /// Its state.
+        /// The worker's current state.
         pub state: NodeState,
-        /// Whether it has a session with a control node.
+        /// Whether the worker has a session with a control node.
         pub connected: bool,
-        /// The tasks that have not ended.
+        /// The tasks that have not exited.
         pub tasks: Vec<String>,
     }
 
-    /// A worker that drains itself.
+    /// The progress of a drain that was requested on the worker's own socket.
     pub struct DrainProgress {
-        /// The worker.
+        /// The worker's status.
         #[serde(flatten)]
         pub worker: LocalWorker,
-        /// Whether the cluster has recorded the end of all its tasks; null if a release is too old to tell.
+        /// Whether the cluster has recorded that all of the worker's tasks have exited; `null` if a node's release is
+        /// too old to report this.
         pub committed: Option<bool>,
-        /// Instances that lack a worker without this one. Release 0.1.0 omits it.
+        /// The instances that are short of a worker because of the drain. Release 0.1.0 omits this.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stranded: Option<Vec<Stranded>>,
-        /// The longest `stop.timeout` that a task has set since the worker started.
+        /// The longest `stop.timeout` of any task since the worker started, in milliseconds.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stop_timeout_ms: Option<u64>,
     }

@@ -17,12 +17,12 @@ routes! {
     DOCUMENT: GET "/v1/openapi.json", Read, ((), ()) -> Raw, site(), media("application/json"), app_socket();
 }
 
-const DESCRIPTION: &str = "Tags say who serves an operation: a control node (`control`), a task's socket (`app-socket`) or the \
-    worker's own socket (`worker-socket`). Unix sockets need no token. A token with a selector may call only operations with \
-    the tag `site`. The schema of a stream describes one line, or the data of \
-    one event. Later releases add fields and enum values.";
+const DESCRIPTION: &str = "Tags show where an operation is served: on a control node (`control`), a task's socket \
+    (`app-socket`) or the worker's own socket (`worker-socket`). Unix sockets need no token. A token with a selector may \
+    call only operations with the tag `site`. The schema of a stream describes one line, or the data of one event. \
+    Later releases add fields and enum values.";
 
-/// The document as JSON.
+/// Returns the OpenAPI document as JSON.
 pub fn document() -> &'static str {
     static JSON: LazyLock<String> = LazyLock::new(|| build(&mut Schemas::new()));
     &JSON
@@ -110,18 +110,18 @@ fn parameters(spec: &Spec, schemas: &mut Schemas) -> Vec<Parameter> {
         all.push(header(
             header::REQUEST_ID,
             Some("^[0-7][0-9A-HJKMNP-TV-Z]{25}$"),
-            "A random ULID. A repeat gets the first answer.",
+            "A random ULID. A retry with the same id receives the original response.",
         ));
         all.push(header(
             header::SINCE,
             Some("^[0-9]+$"),
-            "With the id: an X-Longshore-Index from before the first attempt.",
+            "Sent with the request id: an X-Longshore-Index value from before the first attempt.",
         ));
     }
     all.into_iter().map(ParameterBuilder::build).collect()
 }
 
-/// A query has no `null`: an unset option is left out.
+/// Removes `null` from the schema of a query parameter, because an unset parameter is omitted.
 fn not_null(mut schema: RefOr<Schema>) -> RefOr<Schema> {
     use utoipa::openapi::schema::SchemaType;
     match &mut schema {

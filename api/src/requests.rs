@@ -1,6 +1,6 @@
-//! Requests to workers: to apps, to the built-in services `echo` and `node`, and `exec`.
+//! Requests to workers: to apps, to the built-in handlers `echo` and `node`, and `exec`.
 //!
-//! Routes that address many workers stream a line of JSON for each result. Closing the connection cancels the work.
+//! Routes that target many workers stream one line of JSON per result. Closing the connection cancels the work.
 
 mod exec;
 mod fan_out;
@@ -21,55 +21,55 @@ routes! {
     SEND_ONE: POST "/v1/nodes/{node}/request", Operate, ((), Json<NodeRequest>) -> Json<RequestResult>, site();
     /// Sends a request to many workers.
     SEND: POST "/v1/requests", Operate, ((), Json<FleetRequest>) -> Lines<RequestResult>, site(), reply_headers(FAN_OUT_HEADERS);
-    /// Asks a worker for the outcome of a request whose reply was lost.
+    /// Queries a worker for the outcome of a request whose reply was lost.
     OUTCOME: GET "/v1/nodes/{node}/requests/{id}", Read, (OutcomeQuery, ()) -> Json<RequestOutcome>, site();
-    /// Runs a program on workers.
+    /// Runs a command on workers.
     EXEC: POST "/v1/exec", Admin, ((), Json<Exec>) -> Lines<ExecLine>, site(), reply_headers(FAN_OUT_HEADERS);
 }
 
 requests! {
     /// A request to one worker.
     pub struct NodeRequest {
-        /// `echo`, `node`, `APP` or `APP/NAME`.
+        /// The handler of the request: `echo`, `node`, `APP` or `APP/NAME`.
         pub class: String,
-        /// A string is passed on as text, anything else as JSON.
+        /// The request body. A string is forwarded as text, and any other value as JSON.
         #[schema(value_type = Option<Value>)]
         pub body: Option<Box<RawValue>>,
-        /// How long the worker may take.
+        /// The timeout for the worker's reply.
         pub timeout_ms: Option<Timeout>,
-        /// A ULID, for retries and for asking about the outcome later.
+        /// The request id, a ULID. It deduplicates retries and is used to query the outcome later.
         pub id: Option<String>,
     }
 
     /// A request to many workers.
     pub struct FleetRequest {
-        /// A selector; empty for all workers. Excludes `nodes`.
+        /// Selects the workers; empty for all. Mutually exclusive with `nodes`.
         #[serde(rename = "where")]
         pub selector: Option<String>,
-        /// Names, ids or short ids of workers.
+        /// The names, ids or short ids of the target workers.
         #[serde(default)]
         pub nodes: Vec<String>,
-        /// How many workers at a time.
+        /// How many workers to process concurrently.
         pub batch: Option<Batch>,
-        /// How long each worker may take.
+        /// The timeout for each worker.
         #[serde(alias = "timeout_ms")]
         pub timeout: Option<Timeout>,
-        /// `echo`, `node` or an app.
+        /// The handler of the request: `echo`, `node` or the name of an app.
         pub app: String,
-        /// Which of the app's requests; `main` by default.
+        /// The name of the app's request; `main` by default.
         pub name: Option<String>,
-        /// The task that must answer. It selects the worker if nothing else does.
+        /// The task that must handle the request. If no workers are selected, the request goes to this task's worker.
         pub task: Option<String>,
-        /// A string is passed on as text, anything else as JSON.
+        /// The request body. A string is forwarded as text, and any other value as JSON.
         #[schema(value_type = Option<Value>)]
         pub body: Option<Box<RawValue>>,
-        /// Binary data in place of `body`.
+        /// A binary request body in base64, instead of `body`.
         pub body_base64: Option<String>,
     }
 
-    /// Identifies the worker's process that got a request.
+    /// Identifies the worker process that a request was sent to.
     pub struct OutcomeQuery {
-        /// Its boot id. Without it, a request that never arrived is `unknown`.
+        /// The worker's boot id. Without it, a request that never arrived is reported as `unknown`.
         pub boot: Option<String>,
     }
 }
@@ -79,76 +79,80 @@ responses! {
     pub struct RequestResult {
         /// The worker's id.
         pub node: String,
-        /// Its name.
+        /// The worker's name.
         pub node_name: Option<String>,
-        /// What was asked: `APP` or `APP/NAME`.
+        /// The handler that the request was sent to: `APP` or `APP/NAME`.
         pub class: String,
-        /// The request's id. Release 0.1.0 omits it.
+        /// The request id. Release 0.1.0 omits this.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub id: Option<String>,
-        /// Whether the request was carried out.
+        /// Whether the request took effect.
         pub outcome: Option<Outcome>,
-        /// Why it failed.
+        /// The error, if the request failed.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub error: Option<NodeError>,
-        /// The reply: JSON unchanged, other text as a string.
+        /// The reply. JSON is embedded unchanged, and other text as a string.
         #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
         #[schema(value_type = Option<Value>)]
         pub reply: Option<Box<RawValue>>,
-        /// A reply that is not UTF-8.
+        /// The reply in base64, if it is not valid UTF-8.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub reply_base64: Option<String>,
     }
 
-    /// What a worker remembers of a request.
+    /// The outcome that a worker has recorded for a request.
     pub struct RequestOutcome {
         /// The worker's id.
         pub node: String,
-        /// Its name.
+        /// The worker's name.
         pub node_name: String,
         /// The request's id.
         pub id: String,
-        /// What became of it.
+        /// Whether the request is still running or took effect.
         pub outcome: RequestState,
-        /// Why it failed.
+        /// The error, if the request failed.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub error: Option<NodeError>,
-        /// The reply: JSON unchanged, other text as a string.
+        /// The reply. JSON is embedded unchanged, and other text as a string.
         #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
         #[schema(value_type = Option<Value>)]
         pub reply: Option<Box<RawValue>>,
-        /// A reply that is not UTF-8.
+        /// The reply in base64, if it is not valid UTF-8.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub reply_base64: Option<String>,
     }
 }
 
-/// What became of a request.
+/// The state of a request on a worker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 #[serde(rename_all = "snake_case")]
 pub enum RequestState {
-    /// The worker is still working on it.
+    /// The worker is still processing the request.
     Running,
-    /// It was carried out.
+    /// The request took effect.
     Done,
-    /// It was not carried out, and will not be.
+    /// The request did not take effect, and never will.
     NotDone,
-    /// It may have been carried out.
+    /// The request may have taken effect.
     #[default]
     #[serde(other)]
     Unknown,
 }
 
 impl RequestResult {
-    /// The fields that all routes for many workers share.
+    /// Returns the fields that are common to all fan-out routes.
     pub fn result(&self) -> NodeResult {
-        let (node, node_name) = (self.node.clone(), self.node_name.clone());
-        NodeResult { node, node_name, outcome: self.outcome, error: self.error.clone() }
+        NodeResult {
+            node: self.node.clone(),
+            node_name: self.node_name.clone(),
+            outcome: self.outcome,
+            error: self.error.clone(),
+        }
     }
 }
 
-/// Tells the reply `null` from no reply.
+/// Distinguishes the reply `null` from an absent reply.
 fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Box<RawValue>>, D::Error> {
     Deserialize::deserialize(deserializer).map(Some)
 }

@@ -1,11 +1,12 @@
-//! How a route is declared. Client, server and OpenAPI document all read the same declaration.
+//! Route declarations, which the client, the server and the OpenAPI document all share.
 
 use http::Method;
 use std::marker::PhantomData;
 use utoipa::ToSchema;
 use utoipa::openapi::{Array, Ref, RefOr, Schema};
 
-/// Declares a module's routes: `NAME: METHOD "path", access, (query, body) -> response, options…;`. The options are methods of `Spec`.
+/// Declares a module's routes: `NAME: METHOD "path", access, (query, body) -> response, options…;`. The options are
+/// methods of `Spec`.
 macro_rules! routes {
     ($(
         $(#[doc = $doc:literal])+
@@ -40,7 +41,7 @@ macro_rules! responses {
     )*};
 }
 
-/// Declares queries and request bodies. They refuse unknown fields, so that a misspelled option is never ignored.
+/// Declares queries and request bodies. They reject unknown fields, so that a misspelled option is never ignored.
 macro_rules! requests {
     ($($item:item)*) => { responses! { $(#[serde(deny_unknown_fields)] $item)* } };
 }
@@ -59,7 +60,7 @@ pub(crate) mod format {
     /// A stream of server-sent events with JSON data.
     #[derive(Debug)]
     pub struct Events<T>(PhantomData<fn() -> T>);
-    /// A body of bytes.
+    /// A body of raw bytes.
     #[derive(Debug)]
     pub struct Raw;
     /// A request body that is streamed, because it may not fit in memory.
@@ -76,7 +77,7 @@ impl<const N: usize, Q, B, R> Route<N, Q, B, R> {
         Self(spec, PhantomData)
     }
 
-    /// The declaration.
+    /// Returns the route's declaration.
     pub const fn spec(&self) -> &'static Spec {
         self.0
     }
@@ -104,17 +105,17 @@ pub enum Access {
     Admin,
     /// A task, on its app socket.
     Task,
-    /// The worker's user, on the worker's own socket.
+    /// The Unix user that runs the worker, on the worker's own socket.
     Worker,
     /// A token with at least the scope `metrics`.
     Metrics,
 }
 
-/// Names of headers, with their descriptions.
+/// Header names with their descriptions.
 pub(crate) type Headers = &'static [(&'static str, &'static str)];
-/// The named schemas of a document.
+/// The named schemas of an OpenAPI document.
 pub(crate) type Schemas = Vec<(String, RefOr<Schema>)>;
-/// Returns a type's schema, and adds those that it refers to.
+/// Returns a type's schema, and registers the schemas that it refers to.
 pub(crate) type Describe = fn(&mut Schemas) -> RefOr<Schema>;
 /// The media type of a body, and its schema if it holds JSON.
 pub(crate) type Content = Option<(&'static str, Option<Describe>)>;
@@ -122,19 +123,19 @@ pub(crate) type Content = Option<(&'static str, Option<Describe>)>;
 /// The declaration of a route, without its types.
 #[derive(Debug, Clone, Copy)]
 pub struct Spec {
-    /// The method.
+    /// The HTTP method.
     pub method: &'static Method,
-    /// The path. `{name}` matches one segment, and `{*name}` all that remain.
+    /// The path pattern. `{name}` matches one segment, and `{*name}` matches all remaining segments.
     pub path: &'static str,
-    /// Who may call it.
+    /// Who may call the route.
     pub access: Access,
-    /// The usual status of a success.
+    /// The usual HTTP status of a successful response.
     pub status: u16,
-    /// Whether the app socket serves it.
+    /// Whether the route is served on the app socket.
     pub app_socket: bool,
-    /// Whether it serves tokens that are limited to some nodes. All other routes refuse them.
+    /// Whether the route accepts tokens that are restricted by a selector. All other routes reject them.
     pub site: bool,
-    /// Whether the request id is committed atomically with the write. The client retries such writes by itself.
+    /// Whether the request id is committed atomically with the write. The client retries such writes automatically.
     pub dedup: bool,
     pub(crate) name: &'static str,
     pub(crate) doc: &'static str,
@@ -149,11 +150,11 @@ pub struct Spec {
 }
 
 impl Spec {
-    /// Whether a repeat with the same request id gets the first answer.
+    /// Whether a retry with the same request id receives the original response.
     pub fn takes_request_id(&self) -> bool {
-        // An upgraded connection has no answer to store, and a node that has left cannot store one.
+        // An upgraded connection has no response to store, and a node that has left the cluster cannot store one.
         let is_storable = self.status != 101 && self.path != "/v1/cluster/leave";
-        // Callers that may not write must not fill the log with claims.
+        // Callers without write permission must not be able to fill the log by claiming request ids.
         let is_storable = is_storable && !matches!(self.access, Access::Public | Access::Read);
         self.dedup || (!self.method.is_safe() && is_storable && !matches!(self.access, Access::Task | Access::Worker))
     }
@@ -193,12 +194,12 @@ impl Spec {
         Self { also_status: Some(status), ..self }
     }
 
-    /// Another media type of the response.
+    /// Adds an alternative media type for the response.
     pub(crate) const fn media(self, media: &'static str) -> Self {
         Self { media: Some(media), ..self }
     }
 
-    /// Another media type of the request.
+    /// Adds an alternative media type for the request.
     pub(crate) const fn accepts(self, media: &'static str) -> Self {
         Self { accepts: Some(media), ..self }
     }
@@ -215,12 +216,12 @@ impl Spec {
         Self { app_socket: true, ..self }
     }
 
-    /// The handler must see and change only what its caller's `Site` reaches.
+    /// Accepts site tokens. The handler must read and change only what the caller's `Site` covers.
     pub(crate) const fn site(self) -> Self {
         Self { site: true, ..self }
     }
 
-    /// The handler must pass the request id into its proposal.
+    /// Marks the write as deduplicated. The handler must include the request id in its proposal.
     pub(crate) const fn dedup(self) -> Self {
         Self { dedup: true, ..self }
     }
@@ -268,7 +269,8 @@ pub(crate) fn named<T: ToSchema>(schemas: &mut Schemas) -> RefOr<Schema> {
     register(std::any::type_name::<T>(), schema, schemas)
 }
 
-/// Stores a schema under its type's name and returns a reference. For a `Vec` or an `Option`, the item is stored.
+/// Registers a schema under its type's name and returns a reference to it. For a `Vec` or an `Option`, the item type is
+/// registered.
 fn register(type_name: &str, schema: RefOr<Schema>, schemas: &mut Schemas) -> RefOr<Schema> {
     use utoipa::openapi::schema::ArrayItems::RefOrSchema;
     if let RefOr::T(Schema::Array(Array { items: RefOrSchema(item), .. })) = schema {

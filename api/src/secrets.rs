@@ -1,37 +1,38 @@
-//! Secrets of apps. They are write-only: no route returns a value.
+//! App secrets. They are write-only: no route returns a value.
 
 use crate::Consistency;
 
 routes! {
     /// Lists the secrets, without their values.
     LIST: GET "/v1/secrets", Read, (SecretsQuery, ()) -> Json<Vec<Secret>>, paged();
-    /// Stores a value, which is UTF-8 text of at most 64 KiB, and rolls it out to the tasks that declare the secret.
+    /// Stores a value (UTF-8 text, at most 64 KiB) and rolls it out to the tasks that declare the secret.
     PUT: PUT "/v1/secrets/{app}/{secret}", Operate, (SecretScope, Raw) -> Json<SecretStored>;
-    /// Removes a value. Refused while a task has no other value to fall back on.
+    /// Removes a value. Fails if a task needs it and has no other value to fall back on.
     REMOVE: DELETE "/v1/secrets/{app}/{secret}", Operate, (SecretScope, ()) -> Json<SecretRemoved>;
-    /// Returns the key that seals secrets and webhooks, for a backup.
+    /// Returns the key that encrypts secrets and webhooks, for backup.
     SAVE_KEY: GET "/v1/secrets/key", Admin, ((), ()) -> Raw, media("text/plain");
-    /// Gives a saved key back to a restored cluster.
+    /// Loads a saved encryption key into a restored cluster.
     LOAD_KEY: PUT "/v1/secrets/key", Admin, ((), Raw) -> Json<SecretKeyLoaded>;
 }
 
 requests! {
-    /// Which secrets to list.
+    /// Selects the secrets to list.
     pub struct SecretsQuery {
-        /// Only those of this app.
+        /// Only the secrets of this app.
         pub app: Option<String>,
-        /// The size of a page.
+        /// The maximum number of items in the response.
         pub limit: Option<u32>,
-        /// `X-Longshore-Next` of the previous page.
+        /// The pagination cursor: the `X-Longshore-Next` header of the previous page.
         pub after: Option<String>,
-        /// How fresh the answer must be.
+        /// The consistency level of the read.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub consistency: Consistency,
     }
 
-    /// The workers that a value is for.
+    /// The workers that a secret value applies to.
     pub struct SecretScope {
-        /// Only workers on which the cluster has set matching labels. By default the whole app.
+        /// Only workers whose cluster-assigned labels match this selector. By default the value applies to the whole
+        /// app.
         #[serde(rename = "where")]
         pub selector: Option<String>,
     }
@@ -40,54 +41,55 @@ requests! {
 responses! {
     /// One value of a secret.
     pub struct Secret {
-        /// The app.
+        /// The name of the app that the secret belongs to.
         pub app: String,
-        /// The name that flows declare.
+        /// The secret's name, as declared by flows.
         pub name: String,
-        /// The workers that it is for; none for the whole app.
+        /// Selects the workers that the value applies to; `null` for the whole app.
         #[serde(rename = "where")]
         pub selector: Option<String>,
-        /// Rises with each new value.
+        /// A number that increases with each new value.
         pub version: u64,
-        /// When it was put, in Unix milliseconds.
+        /// When the value was stored, in Unix milliseconds.
         pub updated: u64,
-        /// Whether this control node lacks its key, as after a restore. Load the key, or put the value again.
+        /// Whether this control node lacks the value's encryption key, for example after a restore. Load the key, or
+        /// store the value again.
         pub key_missing: bool,
     }
 
-    /// A stored value.
+    /// The result of storing a secret value.
     pub struct SecretStored {
-        /// What the list shows.
+        /// The fields that also appear in the list of secrets.
         #[serde(flatten)]
         pub secret: Secret,
-        /// False if it had this value already.
+        /// False if the secret already had this value.
         pub changed: bool,
-        /// How many workers its selector matches; none for the whole app.
+        /// The number of workers that the selector matches; `null` if the value applies to the whole app.
         pub workers: Option<u64>,
-        /// The instances that declare it and are being rolled out.
+        /// The instances that declare the secret and are being rolled out.
         pub rollouts: Vec<String>,
-        /// Whether it is the first secret under the cluster's key, which should be backed up now.
+        /// Whether this is the first secret encrypted with the cluster's key. If so, back up the key now.
         pub new_key: bool,
     }
 
-    /// A removed value.
+    /// The result of removing a secret value.
     pub struct SecretRemoved {
-        /// The app.
+        /// The name of the app that the secret belongs to.
         pub app: String,
-        /// The secret.
+        /// The secret's name.
         pub name: String,
-        /// The workers that it was for.
+        /// The selector of the workers that the value applied to.
         #[serde(rename = "where")]
         pub selector: Option<String>,
         /// Always true.
         pub removed: bool,
     }
 
-    /// A key that a majority of the control nodes has stored.
+    /// Confirms that a majority of the control nodes has stored the encryption key.
     pub struct SecretKeyLoaded {
         /// Always true.
         pub loaded: bool,
-        /// How many values still lack their key.
+        /// The number of values whose encryption key is still missing.
         pub key_missing: u64,
     }
 }

@@ -1,4 +1,4 @@
-//! Backups. A snapshot holds every value and verifier, so only admins may read it.
+//! Backups. A snapshot contains every value and verifier, so only admins may read it.
 
 routes! {
     /// Downloads the whole state as one file.
@@ -10,17 +10,17 @@ routes! {
 responses! {
     /// The scheduled backups of one control node.
     pub struct SnapshotSchedule {
-        /// Where they are saved.
+        /// The directory in which snapshots are saved.
         pub folder: String,
-        /// The interval.
+        /// The interval between snapshots, in milliseconds.
         pub every_ms: u64,
-        /// How many are kept.
+        /// The number of snapshots to retain.
         pub keep: usize,
-        /// The newest one.
+        /// The file of the latest snapshot.
         pub file: Option<String>,
-        /// When it was taken, in Unix milliseconds.
+        /// When the latest snapshot was taken, in Unix milliseconds.
         pub taken_ms: Option<u64>,
-        /// Its age.
+        /// The age of the latest snapshot, in milliseconds.
         pub age_ms: Option<u64>,
         /// Why the last attempt failed or is incomplete.
         pub failure: Option<String>,

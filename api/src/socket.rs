@@ -1,62 +1,64 @@
-//! Routes that only the app socket has. A task finds its socket in `$LONGSHORE_SOCKET`.
+//! Routes that are served only on the app socket. A task finds its socket in `$LONGSHORE_SOCKET`.
 
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// Header, `P` or `P:FENCE`: the write counts only while the task holds this partition.
+/// Header with the value `P` or `P:FENCE`: the write succeeds only while the task holds partition `P`.
 pub const PARTITION: &str = "x-longshore-partition";
 
 routes! {
     /// Describes the calling task.
     SELF: GET "/v1/self", Task, ((), ()) -> Json<TaskIdentity>;
-    /// Follows the worker's state.
+    /// Streams changes of the worker's state.
     STATUS: GET "/v1/status", Task, ((), ()) -> Events<StatusEvent>;
     /// Reports that the task is ready.
     READY: POST "/v1/ready", Task, ((), ()) -> Raw, status(204);
-    /// Tells how long the task has until SIGKILL.
+    /// Returns the time left until the task receives SIGKILL.
     DEADLINE: GET "/v1/deadline", Task, ((), ()) -> Json<KillDeadline>;
-    /// Reports the events that this run of the task has lost. They show in its state.
+    /// Reports how many events this run of the task has lost. The counts appear in the task's status.
     LOSSES: PUT "/v1/losses", Task, ((), Json<Losses>) -> Raw, status(204);
-    /// Follows the task's partitions.
+    /// Streams changes of the task's partitions.
     PARTITIONS: GET "/v1/partitions", Task, ((), ()) -> Events<PartitionsEvent>;
     /// Releases a partition.
     RELEASE: DELETE "/v1/partitions/{number}", Task, ((), ()) -> Raw, status(204);
-    /// Takes the next request to the app.
+    /// Waits for the next request to the app.
     ///
     /// The status is 204 (`None` in Rust) if none arrives within 30 s.
     NEXT_REQUEST: GET "/v1/requests", Task, ((), ()) -> Json<Option<IncomingRequest>>, also_status(204);
-    /// Answers a request.
+    /// Replies to a request.
     REPLY: POST "/v1/requests/{id}/reply", Task, (ReplyQuery, Raw) -> Raw, status(204);
 }
 
 requests! {
-    /// Totals since the process started.
+    /// Counts of lost events since the task's process started.
     #[derive(Copy, PartialEq, Eq)]
     pub struct Losses {
-        /// Events that were not delivered. A task that has dropped any ends as `failed`, never as `complete`.
+        /// The number of events that were not delivered. A task that has dropped any ends as `failed`, never as
+        /// `complete`.
         #[serde(default)]
         pub dropped: u64,
-        /// Events that could not be decoded or processed.
+        /// The number of events that could not be decoded or processed.
         #[serde(default)]
         pub invalid: u64,
     }
 
     /// Options of a reply.
     pub struct ReplyQuery {
-        /// The request failed, and the body says why.
+        /// Whether the request failed. If so, the body is the error message.
         #[serde(default)]
         pub failed: bool,
     }
 }
 
 responses! {
-    /// The end of a stop or of the lease, whichever comes first. A renewed lease moves it.
+    /// When the task will be killed: at the stop deadline or the lease expiry, whichever comes first. Renewing the
+    /// lease postpones the expiry.
     pub struct KillDeadline {
-        /// Milliseconds from now; `null` if there is neither.
+        /// The time left in milliseconds; `null` if the task is not being stopped and has no lease.
         pub kill_in_ms: Option<u64>,
     }
 
-    /// A task and its worker.
+    /// The identity of a task and its worker.
     pub struct TaskIdentity {
         /// The worker's name.
         pub node: String,
@@ -64,13 +66,13 @@ responses! {
         pub node_id: String,
         /// The worker's short id.
         pub short_id: Option<u32>,
-        /// The app.
+        /// The app's name.
         pub app: String,
         /// The app's version.
         pub version: u32,
-        /// The flow.
+        /// The name of the flow that the task runs.
         pub flow: String,
-        /// The instance.
+        /// The name of the task's instance.
         pub instance: String,
         /// The task's id.
         pub task: String,
@@ -81,41 +83,41 @@ responses! {
         /// The task's partitions, with their fencing numbers.
         #[schema(value_type = BTreeMap<String, u64>)]
         pub partitions: BTreeMap<u32, u64>,
-        /// The topic of `--on partitions:TOPIC`.
+        /// The topic's name, if the instance was started with `--on partitions:TOPIC`.
         pub topic: Option<String>,
         /// Whether the worker is connected to the cluster.
         pub connected: bool,
-        /// The worker's labels as last known, such as `gpu, site=berlin`.
+        /// The worker's last known labels, such as `gpu, site=berlin`.
         #[serde(default)]
         pub labels: String,
     }
 
-    /// The event `status`.
+    /// The data of a `status` event.
     pub struct StatusEvent {
         /// The worker's state. `stopping` means that the task will be stopped.
         pub state: String,
     }
 
-    /// The event `partitions`.
+    /// The data of a `partitions` event.
     #[derive(PartialEq, Eq)]
     pub struct PartitionsEvent {
-        /// The partitions that the task keeps, with their fencing numbers.
+        /// The partitions that the task holds and may keep, with their fencing numbers.
         #[schema(value_type = BTreeMap<String, u64>)]
         pub partitions: BTreeMap<u32, u64>,
-        /// The partitions that it must release.
+        /// The partitions that the task must release.
         pub release: Vec<u32>,
     }
 
-    /// A request that the task must answer.
+    /// A request that the task must reply to.
     pub struct IncomingRequest {
-        /// The id for the reply.
+        /// The request id to use in the reply.
         pub id: String,
         /// The request's name.
         pub name: String,
-        /// The body, if it is UTF-8.
+        /// The body, if it is valid UTF-8.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub body: Option<String>,
-        /// Any other body.
+        /// The body in base64, if it is not valid UTF-8.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub body_base64: Option<String>,
     }

@@ -1,11 +1,11 @@
-//! Tasks: the copies of an instance on workers.
+//! Tasks. A task is one copy of an instance on one worker.
 
 use crate::nodes::NodeState;
 use crate::{Consistency, ReadQuery, Summary};
 use serde::{Deserialize, Serialize};
 
 routes! {
-    /// Lists tasks, by instance and worker.
+    /// Lists tasks, sorted by instance and worker.
     LIST: GET "/v1/tasks", Read, (TaskQuery, ()) -> Json<Vec<Task>>, site(), paged();
     /// Counts tasks by state, instance, worker or version.
     SUMMARY: GET "/v1/summary/tasks", Read, (TaskSummaryQuery, ()) -> Json<Summary>, site();
@@ -18,199 +18,202 @@ routes! {
 }
 
 requests! {
-    /// Which tasks to list.
+    /// Selects the tasks to list.
     pub struct TaskQuery {
-        /// Only those of this instance.
+        /// Only the tasks of this instance.
         pub instance: Option<String>,
-        /// Only those on this worker, by name or id.
+        /// Only tasks on this worker, by name or id.
         pub node: Option<String>,
-        /// Only those on workers that match this selector.
+        /// Only tasks on workers that match this selector.
         #[serde(rename = "where")]
         pub selector: Option<String>,
-        /// Only those in one of these states, separated by commas.
+        /// Only tasks in one of these comma-separated states.
         pub state: Option<String>,
-        /// Only those whose health check fails.
+        /// Only tasks whose health check is failing.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub unhealthy: bool,
-        /// The most items in the response; by default all.
+        /// The maximum number of items in the response; unlimited by default.
         pub limit: Option<u32>,
-        /// The header `X-Longshore-Next` of the previous page.
+        /// The pagination cursor: the `X-Longshore-Next` header of the previous page.
         pub after: Option<String>,
-        /// How fresh the answer must be.
+        /// The consistency level of the read.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub consistency: Consistency,
     }
 
-    /// Which tasks to count.
+    /// Selects the tasks to count.
     pub struct TaskSummaryQuery {
-        /// Only those of this instance.
+        /// Only the tasks of this instance.
         pub instance: Option<String>,
-        /// Only those on this worker, by name or id.
+        /// Only tasks on this worker, by name or id.
         pub node: Option<String>,
-        /// Only those on workers that match this selector.
+        /// Only tasks on workers that match this selector.
         #[serde(rename = "where")]
         pub selector: Option<String>,
-        /// Only those in one of these states, separated by commas.
+        /// Only tasks in one of these comma-separated states.
         pub state: Option<String>,
-        /// Only those whose health check fails.
+        /// Only tasks whose health check is failing.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub unhealthy: bool,
-        /// `state` (the default), `instance`, `node` or `version`.
+        /// The field to group by: `state` (the default), `instance`, `node` or `version`.
         pub by: Option<String>,
-        /// Whether to count the states within each value.
+        /// Whether to also count the tasks in each state within each group.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub states: bool,
-        /// The most values: those with the most failed or unreachable items, then the largest.
+        /// The maximum number of groups. Those with the most failed or unreachable items are kept first, then the
+        /// largest.
         pub limit: Option<u32>,
-        /// How fresh the answer must be.
+        /// The consistency level of the read.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub consistency: Consistency,
     }
 
-    /// A task that was removed before the response was made.
+    /// A task that was removed before the response was built.
     pub struct TaskGone {
-        /// Its id.
+        /// The task's id.
         pub task: String,
     }
 }
 
 responses! {
-    /// A task.
+    /// One copy of an instance on one worker.
     pub struct Task {
-        /// Its id.
+        /// The task's id.
         pub task: String,
-        /// Its instance.
+        /// The name of the task's instance.
         pub instance: String,
-        /// Its worker's id.
+        /// The worker's node id.
         pub node: String,
-        /// Its worker's name.
+        /// The worker's name.
         pub node_name: Option<String>,
-        /// Its worker's state, if that is known.
+        /// The worker's state, if known.
         pub node_state: Option<NodeState>,
-        /// Its state.
+        /// The task's current state.
         pub state: TaskState,
-        /// When it got this state, in Unix milliseconds.
+        /// When the task entered this state, in Unix milliseconds.
         pub since: Option<u64>,
-        /// Why it is not in the wanted state.
+        /// Why the task is not in its desired state.
         pub reason: Option<String>,
-        /// Set if it started without its earlier data.
+        /// A warning that is set if the task started without its previous data.
         pub data_note: Option<String>,
-        /// How often its worker has restarted it.
+        /// The number of times that the worker has restarted the task.
         pub restarts: u32,
-        /// The exit code of its last run.
+        /// The exit code of the last run.
         pub exit_code: Option<i32>,
-        /// What its worker reports.
+        /// The status message that the worker reported for the task.
         pub message: Option<String>,
-        /// Set if it has a health check.
+        /// The health status, if the task has a health check.
         pub health: Option<TaskHealth>,
-        /// Why it is unhealthy.
+        /// Why the task is unhealthy.
         pub health_reason: Option<String>,
-        /// Set if it has a schedule.
+        /// The schedule and recent runs, if the task is scheduled.
         pub schedule: Option<TaskSchedule>,
-        /// The app's version.
+        /// The app version that the task runs.
         pub version: u32,
-        /// The number of its instance's specification that it runs.
+        /// The number of the instance's specification that the task runs.
         pub specification: Option<u32>,
-        /// The partitions that it holds.
+        /// The partitions that the task holds.
         pub partitions: Vec<u32>,
         /// The fencing number of an exclusive task.
         pub lease: Option<u64>,
-        /// False while it is being removed.
+        /// False while the task is being removed.
         pub assigned: bool,
     }
 
-    /// The schedule of a task, and what it has done on its worker.
+    /// The schedule of a task and the history of its runs on its worker.
     pub struct TaskSchedule {
         /// The cron expression.
         pub cron: String,
-        /// Its time zone.
+        /// The time zone in which the expression is evaluated.
         pub time_zone: String,
-        /// The next run in Unix milliseconds, as last reported. Unset while a run is due or the task is paused.
+        /// The last reported time of the next run, in Unix milliseconds. Unset while a run is due or the task is
+        /// paused.
         pub next_run: Option<u64>,
-        /// Whether a run that an operator asked for has not ended yet.
+        /// Whether a manually triggered run has not finished yet.
         pub requested: bool,
-        /// Runs that have ended.
+        /// The number of finished runs.
         pub runs: u64,
-        /// Those of them that have failed.
+        /// The number of failed runs.
         pub failures: u64,
-        /// The last ten of them, oldest first.
+        /// The last ten finished runs, oldest first.
         pub last_runs: Vec<TaskRun>,
     }
 
-    /// A run of a scheduled task that has ended.
+    /// A finished run of a scheduled task.
     pub struct TaskRun {
-        /// The time that it was scheduled for, in Unix milliseconds.
+        /// The time that the run was scheduled for, in Unix milliseconds.
         pub tick: Option<u64>,
-        /// Whether an operator asked for it.
+        /// Whether an operator triggered the run.
         pub requested: bool,
-        /// When it began, in Unix milliseconds.
+        /// When the run started, in Unix milliseconds.
         pub started: u64,
-        /// How long it took; 0 if that is unknown.
+        /// The duration of the run in milliseconds; 0 if unknown.
         pub duration_ms: u64,
-        /// Its exit code.
+        /// The exit code of the run.
         pub exit_code: Option<i32>,
-        /// Why it has failed, if it has.
+        /// The reason, if the run failed.
         pub failure: Option<String>,
-        /// Ticks that were skipped because it still ran.
+        /// The number of scheduled runs that were skipped because this one was still running.
         pub skipped: u32,
     }
 }
 
-/// A task after a change.
+/// The result of restarting or stopping a task.
 #[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(untagged)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum TaskChanged {
-    /// It exists.
+    /// The task after the change.
     Task(Box<Task>),
-    /// It no longer exists.
+    /// The task no longer exists.
     Gone(TaskGone),
 }
 
 enums! {
     /// The state of a task.
     pub enum TaskState {
-        /// Waits for its start or a restart.
+        /// The task is waiting to be started or restarted.
         Pending,
-        /// Its worker downloads the archive.
+        /// The worker is downloading the app's archive.
         Fetching,
-        /// Started, but not ready.
+        /// The task has started but is not ready yet.
         Starting,
-        /// Runs and is ready.
+        /// The task is running and ready.
         Running,
-        /// Suspended.
+        /// The task is suspended.
         Paused,
-        /// Was told to end.
+        /// The task is being stopped.
         Stopping,
-        /// Ended with exit code 0, and is not restarted.
+        /// The task exited with code 0 and will not be restarted.
         Complete,
-        /// Was stopped.
+        /// The task was stopped.
         Stopped,
-        /// Cannot start, or failed and is not restarted. A scheduled task runs again at its next tick.
+        /// The task cannot start, or it failed and will not be restarted. A scheduled task runs again at its next
+        /// scheduled time.
         Failed,
-        /// Its worker is not connected.
+        /// The task's worker is not connected.
         Unknown,
-        /// Its worker has been away for over a minute.
+        /// The task's worker has been disconnected for over a minute.
         Lost,
-        /// Waits for the next tick of its schedule.
+        /// The task is waiting for its next scheduled run.
         Scheduled,
     }
 
-    /// What a task's health check has found.
+    /// The result of a task's health check.
     pub enum TaskHealth {
-        /// Its run has not passed a check yet, or is not ready.
+        /// The current run has not passed a check yet, or is not ready.
         Starting,
-        /// It passes.
+        /// The task passes its health check.
         Healthy,
-        /// It has failed, and no later run has passed yet.
+        /// The task failed its health check, and no later run has passed yet.
         Unhealthy,
-        /// It is not checked now, or its worker is not connected.
+        /// The task is not being checked, or its worker is not connected.
         Unknown,
     }
 }
 
 impl TaskState {
-    /// Whether only a command or a schedule changes this state.
+    /// Whether the task stays in this state until an operator or a schedule changes it.
     pub const fn is_final(self) -> bool {
         matches!(self, Self::Complete | Self::Stopped | Self::Failed)
     }

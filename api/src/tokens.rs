@@ -1,76 +1,76 @@
-//! Tokens for the API and for joining machines.
+//! API tokens and join tokens.
 
 use crate::ReadQuery;
 
 routes! {
     /// Lists the tokens.
     LIST: GET "/v1/tokens", Admin, (ReadQuery, ()) -> Json<Vec<Token>>;
-    /// Creates a token. Only this response contains it.
+    /// Creates a token. Its secret is returned only in this response.
     CREATE: POST "/v1/tokens", Admin, ((), Json<NewToken>) -> Json<TokenCreated>, status(201);
-    /// Revokes a token by its name.
+    /// Revokes a token by name.
     REVOKE: DELETE "/v1/tokens/{token}", Admin, ((), ()) -> Json<TokenRevoked>;
 }
 
 requests! {
-    /// A token to create.
+    /// A request to create a token.
     pub struct NewToken {
-        /// Its name, which identifies the caller in audit records.
+        /// The token's name, which identifies the caller in audit records.
         pub name: String,
-        /// What it allows.
+        /// The token's permission level.
         pub scope: Scope,
-        /// Its lifetime; unlimited by default.
+        /// The token's lifetime in milliseconds; unlimited by default.
         pub expires_in_ms: Option<u64>,
         /// How many machines may join with a join token; 1 by default.
         pub uses: Option<u32>,
         /// For a join token: the labels that the cluster sets on each worker that joins, such as `site=a, gpu`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub labels: Option<String>,
-        /// Limits it to the nodes that match this selector by the labels that the cluster has set.
+        /// Restricts the token to nodes whose cluster-assigned labels match this selector.
         #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
         pub selector: Option<String>,
     }
 }
 
 responses! {
-    /// A token, without its secret. Times are Unix milliseconds.
+    /// A token, without its secret. Times are in Unix milliseconds.
     pub struct Token {
-        /// Its name.
+        /// The token's name, which identifies the caller in audit records.
         pub name: String,
-        /// What it allows.
+        /// The token's permission level.
         pub scope: Scope,
-        /// When it was created.
+        /// When the token was created.
         pub created: u64,
-        /// When it expires.
+        /// When the token expires.
         pub expires: Option<u64>,
-        /// Whether that time has passed.
+        /// Whether the token has expired.
         pub expired: bool,
-        /// How many machines may join with it.
+        /// For a join token: how many machines may join with it.
         pub uses: Option<u32>,
-        /// How many have joined.
+        /// For a join token: how many machines have joined with it.
         pub used: Option<u32>,
-        /// The labels that the cluster sets on them.
+        /// For a join token: the labels that the cluster sets on each worker that joins.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub labels: Option<String>,
-        /// The selector of the nodes that it is limited to.
+        /// The selector that restricts the token to matching nodes.
         #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
         pub selector: Option<String>,
     }
 
     /// A new token.
     pub struct TokenCreated {
-        /// What the list shows.
+        /// The fields that also appear in the list of tokens.
         #[serde(flatten)]
         pub info: Token,
-        /// The secret.
+        /// The token's secret, which cannot be retrieved again.
         pub token: String,
-        /// For a join token: where machines find the cluster.
+        /// For a join token: the URIs at which machines reach the cluster.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub uris: Option<Vec<String>>,
     }
 
-    /// A revoked token.
+    /// The result of revoking a token.
     pub struct TokenRevoked {
-        /// Its name.
+        /// The token's name.
         pub name: String,
         /// Always true.
         pub revoked: bool,
@@ -78,17 +78,17 @@ responses! {
 }
 
 enums! {
-    /// What a token allows.
+    /// The permission level of a token.
     pub enum Scope {
-        /// Making a machine a worker. Nothing in the API.
+        /// Allows a machine to join as a worker. Grants no API access.
         Join,
-        /// Reading everything but secrets.
+        /// Allows reading everything except secrets.
         Read,
-        /// Also changing keys, apps and flows.
+        /// Allows reading, and changing keys, apps and flows.
         Operate,
-        /// Everything.
+        /// Allows every operation.
         Admin,
-        /// Reading `/metrics`, and nothing else.
+        /// Allows only reading `/metrics`.
         Metrics,
     }
 }

@@ -1,5 +1,5 @@
-//! Topics, their records and their consumer groups. [`Client::append`](crate::Client::append) sends a batch, and a [`Reader`]
-//! follows a topic across lost connections.
+//! Topics, their records and their consumer groups. [`Client::append`](crate::Client::append) sends a batch, and a
+//! [`Reader`] follows a topic, reconnecting as needed.
 
 mod client;
 mod records;
@@ -13,7 +13,7 @@ pub use records::{
 use crate::{Consistency, ReadQuery};
 use serde::{Deserialize, Deserializer};
 
-/// The media type of a batch.
+/// The media type of a batch of records.
 pub const NDJSON: &str = "application/x-ndjson";
 
 routes! {
@@ -23,7 +23,7 @@ routes! {
     SHOW: GET "/v1/topics/{topic}", Read, (ReadQuery, ()) -> Json<Topic>, app_socket();
     /// Creates a topic.
     ///
-    /// Succeeds also if it exists with the given settings.
+    /// Also succeeds if the topic already exists with the same settings.
     CREATE: PUT "/v1/topics/{topic}", Operate, (crate::Empty, Json<NewTopic>) -> Json<TopicName>;
     /// Deletes a topic with its records and groups.
     DELETE: DELETE "/v1/topics/{topic}", Operate, (crate::Empty, ()) -> Json<TopicName>;
@@ -31,14 +31,15 @@ routes! {
     SET_RETENTION: PUT "/v1/topics/{topic}/retention", Operate, ((), Json<Retention>) -> Json<TopicName>;
     /// Appends a record or a batch.
     ///
-    /// The body is the value. With `application/x-ndjson` each line is a `NewRecord`, and all are stored or none.
+    /// The body is the record's value. With `application/x-ndjson`, each line is a `NewRecord`, and the batch is stored
+    /// atomically.
     APPEND: POST "/v1/topics/{topic}/records", Operate, (AppendQuery, Raw) -> Json<Appended>,
         accepts(NDJSON), dedup(), app_socket();
     /// Reads or follows records.
     READ: GET "/v1/topics/{topic}/records", Read, (RecordsQuery, ()) -> Lines<RecordLine>, app_socket();
     /// Shows a consumer group's offsets and lag.
     SHOW_GROUP: GET "/v1/topics/{topic}/groups/{group}", Read, (ReadQuery, ()) -> Json<ConsumerGroup>, app_socket();
-    /// Commits offsets of a consumer group, and creates it if it is new.
+    /// Commits offsets of a consumer group, creating the group if necessary.
     COMMIT: PUT "/v1/topics/{topic}/groups/{group}", Operate, (crate::Empty, Json<Commit>) -> Json<GroupName>,
         dedup(), app_socket();
     /// Deletes a consumer group.
@@ -50,13 +51,13 @@ routes! {
 }
 
 requests! {
-    /// The query of the list of topics.
+    /// Options for listing topics.
     pub struct TopicsQuery {
-        /// The size of a page.
+        /// The maximum number of items in the response.
         pub limit: Option<u32>,
-        /// `X-Longshore-Next` of the previous page.
+        /// The pagination cursor: the `X-Longshore-Next` header of the previous page.
         pub after: Option<String>,
-        /// How fresh the answer must be.
+        /// The consistency level of the read.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub consistency: Consistency,
     }
@@ -66,40 +67,40 @@ requests! {
         /// The number of partitions; 1 by default.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub partitions: Option<u32>,
-        /// An age (`7d`), a size (`1GiB`), a number of records, `consumed`, or `all` (the default).
+        /// The retention: an age (`7d`), a size (`1GiB`), a number of records, `consumed`, or `all` (the default).
         #[serde(default, deserialize_with = "text_or_number", skip_serializing_if = "Option::is_none")]
         pub keep: Option<String>,
     }
 
     /// A topic's new retention.
     pub struct Retention {
-        /// As for a new topic.
+        /// The retention: an age (`7d`), a size (`1GiB`), a number of records, `consumed`, or `all`.
         #[serde(deserialize_with = "required_text_or_number")]
         pub keep: String,
     }
 
     /// New offsets of a consumer group.
     pub struct Commit {
-        /// Partitions that are not named keep their offsets.
+        /// The offsets to commit. Partitions that are not listed keep their offsets.
         #[serde(default)]
         pub offsets: Vec<CommitOffset>,
     }
 
     /// A group's new offset in one partition.
     pub struct CommitOffset {
-        /// The partition.
+        /// The partition number; 0 by default.
         #[serde(default)]
         pub partition: u32,
         /// The next offset to read.
         pub offset: u64,
-        /// Refuses the commit unless the group is at this offset.
+        /// Rejects the commit unless the group's current offset equals this value.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub expect: Option<u64>,
     }
 
     /// The quota of all topics.
     pub struct TopicQuota {
-        /// In bytes.
+        /// The maximum total size of all topics, in bytes.
         pub bytes: u64,
     }
 }
@@ -107,21 +108,21 @@ requests! {
 responses! {
     /// The topic that was changed.
     pub struct TopicName {
-        /// Its name.
+        /// The topic's name.
         pub name: String,
     }
 
-    /// The group that was changed.
+    /// The consumer group that was changed.
     pub struct GroupName {
-        /// Its topic.
+        /// The topic's name.
         pub topic: String,
-        /// Its name.
+        /// The consumer group's name.
         pub group: String,
     }
 
     /// The result of a commit in a transaction.
     pub struct TopicCommitted {
-        /// The topic.
+        /// The name of the topic in which the offset was committed.
         pub topic: String,
         /// Always `true`.
         pub committed: bool,
@@ -129,71 +130,71 @@ responses! {
 
     /// A topic in a list.
     pub struct TopicSummary {
-        /// Its name.
+        /// The topic's name.
         pub name: String,
         /// The number of partitions.
         pub partitions: u32,
-        /// Its retention.
+        /// The topic's retention, such as `7d` or `all`.
         pub keep: String,
-        /// Stored records.
+        /// The number of stored records.
         pub records: u64,
-        /// Their size, as the quota counts it.
+        /// The size of the stored records in bytes, as counted against the quota.
         pub bytes: u64,
-        /// The largest lag of its groups, if it has any.
+        /// The largest lag among the topic's consumer groups, if it has any.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub lag: Option<u64>,
     }
 
     /// A topic with its offsets and groups.
     pub struct Topic {
-        /// Its name, settings and size.
+        /// The topic's name, settings and size.
         #[serde(flatten)]
         pub summary: TopicSummary,
-        /// By partition.
+        /// The offsets of each partition, sorted by partition number.
         pub offsets: Vec<PartitionOffsets>,
-        /// By name.
+        /// The consumer groups, sorted by name.
         pub groups: Vec<ConsumerGroup>,
     }
 
-    /// What a partition holds.
+    /// The offsets and size of one partition.
     pub struct PartitionOffsets {
-        /// Its number.
+        /// The partition number.
         pub partition: u32,
-        /// Offset of the oldest record; `end` if there is none.
+        /// The offset of the oldest record; equal to `end` if the partition is empty.
         pub start: u64,
-        /// Offset of the next record.
+        /// The offset that the next record will get.
         pub end: u64,
-        /// Stored records.
+        /// The number of stored records.
         pub records: u64,
-        /// Their size.
+        /// The size of the stored records, in bytes.
         pub bytes: u64,
     }
 
-    /// A consumer group.
+    /// A consumer group with its committed offsets.
     pub struct ConsumerGroup {
-        /// Its name.
+        /// The group's name.
         pub name: String,
-        /// Stored records that it has not consumed.
+        /// The number of stored records that the group has not consumed.
         pub lag: u64,
-        /// By partition.
+        /// The group's offset in each partition, sorted by partition number.
         pub offsets: Vec<GroupOffset>,
     }
 
     /// A group's progress in one partition.
     pub struct GroupOffset {
-        /// The partition.
+        /// The partition number.
         pub partition: u32,
         /// The next offset to read.
         pub offset: u64,
-        /// Stored records from there on.
+        /// The number of stored records at or after `offset`.
         pub lag: u64,
     }
 
-    /// The size of all topics but `events`.
+    /// The storage used by all topics except `events`.
     pub struct TopicUsage {
-        /// Bytes in use.
+        /// The total size in bytes.
         pub bytes: u64,
-        /// The limit.
+        /// The maximum total size in bytes.
         pub quota: u64,
     }
 }

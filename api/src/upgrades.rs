@@ -1,4 +1,4 @@
-//! Replacing the binary of nodes. The caller chooses the order, and must keep a quorum of control nodes running.
+//! Upgrading the binary of nodes. The caller chooses the order, and must keep a quorum of control nodes running.
 
 use crate::requests::{FAN_OUT_HEADERS, NodeResult};
 use serde::{Deserialize, Serialize};
@@ -10,18 +10,19 @@ routes! {
 }
 
 requests! {
-    /// A step of an upgrade. Each is safe to repeat.
+    /// One step of an upgrade. Every step is idempotent.
     pub struct NodeUpgrade {
-        /// The ids of control nodes and workers.
+        /// The ids of the control nodes and workers to upgrade.
         pub nodes: Vec<String>,
-        /// From the upload.
+        /// The binary's SHA-256 digest, from the upload response.
         pub sha256: String,
-        /// From the upload.
+        /// The binary's size in bytes, from the upload response.
         #[serde(default)]
         pub size: u64,
-        /// From the upload; the answering control node by default.
+        /// The id of the control node that stores the binary, from the upload response; by default the responding node.
         pub holder: Option<String>,
-        /// False: download and check the binary. True: restart with it, or report how far that is.
+        /// If false, the nodes download and verify the binary. If true, they restart with it, or report their progress
+        /// if they have already restarted.
         #[serde(default)]
         pub start: bool,
     }
@@ -33,10 +34,10 @@ responses! {
         /// The node and its outcome.
         #[serde(flatten)]
         pub result: NodeResult,
-        /// Bytes received so far.
+        /// The number of bytes received so far.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub received: Option<u64>,
-        /// How far the node is.
+        /// The node's upgrade phase.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub state: Option<UpgradePhase>,
         /// The new binary's release.
@@ -45,18 +46,18 @@ responses! {
     }
 }
 
-/// How far a node is with a new binary.
+/// The phase of a node's upgrade to a new binary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 #[serde(rename_all = "snake_case")]
 pub enum UpgradePhase {
-    /// It has checked the binary.
+    /// The node has downloaded and verified the binary.
     Ready,
-    /// It runs the binary on trial, and may still fall back.
+    /// The node is running the binary on trial and may still roll back.
     Trying,
     /// The upgrade is complete.
     Running,
-    /// A phase of a later release.
+    /// A phase from a later release.
     #[serde(other)]
     Other,
 }

@@ -1,34 +1,35 @@
-//! Watches of keys.
+//! Watching keys for changes.
 
 use crate::Consistency;
 use crate::kv::Entry;
 use serde::{Deserialize, Serialize};
 
 routes! {
-    /// Streams the changes of keys with a prefix.
+    /// Streams changes to the keys with a prefix.
     ///
-    /// The id of an event is its revision. A slow reader gets a `gap` when the history no longer has what it lacks.
+    /// An event's id is its revision. A slow client receives a `gap` event if the changes that it missed are no longer
+    /// in the history.
     KEYS: GET "/v1/kv/watch", Read, (WatchQuery, ()) -> Events<WatchEvent>,
         headers(&[("Last-Event-ID", "Resume after this revision.")]), app_socket();
 }
 
 requests! {
-    /// Which changes to watch. Without a revision the watch starts now.
+    /// Selects the changes to watch. If no revision is given, the watch starts at the current revision.
     pub struct WatchQuery {
-        /// What the keys start with.
+        /// Only keys with this prefix.
         #[serde(default)]
         pub prefix: String,
-        /// The first revision that the reader lacks.
+        /// Start at this revision, inclusive.
         pub from: Option<u64>,
-        /// The last revision that the reader has.
+        /// Start after this revision.
         pub since: Option<u64>,
-        /// How fresh the start must be.
+        /// The consistency level of the read that starts the watch.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub consistency: Consistency,
     }
 }
 
-/// The data of an event.
+/// The data of a watch event.
 #[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(untagged)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
@@ -37,19 +38,19 @@ pub enum WatchEvent {
     Put(Entry),
     /// `delete`: a key was deleted.
     Delete {
-        /// The key.
+        /// The deleted key.
         key: String,
         /// The revision of the deletion.
         revision: u64,
-        /// The lease whose end deleted it.
+        /// The id of the lease whose expiry or revocation deleted the key.
         lease: Option<u64>,
     },
-    /// `start`: all changes after the revision follow. `progress`: all up to it were sent. `gap`: some up to it may be missing, so
-    /// list the keys again.
+    /// `start`: all changes after the revision follow. `progress`: all changes up to the revision were sent. `gap`:
+    /// changes up to the revision may be missing, so list the keys again.
     Position {
-        /// The revision.
+        /// The revision that the event refers to.
         revision: u64,
     },
-    /// An event of a later release.
+    /// An event from a later release.
     Unknown {},
 }

@@ -5,7 +5,7 @@ use crate::ReadQuery;
 routes! {
     /// Lists the webhooks and the state of their deliveries.
     LIST: GET "/v1/webhooks", Read, (ReadQuery, ()) -> Json<Vec<Webhook>>;
-    /// Adds a webhook. Only this response contains its signing key.
+    /// Adds a webhook. Its signing key is returned only in this response.
     ADD: POST "/v1/webhooks", Admin, ((), Json<NewWebhook>) -> Json<WebhookAdded>, status(201);
     /// Sends one test message from this control node.
     TEST: POST "/v1/webhooks/{webhook}/test", Admin, ((), ()) -> Json<WebhookTested>;
@@ -14,34 +14,34 @@ routes! {
 }
 
 requests! {
-    /// A webhook to add. It gets the events from now on.
+    /// A request to add a webhook. It receives only events that occur after it is added.
     pub struct NewWebhook {
-        /// Its name.
+        /// The name that identifies the webhook.
         pub name: String,
-        /// An `http` or `https` URL.
+        /// The `http` or `https` URL to post events to.
         pub url: String,
-        /// Kinds of events, such as `node.lost`, or their prefixes, such as `node`. By default all.
+        /// The event kinds to deliver, such as `node.lost`, or their prefixes, such as `node`; all by default.
         #[serde(default)]
         pub kinds: Vec<String>,
     }
 }
 
 responses! {
-    /// A webhook. Times are Unix milliseconds.
+    /// A webhook and its delivery status. Times are in Unix milliseconds.
     pub struct Webhook {
-        /// Its name.
+        /// The webhook's name.
         pub name: String,
-        /// The kinds of events that it gets; empty for all.
+        /// The event kinds that are delivered; empty for all.
         pub kinds: Vec<String>,
-        /// When it was added.
+        /// When the webhook was added.
         pub created: u64,
-        /// How many events wait for delivery.
+        /// The number of events awaiting delivery.
         pub pending: u64,
         /// When the receiver last accepted a message.
         pub last_delivered: Option<u64>,
         /// When a message last reported missing events.
         pub last_gap: Option<u64>,
-        /// Set while deliveries fail.
+        /// When deliveries started to fail. Unset while they succeed.
         pub failing_since: Option<u64>,
         /// Why the last attempt failed.
         pub error: Option<String>,
@@ -49,11 +49,11 @@ responses! {
 
     /// A new webhook.
     pub struct WebhookAdded {
-        /// Its name.
+        /// The webhook's name.
         pub name: String,
-        /// The kinds of events that it gets; empty for all.
+        /// The event kinds that are delivered; empty for all.
         pub kinds: Vec<String>,
-        /// The signing key: `whsec_` and base64.
+        /// The signing key: `whsec_` followed by base64.
         pub secret: String,
     }
 
@@ -61,17 +61,17 @@ responses! {
     pub struct WebhookTested {
         /// The webhook's name.
         pub name: String,
-        /// Whether the receiver answered with a 2xx status.
+        /// Whether the receiver responded with a 2xx status.
         pub delivered: bool,
-        /// The receiver's HTTP status, if it answered.
+        /// The receiver's HTTP status, if it responded.
         pub status: Option<u16>,
         /// Why the message was not delivered.
         pub error: Option<String>,
     }
 
-    /// A removed webhook.
+    /// The result of removing a webhook.
     pub struct WebhookRemoved {
-        /// Its name.
+        /// The webhook's name.
         pub name: String,
         /// Always true.
         pub removed: bool,

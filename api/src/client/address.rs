@@ -1,4 +1,4 @@
-//! The address of an API, and the byte stream to it.
+//! Parses API addresses and connects to them over Unix sockets, TCP or TLS.
 
 use super::connect_error::EmptyTrustStoreError;
 use crate::Error;
@@ -43,10 +43,10 @@ impl Address {
             _ => None,
         };
         let forms = "unix:///PATH, http://HOST:PORT or https://HOST:PORT";
-        address.ok_or_else(|| Error::usage(format!("'{text}' is not an API address; write {forms}")))
+        address.ok_or_else(|| Error::usage(format!("invalid API address '{text}'; expected {forms}")))
     }
 
-    /// Whether nobody on the network can read what is sent.
+    /// Whether traffic to this address is safe from eavesdropping: it is encrypted or stays on this machine.
     pub(super) fn is_confidential(&self) -> bool {
         let Self::Tcp { host, is_tls: false, .. } = self else { return true };
         host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
@@ -61,7 +61,7 @@ impl Address {
         }
     }
 
-    /// An empty `tls` is filled from the system's trust store.
+    /// Opens a connection. If `tls` is empty, it is initialized from the system's trust store.
     pub(super) async fn connect(&self, tls: &OnceLock<Tls>) -> io::Result<Box<dyn Stream>> {
         let (host, port, is_tls) = match self {
             Self::Unix(path) => return Ok(Box::new(UnixStream::connect(path).await?)),
@@ -115,10 +115,10 @@ mod tests {
             assert_eq!(Address::parse(text).unwrap().to_string(), text);
         }
         assert_eq!(Address::parse("http://host/").unwrap().to_string(), "http://host:8138");
-        for wrong in
+        for invalid in
             ["", "host:80", "unix://relative", "ftp://a", "http://", "http://a/b", "http://a:99999", "http://a@a"]
         {
-            assert!(Address::parse(wrong).is_err(), "{wrong}");
+            assert!(Address::parse(invalid).is_err(), "{invalid}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Builds a request. Only the thin outer layer is generic.
+//! Builds a request. Only the thin `Call` wrapper is generic.
 
 use super::{Client, RequestId, Response};
 use crate::route::Spec;
@@ -19,17 +19,16 @@ use std::pin::Pin;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-/// Bytes per second that even a slow link uploads.
+/// The lowest upload rate that the timeout allows for.
 const SLOWEST: u64 = 32 * 1024;
-/// Bytes of an upload that are read at once.
 const CHUNK: usize = 64 * 1024;
-/// What is escaped in a path segment (RFC 3986 §2.3).
+/// The characters that are percent-encoded in a path segment (RFC 3986 §2.3).
 const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 const SEGMENTS: &AsciiSet = &SEGMENT.remove(b'/');
 
 pub(super) type Body = UnsyncBoxBody<Bytes, io::Error>;
 
-/// A request that is not sent yet. Await it for a JSON response, or use [`Call::send`].
+/// A request that has not been sent yet. Await it for a JSON response, or use [`Call::send`].
 #[derive(Debug)]
 #[must_use = "a call does nothing until it is awaited or sent"]
 pub struct Call<Q, B, R> {
@@ -41,16 +40,18 @@ pub struct Call<Q, B, R> {
 impl<Q, B, R> Call<Q, B, R> {
     pub(super) fn new(client: Client, spec: &Spec, parameters: &[&str]) -> Self {
         let request = Request { dedup: spec.dedup, ..Request::new(spec.method.clone(), path(spec.path, parameters)) };
-        let request = match spec.path == crate::cluster::LEAVE.spec().path && client.pool.addresses.len() > 1 {
-            true => {
-                Err(Error::usage("this removes the control node that answers, so it needs exactly one API address"))
-            }
-            false => Ok(request),
+        let is_leave = spec.path == crate::cluster::LEAVE.spec().path;
+        let request = if is_leave && client.pool.addresses.len() > 1 {
+            Err(Error::usage(
+                "this request removes the control node that receives it, so it needs exactly one API address",
+            ))
+        } else {
+            Ok(request)
         };
         Self { client, request, types: PhantomData }
     }
 
-    /// Sets the query.
+    /// Sets the query parameters.
     pub fn query(self, query: &Q) -> Self
     where
         Q: Serialize,
@@ -58,32 +59,32 @@ impl<Q, B, R> Call<Q, B, R> {
         self.edit(|request| serde_urlencoded::to_string(query).map(|text| request.query = text).map_err(Error::usage))
     }
 
-    /// Sets a header.
+    /// Sets a request header.
     pub fn header(self, name: &str, value: &str) -> Self {
         self.edit(|request| request.set_header(name, value))
     }
 
-    /// Sets the id of a write. A call that repeats the id gets the first answer, and has no further effect.
+    /// Sets the id of a write. A call that reuses the id receives the original response and has no further effect.
     pub fn request_id(self, id: &RequestId) -> Self {
         self.edit(|request| request.set_id(id))
     }
 
-    /// Sends a write at most once, and generates no request id for it. For callers that have their own retry policy.
+    /// Disables retries and the automatic request id of a write, for callers that have their own retry policy.
     pub fn without_retries(mut self) -> Self {
         self.request = self.request.map(|request| Request { dedup: false, ..request });
         self
     }
 
-    /// Replaces the client's timeout.
+    /// Overrides the client's timeout for this call.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.client.timeout = timeout;
         self
     }
 
-    /// Sends the request and waits for the head of the response.
+    /// Sends the request and waits for the response headers.
     ///
     /// # Errors
-    /// When there is no response, or its status is an error.
+    /// Fails if no response arrives, or the response has an error status.
     pub async fn send(self) -> Result<Response<R>, Error> {
         self.client.send(self.request?).await.map(Response::new)
     }
@@ -97,7 +98,7 @@ impl<Q, B, R> Call<Q, B, R> {
 }
 
 impl<Q, T: Serialize, R> Call<Q, Json<T>, R> {
-    /// Sets the body.
+    /// Sets the request body, serialized as JSON.
     pub fn body(self, body: &T) -> Self {
         self.edit(|request| {
             let json = serde_json::to_string(body);
@@ -108,7 +109,7 @@ impl<Q, T: Serialize, R> Call<Q, Json<T>, R> {
         })
     }
 
-    /// Sets a body that is already JSON, such as a user's file. The server validates it.
+    /// Sets a body that is already encoded as JSON, such as a user's file. The server validates it.
     pub fn encoded(mut self, json: impl Into<Bytes>) -> Self {
         self.request = self.request.map(|request| Request { bytes: json.into(), ..request });
         self.header("content-type", "application/json")
@@ -116,7 +117,7 @@ impl<Q, T: Serialize, R> Call<Q, Json<T>, R> {
 }
 
 impl<Q, R> Call<Q, Raw, R> {
-    /// Sets the body.
+    /// Sets the request body to raw bytes.
     pub fn bytes(mut self, bytes: impl Into<Bytes>) -> Self {
         self.request = self.request.map(|request| Request { bytes: bytes.into(), ..request });
         self
@@ -124,7 +125,7 @@ impl<Q, R> Call<Q, Raw, R> {
 }
 
 impl<Q, R> Call<Q, Upload, R> {
-    /// Streams a body of exactly `size` bytes. The timeout grows by a second for each 32 KiB.
+    /// Streams a body of exactly `size` bytes. The timeout is extended by one second per 32 KiB.
     pub fn upload(mut self, reader: impl AsyncRead + Send + 'static, size: u64) -> Self {
         self.client.timeout = self.client.timeout.saturating_add(Duration::from_secs(size / SLOWEST));
         self.edit(|request| {
@@ -166,12 +167,12 @@ impl Request {
 
     fn set_header(&mut self, name: &str, value: &str) -> Result<(), Error> {
         let header = HeaderName::try_from(name).ok().zip(value.try_into().ok());
-        let (name, value) = header.ok_or_else(|| Error::usage(format!("the header {name} has invalid characters")))?;
+        let (name, value) = header.ok_or_else(|| Error::usage(format!("header {name} contains invalid characters")))?;
         self.headers.insert(name, value);
         Ok(())
     }
 
-    /// One attempt. An upload has only one.
+    /// Builds the HTTP request for one attempt. The first call consumes an upload, so uploads cannot be retried.
     pub(super) fn build(&mut self) -> Result<http::Request<Body>, Error> {
         let bytes = || Full::new(self.bytes.clone()).map_err(|never| match never {}).boxed_unsync();
         let mut request = http::Request::new(self.upload.take().unwrap_or_else(bytes));
@@ -194,7 +195,7 @@ fn path(pattern: &str, parameters: &[&str]) -> String {
     path
 }
 
-/// Leaves out unset options, because an older server refuses fields that it does not know.
+/// Omits unset options, because an older server rejects unknown fields.
 fn without_nulls(json: String) -> serde_json::Result<String> {
     let Ok(mut fields) = serde_json::from_str::<BTreeMap<String, &RawValue>>(&json) else { return Ok(json) };
     fields.retain(|_, value| value.get() != "null");
@@ -202,12 +203,12 @@ fn without_nulls(json: String) -> serde_json::Result<String> {
 }
 
 fn upload(reader: Pin<Box<dyn AsyncRead + Send>>, size: u64) -> Body {
-    let frames = futures_util::stream::try_unfold((reader, size), |(mut reader, left)| async move {
+    let frames = futures_util::stream::try_unfold((reader, size), |(mut reader, remaining)| async move {
         let mut chunk = BytesMut::with_capacity(CHUNK);
         match reader.read_buf(&mut chunk).await? as u64 {
-            0 if left == 0 => Ok(None),
-            read if read == 0 || read > left => Err(io::Error::other("the file changed while it was read")),
-            read => Ok(Some((Frame::data(chunk.freeze()), (reader, left - read)))),
+            0 if remaining == 0 => Ok(None),
+            read if read == 0 || read > remaining => Err(io::Error::other("the file changed while it was being read")),
+            read => Ok(Some((Frame::data(chunk.freeze()), (reader, remaining - read)))),
         }
     });
     StreamBody::new(frames).boxed_unsync()

@@ -10,7 +10,7 @@ use tokio_rustls::rustls::{self, CertificateError, OtherError};
 pub struct ConnectError {
     /// The address, in canonical form.
     pub address: String,
-    /// The cause, for programs.
+    /// The machine-readable cause.
     pub kind: ConnectErrorKind,
     /// The cause as reported by the operating system, or by the TLS or HTTP library.
     pub message: String,
@@ -20,11 +20,11 @@ pub struct ConnectError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum ConnectErrorKind {
-    /// The peer responded to the readiness probe in another protocol than HTTP, such as TLS.
+    /// The peer responded to the readiness probe in a protocol other than HTTP, such as TLS.
     NotHttp,
     /// The client's trust store has no valid CA certificate.
     EmptyTrustStore,
-    /// No trusted CA has signed the server's certificate.
+    /// The server's certificate is not signed by a trusted CA.
     UntrustedCertificate,
     /// The server's certificate does not contain the host name.
     CertificateNameMismatch,

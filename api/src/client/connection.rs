@@ -1,4 +1,4 @@
-//! HTTP/1.1 connections, and one attempt of a request.
+//! The HTTP/1.1 connection pool, and a single attempt of a request.
 
 use super::address::{Address, Tls};
 use super::call::{Body, Request};
@@ -15,15 +15,16 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-/// An older idle connection is not reused: the server may close it after 5 s, and a write would race with that.
+/// Connections that have been idle for longer are not reused: the server may close them after 5 s, and a write would
+/// race with the close.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(2);
-/// Idle connections count against the server's limit.
+/// Limited because idle connections count against the server's connection limit.
 const MAX_IDLE: usize = 64;
 
 /// The idle connections to one cluster.
 #[derive(Debug)]
 pub(super) struct Pool {
-    /// At least one.
+    /// Never empty.
     pub(super) addresses: Vec<Address>,
     /// The index of the address that is tried first.
     pub(super) preferred: AtomicUsize,
@@ -31,11 +32,11 @@ pub(super) struct Pool {
     idle: Mutex<Vec<(Connection, Instant)>>,
 }
 
-/// Closed when dropped.
+/// An HTTP connection, which is closed on drop.
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) sender: SendRequest<Body>,
-    /// The index of its address.
+    /// The index of the peer in `Pool::addresses`.
     pub(super) index: usize,
     _driver: JoinSet<()>,
 }
@@ -75,12 +76,12 @@ impl Pool {
         let (sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|error| ConnectError::from_http(address, &error))?;
         let mut driver = JoinSet::new();
-        // Its errors reach the requests too.
+        // Connection errors are also reported to the pending request.
         driver.spawn(async move { drop(connection.with_upgrades().await) });
         Ok(Connection { sender, index, _driver: driver })
     }
 
-    /// Makes the next request choose again, and try this address last.
+    /// Drops the idle connections to this address, and makes the next request try it last.
     fn avoid(&self, index: usize) {
         if self.addresses.len() > 1 {
             self.preferred.store((index + 1) % self.addresses.len(), Ordering::Relaxed);
@@ -89,15 +90,18 @@ impl Pool {
     }
 }
 
-/// Sends a request once and reads the head of the response. The client's timeout counts from `start`.
+/// Sends a request once and reads the response headers. The client's timeout is measured from `start`.
 pub(super) async fn exchange(client: &Client, request: &mut Request, start: Instant) -> Result<Incoming, Error> {
     let mut request = request.build()?;
     let left = || client.timeout.saturating_sub(start.elapsed());
     let mut connection = timeout(left(), client.pool.take()).await.map_err(|_| Error::timeout(client.timeout))??;
-    let (index, headers) = (connection.index, request.headers_mut());
+    let index = connection.index;
+    let headers = request.headers_mut();
     headers.insert(HOST, client.pool.addresses[index].authority().try_into().map_err(Error::usage)?);
     headers.insert(USER_AGENT, HeaderValue::from_static(concat!("longshore/", env!("CARGO_PKG_VERSION"))));
-    headers.extend(client.token.clone().map(|token| (AUTHORIZATION, token)));
+    if let Some(token) = &client.token {
+        headers.insert(AUTHORIZATION, token.clone());
+    }
 
     let if_lost = if request.method().is_safe() { Outcome::NotDone } else { Outcome::Unknown };
     let response = match timeout(left(), connection.sender.send_request(request)).await {
@@ -114,8 +118,10 @@ pub(super) async fn exchange(client: &Client, request: &mut Request, start: Inst
 fn no_response(error: &hyper::Error) -> Error {
     let message = match std::error::Error::source(error) {
         Some(cause) if error.is_user() => format!("cannot send the request: {cause}"),
-        _ if error.is_parse() => format!("this is not the address of an API ({error}); its port is normally 8138"),
-        _ => format!("the API closed the connection without an answer ({error})"),
+        _ if error.is_parse() => {
+            format!("this address does not serve the API ({error}); the API port is normally 8138")
+        }
+        _ => format!("the API closed the connection without a response ({error})"),
     };
     let cause = if error.is_parse() { Cause::NotHttp } else { Cause::Unspecified };
     Error::new(ErrorKind::Transport, message).with_cause(cause)

@@ -1,4 +1,4 @@
-//! Splits a body into lines and server-sent events (WHATWG HTML §9.2, with the line ends that the API writes).
+//! Splits a body into lines and server-sent events (WHATWG HTML §9.2, only with the line endings that the API uses).
 
 use bytes::{Bytes, BytesMut};
 
@@ -8,13 +8,13 @@ use bytes::{Bytes, BytesMut};
 pub struct Event<T> {
     /// The event's type.
     pub name: String,
-    /// Send it as `Last-Event-ID` to resume after this event. Empty if the event has none.
+    /// The id to send as `Last-Event-ID` to resume after this event. Empty if the event has no id.
     pub id: String,
-    /// The data.
+    /// The event's payload.
     pub data: T,
 }
 
-/// Received bytes that are not consumed yet.
+/// Bytes that were received but not yet consumed.
 #[derive(Debug, Default)]
 pub(super) struct Buffer {
     pub(super) bytes: BytesMut,
@@ -23,7 +23,7 @@ pub(super) struct Buffer {
 }
 
 impl Buffer {
-    /// Removes everything up to and including the next delimiter.
+    /// Removes and returns everything up to and including the next delimiter.
     pub(super) fn split(&mut self, delimiter: &[u8]) -> Option<Bytes> {
         let Some(at) = self.bytes[self.searched..].windows(delimiter.len()).position(|bytes| bytes == delimiter) else {
             self.searched = self.bytes.len().saturating_sub(delimiter.len());
@@ -37,9 +37,11 @@ impl Buffer {
     }
 }
 
-/// `None` for a comment.
+/// Parses one event. Returns `None` if the block has no data, as in a comment.
 pub(super) fn event(block: &[u8]) -> Option<Event<String>> {
-    let (text, mut event, mut data) = (String::from_utf8_lossy(block), Event::<String>::default(), Vec::new());
+    let text = String::from_utf8_lossy(block);
+    let mut event = Event::<String>::default();
+    let mut data = Vec::new();
     for (field, value) in text.lines().filter_map(|line| line.split_once(':')) {
         let value = value.strip_prefix(' ').unwrap_or(value);
         match field {
@@ -49,7 +51,7 @@ pub(super) fn event(block: &[u8]) -> Option<Event<String>> {
             _ => (),
         }
     }
-    (!data.is_empty()).then(|| Event { data: data.join("\n"), ..event })
+    if data.is_empty() { None } else { Some(Event { data: data.join("\n"), ..event }) }
 }
 
 #[cfg(test)]
@@ -57,17 +59,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_come_whole_however_they_are_cut() {
+    fn events_are_reassembled_from_chunks_of_any_size() {
         let text = ": hello\n\nevent: put\nid: 7\ndata: {\"ü\":\"b: c\"}\n\nevent: gap\nid: 9.1\ndata: 1\n\nevent: pu";
         for size in 1..text.len() {
-            let (mut buffer, mut seen) = (Buffer::default(), Vec::new());
-            for piece in text.as_bytes().chunks(size) {
-                buffer.bytes.extend_from_slice(piece);
+            let mut buffer = Buffer::default();
+            let mut events = Vec::new();
+            for chunk in text.as_bytes().chunks(size) {
+                buffer.bytes.extend_from_slice(chunk);
                 while let Some(block) = buffer.split(b"\n\n") {
-                    seen.extend(event(&block).map(|event| [event.name, event.id, event.data]));
+                    events.extend(event(&block).map(|event| [event.name, event.id, event.data]));
                 }
             }
-            assert_eq!(seen, [["put", "7", "{\"ü\":\"b: c\"}"], ["gap", "9.1", "1"]]);
+            assert_eq!(events, [["put", "7", "{\"ü\":\"b: c\"}"], ["gap", "9.1", "1"]]);
         }
     }
 }

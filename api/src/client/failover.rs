@@ -1,6 +1,7 @@
-//! Chooses among several control nodes before a request is sent, so that a write need not be repeated.
+//! Selects one of several control nodes before a request is sent, so that a write does not have to be retried.
 //!
-//! An open port proves little: the process may be frozen, or cut off from the quorum. So each candidate is asked for `/readyz`.
+//! An open port is not enough: the process may be frozen or partitioned from the quorum. Each candidate is therefore
+//! probed with `/readyz`.
 
 use super::ConnectError;
 use super::call::Request;
@@ -13,30 +14,37 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// The head start of each address over the next one (RFC 8305 §5).
+/// The delay before the next address is probed (RFC 8305 §5).
 const STAGGER: Duration = Duration::from_millis(250);
-/// How long a node that is not ready waits for a better one. It closes a connection without a token after 5 s.
+/// How long to wait for a ready node before falling back to one that is not ready. The server closes an unauthenticated
+/// connection after 5 s.
 const GRACE: Duration = Duration::from_secs(2);
-/// Most bytes of a probe's answer.
 const MAX_ANSWER: usize = 64 * 1024;
 
-/// A connection to a node that is ready. Else to one that answers: local reads and requests to workers need no quorum.
+/// Connects to a node that is ready. Falls back to any node that responds, because local reads and requests to workers
+/// need no quorum.
 pub(super) async fn connect(pool: &Pool) -> Result<Connection, Vec<ConnectError>> {
-    let (first, count) = (pool.preferred.load(Ordering::Relaxed), pool.addresses.len());
-    let mut waiting = (0..count).map(|step| (first + step) % count);
-    let (mut probes, mut errors) = (FuturesUnordered::new(), Vec::new());
-    let (mut fallback, mut deadline) = (None, Instant::now());
+    let first = pool.preferred.load(Ordering::Relaxed);
+    let count = pool.addresses.len();
+    let mut untried = (0..count).map(|step| (first + step) % count);
+    let mut probes = FuturesUnordered::new();
+    let mut errors = Vec::new();
+    let mut fallback = None;
+    let mut deadline = Instant::now();
     let chosen = loop {
-        probes.extend(waiting.next().map(|index| probe(pool, index)));
+        if let Some(index) = untried.next() {
+            probes.push(probe(pool, index));
+        }
         let result = tokio::select! {
             result = probes.next() => result,
-            () = sleep(STAGGER), if waiting.len() > 0 => continue,
+            () = sleep(STAGGER), if untried.len() > 0 => continue,
             () = sleep_until(deadline), if fallback.is_some() => break fallback,
         };
         match result {
             Some(Ok((connection, true))) => break Some(connection),
             Some(Ok((connection, false))) if fallback.is_none() => {
-                (fallback, deadline) = (Some(connection), Instant::now() + GRACE);
+                fallback = Some(connection);
+                deadline = Instant::now() + GRACE;
             }
             Some(Ok(_)) => (),
             Some(Err(error)) => errors.push(error),
@@ -46,7 +54,7 @@ pub(super) async fn connect(pool: &Pool) -> Result<Connection, Vec<ConnectError>
     drop(probes);
     let mut chosen = chosen.ok_or(errors)?;
     pool.preferred.store(chosen.index, Ordering::Relaxed);
-    // A proxy may close the connection after each answer.
+    // An HTTP proxy may close the connection after each response.
     if chosen.sender.ready().await.is_ok() {
         Ok(chosen)
     } else {
@@ -54,16 +62,17 @@ pub(super) async fn connect(pool: &Pool) -> Result<Connection, Vec<ConnectError>
     }
 }
 
-/// Connects, and says whether the node is ready. The probe carries no token.
+/// Connects and returns whether the node is ready. The probe carries no token.
 async fn probe(pool: &Pool, index: usize) -> Result<(Connection, bool), ConnectError> {
-    let (address, mut connection) = (&pool.addresses[index], pool.open(index).await?);
-    let asking = async {
+    let address = &pool.addresses[index];
+    let mut connection = pool.open(index).await?;
+    let check_ready = async {
         let mut request = Request::new(http::Method::GET, crate::health::READY.spec().path.to_owned()).build()?;
         request.headers_mut().insert(HOST, address.authority().try_into()?);
         let (head, body) = connection.sender.send_request(request).await?.into_parts();
         Limited::new(body, MAX_ANSWER).collect().await?;
         Ok::<_, Box<dyn std::error::Error + Send + Sync>>(head.status.is_success())
     };
-    let is_ready = asking.await.map_err(|error| ConnectError::from_http(address, &*error))?;
+    let is_ready = check_ready.await.map_err(|error| ConnectError::from_http(address, &*error))?;
     Ok((connection, is_ready))
 }

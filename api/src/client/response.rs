@@ -1,4 +1,4 @@
-//! Reads a response, whole or as a stream. Only the thin outer layer is generic.
+//! Reads a response, buffered or as a stream. Only the thin `Response` wrapper is generic.
 
 use super::Client;
 use super::connection::Connection;
@@ -14,16 +14,16 @@ use std::marker::PhantomData;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Most bytes of a body that is read whole. Longer lists come in pages.
+/// The size limit of a buffered body. Longer lists are paginated.
 const MAX_BODY: usize = 1 << 30;
-/// Most bytes of one line or event: a snapshot of a hundred thousand nodes.
+/// The size limit of one line or event. It fits a membership snapshot of 100,000 nodes.
 const MAX_ITEM: usize = 64 << 20;
-/// Most bytes of an error's body.
 const MAX_PROBLEM: usize = 2 << 20;
 
 /// A successful response. Reading it fails if the connection breaks or the body is malformed.
 ///
-/// `chunk`, `next` and `next_raw` are cancel safe, and by default wait without a timeout. Dropping the response ends a stream.
+/// `chunk`, `next` and `next_raw` are cancel safe and have no timeout by default. Dropping the response closes a
+/// stream.
 #[derive(Debug)]
 pub struct Response<R>(Incoming, PhantomData<fn() -> R>);
 
@@ -32,50 +32,50 @@ impl<R> Response<R> {
         Self(incoming, PhantomData)
     }
 
-    /// The HTTP status.
+    /// Returns the HTTP status code.
     pub fn status(&self) -> u16 {
         self.0.response.status().as_u16()
     }
 
-    /// A header, if it is present and is text.
+    /// Returns a header's value, if the header is present and is valid text.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.0.header(name)
     }
 
-    /// The `after` of a list's next page; `None` on the last one.
+    /// Returns the `after` parameter for the next page of a list, or `None` on the last page.
     pub fn next_page(&self) -> Option<String> {
         self.header(header::NEXT).map(str::to_owned)
     }
 
-    /// Makes reads of a stream fail when nothing arrives for this long, not even a keep-alive.
+    /// Makes reads from a stream fail if nothing, not even a keep-alive, arrives for this long.
     #[must_use]
     pub fn idle_timeout(mut self, timeout: Duration) -> Self {
         self.0.idle = timeout;
         self
     }
 
-    /// The whole body.
+    /// Reads the whole body.
     pub async fn bytes(mut self) -> Result<Bytes, Error> {
         self.0.buffer().await?;
         Ok(self.0.buffer.take())
     }
 
-    /// The next part of the body; `None` at its end.
+    /// Reads the next chunk of the body. Returns `None` at the end.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, Error> {
         if self.0.buffer.bytes.is_empty() { self.0.receive().await } else { Ok(Some(self.0.buffer.take())) }
     }
 
-    /// The connection, after status 101.
+    /// Returns the upgraded connection after a response with status 101.
     pub async fn upgrade(mut self) -> Result<impl AsyncRead + AsyncWrite + Send + Unpin + use<R>, Error> {
-        let why =
-            "the API's address does not let a connection change its protocol; a proxy before it must pass on `Upgrade`";
+        let message =
+            "cannot upgrade the connection to the API; a proxy in front of it must forward the `Upgrade` header";
         let upgraded = hyper::upgrade::on(&mut self.0.response).await;
-        upgraded.map(TokioIo::new).map_err(|_| Error::new(ErrorKind::Protocol, why))
+        upgraded.map(TokioIo::new).map_err(|_| Error::new(ErrorKind::Protocol, message))
     }
 }
 
 impl<T: DeserializeOwned> Response<Json<T>> {
-    /// The decoded body.
+    /// Reads the whole body and decodes it as JSON.
     pub async fn json(mut self) -> Result<T, Error> {
         self.0.buffer().await?;
         self.0.parse(if self.status() == 204 { b"null" } else { &self.0.buffer.bytes })
@@ -83,20 +83,20 @@ impl<T: DeserializeOwned> Response<Json<T>> {
 }
 
 impl<T: DeserializeOwned> Response<Lines<T>> {
-    /// The next line; `None` at the end of the stream.
+    /// Reads and decodes the next line. Returns `None` at the end of the stream.
     pub async fn next(&mut self) -> Result<Option<T>, Error> {
         self.0.item(b"\n").await?.map(|line| self.0.parse(&line)).transpose()
     }
 }
 
 impl<T: DeserializeOwned> Response<Events<T>> {
-    /// The next event; `None` at the end of the stream.
+    /// Reads and decodes the next event. Returns `None` at the end of the stream.
     pub async fn next(&mut self) -> Result<Option<Event<T>>, Error> {
         let Some(Event { name, id, data }) = self.next_raw().await? else { return Ok(None) };
         Ok(Some(Event { name, id, data: self.0.parse(data.as_bytes())? }))
     }
 
-    /// The next event, with its data undecoded.
+    /// Reads the next event without decoding its data.
     pub async fn next_raw(&mut self) -> Result<Option<Event<String>>, Error> {
         while let Some(block) = self.0.item(b"\n\n").await? {
             if let Some(event) = decode::event(&block) {
@@ -112,7 +112,7 @@ pub(super) struct Incoming {
     response: http::Response<hyper::body::Incoming>,
     buffer: Buffer,
     idle: Duration,
-    /// Returns to the pool at the end of the body.
+    /// Returned to the pool at the end of the body.
     connection: Option<Connection>,
     client: Client,
     /// The outcome of the request if the response cannot be read.
@@ -139,7 +139,7 @@ impl Incoming {
         if let Ok(problem) = self.read_all(MAX_PROBLEM).await.and_then(|()| self.parse::<Problem>(&self.buffer.bytes)) {
             return Err(Error::from(problem).with_cause(cause));
         }
-        // A proxy knows no codes.
+        // The response probably comes from an HTTP proxy, which sends no error code. Derive one from the status.
         let code = match status.as_u16() {
             401 => Code::Unauthenticated,
             403 => Code::Forbidden,
@@ -149,7 +149,7 @@ impl Incoming {
             _ => Code::Other,
         };
         let outcome = if status.is_server_error() { self.if_lost } else { Outcome::NotDone };
-        let error = Error::protocol(format!("the API answered HTTP {status}"));
+        let error = Error::protocol(format!("the API responded with HTTP {status}"));
         Err(error.with_code(code).with_outcome(outcome).with_cause(cause))
     }
 
@@ -163,7 +163,8 @@ impl Incoming {
     }
 
     async fn read_all(&mut self, limit: usize) -> Result<(), Error> {
-        let (timeout, if_lost) = (self.client.timeout, self.if_lost);
+        let timeout = self.client.timeout;
+        let if_lost = self.if_lost;
         let reading = async {
             while self.fill(limit).await? {}
             Ok(())
@@ -171,7 +172,7 @@ impl Incoming {
         tokio::time::timeout(timeout, reading).await.map_err(|_| Error::timeout(timeout).with_outcome(if_lost))?
     }
 
-    /// The next item of a stream. Blank ones are keep-alives.
+    /// Reads the next item of a stream, skipping blank keep-alives.
     async fn item(&mut self, delimiter: &[u8]) -> Result<Option<Bytes>, Error> {
         loop {
             match self.buffer.split(delimiter) {
@@ -179,23 +180,26 @@ impl Incoming {
                 Some(item) => return Ok(Some(item)),
                 None if self.fill(MAX_ITEM).await? => (),
                 None if self.buffer.bytes.trim_ascii().is_empty() => return Ok(None),
-                None => return Err(self.cut_off("its last item is incomplete")),
+                None => return Err(self.cut_off("the last item is incomplete")),
             }
         }
     }
 
-    /// Adds to the buffer; `false` at the end of the body.
+    /// Appends the next chunk to the buffer. Returns `false` at the end of the body.
     async fn fill(&mut self, limit: usize) -> Result<bool, Error> {
         if self.buffer.bytes.len() > limit {
-            return Err(Error::protocol("the API's answer is too long").with_outcome(self.if_lost));
+            return Err(Error::protocol("the API response is too large").with_outcome(self.if_lost));
         }
-        Ok(self.receive().await?.map(|chunk| self.buffer.bytes.extend_from_slice(&chunk)).is_some())
+        let Some(chunk) = self.receive().await? else { return Ok(false) };
+        self.buffer.bytes.extend_from_slice(&chunk);
+        Ok(true)
     }
 
     async fn receive(&mut self) -> Result<Option<Bytes>, Error> {
-        let (idle, if_lost) = (self.idle, self.if_lost);
-        let silent = |_| Error::timeout(idle).with_outcome(if_lost);
-        while let Some(frame) = tokio::time::timeout(idle, self.response.body_mut().frame()).await.map_err(silent)? {
+        let idle = self.idle;
+        let if_lost = self.if_lost;
+        let timed_out = |_| Error::timeout(idle).with_outcome(if_lost);
+        while let Some(frame) = tokio::time::timeout(idle, self.response.body_mut().frame()).await.map_err(timed_out)? {
             if let Ok(data) = frame.map_err(|error| self.cut_off(&error.to_string()))?.into_data() {
                 return Ok(Some(data));
             }
@@ -208,13 +212,13 @@ impl Incoming {
 
     fn parse<T: DeserializeOwned>(&self, json: &[u8]) -> Result<T, Error> {
         serde_json::from_slice(json).map_err(|error| {
-            Error::protocol(format!("the API's answer is not JSON of the expected type ({error})"))
+            Error::protocol(format!("the API response is not JSON of the expected type ({error})"))
                 .with_outcome(self.if_lost)
         })
     }
 
-    fn cut_off(&self, why: &str) -> Error {
-        Error::new(ErrorKind::Transport, format!("the API's answer was cut off: {why}"))
+    fn cut_off(&self, reason: &str) -> Error {
+        Error::new(ErrorKind::Transport, format!("the API response was truncated: {reason}"))
             .with_cause(Cause::Truncated)
             .with_outcome(self.if_lost)
     }

@@ -1,25 +1,25 @@
-//! The event history, and the events that tasks add to it.
+//! The event history, and the custom events that tasks add to it.
 
 use crate::Consistency;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The kind of a line that stands for missing events. Its id is that of the last one.
+/// The kind of a placeholder for missing events. Its id is that of the last missing event.
 pub const GAP: &str = "gap";
 
 requests! {
-    /// Which events to read. All by default.
+    /// Selects the events to read; all by default.
     pub struct HistoryQuery {
-        /// An age such as `1d`, a date, or a time as in RFC 3339.
+        /// Only events since this point: an age such as `1d`, a date, or an RFC 3339 timestamp.
         pub since: Option<String>,
-        /// The id of the last event that the reader has.
+        /// Only events with a higher id. Pass the last id received to resume.
         pub after: Option<u64>,
-        /// Only events with a lower id. Excludes `follow`.
+        /// Only events with a lower id. Mutually exclusive with `follow`.
         pub before: Option<u64>,
-        /// Start with the last so many of the stored events that match.
+        /// Start with at most this many of the most recent matching events.
         pub tail: Option<u32>,
-        /// Kinds or their first parts, separated by commas: `node.lost,task`.
+        /// Comma-separated event kinds or prefixes of kinds, such as `node.lost,task`.
         pub kind: Option<String>,
         /// Only events about nodes that match this selector.
         #[serde(rename = "where")]
@@ -27,19 +27,19 @@ requests! {
         /// Whether to wait for new events.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub follow: bool,
-        /// How fresh the history must be.
+        /// The consistency level of the read.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub consistency: Consistency,
     }
 
-    /// A task's own event. The whole body has at most 4 KiB.
+    /// A custom event sent by a task. The request body is limited to 4 KiB.
     pub struct CustomEvent {
-        /// Up to 64 letters, digits, `.`, `_` and `-`. It is stored as `custom.APP.KIND`.
+        /// The event's kind: up to 64 letters, digits, `.`, `_` and `-`. It is stored as `custom.APP.KIND`.
         pub kind: String,
-        /// A sentence for people.
+        /// A human-readable description.
         #[serde(alias = "message", skip_serializing_if = "Option::is_none")]
         pub text: Option<String>,
-        /// Any JSON.
+        /// An arbitrary JSON payload.
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schema(value_type = Value, required = false)]
         pub data: Option<Box<RawValue>>,
@@ -47,36 +47,37 @@ requests! {
 }
 
 responses! {
-    /// An event of the history.
+    /// An event in the cluster's history.
     pub struct HistoryEvent {
-        /// Rises with each event. The same on every control node.
+        /// The event's sequence number, which is the same on every control node.
         pub id: u64,
-        /// When it happened, as in RFC 3339.
+        /// When the event happened, as an RFC 3339 timestamp.
         pub time: String,
-        /// Its kind, such as `node.lost`.
+        /// The event's kind, such as `node.lost`.
         pub kind: String,
-        /// A token's name, `socket`, `cluster`, or `app:`, `client:`, `worker:` and a name.
+        /// Who caused the event: a token's name, `socket`, `cluster`, `app:NAME`, `client:NAME` or `worker:NAME`.
         pub who: String,
-        /// A sentence for people.
+        /// A human-readable description.
         pub text: String,
-        /// The fields of its kind.
+        /// Additional fields that depend on the kind.
         #[serde(flatten)]
         #[schema(value_type = std::collections::BTreeMap<String, Value>)]
         pub details: Map<String, Value>,
-        /// What a task has sent with its own event.
+        /// The payload of a custom event.
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schema(value_type = Value, required = false)]
         pub data: Option<Box<RawValue>>,
     }
 
-    /// A task's event is committed.
+    /// Confirms that a custom event was committed.
     pub struct RecordedEvent {
-        /// The kind under which it is stored.
+        /// The full kind under which the event is stored.
         pub kind: String,
     }
 }
 
-/// Converts an age, a date or a time to the format of [`HistoryEvent::time`]. Without an offset a time is in UTC.
+/// Converts an age, a date or a timestamp to the format of [`HistoryEvent::time`]. A timestamp without an offset is
+/// interpreted as UTC.
 pub fn parse_since(text: &str) -> Result<String, String> {
     let text = text.trim();
     let time = match humantime::parse_duration(text) {
@@ -96,7 +97,8 @@ fn parse_time(text: &str) -> Option<SystemTime> {
         humantime::parse_rfc3339(&format!("{date}T{clock}{seconds}Z")).ok()
     };
     let Some((local, offset)) = clock.split_once(['+', '-']) else { return parse(date, clock.trim_end_matches('Z')) };
-    let (local, offset) = (parse(date, local)?, parse("1970-01-01", offset)?.duration_since(UNIX_EPOCH).ok()?);
+    let local = parse(date, local)?;
+    let offset = parse("1970-01-01", offset)?.duration_since(UNIX_EPOCH).ok()?;
     if clock.contains('+') { local.checked_sub(offset) } else { local.checked_add(offset) }
 }
 
@@ -105,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn since_is_an_age_a_date_or_a_time() {
+    fn parse_since_accepts_ages_dates_and_timestamps() {
         for text in [
             "2030-01-31",
             "2030-01-31 00:00",

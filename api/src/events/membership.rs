@@ -6,9 +6,9 @@ use utoipa::ToSchema;
 requests! {
     /// Where the membership stream starts and ends.
     pub struct MembershipQuery {
-        /// The same as `Last-Event-ID`, for clients that cannot set headers.
+        /// The event id to resume after. Equivalent to `Last-Event-ID`, for clients that cannot set headers.
         pub after: Option<String>,
-        /// `false` ends the stream after the last known event.
+        /// Whether to wait for new events. With `false`, the stream ends after the latest event.
         pub follow: Option<bool>,
     }
 }
@@ -17,19 +17,19 @@ responses! {
     /// A node at the time of an event.
     #[schema(as = EventNode)]
     pub struct Member {
-        /// Its id.
+        /// The node id.
         pub id: String,
         /// A small number that no other member has at the same time.
         pub short_id: u32,
-        /// Rises with every start of its process.
+        /// A counter that increases each time the node starts.
         pub generation: u64,
-        /// Its name.
+        /// The node's name.
         pub name: String,
-        /// `control`, `worker`, or both.
+        /// The node's roles: `control`, `worker`, or both.
         pub roles: Vec<String>,
-        /// Its state, as in the list of nodes.
+        /// The node's state, with the same values as in the list of nodes.
         pub state: String,
-        /// The id of the control node that owns a worker.
+        /// For a worker, the id of the control node that owns it.
         pub owner: Option<String>,
         /// The owner's epoch.
         pub epoch: Option<u64>,
@@ -40,7 +40,7 @@ responses! {
         /// The node.
         #[serde(flatten)]
         pub node: Member,
-        /// `voter` or `learner`, for a member of the Raft group.
+        /// The Raft role, `voter` or `learner`, if the node is in the Raft group.
         pub role: Option<String>,
     }
 
@@ -48,33 +48,35 @@ responses! {
     pub struct Ownership {
         /// The control node's id.
         pub owner: String,
-        /// Its epoch.
+        /// The epoch of the worker's slot.
         pub epoch: u64,
     }
 }
 
-/// A member of the Raft group, which may have no record as a node.
+/// A member of the Raft group, which may not be registered as a node.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(untagged)]
 pub enum MemberRef {
     /// A registered node.
     Known(Member),
-    /// One that is not registered yet, or was removed.
+    /// A node that is not registered yet, or was removed.
     Id {
-        /// Its id.
+        /// The node id.
         id: String,
     },
 }
 
-/// The data of an event. Skip an event whose name differs from `name()` of its data: it comes from a later release.
+/// The data of a membership event. Skip an event whose name differs from `name()` of its data: it comes from a later
+/// release.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(untagged)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum MembershipEvent {
-    // Decoding takes the first variant that fits, so one with more fields comes first. `deserialize_with` makes an `Option` required.
-    /// `snapshot`: all nodes. It replaces what the reader knows.
+    // Decoding picks the first variant that matches, so variants with more fields come first. `deserialize_with` makes
+    // an `Option` field required.
+    /// `snapshot`: the complete membership, which replaces the client's current view.
     Snapshot {
-        /// Why it is sent.
+        /// Why the snapshot was sent.
         reason: String,
         /// The last applied log index.
         applied: Option<u64>,
@@ -82,42 +84,42 @@ pub enum MembershipEvent {
         leader: Option<String>,
         /// The leader's term.
         term: Option<u64>,
-        /// The nodes.
+        /// All nodes in the cluster.
         nodes: Vec<SnapshotMember>,
     },
-    /// `cut_off`: the reader was too slow, and the stream ends.
+    /// `cut_off`: the client was too slow, and the server closes the stream.
     CutOff {
-        /// The last event that was sent.
+        /// The id of the last event that was sent.
         after: String,
-        /// What to do.
+        /// Human-readable advice on how to continue.
         detail: String,
     },
-    /// `resumed`: no event is missing.
+    /// `resumed`: the stream continues without missing events.
     Resumed {
-        /// The last event that the reader has.
+        /// The id of the last event that the client received.
         after: String,
     },
-    /// `left`: a generation of a node has ended.
+    /// `left`: a node was removed, or its previous generation ended with a restart.
     Left {
-        /// The node as it was last.
+        /// The node's last known state.
         node: Member,
-        /// `removed` or `restarted`.
+        /// Why the node left: `removed` or `restarted`.
         reason: String,
     },
-    /// `leader`: a new term has begun.
+    /// `leader`: a new Raft term has started.
     Leader {
-        /// The leader.
+        /// The leader of the new term.
         node: MemberRef,
-        /// The term.
+        /// The new Raft term.
         term: u64,
         /// The previous leader's id.
         before: Option<String>,
     },
     /// `role`: a control node's role in the Raft group has changed.
     Role {
-        /// The node.
+        /// The node whose role changed.
         node: MemberRef,
-        /// `voter` or `learner`; null outside the group.
+        /// The new role, `voter` or `learner`; `null` if the node is not in the Raft group.
         #[serde(deserialize_with = "Option::deserialize")]
         role: Option<String>,
         /// The previous role.
@@ -125,25 +127,25 @@ pub enum MembershipEvent {
     },
     /// `state`: a node's state has changed.
     State {
-        /// The node.
+        /// The node, with its new state.
         node: Member,
         /// The previous state.
         before: String,
     },
-    /// `owner`: a worker has another owner or epoch.
+    /// `owner`: a worker's owner or epoch has changed.
     Owner {
-        /// The worker.
+        /// The worker, with its new owner and epoch.
         node: Member,
         /// The previous owner.
         #[serde(deserialize_with = "Option::deserialize")]
         before: Option<Ownership>,
     },
-    /// `joined`: a new node, or a new generation of one.
+    /// `joined`: a node has joined, or restarted with a new generation.
     Joined {
-        /// The node.
+        /// The node that joined.
         node: Member,
     },
-    /// An event of a later release.
+    /// An event from a later release.
     Unknown {},
 }
 

@@ -1,4 +1,4 @@
-//! Transactions: conditions, and the operations for either result.
+//! Transactions: a list of conditions, and the operations to run on success or failure.
 
 use super::{Encoding, Entry, KeyDeleted, KeyWritten};
 use crate::topics::{Appended, NewRecord, TopicCommitted};
@@ -7,35 +7,35 @@ use serde::{Deserialize, Serialize};
 requests! {
     /// An atomic transaction.
     pub struct Txn {
-        /// The conditions.
+        /// The conditions to check.
         #[serde(default, rename = "if")]
         pub compare: Vec<Compare>,
-        /// Runs if all conditions hold.
+        /// The operations to run if all conditions hold.
         #[serde(default)]
         pub then: Vec<TxnOp>,
-        /// Runs otherwise.
+        /// The operations to run if any condition fails.
         #[serde(default, rename = "else")]
         pub otherwise: Vec<TxnOp>,
     }
 
     /// A condition. Set exactly one of `absent`, `exists`, `revision` and `value`.
     pub struct Compare {
-        /// The key.
+        /// The key to check.
         pub key: String,
-        /// `true`: the key does not exist.
+        /// With `true`, requires that the key does not exist.
         pub absent: Option<bool>,
-        /// `true`: the key exists.
+        /// With `true`, requires that the key exists.
         pub exists: Option<bool>,
-        /// The key was last written at this revision.
+        /// Requires that the key was last written at this revision.
         pub revision: Option<u64>,
-        /// The key has this value.
+        /// Requires that the key has this value.
         pub value: Option<String>,
         /// The encoding of `value`.
         #[serde(default)]
         pub encoding: Encoding,
     }
 
-    /// An operation. Set exactly one of the fields that name its target.
+    /// An operation in a transaction. Set exactly one of `put`, `delete`, `get`, `append` and `commit`.
     pub struct TxnOp {
         /// The key to write.
         pub put: Option<String>,
@@ -48,21 +48,21 @@ requests! {
         /// The encoding of `value`.
         #[serde(default)]
         pub encoding: Encoding,
-        /// The lease of the written key.
+        /// The id of the lease to attach the written key to.
         pub lease: Option<u64>,
         /// The topic to append `value` or `records` to.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub append: Option<String>,
-        /// The key of the appended value.
+        /// The record key of the appended value.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub key: Option<String>,
-        /// The batch to append.
+        /// The batch of records to append.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub records: Option<Vec<NewRecord>>,
         /// The topic in which to commit `offset`.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub commit: Option<String>,
-        /// The consumer group that commits.
+        /// The consumer group whose offset is committed.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub group: Option<String>,
         /// The partition of the commit (0 by default), or of the appended value.
@@ -71,7 +71,7 @@ requests! {
         /// The next offset that the group reads.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub offset: Option<u64>,
-        /// Refuses the whole transaction unless the group is at this offset.
+        /// Rejects the whole transaction unless the group's current offset equals this value.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub expect: Option<u64>,
     }
@@ -92,7 +92,7 @@ responses! {
 
     /// A key that does not exist.
     pub struct KeyAbsent {
-        /// The key.
+        /// The key that was read.
         pub key: String,
         /// Always `true`.
         pub absent: bool,
@@ -104,16 +104,16 @@ responses! {
 #[serde(untagged)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum TxnResult {
-    /// Of `put`.
+    /// The result of `put`.
     Written(KeyWritten),
-    /// Of `delete`.
+    /// The result of `delete`.
     Deleted(KeyDeleted),
-    /// Of `get`.
+    /// The result of `get` if the key exists.
     Found(Entry),
-    /// Of `get`.
+    /// The result of `get` if the key does not exist.
     Absent(KeyAbsent),
-    /// Of `append`.
+    /// The result of `append`.
     Appended(Appended),
-    /// Of `commit`.
+    /// The result of `commit`.
     Committed(TopicCommitted),
 }

@@ -1,4 +1,4 @@
-//! A node as the API describes it.
+//! The API representation of a node.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -7,147 +7,147 @@ use utoipa::ToSchema;
 responses! {
     /// A control node or a worker. A machine with both roles is two nodes.
     pub struct Node {
-        /// Its id, a ULID.
+        /// The node id, a ULID.
         pub id: String,
-        /// Its name, which need not be unique.
+        /// The node's name, which need not be unique.
         pub name: String,
         /// A small number that is unique in the cluster.
         pub short_id: u32,
-        /// Rises with every start.
+        /// A counter that increases each time the node starts.
         pub generation: u64,
-        /// Its roles.
+        /// Whether the node is a control node or a worker.
         pub roles: Vec<Role>,
-        /// Its reported state.
+        /// The node's reported state.
         pub state: NodeState,
-        /// The state that an operator has set for a worker.
+        /// The desired state that an operator has set for a worker.
         pub wanted: Option<WantedState>,
-        /// Why it is disconnected, if that is known.
+        /// Why the node is disconnected, if known.
         pub reason: Option<String>,
-        /// The last contact, in Unix milliseconds.
+        /// The time of the last contact, in Unix milliseconds.
         pub last_seen: Option<u64>,
         /// Whether a control node is connected to the leader.
         pub alive: Option<bool>,
-        /// Its effective labels, such as `dc=eu, gpu`.
+        /// The node's effective labels, such as `dc=eu, gpu`.
         pub labels: String,
         /// The labels that operators have set.
         pub labels_set: String,
-        /// The labels in its configuration.
+        /// The labels from the node's configuration.
         pub labels_configured: String,
-        /// A worker's `arch` and `os`, which selectors use unless it has labels of these names.
+        /// A worker's `arch` and `os`. Selectors match these unless the worker has labels with the same names.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         pub platform: String,
         /// The short ids of up to 10 other nodes with this name.
         pub same_name: Vec<u32>,
         /// The other node of a machine with both roles.
         pub other_role: Option<OtherRole>,
-        /// The id of the control node that owns a worker.
+        /// For a worker, the id of the control node that owns it.
         pub owner: Option<String>,
         /// The owner's name.
         pub owner_name: Option<String>,
-        /// Rises with every change of owner.
+        /// The epoch of the worker's slot, which increases with every change of owner.
         pub epoch: Option<u64>,
         /// The transport of a worker's session.
         pub transport: Option<String>,
-        /// Where it connects from, or else its first advertised URI.
+        /// The address that the node connects from, or else its first advertised URI.
         pub address: Option<String>,
-        /// Its advertised URIs.
+        /// The URIs that the node advertises.
         pub addresses: Vec<String>,
-        /// A second live process with this node id.
+        /// Set if a second running process uses this node id.
         pub clone: Option<CloneAlarm>,
-        /// The round-trip time, if the answering control node has a session with it.
+        /// The round-trip time in milliseconds, if the responding control node has a session with the node.
         pub rtt_ms: Option<f64>,
-        /// How many of its tasks have not ended.
+        /// The number of the node's tasks that have not exited.
         pub tasks: usize,
-        /// The runtimes that a worker offers.
+        /// The runtimes that a worker supports.
         pub runtimes: Vec<String>,
-        /// Its release.
+        /// The Longshore release that the node runs.
         pub version: String,
-        /// What its binary was built from.
+        /// The build identifier of the node's binary.
         pub build: Option<String>,
-        /// The highest feature level that it supports. Release 0.1.0 omits it.
+        /// The highest feature level that the node supports. Release 0.1.0 omits this.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub feature_level: Option<u32>,
-        /// When its state last changed, in Unix milliseconds.
+        /// When the node's state last changed, in Unix milliseconds.
         pub since: u64,
-        /// In lists, for a drained worker: the instances that lack a worker without it.
+        /// The instances that are short of a worker because this one is drained. Present only in lists.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stranded: Option<Vec<Stranded>>,
-        /// In lists, for a drained worker: the longest `stop.timeout` that one of its tasks sets.
+        /// The longest `stop.timeout` among a drained worker's tasks, in milliseconds. Present only in lists.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stop_timeout_ms: Option<u64>,
-        /// In lists with `machines=true`, for a connected worker.
+        /// The resource usage of a connected worker. Present only in lists with `machines=true`.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub machine: Option<MachineSummary>,
     }
 
     /// The other node of a machine with both roles.
     pub struct OtherRole {
-        /// Its role.
+        /// The other node's role.
         pub role: Role,
-        /// Its id.
+        /// The other node's id.
         pub id: String,
-        /// Its short id.
+        /// The other node's short id.
         pub short_id: u32,
-        /// Its state.
+        /// The other node's reported state.
         pub state: NodeState,
     }
 
-    /// A second live process with a worker's node id.
+    /// A second running process that uses a worker's node id.
     pub struct CloneAlarm {
-        /// Its boot id.
+        /// The boot id of the second process.
         pub boot: String,
-        /// Where it connects from.
+        /// The address that the second process connects from.
         pub address: Option<String>,
     }
 
-    /// An instance that lacks a worker.
+    /// An instance that is short of a worker because of a drain.
     pub struct Stranded {
-        /// Its name.
+        /// The instance's name.
         pub instance: String,
-        /// Its live tasks on other connected workers.
+        /// The number of the instance's live tasks on other connected workers.
         pub remaining: usize,
-        /// Why no other worker takes the task.
+        /// Why no other worker can take over the task.
         pub reason: String,
     }
 
-    /// A worker's machine, as last reported.
+    /// The last reported resource usage of a worker's machine.
     pub struct MachineSummary {
         /// The operating system.
         pub system: String,
         /// The number of CPUs.
         pub cpus: u32,
-        /// The load average over one minute; null if the worker reports no finite number.
+        /// The one-minute load average; `null` if the worker did not report a finite number.
         pub load: Option<f64>,
-        /// The used fraction of memory.
+        /// The fraction of memory in use, from 0 to 1.
         pub memory_used: f64,
-        /// The used fraction of the disk with the data directory.
+        /// The fraction in use of the disk that holds the data directory, from 0 to 1.
         pub disk_used: f64,
     }
 }
 
 impl Node {
-    /// Whether it runs tasks.
+    /// Whether the node has the worker role.
     pub fn is_worker(&self) -> bool {
         self.roles.contains(&Role::Worker)
     }
 
-    /// Whether it belongs to the Raft group.
+    /// Whether the node has the control role.
     pub fn is_control(&self) -> bool {
         self.roles.contains(&Role::Control)
     }
 }
 
-/// What a node does.
+/// The role of a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// Belongs to the Raft group.
+    /// A member of the Raft group.
     Control,
-    /// Runs tasks.
+    /// A node that runs tasks.
     #[default]
     Worker,
-    /// A role of a later release.
+    /// A role from a later release.
     #[serde(other)]
     Other,
 }
@@ -157,38 +157,38 @@ pub enum Role {
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
-    /// Registered, but never seen.
+    /// The worker is registered but has never connected.
     Launching,
-    /// Its session is being set up.
+    /// The worker's session is being established.
     Connecting,
-    /// Takes tasks.
+    /// The node is connected. A worker accepts new tasks.
     Ready,
-    /// Keeps its tasks and takes no new ones.
+    /// The worker keeps its tasks but accepts no new ones.
     Standby,
-    /// Is being drained.
+    /// The worker is being drained.
     Stopping,
-    /// Is drained.
+    /// The worker is drained.
     Stopped,
-    /// Has no session.
+    /// The node has no session.
     NotConnected,
-    /// The answering control node is cut off and cannot tell, or this is a state of a later release.
+    /// The responding control node is partitioned and cannot determine the state, or the state is from a later release.
     #[default]
     #[serde(other)]
     Unknown,
 }
 
-/// The state that an operator sets for a worker.
+/// The desired state that an operator sets for a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 #[serde(rename_all = "snake_case")]
 pub enum WantedState {
-    /// Take tasks.
+    /// Accept new tasks.
     Ready,
-    /// Keep the tasks and take no new ones.
+    /// Keep the current tasks but accept no new ones.
     Standby,
-    /// Stop the tasks and take no new ones.
+    /// Stop the current tasks and accept no new ones.
     Drained,
-    /// A state of a later release. It cannot be set.
+    /// A state from a later release. It cannot be set.
     #[serde(other)]
     Other,
 }

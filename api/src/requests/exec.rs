@@ -1,63 +1,63 @@
-//! Running a program on workers.
+//! Running a command on workers.
 
 use super::{Batch, NodeResult, Timeout};
 use crate::files::UploadedFile;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 
 requests! {
-    /// A program to run.
+    /// A request to run a command on workers.
     pub struct Exec {
-        /// A selector; empty for all workers. Excludes `nodes`.
+        /// Selects the workers; empty for all. Mutually exclusive with `nodes`.
         #[serde(rename = "where")]
         pub selector: Option<String>,
-        /// Names, ids or short ids of workers.
+        /// The names, ids or short ids of the target workers.
         #[serde(default)]
         pub nodes: Vec<String>,
-        /// How many workers at a time.
+        /// How many workers to process concurrently.
         pub batch: Option<Batch>,
-        /// How long the program may run on each worker.
+        /// How long the command may run on each worker.
         #[serde(alias = "timeout_ms")]
         pub timeout: Option<Timeout>,
-        /// The program and its arguments. No shell interprets them.
+        /// The executable and its arguments. They are not interpreted by a shell.
         pub command: Vec<String>,
-        /// Its standard input.
+        /// The command's standard input, in base64.
         pub stdin_base64: Option<String>,
-        /// Standard input that does not fit into the request.
+        /// An uploaded file to use as standard input, for data that is too large for the request.
         pub stdin_file: Option<UploadedFile>,
     }
 }
 
 responses! {
-    /// Output of the program, or its end on one worker.
+    /// Output from the command on one worker, or its exit status.
     pub struct ExecLine {
         /// The node and its outcome.
         #[serde(flatten)]
         pub result: NodeResult,
-        /// 0 to 255, or 128 plus the number of a signal.
+        /// The exit code from 0 to 255, or 128 plus the signal number.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub exit_code: Option<i32>,
         /// Standard output, with invalid UTF-8 replaced.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stdout: Option<String>,
-        /// The exact bytes of `stdout`, if they are not UTF-8.
+        /// The exact bytes of `stdout` in base64, if they are not valid UTF-8.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stdout_base64: Option<String>,
         /// Standard error, with invalid UTF-8 replaced.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stderr: Option<String>,
-        /// The exact bytes of `stderr`, if they are not UTF-8.
+        /// The exact bytes of `stderr` in base64, if they are not valid UTF-8.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stderr_base64: Option<String>,
     }
 }
 
 impl ExecLine {
-    /// The exact standard output in this line.
+    /// Returns the exact bytes of standard output in this line.
     pub fn stdout_bytes(&self) -> Vec<u8> {
         decode(self.stdout.as_deref(), self.stdout_base64.as_deref())
     }
 
-    /// The exact standard error in this line.
+    /// Returns the exact bytes of standard error in this line.
     pub fn stderr_bytes(&self) -> Vec<u8> {
         decode(self.stderr.as_deref(), self.stderr_base64.as_deref())
     }

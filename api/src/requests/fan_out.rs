@@ -1,4 +1,4 @@
-//! What the routes that address many nodes have in common.
+//! Types shared by the fan-out routes, which target many nodes.
 
 use crate::{Code, Outcome};
 use serde::{Deserialize, Serialize};
@@ -6,17 +6,17 @@ use std::fmt;
 use std::time::Duration;
 use utoipa::ToSchema;
 
-/// The response header with the number of nodes that were addressed.
+/// The response header with the number of targeted nodes.
 pub const WORKERS: &str = "x-longshore-workers";
 
-pub(crate) const FAN_OUT_HEADERS: &[(&str, &str)] = &[("X-Longshore-Workers", "How many nodes were addressed.")];
+pub(crate) const FAN_OUT_HEADERS: &[(&str, &str)] = &[("X-Longshore-Workers", "The number of targeted nodes.")];
 
-/// How many at a time.
+/// How many workers or tasks to process at a time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
-#[serde(untagged, expecting = "expected a number such as 10, or a part such as \"10%\"")]
+#[serde(untagged, expecting = "expected a number such as 10, or a percentage such as \"10%\"")]
 pub enum Batch {
-    /// A number, at least 1.
+    /// An absolute number, at least 1.
     Count(u64),
     /// A number or a percentage, such as `10%`.
     Text(String),
@@ -25,36 +25,36 @@ pub enum Batch {
 /// A timeout: 30 seconds by default, 24 hours at most.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
-#[serde(untagged, expecting = "expected a number of milliseconds, or a time such as \"30s\"")]
+#[serde(untagged, expecting = "expected a number of milliseconds, or a duration such as \"30s\"")]
 pub enum Timeout {
-    /// Milliseconds.
+    /// A duration in milliseconds.
     Millis(u64),
     /// A duration with a unit, such as `30s`.
     Text(String),
 }
 
 responses! {
-    /// The node that a line is about. Its last line has the outcome.
+    /// The node that a response line refers to. The last line for each node includes the outcome.
     pub struct NodeResult {
         /// The node's id.
         pub node: String,
-        /// Its name, followed by the short id if several workers have it.
+        /// The node's name, followed by its short id if several workers share the name.
         pub node_name: Option<String>,
-        /// Whether the work was carried out. Absent while it goes on.
+        /// Whether the operation took effect. Absent while it is in progress.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub outcome: Option<Outcome>,
-        /// Why it failed.
+        /// The error, if the operation failed.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub error: Option<NodeError>,
     }
 
-    /// A failure on one node.
+    /// An error on one node.
     pub struct NodeError {
-        /// Its kind.
+        /// The machine-readable error code.
         pub code: Code,
-        /// What happened, for people.
+        /// A human-readable description of the error.
         pub detail: String,
-        /// Repeats the outcome, when an earlier request is looked up.
+        /// A copy of the outcome. Present when the outcome of an earlier request is queried.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub outcome: Option<Outcome>,
     }

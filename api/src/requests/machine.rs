@@ -1,7 +1,7 @@
-//! The reply of the built-in service `node`.
+//! The reply of the built-in request handler `node`.
 
 responses! {
-    /// A worker's machine. Other implementations of a worker may omit any field.
+    /// Information about a worker's machine. Other worker implementations may omit any field.
     #[serde(default)]
     pub struct MachineInfo {
         /// The operating system and kernel.
@@ -12,31 +12,31 @@ responses! {
         pub cpus: Option<u32>,
         /// The load averages over 1, 5 and 15 minutes.
         pub load: Vec<f64>,
-        /// Main memory.
+        /// The total and available memory.
         pub memory: Option<Space>,
-        /// File systems, starting with that of the data directory.
+        /// The file systems, starting with the one that holds the data directory.
         pub disks: Vec<DiskSpace>,
-        /// IP addresses, without loopback.
+        /// The machine's IP addresses, excluding loopback.
         pub addresses: Vec<String>,
         /// Seconds since the machine booted.
         pub uptime_s: Option<u64>,
-        /// The worker's release.
+        /// The Longshore release that the worker runs.
         pub release: String,
     }
 
-    /// The size of memory or of a file system.
+    /// The capacity of memory or of a file system.
     pub struct Space {
-        /// All bytes.
+        /// The total size in bytes.
         pub total: u64,
-        /// Bytes that programs can still use.
+        /// The number of bytes available to applications.
         pub available: u64,
     }
 
-    /// A file system.
+    /// The capacity of a mounted file system.
     pub struct DiskSpace {
-        /// Its mount point.
+        /// The mount point.
         pub path: String,
-        /// Its size.
+        /// The total and available space.
         #[serde(flatten)]
         pub space: Space,
     }

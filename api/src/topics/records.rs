@@ -1,4 +1,4 @@
-//! Records as they are appended and read.
+//! Types for appending and reading records.
 
 use crate::kv::Encoding;
 use crate::{Code, Consistency, Error, Outcome};
@@ -8,49 +8,49 @@ use serde_json::value::{RawValue, to_raw_value};
 use std::borrow::Cow;
 
 requests! {
-    /// The query of an append. In a batch these are defaults for each record.
+    /// The query parameters of an append. For a batch, they are the defaults for each record.
     pub struct AppendQuery {
-        /// The key, which picks the partition.
+        /// The record key, which determines the partition.
         pub key: Option<String>,
-        /// Overrides the choice of the partition.
+        /// The partition to append to, regardless of the key.
         pub partition: Option<u32>,
     }
 
-    /// A record of a batch.
+    /// A record in a batch.
     pub struct NewRecord {
-        /// Picks the partition. Records without a key go round-robin.
+        /// The record key, which determines the partition. Records without a key are distributed round-robin.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub key: Option<String>,
-        /// A string is stored as its content, and any other JSON as it is written.
+        /// The record's value. A string is stored as its content, and any other JSON value verbatim.
         #[schema(value_type = Value)]
         pub value: Box<RawValue>,
-        /// The encoding of a string.
+        /// The encoding of `value`, if it is a string.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub encoding: Encoding,
-        /// Overrides the choice of the partition.
+        /// The partition to append to, regardless of the key.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub partition: Option<u32>,
     }
 
-    /// The query of a read.
+    /// Selects the records to read.
     pub struct RecordsQuery {
-        /// Partitions, separated by commas; all by default.
+        /// Comma-separated partition numbers; all partitions by default.
         pub partition: Option<String>,
-        /// `start` (the default), `end`, an offset, or a position such as `0:17,3:9`.
+        /// Where to start: `start` (the default), `end`, an offset, or a position such as `0:17,3:9`.
         pub from: Option<String>,
-        /// Starts at this group's offsets instead of `from`. Commits nothing.
+        /// Starts at this consumer group's offsets instead of `from`. Reading does not commit offsets.
         pub group: Option<String>,
-        /// Ends after this many records.
+        /// The maximum number of records to return.
         pub limit: Option<u64>,
-        /// Waits for new records.
+        /// Whether to wait for new records.
         #[serde(default, deserialize_with = "flag", skip_serializing_if = "crate::is_default")]
         pub follow: bool,
-        /// Sends a `progress` line after each page, and every 10 s while idle.
+        /// Whether to send a `progress` line after each page, and every 10 s while idle.
         #[serde(default, deserialize_with = "flag", skip_serializing_if = "crate::is_default")]
         pub progress: bool,
-        /// From a `progress` line. The read fails if the topic was deleted and created again.
+        /// The topic id from a `progress` line. If set, the read fails if the topic was deleted and recreated.
         pub topic_id: Option<u64>,
-        /// How fresh the answer must be.
+        /// The consistency level of the read.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub consistency: Consistency,
     }
@@ -59,21 +59,21 @@ requests! {
 responses! {
     /// Where records were stored.
     pub struct Appended {
-        /// The topic.
+        /// The topic's name.
         pub topic: String,
         /// The partition of the first record.
         pub partition: u32,
         /// The offset of the first record.
         pub offset: u64,
-        /// The number of records.
+        /// The number of appended records.
         pub count: u64,
-        /// One for each partition that got records.
+        /// One offset range for each partition that received records.
         pub ranges: Vec<OffsetRange>,
     }
 
     /// Consecutive offsets in one partition.
     pub struct OffsetRange {
-        /// The partition.
+        /// The partition number.
         pub partition: u32,
         /// The first offset.
         pub offset: u64,
@@ -83,52 +83,52 @@ responses! {
 
     /// A stored record.
     pub struct Record {
-        /// Its partition.
+        /// The partition that holds the record.
         pub partition: u32,
-        /// Its offset.
+        /// The record's offset in its partition.
         pub offset: u64,
-        /// When it was appended (RFC 3339).
+        /// When the record was appended, as an RFC 3339 timestamp.
         pub time: String,
-        /// The same in Unix milliseconds.
+        /// When the record was appended, in Unix milliseconds.
         pub time_ms: u64,
-        /// Its key.
+        /// The record key, if any.
         pub key: Option<String>,
-        /// Its value.
+        /// The record's value, encoded as given by `encoding`.
         pub value: String,
-        /// Present if the value is not UTF-8.
+        /// The encoding of `value`. Present only if the value is not valid UTF-8.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub encoding: Encoding,
     }
 
     /// Offsets that a reader has missed.
     pub struct RecordGap {
-        /// The partition.
+        /// The partition number.
         pub partition: u32,
         /// The first missing offset.
         pub from: u64,
-        /// Where reading continues.
+        /// The offset at which reading continues.
         pub to: u64,
-        /// Why they are missing.
+        /// Why the offsets are missing.
         pub reason: GapReason,
     }
 
-    /// How far a read has come.
+    /// The progress of a read.
     pub struct ReadProgress {
-        /// The `from` that resumes it.
+        /// The value to pass as `from` to resume the read.
         pub position: String,
-        /// Whether no record follows at the moment.
+        /// Whether the reader has reached the current end of the topic.
         pub caught_up: bool,
-        /// The `topic_id` that resumes it.
+        /// The value to pass as `topic_id` to resume the read.
         pub topic_id: u64,
     }
 
-    /// Why a read has ended early.
+    /// An error that ended a read early.
     pub struct ReadError {
-        /// The kind of failure.
+        /// The machine-readable error code.
         pub code: Code,
-        /// What happened.
+        /// A human-readable description of the error.
         pub message: String,
-        /// As in every error.
+        /// Whether the request took effect.
         pub outcome: Outcome,
     }
 }
@@ -138,45 +138,45 @@ responses! {
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum GapReason {
-    /// Retention has dropped the records.
+    /// The records were removed by retention.
     Retention,
-    /// A restore has skipped the offsets. Records from after its snapshot are lost.
+    /// A restore skipped the offsets. Records appended after the restored snapshot are lost.
     Restore,
-    /// A reason of a newer release.
+    /// A reason from a later release.
     #[default]
     #[serde(other)]
     Other,
 }
 
-/// One line of a read.
+/// One line of the response to a read.
 #[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(untagged)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum RecordLine {
-    /// A record.
+    /// A stored record.
     Record(Record),
-    /// Missing offsets.
+    /// A range of missing offsets.
     Gap {
-        /// Which, and why.
+        /// The missing offsets and the reason.
         gap: RecordGap,
     },
-    /// Sent only on request.
+    /// A progress marker. Sent only with `progress=true`.
     Progress {
         /// The position after all earlier lines.
         progress: ReadProgress,
     },
-    /// The last line of a read that fails.
+    /// The last line of a failed read.
     Error {
-        /// The failure.
+        /// The error that ended the read.
         error: ReadError,
     },
 }
 
 impl NewRecord {
-    /// A record without a key.
+    /// Creates a record without a key.
     pub fn new(value: impl AsRef<[u8]>) -> Self {
         let bytes = value.as_ref();
-        // JSON would take six bytes for each of these.
+        // JSON escapes other control characters with six bytes each, so such values are sent as base64.
         let is_plain = |text: &&str| text.bytes().all(|byte| byte >= b' ' || b"\t\r\n".contains(&byte));
         let (value, encoding) = match str::from_utf8(bytes).ok().filter(is_plain) {
             Some(text) => (to_raw_value(text), Encoding::Utf8),
@@ -185,17 +185,17 @@ impl NewRecord {
         Self { value: value.expect("a string is valid JSON"), encoding, ..Self::default() }
     }
 
-    /// Sets the key.
+    /// Sets the record key, which determines the partition.
     pub fn with_key(self, key: impl Into<String>) -> Self {
         Self { key: Some(key.into()), ..self }
     }
 }
 
 impl Record {
-    /// The value as it was appended.
+    /// Returns the value as it was appended.
     ///
     /// # Errors
-    /// When the server has sent malformed base64.
+    /// Fails if the server sent malformed base64.
     pub fn bytes(&self) -> Result<Cow<'_, [u8]>, Error> {
         if self.encoding == Encoding::Utf8 {
             return Ok(self.value.as_bytes().into());

@@ -6,7 +6,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-/// Answers one connection with each response, and returns the heads of the requests. An empty response only closes.
+/// Starts a server that sends each response on a new connection and returns the request headers. An empty response
+/// closes the connection without writing anything.
 async fn server<const N: usize>(responses: [String; N]) -> (Client, JoinSet<Vec<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = Client::new(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
@@ -14,7 +15,8 @@ async fn server<const N: usize>(responses: [String; N]) -> (Client, JoinSet<Vec<
     serving.spawn(async move {
         let mut heads = Vec::new();
         for response in responses {
-            let (mut stream, mut head) = (listener.accept().await.unwrap().0, String::new());
+            let mut stream = listener.accept().await.unwrap().0;
+            let mut head = String::new();
             while !head.ends_with("\r\n\r\n") {
                 head.push(stream.read_u8().await.unwrap().into());
             }
@@ -38,7 +40,7 @@ fn refusal(status: u16, code: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_key_write_is_retried_with_the_same_id() {
+async fn key_write_is_retried_with_the_same_request_id() {
     let written = response(200, r#"{"key":"k","revision":3,"created":true,"from_a_later_release":1}"#);
     let cut = written[..written.len() - 5].to_owned();
     let (client, serving) = server([response(200, "{}"), String::new(), refusal(503, "no_quorum"), cut, written]).await;
@@ -49,14 +51,14 @@ async fn a_key_write_is_retried_with_the_same_id() {
 }
 
 #[tokio::test]
-async fn a_refusal_after_a_lost_answer_leaves_the_outcome_unknown() {
+async fn rejection_after_a_lost_response_leaves_the_outcome_unknown() {
     let (client, _serving) = server([response(200, "{}"), String::new(), refusal(403, "forbidden")]).await;
     let error = client.call(kv::DELETE, ["k"]).await.unwrap_err();
     assert_eq!((error.code(), error.outcome()), (Code::Forbidden, Outcome::Unknown));
 }
 
 #[tokio::test]
-async fn other_writes_are_sent_once() {
+async fn writes_without_deduplication_are_not_retried() {
     let (client, _serving) = server([String::new(), response(502, "<html>"), refusal(500, "a_later_code")]).await;
     for expected in [
         (ErrorKind::Transport, Code::Unavailable, Outcome::Unknown),
@@ -69,7 +71,7 @@ async fn other_writes_are_sent_once() {
 }
 
 #[tokio::test]
-async fn a_stream_that_ends_inside_an_event_is_an_error() {
+async fn stream_truncated_inside_an_event_is_an_error() {
     let (client, _serving) =
         server([response(200, ": idle\n\nevent: status\ndata: {\"state\":\"ready\"}\n\nevent: st")]).await;
     let mut events = client.call(socket::STATUS, []).send().await.unwrap();
@@ -78,13 +80,13 @@ async fn a_stream_that_ends_inside_an_event_is_an_error() {
 }
 
 #[tokio::test]
-async fn no_content_is_none() {
+async fn status_204_decodes_as_none() {
     let (client, _serving) = server([response(204, "")]).await;
     assert!(client.call(socket::NEXT_REQUEST, []).await.unwrap().is_none());
 }
 
 #[tokio::test]
-async fn a_silent_server_times_out() {
+async fn call_to_an_unresponsive_server_times_out() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = Client::new(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
     let error = client.call(leases::LIST, []).timeout(Duration::from_millis(50)).await.unwrap_err();
@@ -100,7 +102,7 @@ fn ready() -> String {
 }
 
 #[tokio::test]
-async fn a_write_goes_past_frozen_and_unready_nodes_to_a_ready_one() {
+async fn failover_skips_frozen_and_unready_nodes() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let frozen = Client::new(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
     let (unready, _probed) = server([refusal(503, "no_quorum")]).await;
@@ -113,7 +115,7 @@ async fn a_write_goes_past_frozen_and_unready_nodes_to_a_ready_one() {
 }
 
 #[tokio::test]
-async fn after_a_lost_answer_another_node_gets_a_read_but_no_write() {
+async fn lost_response_fails_over_for_reads_but_not_for_writes() {
     let (first, _serving) = server([ready(), String::new(), ready(), String::new()]).await;
     let (second, _serving) = server([ready(), response(200, "[]")]).await;
     let error = failover(&[&first, &second]).call(leases::KEEP, ["1"]).await.unwrap_err();
@@ -122,7 +124,7 @@ async fn after_a_lost_answer_another_node_gets_a_read_but_no_write() {
 }
 
 #[tokio::test]
-async fn without_a_ready_node_one_that_answers_is_used() {
+async fn failover_falls_back_to_an_unready_node_that_responds() {
     let (gone, _serving) = server([String::new()]).await;
     let (unready, _serving) = server([refusal(503, "no_quorum"), response(200, "[]")]).await;
     let client = failover(&[&gone, &unready]);

@@ -1,4 +1,4 @@
-//! The committed OpenAPI document and the table of routes match the code. `just openapi` rewrites them.
+//! Checks that the committed OpenAPI document and route table match the code. `just openapi` regenerates them.
 
 use longshore_api::{Access, openapi, routes};
 use serde_json::Value;
@@ -6,12 +6,12 @@ use serde_json::Value;
 fn compare(name: &str, update: impl Fn(&str) -> String) {
     let path = format!("{}/../docs/{name}", env!("CARGO_MANIFEST_DIR"));
     let committed = std::fs::read_to_string(&path).unwrap_or_default();
-    let wanted = update(&committed);
+    let expected = update(&committed);
     if std::env::var_os("WRITE_OPENAPI").is_some() {
-        return std::fs::write(path, wanted).unwrap();
+        return std::fs::write(path, expected).unwrap();
     }
-    let first = committed.lines().zip(wanted.lines()).find(|(old, new)| old != new);
-    assert!(committed == wanted, "docs/{name} is outdated; run `just openapi`. First difference: {first:?}");
+    let first = committed.lines().zip(expected.lines()).find(|(old, new)| old != new);
+    assert!(committed == expected, "docs/{name} is outdated; run `just openapi`. First difference: {first:?}");
 }
 
 fn document() -> Value {
@@ -19,7 +19,7 @@ fn document() -> Value {
 }
 
 #[test]
-fn the_committed_document_is_current() {
+fn committed_openapi_document_is_up_to_date() {
     compare("openapi.json", |_| openapi::document().to_owned());
 }
 
@@ -34,9 +34,10 @@ fn every_reference_resolves() {
 }
 
 #[test]
-fn the_table_of_routes_is_current() {
+fn committed_route_table_is_up_to_date() {
     const HEAD: &str = "| route | access | |\n|---|---|---|\n";
-    let (document, mut rows) = (document(), String::new());
+    let document = document();
+    let mut rows = String::new();
     for route in routes() {
         let (method, path) = (route.method.as_str(), route.path.replace('*', ""));
         let summary = document["paths"][&path][method.to_lowercase()]["summary"].as_str().unwrap();

@@ -1,4 +1,4 @@
-//! The client against a scripted server, and the generated documents.
+//! Tests of the client against a scripted server, and of the generated documents.
 #![allow(clippy::unwrap_used)]
 
 mod client;
