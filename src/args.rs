@@ -1,4 +1,4 @@
-//! The command line as typed, with its help. `main` decides what runs.
+//! Command-line definitions. The doc comments on clap types are the `--help` text. `main` dispatches the commands.
 
 pub(crate) mod app;
 pub(crate) mod apply;
@@ -22,6 +22,7 @@ pub(crate) mod topic;
 pub(crate) mod webhook;
 
 pub(crate) use longshore_input::size as bytes;
+pub(crate) use parse_selector as selector;
 
 use crate::output::Format;
 use clap::{Args as ClapArgs, Parser, Subcommand};
@@ -32,7 +33,7 @@ use std::time::Duration;
 /// Run programs on a large fleet of machines from a few control nodes.
 #[derive(Debug, Parser)]
 #[command(name = "longshore", version, arg_required_else_help = true)]
-#[command(after_help = "Exit codes: 0 ok, 1 failed, 2 wrong usage, 3 not found, 4 conflict, 5 timeout, \
+#[command(after_help = "Exit codes: 0 ok, 1 failed, 2 incorrect usage, 3 not found, 4 conflict, 5 timeout, \
 6 no quorum or not reachable, 7 not allowed")]
 pub(crate) struct Args {
     #[command(flatten)]
@@ -41,11 +42,11 @@ pub(crate) struct Args {
     pub(crate) command: Command,
 }
 
-/// Options of every command.
+/// Options that every command accepts.
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Globals {
     /// Output format; `wide` is a table with more columns [default: table]
-    // `app pack -o FILE` replaces it there, so both have the same identifier and type.
+    // `app pack -o FILE` overrides this option, so both must have the same id and type.
     #[arg(id = "output", short = 'o', long = "output", global = true, value_name = "FORMAT")]
     #[arg(value_parser = ["table", "json", "wide"], help_heading = "Global options")]
     output: Option<String>,
@@ -53,20 +54,20 @@ pub(crate) struct Globals {
     /// [default: the current context, or the control node of this machine]
     #[arg(long, global = true, env = "LONGSHORE_API", value_name = "URL", help_heading = "Global options")]
     pub(crate) api: Option<String>,
-    /// File with the access token for the API. LONGSHORE_TOKEN can contain the token itself
+    /// File that contains the API access token. Alternatively, set LONGSHORE_TOKEN to the token itself
     #[arg(long, global = true, env = "LONGSHORE_TOKEN_FILE", value_name = "FILE", help_heading = "Global options")]
     pub(crate) token_file: Option<PathBuf>,
     /// Saved context to use instead of the current one (see `longshore context`)
     #[arg(long, global = true, value_name = "NAME", help_heading = "Global options")]
     pub(crate) context: Option<String>,
-    /// How long to wait for an answer
-    #[arg(long, global = true, value_parser = duration, default_value = "30s", value_name = "DURATION")]
+    /// How long to wait for a response
+    #[arg(long, global = true, value_parser = parse_duration, default_value = "30s", value_name = "DURATION")]
     #[arg(help_heading = "Global options")]
     pub(crate) timeout: Duration,
 }
 
 impl Globals {
-    /// How results are printed.
+    /// Returns the output format selected with `-o`.
     pub(crate) fn format(&self) -> Format {
         match self.output.as_deref() {
             Some("json") => Format::Json,
@@ -76,87 +77,87 @@ impl Globals {
     }
 }
 
-/// How fresh an answer must be.
+/// The consistency option of read commands.
 #[derive(Debug, Clone, Copy, ClapArgs)]
 pub(crate) struct Reading {
-    /// Show what this control node knows: works without a majority too, but may be old
+    /// Read this control node's local state. Works without quorum, but the result may be stale
     #[arg(long)]
     pub(crate) local: bool,
 }
 
-/// The commands.
+/// The top-level subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Start a whole cluster in this process, to try things out
+    /// Start a development cluster in a single process
     Dev(local::Dev),
-    /// Write the configuration and secrets of a new cluster
+    /// Generate the configuration and secrets for a new cluster
     Init(local::Init),
-    /// Make this machine a worker of a cluster, with a join token
+    /// Join this machine to a cluster as a worker, using a join token
     Join(token::Join),
     /// Run a node in the foreground
     Run(local::Run),
-    /// Check or print a configuration file
+    /// Validate or print a configuration file
     #[command(subcommand)]
     Config(local::Config),
-    /// Show which addresses a cluster URI leads to, and why
+    /// Resolve a cluster URI and show each DNS lookup
     Discover(local::Discover),
-    /// Check that a node can reach and join its cluster; changes nothing
+    /// Check that a node can reach and join its cluster, without changing anything
     Doctor(local::ConfigFile),
-    /// Show and change the control nodes and limits of the cluster
+    /// Manage the cluster's control nodes and limits
     #[command(subcommand)]
     Cluster(cluster::Cluster),
-    /// Print a one-time link to the dashboard in your browser
+    /// Print a one-time login link for the web dashboard
     Dashboard {
-        /// Allow no changes from that browser, for example for a wall display
+        /// Make the browser session read-only, for example for a wall display
         #[arg(long)]
         read_only: bool,
     },
-    /// Show what happened in the cluster, and who did it
+    /// Show the cluster's event log, including who made each change
     Events(events::Events),
-    /// List nodes, label them, drain them, remove them
+    /// List, label, drain, upgrade and remove nodes
     #[command(subcommand)]
     Node(node::Node),
-    /// Drain the worker on this machine, before the machine goes away
+    /// Drain the worker on this machine, for example before a shutdown
     Drain(node::DrainHere),
-    /// Manage the credentials of nodes: create, rotate, revoke
+    /// Manage node credentials: create, rotate, revoke
     #[command(subcommand)]
     Credential(credential::Credential),
-    /// Manage access tokens for the API: create, list, revoke
+    /// Manage API access tokens: create, list, revoke
     #[command(subcommand)]
     Token(token::Token),
-    /// Save the addresses, token and certificate of a cluster under a name
+    /// Manage contexts: saved API addresses, token and certificate of a cluster
     #[command(subcommand)]
     Context(context::Context),
-    /// Post events to chat tools and other HTTP receivers
+    /// Manage webhooks, which post events to chat tools and other HTTP endpoints
     #[command(subcommand)]
     Webhook(webhook::Webhook),
-    /// Store passwords and keys that only tasks can read
+    /// Manage secrets: passwords and keys that only tasks can read
     #[command(subcommand)]
     Secret(secret::Secret),
     /// Pack, deploy and remove apps
     #[command(subcommand)]
     App(app::App),
-    /// Start and stop the flows of apps
+    /// Start, stop and update the flows of apps
     #[command(subcommand)]
     Flow(flow::Flow),
-    /// Make flows and topics match a file: deploy, start and update what differs
+    /// Apply a file that declares flows and topics: deploy, start and update whatever differs
     Apply(apply::Apply),
-    /// List tasks and read their output
+    /// Manage tasks and read their logs
     #[command(subcommand)]
     Task(task::Task),
-    /// List, delete and restore the data of apps on workers
+    /// List, delete and restore app data on workers
     #[command(subcommand)]
     Data(data::Data),
-    /// Run a program on workers
+    /// Run a command on workers
     Exec(fleet::Exec),
-    /// Ask an app on workers, and print the replies
+    /// Send a request to an app on workers and print the replies
     Request(fleet::Request),
-    /// Ask a worker what became of a request whose reply was lost
+    /// Look up the outcome of a request whose reply was lost
     Outcome(outcome::Outcome),
-    /// Send files to workers, and get files from them
+    /// Copy files to and from workers
     #[command(subcommand)]
     File(file::File),
-    /// Connect to a TCP port of a worker, for example with ssh
+    /// Forward a local port to a TCP port on a worker, for example for ssh
     Forward(file::Forward),
     /// Read, write and watch keys
     #[command(subcommand)]
@@ -164,14 +165,14 @@ pub(crate) enum Command {
     /// Append, read and follow records in topics
     #[command(subcommand)]
     Topic(topic::Topic),
-    /// Save, verify and restore the whole state of the cluster
+    /// Save, verify and restore snapshots of the cluster state
     #[command(subcommand)]
     Snapshot(snapshot::Snapshot),
-    /// Start over with one control node after a majority is lost for good
+    /// Recover the cluster from a single control node after permanent loss of quorum
     Recover(snapshot::Recover),
-    /// Measure this binary with longshore-bench, which must be beside it or on the PATH
+    /// Benchmark this binary with longshore-bench, which must be in the same directory or on the PATH
     Bench {
-        /// rpc, push, workers, fanout, kv, apply or edge, and its options
+        /// The benchmark (rpc, push, workers, fanout, kv, apply or edge), followed by its options
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<std::ffi::OsString>,
     },
@@ -179,49 +180,52 @@ pub(crate) enum Command {
     Version,
     /// Print a completion script for your shell
     Completions(local::Completions),
-    /// Write the man pages of all commands
+    /// Generate man pages for all commands
     Man(local::Man),
 }
 
 impl Command {
-    /// The log level without `LONGSHORE_LOG`: a node logs what it does, a tool only what goes wrong.
+    /// The log level used when `LONGSHORE_LOG` is unset: a node logs its activity, other commands only problems.
     pub(crate) const fn log_level(&self) -> &'static str {
         match self {
             Self::Run(_) => "info",
-            // Nodes that start and stop together always warn about each other.
+            // Nodes that start and stop at the same time always log harmless warnings about each other.
             Self::Dev(_) => "error",
             _ => "warn",
         }
     }
 }
 
-/// Longest duration: no sum of such times overflows.
+/// Upper limit for duration arguments, low enough that adding durations cannot overflow.
 const LONGEST: Duration = Duration::from_secs(100 * 366 * 24 * 3600);
 
-/// A duration with a unit, such as `500ms` or `1m 30s`.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+/// Parses a positive duration with a unit, such as `500ms` or `1m 30s`.
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     match longshore_input::duration(text) {
-        Ok(duration) if duration.is_zero() => Err("it must be more than 0".to_owned()),
-        Ok(duration) if duration > LONGEST => Err("it can be 100 years at most".to_owned()),
+        Ok(duration) if duration.is_zero() => Err("the duration must be more than 0".to_owned()),
+        Ok(duration) if duration > LONGEST => Err("the duration must be at most 100 years".to_owned()),
         other => other,
     }
 }
 
-/// The value of `--where`. It is parsed here too, because an older control node would misread `ram<16` instead of refusing it.
-pub(crate) fn selector(text: &str) -> Result<String, String> {
+/// Parses the value of `--where`. The CLI validates it too, because an older control node would misinterpret
+/// `ram<16` instead of rejecting it.
+pub(crate) fn parse_selector(text: &str) -> Result<String, String> {
     if text.trim().is_empty() {
-        return Err("the selector is empty (an unset shell variable?); for all workers write role=worker".to_owned());
+        return Err(
+            "the selector is empty (is a shell variable unset?); use role=worker to select all workers".to_owned()
+        );
     }
     Selector::parse(&longshore_migrate::selector::accept_list(text))
         .map(|selector| selector.to_string())
         .map_err(|failure| failure.message)
 }
 
-/// `key=value`.
-pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
+/// Parses `key=value`.
+pub(crate) fn parse_key_value(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err("write key=value".to_owned()),
+        _ => Err("expected key=value".to_owned()),
     }
 }
 
@@ -234,18 +238,19 @@ mod tests {
     use clap::CommandFactory as _;
 
     #[test]
-    fn definitions_are_sound() {
+    fn clap_definitions_are_valid() {
         Args::command().debug_assert();
     }
 
     #[test]
-    fn every_where_refuses_an_empty_selector() {
-        let (mut commands, mut checked) = (vec![Args::command()], 0);
+    fn every_where_option_rejects_an_empty_selector() {
+        let mut commands = vec![Args::command()];
+        let mut checked = 0;
         while let Some(command) = commands.pop() {
             commands.extend(command.get_subcommands().cloned());
             if command.get_arguments().any(|argument| argument.get_long() == Some("where")) {
-                let refusal = command.clone().try_get_matches_from(["command", "--where", " "]);
-                assert!(refusal.is_err_and(|error| error.to_string().contains("selector is empty")), "{command}");
+                let result = command.clone().try_get_matches_from(["command", "--where", " "]);
+                assert!(result.is_err_and(|error| error.to_string().contains("selector is empty")), "{command}");
                 checked += 1;
             }
         }
@@ -253,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn pack_has_its_own_output() {
+    fn app_pack_overrides_the_global_output_option() {
         let args = Args::parse_from(["longshore", "app", "pack", "dir", "-o", "file.tar"]);
         let Command::App(app::App::Pack(pack)) = args.command else { panic!("app pack") };
         assert_eq!(pack.file.as_deref(), Some("file.tar"));
@@ -263,8 +268,8 @@ mod tests {
     }
 
     #[test]
-    fn durations_have_units() {
-        assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
-        assert!(["30", "0s", "20M", "101years"].into_iter().all(|wrong| duration(wrong).is_err()));
+    fn durations_need_a_unit_and_must_be_in_range() {
+        assert_eq!(parse_duration("500ms"), Ok(Duration::from_millis(500)));
+        assert!(["30", "0s", "20M", "101years"].into_iter().all(|invalid| parse_duration(invalid).is_err()));
     }
 }

@@ -1,4 +1,4 @@
-//! Commands that need no running cluster, or bring their own.
+//! Commands that do not need a running cluster, or that start their own.
 
 mod bench;
 mod config;
@@ -42,9 +42,10 @@ struct Version {
 
 /// `longshore version`
 pub(crate) fn version(format: Format) -> anyhow::Result<()> {
-    let (release, build) = (env!("CARGO_PKG_VERSION"), env!("LONGSHORE_BUILD"));
+    let release = env!("CARGO_PKG_VERSION");
+    let build = env!("LONGSHORE_BUILD");
     match format {
-        // Nodes that are to be upgraded read this.
+        // During an upgrade, nodes parse this output to inspect the new binary.
         Format::Json => output::json(&Version { release, build, protocol: VERSION, feature_level: FEATURE_LEVEL }),
         _ => output::line(&format!(
             "longshore {release} (protocol {VERSION}), build {build}, feature level {FEATURE_LEVEL}"
@@ -63,13 +64,16 @@ pub(crate) fn completions(shell: clap_complete::Shell) -> anyhow::Result<()> {
 pub(crate) fn man(dir: &Path) -> anyhow::Result<()> {
     let mut root = Args::command().disable_help_subcommand(true);
     root.build();
-    let written = std::fs::create_dir_all(dir).and_then(|()| write_pages(&root, dir));
-    written.with_context(|| format!("cannot write to {}", dir.display()))
+    let result = std::fs::create_dir_all(dir).and_then(|()| write_pages(&root, dir));
+    result.with_context(|| format!("cannot write to {}", dir.display()))
 }
 
 fn write_pages(command: &clap::Command, dir: &Path) -> std::io::Result<()> {
-    // By default the footer would have only the last word of the command.
+    // By default, the footer would show only the last word of the command.
     let page = clap_mangen::Man::new(command.clone()).source(concat!("Longshore ", env!("CARGO_PKG_VERSION")));
     page.generate_to(dir)?;
-    command.get_subcommands().filter(|below| !below.is_hide_set()).try_for_each(|below| write_pages(below, dir))
+    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+        write_pages(subcommand, dir)?;
+    }
+    Ok(())
 }

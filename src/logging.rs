@@ -1,4 +1,4 @@
-//! Log output to standard error: `LONGSHORE_LOG` sets the level, `LONGSHORE_LOG_FORMAT` the format (`text` or `json`).
+//! Logging to standard error. `LONGSHORE_LOG` sets the level and `LONGSHORE_LOG_FORMAT` the format (`text` or `json`).
 
 use crate::error::Failed;
 use std::io::IsTerminal as _;
@@ -8,40 +8,45 @@ use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 
 const LEVELS: &str = "LONGSHORE_LOG";
 const FORMAT: &str = "LONGSHORE_LOG_FORMAT";
-/// Libraries whose messages do not help an operator; openraft logs an error for each message to a dead node, hundreds per
-/// second. `LONGSHORE_LOG=openraft=debug` still shows them.
+/// Silences libraries whose messages do not help an operator. For example, openraft logs an error for each message to
+/// an unreachable node, hundreds per second. `LONGSHORE_LOG=openraft=debug` overrides this.
 const QUIET: &str = "openraft=off,hickory_net=error,hickory_proto=error,hickory_resolver=error,tungstenite=error";
 
-/// Starts the log output; `default` counts when `LONGSHORE_LOG` is not set.
+/// Initializes logging. The default level applies when `LONGSHORE_LOG` is unset or empty.
 pub(crate) fn start(default: &str) -> anyhow::Result<()> {
     let levels = std::env::var(LEVELS).ok().filter(|text| !text.is_empty());
     let levels = levels.as_deref().unwrap_or(default);
-    let filter = EnvFilter::try_new(format!("{QUIET},{levels}"))
-        .map_err(|error| Failed::usage(format!("{LEVELS}='{levels}': {error}; write for example info or warn")))?;
+    let filter = EnvFilter::try_new(format!("{QUIET},{levels}")).map_err(|error| {
+        Failed::usage(format!("{LEVELS}='{levels}': {error}; expected a level such as info or warn"))
+    })?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     match std::env::var(FORMAT).as_deref() {
         Ok("json") => builder.json().flatten_event(true).init(),
         Ok("text" | "") | Err(_) => builder.fmt_fields(EscapedFields).with_ansi(colours()).with_target(false).init(),
-        Ok(other) => return Err(Failed::usage(format!("{FORMAT}='{other}': write text or json")).into()),
+        Ok(other) => return Err(Failed::usage(format!("{FORMAT}='{other}': expected text or json")).into()),
     }
     Ok(())
 }
 
-/// Escapes control characters in fields, which often hold text from other nodes.
+/// Escapes control characters in log fields, which often contain text from other nodes.
 struct EscapedFields;
 
 impl<'a> FormatFields<'a> for EscapedFields {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'a>, fields: R) -> std::fmt::Result {
         let mut text = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
-        text.chars().try_for_each(|letter| match letter.is_control() {
-            true => write!(writer, "{}", letter.escape_debug()),
-            false => writer.write_char(letter),
-        })
+        for character in text.chars() {
+            if character.is_control() {
+                write!(writer, "{}", character.escape_debug())?;
+            } else {
+                writer.write_char(character)?;
+            }
+        }
+        Ok(())
     }
 }
 
-/// Whether to use colours: on a terminal, unless `NO_COLOR` is set (<https://no-color.org>).
+/// Whether to color the output: only on a terminal, and not if `NO_COLOR` is set (<https://no-color.org>).
 fn colours() -> bool {
     std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }

@@ -1,6 +1,6 @@
-//! The `longshore` command: arguments → options → start roles, or talk to the API.
+//! The `longshore` binary: parses the arguments, then either starts a node's roles or calls the API.
 //!
-//! It owns the process: its arguments, its log output, its signals, its exit code. It holds no logic of the cluster.
+//! This crate handles process-level concerns: arguments, logging, signals and the exit code. It contains no cluster logic.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod args;
@@ -22,10 +22,10 @@ use longshore_api::dashboard::NewLink;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// A blocked read of standard input must not hold up the end of the process for longer than this.
+/// How long to wait for blocking tasks on exit, so that a blocked read of standard input cannot hang the process.
 const LINGER: Duration = Duration::from_millis(200);
 
-/// Much is allocated on one thread and freed on another, a little at a time.
+/// jemalloc suits this workload, in which many small allocations are made on one thread and freed on another.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -46,7 +46,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Carries out the command.
+/// Runs the subcommand.
 async fn dispatch(args: Args) -> anyhow::Result<()> {
     let Args { globals, command } = args;
     let remote = || Remote::new(&globals);
@@ -92,7 +92,7 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
     }
 }
 
-/// Tells the operator what failed, and gives the exit code.
+/// Prints the error with its causes, and returns the exit code.
 fn report(error: &anyhow::Error) -> ExitCode {
     let failed = Failed::of(error);
     let failed = failed.as_ref();
@@ -101,7 +101,7 @@ fn report(error: &anyhow::Error) -> ExitCode {
             error.chain().map(|cause| cause.downcast_ref().map_or_else(|| cause.to_string(), error::explain));
         let mut text = chain.next().unwrap_or_default();
         for cause in chain {
-            // Many errors say their cause already.
+            // Many errors already include their cause in their message.
             if !text.contains(&cause) {
                 text = format!("{text}: {cause}");
             }

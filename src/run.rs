@@ -1,7 +1,7 @@
-//! `longshore run`: reads the configuration, starts the node's roles, and stops them at a signal or a fault.
+//! `longshore run`: loads the configuration, starts the node's roles, and stops them on a signal or a fatal error.
 //!
-//! Owns the order: the control role starts first and stops last. A second signal ends the process at once. After an upgrade the
-//! process goes on as another program.
+//! The control role starts first and stops last. A second signal exits immediately. After an upgrade, the process execs
+//! the new binary.
 
 mod certificates;
 mod descriptors;
@@ -26,12 +26,13 @@ use longshore_wire::Role;
 use roles::{End, Roles};
 use std::time::Duration;
 
-/// Time for a graceful stop: ten seconds for tasks, and some for the rest.
+/// Timeout for a graceful shutdown: ten seconds for tasks to exit, plus a margin for everything else.
 pub(crate) const STOP_DEADLINE: Duration = Duration::from_secs(15);
 
-/// An upgraded binary that still runs so long after connecting is not in a crash loop.
+/// An upgraded binary that is still running this long after connecting is not in a crash loop.
 const STABLE: Duration = Duration::from_secs(30);
-/// After this long it need not be connected: power cuts at an offline site are not its fault.
+/// After this much uptime, an upgraded binary counts as stable even if it has never connected, so that power cuts at
+/// an offline site do not count as crashes.
 const STABLE_OFFLINE: Duration = Duration::from_mins(15);
 
 pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
@@ -46,11 +47,12 @@ pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
         Some(UpgradePart::Prove | UpgradePart::Run) => installed::link_runtime(&config.node.data_dir, args.upgrade),
         None => {}
     }
-    let upgrades = match config.node.upgrade {
-        true => Upgrades::new(programs.clone()),
-        false => Upgrades::refused("its configuration forbids it (node.upgrade = false)"),
+    let upgrades = if config.node.upgrade {
+        Upgrades::new(programs.clone())
+    } else {
+        Upgrades::refused("its configuration disables upgrades (node.upgrade = false)")
     };
-    // Not for workers: their tasks would inherit the limit, and some programs still use select(2).
+    // Workers keep the limit, because their tasks would inherit it and some programs still use select(2).
     if config.has_role(Role::Control) {
         descriptors::provide_descriptors();
     }
@@ -58,13 +60,13 @@ pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
     let starting = Roles::start(&config, args, &upgrades);
     let mut roles = tokio::select! {
         roles = starting => roles?,
-        signal = signals.wanted() => return Err(Failed::new(Exit::Failed, format!("{signal} while starting")).into()),
+        signal = signals.wanted() => return Err(Failed::new(Exit::Failed, format!("received {signal} while starting")).into()),
     };
     systemd::tell(systemd::READY);
     let end = tokio::select! {
         biased;
         signal = signals.wanted() => {
-            tracing::info!(signal, "stopping; a second signal ends the process at once");
+            tracing::info!(signal, "stopping; send a second signal to exit immediately");
             None
         }
         end = roles.stopped() => Some(end),
@@ -79,17 +81,17 @@ pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
     } else {
         systemd::tell(systemd::STOPPING);
     }
-    // A node leaves the cluster only at a signal, not after a fault.
+    // A node leaves the cluster only on a signal, never after an error.
     let parting = if end.is_none() { config.control.on_stop } else { Parting::Stay };
     tokio::select! {
         () = roles.stop(STOP_DEADLINE, parting) => {}
         signal = signals.wanted_again() => {
-            tracing::warn!(signal, "ended at once; tasks may still be running");
+            tracing::warn!(signal, "exiting immediately; tasks may still be running");
             end_now();
         }
     }
     match end {
-        Some(End::Fault(fault)) => Err(Failed::new(Exit::Failed, fault).into()),
+        Some(End::Fault(error)) => Err(Failed::new(Exit::Failed, error).into()),
         Some(End::Replaced) if args.upgrade != Some(UpgradePart::Prove) => Err(upgrade::begin(lease)),
         Some(End::Left | End::Replaced) | None => {
             tracing::info!("stopped");
@@ -98,7 +100,7 @@ pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
     }
 }
 
-/// Resolves when another program shall take the place of this one.
+/// Resolves when this binary should be replaced: an upgrade was requested, or this process's trial is over.
 async fn replaced(part: Option<UpgradePart>, roles: &Roles, upgrades: &Upgrades, programs: &Programs) {
     match part {
         Some(UpgradePart::Prove) => upgrade::prove(roles.connected()).await,
@@ -118,7 +120,7 @@ async fn stable(roles: &Roles) {
     }
 }
 
-/// Ends the process at once.
+/// Exits immediately, without a graceful shutdown.
 pub(crate) fn end_now() -> ! {
     std::process::exit(Exit::Failed as i32)
 }

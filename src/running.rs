@@ -1,15 +1,15 @@
-//! The nodes that run on this machine, and how commands find them.
+//! The registry through which CLI commands discover the nodes that run on this machine.
 //!
-//! Each control node puts a link to its API's socket into a directory that commands know:
+//! Each control node creates a symlink to its API socket in a well-known directory:
 //!
 //! ```text
 //! /run/longshore/01J8ZJ3V5T0000000000000000 → /var/lib/longshore/api.sock
 //! ```
 //!
-//! Workers do the same in the directory `workers` there, for `longshore drain`.
+//! Workers do the same in the subdirectory `workers`, for `longshore drain`.
 //!
-//! A link does not mean that the node lives: a killed node leaves its link behind. So commands try them all, and the next node
-//! that starts removes links that lead nowhere.
+//! A symlink does not prove that the node is running, because a killed node leaves it behind. Commands therefore try
+//! all symlinks, and each node removes dangling ones when it starts.
 
 use longshore_control::{ApiListen, ControlNode};
 use longshore_wire::NodeId;
@@ -19,57 +19,61 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
 
-/// For nodes that may write there: those of root, and services with `RuntimeDirectory=longshore`.
+/// The registry for nodes that can write to it: those that run as root, and services with `RuntimeDirectory=longshore`.
 const SYSTEM: &str = "/run/longshore";
-/// For all others, in the home of their user. `XDG_RUNTIME_DIR` is not there in containers, in cron jobs and after `su`.
+/// The registry for all other nodes, in the user's home directory. `XDG_RUNTIME_DIR` is not used, because it is unset
+/// in containers, in cron jobs and after `su`.
 const USER: &str = ".longshore";
 
-/// Where workers put their links, in each of the directories.
+/// The subdirectory of each registry that contains the symlinks of workers.
 const WORKERS: &str = "workers";
 
-/// Where `longshore dev` puts a second link, in the user's directory: it takes precedence over that user's current context.
+/// The subdirectory of the user's registry in which `longshore dev` creates a second symlink. That symlink takes
+/// precedence over the user's current context.
 const DEV: &str = "dev";
 
-/// `~/.longshore`
+/// Returns `~/.longshore`, or `None` if `HOME` is not set.
 pub(crate) fn user_folder() -> Option<PathBuf> {
     std::env::var_os("HOME").filter(|home| !home.is_empty()).map(|home| Path::new(&home).join(USER))
 }
 
-/// The directories, in the order in which a node tries them.
+/// Returns the registry directories, in the order in which a node tries them.
 pub(crate) fn folders() -> Vec<PathBuf> {
     [PathBuf::from(SYSTEM)].into_iter().chain(user_folder()).collect()
 }
 
-/// The sockets of the control nodes that were started here. Some may have ended.
+/// Returns the API sockets of the control nodes that were started on this machine. Some may no longer be running.
 pub(crate) fn sockets() -> Vec<PathBuf> {
     folders().iter().flat_map(|folder| links(folder)).collect()
 }
 
-/// The sockets of the clusters that this user has started with `longshore dev`. Some may have ended.
+/// Returns the API sockets of this user's `longshore dev` clusters. Some may no longer be running.
 pub(crate) fn dev_sockets() -> Vec<PathBuf> {
     user_folder().map(|folder| links(&folder.join(DEV))).unwrap_or_default()
 }
 
-/// Marks a control node as one of `longshore dev`. Returns false if a context could get the commands that are meant for it.
+/// Registers a control node as part of `longshore dev`. Returns false if this fails and a saved context could receive
+/// the commands that are meant for the dev cluster.
 pub(crate) fn announce_dev(node: NodeId, socket: &Path) -> bool {
     user_folder().is_none_or(|folder| link(&folder.join(DEV), node, socket).is_ok() || !folder.exists())
 }
 
-/// The sockets of the workers that were started here. Some may have ended.
+/// Returns the sockets of the workers that were started on this machine. Some may no longer be running.
 pub(crate) fn workers() -> Vec<PathBuf> {
     folders().iter().flat_map(|folder| links(&folder.join(WORKERS))).collect()
 }
 
-/// Lets `longshore drain` find a worker.
+/// Registers a worker's socket, so that `longshore drain` can find it.
 pub(crate) fn announce_worker(worker: &Worker) {
     let Some(socket) = worker.socket() else { return };
     let linked = |folder: &PathBuf| link(&folder.join(WORKERS), worker.node_id(), socket).is_ok();
     if !folders().iter().any(linked) {
-        tracing::info!(socket = %socket.display(), "`longshore drain` needs --socket for this worker, because it can write neither to /run/longshore nor to ~/.longshore");
+        tracing::info!(socket = %socket.display(), "`longshore drain` needs --socket for this worker, because neither /run/longshore nor ~/.longshore is writable");
     }
 }
 
-/// Lets commands on this machine find a control node. Returns whether they can; without it they need the address.
+/// Registers a control node's API socket, so that local commands can find it. Returns false on failure, in which case
+/// commands need `--api`.
 pub(crate) fn announce(control: &ControlNode) -> bool {
     let socket = control.api_addresses().iter().find_map(|address| match address {
         ApiListen::Unix(path) => Some(path),
@@ -80,12 +84,12 @@ pub(crate) fn announce(control: &ControlNode) -> bool {
         match link(&folder, control.node_id(), socket) {
             Ok(()) => return true,
             Err(error) => {
-                tracing::debug!(folder = %folder.display(), %error, "cannot write a link to the API's socket")
+                tracing::debug!(folder = %folder.display(), %error, "cannot create a symlink to the API socket")
             }
         }
     }
     let api = socket.display();
-    tracing::warn!(%api, "commands on this machine will not find this node, because it can write neither to /run/longshore nor to ~/.longshore; name its socket with --api or LONGSHORE_API");
+    tracing::warn!(%api, "commands on this machine will not find this node, because neither /run/longshore nor ~/.longshore is writable; pass its socket with --api or LONGSHORE_API");
     false
 }
 
@@ -93,9 +97,9 @@ fn link(folder: &Path, node: NodeId, socket: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     let link = folder.join(node.to_string());
     for old in links(folder) {
-        let leads_nowhere = fs::metadata(&old).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
-        if old == link || leads_nowhere {
-            // Another node that starts may have removed it already.
+        let is_dangling = fs::metadata(&old).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+        if old == link || is_dangling {
+            // Another starting node may have removed it already.
             drop(fs::remove_file(old));
         }
     }
@@ -115,14 +119,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_link_replaces_those_that_lead_nowhere() {
+    fn creating_a_link_removes_dangling_links() {
         let dir = tempfile::tempdir().unwrap();
-        let (folder, socket) = (dir.path().join("a/run"), dir.path().join("api.sock"));
+        let folder = dir.path().join("a/run");
+        let socket = dir.path().join("api.sock");
         fs::write(&socket, "").unwrap();
         let node = NodeId::from_u128;
         link(&folder, node(1), &dir.path().join("gone")).unwrap();
         link(&folder, node(2), &socket).unwrap();
-        // A node that starts again.
+        // The same node restarts.
         link(&folder, node(2), &socket).unwrap();
         assert_eq!(links(&folder), [folder.join(node(2).to_string())]);
         assert_eq!(fs::read_link(&links(&folder)[0]).unwrap(), socket);

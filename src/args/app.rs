@@ -8,22 +8,22 @@ use std::path::PathBuf;
 /// `longshore app`
 #[derive(Debug, Subcommand)]
 pub(crate) enum App {
-    /// Write a working app to start from
+    /// Create a new app from a template
     New(New),
-    /// Pack an app's directory into an archive
+    /// Pack an app directory into an archive
     Pack(Pack),
-    /// Check an archive and print its content
+    /// Verify an archive and print its contents
     Inspect {
-        /// The archive
+        /// Path of the archive
         file: PathBuf,
     },
-    /// Upload an app to the cluster, as a new version
-    #[command(mut_group("Waves", |waves| waves.requires("upgrade")))]
+    /// Upload an app to the cluster as a new version
+    #[command(mut_group("rollout", |group| group.requires("upgrade")))]
     #[group(skip)]
     Deploy {
         #[command(flatten)]
         source: Deploy,
-        /// Then upgrade all instances of the app, one after the other
+        /// After the upload, upgrade all instances of the app, one at a time
         #[arg(long)]
         upgrade: bool,
         #[command(flatten)]
@@ -31,18 +31,18 @@ pub(crate) enum App {
     },
     /// List all apps
     List(Reading),
-    /// Show an app with all its versions
+    /// Show an app and all its versions
     Show {
         #[command(flatten)]
         app: AppName,
         #[command(flatten)]
         reading: Reading,
     },
-    /// Remove an app that no instance uses; workers set its data aside for 7 days
+    /// Remove an app that no instance uses; workers retain its data for 7 days
     Remove {
         #[command(flatten)]
         app: AppName,
-        /// Delete its data at once, also if the app was removed before
+        /// Delete the app's data immediately, even if the app was already removed
         #[arg(long)]
         purge: bool,
     },
@@ -53,31 +53,31 @@ pub(crate) enum App {
 pub(crate) struct New {
     /// A new or empty directory; the app is named after it
     pub(crate) dir: PathBuf,
-    /// The app's language
+    /// Language of the app
     #[arg(long, value_enum, default_value_t = Template::Shell)]
     pub(crate) template: Template,
 }
 
-/// What a new app is made from.
+/// The template for a new app.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Template {
-    /// Needs curl on the workers
+    /// Requires curl on the workers
     Shell,
-    /// Needs python3 on the workers
+    /// Requires python3 on the workers
     Python,
-    /// Needs cargo on this machine
+    /// Requires cargo on this machine
     Rust,
-    /// Needs longshore-flow on this machine and on the workers
+    /// Requires longshore-flow on this machine and on the workers
     Troy,
 }
 
 /// `longshore app pack`
 #[derive(Debug, Args)]
 pub(crate) struct Pack {
-    /// The directory with the app.toml or main.troy
+    /// Directory that contains app.toml or main.troy
     pub(crate) dir: PathBuf,
-    /// The archive to write [default: NAME.tar]
-    // Hides the global `-o`; see there.
+    /// Path of the archive to write [default: NAME.tar]
+    // Overrides the global `-o`; see `Globals::output`.
     #[arg(id = "output", short = 'o', long = "output", value_name = "FILE")]
     pub(crate) file: Option<String>,
     /// Name of the app [default: the name in app.toml]
@@ -88,14 +88,14 @@ pub(crate) struct Pack {
 /// `longshore app deploy`
 #[derive(Debug, Args)]
 pub(crate) struct Deploy {
-    /// An app's directory, or an archive
+    /// App directory or archive to deploy
     pub(crate) path: PathBuf,
-    /// Name of the app [default: the name in app.toml]; only for a directory
+    /// Name of the app, when deploying a directory [default: the name in app.toml]
     #[arg(long)]
     pub(crate) name: Option<String>,
 }
 
-/// Which app.
+/// The positional app name.
 #[derive(Debug, Args)]
 pub(crate) struct AppName {
     /// Name of the app

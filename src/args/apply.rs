@@ -7,13 +7,13 @@ use std::path::PathBuf;
 /// `longshore apply`
 #[derive(Debug, Default, Args)]
 pub(crate) struct Apply {
-    /// The file, or a directory that holds it
+    /// File to apply, or the directory that contains it
     #[arg(short, long, value_name = "FILE")]
     pub(crate) file: PathBuf,
-    /// Print the difference, and change nothing
+    /// Print the changes without applying them
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Stop the instances that this file's name has applied and that it no longer lists. Data and topics stay
+    /// Stop instances that were applied under this file's name and are no longer listed. Data and topics are retained
     #[arg(long)]
     pub(crate) prune: bool,
     #[command(flatten)]

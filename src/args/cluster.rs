@@ -7,36 +7,36 @@ use clap::{Args, Subcommand};
 pub(crate) enum Cluster {
     /// Show the leader and all control nodes
     Status,
-    /// List the control nodes only
+    /// List only the control nodes
     Members,
-    /// Print all nodes, then every node that joins, leaves or changes
+    /// Print all nodes, then stream node joins, departures and changes
     Events(Events),
-    /// Show or set how many control nodes vote
+    /// Show or set the number of voting control nodes
     Voters {
-        /// An odd number up to 9. Further control nodes follow without a vote, and replace a lost voter
+        /// An odd number up to 9. Additional control nodes are non-voters and can replace a lost voter
         count: Option<u32>,
     },
-    /// Show the feature level, or keep it from rising so that an upgrade can be undone
+    /// Show the feature level, or hold it so that an upgrade can be rolled back
     Level(Level),
     /// Permanently remove this control node from the cluster and stop it
     Leave,
-    /// Show or set how much the key-value store may hold
+    /// Show or set the size quota of the key-value store
     Quota {
-        /// For example 512MiB or 2GiB; `default` is 1GiB
-        #[arg(value_parser = quota)]
+        /// The new quota, for example 512MiB or 2GiB; `default` is 1GiB
+        #[arg(value_parser = parse_quota)]
         size: Option<Setting<u64>>,
     },
-    /// Show or set how many writes per second the key-value store accepts
+    /// Show or set the maximum write rate of the key-value store
     #[command(alias = "brake")]
     WriteLimit {
-        /// Writes per second of all operators and apps together; `off`: no limit
-        #[arg(value_parser = write_limit)]
+        /// Total writes per second across all operators and apps; `off` disables the limit
+        #[arg(value_parser = parse_write_limit)]
         writes: Option<Setting<u32>>,
     },
-    /// Show or set how many workers may register with one credential
+    /// Show or set the maximum number of workers per credential
     WorkerLimit {
-        /// A number of workers; `default` is 16384
-        #[arg(value_parser = worker_limit)]
+        /// Maximum number of workers; `default` is 16384
+        #[arg(value_parser = parse_worker_limit)]
         workers: Option<Setting<u32>>,
     },
 }
@@ -44,51 +44,51 @@ pub(crate) enum Cluster {
 /// `longshore cluster level`
 #[derive(Debug, Args)]
 pub(crate) struct Level {
-    /// Keep the level where it is. Run this before upgrading the last control node
+    /// Hold the feature level at its current value. Run this before upgrading the last control node
     #[arg(long, conflicts_with = "release")]
     pub(crate) hold: bool,
-    /// Let the level rise. Older releases cannot run a control node afterwards
+    /// Allow the feature level to rise. Afterwards, older releases can no longer run as control nodes
     #[arg(long)]
     pub(crate) release: bool,
 }
 
-/// Which events.
+/// `longshore cluster events`
 #[derive(Debug, Args)]
 pub(crate) struct Events {
-    /// Continue after the event with this id
+    /// Resume after the event with this id
     #[arg(long, value_name = "ID")]
     pub(crate) after: Option<String>,
-    /// Print the current state and end
+    /// Print the current state and exit
     #[arg(long)]
     pub(crate) no_follow: bool,
 }
 
-/// A limit, or none.
+/// A limit given on the command line. `None` stands for `default` or `off`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Setting<T>(pub(crate) Option<T>);
 
-fn quota(text: &str) -> Result<Setting<u64>, String> {
+fn parse_quota(text: &str) -> Result<Setting<u64>, String> {
     if text == "default" {
         return Ok(Setting(None));
     }
-    super::bytes(text).map(|bytes| Setting(Some(bytes))).map_err(|why| format!("{why}, or default"))
+    super::bytes(text).map(|bytes| Setting(Some(bytes))).map_err(|error| format!("{error}, or default"))
 }
 
-fn write_limit(text: &str) -> Result<Setting<u32>, String> {
+fn parse_write_limit(text: &str) -> Result<Setting<u32>, String> {
     match text {
         "off" => Ok(Setting(None)),
         number => {
-            number.parse().map(|writes| Setting(Some(writes))).map_err(|_| "write a whole number, or off".to_owned())
+            number.parse().map(|writes| Setting(Some(writes))).map_err(|_| "expected a whole number, or off".to_owned())
         }
     }
 }
 
-fn worker_limit(text: &str) -> Result<Setting<u32>, String> {
+fn parse_worker_limit(text: &str) -> Result<Setting<u32>, String> {
     match text {
         "default" => Ok(Setting(None)),
         number => {
             let parsed = number.parse().map(|workers| Setting(Some(workers)));
-            parsed.map_err(|_| "write a whole number, or default".to_owned())
+            parsed.map_err(|_| "expected a whole number, or default".to_owned())
         }
     }
 }
@@ -98,14 +98,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_have_units() {
-        assert_eq!(quota("512MiB"), Ok(Setting(Some(512 << 20))));
-        assert_eq!(quota("1.5 GB"), Ok(Setting(Some(1_500_000_000))));
-        assert_eq!(quota("default"), Ok(Setting(None)));
-        for wrong in ["", "7", "MiB", "1Mb", "-1MiB", "99999999999GiB"] {
-            assert!(quota(wrong).is_err(), "{wrong}");
+    fn parses_quota_and_write_limit() {
+        assert_eq!(parse_quota("512MiB"), Ok(Setting(Some(512 << 20))));
+        assert_eq!(parse_quota("1.5 GB"), Ok(Setting(Some(1_500_000_000))));
+        assert_eq!(parse_quota("default"), Ok(Setting(None)));
+        for invalid in ["", "7", "MiB", "1Mb", "-1MiB", "99999999999GiB"] {
+            assert!(parse_quota(invalid).is_err(), "{invalid}");
         }
-        assert_eq!((write_limit("50"), write_limit("off")), (Ok(Setting(Some(50))), Ok(Setting(None))));
-        assert!(write_limit("fast").is_err());
+        assert_eq!((parse_write_limit("50"), parse_write_limit("off")), (Ok(Setting(Some(50))), Ok(Setting(None))));
+        assert!(parse_write_limit("fast").is_err());
     }
 }

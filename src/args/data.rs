@@ -6,32 +6,32 @@ use clap::{Args, Subcommand};
 /// `longshore data`
 #[derive(Debug, Subcommand)]
 pub(crate) enum Data {
-    /// List the data directories on workers: size, last use, and whether a task uses them
+    /// List data directories on workers, with their size, last use and whether a task is using them
     List {
-        /// Only on the workers that this picks, for example `dc=eu`
-        #[arg(long = "where", value_name = "SELECTOR", value_parser = crate::args::selector)]
+        /// List only workers that match this selector, for example `dc=eu`
+        #[arg(long = "where", value_name = "SELECTOR", value_parser = crate::args::parse_selector)]
         selector: Option<String>,
     },
-    /// Delete an instance's data on workers at once, with its set-aside copies, and release its pins there
+    /// Immediately delete an instance's data on workers, including set-aside copies, and release its pins on them
     Remove(Change),
-    /// Bring back an instance's data that `app remove` has set aside
+    /// Restore an instance's data that `app remove` set aside
     Restore(Change),
 }
 
-/// Which data, on which workers.
+/// `longshore data remove` and `longshore data restore`
 #[derive(Debug, Args)]
 pub(crate) struct Change {
-    /// The instance, as `longshore data list` shows it
+    /// Name of the instance, as shown by `longshore data list`
     pub(crate) instance: String,
     /// Names, node ids or short ids of workers
     #[arg(value_name = "NODE", required_unless_present_any = ["selector", "all"], conflicts_with_all = ["selector", "all"])]
     pub(crate) nodes: Vec<String>,
     #[command(flatten)]
     pub(crate) picked: Picked,
-    /// The app, if several have had an instance of this name
+    /// Name of the app, if several apps have had an instance with this name
     #[arg(long)]
     pub(crate) app: Option<String>,
-    /// Only this set-aside copy
+    /// Apply only to the set-aside copy with this id
     #[arg(long, value_name = "ID")]
     pub(crate) copy: Option<u64>,
 }

@@ -2,22 +2,22 @@
 
 use clap::Args;
 
-/// Which workers.
+/// Options that select the target workers of a command.
 #[derive(Debug, Args)]
 pub(crate) struct Picked {
-    /// All workers that this picks, for example `dc=eu && !gpu`
-    #[arg(long = "where", value_parser = super::selector, value_name = "SELECTOR", conflicts_with = "all")]
+    /// Select the workers that match this selector, for example `dc=eu && !gpu`
+    #[arg(long = "where", value_parser = super::parse_selector, value_name = "SELECTOR", conflicts_with = "all")]
     pub(crate) selector: Option<String>,
-    /// All workers
+    /// Select all workers
     #[arg(long)]
     pub(crate) all: bool,
-    /// At most so many at a time, for example 10 or 10%
+    /// Maximum number of workers at a time, for example 10 or 10%
     #[arg(long, value_name = "N")]
     pub(crate) batch: Option<String>,
 }
 
 impl Picked {
-    /// The selector, if there is one: an empty one picks all.
+    /// Returns the selector, if any. `--all` yields the empty selector, which matches all workers.
     pub(crate) fn selector(&self) -> Option<&str> {
         if self.all { Some("") } else { self.selector.as_deref() }
     }
@@ -27,9 +27,9 @@ impl Picked {
 #[derive(Debug, Args)]
 #[command(override_usage = "longshore exec [OPTIONS] <NODE...|--where SELECTOR|--all> -- COMMAND...")]
 #[command(
-    after_help = "Each line of output begins with the worker's name. The exit code is the highest of all workers. \
---timeout is the time for each worker.\n\nWorkers refuse this until their configuration allows it: worker.exec = \"any\", or a \
-list of programs."
+    after_help = "Each line of output is prefixed with the worker's name. The exit code is the highest across all workers. \
+--timeout applies to each worker separately.\n\nWorkers reject commands unless their configuration allows them: \
+worker.exec = \"any\", or a list of executables."
 )]
 pub(crate) struct Exec {
     /// Names, node ids or short ids of workers
@@ -37,22 +37,22 @@ pub(crate) struct Exec {
     pub(crate) nodes: Vec<String>,
     #[command(flatten)]
     pub(crate) picked: Picked,
-    /// Read standard input to its end, and pass it to the program on each worker
+    /// Read standard input until EOF and pass it to the command on each worker
     #[arg(short = 'i', long)]
     pub(crate) stdin: bool,
-    /// The program and its arguments
+    /// Command to run, followed by its arguments
     #[arg(last = true, value_name = "COMMAND")]
     pub(crate) command: Vec<String>,
 }
 
 impl Exec {
-    /// What is missing, or too much.
+    /// Checks that a command is given and that the workers are selected in exactly one way.
     pub(crate) fn check(&self) -> Result<(), &'static str> {
         if self.command.is_empty() {
-            return Err("write `--` before the program, for example: longshore exec --all -- uptime");
+            return Err("put `--` before the command, for example: longshore exec --all -- uptime");
         }
         if self.nodes.is_empty() == self.picked.selector().is_none() {
-            return Err("say which workers in one of three ways: their names, --where SELECTOR, or --all");
+            return Err("select workers in exactly one way: by name, with --where SELECTOR, or with --all");
         }
         Ok(())
     }
@@ -64,25 +64,25 @@ impl Exec {
     override_usage = "longshore request NODE APP[/NAME] [BODY]\n       longshore request --where SELECTOR APP[/NAME] [BODY]\n       \
 longshore request --task TASK APP[/NAME] [BODY]"
 )]
-#[command(after_help = "The built-in services `node` (the machine) and `echo` take the place of an app.")]
+#[command(after_help = "The built-in handlers `node` (machine information) and `echo` can be used in place of an app.")]
 pub(crate) struct Request {
-    /// The worker, unless --where, --all or --task says which
+    /// Target worker; omit it with --where, --all or --task
     #[arg(value_name = "NODE")]
     pub(crate) first: String,
-    /// The app, and which of its requests if it is not `main`
+    /// Name of the app, and of the request if it is not `main`
     #[arg(value_name = "APP[/NAME]", allow_hyphen_values = true)]
     pub(crate) second: Option<String>,
-    /// What to ask; `-` reads standard input
+    /// Request body; `-` reads standard input
     #[arg(value_name = "BODY", allow_hyphen_values = true)]
     pub(crate) third: Option<String>,
     #[command(flatten)]
     pub(crate) picked: Picked,
-    /// Ask this running task, for example counter-2
+    /// Send the request to this running task, for example counter-2
     #[arg(long, conflicts_with_all = ["selector", "all"])]
     pub(crate) task: Option<String>,
 }
 
-/// A request as it is meant.
+/// The positional arguments of `longshore request`, assigned to their meanings.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Question<'a> {
     pub(crate) node: Option<&'a str>,
@@ -91,19 +91,21 @@ pub(crate) struct Question<'a> {
 }
 
 impl Request {
-    /// Which word is what: without the node, all stand one place earlier.
+    /// Interprets the positional arguments. When the node is omitted, the others shift one position to the left.
     ///
     /// # Errors
-    /// What is missing, or too much.
+    /// Returns a usage message if an argument is missing or superfluous.
     pub(crate) fn question(&self) -> Result<Question<'_>, String> {
-        let (first, second, third) = (self.first.as_str(), self.second.as_deref(), self.third.as_deref());
+        let first = self.first.as_str();
+        let second = self.second.as_deref();
+        let third = self.third.as_deref();
         if self.picked.selector().is_none() && self.task.is_none() {
-            let app = second.ok_or("name the app too: longshore request NODE APP[/NAME] [BODY]")?;
+            let app = second.ok_or("missing app name; usage: longshore request NODE APP[/NAME] [BODY]")?;
             return Ok(Question { node: Some(first), app, body: third });
         }
         match third {
             None => Ok(Question { node: None, app: first, body: second }),
-            Some(_) => Err("leave out the node: --where, --all or --task says which".to_owned()),
+            Some(_) => Err("a node cannot be combined with --where, --all or --task".to_owned()),
         }
     }
 }
@@ -114,7 +116,7 @@ mod tests {
     use clap::Parser as _;
 
     #[test]
-    fn a_command_follows_two_dashes() {
+    fn exec_needs_a_target_and_a_command_after_two_dashes() {
         let Command::Exec(exec) =
             Args::parse_from(["longshore", "exec", "a", "b", "--batch", "10%", "--", "ls", "-l", "--all"]).command
         else {
@@ -124,31 +126,30 @@ mod tests {
             (exec.nodes, exec.command),
             (vec!["a".into(), "b".into()], vec!["ls".into(), "-l".into(), "--all".into()])
         );
-        for wrong in
+        for invalid in
             [&["exec", "--", "ls"][..], &["exec", "a"], &["exec", "a", "--all", "--", "ls"], &["exec", "--all"]]
         {
-            let command = Args::parse_from([&["longshore"][..], wrong].concat()).command;
-            assert!(matches!(command, Command::Exec(exec) if exec.check().is_err()), "{wrong:?}");
+            let command = Args::parse_from([&["longshore"][..], invalid].concat()).command;
+            assert!(matches!(command, Command::Exec(exec) if exec.check().is_err()), "{invalid:?}");
         }
     }
 
     #[test]
-    fn a_request_names_a_node_or_picks_many() {
-        let question = |words: &[&str]| {
-            let Command::Request(request) = Args::parse_from([&["longshore", "request"][..], words].concat()).command
+    fn request_takes_either_a_node_or_a_selector() {
+        let parse = |args: &[&str]| {
+            let Command::Request(request) = Args::parse_from([&["longshore", "request"][..], args].concat()).command
             else {
                 panic!("request")
             };
-            let question =
-                request.question().map(|it| [it.node, Some(it.app), it.body].map(|word| word.map(str::to_owned)));
-            question.ok()
+            let parsed = request.question().ok()?;
+            Some([parsed.node, Some(parsed.app), parsed.body].map(|arg| arg.map(str::to_owned)))
         };
-        let words = |words: [Option<&str>; 3]| Some(words.map(|word| word.map(str::to_owned)));
-        assert_eq!(question(&["w1", "app/a", "-5", "-o", "json"]), words([Some("w1"), Some("app/a"), Some("-5")]));
-        assert_eq!(question(&["w1", "node", "-o", "json"]), words([Some("w1"), Some("node"), None]));
-        assert_eq!(question(&["--where", "dc=eu", "app", "x"]), words([None, Some("app"), Some("x")]));
-        assert_eq!(question(&["--task", "a-1", "app"]), words([None, Some("app"), None]));
-        assert_eq!(question(&["w1"]), None);
-        assert_eq!(question(&["--all", "w1", "app", "x"]), None);
+        let expected = |args: [Option<&str>; 3]| Some(args.map(|arg| arg.map(str::to_owned)));
+        assert_eq!(parse(&["w1", "app/a", "-5", "-o", "json"]), expected([Some("w1"), Some("app/a"), Some("-5")]));
+        assert_eq!(parse(&["w1", "node", "-o", "json"]), expected([Some("w1"), Some("node"), None]));
+        assert_eq!(parse(&["--where", "dc=eu", "app", "x"]), expected([None, Some("app"), Some("x")]));
+        assert_eq!(parse(&["--task", "a-1", "app"]), expected([None, Some("app"), None]));
+        assert_eq!(parse(&["w1"]), None);
+        assert_eq!(parse(&["--all", "w1", "app", "x"]), None);
     }
 }

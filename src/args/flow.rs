@@ -5,14 +5,16 @@ use clap::{Args, Subcommand};
 use longshore_wire::lease::LeaseLength;
 use std::time::Duration;
 
+pub(crate) use parse_lease as lease;
+
 /// `longshore flow`
 #[derive(Debug, Subcommand)]
 pub(crate) enum Flow {
     /// Start a flow of an app on workers
     Start(Start),
-    /// List all started flows (instances)
+    /// List all instances (started flows)
     List(Reading),
-    /// Show an instance with its tasks
+    /// Show an instance and its tasks
     Show {
         #[command(flatten)]
         instance: Instance,
@@ -21,19 +23,19 @@ pub(crate) enum Flow {
     },
     /// Stop an instance and all its tasks
     Stop(Change),
-    /// Hold all tasks of an instance; they keep their memory
+    /// Pause all tasks of an instance; their memory is preserved
     Pause(Change),
-    /// Let a paused instance go on
+    /// Resume a paused instance
     Resume(Change),
     /// Run a scheduled instance now, outside its schedule
     Run(Run),
-    /// After a restore, start the tasks that no worker has reported. Make sure first that they run nowhere
+    /// After a restore, start the tasks that no worker has reported. First make sure that they are not running anywhere
     Release(Change),
-    /// Give an instance another version of its app, in waves. The cluster goes on with it after Ctrl-C
+    /// Upgrade an instance to another version of its app, in waves. The rollout continues in the cluster after Ctrl-C
     Upgrade {
         #[command(flatten)]
         instance: Instance,
-        /// The version [default: the newest]
+        /// App version to upgrade to [default: the newest]
         #[arg(long, value_name = "VERSION")]
         to: Option<u32>,
         #[command(flatten)]
@@ -41,7 +43,7 @@ pub(crate) enum Flow {
     },
     /// Change the arguments, count or selector of an instance, in waves
     Update(Update),
-    /// Undo the last upgrade or update, in waves
+    /// Roll back the last upgrade or update, in waves
     #[command(mut_arg("auto_rollback", |flag| flag.hide(true)))]
     Rollback {
         #[command(flatten)]
@@ -54,49 +56,50 @@ pub(crate) enum Flow {
 /// `longshore flow start`
 #[derive(Debug, Default, Args)]
 pub(crate) struct Start {
-    /// The app, and the flow if it is not `main`
+    /// Name of the app, and of the flow if it is not `main`
     #[arg(value_name = "APP[/FLOW]")]
     pub(crate) flow: String,
-    /// Name of the instance [default: the app's name; for another flow than
-    /// `main`, APP-FLOW]
+    /// Name of the instance [default: the app's name, or APP-FLOW for a flow other than `main`]
     #[arg(long, value_name = "INSTANCE")]
     pub(crate) name: Option<String>,
-    /// The app's version [default: the newest]
+    /// App version to run [default: the newest]
     #[arg(long, value_name = "N")]
     pub(crate) app_version: Option<u32>,
-    /// How many workers run it: all, one, a number, partitions:N or partitions:TOPIC (the workers share the partitions)
+    /// Number of workers to run on: all, one, a number, or partitions:N or partitions:TOPIC to spread partitions
+    /// across workers
     #[arg(long, default_value = "all")]
     pub(crate) on: String,
-    /// Run it only on workers that this picks, for example `dc=eu && !gpu`
-    #[arg(long = "where", value_parser = super::selector, value_name = "SELECTOR")]
+    /// Run only on workers that match this selector, for example `dc=eu && !gpu`
+    #[arg(long = "where", value_parser = super::parse_selector, value_name = "SELECTOR")]
     pub(crate) selector: Option<String>,
-    /// An argument for the flow; can be repeated. Text if its default is text; otherwise JSON (5, true, "5") or else text
-    #[arg(long = "arg", value_name = "KEY=VALUE", value_parser = super::pair)]
+    /// Set a flow argument; can be repeated. The value is a string if the argument's default is a string. Otherwise
+    /// it is parsed as JSON (5, true, "5"), falling back to a string
+    #[arg(long = "arg", value_name = "KEY=VALUE", value_parser = super::parse_key_value)]
     pub(crate) args: Vec<(String, String)>,
-    /// When a worker is lost: `replace` ends its task and starts it elsewhere, `wait` lets it run on there
+    /// What to do when a worker is lost: `replace` stops its task and restarts it elsewhere, `wait` leaves it running
     /// [default: replace; wait for `--on all`]
     #[arg(long, value_parser = ["replace", "wait"], value_name = "WHAT")]
     pub(crate) when_lost: Option<String>,
-    /// How long an exclusive task runs on without the control nodes, from 5s to 30s. The shorter, the sooner it leaves a lost
-    /// worker [default: 30s]
-    #[arg(long, value_name = "DURATION", value_parser = lease)]
+    /// How long an exclusive task keeps running without contact to the control nodes, from 5s to 30s. A shorter lease
+    /// means faster failover from a lost worker [default: 30s]
+    #[arg(long, value_name = "DURATION", value_parser = parse_lease)]
     pub(crate) lease: Option<LeaseLength>,
-    /// Place the tasks, but start them only at `flow resume`
+    /// Place the tasks, but do not start them until `flow resume`
     #[arg(long)]
     pub(crate) paused: bool,
-    /// Show where the tasks would run, and start nothing
+    /// Show where the tasks would run, without starting them
     #[arg(long, conflicts_with = "wait")]
     pub(crate) dry_run: bool,
-    /// Wait until all tasks are ready or complete (at most --timeout); exit code 1 if one has failed
+    /// Wait until all tasks are ready or complete (up to --timeout); exit with code 1 if any task fails
     #[arg(long)]
     pub(crate) wait: bool,
 }
 
-/// The value of `--lease`.
-pub(crate) fn lease(text: &str) -> Result<LeaseLength, String> {
-    // What is no duration gets the same answer as one out of range.
+/// Parses the value of `--lease`.
+pub(crate) fn parse_lease(text: &str) -> Result<LeaseLength, String> {
+    // Text that is not a duration gets the same error as a duration that is out of range.
     let millis = longshore_input::duration(text).map_or(0, |length| length.as_millis());
-    LeaseLength::try_from(u64::try_from(millis).unwrap_or(u64::MAX)).map_err(|range| range + "; write for example 6s")
+    LeaseLength::try_from(u64::try_from(millis).unwrap_or(u64::MAX)).map_err(|error| error + "; for example, use 6s")
 }
 
 /// `longshore flow run`
@@ -104,10 +107,10 @@ pub(crate) fn lease(text: &str) -> Result<LeaseLength, String> {
 pub(crate) struct Run {
     #[command(flatten)]
     pub(crate) instance: Instance,
-    /// Only the task on this worker, by name or id
+    /// Run only the task on this worker (name or id)
     #[arg(long)]
     pub(crate) node: Option<String>,
-    /// Wait until the runs have ended (at most --timeout); exit code 1 if one has failed
+    /// Wait until the runs finish (up to --timeout); exit with code 1 if any run fails
     #[arg(long)]
     pub(crate) wait: bool,
 }
@@ -118,65 +121,66 @@ pub(crate) struct Run {
 pub(crate) struct Update {
     #[command(flatten)]
     pub(crate) instance: Instance,
-    /// Set an argument; can be repeated. The others keep their values
-    #[arg(long = "arg", value_name = "KEY=VALUE", value_parser = super::pair, group = "change")]
+    /// Set an argument; can be repeated. Other arguments keep their values
+    #[arg(long = "arg", value_name = "KEY=VALUE", value_parser = super::parse_key_value, group = "change")]
     pub(crate) args: Vec<(String, String)>,
-    /// Return an argument to its default; can be repeated
+    /// Reset an argument to its default; can be repeated
     #[arg(long = "unset-arg", value_name = "KEY", group = "change")]
     pub(crate) unset_args: Vec<String>,
-    /// How many workers run it: all, one or a number
+    /// Number of workers to run on: all, one or a number
     #[arg(long, group = "change")]
     pub(crate) on: Option<String>,
-    /// Run it only on workers that this picks; `role=worker` picks all
-    #[arg(long = "where", value_parser = super::selector, value_name = "SELECTOR", group = "change")]
+    /// Run only on workers that match this selector; `role=worker` matches all workers
+    #[arg(long = "where", value_parser = super::parse_selector, value_name = "SELECTOR", group = "change")]
     pub(crate) selector: Option<String>,
-    /// When a worker is lost: `replace` ends its task and starts it elsewhere, `wait` lets it run on there
+    /// What to do when a worker is lost: `replace` stops its task and restarts it elsewhere, `wait` leaves it running
     #[arg(long, value_parser = ["replace", "wait"], value_name = "WHAT", group = "change")]
     pub(crate) when_lost: Option<String>,
-    /// Change the app's version in the same rollout
+    /// Also change the app version in the same rollout
     #[arg(long, value_name = "N", group = "change")]
     pub(crate) app_version: Option<u32>,
-    /// Check the change and show the new specification, but change nothing
+    /// Validate the change and show the new specification without applying it
     #[arg(long)]
     pub(crate) dry_run: bool,
     #[command(flatten)]
     pub(crate) waves: Waves,
 }
 
-/// How a rollout goes.
+/// Options that control a rollout.
 #[derive(Debug, Default, Args)]
+#[group(id = "rollout")]
 pub(crate) struct Waves {
-    /// Tasks in a wave, for example 5 or 25% [default: 10%; for a rollback, as in the last upgrade]
+    /// Tasks per wave, for example 5 or 25% [default: 10%; for a rollback, as in the last upgrade]
     #[arg(long, value_name = "N")]
     pub(crate) batch: Option<String>,
-    /// Stop when more tasks than this have failed [default: 0]
+    /// Stop the rollout when more than this many tasks have failed [default: 0]
     #[arg(long, value_name = "N")]
     pub(crate) max_failures: Option<u32>,
-    /// A task that is not ready after this time has failed [default: 2m]
-    #[arg(long, value_name = "DURATION", value_parser = super::duration)]
+    /// Consider a task failed if it is not ready within this time [default: 2m]
+    #[arg(long, value_name = "DURATION", value_parser = super::parse_duration)]
     pub(crate) deadline: Option<Duration>,
-    /// After a failure the cluster rolls back by itself; the exit code is still 1
+    /// Roll back automatically if the rollout fails; the exit code is still 1
     #[arg(long)]
     pub(crate) auto_rollback: bool,
-    /// Show the progress until the last wave has ended (the default)
+    /// Show progress until the last wave has finished (the default)
     #[arg(long, overrides_with = "detach")]
     wait: bool,
-    /// Return at once; `flow show` has the progress
+    /// Return immediately; use `flow show` to check the progress
     #[arg(long)]
     pub(crate) detach: bool,
 }
 
-/// `longshore flow stop`, `pause` and `resume`
+/// `longshore flow stop`, `pause`, `resume` and `release`
 #[derive(Debug, Args)]
 pub(crate) struct Change {
     #[command(flatten)]
     pub(crate) instance: Instance,
-    /// Wait until all tasks have done so (at most --timeout)
+    /// Wait until all tasks have reached the new state (up to --timeout)
     #[arg(long)]
     pub(crate) wait: bool,
 }
 
-/// Which instance.
+/// The positional instance name.
 #[derive(Debug, Args)]
 pub(crate) struct Instance {
     /// Name of the instance

@@ -8,30 +8,30 @@ use std::time::Duration;
 /// `longshore kv`
 #[derive(Debug, Subcommand)]
 pub(crate) enum Kv {
-    /// Print the value of a key; exit code 3 if the key does not exist
+    /// Print the value of a key; exit with code 3 if the key does not exist
     Get {
-        /// The key
+        /// Key to read
         key: String,
         #[command(flatten)]
         reading: Reading,
     },
-    /// Set a key
+    /// Set the value of a key
     Put(Put),
-    /// Delete a key; not an error if it does not exist
+    /// Delete a key; succeeds even if the key does not exist
     Delete(Delete),
-    /// Set a key only if it has the expected revision or value; else exit code 4
+    /// Set a key only if it has the expected revision or value; otherwise exit with code 4
     Cas(Cas),
     /// List keys
     List(List),
-    /// Print every change of keys, in order, until Ctrl-C
+    /// Stream changes to keys, in order, until interrupted
     Watch(Watch),
-    /// Run a transaction: all of its operations or none; exit code 4 if a condition is false
+    /// Run an atomic transaction; exit with code 4 if a condition is false
     Txn {
-        /// A file with JSON such as {"if": [{"key": K, "revision": N}], "then": [{"put": K, "value": V}], "else":
+        /// JSON file such as {"if": [{"key": K, "revision": N}], "then": [{"put": K, "value": V}], "else":
         /// [{"get": K}]}; `-` reads standard input
         file: PathBuf,
     },
-    /// Manage leases: keys that are deleted unless the lease is renewed in time
+    /// Manage leases. The keys of a lease are deleted unless it is renewed in time
     #[command(subcommand)]
     Lease(Lease),
 }
@@ -39,9 +39,9 @@ pub(crate) enum Kv {
 /// `longshore kv delete`
 #[derive(Debug, Args)]
 pub(crate) struct Delete {
-    /// The key
+    /// Key to delete
     pub(crate) key: String,
-    /// Delete only if the key has this revision; else exit code 4
+    /// Delete only if the key has this revision; otherwise exit with code 4
     #[arg(long)]
     pub(crate) revision: Option<u64>,
 }
@@ -49,7 +49,7 @@ pub(crate) struct Delete {
 /// `longshore kv watch`
 #[derive(Debug, Args)]
 pub(crate) struct Watch {
-    /// Only keys that begin with this [default: all keys]
+    /// Watch only keys with this prefix [default: all keys]
     #[arg(default_value = "", hide_default_value = true)]
     pub(crate) prefix: String,
     /// First revision to print [default: the next change]
@@ -65,16 +65,16 @@ pub(crate) struct Watch {
 pub(crate) enum Lease {
     /// Create a lease and print its id
     Grant {
-        /// How long it lives without renewal: 1s to 24h
-        #[arg(value_parser = super::duration)]
+        /// Time to live without renewal, from 1s to 24h
+        #[arg(value_parser = super::parse_duration)]
         ttl: Duration,
     },
-    /// Renew a lease: its time starts again
+    /// Renew a lease, resetting its time to live
     Keep {
         /// Id of the lease
         lease: u64,
     },
-    /// End a lease and delete its keys
+    /// Revoke a lease and delete its keys
     Revoke {
         /// Id of the lease
         lease: u64,
@@ -91,12 +91,12 @@ pub(crate) enum Lease {
 /// `longshore kv put`
 #[derive(Debug, Args)]
 pub(crate) struct Put {
-    /// The key
+    /// Key to set
     pub(crate) key: String,
-    /// The new value; `-` reads standard input
+    /// New value; `-` reads standard input
     #[arg(allow_hyphen_values = true)]
     pub(crate) value: String,
-    /// Delete the key after this time (30s), or when the lease with this id ends
+    /// Delete the key after this duration (such as 30s), or when the lease with this id expires or is revoked
     #[arg(long, value_name = "TIME|ID")]
     pub(crate) lease: Option<String>,
 }
@@ -105,15 +105,15 @@ pub(crate) struct Put {
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("condition").args(["revision", "expect"]).required(true))]
 pub(crate) struct Cas {
-    /// The key
+    /// Key to set
     pub(crate) key: String,
-    /// The new value; `-` reads standard input
+    /// New value; `-` reads standard input
     #[arg(allow_hyphen_values = true)]
     pub(crate) value: String,
-    /// The revision that the key must have; 0: the key must not exist
+    /// Expected revision of the key; 0 means that the key must not exist
     #[arg(long)]
     pub(crate) revision: Option<u64>,
-    /// The value that the key must have
+    /// Expected value of the key
     #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     pub(crate) expect: Option<String>,
 }
@@ -121,10 +121,10 @@ pub(crate) struct Cas {
 /// `longshore kv list`
 #[derive(Debug, Args)]
 pub(crate) struct List {
-    /// Only keys that begin with this [default: all keys]
+    /// List only keys with this prefix [default: all keys]
     #[arg(default_value = "", hide_default_value = true)]
     pub(crate) prefix: String,
-    /// At most N keys
+    /// Maximum number of keys to list
     #[arg(long, value_name = "N")]
     pub(crate) limit: Option<u32>,
     /// Start after this key

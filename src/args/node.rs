@@ -1,7 +1,7 @@
-//! `longshore node`, and `longshore drain`.
+//! Arguments of `longshore node` and `longshore drain`.
 
 use super::fleet::Picked;
-use super::{Reading, duration};
+use super::{Reading, parse_duration};
 use clap::{Args, Subcommand};
 use longshore_control::Batch;
 use longshore_wire::ClusterUri;
@@ -13,72 +13,72 @@ use std::time::Duration;
 pub(crate) enum Node {
     /// List nodes
     List {
-        /// Only those that this picks, for example `dc=eu && !gpu`
-        #[arg(long = "where", value_parser = super::selector, value_name = "SELECTOR")]
+        /// List only nodes that match this selector, for example `dc=eu && !gpu`
+        #[arg(long = "where", value_parser = super::parse_selector, value_name = "SELECTOR")]
         selector: Option<String>,
         #[command(flatten)]
         reading: Reading,
-        /// Output format; `wide` is a table with more columns, `ansible` an inventory [default: table]
-        // Hides the global `-o`; see there.
+        /// Output format; `wide` is a table with more columns, `ansible` is an Ansible inventory [default: table]
+        // Overrides the global `-o`; see `Globals::output`.
         #[arg(id = "output", short = 'o', long = "output", value_name = "FORMAT")]
         #[arg(value_parser = ["table", "json", "wide", "ansible"])]
         format: Option<String>,
     },
-    /// Show one node
+    /// Show details of a node
     Show {
         #[command(flatten)]
         node: NodeName,
         #[command(flatten)]
         reading: Reading,
     },
-    /// Show what the machines of workers are, and how much of them is in use now
+    /// Show the machine details and current resource usage of workers
     Info(Info),
-    /// Replace the program of nodes while their tasks keep running
+    /// Upgrade the binary on nodes while their tasks keep running
     Upgrade(Upgrade),
     /// Set and remove labels
     Label(Label),
-    /// Let workers take tasks again, after `standby` or `drain`
+    /// Make workers eligible for new tasks again after `standby` or `drain`
     #[command(visible_alias = "uncordon")]
     Ready(Targets),
-    /// Give workers no new tasks. Those that run there stay
+    /// Make workers ineligible for new tasks. Running tasks are not affected
     #[command(visible_alias = "cordon")]
     Standby(Targets),
-    /// End all tasks of workers, and give them none until they are made ready again
+    /// Stop all tasks on workers and make them ineligible for new tasks until `node ready`
     Drain(Drain),
-    /// Connect to a worker that listens but cannot find its cluster
+    /// Connect to a listening worker that cannot discover its cluster
     Connect {
-        /// Its address: longshore://HOST:PORT;transport=tls
+        /// Address of the worker: longshore://HOST:PORT;transport=tls
         uri: ClusterUri,
     },
-    /// List workers that wait to be admitted after a restore or their removal
+    /// List workers that are waiting for admission after a restore or after being removed
     Waiting,
-    /// Let waiting workers in
+    /// Admit waiting workers to the cluster
     Admit(Admit),
-    /// Remove a node that will not come back
+    /// Remove a node that is permanently gone
     Remove {
         #[command(flatten)]
         node: NodeName,
-        /// Remove a worker even if tasks without a lease may still run there. Turn its machine off first
+        /// Remove a worker even if tasks without a lease may still be running on it. Power off its machine first
         #[arg(long)]
         force: bool,
     },
 }
 
-/// Which node.
+/// The positional node name.
 #[derive(Debug, Args)]
 pub(crate) struct NodeName {
-    /// Its name, node id or short id
+    /// Name, node id or short id of the node
     pub(crate) node: String,
 }
 
-/// Which nodes.
+/// The target nodes of a command, given by name or by selector.
 #[derive(Debug, Args)]
 pub(crate) struct Targets {
     /// Names, node ids or short ids
     #[arg(value_name = "NODE", required_unless_present = "selector", conflicts_with = "selector")]
     pub(crate) nodes: Vec<String>,
-    /// All nodes that this picks, for example `dc=eu && !gpu`
-    #[arg(long = "where", value_parser = super::selector, value_name = "SELECTOR")]
+    /// Select the nodes that match this selector, for example `dc=eu && !gpu`
+    #[arg(long = "where", value_parser = super::parse_selector, value_name = "SELECTOR")]
     pub(crate) selector: Option<String>,
 }
 
@@ -88,7 +88,7 @@ pub(crate) struct Admit {
     /// Names or node ids
     #[arg(value_name = "NODE", required_unless_present = "all", conflicts_with = "all")]
     pub(crate) nodes: Vec<String>,
-    /// All that `longshore node waiting` shows, including those that were removed
+    /// Admit all workers listed by `longshore node waiting`, including removed ones
     #[arg(long)]
     pub(crate) all: bool,
 }
@@ -106,36 +106,38 @@ pub(crate) struct Info {
 /// `longshore node upgrade`
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Control nodes come first, one by one, the leader last. Then come the workers, in waves. A node whose new program does \
-not connect within 2 minutes goes back to the old one by itself. Nodes that are away are skipped: run the same command again later."
+    after_help = "Control nodes are upgraded first, one at a time and the leader last. Workers follow in waves. A node rolls back \
+automatically if the new binary does not connect within 2 minutes. Disconnected nodes are skipped: run the same command again later."
 )]
 pub(crate) struct Upgrade {
-    /// The new program: `longshore` or `longshore-flow`, built for the machines of the nodes
+    /// The new `longshore` or `longshore-flow` binary, built for the nodes' architecture
     file: PathBuf,
-    /// With a `/`: the same program for another architecture; each node gets the file for its own. Otherwise a name, node id or
-    /// short id [default: all nodes]
+    /// A path containing `/` is the same binary for another architecture; each node receives the matching one.
+    /// Anything else is a name, node id or short id [default: all nodes]
     #[arg(value_name = "FILE|NODE")]
     words: Vec<String>,
-    /// All nodes that this picks, for example `dc=eu && !gpu`
-    #[arg(long = "where", value_parser = super::selector, value_name = "SELECTOR")]
+    /// Select the nodes that match this selector, for example `dc=eu && !gpu`
+    #[arg(long = "where", value_parser = super::parse_selector, value_name = "SELECTOR")]
     pub(crate) selector: Option<String>,
-    /// Workers that are upgraded at a time, for example 10 or 10%
+    /// Number of workers to upgrade at a time, for example 10 or 10%
     #[arg(long, value_name = "N", default_value = "10%")]
     pub(crate) batch: Batch,
-    /// Begin no further wave when more nodes than this have failed
+    /// Do not start another wave when more than this many nodes have failed
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) max_failures: usize,
 }
 
 impl Upgrade {
-    /// The files and the nodes. No node has a `/` in its name.
+    /// Splits the positional arguments into files and nodes. A node name never contains `/`.
     pub(crate) fn files_and_nodes(&self) -> Result<(Vec<&Path>, Vec<&str>), &'static str> {
-        let (more, nodes): (Vec<&str>, Vec<&str>) =
+        let (extra_files, nodes): (Vec<&str>, Vec<&str>) =
             self.words.iter().map(String::as_str).partition(|word| word.contains('/'));
         if self.selector.is_some() && !nodes.is_empty() {
-            return Err("give either nodes or --where; a further file needs a `/` in its path");
+            return Err("specify either nodes or --where; the path of an additional file must contain a `/`");
         }
-        Ok(([self.file.as_path()].into_iter().chain(more.into_iter().map(Path::new)).collect(), nodes))
+        let mut files = vec![self.file.as_path()];
+        files.extend(extra_files.into_iter().map(Path::new));
+        Ok((files, nodes))
     }
 }
 
@@ -144,8 +146,8 @@ impl Upgrade {
 pub(crate) struct Drain {
     #[command(flatten)]
     pub(crate) targets: Targets,
-    /// How long the tasks may take to end. Then they are killed [default: each task's stop timeout]
-    #[arg(long, value_parser = duration, value_name = "DURATION")]
+    /// How long to wait for tasks to exit before killing them [default: each task's stop timeout]
+    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     pub(crate) deadline: Option<Duration>,
 }
 
@@ -156,18 +158,18 @@ pub(crate) struct Label {
     /// `rack=7` and `gpu` set a label, `gpu-` removes it
     #[arg(value_name = "LABEL", required = true)]
     pub(crate) words: Vec<String>,
-    /// All nodes that this picks, for example `dc=eu && !gpu`
-    #[arg(long = "where", value_parser = super::selector, value_name = "SELECTOR")]
+    /// Select the nodes that match this selector, for example `dc=eu && !gpu`
+    #[arg(long = "where", value_parser = super::parse_selector, value_name = "SELECTOR")]
     pub(crate) selector: Option<String>,
 }
 
 /// `longshore drain`
 #[derive(Debug, Args)]
 pub(crate) struct DrainHere {
-    /// How long the tasks may take to end. Then they are killed [default: each task's stop timeout]
-    #[arg(long, value_parser = duration, value_name = "DURATION")]
+    /// How long to wait for tasks to exit before killing them [default: each task's stop timeout]
+    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     pub(crate) deadline: Option<Duration>,
-    /// The worker's socket [default: that of the worker on this machine]
+    /// Path of the worker's socket [default: that of the worker on this machine]
     #[arg(long, value_name = "PATH")]
     pub(crate) socket: Option<PathBuf>,
 }
@@ -177,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_is_a_number_or_a_part() {
+    fn batch_is_a_count_or_a_percentage() {
         let size = |text: &str| text.parse::<Batch>().map(|batch| batch.of(45)).ok();
         assert_eq!(["10", "10%", "1%", "100%"].map(size), [10, 5, 1, 45].map(Some));
         assert_eq!(["0", "0%", "101%", "-1", "many", ""].map(size), [None; 6]);

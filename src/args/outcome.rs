@@ -5,11 +5,11 @@ use clap::Args;
 /// `longshore outcome`
 #[derive(Debug, Args)]
 pub(crate) struct Outcome {
-    /// The worker: its name, id or short id
+    /// Name, node id or short id of the worker
     pub(crate) node: String,
-    /// The request's id, from its error message or JSON reply
+    /// Request id, from the error message or JSON reply
     pub(crate) id: String,
-    /// The worker's boot id from that message; without it a request that never arrived is `unknown`
+    /// The worker's boot id, from the same message. Without it, a request that never arrived is reported as `unknown`
     #[arg(long, value_name = "ID")]
     pub(crate) boot: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! Generates docs/commands.md from the definitions of the commands. `just commands` rewrites it.
+//! Generates docs/commands.md from the clap definitions. Run `just commands` to update the file.
 
 use super::Args;
 use crate::error::Exit;
@@ -7,7 +7,7 @@ use clap::{Arg, Command, CommandFactory as _};
 
 const EXIT_CODES: [(Exit, &str); 7] = [
     (Exit::Failed, "any other failure"),
-    (Exit::Usage, "wrong usage or invalid input"),
+    (Exit::Usage, "incorrect usage or invalid input"),
     (Exit::NotFound, "not found, or a selector matches no node"),
     (Exit::Conflict, "conflict: the name is taken, a condition failed, or the state does not allow it"),
     (Exit::TimedOut, "timeout"),
@@ -16,14 +16,15 @@ const EXIT_CODES: [(Exit, &str); 7] = [
 ];
 
 #[test]
-fn the_reference_is_current() {
-    let (path, wanted) = (concat!(env!("CARGO_MANIFEST_DIR"), "/docs/commands.md"), page());
+fn command_reference_is_up_to_date() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/commands.md");
+    let expected = page();
     if std::env::var_os("WRITE_COMMANDS").is_some() {
-        return std::fs::write(path, wanted).unwrap();
+        return std::fs::write(path, expected).unwrap();
     }
     let committed = std::fs::read_to_string(path).unwrap_or_default();
-    let first = committed.lines().zip(wanted.lines()).find(|(old, new)| old != new);
-    assert!(committed == wanted, "docs/commands.md is outdated; run `just commands`. First difference: {first:?}");
+    let first = committed.lines().zip(expected.lines()).find(|(old, new)| old != new);
+    assert!(committed == expected, "docs/commands.md is outdated; run `just commands`. First difference: {first:?}");
 }
 
 fn page() -> String {
@@ -40,9 +41,11 @@ fn page() -> String {
     page += &table(root.get_arguments().filter(|argument| argument.is_global_set()));
     page += "\n## Exit codes\n\n| code | meaning |\n|---|---|\n| 0 | success |\n";
     page.extend(EXIT_CODES.map(|(exit, meaning)| format!("| {} | {meaning} |\n", exit as u8)));
-    page += "\n[`exec`](fleet.md#longshore-exec) passes on the highest exit code of its programs. A write that failed with 5 or 6 may have taken \
-        effect; the message then says so.\n";
-    visible(&root).for_each(|command| section(command, 2, &mut page));
+    page += "\n[`exec`](fleet.md#longshore-exec) exits with the highest exit code of its commands. A write that failed with 5 or 6 may have taken \
+        effect; if so, the error message mentions it.\n";
+    for command in visible(&root) {
+        section(command, 2, &mut page);
+    }
     page
 }
 
@@ -51,7 +54,8 @@ fn visible(parent: &Command) -> impl Iterator<Item = &Command> {
 }
 
 fn section(command: &Command, depth: usize, page: &mut String) {
-    let (name, about) = (command.get_bin_name().unwrap(), text(command.get_long_about().or(command.get_about())));
+    let name = command.get_bin_name().unwrap();
+    let about = text(command.get_long_about().or(command.get_about()));
     *page += &format!("\n{} `{name}`\n\n{}.\n", "#".repeat(depth), about.trim_end_matches('.'));
     let aliases: Vec<&str> = command.get_visible_aliases().collect();
     if !aliases.is_empty() {
@@ -63,10 +67,12 @@ fn section(command: &Command, depth: usize, page: &mut String) {
         let lines: Vec<&str> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
         *page += &format!("\n```text\n{}\n```\n{}", lines.join("\n"), table(command.get_arguments().filter(is_own)));
     }
-    if let Some(more) = command.get_after_help() {
-        *page += &format!("\n```text\n{more}\n```\n");
+    if let Some(after_help) = command.get_after_help() {
+        *page += &format!("\n```text\n{after_help}\n```\n");
     }
-    visible(command).for_each(|command| section(command, depth + 1, page));
+    for subcommand in visible(command) {
+        section(subcommand, depth + 1, page);
+    }
 }
 
 fn table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
@@ -82,24 +88,30 @@ fn row(argument: &Arg) -> String {
             None => format!("`{}`", value.get_name()),
         });
         let values = values.collect::<Vec<_>>().join(", ");
-        parts.extend((!values.is_empty()).then(|| format!("Values: {values}")));
+        if !values.is_empty() {
+            parts.push(format!("Values: {values}"));
+        }
         let defaults = argument.get_default_values().iter().filter(|value| !value.is_empty());
         parts.extend(defaults.map(|value| format!("Default: `{}`", value.display())));
     }
     parts.extend(argument.get_env().map(|name| format!("Variable: `{}`", name.display())));
-    let short = argument.get_short().filter(|_| argument.get_long().is_some()).map(|short| format!("-{short}, "));
-    format!("| `{}{}` | {} |\n", short.unwrap_or_default(), argument.to_string().replace('|', "\\|"), parts.join(". "))
+    let short = match (argument.get_short(), argument.get_long()) {
+        (Some(short), Some(_)) => format!("-{short}, "),
+        _ => String::new(),
+    };
+    format!("| `{short}{}` | {} |\n", argument.to_string().replace('|', "\\|"), parts.join(". "))
 }
 
-/// A help text as one line of Markdown.
+/// Converts a help text to a single line of Markdown.
 fn text(help: Option<&StyledStr>) -> String {
-    let (mut out, mut is_code) = (String::new(), false);
-    for letter in help.map(ToString::to_string).unwrap_or_default().chars() {
-        is_code ^= letter == '`';
-        if letter == '|' || (!is_code && "<*".contains(letter)) {
+    let mut out = String::new();
+    let mut is_code = false;
+    for character in help.map(ToString::to_string).unwrap_or_default().chars() {
+        is_code ^= character == '`';
+        if character == '|' || (!is_code && "<*".contains(character)) {
             out.push('\\');
         }
-        out.push(if letter == '\n' { ' ' } else { letter });
+        out.push(if character == '\n' { ' ' } else { character });
     }
     out
 }

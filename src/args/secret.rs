@@ -7,50 +7,51 @@ use std::path::PathBuf;
 /// `longshore secret`
 #[derive(Debug, Subcommand)]
 pub(crate) enum Secret {
-    /// Store a value from standard input, and roll it out to the tasks that declare the secret
+    /// Set a secret from standard input and roll it out to the tasks that declare it
     Put {
         #[command(flatten)]
         target: Target,
-        /// Only here to be refused without being repeated in the error.
+        /// Captures a value passed as an argument, so that it can be rejected without being echoed in the error.
         #[arg(hide = true)]
         value: Vec<String>,
     },
-    /// List the secrets; values are never shown
+    /// List secrets; values are never shown
     List {
-        /// Only those of this app
+        /// List only the secrets of this app
         app: Option<String>,
         #[command(flatten)]
         reading: Reading,
     },
-    /// Remove a value
+    /// Remove a secret's value
     Remove(Target),
     /// Back up or restore the key that encrypts secrets and webhooks
     #[command(subcommand)]
     Key(Key),
 }
 
-/// One value of a secret.
+/// Identifies one value of a secret.
 #[derive(Debug, Args)]
 pub(crate) struct Target {
-    /// The app and the name that its flows declare
+    /// Name of the app, and of the secret as its flows declare it
     #[arg(value_name = "APP/NAME")]
     pub(crate) secret: String,
-    /// Only for workers with these labels, for example site=a. Only labels from `node label` or a join token count
-    #[arg(long = "where", value_parser = super::selector, value_name = "SELECTOR")]
+    /// Scope the value to workers with these labels, for example site=a. Only labels set by `node label` or a join
+    /// token are matched
+    #[arg(long = "where", value_parser = super::parse_selector, value_name = "SELECTOR")]
     pub(crate) selector: Option<String>,
 }
 
 /// `longshore secret key`
 #[derive(Debug, Subcommand)]
 pub(crate) enum Key {
-    /// Write the key to a file; keep it apart from your snapshots
+    /// Write the key to a file; store it separately from your snapshots
     Save {
-        /// The file, or - for standard output
+        /// Output file, or - for standard output
         file: PathBuf,
     },
-    /// Give a saved key back to a restored cluster
+    /// Load a saved key into a restored cluster
     Load {
-        /// The file, or - for standard input
+        /// Key file, or - for standard input
         file: PathBuf,
     },
 }

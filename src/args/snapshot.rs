@@ -6,29 +6,29 @@ use std::path::PathBuf;
 /// `longshore snapshot`
 #[derive(Debug, Subcommand)]
 pub(crate) enum Snapshot {
-    /// Save the whole state of the cluster to FILE, and the archives of its apps to FILE.archives
+    /// Save the cluster state to FILE and the app archives to FILE.archives
     Save {
-        /// The file; an existing one is replaced. Keep it safe: it contains all keys and values
+        /// Output file, replaced if it exists. Protect it: it contains all keys and values
         file: PathBuf,
-        /// Save only the state
+        /// Save only the state, without the app archives
         #[arg(long)]
         no_archives: bool,
     },
-    /// Check that a snapshot and its archives are complete, and show what is in it
+    /// Verify that a snapshot and its archives are complete, and show a summary
     Verify {
-        /// The snapshot
+        /// Path of the snapshot file
         file: PathBuf,
     },
-    /// Create the data directory of a new cluster's first control node from a snapshot and its archives
+    /// Restore a snapshot and its archives into the data directory of a new cluster's first control node
     Restore(Restore),
 }
 
 /// `longshore snapshot restore`
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
-    /// The snapshot
+    /// Path of the snapshot file
     pub(crate) file: PathBuf,
-    /// The control node's new data directory (`node.data_dir`; on a node with both roles, its subfolder `control`)
+    /// The control node's new data directory (`node.data_dir`; on a node with both roles, its subdirectory `control`)
     #[arg(long, value_name = "FOLDER")]
     pub(crate) data: PathBuf,
 }
@@ -36,10 +36,10 @@ pub(crate) struct Restore {
 /// `longshore recover`
 #[derive(Debug, Args)]
 pub(crate) struct Recover {
-    /// Data directory of the stopped control node (`node.data_dir`; on a node with both roles, its subfolder `control`)
+    /// Data directory of the stopped control node (`node.data_dir`; on a node with both roles, its subdirectory `control`)
     #[arg(long, value_name = "FOLDER")]
     pub(crate) data: PathBuf,
-    /// Do it, and lose the writes that only the lost nodes had. Without this option, nothing is changed
+    /// Perform the recovery, discarding writes that only the lost nodes had stored. Without this flag, nothing is changed
     #[arg(long)]
     pub(crate) accept_lost_writes: bool,
 }

@@ -6,24 +6,24 @@ use clap::Subcommand;
 /// `longshore webhook`
 #[derive(Debug, Subcommand)]
 pub(crate) enum Webhook {
-    /// Post future events to a URL, and print the signing key once
+    /// Add a webhook that posts future events to a URL, and print its signing key once
     Add {
         /// Name of the webhook, shown in lists and logs
         name: String,
-        /// An http:// or https:// URL, or - to read a secret one from standard input
+        /// An http:// or https:// URL, or - to read a sensitive URL from standard input
         url: String,
-        /// Only events of this kind, such as node.lost, or node for all node events; repeatable [default: all]
+        /// Post only events of this kind, such as node.lost, or node for all node events; can be repeated [default: all]
         #[arg(long = "kind", value_name = "KIND", value_delimiter = ',')]
         kinds: Vec<String>,
     },
-    /// List the webhooks and whether their deliveries succeed
+    /// List webhooks and their delivery status
     List(Reading),
-    /// Send a test message now
+    /// Send a test message to a webhook
     Test {
         /// Name of the webhook
         name: String,
     },
-    /// Remove a webhook; its pending events are not sent
+    /// Remove a webhook and discard its pending events
     Remove {
         /// Name of the webhook
         name: String,

@@ -1,4 +1,4 @@
-//! `longshore bench`: runs `longshore-bench` on this binary.
+//! `longshore bench`: runs `longshore-bench` against this binary.
 
 use crate::error::{Exit, Failed};
 use crate::output::Format;
@@ -9,18 +9,19 @@ use std::process::Command;
 
 const PROGRAM: &str = "longshore-bench";
 
-/// Replaces this process, so it returns only an error.
+/// Replaces this process with `longshore-bench`. Returns only on error.
 pub(crate) fn bench(arguments: &[OsString], format: Format) -> anyhow::Result<()> {
-    let own = std::env::current_exe()?;
-    let program = Some(own.with_file_name(PROGRAM)).filter(|path| path.is_file()).unwrap_or_else(|| PROGRAM.into());
+    let current_exe = std::env::current_exe()?;
+    let sibling = current_exe.with_file_name(PROGRAM);
+    let binary = if sibling.is_file() { sibling } else { PROGRAM.into() };
     let output = (format == Format::Json).then_some("--output=json");
-    let error = Command::new(&program).env("LONGSHORE", &own).args(output).args(arguments).exec();
+    let error = Command::new(&binary).env("LONGSHORE", &current_exe).args(output).args(arguments).exec();
     if error.kind() != ErrorKind::NotFound {
-        anyhow::bail!("cannot run {}: {error}", program.display());
+        anyhow::bail!("cannot run {}: {error}", binary.display());
     }
     let message = format!(
-        "{PROGRAM} is neither beside {} nor on the PATH; build it with `cargo build --release -p {PROGRAM}`",
-        own.display()
+        "{PROGRAM} not found next to {} or on the PATH; build it with `cargo build --release -p {PROGRAM}`",
+        current_exe.display()
     );
     Err(Failed::new(Exit::NotFound, message).into())
 }

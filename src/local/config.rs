@@ -1,4 +1,4 @@
-//! `longshore config`: validate, or print what is effective.
+//! `longshore config`: validates a configuration file or prints the effective configuration.
 
 use crate::args::local::{Config, ConfigFile};
 use crate::output::{self, Format};
@@ -23,12 +23,13 @@ pub(crate) fn config(args: &Config, format: Format) -> anyhow::Result<()> {
     }
 }
 
-/// Only a warning: workers that bind or pin the connection accept such a certificate.
+/// Warns if the server certificate is a CA certificate. This is not an error, because workers that use channel
+/// binding or certificate pinning accept it.
 pub(super) fn warn_of_ca(shown: Option<&ServerTls>) {
     if shown.is_some_and(ServerTls::is_ca) {
         output::say(
-            "warning: tls.cert_file is a CA certificate, which the CLI and nodes with tls.verify = \"ca\" or \"system\" refuse. \
-             Make a server certificate: add `-addext basicConstraints=critical,CA:FALSE` to `openssl req -x509`",
+            "warning: tls.cert_file is a CA certificate, which the CLI and nodes with tls.verify = \"ca\" or \"system\" reject. \
+             Create a server certificate: add `-addext basicConstraints=critical,CA:FALSE` to `openssl req -x509`",
         );
     }
 }
@@ -43,6 +44,8 @@ fn check(file: &ConfigFile, format: Format) -> anyhow::Result<()> {
         return output::json(&Checked { file: &file.file, valid: true });
     }
     let roles: Vec<&str> = config.node.roles.iter().map(|role| role.name()).collect();
-    let (path, roles, node) = (file.file.display(), roles.join(" and "), &config.node.name);
+    let path = file.file.display();
+    let roles = roles.join(" and ");
+    let node = &config.node.name;
     output::line(&format!("{path}: valid: {roles} node '{node}' of cluster '{}'", config.cluster.name))
 }

@@ -1,4 +1,4 @@
-//! `longshore context`: saves and lists contexts. It never contacts a cluster, and never prints a token.
+//! `longshore context`: manages saved contexts. It never contacts a cluster and never prints a token.
 
 use crate::args::context::{Add, Context as Args};
 use crate::client::contexts::{self, Context};
@@ -15,7 +15,7 @@ struct Listed {
     name: String,
     current: bool,
     api: Vec<String>,
-    /// Whether it has its own certificates.
+    /// Whether the context has its own CA certificates.
     ca: bool,
 }
 
@@ -24,15 +24,19 @@ pub(crate) fn context(args: Args, format: Format) -> anyhow::Result<()> {
         Args::List => return list(format),
         Args::Add(args) => {
             add(&args)?;
-            let (name, added) = (&args.name, describe(&args.name)?);
+            let name = &args.name;
+            let added = describe(name)?;
             let hint = format!("; use it with --context {name}, or run `longshore context use {name}`");
             (json!(added), format!("saved context '{name}'{}", if added.current { "" } else { &hint }))
         }
         Args::Use { name, none: _ } => {
-            name.as_deref().map(contexts::load).transpose()?;
+            if let Some(name) = &name {
+                // Fail if the context is missing or corrupt.
+                contexts::load(name)?;
+            }
             contexts::set_current(name.as_deref())?;
             if std::env::var_os("LONGSHORE_API").is_some_and(|address| !address.is_empty()) {
-                output::say("warning: LONGSHORE_API is set, and overrides the current context");
+                output::say("warning: LONGSHORE_API is set and overrides the current context");
             }
             let text = name.as_ref().map(|name| format!("the current context is '{name}'"));
             (json!({"current": name}), text.unwrap_or_else(|| "there is no current context".to_owned()))
@@ -47,13 +51,13 @@ pub(crate) fn context(args: Args, format: Format) -> anyhow::Result<()> {
 
 fn add(args: &Add) -> anyhow::Result<()> {
     if !args.replace && contexts::names()?.contains(&args.name) {
-        let why = format!("there is a context '{}' already; --replace overwrites it", args.name);
-        return Err(Failed::new(Exit::Conflict, why).into());
+        let message = format!("context '{}' already exists; use --replace to overwrite it", args.name);
+        return Err(Failed::new(Exit::Conflict, message).into());
     }
     let token = read_token(&args.token_file)?;
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        let why = format!("{} must contain a token and nothing else", args.token_file.display());
-        return Err(Failed::usage(why).into());
+        let message = format!("{} must contain a token and nothing else", args.token_file.display());
+        return Err(Failed::usage(message).into());
     }
     let client = Client::with_failover(args.api.iter().map(|address| address.trim()))?.with_token(&token)?;
     let mut ca = None;
@@ -66,17 +70,22 @@ fn add(args: &Add) -> anyhow::Result<()> {
 }
 
 fn describe(name: &str) -> anyhow::Result<Listed> {
-    let (Context { api, ca, .. }, current) = (contexts::load(name)?, contexts::current()?);
+    let Context { api, ca, .. } = contexts::load(name)?;
+    let current = contexts::current()?;
     Ok(Listed { name: name.to_owned(), current: current.as_deref() == Some(name), api, ca: ca.is_some() })
 }
 
-/// A damaged file fails the command, but does not hide the others.
+/// Lists all contexts. A corrupt context file fails the command, but the other contexts are still printed.
 fn list(format: Format) -> anyhow::Result<()> {
-    let (mut all, mut result) = (Vec::new(), Ok(()));
+    let mut loaded = Vec::new();
+    let mut result = Ok(());
     for name in contexts::names()? {
-        result = result.and(describe(&name).map(|listed| all.push(listed)));
+        match describe(&name) {
+            Ok(info) => loaded.push(info),
+            Err(error) => result = result.and(Err(error)),
+        }
     }
-    print(&all, format).and(result)
+    print(&loaded, format).and(result)
 }
 
 fn print(all: &[Listed], format: Format) -> anyhow::Result<()> {
@@ -85,7 +94,8 @@ fn print(all: &[Listed], format: Format) -> anyhow::Result<()> {
     }
     let mut table = Table::new(&["NAME", "CURRENT", "TRUSTS", "API"], format == Format::Wide);
     for Listed { name, current, api, ca } in all {
-        let [current, trusts] = [if *current { "yes" } else { "no" }, if *ca { "saved CA" } else { "system" }];
+        let current = if *current { "yes" } else { "no" };
+        let trusts = if *ca { "saved CA" } else { "system" };
         table.row(vec![cell(name), current.to_owned(), trusts.to_owned(), cell(api)]);
     }
     table.print()

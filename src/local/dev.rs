@@ -1,4 +1,4 @@
-//! `longshore dev`: a whole cluster in one process, and an app or a file of `apply` on it.
+//! `longshore dev`: runs a whole cluster in one process, and optionally an app or an `apply` file on it.
 
 mod fleet;
 mod follow;
@@ -23,36 +23,36 @@ use nodes::Nodes;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Time between two checks while the cluster starts.
+/// Interval between readiness checks while the cluster starts.
 const POLL: Duration = Duration::from_millis(50);
 
 pub(crate) async fn dev(args: Dev, timeout: Duration) -> anyhow::Result<()> {
-    // Before anything starts: a wrong directory is the most common mistake.
+    // Validate before starting anything, because a wrong directory is the most common error.
     let fleet = check(&args).await?;
     let mut signals = Signals::new()?;
     let nodes = tokio::select! {
         nodes = Nodes::start(&args) => nodes?,
-        signal = signals.wanted() => return Err(Failed::new(Exit::Failed, format!("{signal} while starting")).into()),
+        signal = signals.wanted() => return Err(Failed::new(Exit::Failed, format!("received {signal} while starting")).into()),
     };
     let result = tokio::select! {
         result = live(&args, &nodes, fleet, timeout) => result,
-        why = nodes.stopped() => Err(Failed::new(Exit::Failed, why).into()),
+        reason = nodes.stopped() => Err(Failed::new(Exit::Failed, reason).into()),
         _ = signals.wanted() => {
-            output::say("stopping; press Ctrl-C again to end at once");
+            output::say("stopping; press Ctrl-C again to exit immediately");
             Ok(())
         }
     };
     tokio::select! {
         () = nodes.stop(STOP_DEADLINE) => {}
         _ = signals.wanted_again() => {
-            output::say("ended at once; tasks of the app may still be running");
+            output::say("exiting immediately; the app's tasks may still be running");
             end_now();
         }
     }
     result
 }
 
-/// Checks what shall run. Returns the file of `apply`, if it is one.
+/// Validates the app directory or `apply` file. Returns the loaded file and its apps in the latter case.
 async fn check(args: &Dev) -> anyhow::Result<Option<(File, Apps)>> {
     let Some(path) = args.app_dir.clone() else { return Ok(None) };
     let Some(file) = File::find(&path).filter(|file| file.is_file()) else {
@@ -60,12 +60,12 @@ async fn check(args: &Dev) -> anyhow::Result<Option<(File, Apps)>> {
         return Ok(None);
     };
     if !args.args.is_empty() {
-        return Err(Failed::usage(format!("--arg is for an app's directory; set `args` in {}", file.display())).into());
+        return Err(Failed::usage(format!("--arg requires an app directory; set `args` in {}", file.display())).into());
     }
     apply::load(file).await.map(Some)
 }
 
-/// Waits for the cluster, runs the app or the file, and follows it.
+/// Waits for the cluster to become ready, starts the app or applies the file, and follows the task output.
 async fn live(args: &Dev, nodes: &Nodes, fleet: Option<(File, Apps)>, timeout: Duration) -> anyhow::Result<()> {
     let client = Client::new(nodes.api())?.with_timeout(timeout);
     wait_up(&client, args, timeout).await?;
@@ -111,44 +111,40 @@ async fn wait_up(client: &Client, args: &Dev, timeout: Duration) -> anyhow::Resu
             return Ok(());
         }
         if start.elapsed() > timeout {
-            let why = nodes.err().map_or_else(
-                || {
-                    format!(
-                        "{controls} of {} control nodes and {workers} of {} workers are ready",
-                        args.control, args.workers
-                    )
-                },
-                |error| error.to_string(),
-            );
-            let hint = "set LONGSHORE_LOG=info to see what they do";
-            return Err(Failed::new(
-                Exit::TimedOut,
-                format!("the cluster is not ready after {}: {why}; {hint}", output::duration(timeout)),
-            )
-            .into());
+            let reason = match &nodes {
+                Ok(_) => format!(
+                    "{controls} of {} control nodes and {workers} of {} workers are ready",
+                    args.control, args.workers
+                ),
+                Err(error) => error.to_string(),
+            };
+            let hint = "set LONGSHORE_LOG=info to see the nodes' logs";
+            let message = format!("the cluster is not ready after {}: {reason}; {hint}", output::duration(timeout));
+            return Err(Failed::new(Exit::TimedOut, message).into());
         }
         tokio::time::sleep(POLL).await;
     }
 }
 
 fn greet(args: &Dev, nodes: &Nodes) {
-    let plural = |count: u8, what: &str| format!("{count} {what}{}", if count == 1 { "" } else { "s" });
-    let (controls, workers) = (plural(args.control, "control node"), plural(args.workers, "worker"));
+    let plural = |count: u8, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+    let controls = plural(args.control, "control node");
+    let workers = plural(args.workers, "worker");
     let data = match &args.data {
         Some(dir) => format!("data in {}", dir.display()),
-        None if args.memory => "data in memory, deleted at the end".to_owned(),
-        None => "data deleted at the end".to_owned(),
+        None if args.memory => "data in memory, deleted on exit".to_owned(),
+        None => "data deleted on exit".to_owned(),
     };
     let api = nodes.api();
     output::say(&format!("Started {controls} and {workers} ({}; {data}; API at {api}).", args.transport));
     if !args.once {
         let address = if nodes.is_announced() { String::new() } else { format!("  export LONGSHORE_API={api}\n") };
         output::say(&format!("In another terminal:\n\n{address}  {} node list\n", output::program()));
-        output::say("Ctrl-C stops everything.\n");
+        output::say("Press Ctrl-C to stop the cluster.\n");
     }
 }
 
-/// Packs, deploys and starts the app, after stopping an instance of an earlier run. Returns the instance's name.
+/// Packs, deploys and starts the app, first stopping the instance from a previous run. Returns the instance name.
 async fn launch(client: &Client, args: &Dev, dir: &Path) -> anyhow::Result<String> {
     let deployed = app::deploy(client, &Deploy { path: dir.to_owned(), name: None }).await?;
     let app = deployed.app;
@@ -156,9 +152,12 @@ async fn launch(client: &Client, args: &Dev, dir: &Path) -> anyhow::Result<Strin
     let flows = client.call(longshore_api::apps::SHOW, [&app]).await?.flows;
     let declared = flows.values().flat_map(|flow| secrets::declared(&app, &flow.secrets, flow.registry_login.as_ref()));
     secrets::put(client, args, declared.collect()).await?;
-    output::say(&format!("Deployed app {app} version {} and started it on all workers. Its output:", deployed.version));
-    let earlier = client.call(instances::SHOW, [&app]).await;
-    if earlier.is_ok_and(|earlier| earlier.wanted != InstanceState::Stopped) {
+    output::say(&format!(
+        "Deployed app {app} version {} and started it on all workers. Task output:",
+        deployed.version
+    ));
+    let previous = client.call(instances::SHOW, [&app]).await;
+    if previous.is_ok_and(|previous| previous.wanted != InstanceState::Stopped) {
         flow::stop_and_wait(client, &app).await?;
     }
     let start = Start {

@@ -1,4 +1,4 @@
-//! `longshore discover`: the DNS questions and answers for a cluster URI, and the endpoints that they lead to.
+//! `longshore discover`: shows the DNS lookups for a cluster URI and the resulting endpoints.
 
 use super::explain;
 use crate::args::local::Discover;
@@ -36,7 +36,7 @@ struct EndpointJson<'a> {
 pub(crate) async fn discover(args: Discover, format: Format) -> anyhow::Result<()> {
     let options = ResolverOptions { nameservers: args.dns.into_iter().collect(), ..ResolverOptions::default() };
     match Discovery::new(options).resolve(&args.uri).await {
-        Ok(found) => print(&found, format),
+        Ok(resolution) => print(&resolution, format),
         Err(error) => fail(&error, format),
     }
 }
@@ -69,7 +69,7 @@ fn print(found: &Resolution, format: Format) -> anyhow::Result<()> {
     output::line(&advice)
 }
 
-/// The records that led to an endpoint. Names are left out: the table of questions shows them.
+/// Summarizes the DNS records that led to an endpoint. Names are omitted, because the lookup table shows them.
 fn because(trail: &[String]) -> String {
     if trail.is_empty() {
         return "the address in the URI".to_owned();
@@ -85,26 +85,25 @@ fn because(trail: &[String]) -> String {
     trail.iter().map(short).collect::<Vec<_>>().join(" > ")
 }
 
-/// One line: what to do next.
+/// Returns a one-line summary with the suggested next step.
 fn advice(found: &Resolution) -> String {
-    let plain = found.endpoints.iter().any(|endpoint| !endpoint.transport.is_encrypted());
+    let has_plaintext = found.endpoints.iter().any(|endpoint| !endpoint.transport.is_encrypted());
     let count = found.endpoints.len();
     if found.stale {
-        return "Some name servers did not answer, so endpoints may be missing. Check them, or choose a name server with --dns IP.".to_owned();
+        return "Some name servers did not respond, so endpoints may be missing. Check them, or choose a name server with --dns IP.".to_owned();
     }
-    let rest = match plain {
-        true => {
-            "Some are NOT encrypted: to forbid that, remove LS+D2T and LS+D2W records, or the transport in the URI."
-        }
-        false => "To check that a node can join there, run `longshore doctor -c FILE`.",
+    let hint = if has_plaintext {
+        "Some are NOT encrypted: to prevent that, remove the LS+D2T and LS+D2W records, or the transport in the URI."
+    } else {
+        "To check that a node can join, run `longshore doctor -c FILE`."
     };
     match count {
-        1 => format!("1 endpoint. {rest}"),
-        _ => format!("{count} endpoints; nodes try them in this order. {rest}"),
+        1 => format!("1 endpoint. {hint}"),
+        _ => format!("{count} endpoints; nodes try them in this order. {hint}"),
     }
 }
 
-/// The questions, then why they led to no address.
+/// Prints the DNS lookups, then returns an error that explains why they yielded no address.
 fn fail(error: &DiscoveryError, format: Format) -> anyhow::Result<()> {
     let (steps, exit): (&[Step], Exit) = match error {
         DiscoveryError::NotFound { steps, .. } => (steps, Exit::NotFound),
@@ -119,14 +118,14 @@ fn fail(error: &DiscoveryError, format: Format) -> anyhow::Result<()> {
         output::line("")?;
     }
     // The table above has the details.
-    let why = match error {
+    let message = match error {
         DiscoveryError::NotFound { uri, .. } => {
-            format!("{uri}: no address found; check the name, add records to its zone, or give an IP address")
+            format!("{uri}: no address found; check the name, add records to its zone, or use an IP address")
         }
         DiscoveryError::Unreachable { uri, .. } => {
-            format!("{uri}: DNS does not answer; check the name servers, or choose one with --dns IP")
+            format!("{uri}: DNS is not responding; check the name servers, or choose one with --dns IP")
         }
         other => other.to_string(),
     };
-    Err(Failed::new(exit, why).into())
+    Err(Failed::new(exit, message).into())
 }

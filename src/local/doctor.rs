@@ -1,7 +1,7 @@
-//! `longshore doctor`: tries every endpoint of the cluster, and says how far it got and what to do.
+//! `longshore doctor`: probes every endpoint of the cluster, and reports how far each connection got and what to do.
 //!
-//! It authenticates with a random node id and disconnects before a session begins, so a running node with the same configuration
-//! is not disturbed.
+//! The probe disconnects after the handshake, before a session starts, so it does not disturb a running node with the
+//! same configuration.
 
 mod advice;
 mod json;
@@ -23,33 +23,33 @@ use std::time::Instant;
 use tokio::task::JoinSet;
 use ulid::Ulid;
 
-/// What one URI of the configuration leads to.
+/// The probe results for one URI in `cluster.discovery`.
 struct UriReport {
     uri: ClusterUri,
     steps: Vec<Step>,
     result: Result<Vec<EndpointReport>, DiscoveryError>,
 }
 
-/// What happened at one endpoint.
+/// The probe result for one endpoint.
 struct EndpointReport {
     endpoint: Endpoint,
-    /// What was done, in order; the last one may have failed.
+    /// The connection stages that were attempted, in order. Only the last one can have failed.
     stages: Vec<Stage>,
     result: Result<(), Problem>,
 }
 
-/// Why the node cannot join through an endpoint.
+/// The reason that the node cannot join through an endpoint.
 enum Problem {
     Dial(DialError),
     Proof {
         error: HandshakeError,
-        /// Whether the proof covered the TLS connection.
+        /// Whether the handshake used TLS channel binding.
         bound: bool,
     },
 }
 
 impl Problem {
-    /// What went wrong, without the address, which is shown above.
+    /// Returns the error message without the address, which is printed separately.
     fn text(&self) -> String {
         match self {
             Self::Dial(error) => error.reason(),
@@ -61,9 +61,11 @@ impl Problem {
 pub(crate) async fn doctor(args: &ConfigFile, format: Format) -> anyhow::Result<()> {
     let config = run::load(args)?;
     match run::check_certificates(&config) {
-        Ok(shown) => super::config::warn_of_ca(shown.as_ref()),
+        Ok(server_tls) => super::config::warn_of_ca(server_tls.as_ref()),
         Err(error) => {
-            output::say(&format!("certificates: {error}; a running node keeps the old ones, but a new start fails"));
+            output::say(&format!(
+                "certificates: {error}; a running node keeps using the old ones, but would fail to restart"
+            ));
         }
     }
     let discovery = Discovery::new(run::resolver(&config));
@@ -75,13 +77,13 @@ pub(crate) async fn doctor(args: &ConfigFile, format: Format) -> anyhow::Result<
     let can_join = reports.iter().flat_map(UriReport::endpoints).any(|endpoint| endpoint.result.is_ok());
     let mut advice = advice::advice(&reports);
     if !can_join && role(&config) == Role::Control {
-        advice.push_str(" If it is the very first control node, start it with `longshore run --bootstrap`.");
+        advice.push_str(" If this is the very first control node, start it with `longshore run --bootstrap`.");
     }
     match format {
         Format::Json => output::json(&json::report(&reports, &advice))?,
         _ => print(&reports, format, &advice)?,
     }
-    // The advice says why.
+    // The advice already explains the failure, so the error has no message.
     if can_join { Ok(()) } else { Err(Failed::with_code(Exit::Unreachable as u8).into()) }
 }
 
@@ -106,11 +108,11 @@ fn print(reports: &[UriReport], format: Format, advice: &str) -> anyhow::Result<
     output::line(advice)
 }
 
-/// Why there is no endpoint, without the questions, which are shown above.
+/// Describes a discovery error without the DNS lookups, which are printed separately.
 fn short(error: &DiscoveryError) -> String {
     match error {
         DiscoveryError::NotFound { .. } => "DNS has no address".to_owned(),
-        DiscoveryError::Unreachable { reason, .. } => format!("DNS does not answer ({reason})"),
+        DiscoveryError::Unreachable { reason, .. } => format!("DNS is not responding ({reason})"),
         other => other.to_string(),
     }
 }
@@ -122,29 +124,32 @@ impl UriReport {
 }
 
 impl EndpointReport {
+    /// Returns the error message if the probe failed at `stage`.
     fn failed(&self, stage: &Stage) -> Option<String> {
-        let last = self.stages.last() == Some(stage);
-        self.result.as_ref().err().filter(|_| last).map(Problem::text)
+        if self.stages.last() != Some(stage) {
+            return None;
+        }
+        self.result.as_ref().err().map(Problem::text)
     }
 
     fn table(&self, format: Format) -> Table {
         let mut table = Table::new(&["", "", "", ""], format == Format::Wide);
         for stage in &self.stages {
-            let failed = self.failed(stage);
-            let verdict = if failed.is_some() { "FAILED" } else { "ok" };
-            let detail = failed.unwrap_or_else(|| stage.detail.clone());
+            let error = self.failed(stage);
+            let verdict = if error.is_some() { "FAILED" } else { "ok" };
+            let detail = error.unwrap_or_else(|| stage.detail.clone());
             table.row(vec![stage.name.to_owned(), verdict.to_owned(), explain::took(stage.took), detail]);
         }
         table
     }
 }
 
-/// The role to check. A node with both roles joins as a control node.
+/// Returns the role to probe with. A node with both roles joins as a control node.
 fn role(config: &Config) -> Role {
     if config.has_role(Role::Control) { Role::Control } else { Role::Worker }
 }
 
-/// Connects as the node would.
+/// Dials and authenticates in the same way as the configured node.
 #[derive(Clone)]
 struct Probe {
     identity: Identity,
@@ -156,12 +161,18 @@ impl Probe {
     fn new(config: &Config) -> anyhow::Result<Self> {
         let role = role(config);
         let configured = Secret::from_file(&config.auth.secret_file)?;
-        // After a rotation a worker proves a secret that it has made itself.
-        let own = (role == Role::Worker).then(|| own_secrets(&config.node.data_dir, &config.auth.credential));
-        let secret = own.into_iter().flatten().next().unwrap_or(configured);
-        // A worker's credential may belong to its node id. A control node's id would end the session of the one that runs.
-        let known = stored_node_id(&config.node.data_dir).filter(|_| role == Role::Worker);
-        let node = known.unwrap_or_else(|| NodeId::from(Ulid::generate()));
+        let mut secret = configured;
+        let mut stored_id = None;
+        if role == Role::Worker {
+            // After a rotation, a worker authenticates with a secret that it generated itself.
+            if let Some(rotated) = own_secrets(&config.node.data_dir, &config.auth.credential).into_iter().next() {
+                secret = rotated;
+            }
+            // A worker's credential may be bound to its node id. A control node is probed with a random id instead,
+            // because reusing its id would close the running node's session.
+            stored_id = stored_node_id(&config.node.data_dir);
+        }
+        let node = stored_id.unwrap_or_else(|| NodeId::from(Ulid::generate()));
         Ok(Self {
             identity: Identity::new(node, role, config.cluster.name.clone(), crate::run::RELEASE),
             keyring: Keyring::new(secret, config.auth.credential.clone()),
@@ -171,7 +182,7 @@ impl Probe {
 
     async fn check_uri(&self, discovery: &Discovery, uri: &ClusterUri) -> UriReport {
         let (steps, result) = match discovery.resolve(uri).await {
-            Ok(found) => (found.steps, Ok(self.check_endpoints(found.endpoints).await)),
+            Ok(resolution) => (resolution.steps, Ok(self.check_endpoints(resolution.endpoints).await)),
             Err(mut error) => {
                 let steps = match &mut error {
                     DiscoveryError::NotFound { steps, .. } | DiscoveryError::Unreachable { steps, .. } => {
@@ -185,7 +196,7 @@ impl Probe {
         UriReport { uri: uri.clone(), steps, result }
     }
 
-    /// Checks all endpoints at once, so that dead ones cost only one timeout.
+    /// Probes all endpoints concurrently, so that unreachable ones cost only one timeout in total.
     async fn check_endpoints(&self, endpoints: Vec<Endpoint>) -> Vec<EndpointReport> {
         let mut checking = JoinSet::new();
         for (number, endpoint) in endpoints.into_iter().enumerate() {
@@ -208,23 +219,23 @@ impl Probe {
     }
 
     async fn try_endpoint(&self, endpoint: Endpoint) -> EndpointReport {
-        let (dialled, mut stages) = dial_traced(&endpoint, &self.dial).await;
-        let link = match dialled {
+        let (dialed, mut stages) = dial_traced(&endpoint, &self.dial).await;
+        let link = match dialed {
             Ok(link) => link,
             Err(error) => return EndpointReport { endpoint, stages, result: Err(Problem::Dial(error)) },
         };
-        let begun = Instant::now();
+        let started = Instant::now();
         let bound = link.info.exporter.is_some() && !link.info.certified;
-        let proven = client_handshake(link, &self.identity, &self.keyring).await;
-        let (detail, result) = match proven {
-            Ok(proven) => {
-                let peer = &proven.peer;
-                let who = format!("control node {}, version {}, protocol {VERSION}", peer.node, peer.release);
-                (who, Ok(()))
+        let handshake = client_handshake(link, &self.identity, &self.keyring).await;
+        let (detail, result) = match handshake {
+            Ok(authenticated) => {
+                let peer = &authenticated.peer;
+                let detail = format!("control node {}, version {}, protocol {VERSION}", peer.node, peer.release);
+                (detail, Ok(()))
             }
             Err(error) => (String::new(), Err(Problem::Proof { error, bound })),
         };
-        stages.push(Stage { name: "proof", took: begun.elapsed(), detail });
+        stages.push(Stage { name: "proof", took: started.elapsed(), detail });
         EndpointReport { endpoint, stages, result }
     }
 }

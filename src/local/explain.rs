@@ -1,11 +1,11 @@
-//! Prints DNS questions and answers: one line per record, and what it is used for.
+//! Formats DNS lookups for `discover` and `doctor`: one line per record, with what the record is used for.
 
 use crate::output::{Format, Table};
 use longshore_discovery::{Outcome, Step, UsedRecord};
 use serde::Serialize;
 use std::time::Duration;
 
-/// The questions as a table.
+/// Formats the lookups as a table.
 pub(super) fn table(steps: &[Step], format: Format) -> Table {
     let mut table = Table::new(&["QUESTION", "ANSWER", "TTL", "USED FOR"], format == Format::Wide);
     for step in steps {
@@ -19,16 +19,16 @@ pub(super) fn table(steps: &[Step], format: Format) -> Table {
         let ttl = step.ttl.map(seconds).unwrap_or_default();
         let note = step.note.unwrap_or_default();
         match &step.outcome {
-            Outcome::Missing(why) => row(format!("none: {why}"), ttl, note.to_owned()),
-            Outcome::Failed(why) => row("no answer".to_owned(), ttl, why.clone()),
+            Outcome::Missing(reason) => row(format!("none: {reason}"), ttl, note.to_owned()),
+            Outcome::Failed(reason) => row("no answer".to_owned(), ttl, reason.clone()),
             Outcome::Records(lines) => {
-                // The rule is shown once, in the first line that has space.
-                let free = lines.iter().position(|line| line.remark.is_empty());
+                // Show the selection rule once, on the first line without a remark of its own.
+                let note_line = lines.iter().position(|line| line.remark.is_empty());
                 for (number, line) in lines.iter().enumerate() {
-                    let remark = if free == Some(number) { note } else { &line.remark };
+                    let remark = if note_line == Some(number) { note } else { &line.remark };
                     row(line.record.clone(), ttl.clone(), remark.to_owned());
                 }
-                if free.is_none() && !note.is_empty() {
+                if note_line.is_none() && !note.is_empty() {
                     row(String::new(), String::new(), note.to_owned());
                 }
             }
@@ -60,7 +60,7 @@ struct NoRecords<'a> {
     reason: &'a str,
 }
 
-/// A question, for `-o json`.
+/// Converts a lookup for `-o json`.
 pub(super) fn json(step: &Step) -> StepJson<'_> {
     let (records, nothing) = match &step.outcome {
         Outcome::Records(records) => (records.as_slice(), None),
@@ -79,17 +79,16 @@ pub(super) fn json(step: &Step) -> StepJson<'_> {
     }
 }
 
-/// A time to live.
 pub(super) fn seconds(ttl: Duration) -> String {
     format!("{} s", ttl.as_secs())
 }
 
-/// How long something took: 0.4 ms, 12 ms, 5.0 s.
+/// Formats an elapsed time, for example `0.4 ms`, `12 ms` or `5.0 s`.
 pub(super) fn took(time: Duration) -> String {
     match time.as_secs_f64() {
-        short if short < 0.01 => format!("{:.1} ms", short * 1e3),
-        middle if middle < 1.0 => format!("{:.0} ms", middle * 1e3),
-        long => format!("{long:.1} s"),
+        seconds if seconds < 0.01 => format!("{:.1} ms", seconds * 1e3),
+        seconds if seconds < 1.0 => format!("{:.0} ms", seconds * 1e3),
+        seconds => format!("{seconds:.1} s"),
     }
 }
 
@@ -98,8 +97,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_short() {
-        let shown = [400, 12_300, 250_000, 5_000_000].map(|micros| took(Duration::from_micros(micros)));
-        assert_eq!(shown, ["0.4 ms", "12 ms", "250 ms", "5.0 s"]);
+    fn elapsed_times_are_formatted_compactly() {
+        let formatted = [400, 12_300, 250_000, 5_000_000].map(|micros| took(Duration::from_micros(micros)));
+        assert_eq!(formatted, ["0.4 ms", "12 ms", "250 ms", "5.0 s"]);
     }
 }

@@ -1,7 +1,7 @@
-//! `longshore init`: the configuration and secrets of a new cluster, ready to run on one machine.
+//! `longshore init`: generates the configuration and secrets of a new cluster, ready to run on a single machine.
 
 use crate::args::local::Init;
-use crate::args::token::FOLDER;
+use crate::args::token::SYSTEM_CONFIG_DIR;
 use crate::error::{Exit, Failed};
 use crate::output;
 use anyhow::Context as _;
@@ -13,7 +13,7 @@ use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-/// A file to be written.
+/// A generated file that has not been written yet.
 struct NewFile {
     name: &'static str,
     content: String,
@@ -25,26 +25,26 @@ pub(crate) fn init(args: &Init) -> anyhow::Result<()> {
     output::line(&next_steps(&args.dir))
 }
 
-/// Writes all files, or none if one of them exists.
+/// Writes all files, or none if any of them already exists.
 fn write_all(args: &Init) -> anyhow::Result<()> {
     let dir = &args.dir;
     let files = files(args)?;
     let present: Vec<&str> = files.iter().map(|file| file.name).filter(|name| dir.join(name).exists()).collect();
     if !present.is_empty() {
         let (dir, present) = (dir.display(), present.join(", "));
-        let why = format!("{dir} already contains {present}; nothing was changed. Choose another directory");
-        return Err(Failed::new(Exit::Conflict, why).into());
+        let message = format!("{dir} already contains {present}; nothing was changed. Choose another directory");
+        return Err(Failed::new(Exit::Conflict, message).into());
     }
-    // Others can read nothing here, but apps can pass to the worker's data directory.
-    let made = DirBuilder::new().recursive(true).mode(0o711).create(dir);
-    made.with_context(|| format!("cannot make the directory {}", dir.display()))?;
+    // Other users cannot list the directory, but apps must be able to traverse it to the worker's data directory.
+    let result = DirBuilder::new().recursive(true).mode(0o711).create(dir);
+    result.with_context(|| format!("cannot create the directory {}", dir.display()))?;
     files.iter().try_for_each(|file| write(dir, file))
 }
 
-/// The rule for names in the configuration.
+/// Validates the cluster name by the same rule as the configuration file.
 fn check_cluster(name: &str) -> anyhow::Result<()> {
-    let fine = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    if (1..=64).contains(&name.len()) && name.bytes().all(fine) {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    if (1..=64).contains(&name.len()) && name.bytes().all(is_allowed) {
         return Ok(());
     }
     Err(Failed::usage(format!("--cluster '{name}' must be 1 to 64 letters, digits, - _ or .")).into())
@@ -62,42 +62,42 @@ fn files(args: &Init) -> anyhow::Result<Vec<NewFile>> {
     }
     let verifiers = serde_json::to_string_pretty(&verifiers)? + "\n";
     files.push(NewFile { name: "verifiers.json", content: verifiers });
-    // Services read their configuration there, and may write only to this directory.
-    let data = if args.dir == Path::new(FOLDER) { "/var/lib/longshore" } else { "data" };
+    // The systemd services read their configuration from that directory, and may write only to /var/lib/longshore.
+    let data = if args.dir == Path::new(SYSTEM_CONFIG_DIR) { "/var/lib/longshore" } else { "data" };
     files.push(NewFile { name: "control.toml", content: control_toml(&args.cluster, data) });
     files.push(NewFile { name: "worker.toml", content: worker_toml(&args.cluster, data) });
     Ok(files)
 }
 
-/// Never replaces a file, even if it appeared a moment ago.
+/// Writes a new file. Never overwrites one, even if it was created after the check in `write_all`.
 fn write(dir: &Path, file: &NewFile) -> anyhow::Result<()> {
     let path = dir.join(file.name);
-    let written = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).and_then(|mut out| {
+    let result = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).and_then(|mut out| {
         out.write_all(file.content.as_bytes())?;
         out.sync_all()
     });
-    written.with_context(|| format!("cannot write {}", path.display()))
+    result.with_context(|| format!("cannot write {}", path.display()))
 }
 
 fn control_toml(cluster: &str, data: &str) -> String {
     format!(
-        r#"# A control node. Paths are relative to this file's directory.
+        r#"# Control node configuration. Paths are relative to this file's directory.
 [node]
-name = "control-1"                  # a different name on each machine
+name = "control-1"                  # use a different name on each machine
 roles = ["control"]
 data_dir = "{data}/control-1"
 
 [cluster]
 name = "{cluster}"
-# Where control nodes find each other: a DNS name, or their addresses.
+# How control nodes discover each other: a DNS name, or their addresses.
 discovery = ["longshore://127.0.0.1:8143;transport=wss"]
 
 [auth]
 secret_file = "control.secret"
-verifiers_file = "verifiers.json"   # only for --bootstrap
+verifiers_file = "verifiers.json"   # only used by --bootstrap
 
-# Where workers and other control nodes connect. With several machines, listen on 0.0.0.0 and add the address that others
-# can reach, for example advertise = "control-1.example.com:8143".
+# Listeners for workers and other control nodes. With several machines, listen on 0.0.0.0 and advertise an address that
+# the others can reach, for example advertise = "control-1.example.com:8143".
 [[listen]]
 uri = "longshore://127.0.0.1:8143;transport=wss"
 
@@ -105,16 +105,16 @@ uri = "longshore://127.0.0.1:8143;transport=wss"
 uri = "longshore://127.0.0.1:8139;transport=tls"
 
 [api]
-listen = "127.0.0.1:8138"           # for programs with a token (longshore token create); commands on this machine need neither
+listen = "127.0.0.1:8138"           # for API clients with a token (longshore token create); the local CLI uses a Unix socket instead
 "#
     )
 }
 
 fn worker_toml(cluster: &str, data: &str) -> String {
     format!(
-        r#"# A worker. It needs no open port. Paths are relative to this file's directory.
+        r#"# Worker configuration. A worker needs no open port. Paths are relative to this file's directory.
 [node]
-name = "worker-1"                   # a different name on each machine
+name = "worker-1"                   # use a different name on each machine
 roles = ["worker"]
 data_dir = "{data}/worker-1"
 labels = ""                         # for example "dc=eu, gpu"
@@ -127,30 +127,31 @@ discovery = ["longshore://127.0.0.1:8143;transport=wss"]
 secret_file = "worker.secret"
 
 [worker]
-exec = []                           # programs that `longshore exec` may run here, or "any"
-forward = []                        # ports to which `longshore forward` may connect, for example [22]
-files = []                          # directories for `longshore file`, for example ["/srv/data"]
+exec = []                           # executables that `longshore exec` may run on this machine, or "any"
+forward = []                        # ports that `longshore forward` may connect to, for example [22]
+files = []                          # directories that `longshore file` may access, for example ["/srv/data"]
 "#
     )
 }
 
 fn next_steps(dir: &Path) -> String {
-    let (dir, program) = (dir.display(), output::program());
+    let dir = dir.display();
+    let binary = output::program();
     format!(
         "\
 Wrote control.toml, worker.toml, control.secret, worker.secret, client.secret and verifiers.json to {dir}
 
 Try it on this machine, each command in its own terminal, as the same user:
-  {program} run -c {dir}/control.toml --bootstrap     # creates the cluster unless one exists, so it may stay
-  {program} run -c {dir}/worker.toml
-  {program} node list
+  {binary} run -c {dir}/control.toml --bootstrap     # creates the cluster unless one exists, so it is safe to repeat
+  {binary} run -c {dir}/worker.toml
+  {binary} node list
 
 For several machines:
   1. In control.toml and worker.toml, set cluster.discovery to a DNS name or the addresses of your control nodes.
   2. Control nodes: copy control.toml and control.secret. On each one, set node.name, listen on 0.0.0.0 (listen.uri), and
      set listen.advertise to an address that all others can reach. Only the first one needs verifiers.json and --bootstrap.
-  3. Workers: `{program} token create site --scope join --uses 40` prints the command that makes a new machine a worker.
-  4. If a machine is not let in, `{program} doctor -c FILE` says why."
+  3. Workers: `{binary} token create site --scope join --uses 40` prints the command that joins a new machine as a worker.
+  4. If a machine cannot join, run `{binary} doctor -c FILE` to find out why."
     )
 }
 
@@ -160,7 +161,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     #[test]
-    fn what_is_written_is_valid_and_never_overwritten() {
+    fn generated_files_are_valid_and_never_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         let args = Init { dir: dir.path().join("a/b"), cluster: "prod".to_owned(), iterations: 4096 };
         write_all(&args).unwrap();

@@ -1,18 +1,19 @@
-//! `longshore join`: makes this machine a worker. Its secret is made here and never leaves the machine.
+//! `longshore join`: joins this machine to a cluster as a worker. The worker's secret is generated locally and never
+//! leaves the machine.
 //!
 //! ```text
-//! pending secret → draft of the configuration → the cluster makes a credential → ticket, secret, configuration → service
+//! pending secret → draft configuration → cluster creates a credential → ticket, secret, configuration → systemd service
 //! ```
 //!
-//! It can be repeated at any point. An interrupted join asks for the same credential again, and a machine that the cluster accepts
-//! already keeps its credential, so neither costs a use of the token.
+//! The command is idempotent. An interrupted join requests the same credential again, and a machine that the cluster
+//! already accepts keeps its credential, so neither consumes another use of the token.
 
 mod cluster;
 mod draft;
 
 use crate::args::Globals;
 use crate::args::local::ConfigFile;
-use crate::args::token::{FOLDER, Join};
+use crate::args::token::{Join, SYSTEM_CONFIG_DIR};
 use crate::error::{Exit, Failed};
 use crate::output::{self, Format, plain};
 use crate::run;
@@ -34,23 +35,24 @@ use std::time::{Duration, Instant};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
-/// The service of the package.
+/// The systemd service that the package installs.
 const SERVICE: &str = "longshore-worker";
-/// The secret of the worker, and the one that a join has not finished with.
+/// File name of the worker's secret.
 const SECRET: &str = "worker.secret";
+/// File name of the secret while a join is in progress.
 const PENDING: &str = "worker.secret.new";
-/// The secret beside the shared one that `init` wrote, which other nodes may be using.
+/// File name of the worker's secret if `init` wrote a shared `worker.secret`, which other nodes may be using.
 const OWN_SECRET: &str = "worker-own.secret";
-/// Time between two looks at the new worker.
+/// Interval between checks of whether the new worker has connected.
 const POLL: Duration = Duration::from_millis(200);
-/// More than any token has, in bytes.
+/// Maximum input to read for a token. Real tokens are much shorter.
 const MAX_TOKEN: u64 = 4096;
 
-/// The worker that this machine is now.
+/// The result of configuring this machine as a worker.
 struct Joined {
     name: String,
     credential: String,
-    /// Whether a worker that runs already must read its configuration again.
+    /// Whether the configuration changed, so that a running worker must be restarted.
     is_changed: bool,
 }
 
@@ -68,11 +70,12 @@ pub(crate) async fn join(globals: &Globals, args: Join) -> anyhow::Result<()> {
     let until = Instant::now() + globals.timeout;
     let token = token(&args.token)?;
     let file = args.dir.join("worker.toml");
-    let late = |_| Failed::new(Exit::TimedOut, "the cluster did not answer in time; try again");
+    let late = |_| Failed::new(Exit::TimedOut, "the cluster did not respond in time; try again");
     let Joined { name, credential, is_changed } =
         timeout(globals.timeout, configure(&args, &token, &file)).await.map_err(late)??;
 
-    let (cluster, command) = (plain(&token.cluster), format!("{} run -c {}", output::program(), file.display()));
+    let cluster = plain(&token.cluster);
+    let command = format!("{} run -c {}", output::program(), file.display());
     let is_started = has_service(&args.dir);
     if is_started {
         start(globals, &name, if is_changed { "restart" } else { "start" }, until).await?;
@@ -81,15 +84,15 @@ pub(crate) async fn join(globals: &Globals, args: Join) -> anyhow::Result<()> {
         return output::json(&Report { name, cluster, credential, config: &file, ready: is_started, command });
     }
     if is_started {
-        return output::line(&format!("{name} is a worker of cluster {cluster}, and ready"));
+        return output::line(&format!("{name} is a worker of cluster {cluster} and is ready"));
     }
     output::say(&format!(
-        "{name} may join cluster {cluster}. No service of this machine runs it, so start the worker with:"
+        "{name} may join cluster {cluster}. No systemd service manages it on this machine, so start the worker with:"
     ));
     output::line(&command)
 }
 
-/// Gets a credential unless the machine has a valid one, and writes the files.
+/// Obtains a credential unless the machine has a valid one, and writes the secret and the configuration.
 async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Result<Joined> {
     let existing = existing_config(args, token, file)?;
     make_folder(&args.dir)?;
@@ -103,11 +106,11 @@ async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
     };
     let mut draft = Draft::new(file, text)?;
     let config = draft.apply(args)?;
-    // The cluster accepts the shared secret that `init` leaves, but a worker that has never run has not joined with it.
+    // The cluster accepts the shared secret from `init`, but a worker that has never run does not count as joined.
     let is_template = config.auth.credential == Role::Worker.name() && stored_node_id(&config.node.data_dir).is_none();
     if existing.is_some() && !is_template && cluster::is_member(&config).await? {
         output::say(
-            "this machine has joined already, and keeps its credential. The token was not used: if the worker lacks its labels, set them with `longshore node label`",
+            "this machine has already joined and keeps its credential. The token was not used: if the worker lacks the token's labels, set them with `longshore node label`",
         );
         drop(fs::remove_file(&pending));
         return Ok(Joined { name, credential: config.auth.credential, is_changed: draft.install(file)? });
@@ -116,7 +119,8 @@ async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
     let line = format!("{}\n", secret.text());
     write(&pending, &line)?;
     let ticket = cluster::enrol(&config, token, &verifier).await?;
-    let (credential, data) = (verifier.credential, &config.node.data_dir);
+    let credential = verifier.credential;
+    let data = &config.node.data_dir;
     if !ticket.is_empty() {
         make_folder(data)?;
         let stored = Tickets::open(data).put(Keyring::new(secret, credential.clone()).fingerprint(), &ticket);
@@ -132,47 +136,55 @@ async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
     drop(fs::remove_file(&pending));
     if let Some(node) = stored_node_id(data) {
         output::say(&format!(
-            "this machine has a new credential. If `longshore node list` still shows it, it gets in after `longshore node remove {node}`"
+            "this machine has a new credential. If `longshore node list` still shows it, run `longshore node remove {node}` so that it can rejoin"
         ));
     }
     Ok(Joined { name, credential, is_changed })
 }
 
-/// The configuration of an earlier join of this cluster. Anything else that is in the way is an error.
+/// Loads the configuration from a previous join of this cluster, if any. Fails if the existing configuration or data
+/// belongs to another node.
 fn existing_config(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Result<Option<Config>> {
-    let config = file.exists().then(|| run::load(&ConfigFile { file: file.to_owned() })).transpose()?;
-    let data =
-        config.as_ref().map_or_else(|| args.dir.join(data_dir(&args.dir)), |config| config.node.data_dir.clone());
-    let what = match &config {
+    let config = if file.exists() { Some(run::load(&ConfigFile { file: file.to_owned() })?) } else { None };
+    let data = match &config {
+        Some(config) => config.node.data_dir.clone(),
+        None => args.dir.join(data_dir(&args.dir)),
+    };
+    let conflict = match &config {
         Some(config) if config.cluster.name != token.cluster => "is a worker of another cluster",
         Some(config) if config.node.roles != [Role::Worker] => "is a control node",
-        // The cluster would take this machine for that worker, whose credential it does not have.
+        // The cluster would identify this machine as the former worker, whose credential it does not have.
         None if stored_node_id(&data).is_some() => "has the data of a former worker",
         _ => return Ok(config),
     };
-    let (file, data) = (file.display(), data.display());
-    let why =
-        format!("this machine {what}. To join as a new worker, stop it, and remove {file} and the directory {data}");
-    Err(Failed::new(Exit::Conflict, why).into())
+    let message = format!(
+        "this machine {conflict}. To join as a new worker, stop it, and remove {} and the directory {}",
+        file.display(),
+        data.display()
+    );
+    Err(Failed::new(Exit::Conflict, message).into())
 }
 
-/// Name and salt follow from the secret, so a repeated join asks for the same credential. The secret has 256 random bits: more
-/// rounds would not make it harder to guess, and take seconds on a slow CPU.
+/// Derives the credential name and salt from the secret, so that a repeated join requests the same credential.
+///
+/// The secret has 256 random bits, so more PBKDF2 iterations would not make it harder to guess, and would take seconds
+/// on a slow CPU.
 fn verifier(secret: &Secret, name: &str) -> Verifier {
     let hash = Keyring::new(secret.clone(), String::new()).fingerprint();
     let credential = format!("worker-{name:.40}-{:.6}", hash.to_string());
     verifier_with(secret, &credential, Role::Worker, hash.0[16..].to_vec(), MIN_ITERATIONS)
 }
 
-/// Others can read nothing there, but apps can pass to their data.
+/// Creates a directory that other users cannot list, but that apps can traverse to reach their data.
 fn make_folder(path: &Path) -> anyhow::Result<()> {
-    let made = DirBuilder::new().recursive(true).mode(0o711).create(path);
-    made.with_context(|| {
-        format!("cannot make the directory {}; be root, or name another one with --dir", path.display())
+    let result = DirBuilder::new().recursive(true).mode(0o711).create(path);
+    result.with_context(|| {
+        format!("cannot create the directory {}; run as root, or choose another one with --dir", path.display())
     })
 }
 
-/// Strings and lists in JSON are valid TOML, too. A path that is not UTF-8 gives nothing, which the check of the file reports.
+/// Formats a string or list as TOML, for which its JSON form is valid. A path that is not UTF-8 yields an empty string,
+/// which makes validation of the file fail.
 fn literal(value: impl Serialize) -> String {
     serde_json::to_string(&value).unwrap_or_default()
 }
@@ -192,9 +204,10 @@ fn token(text: &str) -> anyhow::Result<JoinToken> {
     Ok(longshore_input::trim(&text).parse().map_err(Failed::usage)?)
 }
 
-/// The worker's data directory, beside the configuration unless that is where the package has it.
+/// Returns the worker's data directory: the system location for a package installation, and otherwise a path relative
+/// to the configuration.
 fn data_dir(folder: &Path) -> &'static str {
-    if folder == Path::new(FOLDER) { "/var/lib/longshore/worker" } else { "data" }
+    if folder == Path::new(SYSTEM_CONFIG_DIR) { "/var/lib/longshore/worker" } else { "data" }
 }
 
 fn config_text(args: &Join, name: &str, token: &JoinToken, credential: &str) -> String {
@@ -215,9 +228,9 @@ credential = {credential}
 secret_file = "worker.secret"
 
 [worker]
-exec = {exec}                           # programs that `longshore exec` may run here, or "any"
-forward = {forward}                        # ports to which `longshore forward` may connect, for example [22]
-files = {files}                          # directories for `longshore file`, for example ["/srv/data"]
+exec = {exec}                           # executables that `longshore exec` may run on this machine, or "any"
+forward = {forward}                        # ports that `longshore forward` may connect to, for example [22]
+files = {files}                          # directories that `longshore file` may access, for example ["/srv/data"]
 "#,
         name = literal(name),
         data_dir = literal(data_dir(&args.dir)),
@@ -231,23 +244,23 @@ files = {files}                          # directories for `longshore file`, for
     )
 }
 
-/// Writes a file that only its owner can read, whole or not at all.
+/// Atomically writes a file that only the file owner can read.
 fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     atomic_file::replace(path, &path.with_extension("unfinished"), PRIVATE_MODE, text.as_bytes())
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Whether systemd runs here and has the service, which reads its configuration from this directory.
+/// Whether systemd is running, the service is installed, and the service reads its configuration from this directory.
 fn has_service(folder: &Path) -> bool {
     let has_unit = |folder: &&str| Path::new(folder).join(format!("{SERVICE}.service")).exists();
-    folder == Path::new(FOLDER)
+    folder == Path::new(SYSTEM_CONFIG_DIR)
         && Path::new("/run/systemd/system").is_dir()
         && ["/etc/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"].iter().any(has_unit)
 }
 
-/// Starts the service, now and at every boot, and waits until the cluster has accepted the worker.
+/// Enables and starts (or restarts) the systemd service, and waits until the worker has connected to the cluster.
 async fn start(globals: &Globals, name: &str, verb: &str, until: Instant) -> anyhow::Result<()> {
-    let advice = format!("`journalctl -u {SERVICE}` says why");
+    let advice = format!("see `journalctl -u {SERVICE}` for details");
     for verb in ["enable", verb] {
         let done = Command::new("systemctl").args([verb, SERVICE]).output().await.context("cannot run systemctl")?;
         if !done.status.success() {
@@ -259,7 +272,7 @@ async fn start(globals: &Globals, name: &str, verb: &str, until: Instant) -> any
     }
     while !is_connected(globals, name).await {
         if Instant::now() > until {
-            let why = format!("the service {SERVICE} runs, but is not connected to the cluster yet; {advice}");
+            let why = format!("the service {SERVICE} is running, but is not connected to the cluster yet; {advice}");
             return Err(Failed::new(Exit::TimedOut, why).into());
         }
         sleep(POLL).await;
@@ -267,7 +280,7 @@ async fn start(globals: &Globals, name: &str, verb: &str, until: Instant) -> any
     Ok(())
 }
 
-/// Whether a worker of this machine has this name and a control node.
+/// Whether a worker with this name is running on this machine and is connected to a control node.
 async fn is_connected(globals: &Globals, name: &str) -> bool {
     for socket in running::workers() {
         let Ok(client) = crate::client::worker(globals, Some(&socket)).await else { continue };
@@ -285,7 +298,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     #[test]
-    fn the_configuration_is_valid_whatever_the_texts_are() {
+    fn generated_config_is_valid_and_escapes_values() {
         let dir = tempfile::tempdir().unwrap();
         let args = Join {
             uris: vec![
@@ -313,11 +326,11 @@ mod tests {
         );
         let worker = config.worker;
         assert_eq!((worker.exec, worker.forward, worker.files), (args.exec.clone(), vec![22], args.files.clone()));
-        let odd = config_text(&args, "\"\n[node]", &token, "c");
-        assert!(toml_line(&odd, "name = ").contains("\\\"\\n[node]"), "{odd}");
+        let escaped = config_text(&args, "\"\n[node]", &token, "c");
+        assert!(toml_line(&escaped, "name = ").contains("\\\"\\n[node]"), "{escaped}");
     }
 
-    fn toml_line<'a>(text: &'a str, start: &str) -> &'a str {
-        text.lines().find(|line| line.starts_with(start)).unwrap()
+    fn toml_line<'a>(text: &'a str, prefix: &str) -> &'a str {
+        text.lines().find(|line| line.starts_with(prefix)).unwrap()
     }
 }

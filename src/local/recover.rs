@@ -1,4 +1,4 @@
-//! `longshore recover`: makes one stopped control node the only member of the cluster.
+//! `longshore recover`: turns one stopped control node into the only member of the cluster.
 
 use super::snapshot::{counted, next_steps};
 use crate::args::snapshot::Recover;
@@ -52,11 +52,11 @@ pub(crate) async fn recover(args: &Recover, format: Format) -> anyhow::Result<()
         } else {
             print(&remains)?
         }
-        let why = "nothing was changed. Use this only if a majority of the voters is lost for good:\n\
-                   1. Run it on every control node that is left, and choose the one with the highest last term; if terms are \
+        let message = "nothing was changed. Use this only if a majority of the voters is permanently lost:\n\
+                   1. Run it on every remaining control node, and choose the one with the highest last term; if terms are \
                    equal, the one with the highest last index.\n\
-                   2. There, run it again with --accept-lost-writes. Writes that only the lost nodes had stored are lost.";
-        return Err(Failed::new(Exit::Conflict, why).into());
+                   2. On that node, run it again with --accept-lost-writes. Writes that only the lost nodes had stored are lost.";
+        return Err(Failed::new(Exit::Conflict, message).into());
     }
     longshore_migrate::control_folder(&args.data)?;
     let (remains, founded) = longshore_storage::recover(&args.data).await?;

@@ -1,4 +1,4 @@
-//! `longshore snapshot`: the whole state of the cluster as a file, with the archives of its apps beside it.
+//! `longshore snapshot`: saves, verifies and restores the cluster state as a file, with the app archives next to it.
 
 mod archives;
 mod review;
@@ -21,7 +21,7 @@ use std::io::Write as _;
 use std::path::Path;
 use tokio::time::timeout;
 
-/// A snapshot, and which of its archives are not beside it.
+/// A snapshot's summary, and the archives that are missing from its archive directory.
 struct Backup {
     summary: Summary,
     missing: Vec<Digest>,
@@ -63,15 +63,16 @@ pub(crate) async fn snapshot(globals: &Globals, args: Snapshot) -> anyhow::Resul
     }
 }
 
-/// The previous backup under this name stays complete until the new snapshot has replaced it.
+/// Saves a backup. A previous backup at the same path stays complete until the new snapshot has replaced it.
 async fn save(remote: &Remote, file: &Path, no_archives: bool) -> anyhow::Result<()> {
     let mut out = OutputFile::create(file)?;
     download(&remote.api, remote.api.call(snapshots::SAVE, []), out.file()).await?;
     let summary = saved_snapshot::verify(out.temporary()).context("the API sent an incomplete snapshot")?;
-    let (needed, is_stdout) = (digests(&summary), out.is_stdout());
-    let dir = out.regular_path().filter(|_| !no_archives).map(ArchiveDir::beside);
+    let needed = digests(&summary);
+    let is_stdout = out.is_stdout();
+    let dir = if no_archives { None } else { out.regular_path().map(ArchiveDir::beside) };
     if dir.is_none() && !no_archives && !needed.is_empty() {
-        output::say("the archives of apps are saved only beside a regular file");
+        output::say("app archives were skipped: they are saved only when the output is a regular file");
     }
     let (missing, result) = match &dir {
         Some(dir) => archives::save(&remote.api, dir, &needed).await,
@@ -88,10 +89,10 @@ async fn save(remote: &Remote, file: &Path, no_archives: bool) -> anyhow::Result
 }
 
 async fn download(client: &Client, call: Call<(), (), Raw>, out: &mut File) -> anyhow::Result<()> {
-    let mut answer = call.send().await?;
-    let late = "the download was cut off: no data within --timeout";
-    while let Some(piece) = timeout(client.timeout(), answer.chunk()).await.context(late)?? {
-        out.write_all(&piece).context("cannot write the backup")?;
+    let mut response = call.send().await?;
+    let timeout_message = "the download stalled: no data received within --timeout";
+    while let Some(chunk) = timeout(client.timeout(), response.chunk()).await.context(timeout_message)?? {
+        out.write_all(&chunk).context("cannot write the backup")?;
     }
     Ok(())
 }
@@ -99,12 +100,15 @@ async fn download(client: &Client, call: Call<(), (), Raw>, out: &mut File) -> a
 fn verify(file: &Path, format: Format) -> anyhow::Result<()> {
     let copy = longshore_migrate::snapshot_copy(file)?;
     let summary = saved_snapshot::verify(copy.as_ref().map_or(file, |copy| copy.path()))?;
-    let (summary, dir) = (Summary { size: fs::metadata(file)?.len(), ..summary }, archives_of(file));
+    let summary = Summary { size: fs::metadata(file)?.len(), ..summary };
+    let dir = archives_of(file);
     let missing = archives::missing(&dir, &digests(&summary));
-    // Without the directory it is a backup of the state only.
-    let bad: Vec<String> = missing.iter().filter(|_| dir.0.exists()).map(Digest::to_string).collect();
-    print(&Backup { summary, missing }, file, format, if bad.is_empty() { "is complete" } else { "lacks archives" })?;
-    ensure!(bad.is_empty(), "{}: these archives are missing or damaged: {}", dir.0.display(), bad.join(", "));
+    // Without an archive directory, this is a state-only backup and missing archives are not an error.
+    let invalid: Vec<String> =
+        if dir.0.exists() { missing.iter().map(Digest::to_string).collect() } else { Vec::new() };
+    let status = if invalid.is_empty() { "is complete" } else { "lacks archives" };
+    print(&Backup { summary, missing }, file, format, status)?;
+    ensure!(invalid.is_empty(), "{}: these archives are missing or corrupt: {}", dir.0.display(), invalid.join(", "));
     Ok(())
 }
 
@@ -123,15 +127,15 @@ async fn restore(args: &Restore, format: Format) -> anyhow::Result<()> {
     next_steps(&founded, &args.data, &backup.summary.cluster)?;
     if !backup.missing.is_empty() {
         output::line(
-            "\nThese archives are missing or damaged. Workers keep those that they have. For other workers, copy the files\n\
-             to the subfolder `blobs` of the data directory, or deploy the apps again:",
+            "\nThese archives are missing or corrupt. Workers keep the copies that they have. For other workers, copy the files\n\
+             to the subdirectory `blobs` of the data directory, or deploy the apps again:",
         )?;
     }
     let mut missing = backup.summary.archives.iter().filter(|(digest, _)| backup.missing.contains(digest));
     missing.try_for_each(|(digest, bytes)| output::line(&format!("  {digest}  {}", size(*bytes))))
 }
 
-/// The name may be a link such as `latest.snap`.
+/// Returns the archive directory of a snapshot file, following symlinks such as `latest.snap`.
 fn archives_of(file: &Path) -> ArchiveDir {
     ArchiveDir::beside(file.canonicalize().as_deref().unwrap_or(file))
 }
@@ -145,15 +149,16 @@ fn print(backup: &Backup, file: &Path, format: Format, what: &str) -> anyhow::Re
         return output::json(&describe(backup));
     }
     output::line(&format!("{} {what}", file.display()))?;
-    let (summary, needed) = (&backup.summary, backup.summary.archives.len());
+    let summary = &backup.summary;
+    let needed = summary.archives.len();
     let archives = match needed - backup.missing.len() {
         0 => format!("0 of {needed}"),
         saved => format!("{saved} of {needed}, in {}", archives_of(file).0.display()),
     };
-    let taken = summary.taken_ms.map_or_else(
-        || "unknown (this file is from a data directory)".to_owned(),
-        |taken| format!("{}, {} ago", output::time(taken), output::age(taken)),
-    );
+    let taken = match summary.taken_ms {
+        Some(taken) => format!("{}, {} ago", output::time(taken), output::age(taken)),
+        None => "unknown (this file is from a data directory)".to_owned(),
+    };
     let rows = [
         ("cluster", format!("{} ({})", summary.cluster, summary.cluster_id)),
         ("state", format!("log index {}, term {}, KV revision {}", summary.index, summary.term, summary.kv_revision)),

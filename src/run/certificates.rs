@@ -1,15 +1,15 @@
 //! Reloads certificates when their files change, and at SIGHUP.
 //!
-//! New handshakes use the new certificates; open sessions are not touched. An invalid file is logged and changes nothing.
+//! New handshakes use the new certificates, and open sessions are not affected. An invalid file is logged and ignored.
 
 use longshore_transport::{ClientTls, Reload, ServerTls, TlsError};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Time between two checks of the files. A check costs a few calls of stat(2).
+/// Interval between checks for changed files. A check costs a few stat(2) calls.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 
-/// The certificates of what runs in this process.
+/// The certificates in use by the roles of this process.
 #[derive(Default, Clone)]
 pub(super) struct Certificates(Vec<Held>);
 
@@ -22,7 +22,7 @@ enum Held {
 impl Held {
     const fn what(&self) -> &'static str {
         match self {
-            Self::Shown(_) => "certificate of the listeners",
+            Self::Shown(_) => "listener certificate",
             Self::Trusted(_) => "trusted certificates",
         }
     }
@@ -35,30 +35,30 @@ impl Held {
     }
 
     fn refresh(&self, reload: Reload) {
-        let what = self.what();
+        let description = self.what();
         match self.reload(reload) {
-            Ok(true) => tracing::info!("{what}: reloaded; open sessions are not touched"),
+            Ok(true) => tracing::info!("{description}: reloaded; open sessions are not affected"),
             Ok(false) => {}
             Err(error) => {
-                tracing::error!(%error, "{what}: NOT reloaded, the old one stays in use; correct the file");
+                tracing::error!(%error, "{description}: NOT reloaded, keeping the previous version; fix the file");
             }
         }
     }
 }
 
 impl Certificates {
-    /// Watches the certificate of the listeners.
+    /// Watches the certificate that the listeners present.
     pub(super) fn shown<'a>(&mut self, listeners: impl IntoIterator<Item = &'a ServerTls>) {
         // All listeners of a node share one certificate.
         self.0.extend(listeners.into_iter().next().cloned().map(Held::Shown));
     }
 
-    /// Watches the certificates that verify dialled peers.
+    /// Watches the certificates used to verify dialed peers.
     pub(super) fn trusted(&mut self, tls: &ClientTls) {
         self.0.push(Held::Trusted(tls.clone()));
     }
 
-    /// Runs as long as the node; returns only with an error.
+    /// Reloads certificates for the lifetime of the node. Returns only on failure, with the error message.
     pub(super) async fn keep_fresh(&self) -> String {
         let mut hang_up = match signal(SignalKind::hangup()) {
             Ok(hang_up) => hang_up,
@@ -69,10 +69,14 @@ impl Certificates {
                 Ok(_) => Reload::Always,
                 Err(_) => Reload::IfChanged,
             };
-            let held = self.0.clone();
-            let check = move || held.iter().for_each(|held| held.refresh(reload));
+            let watched = self.0.clone();
+            let check = move || {
+                for tls in &watched {
+                    tls.refresh(reload);
+                }
+            };
             if let Err(error) = tokio::task::spawn_blocking(check).await {
-                return format!("checking the certificates has failed: {error}");
+                return format!("the certificate check failed: {error}");
             }
         }
     }

@@ -1,33 +1,34 @@
-//! The limit of open files: every session needs one.
+//! Raises the open file limit, because every session needs a file descriptor.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// What unauthenticated connections alone may use by default (`limits.pending`).
+/// Unauthenticated connections alone may use this many descriptors by default (`limits.pending`).
 const ENOUGH: u64 = 16_384;
 
-/// Raises the limit for a control node, and logs whether it is enough.
+/// Raises the open file limit for a control node, and warns if it is still too low.
 pub(super) fn provide_descriptors() {
     let previous = getrlimit(Resource::Nofile).current;
     let Some(limit) = raise_descriptors() else {
-        tracing::info!("no limit of open files");
+        tracing::info!("the open file limit is unlimited");
         return;
     };
     match previous.filter(|previous| *previous != limit) {
         Some(previous) => {
-            tracing::info!(previous, limit, "raised the limit of open files; every session needs one")
+            tracing::info!(previous, limit, "raised the open file limit; each session needs one file descriptor")
         }
-        None => tracing::info!(limit, "limit of open files; every session needs one"),
+        None => tracing::info!(limit, "open file limit unchanged; each session needs one file descriptor"),
     }
     if limit < ENOUGH {
         tracing::warn!(
             limit,
-            wanted = ENOUGH,
-            "the limit of open files is low: further workers will be refused; raise the hard limit (LimitNOFILE= in the systemd unit, or ulimit -Hn)"
+            recommended = ENOUGH,
+            "the open file limit is low: workers will be rejected once it is reached; raise the hard limit (LimitNOFILE= in the systemd unit, or ulimit -Hn)"
         );
     }
 }
 
-/// Raises the soft limit to the hard one, which is safe without `select(2)`. Returns the new limit, `None` if there is none.
+/// Raises the soft limit to the hard limit, which is safe in a process that does not use `select(2)`. Returns the new
+/// limit, or `None` if it is unlimited.
 fn raise_descriptors() -> Option<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current == maximum {
@@ -36,7 +37,7 @@ fn raise_descriptors() -> Option<u64> {
     match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
         Ok(()) => maximum,
         Err(error) => {
-            tracing::warn!(%error, "cannot raise the limit of open files");
+            tracing::warn!(%error, "cannot raise the open file limit");
             current
         }
     }
@@ -47,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_soft_limit_becomes_the_hard_one() {
+    fn soft_limit_is_raised_to_the_hard_limit() {
         let before = getrlimit(Resource::Nofile);
         let lower = before.current.map_or(1024, |current| current / 2);
         setrlimit(Resource::Nofile, Rlimit { current: Some(lower), ..before }).unwrap();

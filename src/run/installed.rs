@@ -1,7 +1,7 @@
-//! Lets an upgraded binary find the Troy runtime that was installed beside the original one.
+//! Lets an upgraded binary find the Troy runtime that is installed next to the original binary.
 //!
-//! Release 0.1.0 does not say where it is installed when it hands over. But it is the parent process during the trial, so the new
-//! binary records the path then.
+//! Release 0.1.0 does not pass its installation path to the upgraded binary. However, it is the parent process during
+//! the trial, so the new binary records the parent's path at that point.
 
 use crate::args::local::UpgradePart;
 use longshore_upgrade::Programs;
@@ -13,32 +13,34 @@ use std::os::unix::fs::symlink;
 use std::os::unix::process::parent_id;
 use std::path::{Path, PathBuf};
 
-/// Holds the path of the installed binary. Not in `program/`, where 0.1.0 deletes what it does not know.
+/// The file that stores the path of the installed binary. It is outside `program/`, where 0.1.0 deletes unknown files.
 const RECORD: &str = "installed-binary";
 const RUNTIME: &str = "longshore-flow";
 
-/// Puts a link to the runtime beside this binary, where the worker looks first.
+/// Creates a symlink to the runtime next to this binary, which is the first location that the worker searches.
 pub(super) fn link_runtime(data_dir: &Path, part: Option<UpgradePart>) {
     if let Err(error) = link(data_dir, part)
         && !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::AlreadyExists)
     {
-        tracing::warn!(%error, "cannot link {RUNTIME} beside the upgraded binary; it is searched on the PATH only");
+        tracing::warn!(%error, "cannot link {RUNTIME} next to the upgraded binary; only the PATH will be searched for it");
     }
 }
 
 fn link(data_dir: &Path, part: Option<UpgradePart>) -> io::Result<()> {
-    let (programs, record, own) = (Programs::new(data_dir), data_dir.join(RECORD), std::env::current_exe()?);
-    if !programs.contains(&own) {
+    let binaries = Programs::new(data_dir);
+    let record = data_dir.join(RECORD);
+    let current_exe = std::env::current_exe()?;
+    if !binaries.contains(&current_exe) {
         return Ok(());
     }
     if part == Some(UpgradePart::Prove) {
         let parent = fs::read_link(format!("/proc/{}/exe", parent_id()))?;
-        if !programs.contains(&parent) {
+        if !binaries.contains(&parent) {
             fs::write(&record, parent.as_os_str().as_bytes())?;
             File::open(&record)?.sync_all()?;
         }
     }
     let installed = PathBuf::from(OsString::from_vec(fs::read(record)?));
-    // The target may be missing: a runtime that is installed later is found too.
-    symlink(installed.with_file_name(RUNTIME), own.with_file_name(RUNTIME))
+    // The symlink may dangle, so that a runtime that is installed later is found too.
+    symlink(installed.with_file_name(RUNTIME), current_exe.with_file_name(RUNTIME))
 }

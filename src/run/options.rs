@@ -1,4 +1,4 @@
-//! From the configuration to each component's options.
+//! Converts the configuration into the options of each component.
 
 use super::proxy::proxy;
 use crate::args::{self, local::ConfigFile};
@@ -17,35 +17,37 @@ use longshore_wire::credential::Verifier;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-/// The version with the build after a `+`, as in Semantic Versioning.
+/// The version, followed by `+` and the build as Semantic Versioning build metadata.
 pub(crate) const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), "+", env!("LONGSHORE_BUILD"));
 
-/// Reads the configuration: the file, then the environment.
+/// Loads the configuration file and applies overrides from the environment.
 pub(crate) fn load(args: &ConfigFile) -> anyhow::Result<Config> {
     let config = longshore_config::load(&args.file, environment())?;
     if config.api.loopback.is_some() {
         tracing::warn!("api.loopback is ignored: TCP always needs a token (`longshore token create`)");
     }
     if config.timers.ping_deadline.is_some() {
-        tracing::warn!("timers.ping_deadline is ignored; timers.session_lost_after ends a silent session");
+        tracing::warn!(
+            "timers.ping_deadline is ignored; use timers.session_lost_after to set the timeout for silent sessions"
+        );
     }
     Ok(config)
 }
 
-/// A variable that is not UTF-8 cannot be a valid one of ours.
+/// Returns the environment variables, skipping those that are not UTF-8, which cannot be valid settings.
 pub(super) fn environment() -> impl Iterator<Item = (String, String)> {
     let variables =
         std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     longshore_migrate::environment(variables)
 }
 
-/// How names are resolved.
+/// Returns the DNS resolver options.
 pub(crate) fn resolver(config: &Config) -> ResolverOptions {
     let proxy_resolves = proxy(config).is_some_and(|proxy| proxy.resolves());
     ResolverOptions { nameservers: config.dns.nameservers.clone(), timeout: config.dns.timeout, proxy_resolves }
 }
 
-/// How other nodes are dialled.
+/// Returns the options for dialing other nodes.
 pub(crate) fn dial_options(config: &Config) -> anyhow::Result<DialOptions> {
     let proxy = proxy(config);
     let tls = ClientTls::new(trust(config))?;
@@ -60,13 +62,15 @@ fn session(config: &Config) -> SessionOptions {
     }
 }
 
-/// The data directory of a role. On a node with both roles each has a subfolder, because each has its own identity.
+/// Creates and returns the data directory of a role. On a node with both roles, each role has a subdirectory, because
+/// each has its own identity.
 fn folder(config: &Config, role: Role) -> anyhow::Result<PathBuf> {
     let data = &config.node.data_dir;
     let folder = if config.node.roles.len() > 1 {
         if data.join("node-id").exists() {
-            let why = "belongs to a node with one role; move its content into a subfolder `control` or `worker`";
-            return Err(Failed::usage(format!("node.data_dir {} {why}", data.display())).into());
+            let message =
+                "belongs to a node with one role; move its contents into a subdirectory `control` or `worker`";
+            return Err(Failed::usage(format!("node.data_dir {} {message}", data.display())).into());
         }
         data.join(role.name())
     } else {
@@ -76,15 +80,15 @@ fn folder(config: &Config, role: Role) -> anyhow::Result<PathBuf> {
     Ok(folder)
 }
 
-/// Creates a directory that only its owner can open. Through new directories above it others can pass: a worker's apps may be other
-/// users, and need the way to their files.
+/// Creates a directory with mode 0700. Missing parents are created with mode 0711, because a worker's apps may run as
+/// other users and must be able to traverse them to reach their files.
 pub(crate) fn make_folder(folder: &Path) -> anyhow::Result<()> {
     let create = |folder: &Path, mode| std::fs::DirBuilder::new().recursive(true).mode(mode).create(folder);
-    let made = folder.parent().map_or(Ok(()), |above| create(above, 0o711)).and_then(|()| create(folder, 0o700));
-    made.with_context(|| format!("cannot create the directory {} (node.data_dir)", folder.display()))
+    let result = folder.parent().map_or(Ok(()), |parent| create(parent, 0o711)).and_then(|()| create(folder, 0o700));
+    result.with_context(|| format!("cannot create the directory {} (node.data_dir)", folder.display()))
 }
 
-/// The options of the control role.
+/// Builds the options of the control role.
 pub(crate) fn control_options(
     config: &Config,
     bootstrap: Option<args::local::Bootstrap>,
@@ -97,7 +101,7 @@ pub(crate) fn control_options(
     Ok(longshore_control::Options {
         node_name: config.node.name.clone(),
         cluster: config.cluster.name.clone(),
-        bootstrap: bootstrap.map(|how| new_cluster(config, how)).transpose()?,
+        bootstrap: bootstrap.map(|mode| new_cluster(config, mode)).transpose()?,
         discovery: config.cluster.discovery.clone(),
         resolver: resolver(config),
         secret: Secret::from_file(&config.auth.secret_file)?,
@@ -125,14 +129,14 @@ pub(crate) fn control_options(
     })
 }
 
-/// Scheduled snapshots, if a directory is configured.
+/// Returns the snapshot schedule, if a snapshot directory is configured.
 fn scheduled(config: &Config) -> Option<Scheduled> {
     let snapshots = &config.snapshots;
     let keep = usize::try_from(snapshots.keep).unwrap_or(usize::MAX);
     snapshots.folder.clone().map(|folder| Scheduled { folder, every: snapshots.every, keep })
 }
 
-/// What a new cluster starts with.
+/// Builds the initial credentials and voter count of a new cluster.
 fn new_cluster(config: &Config, how: args::local::Bootstrap) -> anyhow::Result<Bootstrap> {
     let missing = "auth.verifiers_file is missing: --bootstrap reads the new cluster's credentials from it (`longshore init` writes one)";
     let path = config.auth.verifiers_file.as_ref().ok_or_else(|| Failed::usage(missing))?;
@@ -143,7 +147,7 @@ fn new_cluster(config: &Config, how: args::local::Bootstrap) -> anyhow::Result<B
     Ok(Bootstrap { verifiers, voters: config.control.voters, force: how == args::local::Bootstrap::Force })
 }
 
-/// Limits of unauthenticated connections, shared by all listeners of the node.
+/// Builds the limits on unauthenticated connections, which all listeners of the node share.
 fn admission(config: &Config) -> Admission {
     let many = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
     Admission::new(AdmissionLimits {
@@ -159,7 +163,7 @@ fn listeners(config: &Config, data_dir: &Path) -> anyhow::Result<Vec<Listen>> {
     let tls = encrypted.then(|| server_tls(config, data_dir)).transpose()?;
     let listener = |listen: &longshore_config::Listen| {
         if !listen.transport.is_encrypted() {
-            tracing::warn!(bind = %listen.bind, transport = %listen.transport, "this listener is NOT encrypted: anybody on the network path can read and change the data");
+            tracing::warn!(bind = %listen.bind, transport = %listen.transport, "this listener is NOT encrypted: anyone on the network path can read and modify the traffic");
         }
         Listen {
             options: ListenOptions {
@@ -175,16 +179,18 @@ fn listeners(config: &Config, data_dir: &Path) -> anyhow::Result<Vec<Listen>> {
     Ok(config.listen.iter().map(listener).collect())
 }
 
-/// Reads the files of `[tls]` as a start does, and a node's own certificate, if it has made one.
+/// Loads the `[tls]` files in the same way as node startup, or the node's self-signed certificate if it has generated
+/// one. Returns the server certificate, if any.
 pub(crate) fn check_certificates(config: &Config) -> Result<Option<ServerTls>, TlsError> {
     let tls = &config.tls;
     ClientTls::new(trust(config))?;
     let data = &config.node.data_dir;
     let folder = if config.node.roles.len() > 1 { data.join(Role::Control.name()) } else { data.clone() };
-    let own = (folder.join("tls.crt"), folder.join("tls.key"));
+    let self_signed_cert = folder.join("tls.crt");
+    let self_signed_key = folder.join("tls.key");
     match (&tls.cert_file, &tls.key_file) {
         (Some(cert), Some(key)) => ServerTls::with_password(cert, key, tls.key_password_file.as_deref()).map(Some),
-        _ if own.0.exists() => ServerTls::from_files(own.0, own.1).map(Some),
+        _ if self_signed_cert.exists() => ServerTls::from_files(self_signed_cert, self_signed_key).map(Some),
         _ => Ok(None),
     }
 }
@@ -194,7 +200,7 @@ fn trust(config: &Config) -> ClientTlsOptions {
     ClientTlsOptions { verify: tls.verify, ca_file: tls.ca_file.clone(), pin_file: tls.pin_file.clone() }
 }
 
-/// The certificate of the configuration, or one that the node makes for itself.
+/// Returns the configured certificate, or else a self-signed one.
 fn server_tls(config: &Config, data_dir: &Path) -> anyhow::Result<ServerTls> {
     if let (Some(cert), Some(key)) = (&config.tls.cert_file, &config.tls.key_file) {
         return Ok(ServerTls::with_password(cert, key, config.tls.key_password_file.as_deref())?);
@@ -209,21 +215,21 @@ fn server_tls(config: &Config, data_dir: &Path) -> anyhow::Result<ServerTls> {
     Ok(ServerTls::self_signed(&names, Some(data_dir))?)
 }
 
-/// Where control nodes can dial a worker.
+/// Builds the listeners on which control nodes can dial a worker.
 fn worker_listeners(config: &Config, data_dir: &Path) -> anyhow::Result<Vec<longshore_worker::Listen>> {
     let listen = |Listen { options, advertise }| longshore_worker::Listen { options, advertise };
     Ok(listeners(config, data_dir)?.into_iter().map(listen).collect())
 }
 
-/// The options of the worker role.
+/// Builds the options of the worker role.
 pub(crate) fn worker_options(config: &Config, upgrades: Upgrades) -> anyhow::Result<longshore_worker::Options> {
     let mut discovery = config.cluster.discovery.clone();
     let data_dir = folder(config, Role::Worker)?;
-    // On a node with both roles the listeners are the control node's.
+    // On a node with both roles, the listeners belong to the control role.
     let listens = !config.has_role(Role::Control);
     let listen = if listens { worker_listeners(config, &data_dir)? } else { Vec::new() };
     if discovery.is_empty() && !listens {
-        // A node with both roles finds itself.
+        // On a node with both roles, the worker connects to the local control role.
         discovery.extend(config.listen.iter().filter_map(|listen| listen.advertise.clone()));
     }
     Ok(longshore_worker::Options {

@@ -1,4 +1,4 @@
-//! The roles of one process.
+//! Starts, supervises and stops the control and worker roles of a process.
 
 use super::certificates::Certificates;
 use super::{control_options, worker_options};
@@ -13,39 +13,39 @@ use longshore_worker::Worker;
 use std::future::pending;
 use std::time::Duration;
 
-/// What runs here.
+/// The roles that run in this process.
 pub(super) struct Roles {
     control: Option<ControlNode>,
     worker: Option<Worker>,
     certificates: Certificates,
 }
 
-/// Why a role has stopped without a signal.
+/// The reason that the roles stop, other than a signal.
 pub(super) enum End {
-    /// The control node has left the cluster, as it was told to.
+    /// The control node has left the cluster on request.
     Left,
-    /// Which role, and why.
+    /// A role has failed. The message names the role and the cause.
     Fault(String),
-    /// Another program takes the place of this one.
+    /// Another binary is replacing this one.
     Replaced,
 }
 
 impl Roles {
-    /// Starts the roles of the configuration.
+    /// Starts the configured roles.
     pub(super) async fn start(config: &Config, args: &Run, upgrades: &Upgrades) -> anyhow::Result<Self> {
         longshore_migrate::data_folder(&config.node.data_dir)?;
         let mut roles = Self { control: None, worker: None, certificates: Certificates::default() };
         if config.has_role(Role::Control) {
             let control = match roles.start_control(config, args.bootstrap, upgrades).await? {
                 Err(error @ StartError::SetAside { .. }) => {
-                    tracing::error!(%error, "this control node's data is damaged");
+                    tracing::error!(%error, "this control node's data is corrupt");
                     roles.start_control(config, None, upgrades).await??
                 }
                 started => started?,
             };
             tracing::info!(
                 node = %control.node_id(), name = config.node.name, cluster = config.cluster.name,
-                listen = listening(&control), api = api(&control, config.api.tls), "control node runs"
+                listen = listening(&control), api = api(&control, config.api.tls), "control node started"
             );
             running::announce(&control);
             roles.control = Some(control);
@@ -55,8 +55,9 @@ impl Roles {
             roles.certificates.trusted(&options.dial.tls);
             match Worker::start(options).await {
                 Ok(worker) => {
-                    let (name, cluster) = (&config.node.name, &config.cluster.name);
-                    tracing::info!(node = %worker.node_id(), name, cluster, "worker runs");
+                    let name = &config.node.name;
+                    let cluster = &config.cluster.name;
+                    tracing::info!(node = %worker.node_id(), name, cluster, "worker started");
                     running::announce_worker(&worker);
                     roles.worker = Some(worker);
                 }
@@ -69,7 +70,7 @@ impl Roles {
         Ok(roles)
     }
 
-    /// Starts the control role once.
+    /// Makes one attempt to start the control role. The outer error is a configuration error.
     async fn start_control(
         &mut self,
         config: &Config,
@@ -83,7 +84,7 @@ impl Roles {
         Ok(ControlNode::start(options).await)
     }
 
-    /// Resolves when every role has reached its cluster.
+    /// Resolves when every role has connected to the cluster.
     pub(super) async fn connected(&self) {
         if let Some(control) = &self.control {
             control.connected().await;
@@ -93,20 +94,20 @@ impl Roles {
         }
     }
 
-    /// The shortest lease that ends if this process is down for long.
+    /// Returns the length of the shortest lease that would expire if this process stayed down.
     pub(super) fn sustained_lease(&self) -> Option<LeaseLength> {
         let worker = self.worker.as_ref().and_then(Worker::sustained_lease);
         worker.into_iter().chain(self.control.as_ref().and_then(ControlNode::sustained_lease)).min()
     }
 
-    /// Lets the worker's tasks run on when it stops.
+    /// Makes the worker leave its tasks running when it stops.
     pub(super) fn keep_tasks(&mut self) {
         if let Some(worker) = &mut self.worker {
             worker.keep_tasks();
         }
     }
 
-    /// Waits until a role has stopped without a signal.
+    /// Waits until a role stops for a reason other than a signal.
     pub(super) async fn stopped(&self) -> End {
         let control = async {
             match &self.control {
@@ -121,12 +122,12 @@ impl Roles {
             }
         };
         tokio::select! {
-            why = self.certificates.keep_fresh() => End::Fault(format!("certificates are no longer reloaded: {why}")),
+            error = self.certificates.keep_fresh() => End::Fault(format!("certificates are no longer reloaded: {error}")),
             reason = control => match reason {
                 StopReason::Left => End::Left,
                 reason => End::Fault(format!("the control node has stopped: {reason}")),
             },
-            () = worker => End::Fault("the worker has stopped; its log says why".to_owned()),
+            () = worker => End::Fault("the worker has stopped; see its log for details".to_owned()),
         }
     }
 
@@ -139,25 +140,25 @@ impl Roles {
         if parting == Parting::Leave
             && let Err(failure) = control.leave().await
         {
-            tracing::warn!(%failure, "this control node could not leave the cluster; it stops, and stays a member");
+            tracing::warn!(%failure, "this control node could not leave the cluster; stopping anyway, so it remains a member");
         }
         control.stop(deadline).await;
     }
 }
 
-/// The addresses for workers and control nodes, for the log.
+/// Formats the listen addresses for the log.
 fn listening(control: &ControlNode) -> String {
     let addresses = control.listen_addresses();
-    let shown: Vec<String> = addresses.iter().map(|(transport, address)| format!("{transport}://{address}")).collect();
-    shown.join(" ")
+    let urls: Vec<String> = addresses.iter().map(|(transport, address)| format!("{transport}://{address}")).collect();
+    urls.join(" ")
 }
 
-/// The addresses of the API, as the command line takes them.
+/// Formats the API addresses as `--api` accepts them.
 fn api(control: &ControlNode, tls: ApiTls) -> String {
     let scheme = if tls == ApiTls::On { "https" } else { "http" };
     let address = |address: &ApiListen| match address {
         ApiListen::Tcp(address) => format!("{scheme}://{address}"),
-        // As the command line wants it: a relative path means something else there.
+        // Use an absolute path, because the CLI may run in a different working directory.
         ApiListen::Unix(path) => {
             let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
             format!("unix://{}", path.display())

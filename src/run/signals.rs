@@ -1,9 +1,10 @@
-//! The signals of a running node.
+//! Signal handling for a running node.
 
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Terminals, `timeout` and other wrappers often deliver a signal twice. A person does not press the keys twice so fast.
+/// A second signal within this window is ignored. Terminals, `timeout` and other wrappers often deliver a signal twice,
+/// faster than a person would press Ctrl-C again.
 const DUPLICATE: Duration = Duration::from_millis(500);
 
 /// The signals that the process handles.
@@ -14,7 +15,7 @@ pub(crate) struct Signals {
 }
 
 impl Signals {
-    /// Handles the signals from now on.
+    /// Installs the signal handlers.
     pub(crate) fn new() -> std::io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
@@ -23,7 +24,7 @@ impl Signals {
         })
     }
 
-    /// After a first signal, waits for a second one, which ends the process at once.
+    /// After the first shutdown signal, waits for a second one, which requests an immediate exit.
     pub(crate) async fn wanted_again(&mut self) -> &'static str {
         let first = Instant::now();
         loop {
@@ -34,14 +35,14 @@ impl Signals {
         }
     }
 
-    /// Waits for a signal to stop, and returns its name.
+    /// Waits for SIGTERM or SIGINT, and returns the signal's name.
     pub(crate) async fn wanted(&mut self) -> &'static str {
         loop {
             tokio::select! {
                 _ = self.terminate.recv() => return "SIGTERM",
                 _ = self.interrupt.recv() => return "SIGINT",
                 _ = self.hang_up.recv() => {
-                    tracing::info!("SIGHUP: reading the certificates again; restart the node to apply other changes of the configuration");
+                    tracing::info!("SIGHUP: reloading certificates; restart the node to apply other configuration changes");
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! Tells systemd how the node is (`Type=notify`, sd_notify(3)). Without systemd it does nothing.
+//! Notifies systemd of the node's state (`Type=notify`, sd_notify(3)). Does nothing without systemd.
 
 use std::ffi::OsStr;
 use std::io;
@@ -6,17 +6,17 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// The node runs. Whether it has reached its cluster does not matter: tasks run without it, too.
+/// The node has started. It need not be connected to its cluster, because tasks also run without a connection.
 pub(super) const READY: &str = "READY=1";
-/// The node is about to end.
+/// The node is shutting down.
 pub(super) const STOPPING: &str = "STOPPING=1";
 
-/// Sends a state to the socket that systemd has named, if it has started this process.
+/// Sends a state to `NOTIFY_SOCKET`, which is set if systemd started this process.
 pub(super) fn tell(state: &str) {
     if let Some(socket) = std::env::var_os("NOTIFY_SOCKET")
         && let Err(error) = send(&socket, state)
     {
-        tracing::warn!(%error, state, "systemd cannot be told the state of this service");
+        tracing::warn!(%error, state, "cannot notify systemd of the service state");
     }
 }
 
@@ -33,14 +33,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_kinds_of_sockets_are_told() {
+    fn notifies_path_and_abstract_sockets() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let name = format!("longshore-test-{}", std::process::id());
-        let hidden = SocketAddr::from_abstract_name(&name).unwrap();
+        let abstract_address = SocketAddr::from_abstract_name(&name).unwrap();
         let sockets = [
             (path.clone().into_os_string(), UnixDatagram::bind(&path).unwrap()),
-            (format!("@{name}").into(), UnixDatagram::bind_addr(&hidden).unwrap()),
+            (format!("@{name}").into(), UnixDatagram::bind_addr(&abstract_address).unwrap()),
         ];
         for (address, socket) in sockets {
             send(&address, READY).unwrap();

@@ -1,4 +1,4 @@
-//! `longshore dev` with a file of `apply`: fits the file to this small cluster, and applies it.
+//! `longshore dev` with an `apply` file: adapts the file to the small dev cluster and applies it.
 
 use super::secrets;
 use crate::args::apply::Apply;
@@ -13,13 +13,16 @@ use longshore_api::topics::{self, NewTopic};
 use longshore_wire::topic::EVENTS;
 use std::collections::BTreeSet;
 
-/// Returns the names of the instances.
+/// Applies the file and returns the names of its instances. Selectors that match no worker are dropped, and missing
+/// topics and secrets are created.
 pub(super) async fn launch(client: &Client, args: &Dev, mut file: File, apps: Apps) -> anyhow::Result<Vec<String>> {
     for (name, flow) in file.flows.iter_mut().filter(|(_, flow)| !flow.selector.get_ref().is_empty()) {
         let query = NodeQuery { selector: Some(flow.selector.get_ref().clone()), ..NodeQuery::default() };
         if !client.call(nodes::LIST, []).query(&query).await?.iter().any(nodes::Node::is_worker) {
             let selector = output::plain(&std::mem::take(flow.selector.get_mut()));
-            output::say(&format!("No worker matches `{selector}`, so {name} may run on any; --label sets labels."));
+            output::say(&format!(
+                "No worker matches `{selector}`, so {name} may run on any worker; use --label to set labels."
+            ));
         }
     }
     let declared: BTreeSet<&String> = apps.flows().flat_map(|(_, flow)| &flow.topics).collect();
@@ -32,9 +35,10 @@ pub(super) async fn launch(client: &Client, args: &Dev, mut file: File, apps: Ap
         .flat_map(|(app, flow)| secrets::declared(app, &flow.secrets, flow.settings.registry_login.as_ref()));
     secrets::put(client, args, declared.collect()).await?;
     let mut waves = Waves::default();
-    (waves.batch, waves.detach) = (Some("100%".to_owned()), true);
+    waves.batch = Some("100%".to_owned());
+    waves.detach = true;
     let remote = Remote { api: client.clone(), format: Format::Table };
     apply(&remote, &file, apps, &Apply { prune: file.name.is_some(), waves, ..Apply::default() }).await?;
-    output::say("Its output:");
+    output::say("Task output:");
     Ok(file.flows.into_keys().collect())
 }

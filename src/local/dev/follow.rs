@@ -1,4 +1,4 @@
-//! The output of all tasks of some instances, each line after its node's name, until they have ended.
+//! Follows the task output of the instances under `longshore dev`, prefixing each line with its node or task name.
 
 use crate::args::local::Dev;
 use crate::commands::task::logs::{Layout, print};
@@ -13,17 +13,20 @@ use longshore_api::tasks::{Task, TaskState};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Time between two checks of the tasks.
+/// Interval between checks of the task states.
 const POLL: Duration = Duration::from_millis(200);
 
-/// Prints output forever, or with `--once` until all tasks have ended.
+/// Prints task output indefinitely or, with `--once`, until all tasks have exited.
 pub(super) async fn follow(client: &Client, instances: &[String], args: &Dev) -> anyhow::Result<()> {
     if instances.is_empty() && !args.once {
         return std::future::pending().await;
     }
     let layout = if instances.len() > 1 { Layout::Tasks } else { Layout::Named };
     let codes = try_join_all(instances.iter().map(|instance| follow_one(client, instance, layout, args))).await?;
-    codes.into_iter().find(|code| *code != 0).map_or(Ok(()), |code| Err(Failed::with_code(code).into()))
+    match codes.into_iter().find(|code| *code != 0) {
+        Some(code) => Err(Failed::with_code(code).into()),
+        None => Ok(()),
+    }
 }
 
 async fn follow_one(client: &Client, instance: &str, layout: Layout, args: &Dev) -> anyhow::Result<u8> {
@@ -34,23 +37,28 @@ async fn follow_one(client: &Client, instance: &str, layout: Layout, args: &Dev)
     Ok(code)
 }
 
-/// Says why tasks wait or have failed. With `--once` it returns their exit code.
+/// Reports why tasks are pending or have failed. With `--once`, returns their exit code when they have exited.
 async fn watch(client: &Client, instance: &str, layout: Layout, args: &Dev) -> anyhow::Result<u8> {
-    let mut messages = BTreeMap::new();
+    let mut last_messages = BTreeMap::new();
+    let mut reported_unplaced = false;
     loop {
         let current = client.call(instances::SHOW, [instance]).await?;
         let lacks_workers = has_no_eligible_worker(&current);
         let Instance { tasks, pending, reason, .. } = current;
         let unplaced = if lacks_workers { reason } else { None };
-        if let Some(reason) = unplaced.as_ref().filter(|_| messages.insert(String::new(), String::new()).is_none()) {
+        if let Some(reason) = &unplaced
+            && !reported_unplaced
+        {
+            reported_unplaced = true;
             output::say(&format!("{instance} lacks workers: {}; see --workers", output::plain(reason)));
         }
         for task in &tasks {
-            let has_trouble = matches!(task.state, TaskState::Pending | TaskState::Failed);
-            let message = task.message.as_deref().filter(|_| has_trouble).unwrap_or_default();
-            if messages.insert(node_name(task), message.to_owned()).unwrap_or_default() != message
-                && !message.is_empty()
-            {
+            let message = match task.state {
+                TaskState::Pending | TaskState::Failed => task.message.as_deref().unwrap_or_default(),
+                _ => "",
+            };
+            let previous = last_messages.insert(node_name(task), message.to_owned()).unwrap_or_default();
+            if previous != message && !message.is_empty() {
                 let name = if layout == Layout::Tasks { output::plain(&task.task) } else { node_name(task) };
                 output::say(&format!("{name}: {}", output::plain(message)));
             }
@@ -58,7 +66,7 @@ async fn watch(client: &Client, instance: &str, layout: Layout, args: &Dev) -> a
         if !args.once && output::is_closed() {
             return Ok(0);
         }
-        // Work that no worker can take is not waited for, and is no success.
+        // Do not wait for tasks that no worker is eligible for, but count them as a failure.
         if args.once
             && let Some(code) = ended(&tasks, tasks.len() + if unplaced.is_some() { 0 } else { pending })
         {
@@ -68,12 +76,12 @@ async fn watch(client: &Client, instance: &str, layout: Layout, args: &Dev) -> a
     }
 }
 
-/// The name of a task's node.
+/// Returns the name of the task's node, or its id if it has no name.
 fn node_name(task: &Task) -> String {
     output::plain(task.node_name.as_ref().unwrap_or(&task.node))
 }
 
-/// Once all tasks have ended, the first exit code that is not 0.
+/// Returns the first non-zero exit code, or 0, once at least `expected_count` tasks exist and all have exited.
 fn ended(tasks: &[Task], wanted: usize) -> Option<u8> {
     if tasks.len() < wanted || !tasks.iter().all(|task| task.state.is_final()) {
         return None;
@@ -81,7 +89,7 @@ fn ended(tasks: &[Task], wanted: usize) -> Option<u8> {
     Some(tasks.iter().map(exit_code).find(|code| *code != 0).unwrap_or_default())
 }
 
-/// A task that could not start has no exit code, and counts as failed.
+/// Returns the task's exit code. A task that failed to start has none, and counts as 1.
 fn exit_code(task: &Task) -> u8 {
     match task.exit_code {
         Some(code) => u8::try_from(code).unwrap_or(u8::MAX),
@@ -95,7 +103,7 @@ mod tests {
     use TaskState::{Failed, Running, Stopped};
 
     #[test]
-    fn the_common_exit_code() {
+    fn combined_exit_code_is_the_first_failure_once_all_tasks_exit() {
         let task = |state, exit_code| Task { state, exit_code, ..Task::default() };
         assert_eq!(ended(&[task(Stopped, Some(0))], 2), None);
         assert_eq!(ended(&[task(Stopped, Some(0)), task(Running, None)], 2), None);

@@ -1,4 +1,4 @@
-//! The nodes of `longshore dev`: each a component of this process, joined over loopback sockets.
+//! The nodes of `longshore dev`. All run in this process and connect to each other over loopback sockets.
 
 use crate::args::local::Dev;
 use crate::run::{RELEASE, make_folder};
@@ -26,24 +26,23 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
-/// A file system in memory, on Linux.
+/// The in-memory file system on Linux.
 const MEMORY: &str = "/dev/shm";
-/// Name of the cluster.
 const CLUSTER: &str = "dev";
-/// How many control nodes vote, as in a real cluster.
+/// Number of voting control nodes, the same as in a real cluster.
 const VOTERS: u32 = 3;
-/// Sessions of workers and clients with one control node.
+/// Maximum number of worker and client sessions per control node.
 const MAX_SESSIONS: usize = 1000;
 
-/// A running cluster.
+/// A running dev cluster.
 pub(super) struct Nodes {
     controls: Vec<ControlNode>,
     workers: Vec<Worker>,
-    /// The API of the first control node.
+    /// API address of the first control node.
     api: String,
-    /// Whether commands find it by themselves.
+    /// Whether CLI commands can discover the cluster without `--api`.
     announced: bool,
-    /// Deleted when dropped.
+    /// The temporary data directory, which is deleted on drop.
     _temporary: Option<TempDir>,
 }
 
@@ -53,9 +52,9 @@ impl Nodes {
         let temporary = if args.data.is_none() { Some(temporary(args)?) } else { None };
         let folder = match (&args.data, &temporary) {
             (Some(dir), _) => std::path::absolute(dir)?,
-            (None, temporary) => temporary.as_ref().expect("made above").path().to_owned(),
+            (None, dir) => dir.as_ref().expect("created above if --data is not set").path().to_owned(),
         };
-        // With it comes the directory above, through which apps can pass to the workers' directories.
+        // This also creates the parent directory, with a mode that lets apps traverse it to the workers' directories.
         make_folder(&folder.join("control-1"))?;
         let controls = (1..=args.control).map(|number| format!("control-{number}"));
         for node in controls.chain((1..=args.workers).map(|number| format!("worker-{number}"))) {
@@ -92,17 +91,17 @@ impl Nodes {
         Ok(())
     }
 
-    /// The address of the API.
+    /// Returns the API address of the first control node.
     pub(super) fn api(&self) -> &str {
         &self.api
     }
 
-    /// Whether commands in other terminals find it by themselves.
+    /// Whether CLI commands in other terminals can discover the cluster without `--api`.
     pub(super) fn is_announced(&self) -> bool {
         self.announced
     }
 
-    /// Waits until a node has stopped by itself, which is a fault. Says which one and why.
+    /// Waits until a node stops unexpectedly. Returns a message with the node's name and the reason.
     pub(super) async fn stopped(&self) -> String {
         let controls = self.controls.iter().enumerate().map(|(number, control)| {
             async move { format!("control-{} has stopped: {}", number + 1, control.stopped().await) }.boxed()
@@ -117,7 +116,7 @@ impl Nodes {
         select_all(controls.chain(workers)).await.0
     }
 
-    /// Stops the workers together, then the control nodes together.
+    /// Stops all workers concurrently, then all control nodes concurrently.
     pub(super) async fn stop(mut self, deadline: Duration) {
         let mut stopping = JoinSet::new();
         for worker in self.workers.drain(..) {
@@ -131,11 +130,11 @@ impl Nodes {
     }
 }
 
-/// A directory that goes with the cluster.
+/// Creates the temporary data directory of the cluster.
 fn temporary(args: &Dev) -> anyhow::Result<TempDir> {
     let parent = if args.memory { PathBuf::from(MEMORY) } else { std::env::temp_dir() };
-    let made = tempfile::Builder::new().prefix("longshore-dev-").tempdir_in(&parent);
-    made.with_context(|| format!("no directory can be made in {}", parent.display()))
+    let result = tempfile::Builder::new().prefix("longshore-dev-").tempdir_in(&parent);
+    result.with_context(|| format!("cannot create a temporary directory in {}", parent.display()))
 }
 
 fn uri(transport: Transport, address: SocketAddr) -> ClusterUri {
@@ -148,7 +147,7 @@ fn uri(transport: Transport, address: SocketAddr) -> ClusterUri {
     }
 }
 
-/// What all nodes have in common.
+/// The settings that all dev nodes share.
 struct Plan {
     folder: PathBuf,
     transport: Transport,
@@ -168,7 +167,7 @@ impl Plan {
         })
     }
 
-    /// Marks that the cluster exists, so that the next start does not create another one.
+    /// Records that the cluster exists, so that the next start does not bootstrap another one.
     fn mark_founded(&self) -> anyhow::Result<()> {
         let path = self.folder.join(FOUNDED);
         std::fs::write(&path, "").with_context(|| format!("cannot write {}", path.display()))
@@ -181,7 +180,7 @@ impl Plan {
     fn control(&self, number: u8, known: &[ClusterUri]) -> anyhow::Result<longshore_control::Options> {
         let bootstrap = (number == 1 && !self.founded).then(|| Bootstrap {
             verifiers: [(&self.control, Role::Control), (&self.worker, Role::Worker)]
-                // A generated secret is strong enough without many iterations.
+                // A generated secret has enough entropy that the minimum iteration count suffices.
                 .map(|(secret, role)| make_verifier(secret, role.name(), role, MIN_ITERATIONS))
                 .to_vec(),
             voters: VOTERS,
@@ -236,7 +235,7 @@ impl Plan {
             dial: dial_options()?,
             users: Vec::new(),
             runtimes: longshore_config::Worker::default().runtimes,
-            // It is the operator's own machine.
+            // Allowing any command is safe, because the worker runs on the operator's own machine.
             exec: vec!["any".to_owned()],
             forward: vec![22],
             download_rate: None,
@@ -251,10 +250,10 @@ impl Plan {
     }
 }
 
-/// All nodes are one process, which is not a service.
+/// Upgrades are disabled, because all nodes share one foreground process.
 const UPGRADES: Upgrades = Upgrades::refused("it is part of `longshore dev`");
 
-/// An empty file: the cluster in this directory exists.
+/// Name of the empty marker file that shows that the cluster in this directory has been bootstrapped.
 const FOUNDED: &str = "founded";
 
 fn dial_options() -> anyhow::Result<DialOptions> {
@@ -262,14 +261,14 @@ fn dial_options() -> anyhow::Result<DialOptions> {
     Ok(DialOptions::new(ClientTls::new(options)?))
 }
 
-/// The secret of an earlier run, or a new one.
+/// Loads the secret from a previous run, or generates and stores a new one.
 fn secret(path: &Path) -> anyhow::Result<Secret> {
     if path.exists() {
         return Ok(Secret::from_file(path)?);
     }
     let secret = Secret::generate();
-    let written = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-    written
+    let opened = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+    opened
         .and_then(|mut file| writeln!(file, "{}", secret.text()))
         .with_context(|| format!("cannot write {}", path.display()))?;
     Ok(secret)

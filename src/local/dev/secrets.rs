@@ -1,4 +1,4 @@
-//! Gives values to the secrets that the flows under `longshore dev` declare.
+//! Sets values for the secrets that the flows under `longshore dev` declare.
 
 use crate::args::local::Dev;
 use crate::commands::secret::read_file;
@@ -14,7 +14,7 @@ use ulid::Ulid;
 pub(super) struct Declared {
     app: String,
     name: String,
-    /// No made-up value can stand in for a registry login.
+    /// Whether the secret is a registry login, which a random value cannot substitute for.
     is_login: bool,
 }
 
@@ -27,7 +27,7 @@ pub(super) fn declared<'a>(
     names.into_iter().map(secret).chain(login.map(secret)).collect()
 }
 
-/// Puts the values of `--secret`, and a random one for each other secret that has none from an earlier run.
+/// Stores the values from `--secret`, and a random value for every other secret that has none from a previous run.
 pub(super) async fn put(client: &Client, args: &Dev, declared: BTreeSet<Declared>) -> anyhow::Result<()> {
     let names =
         |key: &String, secret: &Declared| *key == secret.name || *key == format!("{}/{}", secret.app, secret.name);
@@ -39,9 +39,11 @@ pub(super) async fn put(client: &Client, args: &Dev, declared: BTreeSet<Declared
         let Declared { app, name, is_login } = secret;
         let value = match args.secrets.iter().rfind(|(key, _)| names(key, secret)) {
             Some((_, file)) => read_file(Path::new(file))?,
-            None if *is_login || stored.iter().any(|each| each.app == *app && each.name == *name) => continue,
+            None if *is_login || stored.iter().any(|entry| entry.app == *app && entry.name == *name) => continue,
             None => {
-                output::say(&format!("Secret {app}/{name} has a random value; --secret {name}=FILE gives your own."));
+                output::say(&format!(
+                    "Secret {app}/{name} has a random value; use --secret {name}=FILE to set your own."
+                ));
                 Ulid::generate().to_string()
             }
         };

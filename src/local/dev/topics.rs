@@ -8,7 +8,8 @@ use longshore_wire::topic::EVENTS;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-/// A new cluster raises its feature level a moment after it starts. If it does not, the deploy says why.
+/// Waits for a new cluster to raise its feature level, which happens shortly after startup. A timeout is not an
+/// error here, because the deploy then fails with the reason.
 pub(super) async fn wait_for_level(client: &Client) -> anyhow::Result<()> {
     let start = Instant::now();
     loop {

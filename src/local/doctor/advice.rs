@@ -1,4 +1,4 @@
-//! The last line of `longshore doctor`: what to do about the most informative failure.
+//! The last line of `longshore doctor`: advice on the most informative failure.
 
 use super::{EndpointReport, Problem, UriReport};
 use longshore_discovery::DiscoveryError;
@@ -6,25 +6,21 @@ use longshore_transport::{DialError, HandshakeError};
 use longshore_wire::handshake::RejectCode;
 use std::io::ErrorKind;
 
-/// The advice.
+/// Summarizes the probe results and suggests what to do next.
 pub(super) fn advice(uris: &[UriReport]) -> String {
     if uris.is_empty() {
-        return "cluster.discovery is empty, so this node does not look for a cluster. Set it to your control nodes, for example [\"longshore://control.example.com\"].".to_owned();
+        return "cluster.discovery is empty, so this node cannot discover a cluster. Set it to your control nodes, for example [\"longshore://control.example.com\"].".to_owned();
     }
     let endpoints: Vec<&EndpointReport> = uris.iter().flat_map(UriReport::endpoints).collect();
-    let good = endpoints.iter().filter(|endpoint| endpoint.result.is_ok()).count();
-    let worst = endpoints.iter().filter_map(|endpoint| endpoint.result.as_ref().err()).max_by_key(|why| progress(why));
-    match (good, worst) {
+    let accepted = endpoints.iter().filter(|endpoint| endpoint.result.is_ok()).count();
+    let errors = endpoints.iter().filter_map(|endpoint| endpoint.result.as_ref().err());
+    match (accepted, errors.max_by_key(|error| progress(error))) {
         (0, None) => no_endpoint(uris),
-        (0, Some(problem)) => format!("This node cannot join. {}", cure(problem)),
-        (_, None) => format!("OK: {} accepted this node.", count(good)),
-        (_, Some(problem)) => {
-            format!(
-                "OK: {} accepted this node. {} failed: {}",
-                count(good),
-                count(endpoints.len() - good),
-                cure(problem)
-            )
+        (0, Some(error)) => format!("This node cannot join. {}", cure(error)),
+        (_, None) => format!("OK: {} accepted this node.", count(accepted)),
+        (_, Some(error)) => {
+            let failed = count(endpoints.len() - accepted);
+            format!("OK: {} accepted this node. {failed} failed: {}", count(accepted), cure(error))
         }
     }
 }
@@ -34,14 +30,16 @@ fn count(endpoints: usize) -> String {
 }
 
 fn no_endpoint(uris: &[UriReport]) -> String {
-    let silent = uris.iter().any(|uri| matches!(uri.result, Err(DiscoveryError::Unreachable { .. })));
-    match silent {
-        true => "No name server answers: check the network and dns.nameservers, or write an IP address into cluster.discovery.".to_owned(),
-        false => "DNS has no address for cluster.discovery: check the name, add NAPTR, SRV or A records, or write an IP address.".to_owned(),
+    if uris.iter().any(|uri| matches!(uri.result, Err(DiscoveryError::Unreachable { .. }))) {
+        "No name server responds: check the network and dns.nameservers, or use an IP address in cluster.discovery."
+            .to_owned()
+    } else {
+        "DNS has no address for cluster.discovery: check the name, add NAPTR, SRV or A records, or use an IP address."
+            .to_owned()
     }
 }
 
-/// How far a connection got. The one that got farthest says most.
+/// Ranks an error by how far the connection got. The error with the highest rank is the most informative.
 fn progress(problem: &Problem) -> u8 {
     match problem {
         Problem::Proof { .. } => 5,
@@ -54,54 +52,55 @@ fn progress(problem: &Problem) -> u8 {
 }
 
 fn cure(problem: &Problem) -> String {
-    let known = match problem {
+    let advice = match problem {
         Problem::Proof { error, bound } => return handshake(error, *bound),
         Problem::Dial(DialError::Status { .. }) => {
-            "A web server answers, but not at this path: add the WebSocket path with ;path=, or configure the web server to pass it on."
+            "A web server responded, but does not serve this path: set the WebSocket path with ;path=, or configure the web server to proxy it."
         }
         Problem::Dial(DialError::WebSocket { .. }) => {
-            "The other side does not speak WebSocket: check transport and port."
+            "The server does not speak WebSocket: check the transport and port."
         }
         Problem::Dial(DialError::Tls { .. } | DialError::TlsSettings { .. }) => {
-            "TLS fails: check transport and port, and that tls.verify (tls.ca_file, tls.pin_file) fits the certificate."
+            "The TLS handshake failed: check the transport and port, and that tls.verify (tls.ca_file, tls.pin_file) matches the certificate."
         }
         Problem::Dial(DialError::Proxy { .. }) => {
-            "The proxy refuses the connection: check proxy.url, its user and password, and what it allows."
+            "The proxy rejected the connection: check proxy.url, its user and password, and the proxy's access rules."
         }
         Problem::Dial(DialError::Connect { source, .. }) if source.kind() == ErrorKind::ConnectionRefused => {
-            "Nothing listens there: check that the control node is running, and that the port is that of its [[listen]]."
+            "Nothing is listening on that port: check that the control node is running and that the port matches its [[listen]]."
         }
         Problem::Dial(DialError::Timeout { .. }) => {
-            "No answer: a firewall may drop the packets. Use wss on port 443, or set proxy.url if this network has a proxy."
+            "No response: a firewall may be dropping packets. Use wss on port 443, or set proxy.url if this network has a proxy."
         }
-        Problem::Dial(_) => "It cannot be reached: check the address and the route to it.",
+        Problem::Dial(_) => "The endpoint is unreachable: check the address and the route to it.",
     };
-    known.to_owned()
+    advice.to_owned()
 }
 
-/// With `bound`, the proof covered the TLS connection: a box that opens TLS breaks it, and the control node sees only a wrong proof.
+/// Returns advice for a handshake error. With channel binding, a TLS-intercepting middlebox invalidates the proof,
+/// which the control node cannot tell from a wrong secret.
 fn handshake(error: &HandshakeError, bound: bool) -> String {
-    let known = match error {
+    let advice = match error {
         HandshakeError::Rejected { code: RejectCode::Credential, .. } if bound => {
-            "The secret is wrong: compare auth.secret_file and auth.credential with `longshore credential list`. Or a box between the nodes, such as a firewall, opens their TLS: then verify the certificate of that box instead (tls.verify = \"ca\" and tls.ca_file)."
+            "The secret is wrong: compare auth.secret_file and auth.credential with `longshore credential list`. Alternatively, a middlebox such as a firewall may be intercepting TLS: in that case, verify its certificate instead (tls.verify = \"ca\" and tls.ca_file)."
         }
         HandshakeError::Rejected { code: RejectCode::Credential, .. } => {
             "The secret is wrong: compare auth.secret_file and auth.credential with `longshore credential list`."
         }
         HandshakeError::Rejected { code: RejectCode::Binding, .. } => {
-            "TLS ends before the control node: verify the balancer's certificate instead (tls.verify = \"system\" or \"ca\")."
+            "TLS is terminated in front of the control node: verify the load balancer's certificate instead (tls.verify = \"system\" or \"ca\")."
         }
         HandshakeError::Rejected { code: RejectCode::Cluster, .. } | HandshakeError::Cluster { .. } => {
-            "This is another cluster: check cluster.name and the address."
+            "The endpoint belongs to another cluster: check cluster.name and the address."
         }
         HandshakeError::Rejected { code: RejectCode::Busy, .. } => "The control node is busy: try again in a moment.",
         HandshakeError::Timeout { .. } => {
-            "Connected, but no answer: something in between may hold back the data, or the control node is overloaded."
+            "Connected, but the handshake timed out: a middlebox may be buffering the data, or the control node is overloaded."
         }
         HandshakeError::Malformed(_) | HandshakeError::TooLong { .. } | HandshakeError::Closed { .. } => {
-            "The other side may not be a control node: check transport and port, and its log."
+            "The server may not be a control node: check the transport, the port and the server's log."
         }
-        other => return format!("The control node refuses: {other}."),
+        other => return format!("The control node rejected the connection: {other}."),
     };
-    known.to_owned()
+    advice.to_owned()
 }

@@ -49,8 +49,9 @@ pub(super) fn report<'a>(reports: &'a [UriReport], advice: &'a str) -> Report<'a
 
 fn candidate(report: &EndpointReport) -> Candidate {
     let stages = report.stages.iter().map(|stage| {
-        let failed = report.failed(stage);
-        let (ok, detail) = (failed.is_none(), failed.unwrap_or_else(|| stage.detail.clone()));
+        let error = report.failed(stage);
+        let ok = error.is_none();
+        let detail = error.unwrap_or_else(|| stage.detail.clone());
         Stage { stage: stage.name, ok, ms: stage.took.as_secs_f64() * 1e3, detail }
     });
     Candidate {

@@ -1,4 +1,5 @@
-//! What `join` asks of the cluster: whether it accepts this machine already, and a new credential.
+//! The requests that `join` sends to the cluster: checking whether this machine is already a member, and creating a
+//! credential.
 
 use crate::error::{Exit, Failed};
 use crate::output::plain;
@@ -18,12 +19,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use ulid::Ulid;
 
-/// Time for the cluster to make a credential.
+/// Timeout for the request that creates a credential.
 const ANSWER: Duration = Duration::from_secs(10);
 
-/// Whether the cluster accepts a secret that this machine has. A worker that runs is not disturbed.
+/// Whether the cluster accepts one of this machine's secrets. The check does not disturb a running worker.
 pub(super) async fn is_member(config: &Config) -> anyhow::Result<bool> {
-    let (data, credential) = (&config.node.data_dir, &config.auth.credential);
+    let data = &config.node.data_dir;
+    let credential = &config.auth.credential;
     let node = stored_node_id(data).unwrap_or_else(|| NodeId::from(Ulid::generate()));
     let me = Identity::new(node, Role::Worker, config.cluster.name.clone(), run::RELEASE);
     for secret in own_secrets(data, credential).into_iter().chain(Secret::from_file(&config.auth.secret_file)) {
@@ -38,8 +40,8 @@ pub(super) async fn is_member(config: &Config) -> anyhow::Result<bool> {
     Ok(false)
 }
 
-/// Has the cluster make a credential. Returns its ticket, which is empty below feature level 4. Every control node is asked for the
-/// same credential, which costs one use of the token.
+/// Requests a credential from the cluster and returns its ticket, which is empty below feature level 4. Retries on
+/// other control nodes request the same credential, so they consume only one use of the token.
 pub(super) async fn enrol(config: &Config, token: &JoinToken, verifier: &Verifier) -> anyhow::Result<Bytes> {
     let keyring = Keyring::new(Secret::from_bytes(token.secret.as_bytes())?, token.credential());
     let me = Identity::new(NodeId::from(Ulid::generate()), Role::Joiner, token.cluster.clone(), run::RELEASE);
@@ -57,42 +59,51 @@ pub(super) async fn enrol(config: &Config, token: &JoinToken, verifier: &Verifie
     Err(controls.unreachable().into())
 }
 
-/// Whether all control nodes would say the same.
+/// Whether the failure is permanent, so that every control node would reject the request in the same way.
 fn is_refusal(failure: &Failure) -> bool {
     matches!(failure.code, Code::Forbidden | Code::Invalid | Code::Conflict | Code::TooLarge | Code::Unsupported)
 }
 
-/// Authenticates to one control node after the other.
+/// Dials the control nodes and authenticates to them one at a time.
 struct Controls {
     race: Race,
     options: DialOptions,
     me: Identity,
     keyring: Keyring,
     reasons: Vec<String>,
-    /// Whether one has refused the secret.
+    /// Whether any control node has rejected the secret.
     was_refused: bool,
 }
 
 impl Controls {
     async fn find(config: &Config, me: Identity, keyring: Keyring) -> anyhow::Result<Self> {
-        let found = Discovery::new(run::resolver(config)).resolve_all(&config.cluster.discovery).await;
-        let found = found.map_err(|error| Failed::new(Exit::Unreachable, error.to_string()))?;
+        let resolution = Discovery::new(run::resolver(config)).resolve_all(&config.cluster.discovery).await;
+        let resolution = resolution.map_err(|error| Failed::new(Exit::Unreachable, error.to_string()))?;
         let options = run::dial_options(config)?;
-        let race = Race::new(found.endpoints, &options);
+        let race = Race::new(resolution.endpoints, &options);
         Ok(Self { race, options, me, keyring, reasons: Vec::new(), was_refused: false })
     }
 
     async fn next(&mut self) -> Option<AuthenticatedLink> {
         use RejectCode::{Credential, NotAdmitted, Revoked, Role as WrongRole};
         while let Some(Dialled { endpoint, result, .. }) = self.race.next().await {
-            let Ok(link) = result.inspect_err(|error| self.reasons.push(error.to_string())) else { continue };
-            let mut proven = client_handshake(link, &self.me, &self.keyring).await;
-            if matches!(proven, Err(HandshakeError::SlowDerivation(_)))
+            let link = match result {
+                Ok(link) => link,
+                Err(error) => {
+                    self.reasons.push(error.to_string());
+                    continue;
+                }
+            };
+            let mut handshake = client_handshake(link, &self.me, &self.keyring).await;
+            if matches!(handshake, Err(HandshakeError::SlowDerivation(_)))
                 && let Ok(link) = dial(&endpoint, &self.options).await
             {
-                proven = client_handshake(link, &self.me, &self.keyring).await;
+                handshake = client_handshake(link, &self.me, &self.keyring).await;
             }
-            let Err(error) = proven else { return proven.ok() };
+            let error = match handshake {
+                Ok(link) => return Some(link),
+                Err(error) => error,
+            };
             self.was_refused |= matches!(error.code(), Some(Credential | Revoked | WrongRole | NotAdmitted));
             self.reasons.push(match error.code() {
                 Some(Credential) => format!("{endpoint}: this cluster does not know the token; it may be revoked"),
@@ -104,6 +115,6 @@ impl Controls {
 
     fn unreachable(&self) -> Failed {
         let reasons = plain(&self.reasons.join("; "));
-        Failed::new(Exit::Unreachable, format!("no control node lets this machine join: {reasons}"))
+        Failed::new(Exit::Unreachable, format!("no control node accepted this machine: {reasons}"))
     }
 }

@@ -1,4 +1,5 @@
-//! The configuration that `join` is about to install: a new one, or the existing one with the options of this run.
+//! The configuration that `join` is about to install: either a new one, or the existing one updated with the
+//! command-line options.
 
 use super::write;
 use crate::args::local::ConfigFile;
@@ -12,7 +13,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
-/// A configuration beside its final name. Dropped, it is removed.
+/// A draft configuration file next to its final path. The file is removed on drop.
 pub(super) struct Draft {
     path: PathBuf,
     original: String,
@@ -21,12 +22,12 @@ pub(super) struct Draft {
 
 impl Draft {
     pub(super) fn new(file: &Path, original: String) -> anyhow::Result<Self> {
-        // The parser's own message repeats the line, which may hold a password.
+        // Discard the parser's error, because it quotes the line, which may contain a password.
         let table = original.parse().ok().with_context(|| format!("{} is not valid TOML", file.display()))?;
         Ok(Self { path: file.with_extension("toml.new"), original, table })
     }
 
-    /// Sets the options that were given, and returns the configuration as this process sees it.
+    /// Applies the command-line options, and returns the resulting configuration including environment overrides.
     pub(super) fn apply(&mut self, args: &Join) -> anyhow::Result<Config> {
         self.set("cluster", "discovery", &args.uris)?;
         self.set("node", "name", args.name.as_deref().unwrap_or_default())?;
@@ -35,13 +36,13 @@ impl Draft {
         self.set("worker", "forward", &args.forward)?;
         self.set("worker", "files", &args.files)?;
         if let Some(url) = &args.proxy {
-            let whole = if url.contains("://") { url.clone() } else { format!("http://{url}") };
-            let url: ProxyUrl = whole.parse().map_err(|why| Failed::usage(format!("--proxy: {why}")))?;
+            let full_url = if url.contains("://") { url.clone() } else { format!("http://{url}") };
+            let url: ProxyUrl = full_url.parse().map_err(|error| Failed::usage(format!("--proxy: {error}")))?;
             self.set("proxy", "url", url.with_password())?;
         }
         write(&self.path, &self.text()?)?;
         let config = run::load(&ConfigFile { file: self.path.clone() })?;
-        // The service does not have this shell's environment.
+        // Persist proxy settings from the environment, because the systemd service does not inherit it.
         if let Some(url) = &config.proxy.url
             && config.proxy != longshore_config::load(&self.path, std::iter::empty())?.proxy
         {
@@ -51,7 +52,7 @@ impl Draft {
         Ok(config)
     }
 
-    /// Sets a key, unless the value is empty: that option was not given.
+    /// Sets a key. An empty value means that the option was not given, and is ignored.
     pub(super) fn set(&mut self, section: &str, key: &str, value: impl Serialize) -> anyhow::Result<()> {
         let value = Value::try_from(value)?;
         if value.as_str() != Some("") && value.as_array().is_none_or(|items| !items.is_empty()) {
@@ -61,7 +62,7 @@ impl Draft {
         Ok(())
     }
 
-    /// Writes the file, and keeps the previous one as `.old`. Returns whether it has changed.
+    /// Writes the final file and backs up the previous one as `.old`. Returns whether the file changed.
     pub(super) fn install(self, file: &Path) -> anyhow::Result<bool> {
         let text = self.text()?;
         if file.exists() {
@@ -73,9 +74,10 @@ impl Draft {
         write(file, &text).map(|()| true)
     }
 
-    /// Keeps the original text with its comments where sections were only added.
+    /// Renders the draft. If sections were only added, the original text and its comments are preserved.
     fn text(&self) -> anyhow::Result<String> {
-        let (before, mut added): (Table, Table) = (self.original.parse()?, self.table.clone());
+        let before: Table = self.original.parse()?;
+        let mut added = self.table.clone();
         if before.iter().any(|(section, keys)| added.remove(section).as_ref() != Some(keys)) {
             return Ok(format!("# Written by `longshore join`.\n{}", self.table));
         }

@@ -1,4 +1,4 @@
-//! The archives of a backup, in `FILE.archives` beside its snapshot.
+//! The app archives of a backup, stored in `FILE.archives` next to the snapshot.
 
 use super::download;
 use crate::error::{Exit, Failed};
@@ -9,16 +9,18 @@ use longshore_archive::ArchiveDir;
 use longshore_wire::Digest;
 use std::path::Path;
 
-/// Downloads the archives that the directory lacks. Returns those that are still missing, and the first error.
+/// Downloads the archives that are not in the directory yet. Returns those that are still missing, and the first error.
 pub(super) async fn save(client: &Client, dir: &ArchiveDir, needed: &[Digest]) -> (Vec<Digest>, anyhow::Result<()>) {
-    let (lacking, mut failed, mut result) = (missing(dir, needed), Vec::new(), Ok(()));
-    for digest in lacking.iter().copied() {
+    let to_download = missing(dir, needed);
+    let mut failed = Vec::new();
+    let mut result = Ok(());
+    for digest in to_download.iter().copied() {
         let Err(error) = fetch(client, dir, digest).await else { continue };
         if Failed::of(&error).is_some_and(|failed| failed.exit() == Exit::NotFound as u8) {
             output::say(
                 "this control node is too old to send archives: back up the directory `blobs` of its data directory too",
             );
-            return (lacking, Ok(()));
+            return (to_download, Ok(()));
         }
         failed.push(digest);
         result = result.and(Err(error.context(format!("the snapshot is saved, but not the archive {digest}"))));
@@ -32,14 +34,15 @@ async fn fetch(client: &Client, dir: &ArchiveDir, digest: Digest) -> anyhow::Res
     Ok(dir.commit(&file, digest)?)
 }
 
-/// The archives that are absent or damaged.
+/// Returns the archives that are absent or corrupt.
 pub(super) fn missing(dir: &ArchiveDir, needed: &[Digest]) -> Vec<Digest> {
     needed.iter().copied().filter(|digest| !dir.has(*digest)).collect()
 }
 
-/// Copies the intact archives into a data directory. Returns the others.
+/// Copies the intact archives into a data directory. Returns those that are absent or corrupt.
 pub(super) fn restore(dir: &ArchiveDir, needed: &[Digest], data: &Path) -> anyhow::Result<Vec<Digest>> {
-    let (store, missing) = (ArchiveDir(data.join("blobs")), missing(dir, needed));
+    let store = ArchiveDir(data.join("blobs"));
+    let missing = missing(dir, needed);
     for digest in needed.iter().filter(|digest| !missing.contains(digest)) {
         store
             .copy(&dir.path(*digest), *digest)

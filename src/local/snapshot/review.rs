@@ -1,4 +1,4 @@
-//! Tells the operator what a restore or recovery has brought back, and what to do next.
+//! Prints what a restore or recovery has brought back, and the operator's next steps.
 
 use crate::output::{line, plain};
 use longshore_storage::{Founded, Review};
@@ -6,31 +6,33 @@ use longshore_wire::worker::LEASE_WAIT_MS;
 use std::path::Path;
 
 pub(in crate::local) fn next_steps(founded: &Founded, data: &Path, cluster: &str) -> anyhow::Result<()> {
-    let (review, data, seconds) = (&founded.review, data.display(), LEASE_WAIT_MS / 1000);
+    let review = &founded.review;
+    let data = data.display();
+    let seconds = LEASE_WAIT_MS / 1000;
     valid_again(review)?;
     line(&format!("\n{data} now contains control node {}, the only member of cluster '{cluster}'.", founded.node))?;
     if let Some(kept) = &founded.kept {
-        line(&format!("The old data is in {}; delete it when everything works.", kept.display()))?;
+        line(&format!("The old data is in {}; delete it once the cluster is healthy.", kept.display()))?;
     }
     line(
-        "Next: 1. Make sure that no other control node of the old cluster runs, or ever starts with its old data directory.",
+        "Next: 1. Make sure that no other control node of the old cluster is running, or ever starts with its old data directory.",
     )?;
     line("      2. Start this node with `longshore run -c FILE`, without --bootstrap.")?;
     line("      3. Empty the data directories of the other control nodes, then start them: they join as new members.")?;
     line(if review.has_ticket_key {
-        "      4. Workers reconnect. Those that joined or got a new secret later wait for `longshore node admit`."
+        "      4. Workers reconnect. Those that joined or got a new secret after this state was saved wait for `longshore node admit`."
     } else {
-        "      4. Workers reconnect, except those that joined or got a new secret later: this state is too old to have the key\n         \
-         of their tickets. Run `longshore join` on them again, or give them a valid secret."
+        "      4. Workers reconnect, except those that joined or got a new secret later: this state is too old to contain the key\n         \
+         for their tickets. Run `longshore join` on them again, or give them a valid secret."
     })?;
     without_key(review)?;
     line(
         "\nFlows that were started later are stopped when their workers reconnect, and their data stays. Before you start one again,\n\
-          wait for its workers, and see `longshore data list`: the cluster does not know where the newest data is.",
+          wait for its workers, and check `longshore data list`: the cluster does not know where the newest data is.",
     )?;
     if !review.protects_exclusive_tasks {
         return line(&format!(
-            "\nWarning: at the feature level that is held, the cluster cannot keep exclusive tasks from running twice. Before step 2,\n\
+            "\nWarning: at the held feature level, the cluster cannot prevent exclusive tasks from running twice. Before step 2,\n\
              wait {seconds} s, and stop any task with `--when-lost wait` that has moved since."
         ));
     }
@@ -39,7 +41,7 @@ pub(in crate::local) fn next_steps(founded: &Founded, data: &Path, cluster: &str
         return Ok(());
     }
     line(
-        "These instances continue where a worker reports their tasks; `longshore flow release INSTANCE` starts the rest:",
+        "These instances resume only the tasks that a worker reports; `longshore flow release INSTANCE` starts the rest:",
     )?;
     line(&format!("  {}", plain(&review.held_instances.join(", "))))
 }
@@ -49,16 +51,16 @@ fn without_key(review: &Review) -> anyhow::Result<()> {
         return Ok(());
     }
     line(
-        "\nSnapshots do not hold the secret key. After step 2, run `longshore secret key load FILE`.\n\
-          Without that file, running tasks keep their secrets, and these must be given again:",
+        "\nSnapshots do not contain the secret key. After step 2, run `longshore secret key load FILE`.\n\
+          Without that file, running tasks keep their secrets, but these must be set again:",
     )?;
     for secret in &review.secrets_without_key {
         line(&format!("  longshore secret put {}", plain(secret)))?;
     }
-    review
-        .webhooks_without_key
-        .iter()
-        .try_for_each(|name| line(&format!("  longshore webhook remove {0}; longshore webhook add {0} -", plain(name))))
+    for name in &review.webhooks_without_key {
+        line(&format!("  longshore webhook remove {0}; longshore webhook add {0} -", plain(name)))?;
+    }
+    Ok(())
 }
 
 fn valid_again(review: &Review) -> anyhow::Result<()> {
@@ -74,8 +76,8 @@ fn valid_again(review: &Review) -> anyhow::Result<()> {
             secrets.join(" and ")
         ))?;
     }
-    review
-        .tokens
-        .iter()
-        .try_for_each(|token| line(&format!("  token       {} (scope {})", plain(&token.name), token.scope)))
+    for token in &review.tokens {
+        line(&format!("  token       {} (scope {})", plain(&token.name), token.scope))?;
+    }
+    Ok(())
 }
