@@ -1,6 +1,7 @@
 //! The `longshore` binary: parses the arguments, then either starts a node's roles or calls the API.
 //!
-//! This crate handles process-level concerns: arguments, logging, signals and the exit code. It contains no cluster logic.
+//! This crate handles process-level concerns: arguments, logging, signals and the exit code. It contains no cluster
+//! logic.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod args;

@@ -72,7 +72,8 @@ pub(crate) struct Run {
     #[command(flatten)]
     pub(crate) config: ConfigFile,
     /// Create a new cluster on the first start of the first control node; ignored if a cluster already exists. Fails
-    /// if an address in cluster.discovery does not respond, because it may belong to a cluster; `force` skips this check
+    /// if an address in cluster.discovery does not respond, because it may belong to a cluster; `force` skips this
+    /// check
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "safe")]
     pub(crate) bootstrap: Option<Bootstrap>,
     /// The upgrade phase of this process. Binaries pass it to each other during an upgrade

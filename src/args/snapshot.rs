@@ -36,10 +36,12 @@ pub(crate) struct Restore {
 /// `longshore recover`
 #[derive(Debug, Args)]
 pub(crate) struct Recover {
-    /// Data directory of the stopped control node (`node.data_dir`; on a node with both roles, its subdirectory `control`)
+    /// Data directory of the stopped control node (`node.data_dir`; on a node with both roles, its subdirectory
+    /// `control`)
     #[arg(long, value_name = "FOLDER")]
     pub(crate) data: PathBuf,
-    /// Perform the recovery, discarding writes that only the lost nodes had stored. Without this flag, nothing is changed
+    /// Perform the recovery, discarding writes that only the lost nodes had stored. Without this flag, nothing is
+    /// changed
     #[arg(long)]
     pub(crate) accept_lost_writes: bool,
 }

@@ -8,7 +8,8 @@
 //! ```
 //!
 //! The process id does not change, so the upgrade is invisible to systemd, container runtimes and the tasks' parents.
-//! Each exec releases all locks and sockets of the previous binary. Tasks keep running, and the next binary adopts them.
+//! Each exec releases all locks and sockets of the previous binary. Tasks keep running, and the next binary adopts
+//! them.
 
 use super::options::environment;
 use super::{STOP_DEADLINE, Signals, load};
