@@ -1,4 +1,4 @@
-//! Reads `app.toml`, which the author of an app writes.
+//! Parses and validates `app.toml`, the user-written description of an app.
 
 pub(crate) mod mistake;
 mod secrets;
@@ -20,17 +20,16 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use toml::Spanned;
 
-/// Its file name.
 pub(crate) const APP_TOML: &str = "app.toml";
 
 const ENTRY_ADVICE: &str = "write for example entry = [\"./run.sh\"]";
 
-/// Its checked content.
+/// The validated content of `app.toml`.
 #[derive(Default)]
 pub(crate) struct AppToml {
     pub(crate) name: Option<String>,
     pub(crate) runtime: String,
-    /// A command that makes the app's files; may be empty.
+    /// A command that builds the app's files; may be empty.
     pub(crate) build: Vec<String>,
     /// The files and directories to pack; empty for all.
     pub(crate) include: Vec<String>,
@@ -56,7 +55,7 @@ struct Raw {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 struct RawRequest {
-    /// Left out when a running task answers.
+    /// Omitted when a running task handles the request.
     entry: Option<Spanned<Vec<String>>>,
     timeout: Option<Spanned<String>>,
 }
@@ -121,19 +120,22 @@ struct RawLimits {
     open_files: Option<Spanned<i64>>,
 }
 
-/// Reads the text of the file at `path`.
+/// Parses `text`, the content of `app.toml`. `path` is used only in error messages.
 pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
     let source = Source { path, text };
     let raw: Raw = toml::from_str(text).map_err(|error| {
         let at = error.span().map_or(0, |span| span.start);
         source.wrong(at, mistake::reword(error.message()))
     })?;
-    for (what, name) in [("app", raw.name.as_ref()), ("runtime", raw.runtime.as_ref())] {
+    for (kind, name) in [("app", raw.name.as_ref()), ("runtime", raw.runtime.as_ref())] {
         if let Some(name) = name {
-            check_name(what, name.get_ref()).map_err(|why| source.wrong(name.span().start, why))?;
+            check_name(kind, name.get_ref()).map_err(|why| source.wrong(name.span().start, why))?;
         }
     }
-    let runtime = raw.runtime.map_or(Ok(EXEC.to_owned()), |runtime| source.runtime(runtime))?;
+    let runtime = match raw.runtime {
+        Some(runtime) => source.runtime(runtime)?,
+        None => EXEC.to_owned(),
+    };
     let flows = raw.flows.into_iter().map(|(name, flow)| {
         let at = flow.span().start;
         check_name("flow", &name).map_err(|why| source.wrong(at, why))?;
@@ -147,7 +149,7 @@ pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
     });
     let requests = requests.collect::<Result<BTreeMap<_, _>, ArchiveError>>()?;
     if flows.is_empty() && requests.is_empty() && runtime != TROY {
-        let why = "there is no flow; write [flows.main] with its entry".to_owned();
+        let why = "no flow is defined; add a [flows.main] table with an entry".to_owned();
         return Err(ArchiveError::AppToml { file: path.to_owned(), line: 1, why });
     }
     Ok(AppToml {
@@ -160,6 +162,7 @@ pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
     })
 }
 
+/// The file being parsed. Its methods convert raw values and attach the line and key to each error.
 struct Source<'a> {
     path: &'a Path,
     text: &'a str,
@@ -173,7 +176,7 @@ impl Source<'_> {
         ArchiveError::AppToml { file: self.path.to_owned(), line, why }
     }
 
-    /// Converts a value, if it is there. `expected` describes the right ones.
+    /// Converts an optional value. `expected` describes the valid values for the error message.
     fn value<T: std::fmt::Debug, V>(
         &self,
         raw: Option<Spanned<T>>,
@@ -181,11 +184,11 @@ impl Source<'_> {
         convert: impl FnOnce(&T) -> Option<V>,
     ) -> Result<Option<V>, ArchiveError> {
         let Some(raw) = raw else { return Ok(None) };
-        let wrong = || self.wrong(raw.span().start, format!("{:?} is not {expected}", raw.get_ref()));
-        convert(raw.get_ref()).map(Some).ok_or_else(wrong)
+        let invalid = || self.wrong(raw.span().start, format!("{:?} is not {expected}", raw.get_ref()));
+        convert(raw.get_ref()).map(Some).ok_or_else(invalid)
     }
 
-    /// The same with a parser that names the cause.
+    /// Parses an optional string, and appends the parser's error to the message.
     fn parsed<V>(
         &self,
         raw: Option<Spanned<String>>,
@@ -193,16 +196,16 @@ impl Source<'_> {
         parse: impl FnOnce(&str) -> Result<V, String>,
     ) -> Result<Option<V>, ArchiveError> {
         let Some(raw) = raw else { return Ok(None) };
-        let wrong = |why| self.wrong(raw.span().start, format!("{:?} is not {expected}: {why}", raw.get_ref()));
-        parse(raw.get_ref()).map(Some).map_err(wrong)
+        let invalid = |why| self.wrong(raw.span().start, format!("{:?} is not {expected}: {why}", raw.get_ref()));
+        parse(raw.get_ref()).map(Some).map_err(invalid)
     }
 
-    /// Workers of other makers offer runtimes of their own, so only a misspelled name is refused.
+    /// Third-party workers may offer their own runtimes, so only a misspelling of a built-in name is rejected.
     fn runtime(&self, raw: Spanned<String>) -> Result<String, ArchiveError> {
         let name = raw.get_ref();
         match [EXEC, DOCKER, TROY].into_iter().find(|known| strsim::osa_distance(name, known) == 1) {
-            Some(meant) => {
-                Err(self.wrong(raw.span().start, format!("unknown value '{name}'; did you mean '{meant}'?")))
+            Some(suggestion) => {
+                Err(self.wrong(raw.span().start, format!("unknown value '{name}'; did you mean '{suggestion}'?")))
             }
             None => Ok(raw.into_inner()),
         }
@@ -211,19 +214,21 @@ impl Source<'_> {
     fn entry(&self, raw: Option<Spanned<Vec<String>>>) -> Result<Vec<String>, ArchiveError> {
         match raw {
             Some(entry) if entry.get_ref().is_empty() => {
-                Err(self.wrong(entry.span().start, format!("it is empty; {ENTRY_ADVICE}")))
+                Err(self.wrong(entry.span().start, format!("must not be empty; {ENTRY_ADVICE}")))
             }
             entry => Ok(entry.map(Spanned::into_inner).unwrap_or_default()),
         }
     }
 
     fn request(&self, runtime: &str, raw: RawRequest) -> Result<RequestEntry, ArchiveError> {
-        if let Some(entry) = raw.entry.as_ref().filter(|_| runtime == DOCKER) {
-            let why = "with runtime \"docker\" a running task answers requests; remove this line";
+        if let Some(entry) = &raw.entry
+            && runtime == DOCKER
+        {
+            let why = "with runtime \"docker\" requests are handled by a running task; remove this line";
             return Err(self.wrong(entry.span().start, why.to_owned()));
         }
-        let timeout_ms = self.parsed(raw.timeout, "a time such as \"10s\"", |text| match millis(text)? {
-            0 => Err("it must be at least 1ms".to_owned()),
+        let timeout_ms = self.parsed(raw.timeout, "a duration such as \"10s\"", |text| match millis(text)? {
+            0 => Err("must be at least 1ms".to_owned()),
             millis => Ok(millis),
         })?;
         Ok(RequestEntry { entry: self.entry(raw.entry)?, timeout_ms })
@@ -235,12 +240,12 @@ impl Source<'_> {
     }
 
     fn limits(&self, raw: RawLimits) -> Result<Limits, ArchiveError> {
-        // The kernel gives no less than a hundredth of a processor.
+        // The kernel's minimum quota is 1% of a CPU.
         let cpu = |count: &f64| (0.01..=1024.0).contains(count).then(|| (count * 1000.0).round() as u32);
         let files = |count: &i64| (8..=1 << 20).contains(count).then(|| count.unsigned_abs());
         Ok(Limits {
             memory: self.parsed(raw.memory, "a size", longshore_input::size)?,
-            cpu: self.value(raw.cpu, "a number of processors from 0.01 to 1024", cpu)?,
+            cpu: self.value(raw.cpu, "a number of CPUs from 0.01 to 1024", cpu)?,
             open_files: self.value(raw.open_files, "a number from 8 to 1048576", files)?,
         })
     }
@@ -259,15 +264,16 @@ impl Source<'_> {
         }
         let mut args = BTreeMap::new();
         for (name, value) in raw.args {
-            let value = json(value).map_err(|why| self.wrong(at, format!("argument '{name}': {why}")))?;
+            let value = toml_to_json(value).map_err(|why| self.wrong(at, format!("argument '{name}': {why}")))?;
             args.insert(name, value);
         }
         for required in raw.required.args {
             let at = required.span().start;
             let name = required.into_inner();
             if let Some(default) = args.insert(name.clone(), Value::Null) {
-                let why =
-                    format!("argument '{name}' is required, so it can have no default ({default}) and no second entry");
+                let why = format!(
+                    "argument '{name}' is required, so it cannot have a default ({default}) or be listed twice"
+                );
                 return Err(self.wrong(at, why));
             }
         }
@@ -282,13 +288,13 @@ impl Source<'_> {
             schedule: raw.schedule.map(|schedule| self.schedule(at, schedule, &raw.restart)).transpose()?,
             restart: raw.restart.policy.map(Spanned::into_inner).unwrap_or_default(),
             limits: self.limits(raw.limits)?,
-            ready: self.parsed(raw.ready, "\"socket\" or a time", ready)?.unwrap_or_default(),
-            stop_timeout_ms: self.parsed(raw.stop.timeout, "a time", millis)?,
+            ready: self.parsed(raw.ready, "\"socket\" or a duration", ready)?.unwrap_or_default(),
+            stop_timeout_ms: self.parsed(raw.stop.timeout, "a duration", millis)?,
             stop_signal: self.parsed(raw.stop.signal, "a stop signal", stop_signal)?.unwrap_or_default(),
             env: self.env(raw.env)?,
             files: self.files(raw.files)?,
-            image: self.value(raw.image, "the name of an image or a file", word)?,
-            user: self.value(raw.user, "the name of a user", word)?,
+            image: self.value(raw.image, "an image name or a file path", word)?,
+            user: self.value(raw.user, "a user name", word)?,
         };
         Ok(Flow { settings, args, data: raw.data, topics, secrets })
     }
@@ -297,18 +303,18 @@ impl Source<'_> {
 fn stop_signal(text: &str) -> Result<StopSignal, String> {
     let name = text.to_uppercase();
     let found = StopSignal::ALL.into_iter().find(|signal| signal.name() == name.strip_prefix("SIG").unwrap_or(&name));
-    found.ok_or_else(|| format!("possible are {}", StopSignal::ALL.map(StopSignal::name).join(", ")))
+    found.ok_or_else(|| format!("expected one of {}", StopSignal::ALL.map(StopSignal::name).join(", ")))
 }
 
 fn millis(text: &str) -> Result<u64, String> {
-    longshore_input::duration(text)?.as_millis().try_into().map_err(|_| "it is too long".to_owned())
+    longshore_input::duration(text)?.as_millis().try_into().map_err(|_| "the duration is too long".to_owned())
 }
 
-/// An argument's value as tasks get it.
+/// Converts a TOML argument value to the JSON that tasks receive.
 ///
 /// # Errors
-/// For a number that JSON does not have.
-pub fn json(value: toml::Value) -> Result<Value, String> {
+/// Fails for a number that JSON cannot represent (NaN or infinity).
+pub fn toml_to_json(value: toml::Value) -> Result<Value, String> {
     Ok(match value {
         toml::Value::String(text) => Value::String(text),
         toml::Value::Integer(number) => Value::from(number),
@@ -317,10 +323,10 @@ pub fn json(value: toml::Value) -> Result<Value, String> {
         }
         toml::Value::Boolean(flag) => Value::Bool(flag),
         toml::Value::Datetime(time) => Value::String(time.to_string()),
-        toml::Value::Array(items) => Value::Array(items.into_iter().map(json).collect::<Result<_, _>>()?),
-        toml::Value::Table(table) => {
-            Value::Object(table.into_iter().map(|(key, value)| Ok((key, json(value)?))).collect::<Result<_, String>>()?)
-        }
+        toml::Value::Array(items) => Value::Array(items.into_iter().map(toml_to_json).collect::<Result<_, _>>()?),
+        toml::Value::Table(table) => Value::Object(
+            table.into_iter().map(|(key, value)| Ok((key, toml_to_json(value)?))).collect::<Result<_, String>>()?,
+        ),
     })
 }
 
@@ -329,7 +335,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_complete_file_is_read() {
+    fn parses_a_complete_file() {
         let text = "name = \"greeter\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"./greet.sh\"]\nready = \"socket\"\n[flows.main.args]\n\
             greeting = \"hello\"\nlist = [1, 2.5, true]\n[flows.main.required]\nargs = [\"room\"]\n\
             [flows.main.restart]\npolicy = \"on-failure\"\n[flows.main.limits]\nmemory = \"256MiB\"\ncpu = 2\nopen_files = 64\n\
@@ -348,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_line_key_and_the_nearest_right_one() {
+    fn errors_include_line_key_and_suggestion() {
         let head = "name = \"a\"\nruntime = \"exec\"\n";
         for (text, line, part) in [
             ("colour = 1\nruntime = \"exec\"\n[flows.main]\nentry = [\"x\"]\n", 1, "colour"),

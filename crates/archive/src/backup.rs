@@ -1,4 +1,4 @@
-//! A directory of archives that are named by their digests: `FILE.archives` beside a saved snapshot, or a control node's store.
+//! A content-addressed directory of archives: `FILE.archives` next to a saved snapshot, or a control node's store.
 
 use crate::digest::Hashing;
 use longshore_util::atomic_file::{self, PRIVATE_MODE};
@@ -8,64 +8,64 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-/// The archive that is being written.
+/// File name of the archive that is being written.
 const PARTIAL: &str = "partial";
 
-/// A directory of archives. An archive gets its name only after it is verified and synced.
+/// A directory of archives. An archive is renamed to its digest only after it has been verified and synced.
 #[derive(Debug, Clone)]
 pub struct ArchiveDir(pub PathBuf);
 
 impl ArchiveDir {
-    /// The directory that belongs to a saved snapshot.
+    /// Returns the archive directory of a saved snapshot.
     pub fn beside(snapshot: &Path) -> Self {
         let mut name = snapshot.as_os_str().to_owned();
         name.push(".archives");
         Self(name.into())
     }
 
-    /// Where an archive is.
     pub fn path(&self, digest: Digest) -> PathBuf {
         self.0.join(digest.to_string())
     }
 
-    /// Whether an archive is there and intact. Reads all of it.
+    /// Whether the archive exists and is intact. Reads the whole file.
     pub fn has(&self, digest: Digest) -> bool {
         check(&self.path(digest), digest).is_ok()
     }
 
-    /// Opens the file that [`ArchiveDir::commit`] turns into an archive.
+    /// Creates the temporary file that [`ArchiveDir::commit`] turns into an archive.
     ///
     /// # Errors
-    /// When it cannot be created.
+    /// Fails if the directory or the file cannot be created.
     pub fn begin(&self) -> io::Result<File> {
         self.create()?;
         atomic_file::create(&self.0.join(PARTIAL), PRIVATE_MODE)
     }
 
-    /// Verifies what was written, and gives it its name.
+    /// Verifies the temporary file and renames it to its digest.
     ///
     /// # Errors
-    /// When it has another digest, or the disk fails.
+    /// Fails on a digest mismatch or an I/O error.
     pub fn commit(&self, file: &File, digest: Digest) -> io::Result<()> {
         file.sync_all()?;
         check(&self.0.join(PARTIAL), digest)?;
         atomic_file::rename(&self.0.join(PARTIAL), &self.path(digest))
     }
 
-    /// Copies an archive here.
+    /// Copies an archive into this directory.
     ///
     /// # Errors
-    /// When the source is missing or damaged, or the disk fails.
+    /// Fails if the source is missing or corrupt, or on an I/O error.
     pub fn copy(&self, source: &Path, digest: Digest) -> io::Result<()> {
-        let (mut source, mut file) = (File::open(source)?, self.begin()?);
+        let mut source = File::open(source)?;
+        let mut file = self.begin()?;
         let copied = io::copy(&mut source, &mut file).and_then(|_| self.commit(&file, digest));
         copied.inspect_err(|_| drop(fs::remove_file(self.0.join(PARTIAL))))
     }
 
-    /// Shares an intact archive with another directory by a hard link.
+    /// Verifies an archive in `other` and hard-links it into this directory.
     ///
     /// # Errors
-    /// When it is missing or damaged there, or the file system has no hard links.
+    /// Fails if the archive is missing or corrupt, or the file system does not support hard links.
     pub fn link(&self, other: &Self, digest: Digest) -> io::Result<()> {
         check(&other.path(digest), digest)?;
         self.create()?;
@@ -73,10 +73,10 @@ impl ArchiveDir {
         atomic_file::sync(&self.0)
     }
 
-    /// Removes all other archives, and the directory if it is empty then. Files with other names stay.
+    /// Removes every archive that is not in `needed`, and then the directory if it is empty. Unrelated files are left alone.
     ///
     /// # Errors
-    /// When one cannot be removed.
+    /// Fails if an archive cannot be removed.
     pub fn retain(&self, needed: &[Digest]) -> io::Result<()> {
         if !self.0.is_dir() {
             return Ok(());
@@ -87,7 +87,7 @@ impl ArchiveDir {
                 fs::remove_file(self.0.join(name))?;
             }
         }
-        // Fails unless it is empty.
+        // `remove_dir` fails if the directory is not empty, which is expected.
         let _ = fs::remove_dir(&self.0);
         Ok(())
     }
@@ -101,7 +101,7 @@ fn check(path: &Path, digest: Digest) -> io::Result<()> {
     let mut reader = Hashing::new(File::open(path)?);
     io::copy(&mut reader, &mut io::sink())?;
     if reader.finish().0 != digest {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "it is damaged: its SHA-256 is wrong"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the archive is corrupt: SHA-256 mismatch"));
     }
     Ok(())
 }
@@ -112,9 +112,10 @@ mod tests {
     use sha2::{Digest as _, Sha256};
 
     #[test]
-    fn only_intact_archives_are_taken_and_only_archives_are_removed() {
+    fn rejects_corrupt_archives_and_removes_only_archives() {
         let dir = tempfile::tempdir().unwrap();
-        let (source, digest) = (dir.path().join("source"), Digest(Sha256::digest("app").into()));
+        let source = dir.path().join("source");
+        let digest = Digest(Sha256::digest("app").into());
         let [first, second] = ["1.snap", "2.snap"].map(|name| ArchiveDir::beside(&dir.path().join(name)));
         fs::write(&source, "apq").unwrap();
         assert!(first.copy(&source, digest).is_err() && fs::read_dir(&first.0).unwrap().count() == 0);

@@ -1,4 +1,4 @@
-//! SHA-256 of what is read or written.
+//! Computes the SHA-256 of a stream while it is read or written.
 
 use longshore_wire::Digest;
 use sha2::{Digest as _, Sha256};
@@ -12,17 +12,16 @@ pub struct Hashing<T> {
 }
 
 impl<T> Hashing<T> {
-    /// Wraps `inner`.
     pub fn new(inner: T) -> Self {
         Self { inner, hash: Sha256::new(), count: 0 }
     }
 
-    /// Bytes so far.
+    /// The number of bytes read or written so far.
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// The digest of all bytes, and their number. Does not flush a writer.
+    /// Returns the digest and the byte count. Does not flush a writer.
     pub fn finish(self) -> (Digest, u64) {
         (Digest(self.hash.finalize().into()), self.count)
     }

@@ -1,206 +1,147 @@
-//! Why a directory cannot be packed, or an archive is refused.
+//! Errors from packing, verifying and unpacking archives.
 
 use longshore_wire::Digest;
 use std::io;
 use std::path::PathBuf;
 
-/// Why an archive is refused, or cannot be made.
+/// An error from packing, verifying or unpacking an archive.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
     /// Reading or writing failed.
     #[error("{path}: {source}")]
     Io {
-        /// What was read or written: a path, or `archive` for the stream.
+        /// A file path, or `archive` for the archive stream.
         path: String,
-        /// How.
         source: io::Error,
     },
-    /// A file of another kind.
+    /// The file is of another type, which the string describes.
     #[error(
-        "this is not an archive of an app: it is {0}; name the app's directory, or a file from `longshore app pack`"
+        "this is not an archive of an app: it is {0}; pass the app's directory, or a file from `longshore app pack`"
     )]
     NotAnArchive(&'static str),
     /// A file of an unpacked archive differs from the manifest.
-    #[error("'{0}' is damaged or missing")]
+    #[error("'{0}' is corrupt or missing")]
     Damaged(String),
     /// The bytes are not a tar archive.
-    #[error("this is not a tar archive, or it is damaged: {0}")]
+    #[error("this is not a tar archive, or it is corrupt: {0}")]
     Corrupt(String),
-    /// The archive ends too early.
-    #[error("the archive ends too early, after {0} bytes; send it again")]
+    #[error("the archive is truncated after {0} bytes; upload it again")]
     Truncated(u64),
-    /// Something other than zeros follows the end mark.
-    #[error("there is data after the archive's end mark, at byte {0}")]
+    /// Non-zero data follows the end-of-archive marker.
+    #[error("unexpected data after the end-of-archive marker, at byte {0}")]
     TrailingGarbage(u64),
-    /// This is not the expected archive.
-    #[error("the archive's SHA-256 is {actual}, expected {expected}; it was damaged or replaced on the way")]
-    DigestMismatch {
-        /// Expected.
-        expected: Digest,
-        /// Found.
-        actual: Digest,
-    },
-    /// A file's content is not what the manifest says.
-    #[error("file '{path}': SHA-256 is {actual}, the manifest says {expected}")]
-    FileHashMismatch {
-        /// The file.
-        path: String,
-        /// In the manifest.
-        expected: Digest,
-        /// Found.
-        actual: Digest,
-    },
-    /// A file's length is not what the manifest says.
-    #[error("file '{path}' has {actual} bytes, the manifest says {expected}")]
-    SizeMismatch {
-        /// The file.
-        path: String,
-        /// In the manifest.
-        expected: u64,
-        /// In the entry's header.
-        actual: u64,
-    },
-    /// A file's mode is not what the manifest says.
-    #[error("file '{0}': whether it is executable differs between archive and manifest")]
+    /// The digest of the whole archive differs from the expected one.
+    #[error("the archive's SHA-256 is {actual}, expected {expected}; it was corrupted or replaced in transit")]
+    DigestMismatch { expected: Digest, actual: Digest },
+    /// A file's content does not match the manifest.
+    #[error("file '{path}': SHA-256 is {actual}, but the manifest lists {expected}")]
+    FileHashMismatch { path: String, expected: Digest, actual: Digest },
+    /// The size in a file's tar header does not match the manifest.
+    #[error("file '{path}' has {actual} bytes, but the manifest lists {expected}")]
+    SizeMismatch { path: String, expected: u64, actual: u64 },
+    /// A file's executable bit does not match the manifest.
+    #[error("file '{0}': the executable bit does not match the manifest")]
     ModeMismatch(String),
-    /// A path with `..`.
-    #[error("entry '{0}' leaves its directory with '..'")]
+    /// A path contains `..`.
+    #[error("entry '{0}' escapes the archive with '..'")]
     PathTraversal(String),
-    /// A path that begins with `/`.
+    /// A path starts with `/`.
     #[error("entry '{0}' has an absolute path")]
     AbsolutePath(String),
-    /// Another path that is not allowed: not UTF-8, empty, too long, with `.`, a backslash or a control character.
+    /// A path is empty, too long or not UTF-8, or contains a `.` component, a backslash or a control character.
     #[error("entry '{path}': {why}")]
     BadPath {
-        /// The path, as far as it is text.
+        /// The path, converted lossily to UTF-8.
         path: String,
-        /// What is wrong.
         why: &'static str,
     },
-    /// A symbolic link about which archive and manifest disagree.
+    /// A symbolic link differs between the archive and the manifest.
     #[error("'{0}' is a symbolic link that does not match the manifest")]
     Symlink(String),
-    /// A symbolic link that leaves the app.
+    /// A symbolic link points outside the app.
     #[error(
         "'{path}' is a symbolic link to {target:?}, outside the app; copy its target, or leave it out of `include`"
     )]
-    LinkOutside {
-        /// The link.
-        path: String,
-        /// Where it points.
-        target: String,
-    },
-    /// A hard link.
-    #[error("'{0}' is a hard link; archives hold only files and symbolic links")]
+    LinkOutside { path: String, target: String },
+    #[error("'{0}' is a hard link; archives can contain only files and symbolic links")]
     HardLink(String),
     /// A device, pipe or socket.
-    #[error("'{path}' is {kind}; archives hold only files and symbolic links")]
-    SpecialFile {
-        /// The entry.
-        path: String,
-        /// What it is.
-        kind: &'static str,
-    },
-    /// A tar entry that archives do not use: a directory, a pax or GNU extension, a sparse file.
-    #[error("entry '{path}' is of tar type {kind:?}, which archives do not use; make it with `longshore app pack`")]
+    #[error("'{path}' is {kind}; archives can contain only files and symbolic links")]
+    SpecialFile { path: String, kind: &'static str },
+    /// A tar entry of an unsupported type: a directory, a pax or GNU extension, or a sparse file.
+    #[error("entry '{path}' has the unsupported tar type {kind:?}; create the archive with `longshore app pack`")]
     UnsupportedEntry {
-        /// The entry.
         path: String,
-        /// The type byte.
+        /// The type flag of the tar header.
         kind: char,
     },
-    /// The same path twice.
     #[error("'{0}' is in the archive twice")]
     Duplicate(String),
-    /// One path is a file and also the directory of another.
+    /// A path is both a file and the parent directory of another entry.
     #[error("'{0}' is both a file and a directory")]
     FileAndFolder(String),
-    /// An entry that is not in the manifest.
     #[error("'{0}' is in the archive but not in its manifest")]
     NotInManifest(String),
-    /// A file of the manifest that is not there.
     #[error("'{0}' is in the manifest but not in the archive")]
     MissingFile(String),
-    /// More bytes than allowed.
+    /// The archive, a file or the manifest exceeds its size limit.
     #[error("{what} is larger than {limit} bytes")]
-    TooLarge {
-        /// The archive, a file or the manifest.
-        what: String,
-        /// The limit.
-        limit: u64,
-    },
-    /// More files than allowed.
+    TooLarge { what: String, limit: u64 },
     #[error("the archive has more than {0} files")]
     TooManyFiles(u64),
     /// The first entry is not `app.json`.
-    #[error("the archive does not begin with app.json; make it with `longshore app pack`")]
+    #[error("the archive does not start with app.json; create it with `longshore app pack`")]
     ManifestMissing,
-    /// `app.json` is not a manifest.
+    /// `app.json` cannot be parsed or fails validation.
     #[error("app.json: {0}")]
     ManifestInvalid(String),
     /// The directory has no `app.toml`.
     #[error("{0} has no app.toml and no main.troy; every app needs one of them")]
     NoAppToml(PathBuf),
-    /// `main.troy` is wrong, or the program that reads it is missing.
+    /// `main.troy` is invalid, or the `longshore-flow` binary that parses it is missing.
     #[error("cannot pack {file}: {why}")]
-    Troy {
-        /// Its path.
-        file: PathBuf,
-        /// What is wrong.
-        why: String,
-    },
-    /// `app.toml` is wrong.
+    Troy { file: PathBuf, why: String },
+    /// `app.toml` is invalid.
     #[error("{file}:{line}: {why}")]
     AppToml {
-        /// The file.
         file: PathBuf,
-        /// Counted from 1.
+        /// The 1-based line number.
         line: usize,
-        /// What is wrong.
         why: String,
     },
-    /// A template has a mistake.
+    /// A template is invalid.
     #[error(transparent)]
     Template(#[from] crate::template::TemplateError),
     /// The entry of a flow or a request is not a file of the app.
     #[error(
-        "{of}: entry '{entry}' is not in the archive; name a file of the app, such as [\"./run.sh\", \"-v\"], or an installed program by its absolute path"
+        "{of}: entry '{entry}' is not in the archive; specify a file of the app, such as [\"./run.sh\", \"-v\"], or the absolute path of an installed executable"
     )]
     EntryMissing {
-        /// The flow or request.
+        /// The flow, request or health check that declares the entry.
         of: String,
-        /// Its program.
         entry: String,
     },
     /// The entry of a flow or a request cannot be executed.
     #[error("{of}: entry '{entry}' is not executable; run chmod +x on it")]
     EntryNotExecutable {
-        /// The flow or request.
+        /// The flow, request or health check that declares the entry.
         of: String,
-        /// Its program.
         entry: String,
     },
-    /// The file of a flow's image is not a file of the app.
-    #[error("flow '{flow}': image '{image}' is not in the archive; write it with `docker save -o {image} NAME`")]
-    ImageMissing {
-        /// The flow.
-        flow: String,
-        /// The file.
-        image: String,
-    },
-    /// The command `build` of `app.toml` has failed.
+    /// A flow's image file is not in the archive.
+    #[error("flow '{flow}': image '{image}' is not in the archive; create it with `docker save -o {image} NAME`")]
+    ImageMissing { flow: String, image: String },
+    /// The `build` command of `app.toml` failed.
     #[error("the app's build command `{command}` failed: {why}")]
     Build {
-        /// The command line.
         command: String,
-        /// How it ended.
+        /// The exit status, or the error that prevented the command from starting.
         why: String,
     },
-    /// A file changed while it was packed.
     #[error("'{0}' changed while it was being packed; try again")]
     Changed(String),
-    /// The directory to unpack to exists already.
-    #[error("{0} exists already")]
+    /// The target directory already exists.
+    #[error("{0} already exists")]
     Exists(PathBuf),
 }
 

@@ -1,4 +1,4 @@
-//! Unpacks an archive into a directory: all of it or nothing.
+//! Unpacks an archive into a directory atomically.
 
 mod verify;
 
@@ -15,12 +15,13 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Unpacks the archive with the SHA-256 `expected` into the new directory `parent`/`name`. Its files and directories are
-/// read-only. They are first written into a hidden directory beside it, checked and synced to disk. Only then the directory gets
-/// its name, so a directory with that name is complete, even after a power cut. On an error nothing is left.
+/// Unpacks the archive with the SHA-256 `expected` into the new read-only directory `parent`/`name`.
+///
+/// The files are written to a hidden sibling directory, verified and synced, and only then is that directory renamed.
+/// So the target directory is complete if it exists, even after a power failure. Nothing is left behind on error.
 ///
 /// # Errors
-/// The first rule that is broken, [`ArchiveError::DigestMismatch`], [`ArchiveError::Exists`], or a failed read or write.
+/// Returns the first validation error, [`ArchiveError::DigestMismatch`], [`ArchiveError::Exists`], or an I/O error.
 pub fn unpack(
     archive: impl Read,
     expected: Digest,
@@ -30,26 +31,27 @@ pub fn unpack(
 ) -> Result<Manifest, ArchiveError> {
     path::check(name.as_bytes())?;
     if name.contains('/') || name.starts_with('.') {
-        let why = "a directory's name has no '/' and does not begin with '.'";
+        let why = "a directory name must not contain '/' or start with '.'";
         return Err(ArchiveError::BadPath { path: name.to_owned(), why });
     }
     let target = parent.join(name);
     if target.symlink_metadata().is_ok() {
         return Err(ArchiveError::Exists(target));
     }
-    let folder = Unfinished::create(parent, name)?;
-    let manifest = folder.fill(archive, expected, limits, |_| true)?;
-    folder.finish(&target)?;
+    let staging = Unfinished::create(parent, name)?;
+    let manifest = staging.fill(archive, expected, limits, |_| true)?;
+    staging.finish(&target)?;
     Ok(manifest)
 }
 
-/// Removes a directory that [`unpack`] has made, if it exists. Its directories are read-only, so only root could simply delete it.
+/// Removes a directory created by [`unpack`], if it exists. Its directories are read-only, so a plain recursive delete
+/// would work only for root.
 ///
 /// # Errors
-/// When something cannot be removed.
+/// Fails if an entry cannot be removed.
 pub fn remove(folder: &Path) -> io::Result<()> {
     match folder.symlink_metadata() {
-        Ok(found) if !found.is_dir() => fs::remove_file(folder),
+        Ok(metadata) if !metadata.is_dir() => fs::remove_file(folder),
         Ok(_) => {
             make_writable(folder)?;
             fs::remove_dir_all(folder)
@@ -63,7 +65,7 @@ fn make_writable(folder: &Path) -> io::Result<()> {
     fs::set_permissions(folder, Permissions::from_mode(0o700))?;
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
-        // The type of the entry itself: a link to a directory is not followed.
+        // `file_type` does not follow symbolic links.
         if entry.file_type()?.is_dir() {
             make_writable(&entry.path())?;
         }
@@ -71,47 +73,47 @@ fn make_writable(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The hidden directory that is being filled. Removed when dropped.
+/// The hidden directory into which an archive is extracted. Removed on drop.
 struct Unfinished(PathBuf);
 
 impl Unfinished {
     fn create(parent: &Path, name: &str) -> Result<Self, ArchiveError> {
-        // Unique among all that unpack at the same time.
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
+        // Makes the name unique among concurrent calls in this process.
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+        let number = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let path = parent.join(format!(".{name}.{}-{number}", std::process::id()));
         fs::create_dir(&path).map_err(|source| ArchiveError::io(path.display(), source))?;
         Ok(Self(path))
     }
 
-    /// Checks all of an archive, and writes the wanted entries.
+    /// Verifies the whole archive, and writes the entries that the predicate selects.
     fn fill(
         &self,
         archive: impl Read,
         expected: Digest,
         limits: &Limits,
-        mut is_wanted: impl FnMut(&FileEntry) -> bool,
+        mut should_extract: impl FnMut(&FileEntry) -> bool,
     ) -> Result<Manifest, ArchiveError> {
-        let found =
-            read(
-                archive,
-                limits,
-                |file| if is_wanted(file) { self.create_file(file) } else { Ok(Box::new(io::sink())) },
-            )?;
-        if found.digest != expected {
-            return Err(ArchiveError::DigestMismatch { expected, actual: found.digest });
+        let create = |file: &FileEntry| -> Result<Box<dyn Write>, ArchiveError> {
+            if should_extract(file) { self.create_file(file) } else { Ok(Box::new(io::sink())) }
+        };
+        let inspection = read(archive, limits, create)?;
+        if inspection.digest != expected {
+            return Err(ArchiveError::DigestMismatch { expected, actual: inspection.digest });
         }
-        // Links come after all files and directories, so that nothing is written through one.
+        // Links are created after all files and directories, so that nothing is written through a link.
         let mut links = Vec::new();
-        for file in &found.manifest.files {
-            if let Some(target) = file.link.as_ref().filter(|_| is_wanted(file)) {
+        for file in &inspection.manifest.files {
+            if let Some(target) = &file.link
+                && should_extract(file)
+            {
                 links.push((target, self.create_parents(file)?));
             }
         }
         for (target, path) in links {
             symlink(target, &path).map_err(|source| ArchiveError::io(path.display(), source))?;
         }
-        Ok(found.manifest)
+        Ok(inspection.manifest)
     }
 
     fn create_parents(&self, file: &FileEntry) -> Result<PathBuf, ArchiveError> {
@@ -127,7 +129,7 @@ impl Unfinished {
             return Ok(Box::new(io::sink()));
         }
         let create = || -> io::Result<Box<dyn Write>> {
-            // `create_new` overwrites nothing and follows no link.
+            // `create_new` neither overwrites a file nor follows a link.
             let created = File::create_new(&path)?;
             let mode = if file.executable { 0o555 } else { 0o444 };
             created.set_permissions(Permissions::from_mode(mode))?;
@@ -136,7 +138,7 @@ impl Unfinished {
         create().map_err(|source| ArchiveError::io(path.display(), source))
     }
 
-    /// Syncs all of it to disk, then gives it its name.
+    /// Syncs the tree to disk, then renames it to `target`.
     fn finish(self, target: &Path) -> Result<(), ArchiveError> {
         let parent = target.parent().unwrap_or_else(|| Path::new("."));
         seal(&self.0)
@@ -148,7 +150,7 @@ impl Unfinished {
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
-        // After `finish` there is nothing to remove. After an error, that error is the one to report.
+        // After `finish` there is nothing to remove. After an error, the original error is the one to report.
         let _ = remove(&self.0);
     }
 }

@@ -1,18 +1,18 @@
-//! The bytes of an archive, on their way into the `tar` crate: hashed, limited, and never ending too early.
+//! The reader that feeds the `tar` crate: it hashes the archive, enforces the size limit, and detects truncation.
 //!
-//! The `tar` crate takes the end of the input for the end of the archive. Here it is an error until the end mark was read.
+//! The `tar` crate treats EOF as the end of the archive. This reader makes EOF before the end-of-archive marker an error.
 
 use crate::{ArchiveError, Hashing};
 use longshore_wire::Digest;
 use std::io::{self, BufReader, ErrorKind, Read};
 
-/// A tar archive ends with two blocks of zeros, each this long.
+/// The tar block size. An archive ends with two blocks of zeros.
 const BLOCK: usize = 512;
 
 pub(crate) struct Input<R> {
     reader: Hashing<BufReader<R>>,
     limit: u64,
-    /// Why the last read failed. The `tar` crate reports only a text.
+    /// The error of the last failed read. The `tar` crate passes on only its message.
     failure: Option<ArchiveError>,
 }
 
@@ -22,13 +22,13 @@ impl<R: Read> Input<R> {
         Self { reader: Hashing::new(BufReader::new(reader)), limit, failure: None }
     }
 
-    /// The result, or the failed read that has caused its error.
+    /// Replaces the error in `result` with the read error that caused it, if there was one.
     pub(crate) fn check<T>(&mut self, result: Result<T, ArchiveError>) -> Result<T, ArchiveError> {
         result.map_err(|error| self.failure.take().unwrap_or(error))
     }
 
-    /// Reads what follows the first zero block of the end mark: a second one, then zeros only. Returns the digest and the
-    /// length of the archive.
+    /// Reads everything after the first zero block of the end-of-archive marker, which must be a second block and then only
+    /// zeros. Returns the digest and the size of the archive.
     pub(crate) fn finish(mut self) -> Result<(Digest, u64), ArchiveError> {
         let mark = self.reader.count();
         let mut buffer = [0; BLOCK];
@@ -49,7 +49,7 @@ impl<R: Read> Input<R> {
         Ok((digest, size))
     }
 
-    /// The next bytes; none at the end.
+    /// Reads the next chunk, retrying on `EINTR`. Returns 0 at EOF.
     fn next(&mut self, buffer: &mut [u8]) -> Result<usize, ArchiveError> {
         let result = loop {
             match self.reader.read(buffer) {

@@ -1,12 +1,12 @@
 //! Application archives: pack, verify, unpack safely.
 //!
-//! An archive is a plain tar: `app.json` first (the manifest), then every file of the manifest in its order, then the
-//! end mark, and nothing else. Packing the same directory gives the same bytes on every machine. Format 2 adds symbolic links
-//! and GNU long names, and is used only by archives that have them.
+//! An archive is a plain tar file: `app.json` (the manifest), then every file in manifest order, then the end-of-archive
+//! marker, and nothing else. Packing is reproducible: the same directory yields the same bytes on every machine. Format 2
+//! adds symbolic links and GNU long names, and is used only by archives that need them.
 //!
-//! Owns the format and its limits. It trusts nothing that an archive says about itself: manifest, headers and lengths are
-//! compared with the bytes, [`Limits`] bound the memory, and nothing is written outside the directory that the caller names.
-//! All IO blocks: call it on a blocking thread.
+//! This crate defines the format and its limits, and treats every archive as untrusted: the manifest, headers and sizes
+//! are verified against the content, [`Limits`] bound memory use, and nothing is written outside the target directory.
+//! All I/O is blocking, so call these functions on a blocking thread.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod app_toml;
@@ -26,8 +26,8 @@ pub mod template;
 mod timetable;
 mod troy;
 
-pub use app_toml::json as toml_to_json;
 pub use app_toml::mistake::{key_at as toml_key_at, reword as reword_toml_error};
+pub use app_toml::toml_to_json;
 pub use backup::ArchiveDir;
 pub use digest::Hashing;
 pub use error::ArchiveError;

@@ -1,20 +1,23 @@
-//! Which symbolic links an archive may contain.
+//! Validates and resolves the symbolic links in an archive.
 //!
-//! A target is a run of `..` that stops at the archive's root at the latest, followed by plain names. The directories above a
-//! link are never links. So no chain of links leads outside.
+//! A target consists of leading `..` components, which must not climb above the archive's root, followed by plain names.
+//! The parent directories of a link are never links themselves, so no chain of links can escape the archive.
 
 use crate::path;
 use longshore_wire::app::FileEntry;
 use std::collections::HashMap;
 
-/// As many symbolic links as Linux follows.
+/// The number of symbolic links that Linux follows in one path.
 const MAX_LINKS: usize = 40;
 
-/// The path in the archive that the link at `link` names; empty for the root. `None` if the target is not allowed.
+/// Returns the archive path that `link` points to (empty for the root), or `None` if the target is not allowed.
 pub(crate) fn destination(link: &str, target: &str) -> Option<String> {
     let mut parts: Vec<&str> = link.split('/').collect();
     parts.pop();
-    let mut names = target.split('/').filter(|_| target != ".").peekable();
+    if target == "." {
+        return Some(parts.join("/"));
+    }
+    let mut names = target.split('/').peekable();
     while names.next_if_eq(&"..").is_some() {
         parts.pop()?;
     }
@@ -24,7 +27,7 @@ pub(crate) fn destination(link: &str, target: &str) -> Option<String> {
     (target.len() <= path::MAX_PATH).then(|| parts.join("/"))
 }
 
-/// Follows all links in a path. `None` for a loop.
+/// Resolves all links in a path. Returns `None` for a link loop.
 pub(crate) fn resolve(files: &HashMap<&str, &FileEntry>, path: &str) -> Option<String> {
     let mut path = path.to_owned();
     for _ in 0..MAX_LINKS {
@@ -40,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_target_goes_up_first_and_never_above_the_root() {
+    fn target_allows_only_leading_dotdot_within_the_root() {
         for (target, expected) in [("x", "a/b/x"), ("../x/y", "a/x/y"), ("../..", ""), (".", "a/b")] {
             assert_eq!(destination("a/b/link", target).as_deref(), Some(expected), "{target}");
         }

@@ -1,4 +1,4 @@
-//! The rules for a manifest, `app.json`.
+//! Parses and validates the manifest, `app.json`.
 
 use crate::{ArchiveError, Limits, link, path, template};
 use longshore_wire::Digest;
@@ -10,19 +10,20 @@ use sha2::{Digest as _, Sha256};
 use std::collections::HashMap;
 use std::fmt::Write;
 
-/// The runtime whose entries are programs in the archive.
+/// The runtime that runs executables directly.
 pub(crate) const EXEC: &str = "exec";
 /// The runtime whose tasks are containers.
 pub(crate) const DOCKER: &str = "docker";
 
-/// An empty file of this name stands for its directory, and is not unpacked. Unlike a directory entry, it is valid in format 1.
+/// An empty file with this name represents an empty directory, and is not unpacked. Unlike a tar directory entry, it is
+/// valid in format 1.
 pub(crate) const EMPTY_MARKER: &str = ".longshore-empty";
 
 pub(crate) fn is_empty_marker(file: &FileEntry) -> bool {
     file.size == 0 && file.path.rsplit('/').next() == Some(EMPTY_MARKER)
 }
 
-/// The entry of a plain file with this content.
+/// Returns the manifest entry for a regular file with this content.
 pub(crate) fn entry(path: &str, content: &[u8]) -> FileEntry {
     let sha256 = Digest(Sha256::digest(content).into());
     FileEntry { path: path.to_owned(), size: content.len() as u64, sha256, executable: false, link: None }
@@ -44,28 +45,31 @@ pub(crate) fn index_digest(files: &[FileEntry]) -> Digest {
     Digest(Sha256::digest(index).into())
 }
 
-/// Reads and checks `app.json`.
+/// Parses and validates `app.json`.
 pub(crate) fn parse(json: &[u8], limits: &Limits) -> Result<Manifest, ArchiveError> {
     let invalid = ArchiveError::ManifestInvalid;
     let manifest: Manifest = serde_json::from_slice(json).map_err(|error| invalid(error.to_string()))?;
     if ![MANIFEST_FORMAT, LINKS_FORMAT].contains(&manifest.format) {
-        return Err(invalid(format!("format {} is unknown; this release reads up to {LINKS_FORMAT}", manifest.format)));
+        return Err(invalid(format!(
+            "format {} is unknown; this release supports formats up to {LINKS_FORMAT}",
+            manifest.format
+        )));
     }
     check(&manifest, limits)?;
     if manifest.sha256 != index_digest(&manifest.files) {
-        return Err(invalid("its sha256 does not match its files".to_owned()));
+        return Err(invalid("sha256 does not match the file list".to_owned()));
     }
     Ok(manifest)
 }
 
-/// Checks everything but the digest.
+/// Validates everything except the index digest.
 pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveError> {
     check_name("app", &manifest.name).map_err(ArchiveError::ManifestInvalid)?;
     check_name("runtime", &manifest.runtime).map_err(ArchiveError::ManifestInvalid)?;
     let files = check_files(&manifest.files, limits)?;
     manifest.files.iter().try_for_each(|file| check_link(file, manifest.format))?;
     if manifest.flows.is_empty() && manifest.requests.is_empty() {
-        return Err(ArchiveError::ManifestInvalid("there is neither a flow nor a request".to_owned()));
+        return Err(ArchiveError::ManifestInvalid("the app defines no flows and no requests".to_owned()));
     }
     for (name, flow) in &manifest.flows {
         check_name("flow", name).map_err(ArchiveError::ManifestInvalid)?;
@@ -76,7 +80,7 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
         template::check_names(&flow.settings.env, &flow.settings.files)
             .or_else(|why| invalid(&format!("is invalid: {why}")))?;
         if let Some(path) = flow.settings.files.values().find(|path| find(&files, path).is_none()) {
-            return invalid(&format!("has the template '{path}', which is not in the archive; add it to `include`"));
+            return invalid(&format!("uses the template '{path}', which is not in the archive; add it to `include`"));
         }
         if let Some(Probe::Command(words)) = flow.settings.health.as_ref().map(|health| &health.probe)
             && let Some(program) = words.first().filter(|program| program.starts_with("./") && !is_template(program))
@@ -85,7 +89,7 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
         }
         match (manifest.runtime.as_str(), flow.settings.entry.first(), &flow.settings.image) {
             (EXEC, None, _) => return invalid("has an empty entry"),
-            // Only packing and workers evaluate templates.
+            // Templates are evaluated only during packing and on workers.
             (EXEC, Some(program), _) if is_template(program) => {}
             (EXEC, Some(program), _) => check_program(format!("flow '{name}'"), program, &files)?,
             (DOCKER, _, None) => return invalid("has no image"),
@@ -116,15 +120,18 @@ fn check_link(file: &FileEntry, format: u32) -> Result<(), ArchiveError> {
     link::destination(&file.path, target).map(drop).ok_or_else(outside)
 }
 
-/// The plain file to which a path leads.
+/// Finds the regular file that a path resolves to.
 fn find<'a>(files: &HashMap<&str, &'a FileEntry>, path: &str) -> Option<&'a FileEntry> {
     files.get(link::resolve(files, path::check(path.as_bytes()).ok()?)?.as_str()).copied()
 }
 
-/// A program that depends on the architecture must be there for at least one, and be executable wherever it is there.
+/// Checks templated entries: the file must exist for at least one architecture, and be executable wherever it exists.
 pub(crate) fn check_programs(manifest: &Manifest) -> Result<(), ArchiveError> {
+    if manifest.runtime != EXEC {
+        return Ok(());
+    }
     let files = manifest.files.iter().map(|file| (file.path.as_str(), file)).collect();
-    for (name, flow) in manifest.flows.iter().filter(|_| manifest.runtime == EXEC) {
+    for (name, flow) in &manifest.flows {
         let Some(source) = flow.settings.entry.first().filter(|program| is_template(program)) else { continue };
         let check = |program: &String| check_program(format!("flow '{name}'"), program, &files);
         let mut results: Vec<_> = template::programs(source).iter().map(check).collect();
@@ -138,7 +145,7 @@ pub(crate) fn check_programs(manifest: &Manifest) -> Result<(), ArchiveError> {
     Ok(())
 }
 
-/// The program of the runtime `exec` is a file of the archive, or has an absolute path.
+/// With the `exec` runtime, the executable must be a file in the archive or an absolute path.
 fn check_program(of: String, program: &str, files: &HashMap<&str, &FileEntry>) -> Result<(), ArchiveError> {
     let entry = program.to_owned();
     match find(files, program.strip_prefix("./").unwrap_or(program)) {

@@ -1,4 +1,4 @@
-//! From a directory to an archive.
+//! Packs an app's directory into an archive.
 
 mod collect;
 mod warnings;
@@ -15,39 +15,40 @@ use std::path::Path;
 use std::process::Command;
 use tar::{Builder, EntryType, Header};
 
-/// Prefix of an archive that is still being written. Left out, since the archive may be written into the directory
-/// that is packed.
+/// File name prefix of an archive that is still being written. Such files are excluded, because the output may be
+/// inside the directory that is being packed.
 pub const UNFINISHED: &str = ".longshore-pack-";
 
-/// How to pack.
+/// Options for [`pack`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PackOptions {
-    /// A name instead of the one in `app.toml`.
+    /// Overrides the app name in `app.toml`.
     pub name: Option<String>,
 }
 
-/// What was packed.
+/// The result of a successful [`pack`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct PackReport {
     /// The manifest in the archive.
     pub manifest: Manifest,
     /// SHA-256 of the archive.
     pub digest: Digest,
-    /// Bytes of the archive.
+    /// Size of the archive in bytes.
     pub size: u64,
-    /// Likely mistakes, to be shown to the user.
+    /// Warnings to display to the user.
     pub warnings: Vec<String>,
 }
 
-/// Runs the app's build command, if it has one, and packs the directory `dir` into `out`: what `include` names, or else
-/// all files below it, hidden ones too. Left out are `.git` at any depth
-/// and, at the top, what packing itself writes: `app.json`, the archive `NAME.tar`, and names that begin with
-/// [`UNFINISHED`]. An app in Troy also gets the libraries that it uses. The result depends on
-/// names, contents and executable bits only.
+/// Runs the app's build command, if it has one, and packs the directory `dir` into `out`.
+///
+/// The archive contains the paths listed in `include`, or by default all files, including hidden ones. It excludes `.git`
+/// at any depth, and packing's own output at the top level: `app.json`, `NAME.tar`, and names that start with
+/// [`UNFINISHED`]. A Troy app also gets the libraries that it uses. The output depends only on file names, contents and
+/// executable bits.
 ///
 /// # Errors
-/// When the directory is not an app, holds anything but files, directories and links among them, exceeds the default [`Limits`], or cannot
-/// be read.
+/// Fails if the directory is not an app, contains a special file or a link that points outside it, exceeds the default
+/// [`Limits`], or cannot be read.
 pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<PackReport, ArchiveError> {
     let mut app = read_app_toml(dir)?;
     let name = app_name(dir, options, &app)?;
@@ -58,7 +59,7 @@ pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<P
     let mut files = Vec::new();
     let selection = Selection::new(dir, &name, &app.include)?;
     selection.collect("", &limits, &mut files)?;
-    // A module behind a linked directory replaces the file that the link leads to.
+    // A module under a symlinked directory replaces the file that its path resolves to.
     let by_path = files.iter().map(|file| (file.path.as_str(), file)).collect();
     let libraries: Libraries =
         libraries.into_iter().map(|(path, text)| (link::resolve(&by_path, &path).unwrap_or(path), text)).collect();
@@ -72,7 +73,7 @@ pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<P
     let manifest = Manifest { format, name, sha256, runtime, flows, requests, files };
     manifest::check(&manifest, &limits)?;
     manifest::check_programs(&manifest)?;
-    let (digest, size) = write((dir, &libraries), &manifest, &limits, out)?;
+    let (digest, size) = write(dir, &libraries, &manifest, &limits, out)?;
     let warnings = warnings::find(&selection, &manifest.files);
     Ok(PackReport { manifest, digest, size, warnings })
 }
@@ -95,7 +96,8 @@ fn check_templates(dir: &Path, app: &AppToml) -> Result<(), ArchiveError> {
     for (name, flow) in &app.flows {
         let invalid = |why| ArchiveError::ManifestInvalid(format!("flow '{name}': {why}"));
         template::check_names(&flow.settings.env, &flow.settings.files).map_err(invalid)?;
-        let program = flow.settings.entry.first().filter(|_| app.runtime == manifest::EXEC).map(String::as_str);
+        let program =
+            if app.runtime == manifest::EXEC { flow.settings.entry.first().map(String::as_str) } else { None };
         let probe = flow.settings.health.as_ref().map(|health| &health.probe);
         let templates = template::Templates {
             dir,
@@ -113,7 +115,7 @@ fn check_templates(dir: &Path, app: &AppToml) -> Result<(), ArchiveError> {
 fn build(dir: &Path, command: &[String]) -> Result<(), ArchiveError> {
     let Some((program, args)) = command.split_first() else { return Ok(()) };
     let failed = |why: String| ArchiveError::Build { command: command.join(" "), why };
-    // Standard output is for the caller's results.
+    // Redirect to stderr, because stdout is reserved for the caller's output.
     match Command::new(program).args(args).current_dir(dir).stdout(io::stderr()).status() {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(failed(status.to_string())),
@@ -122,22 +124,25 @@ fn build(dir: &Path, command: &[String]) -> Result<(), ArchiveError> {
 }
 
 fn app_name(dir: &Path, options: &PackOptions, app: &AppToml) -> Result<String, ArchiveError> {
-    let wrong = |why| ArchiveError::AppToml { file: dir.join(APP_TOML), line: 1, why };
-    let name = options.name.clone().or_else(|| app.name.clone());
-    let name = name.map_or_else(|| folder_name(dir), Ok)?;
-    check_name("app", &name).map_err(wrong)?;
+    let invalid = |why| ArchiveError::AppToml { file: dir.join(APP_TOML), line: 1, why };
+    let name = match options.name.as_ref().or(app.name.as_ref()) {
+        Some(name) => name.clone(),
+        None => folder_name(dir)?,
+    };
+    check_name("app", &name).map_err(invalid)?;
     Ok(name)
 }
 
 fn folder_name(dir: &Path) -> Result<String, ArchiveError> {
-    let folder = dir.canonicalize().map_err(|error| ArchiveError::io(dir.display(), error))?;
-    let name = folder.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    let canonical = dir.canonicalize().map_err(|error| ArchiveError::io(dir.display(), error))?;
+    let name = canonical.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     let name = name.replace(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_', "-");
     Ok(name.trim_matches(['-', '_']).to_owned())
 }
 
 fn write(
-    (dir, libraries): (&Path, &Libraries),
+    dir: &Path,
+    libraries: &Libraries,
     manifest: &Manifest,
     limits: &Limits,
     out: impl Write,
@@ -156,14 +161,17 @@ fn write(
     let mut archive = Builder::new(Hashing::new(out));
     append(&mut archive, &manifest::entry(MANIFEST_NAME, &json), json.as_slice()).map_err(unwritable)?;
     for file in &manifest.files {
-        let nothing = (file.link.is_some() || manifest::is_empty_marker(file)).then_some("");
-        if let Some(text) = libraries.get(&file.path).map(String::as_str).or(nothing) {
+        if let Some(text) = libraries.get(&file.path) {
             append(&mut archive, file, text.as_bytes()).map_err(unwritable)?;
+            continue;
+        }
+        if file.link.is_some() || manifest::is_empty_marker(file) {
+            append(&mut archive, file, io::empty()).map_err(unwritable)?;
             continue;
         }
         let path = dir.join(&file.path);
         let failed = |source| ArchiveError::io(path.display(), source);
-        // One byte more than expected is enough to see that the file has grown.
+        // Reading one extra byte is enough to detect that the file has grown.
         let mut content = Hashing::new(File::open(&path).map_err(failed)?.take(file.size + 1));
         append(&mut archive, file, &mut content).map_err(failed)?;
         if content.finish().0 != file.sha256 {
@@ -183,7 +191,7 @@ fn fits_ustar(path: &str) -> bool {
     Header::new_ustar().set_path(path).is_ok()
 }
 
-/// Adds an entry without anything of this machine: no owner, no time, one of two modes.
+/// Appends an entry with normalized metadata: uid, gid and mtime are 0, and the mode is 0644 or 0755.
 fn append(archive: &mut Builder<impl Write>, file: &FileEntry, content: impl Read) -> io::Result<()> {
     let mut header = if fits_ustar(&file.path) { Header::new_ustar() } else { Header::new_gnu() };
     header.set_mode(if file.executable { 0o755 } else { 0o644 });

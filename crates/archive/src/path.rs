@@ -1,28 +1,28 @@
-//! Which paths an archive may contain.
+//! Validates the paths in an archive.
 
 use crate::ArchiveError;
 
-/// Longest path. It leaves room for the data directory within the 4,096 bytes that Linux allows.
+/// Maximum path length. It leaves space for the data directory prefix within Linux's limit of 4,096 bytes.
 pub(crate) const MAX_PATH: usize = 2048;
-/// Longest part of a path on Linux.
+/// Maximum length of a path component on Linux.
 const MAX_NAME: usize = 255;
 
-/// Checks a path: parts with `/` between them, none of them empty, `.` or `..`.
+/// Validates a relative path: components separated by `/`, none of them empty, `.` or `..`.
 pub(crate) fn check(bytes: &[u8]) -> Result<&str, ArchiveError> {
-    let shown = || String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_NAME)]).escape_debug().to_string();
-    let bad = |why| Err(ArchiveError::BadPath { path: shown(), why });
+    let display_path = || String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_NAME)]).escape_debug().to_string();
+    let bad = |why| Err(ArchiveError::BadPath { path: display_path(), why });
     if bytes.first() == Some(&b'/') {
-        return Err(ArchiveError::AbsolutePath(shown()));
+        return Err(ArchiveError::AbsolutePath(display_path()));
     }
     if bytes.split(|byte| matches!(byte, b'/' | b'\\')).any(|part| part == b"..") {
-        return Err(ArchiveError::PathTraversal(shown()));
+        return Err(ArchiveError::PathTraversal(display_path()));
     }
     let Ok(path) = std::str::from_utf8(bytes) else { return bad("the path is not UTF-8") };
     if path.len() > MAX_PATH || path.split('/').any(|part| part.len() > MAX_NAME) {
-        return bad("the path is longer than 2048 bytes, or a name in it longer than 255");
+        return bad("the path is longer than 2048 bytes, or a component is longer than 255 bytes");
     }
     if path.split('/').any(|part| part.is_empty() || part == ".") {
-        return bad("the path has an empty part or '.'");
+        return bad("the path has an empty or '.' component");
     }
     if path.chars().any(|letter| letter.is_control() || letter == '\\') {
         return bad("the path has a control character or a backslash");
@@ -30,7 +30,7 @@ pub(crate) fn check(bytes: &[u8]) -> Result<&str, ArchiveError> {
     Ok(path)
 }
 
-/// The directories above a path, nearest first.
+/// Returns the ancestor directories of a path, nearest first.
 pub(crate) fn parents(path: &str) -> impl Iterator<Item = &str> {
     std::iter::successors(path.rsplit_once('/'), |(parent, _)| parent.rsplit_once('/')).map(|(parent, _)| parent)
 }
@@ -40,9 +40,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unsafe_paths_are_refused() {
-        for fine in ["a", "a/b", ".hidden", "a..b", "...", "ä/ö"] {
-            assert_eq!(check(fine.as_bytes()).unwrap(), fine);
+    fn unsafe_paths_are_rejected() {
+        for valid in ["a", "a/b", ".hidden", "a..b", "...", "ä/ö"] {
+            assert_eq!(check(valid.as_bytes()).unwrap(), valid);
         }
         for (bytes, expected) in [
             (&b"/a"[..], "AbsolutePath"),

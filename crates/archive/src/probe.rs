@@ -1,4 +1,4 @@
-//! The addresses of health checks. Packing checks those that are no templates, and a worker those that it has rendered.
+//! Validates health check addresses: literal ones during packing, and templated ones on the worker after rendering.
 
 use http::Uri;
 use http::uri::Authority;
@@ -8,26 +8,26 @@ use longshore_wire::health::Probe;
 /// Parses the URL of an HTTP check. Returns it with the `HOST:PORT` to connect to.
 ///
 /// # Errors
-/// A sentence that says what is wrong.
+/// Returns a user-facing message if the URL is invalid or unsupported.
 pub fn http_target(url: &str) -> Result<(Uri, String), String> {
-    let usual = || "write for example \"http://127.0.0.1:8080/health\"".to_owned();
-    let uri: Uri = url.parse().map_err(|_| usual())?;
-    let authority = uri.authority().filter(|authority| !authority.host().is_empty()).ok_or_else(usual)?;
+    let hint = || "write for example \"http://127.0.0.1:8080/health\"".to_owned();
+    let uri: Uri = url.parse().map_err(|_| hint())?;
+    let authority = uri.authority().filter(|authority| !authority.host().is_empty()).ok_or_else(hint)?;
     if uri.scheme_str() == Some("https") || authority.as_str().contains('@') {
         return Err("for TLS or a login, use a command check, for example with curl".to_owned());
     }
     if uri.scheme_str() != Some("http") {
-        return Err(usual());
+        return Err(hint());
     }
     let address = if authority == authority.host() { format!("{authority}:80") } else { authority.to_string() };
-    check_address(&address).map_err(|_| "its port is not a number from 1 to 65535".to_owned())?;
+    check_address(&address).map_err(|_| "the port is not a number from 1 to 65535".to_owned())?;
     Ok((uri, address))
 }
 
-/// Checks the address of a TCP check.
+/// Validates the address of a TCP check.
 ///
 /// # Errors
-/// A sentence that says what is wrong.
+/// Returns a user-facing message if the address is not `HOST:PORT`.
 pub fn check_address(address: &str) -> Result<(), String> {
     let parsed = address.parse::<Authority>().ok().filter(|parsed| !parsed.host().is_empty() && !address.contains('@'));
     match parsed.and_then(|parsed| parsed.port_u16()) {
@@ -42,7 +42,7 @@ pub(crate) fn check(probe: &Probe) -> Result<(), String> {
         Probe::Http(url) => http_target(url).map(drop),
         Probe::Tcp(address) => check_address(address),
         Probe::Command(words) if words.first().is_none_or(String::is_empty) => {
-            Err("it is empty; write for example command = [\"./check.sh\"]".to_owned())
+            Err("must not be empty; write for example command = [\"./check.sh\"]".to_owned())
         }
         Probe::Command(_) => Ok(()),
     }

@@ -1,4 +1,4 @@
-//! Reads an archive with the `tar` crate, and checks every rule on the way.
+//! Reads an archive with the `tar` crate, and validates it while streaming.
 
 use crate::input::Input;
 use crate::{ArchiveError, Hashing, manifest, path, sniff};
@@ -8,16 +8,13 @@ use std::collections::HashMap;
 use std::io::{self, Read, Write};
 use tar::{Archive, Entry, EntryType, Header};
 
-/// Upper bounds of an archive. Each is checked before anything is allocated or written for it.
+/// Size limits for an archive. Each is checked before any memory is allocated or data is written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
-    /// Bytes of the whole archive.
+    /// Maximum size of the whole archive.
     pub max_bytes: u64,
-    /// Files.
     pub max_files: u64,
-    /// Bytes of one file.
     pub max_file: u64,
-    /// Bytes of the manifest.
     pub max_manifest: u64,
 }
 
@@ -27,21 +24,20 @@ impl Default for Limits {
     }
 }
 
-/// An archive that keeps every rule.
+/// The manifest, digest and size of a valid archive.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Inspection {
-    /// Its manifest.
     pub manifest: Manifest,
     /// SHA-256 of the archive.
     pub digest: Digest,
-    /// Bytes of the archive.
+    /// Size of the archive in bytes.
     pub size: u64,
 }
 
-/// Reads all of an archive and checks every rule. Writes nothing.
+/// Reads and validates a whole archive without writing anything.
 ///
 /// # Errors
-/// The first rule that is broken.
+/// Returns the first validation or I/O error.
 pub fn inspect(archive: impl Read, limits: &Limits) -> Result<Inspection, ArchiveError> {
     read(archive, limits, |_| Ok(io::sink()))
 }
@@ -49,15 +45,15 @@ pub fn inspect(archive: impl Read, limits: &Limits) -> Result<Inspection, Archiv
 /// Reads only the manifest of an archive.
 ///
 /// # Errors
-/// When the archive does not begin with a valid one.
+/// Fails if the archive does not start with a valid manifest.
 pub fn peek(archive: impl Read, limits: &Limits) -> Result<Manifest, ArchiveError> {
     let mut archive = Archive::new(archive);
     let first = archive.entries().map_err(corrupt)?.raw(true).next().ok_or(ArchiveError::ManifestMissing)?;
     Ok(read_manifest(first.map_err(corrupt)?, limits)?.0)
 }
 
-/// Reads and checks all of an archive. The content of each plain file goes to what `create` returns for it; its path is checked
-/// before.
+/// Reads and validates a whole archive. The content of each regular file is copied to the writer that `create` returns
+/// for it. Paths are validated before `create` is called.
 pub(crate) fn read<W: Write>(
     mut archive: impl Read,
     limits: &Limits,
@@ -77,8 +73,8 @@ fn read_entries<W: Write>(
     limits: &Limits,
     mut create: impl FnMut(&FileEntry) -> Result<W, ArchiveError>,
 ) -> Result<Manifest, ArchiveError> {
-    // Raw: the `tar` crate then ignores pax and GNU extension headers. They may claim any size, and programs disagree
-    // about them.
+    // In raw mode the `tar` crate does not interpret pax and GNU extension headers. They may claim any size, and tar
+    // implementations disagree about their meaning.
     let mut entries = archive.entries().map_err(corrupt)?.raw(true);
     let first = entries.next().ok_or(ArchiveError::ManifestMissing)?.map_err(corrupt)?;
     let (manifest, json) = read_manifest(first, limits)?;
@@ -119,14 +115,14 @@ fn read_entries<W: Write>(
         }
         copy(entry, file, create(file)?)?;
     }
-    // The first in the manifest's order, so that the same archive always gives the same error.
+    // Report the first missing file in manifest order, so that the error is deterministic.
     match manifest.files.iter().find(|file| missing.contains_key(file.path.as_str())) {
         Some(file) => Err(ArchiveError::MissingFile(file.path.clone())),
         None => Ok(manifest),
     }
 }
 
-/// What GNU extension headers say about the next entry.
+/// The path and link target that GNU extension headers specify for the next entry.
 #[derive(Default)]
 struct LongNames {
     path: Option<Vec<u8>>,
@@ -134,7 +130,7 @@ struct LongNames {
 }
 
 impl LongNames {
-    /// Reads the entry if it is such a header, of a sane size and the first of its kind.
+    /// Consumes the entry if it is a long-name header within the size limit and the first of its kind. Returns whether it did.
     fn take_from(&mut self, entry: &mut Entry<'_, impl Read>) -> Result<bool, ArchiveError> {
         let slot = match entry.header().entry_type() {
             EntryType::GNULongName => &mut self.path,
@@ -174,25 +170,25 @@ fn copy(mut entry: Entry<'_, impl Read>, file: &FileEntry, out: impl Write) -> R
     Err(ArchiveError::FileHashMismatch { path: file.path.clone(), expected: file.sha256, actual })
 }
 
-/// The path and the size of an entry. Accepts plain files only, with a path that is safe on disk.
+/// Returns the path and size of an entry. Accepts only regular files with a safe path.
 fn plain_file(header: &Header, bytes: &[u8]) -> Result<(String, u64), ArchiveError> {
-    let shown = || String::from_utf8_lossy(bytes).escape_debug().to_string();
-    let special = |kind| Err(ArchiveError::SpecialFile { path: shown(), kind });
+    let display_path = || String::from_utf8_lossy(bytes).escape_debug().to_string();
+    let special = |kind| Err(ArchiveError::SpecialFile { path: display_path(), kind });
     match header.entry_type() {
         EntryType::Regular => {}
-        EntryType::Symlink => return Err(ArchiveError::Symlink(shown())),
-        EntryType::Link => return Err(ArchiveError::HardLink(shown())),
+        EntryType::Symlink => return Err(ArchiveError::Symlink(display_path())),
+        EntryType::Link => return Err(ArchiveError::HardLink(display_path())),
         EntryType::Char => return special("a character device"),
         EntryType::Block => return special("a block device"),
         EntryType::Fifo => return special("a pipe"),
         other => {
-            return Err(ArchiveError::UnsupportedEntry { path: shown(), kind: char::from(other.as_byte()) });
+            return Err(ArchiveError::UnsupportedEntry { path: display_path(), kind: char::from(other.as_byte()) });
         }
     }
     Ok((path::check(bytes)?.to_owned(), header.entry_size().map_err(corrupt)?))
 }
 
-/// The library's message may end with the whole header, which can be any text.
+/// Converts a `tar` error. Its message is truncated, because it may end with the whole header, which is arbitrary text.
 fn corrupt(error: io::Error) -> ArchiveError {
     let message = error.to_string();
     ArchiveError::Corrupt(message.lines().next().unwrap_or_default().chars().take(80).collect())

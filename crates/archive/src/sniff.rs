@@ -1,10 +1,10 @@
-//! Tells what a file is that was mistaken for an archive.
+//! Detects the type of a file that was passed as an archive but is not one.
 
 use crate::ArchiveError;
 use longshore_wire::app::MANIFEST_NAME;
 use std::io::Read;
 
-/// A tar header, and where its magic is.
+/// The size of a tar header, and the position of the magic string in it.
 const HEADER: u64 = 512;
 const TAR_MAGIC: std::ops::Range<usize> = 257..262;
 
@@ -18,10 +18,10 @@ const KNOWN: [(&[u8], &str); 7] = [
     (b"#!", "a script"),
 ];
 
-/// Reads the first bytes of a file, and returns them if they can begin a tar archive.
+/// Reads the first bytes of a file, and returns them if they can be the start of a tar archive.
 ///
 /// # Errors
-/// [`ArchiveError::NotAnArchive`] with what the file is instead, or a failed read.
+/// Returns [`ArchiveError::NotAnArchive`] with the detected file type, or an I/O error.
 pub fn sniff(file: impl Read) -> Result<Vec<u8>, ArchiveError> {
     let mut head = Vec::new();
     file.take(HEADER).read_to_end(&mut head).map_err(|source| ArchiveError::io("archive", source))?;
@@ -33,5 +33,5 @@ pub fn sniff(file: impl Read) -> Result<Vec<u8>, ArchiveError> {
         return Ok(head);
     }
     let known = KNOWN.iter().find(|(magic, _)| head.starts_with(magic));
-    Err(ArchiveError::NotAnArchive(known.map_or("not a tar file", |(_, what)| what)))
+    Err(ArchiveError::NotAnArchive(known.map_or("not a tar file", |(_, file_type)| file_type)))
 }

@@ -1,7 +1,8 @@
-//! Templates of a flow's variables, files, program and health check: checked when the app is packed, rendered on the worker.
+//! Templates for a flow's environment variables, files, executable and health check. They are checked when the app is
+//! packed, and rendered on the worker.
 //!
-//! Fuel bounds most work and memory, but not a comparison of nested lists, so a worker renders in a process of its own.
-//! Values are never read as templates, and no error holds a secret.
+//! Fuel bounds most CPU and memory use, but not comparisons of nested lists, so a worker renders in a separate process.
+//! Input values are never evaluated as templates, and errors never contain a secret.
 
 mod check;
 mod engine;
@@ -23,11 +24,11 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
-/// Bytes of a template file.
+/// Maximum size of a template file.
 const MAX_SOURCE: u64 = 256 << 10;
-/// Bytes of all variables of a task, rendered or not. Linux takes 128 KiB for one.
+/// Maximum total size of a task's variables, before and after rendering. Linux allows 128 KiB per variable.
 const MAX_ENV: usize = 96 << 10;
-/// Bytes of all rendered files of a task.
+/// Maximum total size of a task's rendered files.
 const MAX_FILES: usize = 4 << 20;
 
 /// The templates of one flow.
@@ -39,20 +40,19 @@ pub struct Templates<'a> {
     pub flow: &'a str,
     /// The first word of `entry`, if the runtime is `exec`.
     pub program: Option<&'a str>,
-    /// Its health check.
+    /// The probe of the flow's health check.
     pub probe: Option<&'a Probe>,
-    /// Names of variables, with their templates.
+    /// The template of each environment variable, by variable name.
     pub env: &'a BTreeMap<String, String>,
-    /// Names of files, with the paths of their templates.
+    /// The template path of each rendered file, by file name.
     pub files: &'a BTreeMap<String, String>,
 }
 
-/// What templates can use. Not `Debug`, since it holds secrets.
+/// The values available to templates. Does not implement `Debug`, because it contains secrets.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Inputs {
-    /// The worker.
     pub node: Node,
-    /// Its labels.
+    /// The worker's labels.
     pub labels: Labels,
     /// The task's arguments.
     pub args: BTreeMap<String, serde_json::Value>,
@@ -62,22 +62,19 @@ pub struct Inputs {
     pub dirs: Dirs,
 }
 
-/// `node` in a template.
+/// The `node` variable of a template, which describes the worker.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Node {
-    /// Its name.
     pub name: String,
-    /// Its id.
     pub id: String,
-    /// Its short id.
     pub short_id: u32,
-    /// Its CPU architecture, whatever the labels say.
+    /// The actual CPU architecture, which labels cannot override.
     pub arch: String,
-    /// Its operating system, whatever the labels say.
+    /// The actual operating system, which labels cannot override.
     pub os: String,
 }
 
-/// `dirs` in a template: paths as the task sees them.
+/// The `dirs` variable of a template. Paths are as seen by the task.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Dirs {
     /// The unpacked app.
@@ -88,12 +85,12 @@ pub struct Dirs {
     pub data: PathBuf,
 }
 
-/// The results. Not `Debug`, since they may hold secrets.
+/// The rendered templates of a task. Does not implement `Debug`, because they may contain secrets.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rendered {
     /// The first word of `entry`, if that is a template.
     pub program: Option<String>,
-    /// The texts of the health check that are templates, with their results.
+    /// The rendered value of each template in the health check, by template source.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub probe: BTreeMap<String, String>,
     /// Variables by name.
@@ -102,12 +99,12 @@ pub struct Rendered {
     pub files: BTreeMap<String, String>,
 }
 
-/// A mistake in a template, as `FILE:LINE: why`.
+/// An error in a template, formatted as `FILE:LINE: reason`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{0}")]
 pub struct TemplateError(String);
 
-/// One template.
+/// A single template and where it is used.
 #[derive(Debug, Clone, Copy)]
 enum Part<'a> {
     Program(&'a str),
@@ -116,7 +113,7 @@ enum Part<'a> {
     File { name: &'a str, path: &'a str },
 }
 
-/// A mistake, with its line in the template if it has one.
+/// An error in a single template, with the line in the template's source if known.
 struct Mistake {
     line: Option<usize>,
     why: String,
@@ -134,24 +131,28 @@ impl<'a> Templates<'a> {
         self.parts().next().is_none()
     }
 
-    /// Renders all of them. Blocks.
+    /// Renders all templates. This call blocks.
     ///
     /// # Errors
-    /// The first mistake.
+    /// Returns the first template error.
     pub fn render(&self, inputs: &Inputs) -> Result<Rendered, TemplateError> {
         let mut rendered = Rendered::default();
         check_names(self.env, self.files).map_err(TemplateError)?;
-        let (context, mut env_bytes, mut file_bytes) = (inputs.context(), 0, 0);
+        let context = inputs.context();
+        let mut env_bytes = 0;
+        let mut file_bytes = 0;
         self.each(|engine, part, source| {
             let mut context = context.clone();
-            // Only a template that names them can reach the secrets, and then its errors say less.
+            // Only a template that mentions `secrets` gets them, because its error messages must then omit details.
             if source.contains("secrets") && !matches!(part, Part::Program(_) | Part::Probe(_)) {
                 context.insert("secrets", Value::from(Serde(&inputs.secrets)));
             }
             let text = engine.render(source, context)?;
-            let (name, results, used, most) = match part {
+            let (name, results, used, max_bytes) = match part {
                 Part::File { name, .. } => (name, &mut rendered.files, &mut file_bytes, MAX_FILES),
-                _ if text.contains('\0') => return Err("the result holds a NUL character".to_owned().into()),
+                _ if text.contains('\0') => {
+                    return Err("the rendered value contains a NUL character".to_owned().into());
+                }
                 Part::Variable { name, .. } => (name, &mut rendered.env, &mut env_bytes, MAX_ENV),
                 Part::Probe(source) => {
                     rendered.probe.insert(source.to_owned(), text);
@@ -163,8 +164,8 @@ impl<'a> Templates<'a> {
                 }
             };
             *used += text.len();
-            if *used > most {
-                return Err(format!("the results of its table exceed {} KiB", most >> 10).into());
+            if *used > max_bytes {
+                return Err(format!("the rendered values of this table exceed {} KiB", max_bytes >> 10).into());
             }
             results.insert(name.to_owned(), text);
             Ok(())
@@ -173,28 +174,28 @@ impl<'a> Templates<'a> {
     }
 
     fn parts(&self) -> impl Iterator<Item = Part<'a>> {
-        let program = self.program.filter(|program| is_template(program) && !self.dir.join(program).is_file());
+        let executable = self.program.filter(|source| is_template(source) && !self.dir.join(source).is_file());
         let env = self.env.iter().map(|(name, source)| Part::Variable { name, source });
         let files = self.files.iter().map(|(name, path)| Part::File { name, path });
         let probe = self.probe.into_iter().flat_map(Probe::texts).filter(|text| is_template(text));
-        program.map(Part::Program).into_iter().chain(probe.map(|text| Part::Probe(text))).chain(env).chain(files)
+        executable.map(Part::Program).into_iter().chain(probe.map(|text| Part::Probe(text))).chain(env).chain(files)
     }
 
-    /// Calls `work` with the source of each template.
+    /// Calls `visit` with the source of each template, and stops at the first error.
     fn each(
         &self,
-        mut work: impl FnMut(&mut Engine, Part<'a>, &str) -> Result<(), Mistake> + Send,
+        mut visit: impl FnMut(&mut Engine, Part<'a>, &str) -> Result<(), Mistake> + Send,
     ) -> Result<(), TemplateError> {
         if self.is_empty() {
             return Ok(());
         }
-        let all = |engine: &mut Engine| {
+        let visit_all = |engine: &mut Engine| {
             self.parts().try_for_each(|part| {
-                let result = self.source(part).and_then(|source| work(engine, part, &source));
-                result.map_err(|mistake| self.locate(part, mistake))
+                let result = self.source(part).and_then(|source| visit(engine, part, &source));
+                result.map_err(|error| self.locate(part, error))
             })
         };
-        Engine::run(all).map_err(|error| TemplateError(format!("templates cannot be rendered: {error}")))?
+        Engine::run(visit_all).map_err(|error| TemplateError(format!("templates cannot be rendered: {error}")))?
     }
 
     fn source(&self, part: Part<'_>) -> Result<String, Mistake> {
@@ -214,7 +215,7 @@ impl<'a> Templates<'a> {
             (Part::Probe(_), _) => vec!["flows", self.flow, "health"],
             (Part::Program(_), _) => vec!["flows", self.flow, "entry"],
         };
-        // `include` may have left the file out of the archive.
+        // `include` may have excluded `app.toml` from the archive.
         let line = read(&self.dir.join(APP_TOML)).ok().and_then(|text| line_of(&text, &key));
         let line = line.map(|line| format!(":{line}")).unwrap_or_default();
         TemplateError(format!("{APP_TOML}{line}: {}: {why}", key[2..].join(".")))
@@ -222,7 +223,7 @@ impl<'a> Templates<'a> {
 }
 
 impl Inputs {
-    /// All but the secrets.
+    /// Returns the template context without the secrets.
     fn context(&self) -> BTreeMap<&'static str, Value> {
         let labels = self.labels.pairs().map(|(name, value)| (name, value.map_or(Value::from(true), Value::from)));
         BTreeMap::from([
@@ -234,12 +235,12 @@ impl Inputs {
     }
 }
 
-/// A text file without its byte order mark and with Unix line ends.
+/// Reads a text file, strips its byte order mark, and converts CRLF to LF.
 fn read(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
     File::open(path)?.take(MAX_SOURCE + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > MAX_SOURCE {
-        return Err(io::Error::other(format!("it is larger than {} KiB", MAX_SOURCE >> 10)));
+        return Err(io::Error::other(format!("the file is larger than {} KiB", MAX_SOURCE >> 10)));
     }
     Ok(longshore_input::decode(&bytes)?.replace("\r\n", "\n"))
 }

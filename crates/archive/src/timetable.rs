@@ -1,4 +1,4 @@
-//! The ticks of a schedule. Packing and workers use the same parser, so what packs also runs.
+//! Computes the ticks of a cron schedule. Packing and workers share this parser, so a schedule that packs also runs.
 
 use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Year};
@@ -17,7 +17,7 @@ impl Timetable {
     /// Parses a schedule.
     ///
     /// # Errors
-    /// A sentence that says what is wrong.
+    /// Returns a user-facing message if the cron expression or the time zone is invalid.
     pub fn new(schedule: &Schedule) -> Result<Self, String> {
         let cron = cron(&schedule.cron).map_err(|why| format!("cron {:?}: {why}", schedule.cron))?;
         let zone = zone(&schedule.time_zone).map_err(|why| format!("time zone {:?}: {why}", schedule.time_zone))?;
@@ -34,25 +34,27 @@ impl Timetable {
         millis(&self.cron.find_previous_occurrence(&self.second(time)?, true).ok()?)
     }
 
+    /// Converts to the schedule's time zone, truncated to a whole second.
     fn second(&self, time: u64) -> Option<ZonedDateTime> {
         Some(Timestamp::from_second(i64::try_from(time / 1000).ok()?).ok()?.to_zoned_datetime(self.zone.clone()))
     }
 }
 
 pub(crate) fn cron(text: &str) -> Result<Cron, String> {
-    // As in Vixie cron, `30 2,14 * * *` names fixed times, which daylight saving neither skips nor repeats.
+    // As in Vixie cron, `30 2,14 * * *` specifies fixed times, which DST transitions neither skip nor repeat.
     let parser = CronParser::builder().year(Year::Disallowed).fixed_time_rule(FixedTimeRule::NoWildcard).build();
     let cron = parser.parse(text).map_err(|error| error.to_string())?;
     match cron.find_next_occurrence(&Timestamp::UNIX_EPOCH.to_zoned_datetime(TimeZone::UTC), false) {
         Ok(_) => Ok(cron),
-        Err(_) => Err("it matches no date".to_owned()),
+        Err(_) => Err("the expression matches no date".to_owned()),
     }
 }
 
-/// The machine's tzdata comes first, since it gets updates. The built-in copy serves machines that have none, or only a part.
+/// Looks up a time zone. The system's tzdata takes precedence because it receives updates; the bundled copy is the
+/// fallback if it is missing or incomplete.
 pub(crate) fn zone(name: &str) -> Result<TimeZone, String> {
     let found = TimeZone::get(name).or_else(|_| TimeZoneDatabase::bundled().get(name)).ok();
-    // Some machines list their own zone under this name.
+    // Some systems list their local zone as `localtime`.
     let found = found.filter(|zone| !zone.is_unknown() && !name.eq_ignore_ascii_case("localtime"));
     found.ok_or_else(|| "the IANA database has no such name; write for example \"Europe/Berlin\"".to_owned())
 }
@@ -65,14 +67,14 @@ fn millis(time: &ZonedDateTime) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// The next ticks in Berlin, by the built-in database, as UTC.
+    /// Returns the next ticks in Europe/Berlin, using the bundled database, formatted in UTC.
     fn ticks(expression: &str, from: &str, count: usize) -> String {
         let zone = TimeZoneDatabase::bundled().get("Europe/Berlin").unwrap();
         let table = Timetable { cron: cron(expression).unwrap(), zone };
         let mut time = from.parse::<Timestamp>().unwrap().as_millisecond().unsigned_abs();
         let next = |_| {
             let tick = table.after(time).unwrap();
-            assert!(table.latest(tick - 1).unwrap() <= time, "no tick lies between");
+            assert!(table.latest(tick - 1).unwrap() <= time, "a tick was skipped");
             assert_eq!([tick, tick + 999].map(|at| table.latest(at)), [Some(tick); 2]);
             time = tick;
             Timestamp::from_millisecond(tick.cast_signed()).unwrap().strftime("%d %H:%M").to_string()
@@ -81,18 +83,18 @@ mod tests {
     }
 
     #[test]
-    fn a_fixed_time_that_daylight_saving_skips_runs_after_the_gap() {
+    fn fixed_time_skipped_by_dst_runs_after_the_gap() {
         assert_eq!(ticks("30 2 * * *", "2027-03-27T00:00Z", 3), "27 01:30, 28 01:00, 29 00:30");
         assert_eq!(ticks("30 2,14 * * *", "2027-03-28T00:00Z", 2), "28 01:00, 28 12:30");
     }
 
     #[test]
-    fn a_fixed_time_that_daylight_saving_repeats_runs_once() {
+    fn fixed_time_repeated_by_dst_runs_once() {
         assert_eq!(ticks("30 2 * * *", "2027-10-30T00:00Z", 3), "30 00:30, 31 00:30, 01 01:30");
     }
 
     #[test]
-    fn an_interval_keeps_its_pace_through_daylight_saving() {
+    fn wildcard_interval_is_unaffected_by_dst() {
         assert_eq!(ticks("30 * * * *", "2027-03-28T00:00Z", 3), "28 00:30, 28 01:30, 28 02:30");
         assert_eq!(ticks("30 * * * *", "2027-10-31T00:00Z", 3), "31 00:30, 31 01:30, 31 02:30");
     }

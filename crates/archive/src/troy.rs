@@ -1,4 +1,4 @@
-//! Apps in Troy. The program `longshore-flow` reads them, so that no other program needs the language.
+//! Packs Troy apps. Parsing is delegated to the `longshore-flow` binary, so that no other binary links the language.
 
 use crate::ArchiveError;
 use crate::app_toml::{APP_TOML, AppToml};
@@ -15,7 +15,8 @@ pub(crate) const TROY: &str = "troy";
 pub(crate) const MAIN_TROY: &str = "main.troy";
 const PROGRAM: &str = "longshore-flow";
 
-/// Modules from outside the app's directory, and its own sources without their BOM or CRLF: path in the archive, and text.
+/// Source text by archive path: modules from outside the app's directory, and the app's own sources with BOM and CRLF
+/// removed.
 pub(crate) type Libraries = BTreeMap<String, String>;
 
 /// What `longshore-flow describe` prints.
@@ -23,19 +24,19 @@ pub(crate) type Libraries = BTreeMap<String, String>;
 struct Description {
     flows: BTreeMap<String, BTreeMap<String, Value>>,
     libraries: Libraries,
-    /// The topics that the connectors of each flow name.
+    /// The topics that each flow's connectors use.
     #[serde(default)]
     topics: BTreeMap<String, Vec<String>>,
 }
 
-/// Adds the flows of `main.troy`. Of a flow in `app.toml`, restart policy and limits are kept.
+/// Adds the flows of `main.troy` to `app`. Settings from `app.toml`, such as restart policy and limits, are preserved.
 pub(crate) fn add_flows(dir: &Path, app: &mut AppToml) -> Result<Libraries, ArchiveError> {
     let file = dir.join(MAIN_TROY);
     let failed = |why| ArchiveError::Troy { file: file.clone(), why };
     let Description { flows, libraries, mut topics } = describe(&file).map_err(failed)?;
     for (name, flow) in &app.flows {
         if !flows.contains_key(name) {
-            return Err(failed(format!("it has no flow '{name}', which {APP_TOML} names")));
+            return Err(failed(format!("it has no flow '{name}', but {APP_TOML} configures one")));
         }
         if !flow.settings.entry.is_empty()
             || !flow.args.is_empty()
@@ -43,30 +44,31 @@ pub(crate) fn add_flows(dir: &Path, app: &mut AppToml) -> Result<Libraries, Arch
             || flow.settings.stop_signal != StopSignal::Term
         {
             let keys = "`data`, `env`, `files`, `health`, `restart`, `schedule`, `secrets`, `stop.timeout`, `limits`, `topics` and `user`";
-            return Err(failed(format!("{APP_TOML} can set only {keys} of its flow '{name}'")));
+            return Err(failed(format!("{APP_TOML} can set only {keys} for the Troy flow '{name}'")));
         }
     }
     for (name, args) in flows {
-        let named = topics.remove(&name).unwrap_or_default();
+        let connector_topics = topics.remove(&name).unwrap_or_default();
         let flow = app.flows.entry(name).or_default();
-        flow.topics.extend(named);
-        (flow.args, flow.settings.ready) = (args, Ready::Socket);
-        // The runtime takes these from the environment.
+        flow.topics.extend(connector_topics);
+        flow.args = args;
+        flow.settings.ready = Ready::Socket;
+        // The runtime reads these arguments from the environment.
         flow.args.retain(|name, _| !flow.settings.env.contains_key(name));
     }
     Ok(libraries)
 }
 
-/// The program's warnings and errors go straight to the user.
+/// Runs `longshore-flow describe`. Its stderr is inherited, so warnings and errors reach the user directly.
 fn describe(file: &Path) -> Result<Description, String> {
-    let beside = std::env::current_exe().ok().map(|own| own.with_file_name(PROGRAM)).filter(|path| path.is_file());
-    let mut command = Command::new(beside.unwrap_or_else(|| PROGRAM.into()));
+    let sibling = std::env::current_exe().ok().map(|exe| exe.with_file_name(PROGRAM)).filter(|path| path.is_file());
+    let mut command = Command::new(sibling.unwrap_or_else(|| PROGRAM.into()));
     match command.args(["describe", "--"]).arg(file).stdin(Stdio::null()).stderr(Stdio::inherit()).output() {
         Ok(output) if output.status.success() => serde_json::from_slice(&output.stdout)
-            .map_err(|error| format!("cannot read the answer of {PROGRAM} ({error}); install the same version of it")),
-        Ok(output) => Err(format!("{PROGRAM} has refused it ({})", output.status)),
+            .map_err(|error| format!("cannot parse the output of {PROGRAM} ({error}); install the matching version")),
+        Ok(output) => Err(format!("{PROGRAM} rejected the file ({})", output.status)),
         Err(error) if error.kind() == ErrorKind::NotFound => Err(format!(
-            "apps in Troy need the program {PROGRAM}, beside this program or on the PATH; install the package longshore, or run `cargo install --locked --path flow` in Longshore's source"
+            "Troy apps need the {PROGRAM} binary, next to this binary or on the PATH; install the longshore package, or run `cargo install --locked --path troy` in Longshore's source tree"
         )),
         Err(error) => Err(format!("cannot start {PROGRAM}: {error}")),
     }

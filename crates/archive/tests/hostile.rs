@@ -1,5 +1,5 @@
-//! Hostile archives. Each is refused with its own error by `inspect` and by `unpack`, leaves nothing on the disk, and writes
-//! nothing outside its directory.
+//! Malicious and malformed archives. `inspect` and `unpack` must reject each with the specific error, leave nothing on
+//! disk, and write nothing outside the target directory.
 #![allow(clippy::unwrap_used)]
 
 use longshore_archive::{ArchiveError, Limits, inspect, unpack};
@@ -18,12 +18,12 @@ fn digest(bytes: &[u8]) -> Digest {
     Digest(Sha256::digest(bytes).into())
 }
 
-/// One file as a manifest tells it.
+/// Returns the manifest entry for a file.
 fn listed(path: &str, content: &[u8], executable: bool) -> Value {
     json!({"path": path, "size": content.len(), "sha256": digest(content), "executable": executable})
 }
 
-/// A manifest whose own digest is right.
+/// Returns a manifest with a correct index digest.
 fn manifest(files: &[Value]) -> Vec<u8> {
     let index: String = files
         .iter()
@@ -45,7 +45,7 @@ fn manifest(files: &[Value]) -> Vec<u8> {
     serde_json::to_vec(&whole).unwrap()
 }
 
-/// Writes any tar, entry by entry.
+/// Builds an arbitrary tar file, entry by entry.
 #[derive(Default)]
 struct Tar(Vec<u8>);
 
@@ -71,7 +71,7 @@ impl Tar {
         self.entry(EntryType::Regular, path, 0o644, content)
     }
 
-    /// A link to somewhere.
+    /// Appends a symbolic or hard link.
     fn link(mut self, kind: EntryType, path: &str, target: &str) -> Self {
         let mut header = Header::new_ustar();
         header.set_path(path).unwrap();
@@ -89,14 +89,14 @@ impl Tar {
     }
 }
 
-/// The files of a sound archive.
-fn sound_files() -> [Value; 2] {
+/// The manifest entries of a valid archive.
+fn valid_files() -> [Value; 2] {
     [listed("data/a.txt", DATA, false), listed("run.sh", SCRIPT, true)]
 }
 
-/// A sound archive, but for its end mark.
-fn sound() -> Tar {
-    Tar::default().file("app.json", &manifest(&sound_files())).file("data/a.txt", DATA).entry(
+/// A valid archive without its end-of-archive marker.
+fn valid_tar() -> Tar {
+    Tar::default().file("app.json", &manifest(&valid_files())).file("data/a.txt", DATA).entry(
         EntryType::Regular,
         "run.sh",
         0o755,
@@ -104,7 +104,7 @@ fn sound() -> Tar {
     )
 }
 
-/// Everything below a directory.
+/// Lists a directory recursively.
 fn tree(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).unwrap() {
@@ -117,9 +117,9 @@ fn tree(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Asserts that both ways refuse `bytes`, and that the disk is as before. The archive's digest is the promised one, so
-/// that the rule itself has to notice.
-fn refused_within(bytes: &[u8], limits: &Limits) -> ArchiveError {
+/// Asserts that `unpack` and `inspect` both reject `bytes` and leave the disk unchanged. The expected digest is correct,
+/// so the error must come from the validation under test.
+fn assert_rejected_with_limits(bytes: &[u8], limits: &Limits) -> ArchiveError {
     let outer = tempfile::tempdir().unwrap();
     let parent = outer.path().join("apps");
     fs::create_dir(&parent).unwrap();
@@ -130,20 +130,20 @@ fn refused_within(bytes: &[u8], limits: &Limits) -> ArchiveError {
     error
 }
 
-fn refused(bytes: &[u8]) -> ArchiveError {
-    refused_within(bytes, &Limits::default())
+fn rejection_error(bytes: &[u8]) -> ArchiveError {
+    assert_rejected_with_limits(bytes, &Limits::default())
 }
 
-macro_rules! refused {
+macro_rules! assert_rejected {
     ($bytes:expr, $variant:pat $(if $guard:expr)?) => {
-        let error = refused(&$bytes);
+        let error = rejection_error(&$bytes);
         assert!(matches!(&error, $variant $(if $guard)?), "{error:?}");
     };
 }
 
 #[test]
 fn a_correct_archive_is_accepted() {
-    let bytes = sound().end();
+    let bytes = valid_tar().end();
     let inspection = inspect(&bytes[..], &Limits::default()).unwrap();
     assert_eq!((inspection.digest, inspection.size), (digest(&bytes), bytes.len() as u64));
     // Other writers pad to whole records.
@@ -152,87 +152,87 @@ fn a_correct_archive_is_accepted() {
 }
 
 #[test]
-fn corrupt_header() {
-    let mut bytes = sound().end();
+fn rejects_corrupt_header() {
+    let mut bytes = valid_tar().end();
     bytes[100] ^= 1;
-    refused!(bytes, ArchiveError::Corrupt(_));
-    refused!(vec![0xff; 4096], ArchiveError::NotAnArchive(_));
+    assert_rejected!(bytes, ArchiveError::Corrupt(_));
+    assert_rejected!(vec![0xff; 4096], ArchiveError::NotAnArchive(_));
 }
 
 #[test]
-fn archive_digest_differs() {
+fn rejects_archive_digest_mismatch() {
     let outer = tempfile::tempdir().unwrap();
-    let bytes = sound().end();
+    let bytes = valid_tar().end();
     let error = unpack(&bytes[..], digest(b"another"), &Limits::default(), outer.path(), "app").unwrap_err();
     assert!(matches!(error, ArchiveError::DigestMismatch { actual, .. } if actual == digest(&bytes)), "{error:?}");
     assert!(tree(outer.path()).is_empty());
 }
 
 #[test]
-fn file_hash_differs() {
-    let bytes = Tar::default().file("app.json", &manifest(&sound_files())).file("data/a.txt", b"some dat4").end();
-    refused!(bytes, ArchiveError::FileHashMismatch { path, .. } if path == "data/a.txt");
+fn rejects_file_hash_mismatch() {
+    let bytes = Tar::default().file("app.json", &manifest(&valid_files())).file("data/a.txt", b"some dat4").end();
+    assert_rejected!(bytes, ArchiveError::FileHashMismatch { path, .. } if path == "data/a.txt");
 }
 
 #[test]
-fn file_size_differs() {
+fn rejects_file_size_mismatch() {
     let bytes =
-        Tar::default().file("app.json", &manifest(&sound_files())).file("data/a.txt", b"longer than said").end();
-    refused!(bytes, ArchiveError::SizeMismatch { expected: 9, actual: 16, .. });
+        Tar::default().file("app.json", &manifest(&valid_files())).file("data/a.txt", b"longer than 9 ch").end();
+    assert_rejected!(bytes, ArchiveError::SizeMismatch { expected: 9, actual: 16, .. });
 }
 
 #[test]
-fn file_mode_differs() {
-    let bytes = Tar::default().file("app.json", &manifest(&sound_files())).file("run.sh", SCRIPT).end();
-    refused!(bytes, ArchiveError::ModeMismatch(_));
+fn rejects_file_mode_mismatch() {
+    let bytes = Tar::default().file("app.json", &manifest(&valid_files())).file("run.sh", SCRIPT).end();
+    assert_rejected!(bytes, ArchiveError::ModeMismatch(_));
 }
 
 #[test]
-fn path_traversal() {
-    refused!(sound().file("../evil", b"x").end(), ArchiveError::PathTraversal(_));
-    refused!(sound().file("data/../../evil", b"x").end(), ArchiveError::PathTraversal(_));
+fn rejects_path_traversal() {
+    assert_rejected!(valid_tar().file("../evil", b"x").end(), ArchiveError::PathTraversal(_));
+    assert_rejected!(valid_tar().file("data/../../evil", b"x").end(), ArchiveError::PathTraversal(_));
     let listed_too = [listed("../evil", DATA, false), listed("run.sh", SCRIPT, true)];
     let bytes = Tar::default().file("app.json", &manifest(&listed_too)).file("../evil", DATA).end();
-    refused!(bytes, ArchiveError::PathTraversal(_));
+    assert_rejected!(bytes, ArchiveError::PathTraversal(_));
 }
 
 #[test]
-fn absolute_path() {
+fn rejects_absolute_path() {
     let outside = tempfile::tempdir().unwrap();
     let path = outside.path().join("evil");
     let path = path.to_str().unwrap();
     let files = [listed(path, DATA, false), listed("run.sh", SCRIPT, true)];
     let bytes = Tar::default().file("app.json", &manifest(&files)).file(path, DATA).end();
-    refused!(bytes, ArchiveError::AbsolutePath(_));
-    refused!(sound().file(path, DATA).end(), ArchiveError::AbsolutePath(_));
+    assert_rejected!(bytes, ArchiveError::AbsolutePath(_));
+    assert_rejected!(valid_tar().file(path, DATA).end(), ArchiveError::AbsolutePath(_));
     assert!(tree(outside.path()).is_empty());
 }
 
 #[test]
-fn bad_path() {
-    refused!(sound().file("a\nb", b"x").end(), ArchiveError::BadPath { .. });
-    refused!(sound().file("./run.sh", b"x").end(), ArchiveError::BadPath { .. });
+fn rejects_invalid_path() {
+    assert_rejected!(valid_tar().file("a\nb", b"x").end(), ArchiveError::BadPath { .. });
+    assert_rejected!(valid_tar().file("./run.sh", b"x").end(), ArchiveError::BadPath { .. });
 }
 
 #[test]
-fn symlink_escape() {
+fn rejects_symlink_escape() {
     let outside = tempfile::tempdir().unwrap();
     let target = outside.path().to_str().unwrap();
-    // The classic: a link to a directory outside, then a file through it.
+    // The classic attack: a link to an outside directory, followed by a file written through the link.
     let files = [listed("data/a.txt", DATA, false), listed("run.sh", SCRIPT, true)];
     let bytes = Tar::default()
         .file("app.json", &manifest(&files))
         .link(EntryType::Symlink, "data", target)
         .file("data/a.txt", DATA)
         .end();
-    refused!(bytes, ArchiveError::Symlink(_));
+    assert_rejected!(bytes, ArchiveError::Symlink(_));
     assert!(tree(outside.path()).is_empty());
 }
 
 #[test]
 fn listed_links_stay_inside_and_match_their_entries() {
     let with = |links: &[(&str, &str)]| {
-        let mut files = sound_files().to_vec();
+        let mut files = valid_files().to_vec();
         for (path, target) in links {
             files.push(listed(path, target.as_bytes(), false));
             files.last_mut().unwrap()["link"] = json!(target);
@@ -240,32 +240,32 @@ fn listed_links_stay_inside_and_match_their_entries() {
         Tar::default().file("app.json", &manifest(&files))
     };
     for target in ["/outside", "..", "here/.."] {
-        refused!(with(&[("here", "."), ("out", target)]).end(), ArchiveError::LinkOutside { .. });
+        assert_rejected!(with(&[("here", "."), ("out", target)]).end(), ArchiveError::LinkOutside { .. });
     }
-    refused!(with(&[("here", "."), ("here/out", "..")]).end(), ArchiveError::FileAndFolder(_));
+    assert_rejected!(with(&[("here", "."), ("here/out", "..")]).end(), ArchiveError::FileAndFolder(_));
     let one = || with(&[("link", "data")]);
-    refused!(one().link(EntryType::Symlink, "link", "..").end(), ArchiveError::Symlink(_));
-    refused!(one().file("link", b"data").end(), ArchiveError::Symlink(_));
+    assert_rejected!(one().link(EntryType::Symlink, "link", "..").end(), ArchiveError::Symlink(_));
+    assert_rejected!(one().file("link", b"data").end(), ArchiveError::Symlink(_));
     let named = |name: &[u8]| one().entry(EntryType::GNULongName, "long", 0o644, name).file("data/a.txt", DATA).end();
-    refused!(named(b"../evil"), ArchiveError::PathTraversal(_));
-    refused!(named(&[b'a'; 5000]), ArchiveError::UnsupportedEntry { .. });
+    assert_rejected!(named(b"../evil"), ArchiveError::PathTraversal(_));
+    assert_rejected!(named(&[b'a'; 5000]), ArchiveError::UnsupportedEntry { .. });
 }
 
 #[test]
-fn hard_link() {
-    refused!(sound().link(EntryType::Link, "passwd", "/etc/passwd").end(), ArchiveError::HardLink(_));
+fn rejects_hard_link() {
+    assert_rejected!(valid_tar().link(EntryType::Link, "passwd", "/etc/passwd").end(), ArchiveError::HardLink(_));
 }
 
 #[test]
-fn devices_and_pipes() {
+fn rejects_devices_and_pipes() {
     for kind in [EntryType::Char, EntryType::Block, EntryType::Fifo] {
-        refused!(sound().entry(kind, "device", 0o666, b"").end(), ArchiveError::SpecialFile { .. });
+        assert_rejected!(valid_tar().entry(kind, "device", 0o666, b"").end(), ArchiveError::SpecialFile { .. });
     }
 }
 
 #[test]
-fn extension_headers() {
-    // Each of these may claim gigabytes of name or holes; none is ever followed.
+fn rejects_extension_headers() {
+    // Each of these could claim a name or sparse regions of gigabytes, so none is interpreted.
     for kind in [
         EntryType::GNULongName,
         EntryType::GNULongLink,
@@ -275,180 +275,186 @@ fn extension_headers() {
         EntryType::Directory,
         EntryType::Continuous,
     ] {
-        refused!(sound().entry(kind, "more", 0o644, b"30 path=../evil\n").end(), ArchiveError::UnsupportedEntry { .. });
-        refused!(Tar::default().entry(kind, "app.json", 0o644, b"x").end(), ArchiveError::UnsupportedEntry { .. });
+        assert_rejected!(
+            valid_tar().entry(kind, "more", 0o644, b"30 path=../evil\n").end(),
+            ArchiveError::UnsupportedEntry { .. }
+        );
+        assert_rejected!(
+            Tar::default().entry(kind, "app.json", 0o644, b"x").end(),
+            ArchiveError::UnsupportedEntry { .. }
+        );
     }
 }
 
 #[test]
-fn duplicate_entry() {
-    refused!(sound().file("data/a.txt", DATA).end(), ArchiveError::Duplicate(_));
-    refused!(sound().file("app.json", b"{}").end(), ArchiveError::Duplicate(_));
+fn rejects_duplicate_entry() {
+    assert_rejected!(valid_tar().file("data/a.txt", DATA).end(), ArchiveError::Duplicate(_));
+    assert_rejected!(valid_tar().file("app.json", b"{}").end(), ArchiveError::Duplicate(_));
     let twice = [listed("run.sh", SCRIPT, true), listed("run.sh", SCRIPT, true)];
-    refused!(Tar::default().file("app.json", &manifest(&twice)).end(), ArchiveError::Duplicate(_));
+    assert_rejected!(Tar::default().file("app.json", &manifest(&twice)).end(), ArchiveError::Duplicate(_));
 }
 
 #[test]
-fn file_and_folder_at_once() {
+fn rejects_path_that_is_both_file_and_directory() {
     let files = [listed("data", DATA, false), listed("data/a.txt", DATA, false), listed("run.sh", SCRIPT, true)];
-    refused!(Tar::default().file("app.json", &manifest(&files)).end(), ArchiveError::FileAndFolder(_));
+    assert_rejected!(Tar::default().file("app.json", &manifest(&files)).end(), ArchiveError::FileAndFolder(_));
 }
 
 #[test]
-fn file_not_in_manifest() {
-    refused!(sound().file("extra", b"x").end(), ArchiveError::NotInManifest(_));
+fn rejects_file_not_in_manifest() {
+    assert_rejected!(valid_tar().file("extra", b"x").end(), ArchiveError::NotInManifest(_));
 }
 
 #[test]
-fn file_missing() {
-    let bytes = Tar::default().file("app.json", &manifest(&sound_files())).file("data/a.txt", DATA).end();
-    refused!(bytes, ArchiveError::MissingFile(path) if path == "run.sh");
+fn rejects_missing_file() {
+    let bytes = Tar::default().file("app.json", &manifest(&valid_files())).file("data/a.txt", DATA).end();
+    assert_rejected!(bytes, ArchiveError::MissingFile(path) if path == "run.sh");
 }
 
 #[test]
-fn too_large() {
+fn rejects_oversized_content() {
     let small = |max_bytes, max_file, max_manifest| Limits { max_bytes, max_file, max_manifest, ..Limits::default() };
-    let bytes = sound().end();
+    let bytes = valid_tar().end();
     let defaults = Limits::default();
     for (limits, what) in [
         (small(2000, defaults.max_file, defaults.max_manifest), "the archive"),
         (small(defaults.max_bytes, 15, defaults.max_manifest), "file 'run.sh'"),
         (small(defaults.max_bytes, defaults.max_file, 100), "app.json"),
     ] {
-        let error = refused_within(&bytes, &limits);
+        let error = assert_rejected_with_limits(&bytes, &limits);
         assert!(matches!(&error, ArchiveError::TooLarge { what: found, .. } if found == what), "{error:?}");
     }
-    // Endless zeros after the end mark.
+    // Excessive zero padding after the end-of-archive marker.
     let bomb = [bytes.clone(), vec![0; 1 << 20]].concat();
-    let error = refused_within(&bomb, &small(bytes.len() as u64 + 4096, 1 << 20, 1 << 20));
+    let error = assert_rejected_with_limits(&bomb, &small(bytes.len() as u64 + 4096, 1 << 20, 1 << 20));
     assert!(matches!(error, ArchiveError::TooLarge { .. }), "{error:?}");
 }
 
 #[test]
 fn a_huge_size_allocates_nothing() {
-    // The header promises 8 EiB, by the base-256 extension; the manifest as much.
+    // The header claims 8 EiB using the base-256 extension. The manifest below claims a similar size.
     let mut header = Header::new_gnu();
     header.set_path("app.json").unwrap();
     header.set_entry_type(EntryType::Regular);
     header.set_size(i64::MAX as u64);
     header.set_cksum();
-    refused!(header.as_bytes()[..], ArchiveError::TooLarge { .. });
+    assert_rejected!(header.as_bytes()[..], ArchiveError::TooLarge { .. });
     let mut file = listed("run.sh", SCRIPT, true);
     file["size"] = json!(u64::MAX);
-    refused!(Tar::default().file("app.json", &manifest(&[file])).end(), ArchiveError::TooLarge { .. });
+    assert_rejected!(Tar::default().file("app.json", &manifest(&[file])).end(), ArchiveError::TooLarge { .. });
 }
 
 #[test]
-fn too_many_files() {
+fn rejects_too_many_files() {
     let limits = Limits { max_files: 1, ..Limits::default() };
-    let error = refused_within(&sound().end(), &limits);
+    let error = assert_rejected_with_limits(&valid_tar().end(), &limits);
     assert!(matches!(error, ArchiveError::TooManyFiles(1)), "{error:?}");
 }
 
 #[test]
-fn truncated_anywhere() {
-    let bytes = sound().end();
-    // Also on a border between entries, and in the end mark.
-    refused!(bytes[..0], ArchiveError::NotAnArchive("empty"));
+fn rejects_truncation_at_any_offset() {
+    let bytes = valid_tar().end();
+    // This includes cuts at entry boundaries and inside the end-of-archive marker.
+    assert_rejected!(bytes[..0], ArchiveError::NotAnArchive("empty"));
     for length in (128..bytes.len()).step_by(128).chain([bytes.len() - 1]) {
-        let error = refused(&bytes[..length]);
+        let error = rejection_error(&bytes[..length]);
         assert!(matches!(error, ArchiveError::Truncated(at) if at == length as u64), "{length}: {error:?}");
     }
 }
 
 #[test]
-fn trailing_garbage() {
-    let mut bytes = sound().end();
+fn rejects_trailing_garbage() {
+    let mut bytes = valid_tar().end();
     bytes.extend_from_slice(b"more");
-    refused!(bytes, ArchiveError::TrailingGarbage(_));
+    assert_rejected!(bytes, ArchiveError::TrailingGarbage(_));
     // A second archive after a single block of zeros.
-    let mut second = sound().0;
+    let mut second = valid_tar().0;
     second.resize(second.len() + 512, 0);
-    second.extend(sound().end());
-    refused!(second, ArchiveError::TrailingGarbage(_));
+    second.extend(valid_tar().end());
+    assert_rejected!(second, ArchiveError::TrailingGarbage(_));
 }
 
 #[test]
-fn manifest_missing() {
-    refused!(Tar::default().end(), ArchiveError::ManifestMissing);
-    refused!(Tar::default().file("run.sh", SCRIPT).end(), ArchiveError::ManifestMissing);
+fn rejects_missing_manifest() {
+    assert_rejected!(Tar::default().end(), ArchiveError::ManifestMissing);
+    assert_rejected!(Tar::default().file("run.sh", SCRIPT).end(), ArchiveError::ManifestMissing);
 }
 
 #[test]
-fn manifest_invalid() {
+fn rejects_invalid_manifest() {
     let with = |change: fn(&mut Value)| {
-        let mut value: Value = serde_json::from_slice(&manifest(&sound_files())).unwrap();
+        let mut value: Value = serde_json::from_slice(&manifest(&valid_files())).unwrap();
         change(&mut value);
         Tar::default().file("app.json", value.to_string().as_bytes()).end()
     };
-    refused!(Tar::default().file("app.json", b"{not json").end(), ArchiveError::ManifestInvalid(_));
-    refused!(with(|value| value["format"] = json!(3)), ArchiveError::ManifestInvalid(_));
-    refused!(with(|value| value["name"] = json!("../app")), ArchiveError::ManifestInvalid(_));
-    refused!(with(|value| value["sha256"] = json!(Digest([0; 32]))), ArchiveError::ManifestInvalid(_));
-    refused!(with(|value| value["colour"] = json!("red")), ArchiveError::ManifestInvalid(_));
-    refused!(with(|value| value["flows"] = json!({})), ArchiveError::ManifestInvalid(_));
-    refused!(with(|value| value["flows"]["main"]["entry"] = json!([])), ArchiveError::ManifestInvalid(_));
+    assert_rejected!(Tar::default().file("app.json", b"{not json").end(), ArchiveError::ManifestInvalid(_));
+    assert_rejected!(with(|value| value["format"] = json!(3)), ArchiveError::ManifestInvalid(_));
+    assert_rejected!(with(|value| value["name"] = json!("../app")), ArchiveError::ManifestInvalid(_));
+    assert_rejected!(with(|value| value["sha256"] = json!(Digest([0; 32]))), ArchiveError::ManifestInvalid(_));
+    assert_rejected!(with(|value| value["colour"] = json!("red")), ArchiveError::ManifestInvalid(_));
+    assert_rejected!(with(|value| value["flows"] = json!({})), ArchiveError::ManifestInvalid(_));
+    assert_rejected!(with(|value| value["flows"]["main"]["entry"] = json!([])), ArchiveError::ManifestInvalid(_));
 }
 
 #[test]
-fn entry_outside_or_not_executable() {
-    let with = |program: &str| {
-        let mut value: Value = serde_json::from_slice(&manifest(&sound_files())).unwrap();
-        value["flows"]["main"]["entry"] = json!([program]);
+fn rejects_missing_or_non_executable_entry() {
+    let with = |executable: &str| {
+        let mut value: Value = serde_json::from_slice(&manifest(&valid_files())).unwrap();
+        value["flows"]["main"]["entry"] = json!([executable]);
         Tar::default().file("app.json", value.to_string().as_bytes()).end()
     };
-    refused!(with("sh"), ArchiveError::EntryMissing { .. });
-    refused!(with("data/a.txt"), ArchiveError::EntryNotExecutable { .. });
+    assert_rejected!(with("sh"), ArchiveError::EntryMissing { .. });
+    assert_rejected!(with("data/a.txt"), ArchiveError::EntryNotExecutable { .. });
 }
 
 #[test]
-fn a_failed_read_leaves_nothing() {
-    struct Broken<R>(R);
-    impl<R: Read> Read for Broken<R> {
+fn read_error_leaves_no_files() {
+    struct FailAtEof<R>(R);
+    impl<R: Read> Read for FailAtEof<R> {
         fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
             match self.0.read(buffer)? {
-                0 => Err(io::Error::other("the connection is gone")),
+                0 => Err(io::Error::other("connection lost")),
                 count => Ok(count),
             }
         }
     }
     let outer = tempfile::tempdir().unwrap();
-    let bytes = sound().end();
-    let half = io::BufReader::new(Broken(&bytes[..2000]));
+    let bytes = valid_tar().end();
+    let half = io::BufReader::new(FailAtEof(&bytes[..2000]));
     let error = unpack(half, digest(&bytes), &Limits::default(), outer.path(), "app").unwrap_err();
     assert!(matches!(error, ArchiveError::Io { .. }), "{error:?}");
     assert!(tree(outer.path()).is_empty());
 }
 
 #[test]
-fn the_folders_name_is_checked() {
+fn invalid_target_directory_name_is_rejected() {
     let outer = tempfile::tempdir().unwrap();
-    let bytes = sound().end();
+    let bytes = valid_tar().end();
     for name in ["../app", "a/b", "", ".", ".hidden", "/abs"] {
         unpack(&bytes[..], digest(&bytes), &Limits::default(), outer.path(), name).unwrap_err();
     }
     assert!(tree(outer.path()).is_empty());
 }
 
-/// Flipping any one byte of a sound archive is noticed, or changes nothing that is used (an owner, a time) while the
-/// archive's own digest then differs.
+/// Flipping any byte of a valid archive is detected. If the byte is in an unused field (uid, mtime), the archive's digest
+/// still differs.
 #[test]
-fn a_change_of_any_byte_is_noticed() {
-    let whole = sound().end();
+fn any_flipped_byte_is_detected() {
+    let original = valid_tar().end();
     let outer = tempfile::tempdir().unwrap();
-    for at in (0..whole.len()).step_by(7) {
-        let mut bytes = whole.clone();
+    for at in (0..original.len()).step_by(7) {
+        let mut bytes = original.clone();
         bytes[at] ^= 0x41;
-        unpack(&bytes[..], digest(&whole), &Limits::default(), outer.path(), "app").unwrap_err();
+        unpack(&bytes[..], digest(&original), &Limits::default(), outer.path(), "app").unwrap_err();
     }
     assert!(tree(outer.path()).is_empty());
 }
 
 proptest::proptest! {
     #[test]
-    fn noise_never_panics(noise in proptest::collection::vec(proptest::num::u8::ANY, 0..2048), cut in 0..4000_usize) {
+    fn random_input_never_panics(noise in proptest::collection::vec(proptest::num::u8::ANY, 0..2048), cut in 0..4000_usize) {
         inspect(&noise[..], &Limits::default()).unwrap_err();
-        let mut bytes = sound().end();
+        let mut bytes = valid_tar().end();
         bytes.truncate(cut.min(bytes.len() - 1));
         bytes.extend(noise);
         let _ = inspect(&bytes[..], &Limits::default());

@@ -1,4 +1,4 @@
-//! Project directories as people have them: links, long names, empty directories, files from Windows. And damage after unpacking.
+//! Realistic project directories (links, long names, empty directories, files from Windows), and repair after unpacking.
 #![allow(clippy::unwrap_used)]
 
 use longshore_archive::{ArchiveError, Limits, PackOptions, PackReport, inspect, pack, remove, repair, unpack, verify};
@@ -53,7 +53,7 @@ fn chmod(path: &Path, mode: u32) {
 }
 
 #[test]
-fn links_inside_the_app_are_kept() {
+fn links_inside_the_app_are_preserved() {
     let project = Project::new();
     project.write("modules/serve/cli.js", "served", 0o755);
     fs::remove_file(project.path("run")).unwrap();
@@ -73,7 +73,7 @@ fn links_inside_the_app_are_kept() {
 }
 
 #[test]
-fn a_link_that_leaves_through_another_link_is_refused() {
+fn link_escaping_through_another_link_is_rejected() {
     let project = Project::new();
     symlink(".", project.path("here")).unwrap();
     symlink("here/..", project.path("out")).unwrap();
@@ -81,13 +81,17 @@ fn a_link_that_leaves_through_another_link_is_refused() {
 }
 
 #[test]
-fn long_names_are_kept_and_other_tar_readers_agree() {
+fn long_names_are_preserved_and_readable_by_other_tar_readers() {
     let project = Project::new();
     let paths = ["港".repeat(85), "deep/".repeat(120) + "file", "x".repeat(97) + "/..y" + &"z".repeat(120)];
-    paths.iter().for_each(|path| project.write(path, path, 0o644));
+    for path in &paths {
+        project.write(path, path, 0o644);
+    }
     symlink(&paths[1], project.path(&"l".repeat(200))).unwrap();
     let (report, out) = project.unpack();
-    paths.iter().for_each(|path| assert_eq!(fs::read_to_string(out.join(path)).unwrap(), *path));
+    for path in &paths {
+        assert_eq!(fs::read_to_string(out.join(path)).unwrap(), *path);
+    }
     assert_eq!(fs::read_to_string(out.join("l".repeat(200))).unwrap(), paths[1]);
     let bytes = project.pack().unwrap().1;
     let mut tar = tar::Archive::new(&bytes[..]);
@@ -96,7 +100,7 @@ fn long_names_are_kept_and_other_tar_readers_agree() {
 }
 
 #[test]
-fn empty_directories_are_kept_and_need_no_newer_worker() {
+fn empty_directories_are_preserved_and_need_no_newer_worker() {
     let project = Project::new();
     fs::create_dir(project.path("var/empty")).unwrap();
     project.write("app.toml", format!("include = [\".\"]\n{APP}"), 0o644);
@@ -106,7 +110,7 @@ fn empty_directories_are_kept_and_need_no_newer_worker() {
 }
 
 #[test]
-fn likely_mistakes_are_named() {
+fn suspicious_files_produce_warnings() {
     for (path, content, mode, words) in [
         (".env", "PIN=1", 0o644, "looks private"),
         ("web/.env.local", "PIN=1", 0o644, "looks private"),
@@ -133,8 +137,9 @@ fn likely_mistakes_are_named() {
 }
 
 #[test]
-fn app_toml_means_the_same_as_windows_saves_it() {
-    let (project, clean) = (Project::new(), format!("{APP}args.text = \"\"\"\none\ntwo\"\"\" \t\n\n"));
+fn app_toml_with_bom_crlf_or_utf16_parses_the_same() {
+    let project = Project::new();
+    let clean = format!("{APP}args.text = \"\"\"\none\ntwo\"\"\" \t\n\n");
     let windows = format!("\u{feff}{}", clean.replace('\n', "\r\n"));
     for saved in [windows.encode_utf16().flat_map(u16::to_le_bytes).collect(), windows.into_bytes()] {
         project.write("app.toml", saved, 0o644);
@@ -143,7 +148,7 @@ fn app_toml_means_the_same_as_windows_saves_it() {
 }
 
 #[test]
-fn a_file_that_is_no_archive_is_told_apart_from_a_damaged_one() {
+fn non_archive_is_reported_with_its_file_type() {
     for (bytes, words) in [(APP.as_bytes(), "not a tar file"), (b"\x1f\x8b\x08", "gzip"), (b"#!/bin/sh", "a script")] {
         let message = inspect(bytes, &Limits::default()).unwrap_err().to_string();
         assert!(message.contains("not an archive") && message.contains(words), "{message}");
@@ -151,12 +156,14 @@ fn a_file_that_is_no_archive_is_told_apart_from_a_damaged_one() {
 }
 
 #[test]
-fn damage_is_found_and_repaired_in_place() {
-    let (project, limits) = (Project::new(), Limits::default());
+fn corruption_is_detected_and_repaired_in_place() {
+    let project = Project::new();
+    let limits = Limits::default();
     project.write("lib/deep/data", "data", 0o644);
     fs::create_dir(project.path("empty")).unwrap();
     symlink("run", project.path("link")).unwrap();
-    let ((report, out), (_, bytes)) = (project.unpack(), project.pack().unwrap());
+    let (report, out) = project.unpack();
+    let (_, bytes) = project.pack().unwrap();
     let inode = out.join("app.toml").metadata().unwrap().ino();
     let delete: fn(&Path) = |path| remove(path).unwrap();
     let overwrite: fn(&Path) = |path| {
@@ -165,10 +172,10 @@ fn damage_is_found_and_repaired_in_place() {
     };
     let deleted = ["app.json", "run", "lib", "empty", "link"].map(|path| (path, delete));
     let changed = [("app.json", overwrite), ("lib/deep/data", overwrite), ("run", |path| chmod(path, 0o444))];
-    for (path, damage) in deleted.into_iter().chain(changed) {
+    for (path, corrupt) in deleted.into_iter().chain(changed) {
         let known = verify(&out, &limits, None).unwrap();
         chmod(&out, 0o755);
-        damage(&out.join(path));
+        corrupt(&out.join(path));
         chmod(&out, 0o555);
         assert!(verify(&out, &limits, Some(known)).is_err(), "{path}");
         repair(&bytes[..], report.digest, &limits, &out).unwrap();

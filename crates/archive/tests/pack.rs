@@ -1,4 +1,4 @@
-//! Packs directories and unpacks archives.
+//! Tests for packing directories and unpacking archives.
 #![allow(clippy::unwrap_used)]
 
 use longshore_archive::{ArchiveError, Limits, PackOptions, PackReport, inspect, pack, remove, unpack};
@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 const APP: &str = "name = \"greeter\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"./greet.sh\"]\n";
 
-/// A small app.
+/// Creates a minimal app directory.
 fn app() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("app.toml"), APP).unwrap();
@@ -38,16 +38,18 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[test]
-fn the_same_content_gives_the_same_archive() {
-    let (one, other) = (app(), app());
-    // Made in another order, at another time, with other bits that do not count.
+fn packing_is_reproducible() {
+    let one = app();
+    let other = app();
+    // Creation order, timestamps and permission bits other than the executable bit must not matter.
     fs::remove_file(other.path().join("greet.sh")).unwrap();
     script(&other.path().join("greet.sh"), 0o700);
     fs::write(other.path().join("app.json"), "left over").unwrap();
-    // What `app pack .` has made here, and is making.
+    // Output of a previous and of a running `app pack .`.
     fs::write(other.path().join("greeter.tar"), "an earlier archive").unwrap();
     fs::write(other.path().join(format!("{}x", longshore_archive::UNFINISHED)), "").unwrap();
-    let ((first, bytes), (second, again)) = (packed(one.path()).unwrap(), packed(other.path()).unwrap());
+    let (first, bytes) = packed(one.path()).unwrap();
+    let (second, again) = packed(other.path()).unwrap();
     assert_eq!(bytes, again);
     assert_eq!((&first.manifest, first.digest), (&second.manifest, second.digest));
     let paths: Vec<&str> = first.manifest.files.iter().map(|file| file.path.as_str()).collect();
@@ -68,7 +70,7 @@ fn an_unpacked_archive_is_complete_read_only_and_removable() {
     for (path, expected) in modes {
         assert_eq!(mode(&dir.join(path)), expected, "{path}");
     }
-    assert_eq!(fs::read_dir(parent.path()).unwrap().count(), 1, "nothing but the app");
+    assert_eq!(fs::read_dir(parent.path()).unwrap().count(), 1, "only the app's directory remains");
     let again = unpack(&bytes[..], report.digest, &Limits::default(), parent.path(), "greeter").unwrap_err();
     assert!(matches!(again, ArchiveError::Exists(_)), "{again:?}");
     remove(&dir).unwrap();
@@ -77,7 +79,7 @@ fn an_unpacked_archive_is_complete_read_only_and_removable() {
 }
 
 #[test]
-fn an_archive_can_get_another_name() {
+fn name_option_overrides_the_app_name() {
     let options = PackOptions { name: Some("other".to_owned()) };
     let report = pack(app().path(), &options, &mut Vec::new()).unwrap();
     assert_eq!(report.manifest.name, "other");
@@ -86,7 +88,7 @@ fn an_archive_can_get_another_name() {
 }
 
 #[test]
-fn outside_links_and_special_files_are_refused_by_name() {
+fn outside_links_and_special_files_are_rejected_with_their_path() {
     let dir = app();
     symlink("/etc/passwd", dir.path().join("lib/link")).unwrap();
     assert!(matches!(packed(dir.path()), Err(ArchiveError::LinkOutside { path, .. }) if path == "lib/link"));
@@ -96,7 +98,7 @@ fn outside_links_and_special_files_are_refused_by_name() {
 }
 
 #[test]
-fn a_flows_entry_must_exist_and_be_executable() {
+fn flow_entry_must_exist_and_be_executable() {
     let dir = app();
     fs::set_permissions(dir.path().join("greet.sh"), Permissions::from_mode(0o644)).unwrap();
     assert!(matches!(packed(dir.path()), Err(ArchiveError::EntryNotExecutable { .. })));
@@ -105,21 +107,21 @@ fn a_flows_entry_must_exist_and_be_executable() {
 }
 
 #[test]
-fn a_folder_without_app_toml_is_refused() {
+fn directory_without_app_toml_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     assert!(matches!(packed(dir.path()), Err(ArchiveError::NoAppToml(_))));
     assert!(matches!(packed(&dir.path().join("nowhere")), Err(ArchiveError::Io { .. })));
 }
 
 #[test]
-fn only_a_path_beyond_a_tar_header_needs_format_2() {
+fn only_paths_too_long_for_ustar_need_format_2() {
     let dir = app();
-    let folder = dir.path().join("x".repeat(90)).join("y".repeat(60));
-    fs::create_dir_all(&folder).unwrap();
-    fs::write(folder.join("z".repeat(100)), "far").unwrap();
+    let nested = dir.path().join("x".repeat(90)).join("y".repeat(60));
+    fs::create_dir_all(&nested).unwrap();
+    fs::write(nested.join("z".repeat(100)), "far").unwrap();
     let (report, bytes) = packed(dir.path()).unwrap();
     assert_eq!(inspect(&bytes[..], &Limits::default()).unwrap().manifest, report.manifest);
-    fs::write(folder.join("z".repeat(101)), "too far").unwrap();
+    fs::write(nested.join("z".repeat(101)), "too far").unwrap();
     assert_eq!((report.manifest.format, packed(dir.path()).unwrap().0.manifest.format), (1, 2));
 }
 

@@ -1,4 +1,4 @@
-//! `app.json`: what an archive says of itself.
+//! The manifest of an archive, `app.json`.
 
 use crate::data::{DataPolicy, is_default};
 use crate::settings::TaskSettings;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Version of the manifest's format.
+/// The base version of the archive format.
 pub const MANIFEST_FORMAT: u32 = 1;
 /// The format of an archive with symbolic links or long paths.
 pub const LINKS_FORMAT: u32 = 2;
@@ -24,11 +24,11 @@ pub struct Manifest {
     pub name: String,
     /// SHA-256 over the files index (path, size, mode and hash of every file, in order).
     pub sha256: Digest,
-    /// How its tasks run: `exec` or another runtime that a worker offers.
+    /// The runtime of the app's tasks: `exec`, or another runtime that a worker offers.
     pub runtime: String,
     /// The flows that can be started.
     pub flows: BTreeMap<String, Flow>,
-    /// The requests that it answers besides those that its running tasks take.
+    /// The requests that the app declares. Running tasks may also handle undeclared requests.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub requests: BTreeMap<String, RequestEntry>,
     /// Every file, in archive order.
@@ -36,24 +36,25 @@ pub struct Manifest {
 }
 
 impl Manifest {
-    /// The feature level that the cluster needs to store this app, and a worker to run it. Every field is named, so a new one
-    /// does not compile until it has a level.
+    /// The feature level that the cluster needs to store this app, and a worker to run it. The destructuring is exhaustive,
+    /// so a new field does not compile until it is handled here.
     pub fn level(&self) -> u32 {
         let Self { format, name: _, sha256: _, runtime, flows, requests, files } = self;
         let entries =
             flows.values().map(|flow| &flow.settings.entry).chain(requests.values().map(|request| &request.entry));
-        let is_packed = |program: &str| files.iter().any(|file| file.path == program.trim_start_matches("./"));
-        let is_new = |program: &String| is_installed(program) || (is_template(program) && !is_packed(program));
-        let has_new_entry = runtime == "exec" && entries.filter_map(|entry| entry.first()).any(is_new);
+        let is_packed = |executable: &str| files.iter().any(|file| file.path == executable.trim_start_matches("./"));
+        let is_outside_archive =
+            |executable: &String| is_installed(executable) || (is_template(executable) && !is_packed(executable));
+        let has_outside_entry = runtime == "exec" && entries.filter_map(|entry| entry.first()).any(is_outside_archive);
         let requests = requests.values().map(|RequestEntry { entry: _, timeout_ms: _ }| level::FLEET);
         let files = files.iter().map(
             |FileEntry { path: _, size: _, sha256: _, executable: _, link }| {
                 if link.is_some() { level::DURABLE_WORKERS } else { level::FIRST }
             },
         );
-        let own =
-            level::required([(*format == LINKS_FORMAT, level::DURABLE_WORKERS), (has_new_entry, level::SERVICES)]);
-        flows.values().map(Flow::level).chain(requests).chain(files).fold(own, u32::max)
+        let base_level =
+            level::required([(*format == LINKS_FORMAT, level::DURABLE_WORKERS), (has_outside_entry, level::SERVICES)]);
+        flows.values().map(Flow::level).chain(requests).chain(files).fold(base_level, u32::max)
     }
 }
 
@@ -84,14 +85,14 @@ impl Flow {
     }
 }
 
-/// A request that an app answers.
+/// A request that an app declares in its manifest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RequestEntry {
-    /// Command line, relative to the unpacked archive; empty when a running task answers.
+    /// The command line, relative to the unpacked archive; empty if a running task handles the request.
     #[serde(default)]
     pub entry: Vec<String>,
-    /// Longest time for an answer, in milliseconds; `None` for as long as the caller waits.
+    /// The response timeout in milliseconds; `None` to use only the caller's timeout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_ms: Option<u64>,
 }
@@ -100,39 +101,39 @@ pub struct RequestEntry {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FileEntry {
-    /// Path inside the archive, `/` between parts, no `.` or `..`.
+    /// The path inside the archive, separated by `/`, without `.` or `..` components.
     pub path: String,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
     /// SHA-256 of the content.
     pub sha256: Digest,
-    /// Whether it may be executed.
     pub executable: bool,
-    /// The target, if this is a symbolic link. It then counts as the content.
+    /// The target, if this is a symbolic link. `size` and `sha256` then describe the target string.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link: Option<String>,
 }
 
-/// Whether the first word of an `entry` names a program of the worker's machine, and not one of the archive.
-pub fn is_installed(program: &str) -> bool {
-    program.starts_with('/')
+/// Whether the first word of an `entry` is an executable installed on the worker, as opposed to a file in the archive.
+pub fn is_installed(executable: &str) -> bool {
+    executable.starts_with('/')
 }
 
-/// Whether the first word of an `entry` is a template. A file of the archive with that very name wins.
-pub fn is_template(program: &str) -> bool {
-    program.contains("{{")
+/// Whether the first word of an `entry` is a template. A file in the archive with that literal name takes precedence.
+pub fn is_template(text: &str) -> bool {
+    text.contains("{{")
 }
 
-/// Checks a name of an app, flow, request or instance: 1 to 64 of `a-z 0-9 - _ .`, first a letter or digit.
+/// Validates the name of an app, flow, request or instance: 1 to 64 of `a-z 0-9 - _ .`, starting with a letter or digit.
 ///
 /// # Errors
-/// A sentence that says what is wrong.
-pub fn check_name(what: &str, name: &str) -> Result<(), String> {
-    let first = name.bytes().next().is_some_and(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit());
-    let rest = name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_.".contains(&byte));
-    if first && rest && name.len() <= 64 {
+/// Returns a user-facing message that starts with `kind`, such as "app".
+pub fn check_name(kind: &str, name: &str) -> Result<(), String> {
+    let has_valid_start = name.bytes().next().is_some_and(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit());
+    let has_valid_chars =
+        name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_.".contains(&byte));
+    if has_valid_start && has_valid_chars && name.len() <= 64 {
         return Ok(());
     }
-    let shown: String = name.chars().take(80).collect();
-    Err(format!("{what} '{shown}': a name has 1 to 64 characters a-z 0-9 - _ . and starts with a letter or digit"))
+    let truncated: String = name.chars().take(80).collect();
+    Err(format!("{kind} '{truncated}': a name has 1 to 64 characters a-z 0-9 - _ . and starts with a letter or digit"))
 }

@@ -1,168 +1,163 @@
-//! What control nodes ask the services of a worker, and the answer, part by part.
+//! Jobs: requests from a control node to a worker's handlers, whose responses are pulled in parts.
 //!
 //! ```text
 //! ask ──▶ {more: …} ── more 1 ──▶ {more: …} ── more 2 ──▶ {last: …}
 //! ```
 //!
-//! The asker takes the next part when it has room for it, so neither side keeps more than a part. A part stays at the worker until
-//! the next one is asked for: so a reply that was lost with its session is fetched again, and nothing is carried out twice.
+//! The caller fetches the next part only when it has capacity, so neither side buffers more than one part. The worker
+//! retains a part until the next one is requested, so a reply lost with its session can be fetched again without running
+//! the job twice.
 
 use crate::file::FileContent;
 use crate::{Digest, Failure, RequestId, TaskId};
 use serde::{Deserialize, Serialize};
 
-/// Fewest bytes of a part that a worker may be asked for. One piece of a service's answer is never longer.
+/// The smallest part size that a caller may request. No single item of a handler's output is larger.
 pub const MIN_PART: usize = 4 * 1024;
 
-/// The services of a worker.
+/// The names of a worker's request handlers, each documented as request → response.
 pub mod service {
-    /// The answer is the question.
+    /// Responds with the request body.
     pub const ECHO: &str = "echo";
-    /// What the machine is and has. Nothing → [`NodeInfo`](crate::info::NodeInfo) as JSON.
+    /// Describes the machine: empty → [`NodeInfo`](crate::info::NodeInfo) as JSON.
     pub const NODE: &str = "node";
     /// The result of an earlier request: [`OutcomeQuery`](super::OutcomeQuery) → [`Part`](super::Part), `More` while it runs.
     pub const OUTCOME: &str = "outcome";
-    /// Asks an app: [`AppRequest`](super::AppRequest) → the app's answer.
+    /// Sends a request to an app: [`AppRequest`](super::AppRequest) → the app's response.
     pub const APP: &str = "app";
-    /// Runs a program: [`ExecRequest`](super::ExecRequest) → many [`ExecOutput`](super::ExecOutput).
+    /// Runs a command: [`ExecRequest`](super::ExecRequest) → many [`ExecOutput`](super::ExecOutput).
     pub const EXEC: &str = "exec";
-    /// The same with input. It has a name of its own so that older workers refuse it, and never run the program without its input.
+    /// [`EXEC`] with standard input. The separate name makes older workers reject it instead of running without the input.
     pub const EXEC_WITH_INPUT: &str = "exec_with_input";
     /// Writes a file: [`FileWrite`](crate::file::FileWrite) → many [`FileProgress`](crate::file::FileProgress).
     pub const FILE: &str = "file";
-    /// [`FILE`] with an owner. It has its own name so that a worker which would ignore the owner refuses it.
+    /// [`FILE`] with a file owner. The separate name makes older workers reject it instead of ignoring the file owner.
     pub const FILE_AS: &str = "file_as";
-    /// Replaces the worker's program: [`UpgradeStep`](crate::upgrade::UpgradeStep) → many
+    /// Replaces the worker's binary: [`UpgradeStep`](crate::upgrade::UpgradeStep) → many
     /// [`UpgradeState`](crate::upgrade::UpgradeState).
     pub const UPGRADE: &str = "upgrade";
-    /// The data directories of apps: [`DataRequest`](crate::data::DataRequest) → `Vec` of [`DataCopy`](crate::data::DataCopy).
+    /// Manages apps' data directories: [`DataRequest`](crate::data::DataRequest) → `Vec` of [`DataCopy`](crate::data::DataCopy).
     pub const DATA: &str = "data";
 }
 
-/// Asks a service. The id in the head of the request names the job.
+/// Starts a job on a worker. The request id in the message head becomes the job's id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ask {
-    /// The caller's id of the request, under which the worker keeps the result.
+    /// The caller's request id, under which the worker stores the result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<RequestId>,
-    /// Which one.
+    /// The name of the handler; see [`service`].
     pub service: String,
-    /// What; only the service understands it.
+    /// The request body, which only the handler interprets.
     #[serde(with = "serde_bytes")]
     pub body: Vec<u8>,
-    /// Who asks, for the worker's log.
+    /// The caller's identity, for the worker's log.
     pub caller: String,
-    /// The job is ended after so many milliseconds.
+    /// The job is cancelled after this many milliseconds.
     pub timeout_ms: u64,
-    /// The job goes on for so many milliseconds while the worker is cut off and nobody asks for the answer; 15 s at least.
+    /// How long the job continues while the worker is disconnected and nobody polls it, in milliseconds; at least 15 s.
     pub away_ms: u64,
-    /// Most bytes of a part, at least [`MIN_PART`].
+    /// Maximum size of a response part; at least [`MIN_PART`].
     pub part: u32,
 }
 
-/// Asks for a part of the answer: the next one, or the same again.
+/// Fetches a part of a job's response: the next one, or the last one again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct More {
-    /// The job.
     pub job: RequestId,
-    /// Number of the part, from 0 on.
+    /// The 0-based index of the part.
     pub number: u32,
-    /// Most bytes of it.
+    /// Maximum size of the part.
     pub part: u32,
-    /// The boot of the worker that was asked. Only that very one can say that it has never heard of the job.
+    /// The boot id of the worker process that the job was sent to. Only that process can confirm that it never received it.
     pub boot: Option<RequestId>,
 }
 
-/// Asks for the result of an earlier request.
+/// Queries the result of an earlier request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutcomeQuery {
-    /// Its [`Ask::id`].
+    /// The [`Ask::id`] of that request.
     pub id: RequestId,
-    /// As [`More::boot`].
+    /// See [`More::boot`].
     pub boot: Option<RequestId>,
 }
 
-/// A part of an answer.
+/// One part of a job's response, or the reason why there is none.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Part {
-    /// More follows.
+    /// More parts follow.
     More(#[serde(with = "serde_bytes")] Vec<u8>),
-    /// The answer is complete.
+    /// The final part.
     Last(#[serde(with = "serde_bytes")] Vec<u8>),
-    /// The job has failed.
     Failed(Failure),
-    /// The question has never arrived, and is refused if it still does.
+    /// The worker never received the request, and will reject it if it arrives later.
     NeverAsked,
-    /// The worker has restarted since, or no longer knows the job.
+    /// The outcome is unknown: the worker has restarted, or has evicted the job.
     Forgotten,
 }
 
-/// Asks an app on a worker.
+/// A request to an app on a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppRequest {
-    /// The app.
     pub app: String,
-    /// Its version.
+    /// The app's version.
     pub version: u32,
-    /// SHA-256 of its archive.
+    /// SHA-256 of the app's archive.
     pub digest: Digest,
-    /// Bytes of its archive.
+    /// Size of the archive in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<u64>,
-    /// The runtime.
     pub runtime: String,
-    /// Which of its requests.
+    /// The name of the request.
     pub name: String,
-    /// The program that answers, relative to the unpacked archive; empty when a running task does.
+    /// The command line that handles the request, relative to the unpacked archive; empty if a running task handles it.
     pub entry: Vec<String>,
-    /// Whether the app's manifest names this request. Then it waits also for a task that has never asked for one.
+    /// Whether the manifest declares this request. If so, the worker also waits for a task that has never polled for requests.
     #[serde(default)]
     pub declared: bool,
     /// See [`DataSpec::app_removed`](crate::data::DataSpec::app_removed).
     #[serde(default, skip_serializing_if = "crate::data::is_default")]
     pub app_removed: u64,
-    /// The task that shall answer; `None` for any of the app.
+    /// The task that must handle the request; `None` for any task of the app.
     pub task: Option<TaskId>,
-    /// What is asked.
     #[serde(with = "serde_bytes")]
     pub body: Vec<u8>,
 }
 
-/// Runs a program on a worker, as the worker's user.
+/// Runs a command on a worker, as the worker's user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecRequest {
-    /// The program, and its arguments.
+    /// The executable and its arguments.
     pub command: Vec<String>,
-    /// Its standard input; only with [`service::EXEC_WITH_INPUT`].
+    /// The command's standard input; only with [`service::EXEC_WITH_INPUT`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub input: Option<ExecInput>,
 }
 
-/// The standard input of a program.
+/// The standard input of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ExecInput {
-    /// These bytes.
+    /// The input is embedded in the request.
     Inline(#[serde(with = "serde_bytes")] Vec<u8>),
     /// A file that the worker downloads first.
     File {
-        /// Which one.
         content: FileContent,
-        /// Its length in bytes.
+        /// Size in bytes.
         size: u64,
     },
 }
 
-/// What a program does. One is never longer than [`MIN_PART`], and a part holds only whole ones.
+/// An output event of a command. An event never exceeds [`MIN_PART`], and is never split across parts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ExecOutput {
-    /// It writes to its standard output: whole lines, unless they are very long.
+    /// Standard output, in whole lines unless a line is very long.
     Stdout(#[serde(with = "serde_bytes")] Vec<u8>),
-    /// It writes to its standard error.
+    /// Standard error.
     Stderr(#[serde(with = "serde_bytes")] Vec<u8>),
-    /// It has ended: 0 to 255, or 128 + the signal's number.
+    /// The exit code: 0 to 255, or 128 + the signal number.
     Exit(i32),
 }
 
@@ -172,7 +167,7 @@ mod tests {
     use crate::{decode, decode_all, encode};
 
     #[test]
-    fn parts_are_bytes_on_the_wire() {
+    fn parts_are_encoded_as_binary() {
         assert_eq!(encode(&Part::More(vec![7])), b"\x81\xa4more\xc4\x01\x07");
         assert_eq!(encode(&Part::NeverAsked), b"\xabnever_asked");
         let ask = Ask {
@@ -188,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_holds_many_outputs() {
+    fn one_part_decodes_to_multiple_outputs() {
         let outputs = [ExecOutput::Stdout(b"a\n".to_vec()), ExecOutput::Stderr(vec![0xff]), ExecOutput::Exit(3)];
         let part: Vec<u8> = outputs.iter().flat_map(encode).collect();
         assert_eq!(decode_all::<ExecOutput>(&part).unwrap(), outputs);

@@ -1,16 +1,15 @@
-//! What a client sends: an operator's program that speaks the session protocol instead of HTTP.
+//! Messages from clients: operator tools that use the session protocol instead of HTTP.
 
 use crate::kv::{KvRequest, WriteId};
 use serde::{Deserialize, Serialize};
 
-/// What a caller of the HTTP API names in `Upgrade` to go on with a session.
+/// The value of the HTTP `Upgrade` header that switches an API connection to a session.
 pub const UPGRADE: &str = "longshore/1";
 
-/// An operation of the key-value store, asked for by a client.
+/// A key-value operation from a client.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ClientKv {
-    /// Names a write, so that it can be repeated. A read needs none.
+    /// The idempotency key of a write, which makes retries safe. `None` for a read.
     pub write: Option<WriteId>,
-    /// What.
     pub request: KvRequest,
 }

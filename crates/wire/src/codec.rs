@@ -1,12 +1,12 @@
-//! MessagePack with field names: the one encoding of messages.
+//! The message encoding: MessagePack with field names.
 //!
-//! Names instead of positions let a newer side add fields that an older one skips. Sizes are checked by whoever reads
-//! the length in front, before anything is allocated.
+//! Named fields let a newer peer add fields that an older one skips. The code that reads a length prefix must check the
+//! size before it allocates.
 
 use serde::de::{DeserializeOwned, Deserializer, IntoDeserializer as _, value};
 use serde::{Deserialize, Serialize};
 
-/// Bytes that are not the message they should be.
+/// The bytes are not a valid encoding of the expected message type.
 #[derive(Debug, thiserror::Error)]
 #[error("not a valid {what}: {source}")]
 pub struct DecodeError {
@@ -14,10 +14,10 @@ pub struct DecodeError {
     source: rmp_serde::decode::Error,
 }
 
-/// Room for a message to begin with: most fit, and none has to move while it is written.
+/// The initial size of an encode buffer. Most messages fit without a reallocation.
 const ROOM: usize = 512;
 
-/// Encodes a message. Our own types always encode; the only failure would be a map key that is no string.
+/// Encodes a message. This cannot fail for our own types: the only failure would be a map key that is not a string.
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(ROOM);
     encode_into(&mut bytes, message);
@@ -27,36 +27,37 @@ pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
 /// Appends an encoded message.
 pub fn encode_into<T: Serialize>(bytes: &mut Vec<u8>, message: &T) {
     let encoded = message.serialize(&mut rmp_serde::Serializer::new(bytes).with_struct_map());
-    encoded.expect("messages hold only types that MessagePack can carry");
+    encoded.expect("message types are representable in MessagePack");
 }
 
 /// Decodes a message.
 ///
 /// # Errors
-/// When the bytes are not MessagePack, or not of this type.
+/// Fails if the bytes are not MessagePack, or not of this type.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     rmp_serde::from_slice(bytes).map_err(|source| DecodeError { what: short_name::<T>(), source })
 }
 
-/// Decodes a message that fills its bytes. Unauthenticated peers must not hide anything after it.
+/// Decodes a message and rejects trailing bytes, so that an unauthenticated peer cannot hide data after it.
 ///
 /// # Errors
-/// When the bytes are not MessagePack, not of this type, or more than the message.
+/// Fails if the bytes are not MessagePack, are not of this type, or continue after the message.
 pub fn decode_whole<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     let mut rest = bytes;
     let decoded = rmp_serde::from_read(&mut rest).and_then(|message| match rest.len() {
         0 => Ok(message),
-        more => Err(serde::de::Error::custom(format!("{more} bytes follow it"))),
+        trailing => Err(serde::de::Error::custom(format!("{trailing} trailing bytes"))),
     });
     decoded.map_err(|source| DecodeError { what: short_name::<T>(), source })
 }
 
-/// Decodes messages that follow each other.
+/// Decodes a sequence of concatenated messages.
 ///
 /// # Errors
-/// When the bytes are anything else.
+/// Fails if any message is invalid or truncated.
 pub fn decode_all<T: DeserializeOwned>(bytes: &[u8]) -> Result<Vec<T>, DecodeError> {
-    let (mut rest, mut messages) = (bytes, Vec::new());
+    let mut rest = bytes;
+    let mut messages = Vec::new();
     while !rest.is_empty() {
         let message = rmp_serde::from_read(&mut rest);
         messages.push(message.map_err(|source| DecodeError { what: short_name::<T>(), source })?);
@@ -64,7 +65,7 @@ pub fn decode_all<T: DeserializeOwned>(bytes: &[u8]) -> Result<Vec<T>, DecodeErr
     Ok(messages)
 }
 
-/// Reads a variant without content; `None` for one that a later release has added.
+/// Deserializes a unit variant. Returns `None` for a variant that a later release added.
 pub(crate) fn if_known<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
     let name: value::StringDeserializer<value::Error> = String::deserialize(deserializer)?.into_deserializer();
     Ok(T::deserialize(name).ok())

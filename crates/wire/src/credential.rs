@@ -1,18 +1,18 @@
-//! What control nodes store of a secret: enough to check it, not enough to use it.
+//! Credentials and join tokens. Control nodes store only verifiers, which can check a secret but cannot stand in for it.
 
 use crate::Role;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// Fewest PBKDF2 rounds (RFC 7677 §4).
+/// Minimum number of PBKDF2 rounds (RFC 7677 §4).
 pub const MIN_ITERATIONS: u32 = 4096;
 /// PBKDF2 rounds of a new credential, as OWASP recommends.
 pub const DEFAULT_ITERATIONS: u32 = 600_000;
-/// Most PBKDF2 rounds. A client computes them for a server that is not authenticated yet.
+/// Maximum number of PBKDF2 rounds. It bounds the work that a not yet authenticated server can demand of a client.
 pub const MAX_ITERATIONS: u32 = 5_000_000;
 
-/// How the name of a join token begins where a credential's name is expected. No credential can have such a name.
+/// The prefix that marks a join token in a credential name field. No real credential can have such a name.
 pub const JOIN_TOKEN: &str = "join:";
 
 /// A SCRAM-SHA-256 verifier (RFC 5802 §3, RFC 7677) for one role.
@@ -30,15 +30,15 @@ pub struct Verifier {
     /// SHA-256 of the client key.
     #[serde(with = "serde_bytes")]
     pub stored_key: Vec<u8>,
-    /// The key with which the server proves itself.
+    /// The key with which the server authenticates itself.
     #[serde(with = "serde_bytes")]
     pub server_key: Vec<u8>,
 }
 
-/// A worker shall make a secret of its own, since its credential is being rotated.
+/// Instructs a worker to generate its own secret, because its credential is being rotated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewSecret {
-    /// Number of the credential's newest secret: the worker's own one takes its place.
+    /// The number of the credential's newest secret, which the worker's own secret replaces.
     pub secret: u32,
     /// Salt of the credential.
     #[serde(with = "serde_bytes")]
@@ -47,22 +47,22 @@ pub struct NewSecret {
     pub iterations: u32,
 }
 
-/// A worker has made a secret of its own.
+/// Registers the secret that a worker generated for itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnSecret {
-    /// [`NewSecret::secret`].
+    /// Copied from [`NewSecret::secret`].
     pub secret: u32,
-    /// Its [`Verifier`], sealed with the key of the session.
+    /// The new secret's [`Verifier`], sealed with the session key.
     #[serde(with = "serde_bytes")]
     pub verifier: Vec<u8>,
 }
 
-/// A machine with a join token asks for a worker's credential of its own.
+/// A request for a worker credential, from a machine with a join token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinWorker {
-    /// Its name.
+    /// The worker's name.
     pub name: String,
-    /// The [`Verifier`] of the new credential, sealed with the key of the session.
+    /// The [`Verifier`] of the new credential, sealed with the session key.
     #[serde(with = "serde_bytes")]
     pub verifier: Vec<u8>,
 }
@@ -77,22 +77,22 @@ impl fmt::Debug for Verifier {
     }
 }
 
-/// What a join token begins with, so that scanners find one that got lost.
+/// A recognizable prefix, so that secret scanners can detect a leaked join token.
 const PREFIX: &str = "lsj_";
 
-/// A join token: all that a new machine must know besides an address of the cluster. As text: `lsj_CLUSTER:NAME:SECRET`.
+/// A join token: everything that a new machine needs besides a cluster address. The text form is `lsj_CLUSTER:NAME:SECRET`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
     /// Name of the cluster.
     pub cluster: String,
     /// Name of the token.
     pub name: String,
-    /// Its secret, which both sides prove.
+    /// The secret that both sides prove knowledge of in the handshake.
     pub secret: String,
 }
 
 impl JoinToken {
-    /// The token's name where a credential's name is expected.
+    /// Returns the name to send in place of a credential name.
     pub fn credential(&self) -> String {
         format!("{JOIN_TOKEN}{}", self.name)
     }
@@ -113,7 +113,7 @@ impl FromStr for JoinToken {
             Some([cluster, name, secret]) if [cluster, name, secret].iter().all(|part| !part.is_empty()) => {
                 Ok(Self { cluster: (*cluster).to_owned(), name: (*name).to_owned(), secret: (*secret).to_owned() })
             }
-            _ => Err("this is not a join token; `longshore token create NAME --scope join` makes one"),
+            _ => Err("this is not a join token; create one with `longshore token create NAME --scope join`"),
         }
     }
 }
@@ -129,13 +129,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_join_token_is_read_as_it_is_written() {
+    fn join_token_round_trips_and_debug_hides_the_secret() {
         let token = JoinToken { cluster: "prod".into(), name: "site".into(), secret: "s-3_cret".into() };
         assert_eq!(token.to_string(), "lsj_prod:site:s-3_cret");
         assert_eq!(token.to_string().parse(), Ok(token.clone()));
         assert!(!format!("{token:?}").contains("s-3_cret"));
-        for wrong in ["", "lst_abc", "lsj_prod:site", "lsj_prod::x", "lsj_a:b:c:d"] {
-            assert!(wrong.parse::<JoinToken>().is_err(), "{wrong}");
+        for invalid in ["", "lst_abc", "lsj_prod:site", "lsj_prod::x", "lsj_a:b:c:d"] {
+            assert!(invalid.parse::<JoinToken>().is_err(), "{invalid}");
         }
     }
 }

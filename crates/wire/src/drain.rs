@@ -1,23 +1,22 @@
-//! What the cluster tells a worker that drains itself: [`crate::class::DRAIN_STATUS`].
+//! The reply to [`crate::class::DRAIN_STATUS`], which a worker polls while it drains itself.
 
 use serde::{Deserialize, Serialize};
 
-/// How far the cluster has committed a worker's drain.
+/// The committed progress of a worker's drain.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainStatus {
-    /// Whether the end of all its tasks is committed, so that they can move without waiting for a lease to expire.
+    /// Whether the exit of all the worker's tasks is committed, so that they can move without waiting for a lease to expire.
     pub committed: bool,
-    /// The instances that lack a worker without this one. Empty until `committed`.
+    /// The instances whose tasks cannot be placed elsewhere. Empty until `committed`.
     pub stranded: Vec<Stranded>,
 }
 
-/// An instance that lacks a worker.
+/// An instance for which no replacement worker is available.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stranded {
-    /// Its name.
     pub instance: String,
-    /// Its live tasks on other connected workers.
+    /// The number of the instance's live tasks on other connected workers.
     pub remaining: usize,
-    /// Why no other worker takes the work.
+    /// Why no other worker is eligible.
     pub reason: String,
 }

@@ -1,42 +1,42 @@
-//! Events between a task's worker and its owner: the membership stream, and what tasks add to the history.
+//! Event messages between a worker and its owner: the membership stream, and events that tasks add to the history.
 
 use crate::TaskId;
 use crate::kv::WriteId;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Longest time that the owner waits for a change before it sends an empty [`MembersPage`].
+/// How long the owner waits for a change before it sends an empty [`MembersPage`].
 pub const MEMBERS_WAIT: Duration = Duration::from_secs(20);
-/// Most bytes of a [`TaskEvent`]'s body.
+/// Maximum size of a [`TaskEvent`]'s body.
 pub const MAX_TASK_EVENT: usize = 4096;
 
-/// Asks for the next part of the membership stream.
+/// Requests the next page of the membership stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembersRequest {
-    /// The id of the last event that the reader has.
+    /// The id of the last event that the reader received.
     pub after: Option<String>,
-    /// Whether this begins a stream, with `snapshot` or `resumed`.
+    /// Whether this request opens a stream, whose first event is `snapshot` or `resumed`.
     pub start: bool,
     /// Whether to wait for a change.
     pub follow: bool,
 }
 
-/// A part of the membership stream.
+/// One page of the membership stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembersPage {
     /// Whole server-sent events, as `GET /v1/events` sends them.
     #[serde(with = "serde_bytes")]
     pub events: Vec<u8>,
-    /// [`MembersRequest::after`] of the next part; `None` at the end of the stream.
+    /// The [`MembersRequest::after`] for the next page; `None` at the end of the stream.
     pub next: Option<String>,
 }
 
-/// A task adds an event to the history.
+/// An event that a task adds to the history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskEvent {
     /// The sender.
     pub task: TaskId,
-    /// Makes retries safe.
+    /// The idempotency key, which makes retries safe.
     pub write: WriteId,
     /// The JSON body of `POST /v1/events`.
     pub body: String,

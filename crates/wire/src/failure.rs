@@ -1,63 +1,63 @@
-//! A failure: its kind, a sentence, and whether the request was carried out.
+//! The error type of the protocol: a code, a message, and whether the request took effect.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Whether a request was carried out. When that cannot be known, it is [`Outcome::Unknown`].
+/// Whether a request took effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// It was carried out.
+    /// The request took effect.
     Done,
-    /// It was not, and will not be.
+    /// The request did not take effect, and never will.
     NotDone,
-    /// It may have been, or may yet be.
+    /// The request may have taken effect, or may still do so.
     Unknown,
 }
 
-/// Kind of a failure. The names are stable: scripts and the HTTP API see them.
+/// The kind of a failure. The names are stable, because scripts and the HTTP API expose them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Code {
-    /// The request itself is wrong.
+    /// The request is malformed or has an invalid argument.
     Invalid,
-    /// The thing named does not exist.
+    /// The requested object does not exist.
     NotFound,
-    /// The state is not the one expected: a failed compare-and-set, a name already taken.
+    /// A precondition failed, such as a compare-and-set or a name that is already taken.
     Conflict,
-    /// Over a limit.
+    /// A size limit is exceeded.
     TooLarge,
-    /// This node or version cannot do that.
+    /// This node or release does not support the operation.
     Unsupported,
-    /// The worker's state forbids it now.
+    /// The worker's current state does not allow the operation.
     NotReady,
     /// The worker has no live session.
     NotConnected,
-    /// The order comes from an owner that has been replaced.
+    /// The command comes from an owner that has been replaced.
     StaleEpoch,
     /// This control node does not own the worker's slot.
     NotOwner,
-    /// No leader, or no majority answers.
+    /// There is no leader, or no majority is reachable.
     NoQuorum,
-    /// A peer or a resource cannot be reached now.
+    /// A peer or a resource is temporarily unreachable.
     Unavailable,
-    /// A queue or a limit is full; try later.
+    /// A queue is full or a limit is reached; retry later.
     Busy,
     /// The deadline passed.
     Timeout,
-    /// Who is asking is not proven.
+    /// The caller is not authenticated.
     Unauthenticated,
-    /// Who is asking may not do that.
+    /// The caller is not authorized for the operation.
     Forbidden,
-    /// A content does not match its digest, or a file is damaged.
+    /// Content does not match its digest, or a file is corrupt.
     Corrupt,
     /// The disks of the control nodes are full.
     NoSpace,
-    /// The outcome of this request, or its answer, is not remembered any more.
+    /// The outcome or response of this request is no longer retained.
     Forgotten,
-    /// A fault of this program or its machine; the message says which.
+    /// An internal error in Longshore or on its host; the message has the details.
     Internal,
-    /// A code of a newer version.
+    /// A code from a newer release.
     #[serde(other)]
     Other,
 }
@@ -88,9 +88,6 @@ impl Code {
             Self::Other => "other",
         }
     }
-}
-
-impl Code {
     /// The HTTP status (RFC 9110, RFC 4918) of this code, in the API and at the app socket.
     pub const fn http_status(self) -> u16 {
         match self {
@@ -123,25 +120,24 @@ impl fmt::Display for Code {
     }
 }
 
-/// A failure as it crosses the wire: a code for programs, one sentence for the operator, and the outcome.
+/// An error as sent on the wire: a machine-readable code, a message for the operator, and the outcome.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 pub struct Failure {
-    /// What kind of failure.
     pub code: Code,
-    /// One plain sentence: what happened, where, what to do next.
+    /// One sentence: what failed, where, and what to do next.
     pub message: String,
-    /// Whether the request was carried out.
+    /// Whether the request took effect.
     pub outcome: Outcome,
 }
 
 impl Failure {
-    /// A failure after which the request is certainly not carried out.
+    /// Creates a failure for a request that definitely did not take effect.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), outcome: Outcome::NotDone }
     }
 
-    /// A failure after which it is unknown whether the request was carried out.
+    /// Creates a failure for a request whose outcome is unknown.
     pub fn unknown(code: Code, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), outcome: Outcome::Unknown }
     }

@@ -1,89 +1,88 @@
-//! Files on their way to workers and back. [`crate::class`] says when.
+//! File transfers to and from workers. [`crate::class`] lists when each message is sent.
 //!
 //! ```text
 //! caller ── bytes ──▶ control node ◀── file.get ── other owners ◀── file.get ── their workers
-//! caller ◀── the same way as a connection ── file.read ── worker
+//! caller ◀── same route as a forwarded connection ── file.read ── worker
 //! ```
 
 use crate::{Digest, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// Bytes of the SHA-256 that ends the stream of a [`FileRead`].
+/// Size of the SHA-256 trailer of a [`FileRead`] stream.
 pub const DIGEST: usize = 32;
 
-/// Writes a file at a worker, into a directory that its configuration allows.
+/// Writes a file on a worker, in a directory that the worker's configuration allows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileWrite {
-    /// Where. A relative path begins in the first allowed directory.
+    /// The destination. A relative path is resolved against the first allowed directory.
     pub path: String,
-    /// The file's name, for a path that is a directory.
+    /// The file name to use if `path` is a directory.
     pub name: String,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// Its permissions.
+    /// Unix permission bits.
     pub mode: u32,
-    /// Whether a file that exists keeps its own permissions instead.
+    /// Whether an existing file retains its permissions, ignoring `mode`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep_mode: bool,
-    /// `USER`, `USER:GROUP` or `:GROUP`, by name or number. A file that exists keeps what is not given.
+    /// The file owner: `USER`, `USER:GROUP` or `:GROUP`, by name or id. An existing file retains whichever is omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
-    /// Where the worker gets it. Without one it only says whether it could write the file.
+    /// The content to download. If `None`, the worker only checks whether it could write the file.
     pub content: Option<FileContent>,
 }
 
-/// A file that control nodes keep for a while.
+/// A reference to a file that control nodes cache temporarily.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileContent {
-    /// SHA-256 of it.
+    /// SHA-256 of the content.
     pub digest: Digest,
-    /// The control node that has got it from the caller. For an archive, the one that is asked.
+    /// The control node that received the file from the caller. For an archive, the node that the request is sent to.
     pub holder: NodeId,
-    /// Most bytes a second; `None` for no limit.
+    /// The rate limit in bytes per second; `None` for no limit.
     pub rate: Option<u64>,
 }
 
-/// How far a worker is with a [`FileWrite`].
+/// A worker's progress on a [`FileWrite`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FileProgress {
-    /// So many bytes have arrived.
+    /// The number of bytes received so far.
     Received(u64),
-    /// The file is complete and has its name: this path.
+    /// The file is complete and has been renamed to this path.
     Written(String),
 }
 
-/// Opens a stream with a file that control nodes keep, from some byte on.
+/// Opens a stream that downloads a cached file from a control node, starting at an offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileGet {
-    /// Which one.
     pub content: FileContent,
-    /// Bytes that the receiver has already.
+    /// The number of bytes that the receiver already has.
     pub offset: u64,
-    /// Whether it can read an xz stream in place of Zstandard frames.
+    /// Whether the receiver accepts an xz stream instead of Zstandard frames.
     #[serde(default)]
     pub xz: bool,
 }
 
-/// Opens a stream with a file of a worker.
+/// Opens a stream that reads a file from a worker.
 ///
-/// It begins with an encoded [`FileHead`], whose length comes before it in 4 bytes, big-endian. Then come the file's bytes from
-/// `offset` on, and at last the SHA-256 of the whole file.
+/// The stream carries a 4-byte big-endian length, an encoded [`FileHead`] of that length, the file's content from
+/// `offset` on, and finally the SHA-256 of the whole file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileRead {
-    /// Who reads it, for the logs. The control node fills it in.
+    /// The caller's identity, for logging. The control node sets it.
     pub caller: String,
-    /// Where it is. A relative path begins in the first allowed directory.
+    /// The file to read. A relative path is resolved against the first allowed directory.
     pub path: String,
-    /// Bytes that the receiver has already.
+    /// The number of bytes that the receiver already has.
     pub offset: u64,
 }
 
-/// What comes before the bytes of a file.
+/// The metadata that precedes the content in a [`FileRead`] stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileHead {
-    /// Bytes of the whole file.
+    /// Size of the whole file in bytes.
     pub size: u64,
-    /// Its permissions.
+    /// Unix permission bits.
     pub mode: u32,
 }

@@ -4,56 +4,55 @@
 //! kind 1 │ id 4 │ length 4 │ payload
 //! ```
 //!
-//! The id is a request's or a stream's, and 0 where there is none. The dialler's ids are odd, the acceptor's even; they rise.
+//! The id identifies a request or stream, and is 0 for other frames. Ids increase; the dialer's are odd, the acceptor's even.
 
 use crate::{ClusterUri, Failure, NodeId, RequestId};
 use serde::{Deserialize, Serialize};
 
-/// Bytes of a frame's header.
 pub const HEADER: usize = 9;
-/// Largest payload of a message, in bytes: a KV value of 1 MiB with its envelope.
+/// Maximum payload of a message. It fits a KV value of 1 MiB with its envelope.
 pub const MAX_MESSAGE: usize = 2 * 1024 * 1024;
-/// Largest payload of a data frame, in bytes: small, so that a request never waits long behind one.
+/// Maximum payload of a data frame. It is small to limit head-of-line blocking of requests.
 pub const MAX_DATA: usize = 64 * 1024;
-/// Bytes that may be sent on a new stream before the reader grants more.
+/// The number of bytes that may be sent on a new stream before the reader grants more credit.
 pub const WINDOW: u32 = 1024 * 1024;
-/// A data frame uses up at least this many bytes of the window, so that tiny frames cannot fill the reader's memory.
+/// A data frame consumes at least this much of the window, so that tiny frames cannot exhaust the reader's memory.
 pub const MIN_COST: u32 = 256;
 
-/// What a frame is.
+/// The type of a frame. Each variant's documentation gives its payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Kind {
-    /// Asks for a reply: timeout in milliseconds (4 bytes), [`Head`], body.
+    /// A request: timeout in milliseconds (4 bytes), [`Head`], body.
     Request = 1,
     /// The body of a reply.
     Reply = 2,
     /// A [`Failure`] in place of a reply.
     Failed = 3,
-    /// A message without reply: [`Head`], body.
+    /// A one-way notification: [`Head`], body.
     Notify = 4,
     /// Opens a stream: [`Head`], body.
     Open = 5,
-    /// Bytes of a stream.
+    /// Stream data.
     Data = 6,
     /// Grants the sender of a stream more bytes (4 bytes).
     Credit = 7,
-    /// The requester no longer waits.
+    /// Cancels a request.
     Cancel = 8,
-    /// No more bytes of a stream follow from this side.
+    /// Half-closes a stream: the sender has no more data.
     Finish = 9,
-    /// A stream ends at once in both directions: a [`Failure`].
+    /// Aborts a stream in both directions: a [`Failure`].
     Reset = 10,
-    /// Asks for a [`Pong`](Self::Pong) with the same 8 bytes.
+    /// Requests a [`Pong`](Self::Pong) with the same 8 bytes.
     Ping = 11,
-    /// Answers a ping.
+    /// The response to a ping.
     Pong = 12,
-    /// The session ends: id of the last request that was accepted (4 bytes, 0 for none), [`Goodbye`].
+    /// Closes the session: id of the last accepted request (4 bytes, 0 for none), [`Goodbye`].
     Goodbye = 13,
 }
 
 impl Kind {
-    /// All kinds, in the order of their numbers.
+    /// All kinds, in numeric order.
     pub const ALL: [Self; 13] = [
         Self::Request,
         Self::Reply,
@@ -70,7 +69,7 @@ impl Kind {
         Self::Goodbye,
     ];
 
-    /// Largest payload of this kind, in bytes.
+    /// Maximum payload size for this kind, in bytes.
     pub const fn max_payload(self) -> usize {
         match self {
             Self::Cancel | Self::Finish => 0,
@@ -83,38 +82,30 @@ impl Kind {
     }
 }
 
-/// Bytes that are not a frame.
+/// An error from decoding a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// A kind that this version does not know.
     #[error("frame of unknown kind {0}")]
     UnknownKind(u8),
-    /// Longer than the kind allows.
+    /// The payload length in the header exceeds the limit for this kind.
     #[error("{kind:?} frame of {length} bytes; the limit is {}", kind.max_payload())]
-    TooLong {
-        /// The frame's kind.
-        kind: Kind,
-        /// The length that its header announces.
-        length: u32,
-    },
-    /// The payload ends before the head does, or the class is not text.
-    #[error("incomplete head of a message")]
+    TooLong { kind: Kind, length: u32 },
+    /// The message head is truncated, or its class is empty or not UTF-8.
+    #[error("incomplete message head")]
     Head,
 }
 
 /// A frame's header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// What the frame is.
     pub kind: Kind,
-    /// Which request or stream it belongs to; 0 where there is none.
+    /// The request or stream that the frame belongs to; 0 if none.
     pub id: u32,
-    /// Bytes of payload that follow.
+    /// Payload size in bytes.
     pub length: u32,
 }
 
 impl Header {
-    /// The header as bytes.
     pub fn encode(self) -> [u8; HEADER] {
         let mut bytes = [0; HEADER];
         bytes[0] = self.kind as u8;
@@ -123,10 +114,10 @@ impl Header {
         bytes
     }
 
-    /// Reads a header, and checks the length, so that no memory is taken for a wrong one.
+    /// Decodes a header and validates its length, so that an invalid length never causes an allocation.
     ///
     /// # Errors
-    /// When the kind is unknown or the length is over the kind's limit.
+    /// Fails if the kind is unknown or the length exceeds the kind's limit.
     pub fn decode(bytes: [u8; HEADER]) -> Result<Self, FrameError> {
         let [number, i0, i1, i2, i3, l0, l1, l2, l3] = bytes;
         let kind = Kind::ALL.get(usize::from(number).wrapping_sub(1)).copied();
@@ -139,23 +130,23 @@ impl Header {
     }
 }
 
-/// What a request, a notice or a stream is for.
+/// The routing prefix of a request, notification or stream.
 ///
 /// ```text
 /// request id 16 │ worker 16 │ class length 1 │ class
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Head<'a> {
-    /// Names the kind of message, in 1 to 255 bytes: `attach`, `raft.append`, an app's `echo`.
+    /// The message class, 1 to 255 bytes, such as `attach`, `raft.append` or `echo`.
     pub class: &'a str,
-    /// The worker whose apps shall answer; `None` for the peer itself. On the wire `None` is zero.
+    /// The worker that the message is addressed to; `None` for the peer itself. `None` is encoded as zero.
     pub worker: Option<NodeId>,
-    /// Names the request in all its repeats; zero where its outcome is not asked for later.
+    /// Identifies the request across retries; zero if its outcome is never queried later.
     pub id: RequestId,
 }
 
 impl<'a> From<&'a str> for Head<'a> {
-    /// This class for the peer itself.
+    /// Creates a head that is addressed to the peer itself.
     fn from(class: &'a str) -> Self {
         Self { class, worker: None, id: RequestId::default() }
     }
@@ -164,12 +155,12 @@ impl<'a> From<&'a str> for Head<'a> {
 impl<'a> Head<'a> {
     const FIXED: usize = 33;
 
-    /// Bytes of the encoded head.
+    /// Size of the encoded head in bytes.
     pub const fn length(&self) -> usize {
         Self::FIXED + self.class.len()
     }
 
-    /// Appends the head. A class of more than 255 bytes is cut: callers refuse it before.
+    /// Appends the encoded head. A class of more than 255 bytes is truncated, so callers must reject it beforehand.
     pub fn encode(&self, bytes: &mut Vec<u8>) {
         let class = self.class.as_bytes();
         let length = u8::try_from(class.len()).unwrap_or(u8::MAX);
@@ -179,29 +170,29 @@ impl<'a> Head<'a> {
         bytes.extend_from_slice(&class[..length.into()]);
     }
 
-    /// Reads the head that `bytes` begin with.
+    /// Decodes the head at the start of `bytes`.
     ///
     /// # Errors
-    /// When the bytes end before the head does, or the class is empty or not UTF-8.
+    /// Fails if the head is truncated, or the class is empty or not UTF-8.
     pub fn decode(bytes: &'a [u8]) -> Result<Self, FrameError> {
         let (id, rest) = bytes.split_first_chunk().ok_or(FrameError::Head)?;
         let (worker, rest) = rest.split_first_chunk().ok_or(FrameError::Head)?;
         let (length, rest) = rest.split_first().ok_or(FrameError::Head)?;
         let class = rest.get(..usize::from(*length)).and_then(|class| std::str::from_utf8(class).ok());
         let class = class.filter(|class| !class.is_empty()).ok_or(FrameError::Head)?;
-        let worker = Some(NodeId::from_u128(u128::from_be_bytes(*worker))).filter(|id| *id != NodeId::default());
+        let worker = NodeId::from_u128(u128::from_be_bytes(*worker));
+        let worker = if worker == NodeId::default() { None } else { Some(worker) };
         Ok(Self { class, worker, id: RequestId::from_u128(u128::from_be_bytes(*id)) })
     }
 }
 
-/// Why a session ends.
+/// The payload of the frame that closes a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Goodbye {
-    /// Why.
     pub reason: Failure,
-    /// The dialler should not come back before so many milliseconds.
+    /// The dialer should wait at least this many milliseconds before it reconnects.
     pub retry_after_ms: Option<u64>,
-    /// Where the dialler should go instead; empty for nowhere in particular.
+    /// Addresses that the dialer should connect to instead; empty for no preference.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub go_to: Vec<ClusterUri>,
 }
@@ -211,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_has_a_kind_an_id_and_a_length() {
+    fn header_round_trips() {
         let header = Header { kind: Kind::Data, id: 0x0102_0304, length: 0x0001_0000 };
         assert_eq!(header.encode(), [6, 1, 2, 3, 4, 0, 1, 0, 0]);
         for kind in Kind::ALL {
@@ -221,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_with_a_wrong_kind_or_length_is_refused() {
+    fn header_with_invalid_kind_or_length_is_rejected() {
         for kind in [0, 14, 255] {
             assert_eq!(Header::decode([kind, 0, 0, 0, 0, 0, 0, 0, 0]), Err(FrameError::UnknownKind(kind)));
         }
@@ -230,18 +221,18 @@ mod tests {
     }
 
     #[test]
-    fn a_head_survives_the_wire_and_a_cut_one_is_refused() {
-        let named = Head { class: "echo", worker: Some(NodeId::from(9)), id: RequestId::from_u128(7) };
-        for head in [named, Head::from("attach")] {
+    fn head_round_trips_and_truncated_head_is_rejected() {
+        let addressed = Head { class: "echo", worker: Some(NodeId::from(9)), id: RequestId::from_u128(7) };
+        for head in [addressed, Head::from("attach")] {
             let mut bytes = Vec::new();
             head.encode(&mut bytes);
             assert_eq!(bytes.len(), head.length());
             for end in 0..bytes.len() {
-                assert_eq!(Head::decode(&bytes[..end]), Err(FrameError::Head), "cut at {end}");
+                assert_eq!(Head::decode(&bytes[..end]), Err(FrameError::Head), "truncated at {end}");
             }
             bytes.extend_from_slice(b"body");
             assert_eq!(Head::decode(&bytes), Ok(head));
         }
-        assert_eq!(Head::decode(&[0; 40]), Err(FrameError::Head), "a class has a name");
+        assert_eq!(Head::decode(&[0; 40]), Err(FrameError::Head), "an empty class is invalid");
     }
 }

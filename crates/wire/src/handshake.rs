@@ -1,27 +1,25 @@
-//! The four messages that authenticate both ends of a connection, before the session.
+//! The four messages that mutually authenticate a connection before its session starts.
 //!
 //! ```text
 //! client (worker, client, control node)     server (control node)
-//!    │ ── Hello ─────────────────────────────▶ │   who I am, my credential, a nonce
-//!    │ ◀───────────────────────── Challenge ── │   who I am, a nonce, salt and rounds of the credential
+//!    │ ── Hello ─────────────────────────────▶ │   client identity, credential name, nonce
+//!    │ ◀───────────────────────── Challenge ── │   server identity, nonce, the credential's salt and rounds
 //!    │ ── Proof ─────────────────────────────▶ │   the client proves that it has the secret
-//!    │ ◀─────────────── Welcome or Reject ──── │   the server proves that it has the verifier, or says why not
+//!    │ ◀─────────────── Welcome or Reject ──── │   the server proves that it has the verifier, or rejects the client
 //! ```
 //!
 //! Each is sent as a 4-byte big-endian length and a MessagePack body of at most [`MAX_MESSAGE`] bytes. Both proofs cover the
-//! bytes of the first two messages, so nothing in them can be changed on the way.
+//! bytes of the first two messages, so those cannot be modified in transit.
 
 use crate::{ClusterId, NodeId, Role};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The version of the whole protocol. Both sides must have the same.
+/// The protocol version. Both sides must use the same one.
 pub const VERSION: u16 = 1;
-/// Longest body of a handshake message, in bytes. A peer that is not authenticated cannot make us hold more.
+/// Maximum size of a handshake message's body. It bounds the memory that an unauthenticated peer can consume.
 pub const MAX_MESSAGE: usize = 4096;
-/// Longest ticket, in bytes.
 pub const MAX_TICKET: usize = 2048;
-/// Length of a nonce, in bytes.
 pub const NONCE: usize = 32;
 
 /// A handshake message.
@@ -36,11 +34,11 @@ pub enum Message {
     Proof(Proof),
     /// Fourth, from the server: the server signature of RFC 5802.
     Welcome(Proof),
-    /// From the server, in place of [`Message::Challenge`] or [`Message::Welcome`]: it refuses the client.
+    /// From the server, instead of [`Message::Challenge`] or [`Message::Welcome`]: the client is rejected.
     Reject(Reject),
 }
 
-/// Who the client is.
+/// The client's identity and nonce.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// The client's [`VERSION`].
@@ -53,31 +51,30 @@ pub struct Hello {
     pub cluster: String,
     /// Id of the client's cluster, once the client knows it.
     pub cluster_id: Option<ClusterId>,
-    /// Name of the credential whose secret the client has.
+    /// Name of the credential that the client authenticates with.
     pub credential: String,
-    /// What the proofs cover besides the messages.
     pub binding: Binding,
     /// Random bytes, new in each handshake.
     #[serde(with = "serde_bytes")]
     pub nonce: [u8; NONCE],
-    /// Release of the client's program, for people.
+    /// The client's release, for display only.
     pub release: String,
     /// The [ticket](crate::class::TICKET) for the client's secret.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_bytes")]
     pub ticket: Option<Vec<u8>>,
 }
 
-/// What the proofs cover besides the messages.
+/// The channel binding: the data that the proofs cover in addition to the messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Binding {
-    /// Nothing: there is no TLS, or the client has verified the server's certificate.
+    /// No binding: there is no TLS, or the client has verified the server's certificate.
     None,
     /// The TLS exporter of this connection (RFC 9266, `EXPORTER-Channel-Binding`, 32 bytes).
     TlsExporter,
 }
 
-/// Who the server is, and how the client derives its keys.
+/// The server's identity and nonce, and the parameters for the client's key derivation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Challenge {
     /// The server's node id.
@@ -94,23 +91,23 @@ pub struct Challenge {
     pub salt: Vec<u8>,
     /// PBKDF2 rounds of the credential.
     pub iterations: u32,
-    /// Release of the server's program, for people.
+    /// The server's release, for display only.
     pub release: String,
     /// Whether the server belongs to a cluster.
     #[serde(default, skip_serializing_if = "Membership::is_member")]
     pub membership: Membership,
 }
 
-/// Whether a control node belongs to a cluster. A node asks all others before it founds a new one.
+/// Whether a control node belongs to a cluster. A node queries all others before it bootstraps a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Membership {
-    /// It has data of a cluster.
+    /// The node has cluster data.
     #[default]
     Member,
-    /// It has no data, and waits until it can join a cluster.
+    /// The node has no data, and is waiting to join a cluster.
     Empty,
-    /// It has no data, and is about to found a cluster.
+    /// The node has no data, and is about to bootstrap a cluster.
     Founder,
 }
 
@@ -120,10 +117,10 @@ impl Membership {
     }
 }
 
-/// A proof over both messages above.
+/// A proof over the [`Hello`] and [`Challenge`] messages.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proof {
-    /// An HMAC-SHA-256, on the client's side combined with its key.
+    /// An HMAC-SHA-256. The client's is XORed with its client key.
     #[serde(with = "serde_bytes")]
     pub proof: [u8; 32],
 }
@@ -134,23 +131,22 @@ impl fmt::Debug for Proof {
     }
 }
 
-/// Why the server refuses the client.
+/// The server's rejection of a client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reject {
-    /// For programs.
     pub code: RejectCode,
-    /// For the operator. Contains no secret.
+    /// A message for the operator. It never contains a secret.
     pub message: String,
     /// The client should not connect again before this many milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_after_ms: Option<u64>,
 }
 
-/// Why the server refuses the client. Numbers are never reused.
+/// The reason for a [`Reject`]. Numbers are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(into = "u16", from = "u16")]
 pub enum RejectCode {
-    /// 1: the client speaks another protocol version.
+    /// 1: the client uses a different protocol version.
     Version,
     /// 2: the client belongs to another cluster.
     Cluster,
@@ -162,13 +158,13 @@ pub enum RejectCode {
     Protocol,
     /// 6: the client has the server's own node id.
     SelfDialled,
-    /// 7: too many handshakes now.
+    /// 7: too many handshakes are in progress.
     Busy,
     /// 8: the proof is bound to TLS, but this connection has no TLS.
     Binding,
     /// 9: the credential was revoked. Only sent after a correct proof.
     Revoked,
-    /// 10: the worker waits until an admin admits it. Only sent after a correct proof.
+    /// 10: the worker is waiting for admission by an admin. Only sent after a correct proof.
     NotAdmitted,
     /// A code that this release does not know.
     Other(u16),

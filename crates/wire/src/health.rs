@@ -1,39 +1,38 @@
-//! Health checks: what a flow declares, and what a worker reports of them.
+//! Health checks: the configuration that a flow declares, and the status that a worker reports.
 
 use crate::Note;
 use serde::{Deserialize, Serialize};
 
-/// How a worker finds out whether a task works.
+/// The health check configuration of a flow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HealthCheck {
-    /// What is tried.
     pub probe: Probe,
     /// Milliseconds from the end of one check to the next.
     pub interval_ms: u64,
-    /// Milliseconds for one check.
+    /// The timeout of one check, in milliseconds.
     pub timeout_ms: u64,
     /// Consecutive failures that make a task unhealthy.
     pub failures: u32,
-    /// Milliseconds for a run to pass its first check; `None` for the worker's default.
+    /// The time within which a run must pass its first check, in milliseconds; `None` for the worker's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_timeout_ms: Option<u64>,
 }
 
-/// One attempt of a check. A text with `{{` is a template.
+/// The test that a health check performs. A string that contains `{{` is a template.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Probe {
-    /// A `GET` of this URL has a status from 200 to 399.
+    /// Passes if a `GET` of this URL returns a status from 200 to 399.
     Http(String),
-    /// This `HOST:PORT` accepts a connection.
+    /// Passes if this `HOST:PORT` accepts a connection.
     Tcp(String),
-    /// This command line exits with code 0.
+    /// Passes if this command exits with code 0.
     Command(Vec<String>),
 }
 
 impl Probe {
-    /// Its address, or the words of its command.
+    /// Returns the URL or address, or the words of the command.
     pub fn texts(&self) -> &[String] {
         match self {
             Self::Http(text) | Self::Tcp(text) => std::slice::from_ref(text),
@@ -42,11 +41,11 @@ impl Probe {
     }
 }
 
-/// The health of a task under one revision. It changes only at transitions.
+/// The health of a task at one revision. It changes only on transitions between healthy and unhealthy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthStatus {
-    /// Why it is unhealthy. It stays until a later run passes a check.
+    /// Why the task is unhealthy. The reason is cleared only when a later run passes a check.
     pub reason: Option<Note>,
-    /// How often it has become unhealthy.
+    /// The number of times that the task has become unhealthy.
     pub failures: u32,
 }

@@ -1,4 +1,4 @@
-//! What an attached worker sends while it runs: a heartbeat of constant size, and what has changed since its last report.
+//! Periodic messages from an attached worker: constant-size heartbeats and incremental reports.
 
 use crate::data::is_default;
 use crate::lease::LeaseLength;
@@ -9,34 +9,34 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Between two heartbeats. A task with the default lease outlives five that fail.
+/// The default heartbeat interval. A task with the default lease survives five missed heartbeats.
 pub const HEARTBEAT: Duration = Duration::from_secs(5);
-/// The same on a metered line, without leases. Many NATs forget a UDP flow after 30 s.
+/// The heartbeat interval on a metered link, for a worker without leases. Many NATs expire a UDP mapping after 30 s.
 pub const METERED_HEARTBEAT: Duration = Duration::from_secs(25);
 
-/// A task, the revision of its assignment, and for how long it may run from when the heartbeat was sent.
+/// A granted lease: the task, the revision of its assignment, and its length, counted from when the heartbeat was sent.
 pub type Grant = (TaskId, u64, LeaseLength);
 
-/// The worker lives, and perhaps needs leases.
+/// A worker's liveness signal, optionally with a request for leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
-    /// Asks for leases: the [`Leases::number`] of the last list that the worker got in this session, or 0 for the empty list.
+    /// Requests leases. The value is the [`Leases::number`] of the last list received in this session, or 0 for the empty list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leases: Option<u64>,
 }
 
-/// The answer to a [`Heartbeat`].
+/// The reply to a [`Heartbeat`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct HeartbeatReply {
     /// A committed log index, for [`crate::kv::WriteId::since`] of the next write.
     pub index: u64,
-    /// The leases that were asked for. Without it, those of the list that the heartbeat names are granted again.
+    /// The requested leases. If `None`, the list that the heartbeat referred to is renewed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leases: Option<Leases>,
-    /// The owner needs a report, even if nothing has changed.
+    /// Whether the owner needs a report even if nothing has changed.
     #[serde(default, skip_serializing_if = "is_default")]
     pub report: bool,
-    /// Other workers with the name of this one, by their short ids; some of them, if there are many.
+    /// The short ids of other workers with the same name. A long list is truncated.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub same_name: Vec<ShortId>,
     /// The addresses of the control node that will own this worker if its owner fails. Sent when that node changes.
@@ -47,16 +47,15 @@ pub struct HeartbeatReply {
 /// The exclusive tasks that a worker may run.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Leases {
-    /// Names this list within the session.
+    /// Identifies this list within the session.
     pub number: u64,
-    /// The tasks.
     pub tasks: Vec<Grant>,
 }
 
-/// How a [`Report`] differs from the one before.
+/// The difference between a [`Report`] and the previous one.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReportChanges {
-    /// The [`crate::worker::ReportReply::number`] of the report before.
+    /// The [`crate::worker::ReportReply::number`] of the previous report.
     pub base: u64,
     /// The worker's state.
     #[serde(deserialize_with = "NodeState::or_standby")]
@@ -67,13 +66,13 @@ pub struct ReportChanges {
     /// The tasks that the worker no longer has.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gone: Vec<TaskId>,
-    /// All its archives, if they have changed.
+    /// The full list of the worker's archives, if it has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archives: Option<Vec<Digest>>,
 }
 
 impl ReportChanges {
-    /// What leads from `before`, which has the number `base`, to `now`.
+    /// Computes the changes from the previous report, whose number is `base`, to the current one.
     pub fn between(base: u64, before: &Report, now: &Report) -> Self {
         let mut left: BTreeMap<_, _> = before.tasks.iter().map(|status| (&status.task, status)).collect();
         let tasks = now.tasks.iter().filter(|status| left.remove(&status.task) != Some(status)).cloned().collect();
@@ -81,7 +80,7 @@ impl ReportChanges {
         Self { base, state: now.state, tasks, gone: left.into_keys().cloned().collect(), archives }
     }
 
-    /// The report that follows `before`.
+    /// Applies the changes to the previous report.
     pub fn apply(self, mut before: Report) -> Report {
         let replaced: BTreeSet<_> = self.tasks.iter().map(|status| &status.task).chain(&self.gone).collect();
         before.tasks.retain(|status| !replaced.contains(&status.task));
@@ -107,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_lead_from_any_report_to_any_other() {
+    fn applying_changes_reproduces_the_new_report() {
         let standby = Report { state: NodeState::Standby, ..report([(2, 0)], &[1]) };
         let reports = [report([], &[]), report([(1, 0), (2, 0)], &[1]), report([(0, 0), (2, 1)], &[1, 2]), standby];
         for (before, now) in reports.iter().flat_map(|before| reports.iter().map(move |now| (before, now))) {
@@ -117,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_takes_the_same_bytes_beside_other_tasks() {
+    fn size_of_changes_is_independent_of_unchanged_tasks() {
         let bytes = |others| {
             let with = |restarts| report((0..=others).map(|task| (task, if task == 0 { restarts } else { 0 })), &[1]);
             encode(&ReportChanges::between(1, &with(0), &with(1))).len()

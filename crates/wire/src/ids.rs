@@ -1,6 +1,6 @@
-//! Names of things: nodes, clusters, requests, slots, contents.
+//! Identifiers of nodes, clusters, requests, slots and content.
 //!
-//! Every id is a type of its own, so that one cannot stand where another is meant.
+//! Each id is a distinct type, so that one kind cannot be passed in place of another.
 
 use serde::de::{Error as _, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -9,10 +9,10 @@ use std::marker::PhantomData;
 use std::str::FromStr;
 use ulid::Ulid;
 
-/// How many slots the ring has. Fixed for the life of a cluster: a worker's slot is stored nowhere.
+/// The number of slots in the ring. It must never change for a cluster, because a worker's slot is computed, not stored.
 pub const SLOTS: u16 = 1024;
 
-/// A text that is not the id it should be.
+/// An error from parsing an id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("'{text}' is not a {what}")]
 pub struct IdError {
@@ -26,14 +26,14 @@ impl IdError {
     }
 }
 
-/// Reads an id out of its text without a copy of it.
+/// Deserializes an id from a string without copying the string.
 struct Text<T>(PhantomData<T>);
 
 impl<T: FromStr<Err = IdError>> Visitor<'_> for Text<T> {
     type Value = T;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an id as text")
+        f.write_str("an id string")
     }
 
     fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<T, E> {
@@ -48,7 +48,7 @@ macro_rules! ulid_id {
         pub struct $name(u128);
 
         impl $name {
-            /// Takes the 128 bits of a ULID.
+            /// Creates an id from the 128 bits of a ULID.
             pub const fn from_u128(bits: u128) -> Self {
                 Self(bits)
             }
@@ -101,20 +101,20 @@ macro_rules! ulid_id {
 }
 
 ulid_id! {
-    /// A node's persistent identity: a ULID made at its first start and kept in its data directory.
+    /// A node's persistent identity: a ULID generated on first start and stored in the node's data directory.
     NodeId, "node id (26 letters and digits)"
 }
 ulid_id! {
-    /// A cluster's identity: a ULID made when it is bootstrapped.
+    /// A cluster's identity: a ULID generated at bootstrap.
     ClusterId, "cluster id (26 letters and digits)"
 }
 ulid_id! {
-    /// Names one request for its whole life, retries included: a repeat gets the first outcome.
+    /// Identifies a request across all its retries. A retry returns the outcome of the first attempt.
     RequestId, "request id (26 letters and digits)"
 }
 
 impl From<u64> for NodeId {
-    /// An id with these low bits. No first start makes such an id, so it suits simulations and tests.
+    /// Creates an id with these low bits, for simulations and tests. A real node never generates such an id.
     fn from(low: u64) -> Self {
         Self(low.into())
     }
@@ -123,7 +123,7 @@ impl From<u64> for NodeId {
 impl NodeId {
     /// The slot of the ring that this node hashes to (FNV-1a over the 16 bytes, folded to [`SLOTS`]).
     ///
-    /// The hash needs spread, not secrecy: whoever may enrol a worker may command it anyway.
+    /// The hash must be uniform but need not be cryptographic: anyone who can enroll a worker can already control it.
     pub fn slot(self) -> Slot {
         const OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
         const PRIME: u64 = 0x0000_0100_0000_01b3;
@@ -149,15 +149,15 @@ macro_rules! number_id {
 }
 
 number_id! {
-    /// Small positive number, unique among the nodes of a cluster.
+    /// A small positive number that is unique among the nodes of a cluster.
     ShortId(u32)
 }
 number_id! {
-    /// Rises each time the node registers with a new boot; tells a restarted node from its former self.
+    /// Increases each time a node registers with a new boot id, which distinguishes a restarted node from its previous process.
     Generation(u64)
 }
 number_id! {
-    /// Rises with every change of a slot's owner; a worker refuses orders from a lower one than it has seen.
+    /// Increases with every change of a slot's owner. A worker rejects commands with a lower epoch than the highest it has seen.
     Epoch(u64)
 }
 number_id! {
@@ -165,18 +165,17 @@ number_id! {
     Slot(u16)
 }
 
-/// Name of one running copy: `INSTANCE-SHORTID`, for example `greeter-3`.
+/// The name of a task: `INSTANCE-SHORTID`, for example `greeter-3`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TaskId(pub String);
 
 impl TaskId {
-    /// The task of `instance` on the worker with `node`'s short id.
+    /// Returns the id of the task of `instance` on the worker with the short id `node`.
     pub fn new(instance: &str, node: ShortId) -> Self {
         Self(format!("{instance}-{node}"))
     }
 
-    /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -188,7 +187,7 @@ impl fmt::Display for TaskId {
     }
 }
 
-/// 32 bytes that name some content.
+/// Defines a 32-byte content digest type with a hexadecimal text form.
 macro_rules! digest {
     ($(#[$doc:meta])* $name:ident, $what:literal) => {
         $(#[$doc])*
@@ -211,8 +210,8 @@ macro_rules! digest {
             type Err = IdError;
 
             fn from_str(text: &str) -> Result<Self, IdError> {
-                let what = concat!($what, " (64 lowercase hexadecimal digits)");
-                digits(text).map(Self).ok_or_else(|| IdError::new(what, text))
+                let description = concat!($what, " (64 lowercase hexadecimal digits)");
+                parse_hex(text).map(Self).ok_or_else(|| IdError::new(description, text))
             }
         }
 
@@ -236,7 +235,7 @@ digest!(
     "SHA-256"
 );
 
-fn digits(text: &str) -> Option<[u8; 32]> {
+fn parse_hex(text: &str) -> Option<[u8; 32]> {
     let digits = text.as_bytes();
     if digits.len() != 64 || digits.iter().any(u8::is_ascii_uppercase) {
         return None;
@@ -262,12 +261,12 @@ mod tests {
     }
 
     #[test]
-    fn slots_spread() {
-        let mut seen = vec![0_u32; usize::from(SLOTS)];
+    fn sequential_ids_spread_evenly_over_slots() {
+        let mut counts = vec![0_u32; usize::from(SLOTS)];
         for low in 0..10_240_u128 {
-            seen[usize::from(NodeId::from_u128((0x0192_3c1a << 96) | low).slot().0)] += 1;
+            counts[usize::from(NodeId::from_u128((0x0192_3c1a << 96) | low).slot().0)] += 1;
         }
-        assert!(seen.iter().all(|count| (1..=40).contains(count)), "ids that differ in one counter crowd together");
+        assert!(counts.iter().all(|count| (1..=40).contains(count)), "sequential ids are unevenly distributed");
     }
 
     #[test]

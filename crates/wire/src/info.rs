@@ -1,80 +1,76 @@
-//! What a worker says of its machine.
+//! The hardware and resource usage that a worker reports.
 
 use crate::{NodeId, shorten};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
-/// Longest encoded [`NodeInfo`], in bytes. Control nodes keep one for each of their workers.
+/// Maximum size of an encoded [`NodeInfo`]. Control nodes store one for each of their workers.
 pub const MAX_INFO: usize = 4 * 1024;
 
-/// A machine, and how much of it is in use.
+/// A machine's hardware, operating system and resource usage.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeInfo {
     /// Operating system and kernel.
     pub system: String,
-    /// Kind of processor.
+    /// CPU architecture.
     pub architecture: String,
-    /// Processors.
+    /// Number of CPUs.
     pub cpus: u32,
-    /// Processes that wanted a processor, on average over 1, 5 and 15 minutes.
+    /// Load average over 1, 5 and 15 minutes.
     pub load: [f64; 3],
-    /// Main memory.
     pub memory: Space,
-    /// The file systems, that of the worker's data directory first.
+    /// The file systems, starting with the one that holds the worker's data directory.
     pub disks: Vec<Disk>,
-    /// Addresses of its network interfaces, loopback left out.
+    /// The addresses of the network interfaces, excluding loopback.
     pub addresses: Vec<IpAddr>,
-    /// Seconds since the machine has started.
+    /// Seconds since the machine booted.
     pub uptime_s: u64,
-    /// Release of the worker's program.
+    /// The release of the worker's binary.
     pub release: String,
 }
 
-/// Bytes of a memory.
+/// Total and available memory, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Space {
-    /// All.
     pub total: u64,
-    /// Those that programs can still get.
     pub available: u64,
 }
 
 /// A file system.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Disk {
-    /// Where it is mounted.
+    /// The mount point.
     pub path: String,
-    /// Bytes, all.
+    /// Total size in bytes.
     pub total: u64,
-    /// Bytes that programs can still get.
+    /// Available space in bytes.
     pub available: u64,
 }
 
-/// Longest text in a [`NodeSummary`], in bytes: the summaries of all workers fit into one message.
+/// Maximum length of [`NodeSummary::system`], chosen so that the summaries of all workers fit into one message.
 const MAX_SYSTEM: usize = 32;
 
-/// A machine in short: what lists of many nodes show.
+/// A compact form of [`NodeInfo`], for node listings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NodeSummary {
-    /// The worker.
     pub node: NodeId,
     /// Operating system.
     pub system: String,
-    /// Its processors.
+    /// Number of CPUs.
     pub cpus: u32,
-    /// Processes that wanted a processor, on average over a minute.
+    /// Load average over 1 minute.
     pub load: f64,
-    /// Used part of the main memory, from 0 to 1.
+    /// The fraction of memory in use, from 0 to 1.
     pub memory: f64,
-    /// Used part of the disk with the data directory, from 0 to 1.
+    /// The fraction in use of the disk that holds the data directory, from 0 to 1.
     pub disk: f64,
 }
 
 impl NodeInfo {
-    /// The same in short.
     pub fn summary(&self, node: NodeId) -> NodeSummary {
-        let (memory, disk) = (self.memory, self.disks.first());
+        let memory = self.memory;
+        let disk = self.disks.first();
         let system = self.system.split(',').next().unwrap_or_default().to_owned();
         NodeSummary {
             node,
@@ -86,7 +82,7 @@ impl NodeInfo {
         }
     }
 
-    /// Whether nothing has changed but what always does: load, uptime, space in use.
+    /// Whether the two are equal apart from volatile values: load, uptime, and memory and disk usage.
     pub fn is_same_machine(&self, other: &Self) -> bool {
         let fixed = |info: &Self| {
             let disks: Vec<_> = info.disks.iter().map(|disk| (disk.path.clone(), disk.total)).collect();
@@ -96,7 +92,7 @@ impl NodeInfo {
     }
 }
 
-/// The used part, in thousandths.
+/// Returns the fraction in use, rounded down to three decimals.
 fn used(total: u64, available: u64) -> f64 {
     let thousandths = u128::from(total.saturating_sub(available)) * 1000 / u128::from(total.max(1));
     f64::from(u32::try_from(thousandths).unwrap_or_default()) / 1000.0
@@ -107,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_used_part_is_never_odd() {
+    fn used_fraction_stays_between_0_and_1() {
         assert_eq!([used(1000, 250), used(0, 0), used(5, 9), used(u64::MAX, 0)], [0.75, 0.0, 0.0, 1.0]);
     }
 }

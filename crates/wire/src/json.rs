@@ -1,4 +1,5 @@
-//! Users' JSON in requests and replies. A `serde_json::Value` would round long numbers and turn `4.20` into `4.2`.
+//! Lossless handling of user JSON in requests and replies. A `serde_json::Value` would round long numbers and turn `4.20`
+//! into `4.2`.
 
 use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;
@@ -16,7 +17,7 @@ impl<'a> ExactJson<'a> {
     /// Parses a document.
     ///
     /// # Errors
-    /// When it is not JSON, or is nested deeper than `serde_json` reads.
+    /// Fails if the input is not JSON, or exceeds `serde_json`'s recursion limit.
     pub fn parse(json: &'a [u8]) -> serde_json::Result<Self> {
         Ok(Self { value: serde_json::from_slice(json)?, text: serde_json::from_slice(json)? })
     }
@@ -28,7 +29,7 @@ impl Serialize for ExactJson<'_> {
     }
 }
 
-/// A value and its source text. The value gives the order of keys, and bounds the recursion.
+/// A value and its source text. The value determines the key order, and bounds the recursion.
 struct Node<'a>(&'a Value, &'a RawValue);
 
 impl Serialize for Node<'_> {
@@ -56,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_keep_their_digits_in_both_layouts() {
+    fn numbers_are_preserved_in_compact_and_pretty_output() {
         let text = b" {\"z\": [89014103211118510720123,\n 4.20, -0, 1E3], \"a\\n\": \"\\u00e9 \", \"e\": {}}\n";
         let compact = serde_json::to_string(&ExactJson::parse(text).unwrap()).unwrap();
         assert_eq!(compact, r#"{"z":[89014103211118510720123,4.20,-0,1E3],"a\n":"é ","e":{}}"#);

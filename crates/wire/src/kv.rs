@@ -1,161 +1,146 @@
-//! The key-value store as its users see it.
+//! Requests and replies of the key-value store.
 
 use crate::RequestId;
 use crate::topic::{Append, Commit, OffsetRange};
 use serde::{Deserialize, Serialize};
 
-/// Longest key, in bytes of UTF-8.
+/// Maximum length of a key, as UTF-8.
 pub const MAX_KEY: usize = 1024;
-/// Longest value, in bytes.
 pub const MAX_VALUE: usize = 1024 * 1024;
-/// Most entries in one listing.
+/// Maximum number of entries in one list reply.
 pub const MAX_LIST: u32 = 1000;
-/// Most comparisons in one transaction, and most operations in each of its branches.
+/// Maximum number of comparisons in a transaction, and of operations in each of its branches.
 pub const MAX_TXN: usize = 128;
-/// Most bytes of keys and values in one transaction, and in its answer.
+/// Maximum total size of the keys and values in a transaction, and in its reply.
 pub const MAX_TXN_BYTES: usize = 1024 * 1024;
 
-/// How fresh a read must be.
+/// The consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Consistency {
-    /// Sees every write acknowledged before the read began.
+    /// The read sees every write that was acknowledged before it started.
     #[default]
     Linearizable,
-    /// What this node has applied; may be old.
+    /// The read is served from this node's applied state, which may be stale.
     Local,
 }
 
-/// Names a write, so that it takes effect at most once. Its sender makes it once, and every repeat carries it unchanged.
+/// The idempotency key of a write, which ensures that it takes effect at most once. The sender generates it once, and
+/// reuses it in every retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteId {
-    /// Never used for another write.
+    /// Unique to this write.
     pub id: RequestId,
-    /// A log index from any earlier answer of the cluster: the write cannot have been carried out before it. Once an outcome
-    /// from after it is forgotten, the write is refused, and its outcome is unknown.
+    /// A log index from any earlier response of the cluster, so the write cannot have been applied before it. Once the
+    /// cluster has evicted an outcome newer than this index, it rejects the write, and the outcome is unknown.
     pub since: u64,
 }
 
-/// The answer to a [`KvRequest`] of a worker or a client.
+/// The response to a [`KvRequest`] from a worker or a client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KvAnswer {
     /// A committed log index, for [`WriteId::since`] of the next write.
     pub index: u64,
-    /// The answer itself.
     pub reply: KvReply,
 }
 
-/// One operation.
+/// An operation on the key-value store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KvRequest {
     /// Reads a key.
-    Get {
-        /// The key.
-        key: String,
-        /// How fresh.
-        consistency: Consistency,
-    },
-    /// Writes a key. Refused with [`crate::Code::Conflict`] when `expect` does not hold.
+    Get { key: String, consistency: Consistency },
+    /// Writes a key. Rejected with [`crate::Code::Conflict`] if `expect` does not hold.
     Put {
-        /// The key.
         key: String,
-        /// Its new value.
         #[serde(with = "serde_bytes")]
         value: Vec<u8>,
-        /// The lease with which it goes; none detaches it.
+        /// The lease to attach the key to; `None` detaches the key from its lease.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         lease: Option<u64>,
-        /// What must hold for the key.
+        /// A precondition on the key.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         expect: Option<Condition>,
     },
-    /// Removes a key; not an error when it is absent. Refused with [`crate::Code::Conflict`] when `expect` does not hold.
+    /// Deletes a key; a missing key is not an error. Rejected with [`crate::Code::Conflict`] if `expect` does not hold.
     Delete {
-        /// The key.
         key: String,
-        /// What must hold for the key.
+        /// A precondition on the key.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         expect: Option<Condition>,
     },
     /// Lists keys by prefix, in byte order.
     List {
-        /// What the keys start with; empty for all.
+        /// The key prefix; empty for all keys.
         prefix: String,
         /// Starts after this key.
         after: Option<String>,
-        /// At most so many entries ([`MAX_LIST`] at most).
+        /// Maximum number of entries, up to [`MAX_LIST`].
         limit: u32,
-        /// How fresh.
         consistency: Consistency,
     },
-    /// Carries out a transaction.
+    /// Executes a transaction.
     Txn(Txn),
     /// Creates a lease.
     Grant {
-        /// How long it lives, in milliseconds.
+        /// The time to live, in milliseconds.
         ttl_ms: u64,
     },
-    /// Waits up to 10 s for changes of keys.
+    /// Waits up to 10 s for keys to change.
     Watch {
-        /// What the keys start with; empty for all.
+        /// The key prefix; empty for all keys.
         prefix: String,
-        /// The first revision of interest. Without it the answer comes at once, with the present revision.
+        /// The first revision to return. If `None`, the reply is immediate and carries the current revision.
         from: Option<u64>,
-        /// How fresh.
         consistency: Consistency,
     },
 }
 
 impl KvRequest {
-    /// Writes a key, whatever it held.
+    /// Creates an unconditional put.
     pub fn put(key: impl Into<String>, value: impl Into<Vec<u8>>) -> Self {
         Self::Put { key: key.into(), value: value.into(), lease: None, expect: None }
     }
 
-    /// Removes a key, whatever it held.
+    /// Creates an unconditional delete.
     pub fn delete(key: impl Into<String>) -> Self {
         Self::Delete { key: key.into(), expect: None }
     }
 }
 
-/// One key with its value.
+/// A key with its value and metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KvEntry {
-    /// The key.
     pub key: String,
-    /// Its value.
     #[serde(with = "serde_bytes")]
     pub value: Vec<u8>,
-    /// Revision of the last write to it. Revisions count all writes of the cluster.
+    /// The revision of the last write to this key. Revisions count all writes in the cluster.
     pub revision: u64,
-    /// Revision of the write that created it.
+    /// The revision of the write that created the key.
     pub created_revision: u64,
-    /// The lease with which it goes.
+    /// The lease that the key is attached to. The key is deleted with the lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<u64>,
 }
 
-/// What a comparison asks of a key.
+/// A condition on a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Condition {
-    /// No such key.
+    /// The key does not exist.
     Absent,
-    /// The key, whatever it holds.
+    /// The key exists, with any value.
     Exists,
-    /// The key, last written at this revision.
+    /// The key was last written at this revision.
     Revision(u64),
-    /// The key with this value.
+    /// The key has this value.
     Value(#[serde(with = "serde_bytes")] Vec<u8>),
 }
 
 /// One comparison of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compare {
-    /// The key.
     pub key: String,
-    /// What must hold.
     pub condition: Condition,
 }
 
@@ -163,35 +148,27 @@ pub struct Compare {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TxnOp {
-    /// Writes a key. Answer: [`KvReply::Written`].
+    /// Writes a key. Reply: [`KvReply::Written`].
     Put {
-        /// The key.
         key: String,
-        /// Its new value.
         #[serde(with = "serde_bytes")]
         value: Vec<u8>,
-        /// The lease with which it goes; none detaches it.
+        /// The lease to attach the key to; `None` detaches the key from its lease.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         lease: Option<u64>,
     },
-    /// Removes a key; not an error when it is absent. Answer: [`KvReply::Deleted`].
-    Delete {
-        /// The key.
-        key: String,
-    },
-    /// Reads a key, as the operations before it left it. Answer: [`KvReply::Entry`].
-    Get {
-        /// The key.
-        key: String,
-    },
-    /// Appends to a topic. Answer: [`KvReply::Appended`].
+    /// Deletes a key; a missing key is not an error. Reply: [`KvReply::Deleted`].
+    Delete { key: String },
+    /// Reads a key, and sees the preceding operations of the transaction. Reply: [`KvReply::Entry`].
+    Get { key: String },
+    /// Appends to a topic. Reply: [`KvReply::Appended`].
     Append(Append),
-    /// Sets offsets of a consumer group. Answer: [`KvReply::Committed`].
+    /// Sets offsets of a consumer group. Reply: [`KvReply::Committed`].
     Commit(Commit),
 }
 
 impl TxnOp {
-    /// The key that it uses, if any.
+    /// The key that the operation accesses, if any.
     pub fn key(&self) -> Option<&str> {
         match self {
             Self::Put { key, .. } | Self::Delete { key } | Self::Get { key } => Some(key),
@@ -199,7 +176,7 @@ impl TxnOp {
         }
     }
 
-    /// The topic that it uses, if any.
+    /// The topic that the operation accesses, if any.
     pub fn topic(&self) -> Option<&str> {
         match self {
             Self::Put { .. } | Self::Delete { .. } | Self::Get { .. } => None,
@@ -208,15 +185,12 @@ impl TxnOp {
     }
 }
 
-/// A transaction: if all comparisons hold, the operations of `then` are carried out, else those of `otherwise`; all of a
-/// branch or nothing.
+/// A transaction: executes `then` if all comparisons hold, and `otherwise` if not. A branch is applied atomically.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Txn {
-    /// What must hold; nothing holds always.
+    /// The conditions. An empty list always holds.
     pub compare: Vec<Compare>,
-    /// What to do if it does.
     pub then: Vec<TxnOp>,
-    /// What to do if it does not.
     pub otherwise: Vec<TxnOp>,
 }
 
@@ -227,78 +201,74 @@ impl Txn {
     }
 }
 
-/// The answer to a [`Txn`].
+/// The reply to a [`Txn`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnReply {
-    /// Revision of the store afterwards.
+    /// The revision of the store after the transaction.
     pub revision: u64,
-    /// The first comparison that did not hold, in words; then `otherwise` was carried out.
+    /// A description of the first failed comparison. If set, the `otherwise` branch was executed.
     pub unmet: Option<String>,
-    /// One answer for each operation of the branch, in order.
+    /// One reply for each operation of the executed branch, in order.
     pub results: Vec<KvReply>,
 }
 
-/// The answer to a [`KvRequest`].
+/// The result of a [`KvRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KvReply {
-    /// To `Get`: the entry, or `None` when the key is absent.
+    /// Reply to `Get`: the entry, or `None` if the key does not exist.
     Entry(Option<KvEntry>),
-    /// To `Put`.
+    /// Reply to `Put`.
     Written {
         /// Revision of this write.
         revision: u64,
         /// Whether the key was absent before.
         created: bool,
     },
-    /// To `Delete`.
+    /// Reply to `Delete`.
     Deleted {
         /// Revision after the deletion.
         revision: u64,
-        /// Whether the key was there.
+        /// Whether the key existed.
         existed: bool,
     },
-    /// To `List`.
+    /// Reply to `List`.
     Entries {
-        /// The entries.
         entries: Vec<KvEntry>,
         /// Whether more keys follow after the last one.
         more: bool,
-        /// Revision of the store at which this was. A watch can go on from there.
+        /// The revision of the store at the time of the read. A watch can continue from it.
         revision: u64,
     },
-    /// To `Txn`.
+    /// Reply to `Txn`.
     Txn(TxnReply),
-    /// To an append in a transaction.
+    /// Reply to an append in a transaction.
     Appended(Vec<OffsetRange>),
-    /// To a commit in a transaction.
+    /// Reply to a commit in a transaction.
     Committed,
-    /// To `Grant`: the lease.
+    /// Reply to `Grant`: the lease id.
     Granted(u64),
-    /// To `Watch`.
+    /// Reply to `Watch`.
     Changes {
         /// Oldest first; may be empty.
         changes: Vec<KvChange>,
         /// Whether changes up to `revision` may be missing.
         gap: bool,
-        /// The watch goes on after this revision.
+        /// The watch continues after this revision.
         revision: u64,
     },
 }
 
-/// A change of one key.
+/// A change to one key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KvChange {
-    /// It was written.
     Put(KvEntry),
-    /// It was deleted.
     Delete {
-        /// The key.
         key: String,
         /// Revision of the deletion.
         revision: u64,
-        /// The lease that it had.
+        /// The lease that the key was attached to.
         lease: Option<u64>,
     },
 }

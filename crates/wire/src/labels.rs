@@ -1,28 +1,28 @@
 //! Labels: metadata items on a node.
 //!
-//! Grammar: `item[=value][;key[=value]]*` separated by commas, for example `dc=eu, gpu, core;group=group1;master`. Blanks
-//! around delimiters are ignored; an item or key without a value is a flag; an item may stand only once.
+//! Grammar: `item[=value][;key[=value]]*` separated by commas, for example `dc=eu, gpu, core;group=group1;master`.
+//! Whitespace around delimiters is ignored. An item or key without a value is a flag. Each item may appear only once.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-/// Longest text of all labels of a node, in bytes: control nodes hold those of every worker.
+/// Maximum total length of a node's labels. Control nodes store the labels of every worker.
 pub const MAX_TEXT: usize = 1024;
 
-/// The labels of one node. Kept as text, with items and keys in order, because maps would take twenty times the memory.
+/// The labels of one node. Stored as a string with sorted items and keys, because maps would use twenty times the memory.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Labels(Box<str>);
 
-/// Why a text is not a set of labels.
+/// An error from parsing or merging labels.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LabelError {
-    /// A comma, semicolon or equals sign with nothing where a name or value belongs.
+    /// A name or value next to a comma, semicolon or equals sign is empty.
     #[error("labels '{0}': a name or value is empty (write for example `dc=eu, gpu`)")]
     Empty(String),
-    /// The same item or key twice.
-    #[error("labels: '{0}' stands twice")]
+    /// An item or key appears twice.
+    #[error("labels: '{0}' appears twice")]
     Repeated(String),
     /// Longer than [`MAX_TEXT`].
     #[error("labels are {0} bytes long; the limit is {MAX_TEXT}")]
@@ -30,7 +30,6 @@ pub enum LabelError {
 }
 
 impl Labels {
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -44,12 +43,12 @@ impl Labels {
             .filter(|name| !name.is_empty())
     }
 
-    /// `arch` and `os` of this binary.
+    /// The `arch` and `os` labels of this binary.
     pub fn platform() -> Self {
         Self(format!("arch={}, os={}", std::env::consts::ARCH, std::env::consts::OS).into())
     }
 
-    /// Every name that [`Labels::get`] knows, with its value.
+    /// Every name that [`Labels::get`] accepts, with its value.
     pub fn pairs(&self) -> impl Iterator<Item = (String, Option<&str>)> {
         self.0.split(", ").filter_map(|item| parse_item(item).ok()).flat_map(|(name, Item { value, keys })| {
             let keys = keys.into_iter().map(move |(key, value)| (format!("{name};{key}"), value));
@@ -57,10 +56,16 @@ impl Labels {
         })
     }
 
-    /// A label's value, `None` for a flag; `None` without the label. `name` is that of an item, or `item;key`.
+    /// Looks up `item` or `item;key`. Returns `None` if the label is absent, and `Some(None)` if it is a flag.
     pub fn get(&self, name: &str) -> Option<Option<&str>> {
-        let (item, key) = name.split_once(';').map_or((name, None), |(item, key)| (item, Some(key)));
-        self.0.split(", ").filter(|_| !item.is_empty()).find_map(|text| {
+        let (item, key) = match name.split_once(';') {
+            Some((item, key)) => (item, Some(key)),
+            None => (name, None),
+        };
+        if item.is_empty() {
+            return None;
+        }
+        self.0.split(", ").find_map(|text| {
             let mut parts = text.split(';').map(pair);
             let (_, value) = parts.next().filter(|(found, _)| *found == item)?;
             match key {
@@ -70,23 +75,24 @@ impl Labels {
         })
     }
 
-    /// These labels without those items, and with the items of `set` instead of its own. Keys of an item stay.
+    /// Returns a copy without the `removed` items, and with the items of `set` added or overwritten. An overwritten item
+    /// retains its other keys.
     ///
     /// # Errors
-    /// [`LabelError::TooLong`].
+    /// Returns [`LabelError::TooLong`] if the result exceeds the limit.
     pub fn with(&self, set: &Self, removed: &[String]) -> Result<Self, LabelError> {
         let labels = self.merged(set, removed);
         if labels.0.len() > MAX_TEXT { Err(LabelError::TooLong(labels.0.len())) } else { Ok(labels) }
     }
 
-    /// As [`Labels::with`], of any length: for people only.
+    /// Like [`Labels::with`], but without the length limit. The result is for display only.
     pub fn merged(&self, set: &Self, removed: &[String]) -> Self {
         let mut items: BTreeMap<&str, Item<'_>> = self.0.split(", ").filter_map(|item| parse_item(item).ok()).collect();
         items.retain(|name, _| removed.iter().all(|removed| removed != name));
         for (name, item) in set.0.split(", ").filter_map(|item| parse_item(item).ok()) {
-            let known = items.entry(name).or_default();
-            known.value = item.value;
-            known.keys.extend(item.keys);
+            let existing = items.entry(name).or_default();
+            existing.value = item.value;
+            existing.keys.extend(item.keys);
         }
         Self::from_items(items)
     }
@@ -109,8 +115,9 @@ impl FromStr for Labels {
     type Err = LabelError;
 
     fn from_str(text: &str) -> Result<Self, LabelError> {
-        let checked = |text: &str| if text.len() > MAX_TEXT { Err(LabelError::TooLong(text.len())) } else { Ok(()) };
-        checked(text)?;
+        let check_length =
+            |text: &str| if text.len() > MAX_TEXT { Err(LabelError::TooLong(text.len())) } else { Ok(()) };
+        check_length(text)?;
         let mut items = BTreeMap::new();
         if text.trim().is_empty() {
             return Ok(Self::default());
@@ -122,8 +129,8 @@ impl FromStr for Labels {
             }
         }
         let labels = Self::from_items(items);
-        // The blanks after commas count, because other nodes read this text.
-        checked(&labels.0)?;
+        // The normalized form adds a space after each comma, and other nodes must be able to parse it.
+        check_length(&labels.0)?;
         Ok(labels)
     }
 }
@@ -178,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn grammar() {
+    fn parses_valid_labels_and_rejects_invalid_ones() {
         let labels: Labels = " core ; master;group = group1,dc = eu, gpu ".parse().unwrap();
         assert_eq!(labels.to_string(), "core;group=group1;master, dc=eu, gpu");
         assert_eq!(labels.items().collect::<Vec<_>>(), ["core", "dc", "gpu"]);
@@ -190,8 +197,8 @@ mod tests {
         assert!(["", "eu", "dc=eu", "core;", "core;x", "group"].iter().all(|name| labels.get(name).is_none()));
         assert_eq!("".parse(), Ok(Labels::default()));
         assert!(Labels::default().get("").is_none() && Labels::default().items().next().is_none());
-        for wrong in ["a,", "a;", ";k=v", "=v", "a=", "a;=v", "a;k=", "a,a", "a=1,a=2", "a;k=1;k=2"] {
-            assert!(wrong.parse::<Labels>().is_err(), "{wrong}");
+        for invalid in ["a,", "a;", ";k=v", "=v", "a=", "a;=v", "a;k=", "a,a", "a=1,a=2", "a;k=1;k=2"] {
+            assert!(invalid.parse::<Labels>().is_err(), "{invalid}");
         }
     }
 
@@ -207,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn every_node_can_read_what_another_has_accepted() {
+    fn length_limit_applies_to_the_normalized_form() {
         let items: Vec<String> = (0..MAX_TEXT / 6).map(|number| format!("i{number:04}")).collect();
         assert_eq!(items.join(",").parse::<Labels>(), Err(LabelError::TooLong(items.len() * 7 - 2)));
         let longest: Labels = items[..MAX_TEXT / 7].join(",").parse().unwrap();

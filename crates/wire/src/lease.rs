@@ -1,4 +1,4 @@
-//! The length of an exclusive task's lease, and the times that follow from it (docs/decisions/0030).
+//! The length of an exclusive task's lease, and the deadlines derived from it (docs/decisions/0030).
 
 use crate::level::{FIRST, SHORT_LEASES};
 use crate::worker::{LEASE_KILL_MS, LEASE_TERM_MS, LEASE_WAIT_MS};
@@ -6,33 +6,33 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;
 
-/// For how long a task may run after its lease was asked for. Stored and sent as milliseconds.
+/// How long a task may run after its lease was requested. Stored and sent as milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "u64", into = "u64")]
 pub struct LeaseLength(u64);
 
 impl LeaseLength {
-    /// A third of it is left between SIGKILL and the start elsewhere, and that must suffice on a busy machine.
+    /// The margin between SIGKILL and a start on another worker is a third of the length, and must suffice on a busy machine.
     pub const MIN: Self = Self(5000);
-    /// Also the longest: where the outstanding leases are unknown, as after a restore, this one is waited out.
+    /// Also the maximum. If the outstanding leases are unknown, as after a restore, the leader assumes this length.
     pub const DEFAULT: Self = Self(LEASE_TERM_MS);
 
-    /// Milliseconds from the request for a lease to SIGTERM.
+    /// Milliseconds from the lease request to SIGTERM.
     pub const fn term_ms(self) -> u64 {
         self.0
     }
 
-    /// Milliseconds from the request to SIGKILL.
+    /// Milliseconds from the lease request to SIGKILL.
     pub const fn kill_ms(self) -> u64 {
         self.scale_ms(LEASE_KILL_MS)
     }
 
-    /// Milliseconds for which the leader waits before another worker gets the task.
+    /// Milliseconds that the leader waits before it reassigns the task.
     pub const fn wait_ms(self) -> u64 {
         self.scale_ms(LEASE_WAIT_MS)
     }
 
-    /// What a time that suits the default length is for this one.
+    /// Scales a duration that was chosen for the default lease length to this length.
     pub fn scale(self, time: Duration) -> Duration {
         Duration::from_millis(self.scale_ms(u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))
     }
@@ -41,7 +41,7 @@ impl LeaseLength {
         millis.saturating_mul(self.0) / LEASE_TERM_MS
     }
 
-    /// The feature level that control nodes and workers need for it.
+    /// The feature level that control nodes and workers need for this length.
     pub const fn level(self) -> u32 {
         if self.0 == LEASE_TERM_MS { FIRST } else { SHORT_LEASES }
     }
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_out_of_range_is_refused_with_the_range() {
+    fn out_of_range_length_is_rejected_with_the_valid_range() {
         for millis in [0, 4999, 30_001, u64::MAX] {
             assert_eq!(LeaseLength::try_from(millis).unwrap_err(), "a lease lasts from 5 s to 30 s");
             assert!(decode::<LeaseLength>(&encode(&millis)).is_err());

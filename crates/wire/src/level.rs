@@ -1,10 +1,10 @@
-//! Feature levels: one scale for what control nodes can apply and what workers can run.
+//! Feature levels: a single scale for the Raft commands that control nodes can apply and the tasks that workers can run.
 //!
 //! A released level never changes. CONTRIBUTING.md says when a change needs a new one.
 
-/// A new cluster starts here.
+/// The initial level of a new cluster.
 pub const FIRST: u32 = 1;
-/// Release 0.1.0. A node that reports no level has this one.
+/// Release 0.1.0. This level is assumed for a node that reports none.
 pub const FLEET: u32 = 2;
 /// The cluster records each worker's level.
 pub const WORKER_LEVELS: u32 = 3;
@@ -16,11 +16,11 @@ pub const TOPICS: u32 = 5;
 pub const SERVICES: u32 = 6;
 /// Heartbeats; reports and commits that carry only changes.
 pub const HEARTBEATS: u32 = 7;
-/// Leases of another length than the default. They are granted in heartbeats.
+/// Leases with a non-default length. They are granted in heartbeat replies.
 pub const SHORT_LEASES: u32 = HEARTBEATS;
 /// Tokens with a selector, and the scope `metrics`.
 pub const SITE_TOKENS: u32 = 8;
-/// The highest level that this build knows.
+/// The highest level that this build supports.
 pub const CURRENT: u32 = SITE_TOKENS;
 
 /// The cluster's level does not rise while this key exists. It is an ordinary key so that every release can store it.
@@ -31,6 +31,7 @@ pub(crate) fn required(features: impl IntoIterator<Item = (bool, u32)>) -> u32 {
     features.into_iter().filter(|(is_used, _)| *is_used).map(|(_, level)| level).fold(FIRST, u32::max)
 }
 
+/// The serde default for peers that report no level.
 pub(crate) const fn unreported() -> u32 {
     FLEET
 }

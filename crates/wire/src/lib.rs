@@ -1,7 +1,7 @@
-//! What crosses a socket or a disk: ids, messages, frames, versions.
+//! The types that are sent over the network or stored on disk: ids, messages, frames and feature levels.
 //!
-//! Both sides of every conversation depend on this crate and on nothing else in common. It owns the types and their
-//! encoding; it never opens a socket or a file, reads a clock, or draws a random number.
+//! Both sides of every protocol share these types and their encoding. The crate performs no I/O, reads no clock, and
+//! generates no random numbers.
 
 pub mod app;
 pub mod ask;
@@ -49,17 +49,17 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// What a node may do in the cluster, and what a credential entitles its holder to be.
+/// A node's role in the cluster. Each credential is valid for one role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// A member of the control group.
+    /// A member of the Raft group.
     Control,
-    /// An executing peer, driven by a proxy.
+    /// A node that runs tasks, managed by a proxy on its owner.
     Worker,
-    /// A program of an operator that speaks the session protocol.
+    /// An operator's tool that uses the session protocol.
     Client,
-    /// A machine with a join token, which may ask for a worker's credential and for nothing else.
+    /// A machine with a join token. It may only request a worker credential.
     Joiner,
 }
 

@@ -1,35 +1,34 @@
-//! The output of tasks, as workers keep and send it: a line `TIME RUN STREAM F|P TEXT` for each line of a task.
+//! Task logs, as workers store and send them: one `TIME RUN STREAM F|P TEXT` line for each line of output.
 
 use crate::TaskId;
 use serde::{Deserialize, Serialize};
 
-/// Most bytes of a page, but for its last line.
+/// Maximum size of a page, not counting its last line.
 pub const MAX_LOG_PAGE: u32 = 64 * 1024;
 
-/// Asks for a page of a task's output. A position counts all bytes that were ever written to the task's log.
+/// Requests a page of a task's log. Positions are byte offsets into everything ever written to the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogRequest {
-    /// The task.
     pub task: TaskId,
-    /// [`LogPage::next`] of the page before; `None` for the first page.
+    /// The [`LogPage::next`] of the previous page; `None` for the first page.
     pub from: Option<u64>,
-    /// The first page starts this many lines before the end; `None` for all that are kept. Events do not count.
+    /// Starts the first page this many lines before the end, not counting event lines; `None` for all retained lines.
     pub tail: Option<u64>,
-    /// Only this run of the task, from 1.
+    /// Returns only this run of the task. Runs are numbered from 1.
     pub run: Option<u32>,
     /// The page ends with the line that reaches this size.
     pub bytes: u32,
 }
 
-/// The answer to a [`LogRequest`].
+/// The reply to a [`LogRequest`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogPage {
     /// Whole lines; see [`LogLine`].
     #[serde(with = "serde_bytes")]
     pub lines: Vec<u8>,
-    /// Where the next page starts.
+    /// The position of the next page.
     pub next: u64,
-    /// Where the log ends now.
+    /// The current end position of the log.
     pub end: u64,
     /// Bytes after [`LogRequest::from`] that were removed before they were read.
     pub missed: u64,
@@ -38,28 +37,30 @@ pub struct LogPage {
 /// One line of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogLine<'a> {
-    /// By the worker's clock, as in RFC 3339 with milliseconds.
+    /// An RFC 3339 timestamp with milliseconds, by the worker's clock.
     pub time: &'a str,
-    /// The run of the task, from 1.
+    /// The task's run number, starting at 1.
     pub run: u32,
-    /// `stdout`, `stderr`, or `event` for a sentence about the run.
+    /// `stdout`, `stderr`, or `event` for a lifecycle message about the run.
     pub stream: &'a str,
-    /// `P`: the task has written no end of line after this text.
+    /// Whether the task wrote no newline after this text (`P` in the log).
     pub is_partial: bool,
-    /// What the task has written.
     pub text: &'a [u8],
 }
 
 impl<'a> LogLine<'a> {
-    /// Reads a line with its end. `None` for a damaged one, as a power cut may leave it.
+    /// Parses a line including its newline. Returns `None` for a corrupt line, which a power failure may leave behind.
     pub fn parse(line: &'a [u8]) -> Option<Self> {
         let mut fields = line.strip_suffix(b"\n")?.splitn(5, |byte| *byte == b' ');
-        let mut word = || str::from_utf8(fields.next()?).ok();
-        let (time, run, stream, is_partial) = (word()?, word()?.parse().ok()?, word()?, word()? == "P");
+        let mut next_field = || str::from_utf8(fields.next()?).ok();
+        let time = next_field()?;
+        let run = next_field()?.parse().ok()?;
+        let stream = next_field()?;
+        let is_partial = next_field()? == "P";
         Some(Self { time, run, stream, is_partial, text: fields.next().unwrap_or_default() })
     }
 
-    /// Whether the worker has written it, and not the task.
+    /// Whether the worker wrote this line, as opposed to the task.
     pub fn is_event(&self) -> bool {
         self.stream == "event"
     }

@@ -1,16 +1,16 @@
-//! Short texts for people that travel far and are kept.
+//! Length-limited status messages that are sent between nodes and stored.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// A text of at most [`Note::MAX`] bytes. A longer one is cut, and ends with `…`, wherever it comes from: also one that another
-/// program has sent.
+/// A human-readable message of at most [`Note::MAX`] bytes. A longer string is truncated and ends with `…`. The limit also
+/// applies on deserialization, so a peer cannot exceed it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String")]
 pub struct Note(Box<str>);
 
 impl Note {
-    /// Longest text in bytes. Control nodes keep one for every task.
+    /// The limit is small because control nodes store one message for every task.
     pub const MAX: usize = 256;
 }
 
@@ -26,12 +26,12 @@ impl fmt::Display for Note {
     }
 }
 
-/// Cuts a text that is longer than `max` bytes, and ends it with `…`.
+/// Truncates a string that is longer than `max` bytes, and ends it with `…`.
 pub fn shorten(mut text: String, max: usize) -> String {
-    const MARK: char = '…';
+    const ELLIPSIS: char = '…';
     if text.len() > max {
-        text.truncate(text.floor_char_boundary(max.saturating_sub(MARK.len_utf8())));
-        text.push(MARK);
+        text.truncate(text.floor_char_boundary(max.saturating_sub(ELLIPSIS.len_utf8())));
+        text.push(ELLIPSIS);
     }
     text
 }
@@ -41,11 +41,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_note_from_another_program_is_cut() {
+    fn long_message_is_truncated_on_deserialization() {
         let note = |text: &str| crate::decode::<Note>(&crate::encode(&text)).unwrap().to_string();
-        let (fits, long) = ("é".repeat(Note::MAX / 2), "é".repeat(35_000));
+        let fits = "é".repeat(Note::MAX / 2);
+        let long = "é".repeat(35_000);
         assert_eq!(note(&fits), fits);
-        let cut = note(&long);
-        assert!(cut.len() <= Note::MAX && cut.ends_with("é…"), "{cut}");
+        let truncated = note(&long);
+        assert!(truncated.len() <= Note::MAX && truncated.ends_with("é…"), "{truncated}");
     }
 }

@@ -1,21 +1,19 @@
-//! What control nodes send each other. [`crate::class`] says when.
+//! Messages between control nodes. [`crate::class`] lists when each is sent.
 //!
-//! Raft messages and proposals travel as opaque bytes: their types belong to the crates that understand them.
+//! Raft messages and proposals are carried as opaque bytes, because their types belong to other crates.
 
 use crate::{ClusterUri, NodeId, RequestId};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 
-/// A leader that asks whether it still leads.
+/// A leader's request to a voter to confirm that it is still the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Confirm {
-    /// The leader.
     pub leader: NodeId,
-    /// Its term.
     pub term: u64,
 }
 
-/// The answer to a [`Confirm`].
+/// The reply to a [`Confirm`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Confirmed {
     /// Whether the voter has voted for no other candidate since it last followed this leader in this term.
@@ -25,110 +23,106 @@ pub struct Confirmed {
 /// The health of a control node's log and disk.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeHealth {
-    /// Last index of its log.
+    /// The last log index.
     pub last: Option<u64>,
-    /// Last index that it has applied.
+    /// The last applied log index.
     pub applied: Option<u64>,
-    /// Bytes of its log's entries.
+    /// The total size of the log entries.
     pub log_bytes: u64,
-    /// Last index within its newest snapshot.
+    /// The last log index included in the newest snapshot.
     pub snapshot: Option<u64>,
-    /// Milliseconds since that was written.
+    /// The age of that snapshot.
     pub snapshot_age_ms: Option<u64>,
-    /// Bytes free below its data directory.
+    /// Free bytes on the file system of the data directory.
     pub disk_free: Option<u64>,
-    /// Bytes of the file system there.
+    /// Total bytes of that file system.
     pub disk_total: Option<u64>,
-    /// Whether too little is free, so that the node does not lead.
+    /// Whether free space is too low for the node to be leader.
     #[serde(default)]
     pub disk_short: bool,
 }
 
-/// Opens a stream to a worker's owner, in which the worker's own connection runs.
+/// Opens a stream to a worker's owner that carries the worker's own connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tunnel {
-    /// The worker.
     pub worker: NodeId,
-    /// The address from which it has connected.
+    /// The worker's source address.
     pub origin: Option<SocketAddr>,
 }
 
-/// Asks which credentials are in use at a control node.
+/// Queries which credentials are in use at a control node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CredentialUseRequest {
-    /// The credential whose nodes shall be named.
+    /// If set, the reply lists the nodes that use this credential.
     pub nodes_of: Option<String>,
 }
 
-/// Which credentials are in use at a control node.
+/// The reply to a [`CredentialUseRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CredentialReport {
     /// The credential with which the node itself dials other control nodes.
     pub own: String,
-    /// Number of the secret that it holds of it; 0 when it holds none that is known.
+    /// The number of the secret that the node holds for that credential; 0 if it matches no known secret.
     pub own_secret: u32,
-    /// The credentials of its sessions.
+    /// The credentials that the node's sessions use.
     pub uses: Vec<CredentialUse>,
 }
 
-/// How one secret of a credential is used at a control node.
+/// The usage of one secret of a credential at a control node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CredentialUse {
-    /// The credential.
     pub credential: String,
     /// Number of the secret.
     pub secret: u32,
-    /// Live sessions that were authenticated with it.
+    /// The number of live sessions that authenticated with this secret.
     pub sessions: u64,
-    /// When it was last in use, in Unix milliseconds; since the node's start.
+    /// The time of last use since the node started, in Unix milliseconds.
     pub last_used_ms: u64,
-    /// The nodes of these sessions, if asked for; the first 1,000 of them.
+    /// The nodes of those sessions, if requested; at most 1,000.
     pub nodes: Vec<NodeId>,
 }
 
-/// A control node as it registers.
+/// A control node's request to register with the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Join {
-    /// Who.
     pub node: NodeId,
-    /// Its name.
     pub name: String,
-    /// Random per process start.
+    /// A random id generated at each process start.
     pub boot: RequestId,
-    /// Where others can dial it.
+    /// The addresses at which other nodes can dial this node.
     pub addresses: Vec<ClusterUri>,
-    /// Release of its program.
+    /// The release of the node's binary.
     pub release: String,
-    /// The highest feature level that its program knows.
+    /// The highest feature level that the node's binary supports.
     pub level: u32,
 }
 
-/// Asks the leader for a [`ReadIndex`].
+/// Requests a [`ReadIndex`] from the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AskReadIndex {
-    /// Milliseconds since the newest read began whose index the asking node has applied; `None` before the first. The leader gives
-    /// the workers of a node that has applied nothing for a while to others.
+    /// Milliseconds since the start of the newest read whose index the sender has applied; `None` before the first read. The
+    /// leader reassigns the workers of a node that has stopped applying.
     pub last_read_age_ms: Option<u64>,
 }
 
-/// Once a node has applied this much, a local read is linearizable.
+/// The log index that a node must apply before a local read is linearizable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadIndex {
     /// Log index; `None` before the first entry.
     pub index: Option<u64>,
 }
 
-/// Opens the stream of a Raft snapshot, which goes on where an earlier attempt broke off.
+/// Opens a resumable stream that transfers a Raft snapshot.
 ///
-/// The receiver says first how many bytes it has, 8 bytes in big-endian order. Chunks from there on follow: each its length and
-/// its CRC-32 in 4 bytes each, then its bytes. The answer is encoded bytes.
+/// The receiver first sends the number of bytes that it already has, as 8 big-endian bytes. The sender then sends chunks
+/// from that offset, each a 4-byte length, a 4-byte CRC-32 and the data. The receiver ends with an encoded response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotStream {
     /// Encoded vote and metadata.
     #[serde(with = "serde_bytes")]
     pub head: Vec<u8>,
-    /// Bytes.
+    /// Size of the snapshot in bytes.
     pub size: u64,
-    /// Tells two files of the same node, metadata and size apart.
+    /// Distinguishes two snapshot files with the same node, metadata and size.
     pub stamp: u64,
 }

@@ -1,11 +1,12 @@
-//! Secrets of apps on their way to a worker. They travel only sealed, in [`OwnerOrder::secrets`](crate::worker::OwnerOrder::secrets).
+//! App secrets as delivered to a worker. They are sent only sealed, in
+//! [`OwnerOrder::secrets`](crate::worker::OwnerOrder::secrets).
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Longest value, in bytes: room for a certificate chain with its key.
+/// Maximum size of a secret. It fits a certificate chain with its key.
 pub const MAX_VALUE: usize = 64 * 1024;
-/// Most secrets of one flow, so that all their values fit into one order.
+/// Maximum number of secrets per flow, chosen so that all values fit into one start command.
 pub const MAX_PER_FLOW: usize = 24;
 
 /// One version of a secret. `Debug` hides the value.
@@ -13,9 +14,8 @@ pub const MAX_PER_FLOW: usize = 24;
 pub struct SecretValue {
     /// The secret's name within its app.
     pub name: String,
-    /// As in [`TaskSpec::secrets`](crate::task::TaskSpec::secrets).
+    /// The version listed in [`TaskSpec::secrets`](crate::task::TaskSpec::secrets).
     pub version: u64,
-    /// The value.
     pub value: String,
 }
 
@@ -25,22 +25,23 @@ impl fmt::Debug for SecretValue {
     }
 }
 
-/// Checks the name of a secret.
+/// Validates the name of a secret.
 ///
 /// # Errors
-/// The rule. It does not quote the name, which may be a value that was typed in the wrong place.
+/// Returns the naming rule. The message omits the name, which may be a secret value typed in the wrong place.
 pub fn check_name(name: &str) -> Result<(), &'static str> {
-    let is_fine = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte);
-    if name.len() <= 64 && name.starts_with(|first: char| first.is_ascii_alphanumeric()) && name.bytes().all(is_fine) {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte);
+    if name.len() <= 64 && name.starts_with(|first: char| first.is_ascii_alphanumeric()) && name.bytes().all(is_allowed)
+    {
         return Ok(());
     }
     Err("a secret's name has 1 to 64 letters, digits and - _ . and starts with a letter or digit")
 }
 
-/// Checks that a value can be a variable of a process.
+/// Checks that a value can be passed as an environment variable.
 ///
 /// # Errors
-/// What is wrong, without the value.
+/// Returns a message that does not contain the value.
 pub fn check_value(value: &[u8]) -> Result<(), &'static str> {
     match str::from_utf8(value) {
         _ if value.len() > MAX_VALUE => Err("the value is too long; a secret has at most 64 KiB"),

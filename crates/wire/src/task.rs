@@ -1,4 +1,4 @@
-//! Nodes' states, tasks' specifications and tasks' states.
+//! Worker states, task specifications and task states.
 
 use crate::app::{is_installed, is_template};
 use crate::codec::if_known;
@@ -16,24 +16,23 @@ use std::fmt;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
-    /// Known, never seen.
+    /// The worker is registered but has never connected.
     Launching,
-    /// A session is being set up.
+    /// A session is being established.
     Connecting,
-    /// Takes tasks.
+    /// The worker accepts tasks.
     Ready,
-    /// Keeps its tasks, takes no new ones.
+    /// The worker continues to run its tasks, but accepts no new ones.
     Standby,
-    /// Takes no new tasks, and ends those that run.
+    /// The worker is stopping its tasks, and accepts no new ones.
     Stopping,
-    /// Takes no new tasks, and has none.
+    /// The worker has no tasks, and accepts no new ones.
     Stopped,
-    /// Has no live session.
+    /// The worker has no live session.
     NotConnected,
 }
 
 impl NodeState {
-    /// All states.
     pub const ALL: [Self; 7] = [
         Self::Launching,
         Self::Connecting,
@@ -44,7 +43,7 @@ impl NodeState {
         Self::NotConnected,
     ];
 
-    /// A worker in a state of a later release keeps its tasks and gets no new ones.
+    /// Deserializes an unknown state from a later release as `Standby`, so the worker retains its tasks but gets no new ones.
     pub(crate) fn or_standby<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Ok(if_known(deserializer)?.unwrap_or(Self::Standby))
     }
@@ -64,24 +63,23 @@ impl fmt::Display for NodeState {
     }
 }
 
-/// What an operator wants a worker to do.
+/// The state that an operator has requested for a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WantedState {
-    /// Take tasks.
+    /// Accept tasks.
     #[default]
     Ready,
-    /// Keep its tasks, take no new ones.
+    /// Continue to run existing tasks, but accept no new ones.
     Standby,
-    /// End its tasks, take no new ones.
+    /// Stop all tasks, and accept no new ones.
     Drained,
 }
 
 impl WantedState {
-    /// All of them.
     pub const ALL: [Self; 3] = [Self::Ready, Self::Standby, Self::Drained];
 
-    /// The name that scripts see.
+    /// The stable name that the API and the CLI print.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Ready => "ready",
@@ -101,39 +99,40 @@ impl fmt::Display for WantedState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TaskState {
-    /// Assigned; the worker has not heard of it, or waits before a restart.
+    /// The task is assigned but the worker has not received it yet, or it is in restart backoff.
     Pending,
-    /// The worker is getting the archive.
+    /// The worker is downloading the archive.
     Fetching,
     /// The process is being started, or is not ready yet.
     Starting,
-    /// The process runs and is ready.
+    /// The process is running and ready.
     Running,
-    /// The process is held.
+    /// The process is suspended.
     Paused,
-    /// The process has been asked to end.
+    /// The process has been signaled to stop.
     Stopping,
-    /// The program has done its work: it ended with code 0, and its restart policy does not start it again.
+    /// The process exited with code 0, and the restart policy does not restart it.
     Complete,
-    /// The process was stopped and shall not run again.
+    /// The process was stopped and will not be restarted.
     Stopped,
-    /// The process cannot be run, or ended badly and shall not run again.
+    /// The process could not be started, or failed and will not be restarted.
     Failed,
-    /// The worker is not connected, or reports a state of a later release.
+    /// The worker is not connected, or reported a state from a later release.
     Unknown,
-    /// The worker has not been connected for long. Never reported.
+    /// The worker has been disconnected for a long time. Workers never report this state.
     Lost,
-    /// It has a schedule, and no run is due.
+    /// The task has a schedule, and is waiting for its next run.
     Scheduled,
 }
 
 impl TaskState {
-    /// Whether nothing more will happen to the task by itself.
+    /// Whether this is a terminal state, which the task does not leave on its own.
     pub const fn is_final(self) -> bool {
         matches!(self, Self::Complete | Self::Stopped | Self::Failed)
     }
 
-    /// A task in a state of a later release stays in the report: leaving it out would say that it has ended.
+    /// Deserializes an unknown state from a later release as `Unknown`. Dropping the task from the report would imply that
+    /// it has exited.
     fn or_unknown<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Ok(if_known(deserializer)?.unwrap_or(Self::Unknown))
     }
@@ -158,23 +157,21 @@ impl fmt::Display for TaskState {
     }
 }
 
-/// When an ended task is started again, with growing pauses.
+/// Whether a task is restarted, with exponential backoff, after it exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestartPolicy {
-    /// However it ended.
+    /// Restart regardless of the exit status.
     Always,
-    /// When it ended with a code other than 0 or by a signal.
+    /// Restart after a non-zero exit code or termination by a signal.
     #[default]
     OnFailure,
-    /// Never.
     Never,
 }
 
-/// The signal that asks a task to end.
+/// The signal that requests a task's graceful shutdown; see signal(7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
-#[expect(missing_docs, reason = "see signal(7)")]
 pub enum StopSignal {
     #[default]
     Term,
@@ -187,10 +184,9 @@ pub enum StopSignal {
 }
 
 impl StopSignal {
-    /// All of them.
     pub const ALL: [Self; 7] = [Self::Term, Self::Int, Self::Quit, Self::Hup, Self::Usr1, Self::Usr2, Self::Winch];
 
-    /// Its name without `SIG`.
+    /// The signal's name without the `SIG` prefix.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Term => "TERM",
@@ -204,33 +200,33 @@ impl StopSignal {
     }
 }
 
-/// What one task may use. `None` = no limit.
+/// The resource limits of one task. `None` means unlimited.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Limits {
     /// Memory in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<u64>,
-    /// Time on processors, in thousandths of one.
+    /// CPU time, in thousandths of a CPU.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu: Option<u32>,
-    /// Open files of one process.
+    /// Maximum number of open files per process.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub open_files: Option<u64>,
 }
 
-/// When a started task is ready.
+/// The condition under which a started task counts as ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Ready {
-    /// When it has run for this long, in milliseconds.
+    /// The task has been running for this many milliseconds.
     After(u64),
-    /// When it says so over its app socket.
+    /// The task reports readiness over its app socket.
     Socket,
 }
 
 impl Default for Ready {
-    /// Long enough to notice a program that ends at once.
+    /// One second is long enough to detect a process that exits immediately.
     fn default() -> Self {
         Self::After(1000)
     }
@@ -332,34 +328,32 @@ impl TaskSpec {
     }
 }
 
-/// What a worker says of one task.
+/// The status of one task, as reported by its worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskStatus {
-    /// The task.
     pub task: TaskId,
-    /// Revision of the specification that it runs.
+    /// The revision of the spec that the task is running.
     pub revision: u64,
-    /// The [`TaskSpec::update`] that the worker has taken.
+    /// The latest [`TaskSpec::update`] that the worker has applied.
     #[serde(default)]
     pub update: u64,
-    /// Where it is.
     #[serde(deserialize_with = "TaskState::or_unknown")]
     pub state: TaskState,
-    /// Starts after the first one.
+    /// The number of starts after the first.
     pub restarts: u32,
-    /// How the last run ended: 0 to 255, or 128 + the signal's number. `None` while the first run lasts, or unknown.
+    /// The exit code of the last run: 0 to 255, or 128 + the signal number. `None` during the first run, or if unknown.
     pub exit_code: Option<i32>,
-    /// Unix milliseconds of the last change of state, by the worker's clock.
+    /// The time of the last state change, in Unix milliseconds by the worker's clock.
     pub since_ms: u64,
-    /// Why, where a state needs a reason.
+    /// The reason for the state, if it needs one.
     pub message: Option<Note>,
-    /// Set if it has a health check.
+    /// Set if the task has a health check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthStatus>,
-    /// Set if it has a schedule.
+    /// Set if the task has a schedule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<ScheduleStatus>,
-    /// The partitions that it holds or may still hold, also in a process that is being replaced.
+    /// The partitions that the task holds or may still hold, including in a process that is being replaced.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub partitions: Vec<u32>,
 }

@@ -1,38 +1,40 @@
-//! Topics: append-only lists of records, in partitions. [`Keep`], [`Append`], [`Commit`] and [`OffsetRange`] are stored.
+//! Topics: partitioned, append-only logs of records. [`Keep`], [`Append`], [`Commit`] and [`OffsetRange`] are also stored
+//! on disk.
 
 use crate::kv::Consistency;
 use serde::{Deserialize, Serialize};
 
 /// The built-in topic. Only the cluster appends to it.
 pub const EVENTS: &str = "events";
-/// Most partitions of a topic. A reader's position names all of them, and must fit into the 16 KiB of a request head.
+/// Maximum number of partitions of a topic. A reader's position lists all of them, and must fit into the 16 KiB of an
+/// HTTP request head.
 pub const MAX_PARTITIONS: u32 = 512;
-/// Most records in one append, transaction or page.
+/// Maximum number of records in one append, transaction or page.
 pub const MAX_BATCH: usize = 10_000;
-/// Most bytes of keys and values in one append.
+/// Maximum total size of the keys and values in one append.
 pub const MAX_BATCH_BYTES: usize = 1024 * 1024;
 
-/// Which records a topic retains. Limits apply to the whole topic, and the oldest records go first.
+/// The retention policy of a topic. Limits apply to the whole topic, and the oldest records are dropped first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Keep {
-    /// Everything.
+    /// Retain all records.
     #[default]
     All,
-    /// This many records.
+    /// Retain at most this many records.
     Records(u64),
-    /// This many bytes.
+    /// Retain at most this many bytes.
     Bytes(u64),
-    /// Records up to this age, in milliseconds.
+    /// Retain records up to this age, in milliseconds.
     AgeMs(u64),
-    /// Records that some group has not consumed; everything while there is no group.
+    /// Retain records until every group has consumed them. Without any group, all records are retained.
     Consumed,
 }
 
 /// A record to append. The field names are short because each record repeats them in the log.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NewRecord {
-    /// Picks the partition. Records without a key go round-robin.
+    /// Determines the partition. Records without a key are distributed round-robin.
     #[serde(rename = "k", default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     /// The payload.
@@ -43,19 +45,17 @@ pub struct NewRecord {
     pub partition: Option<u32>,
 }
 
-/// Appends all of these records, or none.
+/// Appends records to a topic atomically.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Append {
-    /// The topic.
     pub topic: String,
-    /// At least one.
+    /// Must not be empty.
     pub records: Vec<NewRecord>,
 }
 
-/// The consecutive offsets that an append got in one partition.
+/// The consecutive offsets assigned to an append in one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OffsetRange {
-    /// The partition.
     pub partition: u32,
     /// The first offset.
     pub offset: u64,
@@ -66,9 +66,7 @@ pub struct OffsetRange {
 /// Sets offsets of a consumer group, and creates the group if it is new.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Commit {
-    /// The topic.
     pub topic: String,
-    /// The group.
     pub group: String,
     /// May be empty.
     pub offsets: Vec<CommitOffset>,
@@ -77,16 +75,15 @@ pub struct Commit {
 /// A group's new offset in one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommitOffset {
-    /// The partition.
     pub partition: u32,
     /// The next offset to read.
     pub offset: u64,
-    /// The commit is refused unless the group is at this offset, or only a gap before it.
+    /// If set, the commit is rejected unless the group is at this offset, or only a gap separates it from this offset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expect: Option<u64>,
 }
 
-/// Where a read begins.
+/// The position at which a read starts.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Start {
@@ -103,39 +100,36 @@ pub enum Start {
     Position(Vec<(u32, u64)>),
 }
 
-/// Asks for one [`Page`].
+/// Requests one [`Page`] of a topic.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Read {
-    /// The topic.
     pub topic: String,
     /// [`Page::id`] of the previous page. The read fails if the topic was deleted and created again.
     pub id: Option<u64>,
-    /// Empty for all. Ignored with [`Start::Position`].
+    /// The partitions to read; empty for all. Ignored with [`Start::Position`].
     pub partitions: Vec<u32>,
-    /// Where to begin.
     pub from: Start,
-    /// [`Page::appended`] of an earlier page. Leaves out what was appended since.
+    /// The [`Page::appended`] of an earlier page. Records appended since then are excluded.
     pub until: Option<u64>,
-    /// Most records.
+    /// Maximum number of records.
     pub limit: u32,
     /// Whether to wait up to 10 s for the first item.
     pub wait: bool,
-    /// How fresh.
     pub consistency: Consistency,
 }
 
-/// The answer to a [`Read`].
+/// The reply to a [`Read`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
-    /// Tells the topic from earlier ones with its name.
+    /// Distinguishes the topic from deleted topics with the same name.
     pub id: u64,
-    /// How many records were ever appended to the topic.
+    /// The total number of records ever appended to the topic.
     pub appended: u64,
-    /// In the order in which they were appended.
+    /// The records and gaps, in append order.
     pub items: Vec<Item>,
     /// The position of the next read.
     pub next: Vec<(u32, u64)>,
-    /// Whether no record follows.
+    /// Whether the reader has reached the end of the topic.
     pub caught_up: bool,
 }
 
@@ -143,97 +137,82 @@ pub struct Page {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Item {
-    /// A record.
     Record(Record),
-    /// Offsets without records.
     Gap(Gap),
 }
 
 /// A stored record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Its partition.
     pub partition: u32,
-    /// Its offset.
     pub offset: u64,
-    /// When it was appended, in Unix milliseconds.
+    /// The append time, in Unix milliseconds.
     pub time_ms: u64,
-    /// Its key.
     pub key: Option<String>,
-    /// Its payload.
     #[serde(with = "serde_bytes")]
     pub value: Vec<u8>,
 }
 
-/// Offsets that a reader has missed.
+/// A range of offsets that has no records, so a reader skips it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gap {
-    /// The partition.
     pub partition: u32,
     /// The first missing offset.
     pub from: u64,
-    /// Where reading continues.
+    /// The offset at which reading continues.
     pub to: u64,
-    /// Whether a restore skipped them. Otherwise retention dropped them.
+    /// Whether a restore skipped these offsets. If not, retention dropped the records.
     pub restored: bool,
 }
 
 /// A topic with its offsets and groups.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicInfo {
-    /// Its name.
     pub name: String,
-    /// Its retention.
     pub keep: Keep,
-    /// By number.
+    /// Ordered by partition number.
     pub partitions: Vec<PartitionInfo>,
-    /// By name.
+    /// Ordered by name.
     pub groups: Vec<GroupInfo>,
 }
 
-/// What a partition holds.
+/// The offset range and size of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionInfo {
     /// Offset of the oldest record; `end` if there is none.
     pub start: u64,
     /// Offset of the next record.
     pub end: u64,
-    /// Stored records.
+    /// The number of stored records.
     pub records: u64,
-    /// Their size, as the quota counts it.
+    /// The size of the stored records, as counted against the quota.
     pub bytes: u64,
 }
 
 /// A consumer group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupInfo {
-    /// Its name.
     pub name: String,
     /// For each partition: the next offset to read, and the number of stored records from there on.
     pub offsets: Vec<(u64, u64)>,
 }
 
-/// What the API and the app socket both can do with a topic.
+/// The topic operations that both the API and the app socket offer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TopicRequest {
-    /// Answer: [`TopicReply::Appended`].
+    /// Reply: [`TopicReply::Appended`].
     Append(Append),
-    /// Answer: [`TopicReply::Committed`].
+    /// Reply: [`TopicReply::Committed`].
     Commit(Commit),
-    /// Answer: [`TopicReply::Page`].
+    /// Reply: [`TopicReply::Page`].
     Read(Read),
-    /// Answer: [`TopicReply::Info`].
-    Show {
-        /// The topic.
-        topic: String,
-        /// How fresh.
-        consistency: Consistency,
-    },
+    /// Reply: [`TopicReply::Info`].
+    Show { topic: String, consistency: Consistency },
 }
 
 impl TopicRequest {
-    /// The topic that it uses.
+    /// The topic that the request accesses.
     pub fn topic(&self) -> &str {
         match self {
             Self::Append(Append { topic, .. })
@@ -244,24 +223,22 @@ impl TopicRequest {
     }
 }
 
-/// The answer to a [`TopicRequest`].
+/// The result of a [`TopicRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TopicReply {
-    /// One range for each partition that got records, that of the first record first.
+    /// One range for each partition that received records, starting with the partition of the first record.
     Appended(Vec<OffsetRange>),
     /// The offsets are stored.
     Committed,
-    /// Records.
     Page(Page),
-    /// The topic.
     Info(TopicInfo),
 }
 
-/// Checks the name of a topic. A number is none, because `--on partitions:16` must not be ambiguous.
+/// Validates a topic name. A name of only digits is rejected, because `--on partitions:16` would be ambiguous.
 ///
 /// # Errors
-/// What a name must look like.
+/// Returns a message with the naming rule.
 pub fn check_name(name: &str) -> Result<(), String> {
     if is_plain(name, 64) && !name.bytes().all(|byte| byte.is_ascii_digit()) && !name.starts_with(['-', '.']) {
         return Ok(());
@@ -272,10 +249,10 @@ pub fn check_name(name: &str) -> Result<(), String> {
     ))
 }
 
-/// Checks the name of a consumer group.
+/// Validates a consumer group name.
 ///
 /// # Errors
-/// What a name must look like.
+/// Returns a message with the naming rule.
 pub fn check_group_name(name: &str) -> Result<(), String> {
     if is_plain(name, 200) && !matches!(name, "." | "..") {
         return Ok(());

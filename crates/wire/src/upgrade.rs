@@ -1,37 +1,36 @@
-//! How a node gets another program. [`crate::class`] and [`crate::ask::service`] say when.
+//! Messages that upgrade a node's binary. [`crate::class`] and [`crate::ask::service`] list when each is sent.
 
 use crate::Digest;
 use crate::file::FileContent;
 use serde::{Deserialize, Serialize};
 
-/// What a node is told. Each step can be repeated until it answers what is wanted.
+/// One step of a node upgrade. Steps are idempotent: the caller repeats each until it returns the expected state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UpgradeStep {
-    /// Get the program, and look whether it would run here.
+    /// Download the binary, and check that it runs on this machine.
     Send {
-        /// Where it is.
         content: FileContent,
-        /// Bytes.
+        /// Size in bytes.
         size: u64,
     },
-    /// Run the program with this SHA-256 in place of the present one, and say how far that is.
+    /// Restart with the binary that has this SHA-256, and report the progress.
     Start(Digest),
 }
 
-/// How far a node is. It also keeps this in its data directory, where a program of another release reads it.
+/// The progress of a node's upgrade. The node also stores it in its data directory, where another release reads it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UpgradeState {
-    /// So many bytes have arrived.
+    /// The number of bytes received so far.
     Received(u64),
-    /// The program would run here. Its release.
+    /// The new binary, of this release, can run on this machine.
     Ready(String),
-    /// It must prove itself now. Its release.
+    /// The new binary, of this release, is in its trial.
     Trying(String),
-    /// It runs. Its release.
+    /// The new binary, of this release, is running.
     Running(String),
-    /// It has failed, and the old program is back. Why.
+    /// The new binary failed for this reason, and the node rolled back to the old one.
     Returned(String),
 }
 
@@ -42,7 +41,7 @@ mod tests {
     use crate::{decode, encode};
 
     #[test]
-    fn the_progress_is_that_of_files() {
+    fn file_progress_decodes_as_upgrade_state() {
         let received: UpgradeState = decode(&encode(&FileProgress::Received(7))).unwrap();
         assert_eq!(received, UpgradeState::Received(7));
     }

@@ -1,4 +1,4 @@
-//! Cluster URIs and the endpoints that they lead to.
+//! Cluster URIs and the endpoints that they resolve to.
 //!
 //! `longshore://host[:port][;transport=tcp|tls|ws|wss|quic][;path=/..][;tls_verify=binding|system|ca|pin]`
 
@@ -7,29 +7,27 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
-/// Path of the WebSocket when none is given.
+/// The WebSocket path if the URI specifies none.
 pub const DEFAULT_WS_PATH: &str = "/longshore";
-/// Longest URI, in bytes.
 pub const MAX_URI: usize = 2048;
 
-/// How bytes travel between two nodes.
+/// The transport protocol between two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Transport {
-    /// Plain TCP. Must be asked for.
+    /// Plain TCP. Used only if explicitly requested.
     Tcp,
     /// TLS over TCP.
     Tls,
-    /// WebSocket over plain TCP (RFC 6455). Must be asked for.
+    /// WebSocket over plain TCP (RFC 6455). Used only if explicitly requested.
     Ws,
     /// WebSocket over TLS.
     Wss,
-    /// QUIC (RFC 9000) over UDP. Never chosen unless a URI or the DNS zone names it.
+    /// QUIC (RFC 9000) over UDP. Used only if a URI or the DNS zone specifies it.
     Quic,
 }
 
 impl Transport {
-    /// All transports.
     pub const ALL: [Self; 5] = [Self::Tcp, Self::Tls, Self::Ws, Self::Wss, Self::Quic];
 
     /// The name in URIs.
@@ -43,10 +41,10 @@ impl Transport {
         }
     }
 
-    /// The port when neither the URI nor DNS names one.
+    /// The port to use if neither the URI nor DNS specifies one.
     pub const fn default_port(self) -> u16 {
         match self {
-            // The same number: one is of TCP, the other of UDP.
+            // These can share a port number, because TLS uses TCP and QUIC uses UDP.
             Self::Tls | Self::Quic => 8139,
             Self::Tcp => 8140,
             Self::Wss => 8143,
@@ -54,12 +52,11 @@ impl Transport {
         }
     }
 
-    /// Whether the bytes are encrypted under way.
+    /// Whether the transport encrypts traffic.
     pub const fn is_encrypted(self) -> bool {
         matches!(self, Self::Tls | Self::Wss | Self::Quic)
     }
 
-    /// Whether a WebSocket carries the bytes.
     pub const fn is_websocket(self) -> bool {
         matches!(self, Self::Ws | Self::Wss)
     }
@@ -82,18 +79,18 @@ impl FromStr for Transport {
     }
 }
 
-/// What vouches for a TLS peer.
+/// How a TLS peer is authenticated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TlsVerify {
-    /// The handshake's proof is bound to this very TLS connection (RFC 9266): a man in the middle breaks it.
+    /// The handshake's proof is bound to this TLS connection (RFC 9266), so it fails with a man in the middle.
     #[default]
     Binding,
-    /// The certificate chains to the system's roots and names the host.
+    /// The certificate must chain to the system's roots and match the host name.
     System,
-    /// The certificate chains to the configured `ca_file` and names the host.
+    /// The certificate must chain to the configured `ca_file` and match the host name.
     Ca,
-    /// The certificate is the configured one.
+    /// The certificate must equal the pinned one.
     Pin,
 }
 
@@ -122,7 +119,7 @@ impl FromStr for TlsVerify {
     }
 }
 
-/// Why a text is not a cluster URI.
+/// An error from parsing a cluster URI.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("'{text}': {why}")]
 pub struct UriError {
@@ -136,18 +133,15 @@ impl UriError {
     }
 }
 
-/// Where a cluster can be found, as an operator writes it.
+/// The address of a cluster, as written by an operator.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct ClusterUri {
     /// A DNS name, or an IP address without brackets.
     pub host: String,
-    /// The port, when given.
     pub port: Option<u16>,
-    /// The transport, when given.
     pub transport: Option<Transport>,
-    /// Path of the WebSocket, when given; starts with `/`.
+    /// The WebSocket path, which starts with `/`.
     pub path: Option<String>,
-    /// What vouches for the TLS peer, when given.
     pub tls_verify: Option<TlsVerify>,
 }
 
@@ -177,7 +171,7 @@ impl FromStr for ClusterUri {
                 "transport" if uri.transport.is_none() => uri.transport = Some(value.trim().parse()?),
                 "path" if uri.path.is_none() => uri.path = Some(parse_path(value.trim()).map_err(fail)?),
                 "tls_verify" if uri.tls_verify.is_none() => uri.tls_verify = Some(value.trim().parse()?),
-                "transport" | "path" | "tls_verify" => return Err(fail("an option stands twice")),
+                "transport" | "path" | "tls_verify" => return Err(fail("an option appears twice")),
                 _ => return Err(fail("options are transport, path and tls_verify")),
             }
         }
@@ -190,17 +184,17 @@ fn parse_authority(text: &str) -> Result<(String, Option<u16>), &'static str> {
         let (host, tail) = rest.split_once(']').ok_or("an IPv6 address is written [address]")?;
         if host.contains('%') {
             return Err(
-                "an IPv6 address with a zone (%eth0) means something on one machine only; use a global or unique local address, or a name",
+                "an IPv6 address with a zone (%eth0) is valid on one machine only; use a global or unique local address, or a name",
             );
         }
-        host.parse::<std::net::Ipv6Addr>().map_err(|_| "what stands in [ ] is not an IPv6 address")?;
+        host.parse::<std::net::Ipv6Addr>().map_err(|_| "the text in [ ] is not an IPv6 address")?;
         match tail {
             "" => (host, None),
             tail => (host, Some(tail.strip_prefix(':').ok_or("after ] only :port is allowed")?)),
         }
     } else {
         if text.parse::<std::net::Ipv6Addr>().is_ok() {
-            return Err("an IPv6 address stands in brackets: [::1]");
+            return Err("an IPv6 address must be in brackets: [::1]");
         }
         match text.split_once(':') {
             Some((host, port)) => (host, Some(port)),
@@ -221,34 +215,38 @@ fn parse_port(text: &str) -> Result<u16, &'static str> {
     }
 }
 
-/// A host name of RFC 1123, underscores allowed as DNS allows them.
+/// Validates an RFC 1123 host name. Underscores are accepted, as in DNS.
 fn check_name(host: &str) -> Result<(), &'static str> {
     let name = host.strip_suffix('.').unwrap_or(host);
     if name.is_empty() || name.len() > 253 {
         return Err("the host name is empty or longer than 253 characters");
     }
-    let fine = |label: &str| {
+    let is_valid_label = |label: &str| {
         (1..=63).contains(&label.len())
             && !label.starts_with('-')
             && !label.ends_with('-')
             && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_')
     };
-    if name.split('.').all(fine) { Ok(()) } else { Err("the host is neither a DNS name nor an IP address") }
+    if name.split('.').all(is_valid_label) { Ok(()) } else { Err("the host is neither a DNS name nor an IP address") }
 }
 
 fn parse_path(text: &str) -> Result<String, &'static str> {
-    let fine =
+    let is_valid =
         text.starts_with('/') && text.bytes().all(|byte| byte.is_ascii_graphic() && !b"\"<>\\^`{|}#".contains(&byte));
-    if fine { Ok(text.to_owned()) } else { Err("the path must start with / and hold only characters of a URI") }
+    if is_valid { Ok(text.to_owned()) } else { Err("the path must start with / and contain only URI characters") }
 }
 
 /// Writes a host and a port, IPv6 in brackets.
 fn write_authority(f: &mut fmt::Formatter<'_>, host: &str, port: Option<u16>) -> fmt::Result {
-    match host.contains(':') {
-        true => write!(f, "[{host}]")?,
-        false => f.write_str(host)?,
+    if host.contains(':') {
+        write!(f, "[{host}]")?;
+    } else {
+        f.write_str(host)?;
     }
-    port.map_or(Ok(()), |port| write!(f, ":{port}"))
+    if let Some(port) = port {
+        write!(f, ":{port}")?;
+    }
+    Ok(())
 }
 
 impl fmt::Display for ClusterUri {
@@ -261,7 +259,10 @@ impl fmt::Display for ClusterUri {
         if let Some(path) = &self.path {
             write!(f, ";path={path}")?;
         }
-        self.tls_verify.map_or(Ok(()), |verify| write!(f, ";tls_verify={}", verify.name()))
+        if let Some(verify) = self.tls_verify {
+            write!(f, ";tls_verify={}", verify.name())?;
+        }
+        Ok(())
     }
 }
 
@@ -277,24 +278,22 @@ impl<'de> Deserialize<'de> for ClusterUri {
     }
 }
 
-/// One address that can be dialled: what resolution makes of a URI.
+/// A dialable address that results from resolving a cluster URI.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Endpoint {
-    /// How.
     pub transport: Transport,
-    /// Where.
     pub address: SocketAddr,
-    /// The name that led to the address: for SNI, certificate checks and the Host header. May be an IP address.
+    /// The name that resolved to the address, for SNI, certificate checks and the Host header. May be an IP address.
     pub host: String,
     /// Path of the WebSocket.
     pub path: String,
-    /// What vouches for the TLS peer; `None` leaves it to the node's configuration.
+    /// How the TLS peer is authenticated; `None` to use the node's configuration.
     pub tls_verify: Option<TlsVerify>,
 }
 
 impl Endpoint {
-    /// Whether only the name and the port are known, since DNS gave no address: `address` is `0.0.0.0` then, and a proxy
-    /// has to resolve the name.
+    /// Whether DNS returned no address, so that only the name and port are known. `address` is then `0.0.0.0`, and an
+    /// outbound proxy must resolve the name.
     pub fn is_unresolved(&self) -> bool {
         self.address.ip().is_unspecified() && self.host.parse::<IpAddr>().is_err()
     }
@@ -304,9 +303,10 @@ impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let unresolved = self.is_unresolved();
         write!(f, "{}://", self.transport)?;
-        match unresolved {
-            true => write_authority(f, &self.host, Some(self.address.port()))?,
-            false => write!(f, "{}", self.address)?,
+        if unresolved {
+            write_authority(f, &self.host, Some(self.address.port()))?;
+        } else {
+            write!(f, "{}", self.address)?;
         }
         if self.transport.is_websocket() {
             f.write_str(&self.path)?;
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_an_ipv6_address_is_said() {
+    fn invalid_ipv6_address_errors_name_the_cause() {
         for (text, why) in [
             ("longshore://[fe80::1%eth0]", "zone"),
             ("longshore://[fe80::1%25eth0]:8139", "zone"),
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_uris_are_refused() {
+    fn invalid_uris_are_rejected() {
         for text in [
             "",
             "http://a",

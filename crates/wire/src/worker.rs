@@ -1,4 +1,4 @@
-//! What a worker and a control node send each other, once both are authenticated. [`crate::class`] says when.
+//! Messages between a worker and a control node after authentication. [`crate::class`] lists when each is sent.
 
 use crate::kv::{KvRequest, WriteId};
 use crate::task::{NodeState, TaskSpec, TaskStatus, WantedState};
@@ -6,244 +6,218 @@ use crate::topic::{TopicReply, TopicRequest};
 use crate::{ClusterUri, Digest, Epoch, Generation, Labels, NodeId, RequestId, ShortId, Slot, TaskId};
 use serde::{Deserialize, Serialize};
 
-/// A worker asks for an owner.
+/// A worker's request to attach to its owner.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Attach {
-    /// Its name, for people.
+    /// The worker's display name.
     pub name: String,
-    /// Random per process start: a change raises the generation.
+    /// A random id generated at each process start. A new value increments the worker's generation.
     pub boot: RequestId,
-    /// Its labels.
     pub labels: Labels,
-    /// The labels `arch` and `os`, which count where it has none of that name.
+    /// The `arch` and `os` labels, which apply unless `labels` overrides them.
     #[serde(default, skip_serializing_if = "crate::data::is_default")]
     pub platform: Labels,
-    /// Release of its program.
+    /// The release of the worker's binary.
     pub release: String,
-    /// The highest feature level that its binary knows.
+    /// The highest feature level that the worker's binary supports.
     #[serde(default = "crate::level::unreported")]
     pub level: u32,
-    /// Runtimes that it offers.
+    /// The runtimes that the worker offers.
     pub runtimes: Vec<String>,
-    /// The lowest epoch of an owner that it accepts: the highest one that it has obeyed, or one more while its owner is cut off.
+    /// The lowest owner epoch that the worker accepts: the highest it has obeyed, plus one while its owner is partitioned.
     pub epoch: Epoch,
-    /// Addresses where it can be dialled; empty for a worker without listening port.
+    /// The addresses at which the worker can be dialed; empty if it has no listening port.
     pub published: Vec<ClusterUri>,
-    /// Whether the cluster forgets the worker some time after it was lost.
+    /// Whether the cluster removes the worker automatically some time after it is lost.
     #[serde(default)]
     pub ephemeral: bool,
-    /// What runs there now.
+    /// The worker's current state and tasks.
     pub report: Report,
 }
 
-/// The answer to [`Attach`].
+/// The reply to [`Attach`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AttachReply {
     /// This control node owns the worker.
     Accepted(Accepted),
-    /// Another control node owns the worker: dial it, or, if it cannot be reached, open a [tunnel](crate::class::TUNNEL) to it.
+    /// Another control node owns the worker. The worker dials it, or opens a [tunnel](crate::class::TUNNEL) if it is unreachable.
     Elsewhere {
-        /// The owner.
         owner: NodeId,
-        /// Its name.
+        /// The owner's name.
         name: String,
-        /// Where it can be dialled.
+        /// The owner's addresses.
         addresses: Vec<ClusterUri>,
     },
-    /// No control node can accept the worker now; come back.
-    Wait {
-        /// After this many milliseconds.
-        retry_after_ms: u64,
-        /// Why.
-        reason: String,
-    },
+    /// No control node can accept the worker now. The worker retries later.
+    Wait { retry_after_ms: u64, reason: String },
 }
 
-/// What an accepted worker learns.
+/// The owner's reply to a successful attach.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Accepted {
-    /// The owner's epoch; a worker that has seen a higher one drops the session.
+    /// The owner's epoch. A worker that has seen a higher one closes the session.
     pub epoch: Epoch,
     /// The slot to which the worker's id hashes.
     pub slot: Slot,
-    /// Its short id.
+    /// The worker's short id.
     pub short_id: ShortId,
-    /// Its generation.
+    /// The worker's generation.
     pub generation: Generation,
-    /// The owner.
     pub owner: NodeId,
-    /// The owner's name.
     pub owner_name: String,
-    /// The highest feature level that the owner's binary knows.
+    /// The highest feature level that the owner's binary supports.
     #[serde(default = "crate::level::unreported")]
     pub level: u32,
     /// A committed log index, for [`WriteId::since`] of the next write.
     pub index: u64,
 }
 
-/// What runs at a worker.
+/// A worker's full status: its state, tasks and archives.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Report {
-    /// Its state.
     #[serde(deserialize_with = "NodeState::or_standby")]
     pub state: NodeState,
-    /// All its tasks.
     pub tasks: Vec<TaskStatus>,
-    /// The archives that it holds.
+    /// The archives that the worker has stored.
     pub archives: Vec<Digest>,
 }
 
-/// The answer to a [`Report`].
+/// The reply to a [`Report`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportReply {
     /// A committed log index, for [`WriteId::since`] of the next write.
     pub index: u64,
-    /// Other workers with the name of this one, by their short ids; some of them, if there are many.
+    /// The short ids of other workers with the same name. A long list is truncated.
     pub same_name: Vec<ShortId>,
-    /// Set if the next report may be [changes](crate::heartbeat::ReportChanges) of this one.
+    /// Set if the next report may be sent as [changes](crate::heartbeat::ReportChanges) relative to this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub number: Option<u64>,
 }
 
-/// A worker asks to be drained, since its machine is about to go away.
+/// A worker's request to be drained, because its machine is about to shut down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drain {
-    /// How long its tasks may take to end, in milliseconds; `None` for the usual time.
+    /// The grace period for stopping the worker's tasks, in milliseconds; `None` for the default.
     pub grace_ms: Option<u64>,
 }
 
-/// The answer to a worker that asks which exclusive tasks it may run: [`crate::class::LEASE`].
+/// The reply to [`crate::class::LEASE`]: the exclusive tasks that the worker may run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// These tasks, each with the revision of its assignment. They may run for [`LEASE_TERM_MS`], counted from when the question
-    /// was sent. The owner has read the state after the question had arrived.
+    /// Each task with the revision of its assignment. The tasks may run for [`LEASE_TERM_MS`], counted from when the request
+    /// was sent. The owner reads the state only after it has received the request.
     pub tasks: Vec<(TaskId, u64)>,
     /// A committed log index, for [`WriteId::since`] of the next write.
     pub index: u64,
 }
 
-/// An exclusive task without a newer lease gets SIGTERM after this time, in milliseconds. [`crate::lease`] has shorter ones.
+/// An exclusive task whose lease is not renewed gets SIGTERM after this time. See [`crate::lease`] for shorter leases.
 pub const LEASE_TERM_MS: u64 = 30_000;
-/// And SIGKILL after this time.
+/// An exclusive task whose lease is not renewed gets SIGKILL after this time.
 pub const LEASE_KILL_MS: u64 = 40_000;
-/// The leader waits for this time before it gives the exclusive tasks of a silent worker to others: longer than [`LEASE_KILL_MS`],
-/// since clocks run at slightly different speeds.
+/// How long the leader waits before it reassigns the exclusive tasks of an unresponsive worker. It exceeds
+/// [`LEASE_KILL_MS`] to allow for clock drift.
 pub const LEASE_WAIT_MS: u64 = 50_000;
 
-/// Under which assignment an exclusive task writes. The write is refused once the assignment has ended.
+/// The assignment under which an exclusive task writes. The write is rejected once that assignment has been revoked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fence {
     /// Revision of the assignment.
     pub revision: u64,
-    /// A partition that the task must hold too, and the log index at which it got it.
+    /// A partition that the task must also hold, with the log index at which it was assigned.
     pub partition: Option<(u32, u64)>,
 }
 
-/// A KV operation of a task. Keys are relative to the app's own prefix; the owner adds it.
+/// A KV operation of a task. Keys are relative to the app's prefix, which the owner adds.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TaskKv {
-    /// Who asks.
     pub task: TaskId,
-    /// Under which assignment an exclusive task writes.
+    /// Set if the task is exclusive.
     #[serde(default)]
     pub fence: Option<Fence>,
-    /// Names a write; a read needs none.
+    /// The idempotency key of a write; `None` for a read.
     pub write: Option<WriteId>,
-    /// What.
     pub request: KvRequest,
 }
 
-/// A task's use of a topic that its flow declares.
+/// A task's operation on a topic that its flow declares.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TaskTopic {
-    /// Who asks.
     pub task: TaskId,
-    /// Under which assignment an exclusive task writes.
+    /// Set if the task is exclusive.
     pub fence: Option<Fence>,
-    /// Names a write; a read needs none.
+    /// The idempotency key of a write; `None` for a read.
     pub write: Option<WriteId>,
-    /// What.
     pub request: TopicRequest,
 }
 
-/// The answer to a [`TaskTopic`].
+/// The response to a [`TaskTopic`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TopicAnswer {
-    /// A log index for the next write.
+    /// A committed log index, for [`WriteId::since`] of the next write.
     pub index: u64,
-    /// The result.
     pub reply: TopicReply,
 }
 
-/// An order of the owner. Refused as [`crate::Code::StaleEpoch`] when the worker has obeyed a newer owner.
+/// A command with the owner's epoch. Rejected with [`crate::Code::StaleEpoch`] if the worker has obeyed a newer owner.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct OwnerOrder {
     /// The owner's epoch.
     pub epoch: Epoch,
-    /// What to do.
     pub order: Order,
     /// With [`Order::Start`]: the task's [`SecretValue`](crate::secret::SecretValue)s as a list, sealed with the session key.
     #[serde(default, with = "serde_bytes", skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<u8>,
 }
 
-/// What an owner can order.
+/// A command from an owner to its worker.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Order {
-    /// Run this task; a repeat is no error. With the same revision it changes what may change while the task runs: whether it is
-    /// paused, and its partitions.
+    /// Runs a task; idempotent. With an unchanged revision, it updates the running task's paused flag and partitions.
     Start(Box<TaskSpec>),
-    /// End this task and forget it; a repeat is no error.
+    /// Stops a task and removes it from the worker; idempotent.
     Stop {
-        /// Which.
         task: TaskId,
-        /// How long it may take to end before it is killed, in milliseconds; `None` for the usual time.
+        /// The grace period before the task is killed, in milliseconds; `None` for the default.
         #[serde(default)]
         grace_ms: Option<u64>,
     },
-    /// What the worker shall do from now on. It tells its tasks, and reports the state that follows.
-    SetState {
-        /// What.
-        wanted: WantedState,
-    },
-    /// These archives are no longer needed.
-    DropArchives {
-        /// Which.
-        digests: Vec<Digest>,
-    },
+    /// Sets the worker's desired state. The worker notifies its tasks, and reports the resulting state.
+    SetState { wanted: WantedState },
+    /// Deletes archives that are no longer needed.
+    DropArchives { digests: Vec<Digest> },
 }
 
-/// Another control node owns the worker from now on. The worker keeps this session until it has attached to the new owner.
+/// Notifies a worker of its new owner. The worker keeps this session open until it has attached to the new owner.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Moved {
     /// The new owner.
     pub owner: NodeId,
-    /// Its name.
+    /// The new owner's name.
     pub name: String,
-    /// Where it can be dialled.
+    /// The new owner's addresses.
     pub addresses: Vec<ClusterUri>,
 }
 
-/// Opens the stream of an archive.
+/// Identifies an archive that the owner sends to a worker, or instructs it to download.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveHead {
     /// The owner's epoch.
     pub epoch: Epoch,
-    /// SHA-256 of the archive: its name.
+    /// SHA-256 of the archive.
     pub digest: Digest,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
 }
 
-/// Opens a stream that is joined with a TCP connection to a port of the worker's machine.
+/// Opens a stream that is forwarded to a TCP port on the worker's machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forward {
-    /// Who connects, for the logs. The control node fills it in.
+    /// The caller's identity, for logging. The control node sets it.
     pub caller: String,
-    /// The port.
     pub port: u16,
-    /// The worker does not connect. It finishes the stream if it allows the port, and otherwise resets it.
+    /// If set, the worker does not connect. It finishes the stream if the port is allowed, and resets it otherwise.
     pub only_check: bool,
 }

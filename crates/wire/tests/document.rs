@@ -1,4 +1,4 @@
-//! docs/protocol.md says what the code says: numbers, names, limits, and every field of every message.
+//! Checks that docs/protocol.md matches the code: numbers, names, limits, and every field of every message.
 #![allow(clippy::unwrap_used)]
 
 use longshore_wire::ask::{Ask, More};
@@ -32,7 +32,7 @@ use std::collections::BTreeSet;
 
 const DOCUMENT: &str = include_str!("../../../docs/protocol.md");
 
-/// The tables below a heading, up to the next heading, each with its title row; cells without their marks.
+/// Returns the tables between a heading and the next one, including header rows. Backticks around cells are stripped.
 fn tables(heading: &str) -> Vec<Vec<Vec<String>>> {
     let start = DOCUMENT.find(&format!("\n{heading}\n")).unwrap_or_else(|| panic!("no heading {heading}"));
     let section = &DOCUMENT[start + heading.len() + 2..];
@@ -44,24 +44,25 @@ fn tables(heading: &str) -> Vec<Vec<Vec<String>>> {
     blocks.map(|block| block.lines().filter(|line| line.starts_with("| ")).map(cells).collect()).collect()
 }
 
-/// The rows of all of them.
+/// Returns the rows of all tables under a heading.
 fn rows(heading: &str) -> Vec<Vec<String>> {
     tables(heading).into_iter().flatten().collect()
 }
 
-/// The first cells of the table below a heading that begins with `title`.
+/// Returns the first column of the table under `heading` whose first header cell is `title`.
 fn names(heading: &str, title: &str) -> BTreeSet<String> {
     let table = tables(heading).into_iter().find(|table| table[0][0] == title);
     let table = table.unwrap_or_else(|| panic!("{heading}: no table of {title}s"));
     table[1..].iter().map(|row| row[0].clone()).collect()
 }
 
-/// The field names of a message, those of its one entry for a variant with content.
+/// Returns the serialized field names of a message.
 fn fields(message: &impl Serialize) -> BTreeSet<String> {
     let value = serde_json::to_value(message).unwrap();
     value.as_object().unwrap().keys().cloned().collect()
 }
 
+/// Returns the serialized name and the field names of an enum variant.
 fn content(message: &impl Serialize) -> (String, BTreeSet<String>) {
     let value = serde_json::to_value(message).unwrap();
     let (name, content) = value.as_object().unwrap().iter().next().unwrap();
@@ -89,7 +90,7 @@ fn uri() -> ClusterUri {
 }
 
 #[test]
-fn the_handshakes_fields() {
+fn handshake_fields_are_documented() {
     let hello = Hello {
         version: VERSION,
         node: id(),
@@ -126,7 +127,7 @@ fn the_handshakes_fields() {
 }
 
 #[test]
-fn the_sessions_fields() {
+fn session_fields_are_documented() {
     let failure = Failure::new(Code::Busy, "");
     check("### Failure", &failure);
     check("### Goodbye", &Goodbye { reason: failure, retry_after_ms: None, go_to: vec![uri()] });
@@ -134,7 +135,7 @@ fn the_sessions_fields() {
 
 #[test]
 #[allow(clippy::too_many_lines, reason = "one literal for each message")]
-fn the_workers_fields() {
+fn worker_message_fields_are_documented() {
     let attach = Attach {
         name: String::new(),
         boot: RequestId::from_u128(1),
@@ -229,26 +230,29 @@ fn the_workers_fields() {
 }
 
 #[test]
-fn the_fields_of_schedules() {
+fn schedule_fields_are_documented() {
     check("### RunResult", &RunResult { requested: true, skipped: 1, ..RunResult::default() });
     check("### TickClaim", &TickClaim { task: TaskId(String::new()), revision: 1, tick_ms: 1, token: 1 });
 }
 
 #[test]
-fn the_fields_of_heartbeats_and_changes() {
+fn heartbeat_and_report_change_fields_are_documented() {
     use longshore_wire::heartbeat::{Heartbeat, HeartbeatReply, Leases, ReportChanges};
     check("### Heartbeat", &Heartbeat { leases: Some(1) });
-    let (same_name, successor) = (vec![ShortId(1)], vec!["longshore://c2.example".parse().unwrap()]);
+    let same_name = vec![ShortId(1)];
+    let successor = vec!["longshore://c2.example".parse().unwrap()];
     let reply = HeartbeatReply { index: 1, leases: Some(Leases::default()), report: true, same_name, successor };
     check("### HeartbeatReply", &reply);
     let status = serde_json::json!({"task": "", "revision": 1, "state": "running", "restarts": 0, "since_ms": 0});
-    let (tasks, gone) = (vec![serde_json::from_value(status).unwrap()], vec![TaskId(String::new())]);
+    let tasks = vec![serde_json::from_value(status).unwrap()];
+    let gone = vec![TaskId(String::new())];
     check("### Changes", &ReportChanges { base: 1, state: NodeState::Ready, tasks, gone, archives: Some(Vec::new()) });
 }
 
 #[test]
-fn the_fields_of_what_a_worker_gets() {
-    let (epoch, digest) = (Epoch(1), Digest([0; 32]));
+fn command_and_stream_fields_are_documented() {
+    let epoch = Epoch(1);
+    let digest = Digest([0; 32]);
     check("### Orders", &OwnerOrder { epoch, order: Order::DropArchives { digests: Vec::new() }, secrets: vec![1] });
     check(
         "### Secrets of a task",
@@ -261,12 +265,11 @@ fn the_fields_of_what_a_worker_gets() {
     check("### New secrets", &NewSecret { secret: 1, salt: Vec::new(), iterations: 1 });
     assert_eq!(names("### New secrets", "own"), fields(&OwnSecret { secret: 1, verifier: Vec::new() }));
     check("### Joining", &JoinWorker { name: String::new(), verifier: Vec::new() });
-    let (service, caller) = (String::new(), String::new());
     let ask = Ask {
         id: Some(RequestId::from_u128(1)),
-        service,
+        service: String::new(),
         body: Vec::new(),
-        caller,
+        caller: String::new(),
         timeout_ms: 1,
         away_ms: 1,
         part: 1,
@@ -286,28 +289,27 @@ fn the_fields_of_what_a_worker_gets() {
     check("### Clients", &ClientKv { write: Some(write_id()), request });
 }
 
-/// The classes in the table of messages below a heading.
+/// Returns the message classes listed in the table under a heading.
 fn classes(heading: &str, column: usize) -> BTreeSet<String> {
     let table = tables(heading).into_iter().next().unwrap();
     let names = |row: &Vec<String>| row[column].split('`').map(str::to_owned).collect::<Vec<_>>();
     let all = table[1..].iter().flat_map(names);
-    all.filter(|name| !name.is_empty() && name.chars().all(|each| each.is_ascii_lowercase() || "._".contains(each)))
-        .collect()
+    all.filter(|name| !name.is_empty() && name.chars().all(|ch| ch.is_ascii_lowercase() || "._".contains(ch))).collect()
 }
 
 #[test]
-fn every_class_is_written() {
+fn every_class_is_documented() {
     let code = include_str!("../src/class.rs").lines().filter_map(|line| {
         let (_, value) = line.strip_prefix("pub const ")?.split_once(" = \"")?;
         Some(value.trim_end_matches("\";").to_owned()).filter(|class| !class.ends_with('.'))
     });
-    let mut written = classes("## Messages", 3);
-    written.extend(classes("## Messages between control nodes", 1));
-    assert_eq!(written, code.collect());
+    let mut documented = classes("## Messages", 3);
+    documented.extend(classes("## Messages between control nodes", 1));
+    assert_eq!(documented, code.collect());
 }
 
 #[test]
-fn the_messages_between_control_nodes() {
+fn peer_message_fields_are_documented() {
     let join = Join {
         node: id(),
         name: String::new(),
@@ -337,17 +339,17 @@ fn the_messages_between_control_nodes() {
 }
 
 #[test]
-fn reject_codes() {
-    let written = rows("### reject").into_iter().filter_map(|row| Some((row[0].parse().ok()?, row[1].clone())));
-    let written: Vec<(u16, String)> = written.collect();
+fn reject_codes_are_documented() {
+    let documented = rows("### reject").into_iter().filter_map(|row| Some((row[0].parse().ok()?, row[1].clone())));
+    let documented: Vec<(u16, String)> = documented.collect();
     let known = (0..=1000_u16).map(|number| (number, RejectCode::from(number)));
     let known = known.filter(|(_, code)| !matches!(code, RejectCode::Other(_)));
-    assert_eq!(written, known.map(|(number, code)| (number, format!("{code:?}"))).collect::<Vec<_>>());
+    assert_eq!(documented, known.map(|(number, code)| (number, format!("{code:?}"))).collect::<Vec<_>>());
 }
 
 #[test]
-fn frame_kinds() {
-    let written: Vec<(String, String, String)> = rows("## Session")
+fn frame_kinds_are_documented() {
+    let documented: Vec<(String, String, String)> = rows("## Session")
         .into_iter()
         .filter(|row| row[0].parse::<u8>().is_ok())
         .map(|row| (row[0].clone(), row[1].clone(), row[3].clone()))
@@ -355,12 +357,12 @@ fn frame_kinds() {
     let known = Kind::ALL
         .into_iter()
         .map(|kind| ((kind as u8).to_string(), format!("{kind:?}"), kind.max_payload().to_string()));
-    assert_eq!(written, known.collect::<Vec<_>>());
+    assert_eq!(documented, known.collect::<Vec<_>>());
 }
 
 #[test]
-fn failure_codes() {
-    let every = |code: Code| match code {
+fn failure_codes_are_documented() {
+    let next_code = |code: Code| match code {
         Code::Invalid => Code::NotFound,
         Code::NotFound => Code::Conflict,
         Code::Conflict => Code::TooLarge,
@@ -381,20 +383,20 @@ fn failure_codes() {
         Code::Forgotten => Code::Internal,
         Code::Internal | Code::Other => Code::Other,
     };
-    let known = std::iter::successors(Some(Code::Invalid), |code| Some(every(*code)));
+    let known = std::iter::successors(Some(Code::Invalid), |code| Some(next_code(*code)));
     let known = known.take_while(|code| *code != Code::Other).map(|code| code.name().to_owned());
     assert_eq!(names("### Failure", "code"), known.collect());
 }
 
 #[test]
-fn numbers_and_states() {
+fn limits_ports_and_states_are_documented() {
     let limits = rows("## Limits and deadlines");
     let number = |what: &str| {
         let row = limits.iter().find(|row| row[0].starts_with(what)).unwrap_or_else(|| panic!("no limit '{what}'"));
         row[1].split(' ').next().unwrap().parse::<usize>().unwrap()
     };
     assert_eq!(number("handshake message"), MAX_MESSAGE);
-    assert_eq!(number("request, reply, notice"), frame::MAX_MESSAGE);
+    assert_eq!(number("request, reply, notification"), frame::MAX_MESSAGE);
     assert_eq!(number("data frame"), frame::MAX_DATA);
     assert_eq!(number("credit at the start"), frame::WINDOW as usize);
     assert!(DOCUMENT.contains(&format!("| `nonce` | bytes, {NONCE} |")));

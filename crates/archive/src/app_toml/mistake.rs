@@ -1,22 +1,24 @@
-//! Says what is wrong in `app.toml` in the words of its author: which key, and what was probably meant.
+//! Turns parse errors in `app.toml` into user-facing messages: the offending key, its line, and a spelling suggestion.
 
 use toml::de::DeTable;
 
-/// Words that are less alike (Jaro-Winkler, 0 to 1) are no misspelling of each other.
+/// Minimum Jaro-Winkler similarity (0 to 1) for a word to be suggested as a correction.
 const ALIKE: f64 = 0.75;
 
-/// The whole key, such as `flows.main.entry`, whose name or value is at this byte.
+/// Returns the dotted key, such as `flows.main.entry`, whose name or value contains the given byte offset.
 pub fn key_at(text: &str, at: usize) -> Option<String> {
     key_in(DeTable::parse(text).ok()?.get_ref(), at)
 }
 
-/// The line of a key such as `["flows", "main", "entry"]`.
+/// Returns the 1-based line number of a key such as `["flows", "main", "entry"]`.
 pub(crate) fn line_of(text: &str, path: &[&str]) -> Option<usize> {
     let root = DeTable::parse(text).ok()?;
-    let (mut table, mut at) = (Some(root.get_ref()), 0);
+    let mut table = Some(root.get_ref());
+    let mut at = 0;
     for part in path {
         let (key, value) = table?.iter().find(|(key, _)| key.get_ref() == part)?;
-        (table, at) = (value.get_ref().as_table(), key.span().start);
+        table = value.get_ref().as_table();
+        at = key.span().start;
     }
     Some(1 + text.get(..at)?.matches('\n').count())
 }
@@ -28,8 +30,8 @@ fn key_in(table: &DeTable<'_>, at: usize) -> Option<String> {
     })
 }
 
-/// Rewrites a serde error message in TOML's terms. It parses the text, because serde and toml offer no error kinds; a message that
-/// it does not recognize is returned as it is.
+/// Rewrites a serde error message in TOML's terms. The message text is parsed because serde and toml expose no error
+/// kinds. An unrecognized message is returned unchanged.
 pub fn reword(message: &str) -> String {
     let message = message.trim().replace('\n', ", ");
     if let Some((found, expected)) =
@@ -38,9 +40,9 @@ pub fn reword(message: &str) -> String {
         let expected = match expected {
             "a sequence" => "a list in [ ]",
             "a map" => "a table",
-            "a string" => "a text in quotes",
+            "a string" => "a quoted string",
             "f64" => "a number",
-            "i64" => "a whole number",
+            "i64" => "an integer",
             other => other,
         };
         return format!("expected {expected}, found {found}");
@@ -58,11 +60,12 @@ pub fn reword(message: &str) -> String {
     }
 }
 
+/// Suggests the most similar known word, or lists all of them if none is similar enough.
 pub(crate) fn advice(wrong: &str, known: &[&str]) -> String {
     let rated = known.iter().map(|word| (strsim::jaro_winkler(&wrong.to_lowercase(), word), word));
     match rated.max_by(|a, b| a.0.total_cmp(&b.0)) {
-        Some((likeness, word)) if likeness >= ALIKE => format!("did you mean '{word}'?"),
-        _ => format!("possible here: {}", known.join(", ")),
+        Some((similarity, word)) if similarity >= ALIKE => format!("did you mean '{word}'?"),
+        _ => format!("expected one of: {}", known.join(", ")),
     }
 }
 

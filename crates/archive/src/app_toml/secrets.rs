@@ -1,4 +1,4 @@
-//! `secrets` and `registry_login` of a flow.
+//! Parses a flow's `secrets` and `registry_login` keys.
 
 use super::Source;
 use crate::ArchiveError;
@@ -7,25 +7,28 @@ use std::collections::BTreeSet;
 use toml::Spanned;
 
 impl Source<'_> {
-    /// The secrets that a flow declares. Its registry login is one of them.
+    /// Returns the secrets that a flow declares, including its registry login.
     pub(super) fn secrets(
         &self,
         declared: Vec<Spanned<String>>,
         login: Option<&Spanned<String>>,
         image: Option<&Spanned<String>>,
     ) -> Result<BTreeSet<String>, ArchiveError> {
-        if let Some(login) = login.filter(|_| image.is_none_or(|image| image.get_ref().starts_with("./"))) {
+        let is_registry_image = image.is_some_and(|image| !image.get_ref().starts_with("./"));
+        if let Some(login) = login
+            && !is_registry_image
+        {
             return Err(self.wrong(login.span().start, "a login needs an image from a registry".to_owned()));
         }
         let mut names = BTreeSet::new();
         for name in declared.into_iter().chain(login.cloned()) {
-            let at = name.span().start;
-            let wrong =
-                |rule| self.wrong(at, format!("{rule}; the value is given with `longshore secret put APP/NAME`"));
-            check_name(name.get_ref()).map_err(wrong)?;
+            let offset = name.span().start;
+            let invalid =
+                |rule| self.wrong(offset, format!("{rule}; set the value with `longshore secret put APP/NAME`"));
+            check_name(name.get_ref()).map_err(invalid)?;
             names.insert(name.into_inner());
             if names.len() > MAX_PER_FLOW {
-                return Err(self.wrong(at, format!("a flow has at most {MAX_PER_FLOW} secrets")));
+                return Err(self.wrong(offset, format!("a flow can have at most {MAX_PER_FLOW} secrets")));
             }
         }
         Ok(names)
@@ -38,12 +41,12 @@ mod tests {
     use std::path::Path;
 
     #[test]
-    fn a_login_is_a_secret_and_never_a_value() {
+    fn registry_login_names_a_secret_and_errors_do_not_echo_it() {
         let flow = |lines: &str| parse(Path::new(APP_TOML), &format!("runtime = 'docker'\n[flows.main]\n{lines}"));
         let app = flow("image = 'r.example/a'\nsecrets = ['db']\nregistry_login = 'pull'").unwrap();
         assert_eq!(Vec::from_iter(&app.flows["main"].secrets), ["db", "pull"]);
-        for wrong in ["image = 'a'\nregistry_login = 'me:hunter2'", "image = './a.tar'\nregistry_login = 'pull'"] {
-            let error = flow(wrong).err().unwrap().to_string();
+        for invalid in ["image = 'a'\nregistry_login = 'me:hunter2'", "image = './a.tar'\nregistry_login = 'pull'"] {
+            let error = flow(invalid).err().unwrap().to_string();
             assert!(error.contains("registry_login") && !error.contains("hunter2"), "{error}");
         }
     }

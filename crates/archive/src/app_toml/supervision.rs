@@ -1,4 +1,4 @@
-//! The keys `health` and `schedule` of a flow.
+//! Parses a flow's `health` and `schedule` keys.
 
 use super::{RawRestart, Source, millis};
 use crate::{ArchiveError, timetable};
@@ -33,7 +33,7 @@ pub(super) struct RawSchedule {
 }
 
 impl Source<'_> {
-    /// `at` is the position of the flow.
+    /// `flow_offset` is the byte offset of the flow's table, for errors that concern no single key.
     pub(super) fn health(&self, at: usize, raw: RawHealth) -> Result<HealthCheck, ArchiveError> {
         let checked = |probe: Probe| crate::probe::check(&probe).map(|()| probe);
         let http = self.parsed(raw.http, "a URL", |text| checked(Probe::Http(text.to_owned())))?;
@@ -48,10 +48,10 @@ impl Source<'_> {
         let count = |count: &i64| u32::try_from(*count).ok().filter(|count| *count > 0);
         Ok(HealthCheck {
             probe,
-            interval_ms: self.parsed(raw.interval, "a time", positive)?.unwrap_or(INTERVAL_MS),
-            timeout_ms: self.parsed(raw.timeout, "a time", positive)?.unwrap_or(TIMEOUT_MS),
+            interval_ms: self.parsed(raw.interval, "a duration", positive)?.unwrap_or(INTERVAL_MS),
+            timeout_ms: self.parsed(raw.timeout, "a duration", positive)?.unwrap_or(TIMEOUT_MS),
             failures: self.value(raw.failures, "a number of at least 1", count)?.unwrap_or(FAILURES),
-            start_timeout_ms: self.parsed(raw.start_timeout, "a time", positive)?,
+            start_timeout_ms: self.parsed(raw.start_timeout, "a duration", positive)?,
         })
     }
 
@@ -66,13 +66,16 @@ impl Source<'_> {
         Ok(Schedule {
             cron: cron.ok_or_else(missing)?,
             time_zone: zone.unwrap_or_else(|| "UTC".to_owned()),
-            timeout_ms: self.parsed(raw.timeout, "a time", positive)?,
+            timeout_ms: self.parsed(raw.timeout, "a duration", positive)?,
         })
     }
 }
 
 fn positive(text: &str) -> Result<u64, String> {
-    Some(millis(text)?).filter(|millis| *millis > 0).ok_or_else(|| "it must be at least 1ms".to_owned())
+    match millis(text)? {
+        0 => Err("must be at least 1ms".to_owned()),
+        duration_ms => Ok(duration_ms),
+    }
 }
 
 #[cfg(test)]
@@ -98,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn invalid_health_and_schedule_keys_are_reported() {
         for (lines, part) in [
             ("health = {}", "exactly one"),
             ("health = { tcp = 'a:1', command = ['x'] }", "exactly one"),

@@ -1,4 +1,4 @@
-//! The tables `env` and `files` of a flow. Their templates are checked later, when the app is built.
+//! Parses a flow's `env` and `files` tables. The templates in them are checked later, after the app's build command.
 
 use super::Source;
 use crate::ArchiveError;
@@ -15,7 +15,7 @@ impl Source<'_> {
             Value::String(text) => Ok(text),
             Value::Integer(number) => Ok(number.to_string()),
             Value::Boolean(flag) => Ok(flag.to_string()),
-            _ => Err("expected a text in quotes"),
+            _ => Err("expected a quoted string"),
         })
     }
 
@@ -33,9 +33,9 @@ impl Source<'_> {
         convert: fn(Value) -> Result<String, &'static str>,
     ) -> Result<Table, ArchiveError> {
         let entry = |(name, value): (Spanned<String>, Value)| {
-            let wrong = |why| self.wrong(name.span().start, why);
-            check_name(name.get_ref()).map_err(wrong)?;
-            Ok((name.get_ref().clone(), convert(value).map_err(|why| wrong(why.to_owned()))?))
+            let invalid = |reason| self.wrong(name.span().start, reason);
+            check_name(name.get_ref()).map_err(invalid)?;
+            Ok((name.get_ref().clone(), convert(value).map_err(|reason| invalid(reason.to_owned()))?))
         };
         raw.into_iter().map(entry).collect()
     }

@@ -1,4 +1,4 @@
-//! Finds and repairs damage in an unpacked archive.
+//! Detects and repairs corruption in an unpacked archive.
 
 use super::{Unfinished, remove};
 use crate::manifest::{self, is_empty_marker};
@@ -11,18 +11,18 @@ use std::io::{self, Read};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
-/// Changes when a file of an unpacked archive is written, replaced or removed.
+/// A hash of file metadata, which changes when a file of an unpacked archive is written, replaced or removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fingerprint(u64);
 
-/// Compares an unpacked archive with its manifest. The contents are not read if the fingerprint is still the `known` one.
-/// Additional files do not count.
+/// Compares an unpacked archive with its manifest. File contents are not read if the fingerprint equals `known`.
+/// Extra files are ignored.
 ///
 /// # Errors
-/// What is damaged or missing; [`ArchiveError::Io`] if that could not be found out.
+/// Reports the first corrupt or missing file, or [`ArchiveError::Io`] if the check itself could not run.
 pub fn verify(folder: &Path, limits: &Limits, known: Option<Fingerprint>) -> Result<Fingerprint, ArchiveError> {
     let failed = |path: &str, source: io::Error| match source.raw_os_error() {
-        // ENOMEM, ENFILE and EMFILE say nothing about the file.
+        // ENOMEM, ENFILE and EMFILE do not indicate corruption.
         Some(12 | 23 | 24) => ArchiveError::io(path, source),
         _ => ArchiveError::Damaged(path.to_owned()),
     };
@@ -31,15 +31,14 @@ pub fn verify(folder: &Path, limits: &Limits, known: Option<Fingerprint>) -> Res
         .and_then(|file| file.take(limits.max_manifest).read_to_end(&mut json))
         .map_err(|source| failed(MANIFEST_NAME, source))?;
     let mut files = manifest::parse(&json, limits)?.files;
-    // Python rewrites these when it runs as root, whatever their permissions.
+    // Python running as root rewrites its bytecode cache regardless of permissions.
     files.retain(|file| !file.path.contains("__pycache__/"));
     let mut hasher = DefaultHasher::new();
     for file in &files {
         let path = folder.join(&file.path);
-        let found = path.symlink_metadata().ok();
-        found
-            .map(|found| (found.ino(), found.len(), found.mode(), found.ctime(), found.ctime_nsec()))
-            .hash(&mut hasher);
+        let metadata = path.symlink_metadata().ok();
+        let identity = metadata.map(|stat| (stat.ino(), stat.len(), stat.mode(), stat.ctime(), stat.ctime_nsec()));
+        identity.hash(&mut hasher);
         (is_empty_marker(file) && path.parent().is_some_and(Path::is_dir)).hash(&mut hasher);
     }
     let fingerprint = Fingerprint(hasher.finish());
@@ -49,18 +48,22 @@ pub fn verify(folder: &Path, limits: &Limits, known: Option<Fingerprint>) -> Res
     Ok(fingerprint)
 }
 
-/// Replaces the damaged files of an unpacked archive. The directory stays in place for the processes that run in it.
+/// Replaces the corrupt files of an unpacked archive. The directory stays in place, since processes may be running in it.
 ///
 /// # Errors
-/// As [`unpack`](super::unpack).
+/// Fails in the same cases as [`unpack`](super::unpack).
 pub fn repair(archive: impl Read, expected: Digest, limits: &Limits, folder: &Path) -> Result<(), ArchiveError> {
-    let fresh = Unfinished::create(folder.parent().unwrap_or(folder), "repair")?;
-    let mut damaged = Vec::new();
-    fresh.fill(archive, expected, limits, |file| {
-        compare(folder, file).inspect_err(|_| damaged.push(file.path.clone())).is_err()
+    let staging = Unfinished::create(folder.parent().unwrap_or(folder), "repair")?;
+    let mut corrupt_paths = Vec::new();
+    staging.fill(archive, expected, limits, |file| {
+        let is_corrupt = compare(folder, file).is_err();
+        if is_corrupt {
+            corrupt_paths.push(file.path.clone());
+        }
+        is_corrupt
     })?;
-    for path in damaged {
-        replace(&fresh.0, folder, &path).map_err(|source| ArchiveError::io(folder.join(path).display(), source))?;
+    for path in corrupt_paths {
+        replace(&staging.0, folder, &path).map_err(|source| ArchiveError::io(folder.join(path).display(), source))?;
     }
     Ok(())
 }
@@ -72,8 +75,12 @@ fn compare(folder: &Path, file: &FileEntry) -> io::Result<()> {
     } else if let Some(target) = &file.link {
         fs::read_link(path)? == Path::new(target)
     } else {
-        let (found, needed) = (path.symlink_metadata()?, if file.executable { 0o555 } else { 0o444 });
-        found.is_file() && found.len() == file.size && found.mode() & needed == needed && hash(&path)? == file.sha256
+        let metadata = path.symlink_metadata()?;
+        let required_mode = if file.executable { 0o555 } else { 0o444 };
+        metadata.is_file()
+            && metadata.len() == file.size
+            && metadata.mode() & required_mode == required_mode
+            && hash(&path)? == file.sha256
     };
     if is_same { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
 }
@@ -84,14 +91,14 @@ fn hash(path: &Path) -> io::Result<Digest> {
     Ok(reader.finish().0)
 }
 
-/// Moves `path` from one tree into another, read-only one. Nothing is synced: the next verification finds what was lost.
+/// Moves `path` from one tree into another, read-only tree. Nothing is synced: the next verification detects any loss.
 fn replace(from: &Path, into: &Path, path: &str) -> io::Result<()> {
     let mode = into.metadata()?.mode();
     fs::set_permissions(into, Permissions::from_mode(mode | 0o700))?;
     let moved = match path.split_once('/') {
         Some((first, rest)) => {
             let inner = into.join(first);
-            if !inner.symlink_metadata().is_ok_and(|found| found.is_dir()) {
+            if !inner.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
                 remove(&inner)?;
                 fs::create_dir(&inner)?;
             }

@@ -1,4 +1,4 @@
-//! Finds and hashes what belongs into an archive.
+//! Walks an app's directory and hashes the files to pack.
 
 use super::UNFINISHED;
 use crate::app_toml::APP_TOML;
@@ -10,16 +10,16 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::path::{Component, Path, PathBuf};
 
-/// Left out at every depth: the history of the source is not part of the app.
+/// Excluded at every depth, because version history is not part of the app.
 const LEFT_OUT: &str = ".git";
 
-/// What is packed of an app's directory.
+/// Selects the files of an app's directory that are packed.
 pub(super) struct Selection {
-    /// The directory, with links resolved.
+    /// The canonical path of the directory.
     pub(super) root: PathBuf,
-    /// Relative to it; empty for everything.
+    /// Paths relative to `root`; empty to include everything.
     pub(super) include: Vec<PathBuf>,
-    /// Names at the top that packing itself writes.
+    /// Top-level file names reserved for packing's own output.
     pub(super) reserved: [String; 2],
 }
 
@@ -35,59 +35,66 @@ impl Selection {
     }
 
     pub(super) fn includes(&self, path: &Path) -> bool {
-        self.include.is_empty() || self.include.iter().any(|named| named.starts_with(path) || path.starts_with(named))
+        self.include.is_empty()
+            || self.include.iter().any(|included| included.starts_with(path) || path.starts_with(included))
     }
 
-    /// Adds what is below `prefix`, which is empty or ends with `/`.
+    /// Appends the entries under `prefix`, which is empty or ends with `/`, to `files`.
     pub(super) fn collect(
         &self,
         prefix: &str,
         limits: &Limits,
         files: &mut Vec<FileEntry>,
     ) -> Result<(), ArchiveError> {
-        let (dir, before) = (self.root.join(prefix), files.len());
-        let unreadable = |source| ArchiveError::io(dir.display(), source);
-        for found in fs::read_dir(&dir).map_err(unreadable)? {
-            let found = found.map_err(unreadable)?;
-            let name = found.file_name();
-            let shown = format!("{prefix}{}", name.display());
-            let is_own = self.reserved.contains(&shown) || name.as_encoded_bytes().starts_with(UNFINISHED.as_bytes());
-            if name == LEFT_OUT || is_own || !self.includes(shown.as_ref()) {
+        let dir = self.root.join(prefix);
+        let initial_len = files.len();
+        let read_error = |source| ArchiveError::io(dir.display(), source);
+        for dir_entry in fs::read_dir(&dir).map_err(read_error)? {
+            let dir_entry = dir_entry.map_err(read_error)?;
+            let name = dir_entry.file_name();
+            let display_path = format!("{prefix}{}", name.display());
+            let is_reserved =
+                self.reserved.contains(&display_path) || name.as_encoded_bytes().starts_with(UNFINISHED.as_bytes());
+            if name == LEFT_OUT || is_reserved || !self.includes(display_path.as_ref()) {
                 continue;
             }
             if files.len() as u64 >= limits.max_files {
                 return Err(ArchiveError::TooManyFiles(limits.max_files));
             }
-            let inside = [prefix.as_bytes(), name.as_encoded_bytes()].concat();
-            let inside = path::check(&inside)?;
-            match found.file_type().map_err(unreadable)? {
-                kind if kind.is_dir() => self.collect(&format!("{inside}/"), limits, files)?,
-                kind if kind.is_file() => files.push(hash(&found.path(), inside)?),
-                kind if kind.is_symlink() => files.push(self.link(inside)?),
-                kind => return Err(ArchiveError::SpecialFile { path: shown, kind: special(kind) }),
+            let path_bytes = [prefix.as_bytes(), name.as_encoded_bytes()].concat();
+            let archive_path = path::check(&path_bytes)?;
+            match dir_entry.file_type().map_err(read_error)? {
+                kind if kind.is_dir() => self.collect(&format!("{archive_path}/"), limits, files)?,
+                kind if kind.is_file() => files.push(hash(&dir_entry.path(), archive_path)?),
+                kind if kind.is_symlink() => files.push(self.link(archive_path)?),
+                kind => return Err(ArchiveError::SpecialFile { path: display_path, kind: special(kind) }),
             }
         }
-        if files.len() == before && !prefix.is_empty() {
+        if files.len() == initial_len && !prefix.is_empty() {
             files.push(entry(&format!("{prefix}{EMPTY_MARKER}"), b""));
         }
         Ok(())
     }
 
-    /// Keeps the link's target if an archive allows it, and otherwise looks for an allowed way to the same file.
-    fn link(&self, inside: &str) -> Result<FileEntry, ArchiveError> {
-        let path = self.root.join(inside);
-        let written = fs::read_link(&path).map_err(|source| ArchiveError::io(path.display(), source))?;
+    /// Returns the entry for a link. A target that archives do not allow is rewritten as a relative path to the same file,
+    /// if that file is inside the app.
+    fn link(&self, archive_path: &str) -> Result<FileEntry, ArchiveError> {
+        let path = self.root.join(archive_path);
+        let original_target = fs::read_link(&path).map_err(|source| ArchiveError::io(path.display(), source))?;
         let allowed = |target: PathBuf| {
             let target = if target.as_os_str().is_empty() { "." } else { target.to_str()? };
-            link::destination(inside, target).map(|_| target.to_owned())
+            link::destination(archive_path, target).map(|_| target.to_owned())
         };
         let from_root = || {
-            let up: PathBuf = path::parents(inside).map(|_| "..").collect();
+            let up: PathBuf = path::parents(archive_path).map(|_| "..").collect();
             allowed(without_dots(&up.join(path.canonicalize().ok()?.strip_prefix(&self.root).ok()?)))
         };
-        let outside = || ArchiveError::LinkOutside { path: inside.to_owned(), target: written.display().to_string() };
-        let target = allowed(without_dots(&written)).or_else(from_root).ok_or_else(outside)?;
-        Ok(FileEntry { link: Some(target.clone()), ..entry(inside, target.as_bytes()) })
+        let outside = || ArchiveError::LinkOutside {
+            path: archive_path.to_owned(),
+            target: original_target.display().to_string(),
+        };
+        let target = allowed(without_dots(&original_target)).or_else(from_root).ok_or_else(outside)?;
+        Ok(FileEntry { link: Some(target.clone()), ..entry(archive_path, target.as_bytes()) })
     }
 }
 
@@ -104,12 +111,12 @@ fn special(kind: fs::FileType) -> &'static str {
     }
 }
 
-fn hash(path: &Path, inside: &str) -> Result<FileEntry, ArchiveError> {
-    let unreadable = |source| ArchiveError::io(path.display(), source);
-    let file = File::open(path).map_err(unreadable)?;
-    let executable = file.metadata().map_err(unreadable)?.permissions().mode() & 0o111 != 0;
+fn hash(path: &Path, archive_path: &str) -> Result<FileEntry, ArchiveError> {
+    let read_error = |source| ArchiveError::io(path.display(), source);
+    let file = File::open(path).map_err(read_error)?;
+    let executable = file.metadata().map_err(read_error)?.permissions().mode() & 0o111 != 0;
     let mut reader = Hashing::new(file);
-    io::copy(&mut reader, &mut io::sink()).map_err(unreadable)?;
+    io::copy(&mut reader, &mut io::sink()).map_err(read_error)?;
     let (sha256, size) = reader.finish();
-    Ok(FileEntry { path: inside.to_owned(), size, sha256, executable, link: None })
+    Ok(FileEntry { path: archive_path.to_owned(), size, sha256, executable, link: None })
 }

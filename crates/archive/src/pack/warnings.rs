@@ -1,4 +1,4 @@
-//! Points out what the author of an app probably did not intend. None of it keeps the app from being packed.
+//! Warns about likely unintended content in an app. Warnings never prevent packing.
 
 use super::collect::Selection;
 use crate::app_toml::APP_TOML;
@@ -11,15 +11,15 @@ use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Component, Path};
 
-/// Warnings of one kind. A dependency directory may have hundreds.
+/// Maximum number of warnings of one kind. A dependency directory may produce hundreds.
 const MAX_SHOWN: usize = 10;
-/// Linux reads no more of a `#!` line.
+/// The number of bytes of a `#!` line that Linux reads.
 const MAX_SHEBANG: u64 = 256;
 const SECRET_NAMES: [&str; 6] = [".envrc", ".netrc", ".pgpass", "id_rsa", "id_ecdsa", "id_ed25519"];
 const TEMPLATE_SUFFIXES: [&str; 4] = [".example", ".sample", ".template", ".dist"];
 
 pub(super) fn find(selection: &Selection, files: &[FileEntry]) -> Vec<String> {
-    // The app's own files come before those of its dependencies.
+    // Sort by depth, so that the app's own files are reported before those of its dependencies.
     let mut files: Vec<&FileEntry> = files.iter().collect();
     files.sort_by_key(|file| path::parents(&file.path).count());
     let kinds = [left_out(selection), secrets(selection, &files), scripts(&selection.root, &files), dangling(&files)];
@@ -29,12 +29,12 @@ pub(super) fn find(selection: &Selection, files: &[FileEntry]) -> Vec<String> {
 fn shorten(mut warnings: Vec<String>) -> Vec<String> {
     if warnings.len() > MAX_SHOWN {
         let more = warnings.split_off(MAX_SHOWN).len();
-        warnings.push(format!("and {more} more like that"));
+        warnings.push(format!("and {more} more similar warnings"));
     }
     warnings
 }
 
-/// The author's files under a reserved name, and includes that are not below the directory.
+/// Warns about user files that have a reserved name, and `include` paths outside the app's directory.
 fn left_out(selection: &Selection) -> Vec<String> {
     let limits = Limits::default();
     let is_foreign = |name: &&String| {
@@ -50,7 +50,7 @@ fn left_out(selection: &Selection) -> Vec<String> {
         )
     });
     let outside =
-        selection.include.iter().filter(|path| !path.components().all(|it| matches!(it, Component::Normal(_))));
+        selection.include.iter().filter(|path| !path.components().all(|part| matches!(part, Component::Normal(_))));
     let outside = outside.map(|path| {
         format!("'{}' is not packed: `include` takes relative paths below the app's directory", path.display())
     });
@@ -60,11 +60,11 @@ fn left_out(selection: &Selection) -> Vec<String> {
 fn secrets(selection: &Selection, files: &[&FileEntry]) -> Vec<String> {
     let is_private =
         |path: &str| selection.root.join(path).metadata().is_ok_and(|file| file.permissions().mode() & 0o177 == 0);
-    // Under umask 077 the mode says nothing.
+    // Under umask 077 every file is private, so the mode is no signal.
     let mode_tells = !is_private(APP_TOML) && !is_private(MAIN_TROY);
     let paths = files.iter().map(|file| file.path.as_str());
     paths
-        .filter(|path| !selection.include.iter().any(|named| named == Path::new(path)))
+        .filter(|path| !selection.include.iter().any(|included| included == Path::new(path)))
         .filter(|path| has_secret_name(path) || (mode_tells && is_private(path)))
         .map(|path| {
             format!("'{path}' looks private, and is packed for every worker even if git ignores it; list what to pack in `include` of {APP_TOML}")
@@ -81,13 +81,13 @@ fn has_secret_name(path: &str) -> bool {
 fn scripts(root: &Path, files: &[&FileEntry]) -> Vec<String> {
     let warning = |file: &&FileEntry| {
         let head = head(&root.join(&file.path), MAX_SHEBANG);
-        let fault = match head.split(|byte| *byte == b'\n').next()? {
+        let defect = match head.split(|byte| *byte == b'\n').next()? {
             [0xef, 0xbb, 0xbf, b'#', b'!', ..] => "a byte order mark before its #! line",
-            [0xff, 0xfe, b'#', 0, b'!', ..] | [0xfe, 0xff, 0, b'#', 0, b'!', ..] => "the encoding UTF-16",
+            [0xff, 0xfe, b'#', 0, b'!', ..] | [0xfe, 0xff, 0, b'#', 0, b'!', ..] => "UTF-16 encoding",
             [b'#', b'!', rest @ ..] if rest.contains(&b'\r') => "Windows line endings (CRLF)",
             _ => return None,
         };
-        Some(format!("'{}' has {fault}, so Linux will not find its interpreter; convert it with dos2unix", file.path))
+        Some(format!("'{}' has {defect}, so Linux will not find its interpreter; convert it with dos2unix", file.path))
     };
     files.iter().filter(|file| file.executable).filter_map(warning).collect()
 }
@@ -97,14 +97,14 @@ fn dangling(files: &[&FileEntry]) -> Vec<String> {
     let present: HashSet<&str> = by_path.keys().flat_map(|file| path::parents(file).chain([*file, ""])).collect();
     let links = files.iter().filter_map(|file| Some((&file.path, file.link.as_ref()?)));
     links
-        .filter(|(path, _)| link::resolve(&by_path, path).is_none_or(|end| !present.contains(end.as_str())))
+        .filter(|(path, _)| link::resolve(&by_path, path).is_none_or(|resolved| !present.contains(resolved.as_str())))
         .map(|(path, target)| format!("the link '{path}' points to '{target}', which is not in the archive"))
         .collect()
 }
 
-/// The first bytes of a file, as far as they can be read.
-fn head(path: &Path, most: u64) -> Vec<u8> {
+/// Reads the start of a file. On an I/O error, returns the bytes read so far.
+fn head(path: &Path, max_bytes: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let _ = File::open(path).and_then(|file| file.take(most).read_to_end(&mut bytes));
+    let _ = File::open(path).and_then(|file| file.take(max_bytes).read_to_end(&mut bytes));
     bytes
 }

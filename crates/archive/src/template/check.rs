@@ -1,4 +1,4 @@
-//! What can be checked without a worker: names, syntax, and what a template refers to.
+//! Template checks that run without a worker: names, syntax and variable references.
 
 use super::engine::Engine;
 use super::{Inputs, MAX_ENV, Mistake, Part, TemplateError, Templates};
@@ -8,7 +8,7 @@ use minijinja::Value;
 use minijinja::value::Serde;
 use std::collections::BTreeMap;
 
-/// Variables, and files, of one flow.
+/// Maximum number of variables of a flow, and likewise of files.
 const MAX_ENTRIES: usize = 256;
 /// The values of `arch` on Linux.
 const ARCHITECTURES: [&str; 10] =
@@ -29,13 +29,13 @@ pub(crate) fn check_file_name(name: &str) -> Result<(), String> {
     path::check(name.as_bytes()).map(drop).map_err(|_| format!("{name:?} is not a relative path without . and .."))
 }
 
-/// Checks the tables of a manifest or an order, which may not come from `app.toml`.
+/// Validates the `env` and `files` tables of a manifest or a start command, which need not originate from `app.toml`.
 pub(crate) fn check_names(env: &BTreeMap<String, String>, files: &BTreeMap<String, String>) -> Result<(), String> {
     if env.len().max(files.len()) > MAX_ENTRIES {
-        return Err(format!("a flow can have {MAX_ENTRIES} variables and as many files"));
+        return Err(format!("a flow can have at most {MAX_ENTRIES} variables and {MAX_ENTRIES} files"));
     }
     if env.values().map(String::len).sum::<usize>() > MAX_ENV {
-        return Err(format!("its variables exceed {} KiB; use `files` for long texts", MAX_ENV >> 10));
+        return Err(format!("the variables exceed {} KiB; use `files` for large values", MAX_ENV >> 10));
     }
     env.keys().try_for_each(|name| check_variable_name(name))?;
     files.keys().chain(files.values()).try_for_each(|name| check_file_name(name))?;
@@ -51,24 +51,28 @@ pub(crate) fn check_templates(
     args: &BTreeMap<String, serde_json::Value>,
     secrets: &[&str],
 ) -> Result<(), TemplateError> {
-    // "1" also passes for a number.
+    // The placeholder "1" is valid both as a string and as a number.
     let mut inputs = Inputs { args: args.clone(), ..Inputs::default() };
-    inputs.args.values_mut().filter(|value| value.is_null()).for_each(|value| *value = "1".into());
+    for value in inputs.args.values_mut() {
+        if value.is_null() {
+            *value = "1".into();
+        }
+    }
     let mut context = inputs.context();
     context.insert("secrets", Value::from(Serde(BTreeMap::from_iter(secrets.iter().map(|name| (name, "1"))))));
     templates.each(|engine, part, source| {
         let names = engine.names(source)?;
         for name in &names {
-            let why = match part {
+            let result = match part {
                 Part::Program(_) if name.split('.').next() == Some("secrets") => {
                     Err("other users can see a command line; pass a secret in `env` or `files`".to_owned())
                 }
                 Part::Probe(_) if name.split('.').next() == Some("secrets") => {
-                    Err("a health check is shown in reports; give its command a secret in `env`".to_owned())
+                    Err("health checks are visible in status reports; pass a secret to the command in `env`".to_owned())
                 }
                 _ => check_reference(name, &context),
             };
-            why.map_err(|why| Mistake { line: Some(line_with(source, name)), why })?;
+            result.map_err(|reason| Mistake { line: Some(line_with(source, name)), why: reason })?;
         }
         let labels = names.iter().filter_map(|name| name.strip_prefix("labels.")).map(|name| (name, "1"));
         let mut context = context.clone();
@@ -77,7 +81,7 @@ pub(crate) fn check_templates(
     })
 }
 
-/// What a program's template gives on each architecture. Empty if it also depends on other inputs.
+/// Renders an executable's template for each architecture. The result is empty if the template needs other inputs.
 pub(crate) fn programs(source: &str) -> Vec<String> {
     let render = |engine: &mut Engine, arch: &str| {
         let platform = Value::from(Serde(BTreeMap::from([("arch", arch), ("os", "linux")])));
@@ -92,17 +96,20 @@ fn check_reference(name: &str, context: &BTreeMap<&str, Value>) -> Result<(), St
     let Some(table) = context.get(top) else {
         return Err(format!("unknown name '{top}'; {}", advice(top, &Vec::from_iter(context.keys().copied()))));
     };
-    let Some(key) = parts.next().filter(|_| top != "labels") else { return Ok(()) };
+    let Some(key) = parts.next() else { return Ok(()) };
+    if top == "labels" {
+        return Ok(());
+    }
     let known: Vec<String> = table.try_iter().into_iter().flatten().map(|key| key.to_string()).collect();
     let known: Vec<&str> = known.iter().map(String::as_str).collect();
     if known.contains(&key) {
         return Ok(());
     }
-    // `secrets.db-password` is a subtraction.
-    if let Some(meant) =
+    // Jinja parses `secrets.db-password` as a subtraction.
+    if let Some(full_name) =
         known.iter().find(|name| name.strip_prefix(key).is_some_and(|rest| rest.starts_with(['-', '.'])))
     {
-        return Err(format!("unknown name '{top}.{key}'; write {top}[\"{meant}\"]"));
+        return Err(format!("unknown name '{top}.{key}'; write {top}[\"{full_name}\"]"));
     }
     Err(match top {
         "args" => format!("the flow has no argument '{key}'; declare it in `args` or `required.args`"),
@@ -111,11 +118,12 @@ fn check_reference(name: &str, context: &BTreeMap<&str, Value>) -> Result<(), St
     })
 }
 
-/// The first line that has this name in a tag. The engine gives no positions of names.
+/// Returns the first line on which `name` occurs inside a tag. MiniJinja does not report the positions of names.
 fn line_with(source: &str, name: &str) -> usize {
     let is_word = |letter: char| letter.is_alphanumeric() || letter == '_';
     let is_reference = |at: &usize| {
-        let (before, after) = (&source[..*at], &source[at + name.len()..]);
+        let before = &source[..*at];
+        let after = &source[at + name.len()..];
         let last = |marks: [&str; 2]| marks.map(|mark| before.rfind(mark)).into_iter().max();
         !before.ends_with(is_word)
             && !before.ends_with('.')

@@ -1,4 +1,4 @@
-//! MiniJinja with its limits, and its errors without values.
+//! Wraps MiniJinja with resource limits, and with error messages that do not leak secrets.
 
 use super::Mistake;
 use minijinja::syntax::SyntaxConfig;
@@ -7,11 +7,12 @@ use minijinja::{AutoEscape, Environment, Error, ErrorKind, UndefinedBehavior, Va
 use std::collections::{BTreeMap, BTreeSet};
 use std::{io, thread};
 
-/// For all templates of a task together. A unit pays for one instruction or 64 bytes, so they can allocate about 32 MB.
+/// The fuel shared by all templates of a task. One unit covers an instruction or 64 bytes, so at most about 32 MB are
+/// allocated.
 const FUEL: u64 = 500_000;
-/// The compiler and the destructors of values recurse. Only used pages take memory.
+/// The template compiler and value destructors are recursive. Only touched stack pages use memory.
 const STACK: usize = 64 << 20;
-/// Characters of a template or a message that an error quotes.
+/// Maximum length of a template excerpt or engine message quoted in an error.
 const QUOTED: usize = 120;
 
 pub(super) type Context = BTreeMap<&'static str, Value>;
@@ -25,7 +26,7 @@ impl Engine {
     pub(super) fn run<T: Send>(work: impl FnOnce(&mut Self) -> T + Send) -> io::Result<T> {
         thread::scope(|scope| {
             let thread = thread::Builder::new().stack_size(STACK).spawn_scoped(scope, || work(&mut Self::new()))?;
-            thread.join().map_err(|_| io::Error::other("the template engine has panicked"))
+            thread.join().map_err(|_| io::Error::other("the template engine panicked"))
         })
     }
 
@@ -35,20 +36,21 @@ impl Engine {
         environment.set_auto_escape_callback(|_| AutoEscape::None);
         let syntax = SyntaxConfig::builder().keep_trailing_newline(true).build();
         environment.set_syntax(syntax.expect("the default delimiters are valid"));
-        // As configuration files spell them, not as Python does.
+        // Print booleans as `true` and `false`, as configuration files expect, and not in Python's spelling.
         environment.set_formatter(|out, state, value| match value.kind() {
             ValueKind::Bool => Ok(out.write_str(if value.is_true() { "true" } else { "false" })?),
             _ => escape_formatter(out, state, value),
         });
         environment.set_fuel(Some(FUEL));
-        // So that an error names what is undefined.
+        // Debug mode makes errors name the undefined variable.
         environment.set_debug(true);
-        // One prints all inputs; with the other a template could build a cycle, which is never freed.
-        ["debug", "namespace"].into_iter().for_each(|name| environment.remove_global(name));
+        // `debug` prints all inputs. `namespace` would let a template build a reference cycle, which is never freed.
+        environment.remove_global("debug");
+        environment.remove_global("namespace");
         Self { environment }
     }
 
-    /// The names that a template takes from its context, such as `labels.site`.
+    /// Returns the context variables that a template references, such as `labels.site`.
     pub(super) fn names(&self, source: &str) -> Result<BTreeSet<String>, Mistake> {
         let template = self.environment.template_from_str(source).map_err(|error| explain(&error))?;
         let is_builtin = |name: &String| self.environment.globals().any(|(global, _)| global == name);
@@ -68,7 +70,7 @@ impl Engine {
         })
     }
 
-    /// Renders with made-up inputs, and reports only the mistakes that do not depend on them.
+    /// Renders with placeholder inputs, and reports only the errors that do not depend on the inputs.
     pub(super) fn rehearse(&mut self, source: &str, context: Context) -> Result<(), Mistake> {
         use ErrorKind::{UnknownFilter, UnknownFunction, UnknownMethod, UnknownTest};
         match self.evaluate(source, context) {
@@ -81,16 +83,16 @@ impl Engine {
 
     fn evaluate(&mut self, source: &str, context: Context) -> Result<String, Error> {
         let captured = self.environment.template_from_str(source)?.render_captured(context)?;
-        let left = captured.state().fuel_levels().map(|(_, left)| left);
+        let remaining = captured.state().fuel_levels().map(|(_, remaining)| remaining);
         let text = captured.into_output();
-        self.environment.set_fuel(left);
+        self.environment.set_fuel(remaining);
         Ok(text)
     }
 }
 
 fn explain(error: &Error) -> Mistake {
     let why = match (error.kind(), error.detail()) {
-        (ErrorKind::OutOfFuel, _) => "the flow's templates need too much work or memory".to_owned(),
+        (ErrorKind::OutOfFuel, _) => "the flow's templates exceed the CPU or memory limit".to_owned(),
         (kind, Some(detail)) => format!("{kind}: {}", shorten(detail)),
         (kind, None) => kind.to_string(),
     };

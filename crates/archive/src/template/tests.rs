@@ -1,4 +1,4 @@
-//! Tests of rendering, and of the checks at packing.
+//! Tests for template rendering and for the checks that run during packing.
 
 use super::*;
 use crate::{PackOptions, pack};
@@ -22,7 +22,7 @@ fn render(source: impl AsRef<[u8]>) -> Result<String, String> {
     templates.render(&inputs).map(|rendered| rendered.files["a"].clone()).map_err(|error| error.to_string())
 }
 
-/// Packs an app with this flow, the template `a.j2` and the program `x86_64/run`. Returns its feature level.
+/// Packs an app with this flow, the template `a.j2` and the executable `x86_64/run`. Returns its feature level.
 fn packed(flow: &str, template: &str) -> Result<u32, String> {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join(APP_TOML), format!("name = 'a'\n[flows.main]\n{flow}\n")).unwrap();
@@ -35,7 +35,7 @@ fn packed(flow: &str, template: &str) -> Result<u32, String> {
 }
 
 #[test]
-fn values_are_inserted_as_they_are() {
+fn values_are_inserted_verbatim() {
     for (source, expected) in [
         ("{{ labels.site }} {{ labels['core;group'] }} {{ labels.gpu }}\n", "ulm a true\n"),
         ("{{ args.text }}|{{ secrets.db }}", "{{ secrets.db }} <&>|hunter2"),
@@ -54,7 +54,7 @@ fn an_undefined_name_is_reported_with_its_line() {
 }
 
 #[test]
-fn no_error_holds_a_secret() {
+fn errors_never_contain_a_secret() {
     for expression in [
         "labels[secrets.db]",
         "labels[secrets.db | upper].x",
@@ -69,7 +69,7 @@ fn no_error_holds_a_secret() {
 }
 
 #[test]
-fn work_memory_and_depth_are_bounded() {
+fn cpu_memory_and_recursion_depth_are_bounded() {
     for source in [
         "{{ 'x' * 10**10 }}".to_owned(),
         "{{ ('x' * 90000000) | length }}".to_owned(),
@@ -90,7 +90,7 @@ fn work_memory_and_depth_are_bounded() {
 }
 
 #[test]
-fn packing_reports_mistakes_with_file_and_line() {
+fn packing_reports_errors_with_file_and_line() {
     for (flow, template, expected) in [
         ("env.A = '{{ labels.a'", "", "app.toml:4: env.A: syntax error"),
         ("env.A = '{{ lables.a }}'", "", "app.toml:4: env.A: unknown name 'lables'; did you mean 'labels'?"),
@@ -106,7 +106,7 @@ fn packing_reports_mistakes_with_file_and_line() {
         ("files.a.conf = 'a.j2'", "", "in quotes"),
         ("files.'../a' = 'a.j2'", "", "not a relative path"),
         ("files.a = '/etc/passwd'", "", "not a relative path"),
-        ("stop.signal = 'KILL'", "", "possible are TERM, INT"),
+        ("stop.signal = 'KILL'", "", "expected one of TERM, INT"),
     ] {
         let error = packed(&format!("entry = ['x86_64/run']\n{flow}"), template).unwrap_err();
         assert!(error.contains(expected), "{flow}: {error}");
@@ -116,7 +116,7 @@ fn packing_reports_mistakes_with_file_and_line() {
 }
 
 #[test]
-fn only_new_keys_need_the_new_level() {
+fn feature_level_depends_on_the_keys_in_use() {
     use longshore_wire::level::{FIRST, SERVICES};
     assert_eq!(packed("entry = ['x86_64/run', '{{.Id}}']\nstop.signal = 'TERM'", ""), Ok(FIRST));
     for flow in [
