@@ -1,19 +1,19 @@
-//! The worker's background loops. When one returns or panics, the worker stops.
+//! The worker's background loops. If one returns or panics, the worker stops.
 
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Runs the loops. Cheap to clone.
+/// Spawns and tracks the background loops. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Background {
     /// Cancelled when the worker stops.
     pub(crate) stop: CancellationToken,
-    /// All loops, and the short tasks that they start.
+    /// Tracks all loops and the short-lived Tokio tasks that they spawn.
     pub(crate) tracker: TaskTracker,
 }
 
 impl Background {
-    /// Runs a loop until the worker stops.
+    /// Spawns a loop that runs until the worker stops.
     pub(crate) fn spawn(&self, name: &'static str, running: impl Future<Output = ()> + Send + 'static) {
         let guard = Guard { name, background: self.clone() };
         let stop = self.stop.clone();
@@ -24,7 +24,7 @@ impl Background {
     }
 }
 
-/// Reports the end of a loop, also by a panic.
+/// Stops the worker if a loop exits early, including by a panic.
 struct Guard {
     name: &'static str,
     background: Background,
@@ -33,7 +33,10 @@ struct Guard {
 impl Drop for Guard {
     fn drop(&mut self) {
         if !self.background.stop.is_cancelled() {
-            tracing::error!(part = self.name, "a part of the worker has ended; the worker stops, and its tasks run on");
+            tracing::error!(
+                name = self.name,
+                "background loop exited unexpectedly; stopping the worker, tasks keep running"
+            );
             self.background.stop.cancel();
         }
     }

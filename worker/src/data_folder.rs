@@ -1,4 +1,4 @@
-//! The worker's data directory: who uses it, what lies where, and how a file in it is replaced.
+//! The worker's data directory: its lock, its layout, and atomic file replacement.
 //!
 //! ```text
 //! worker.lock  node-id  cluster.json  secrets  tickets  cache/<digest>/…  downloads/<digest>  arriving/<id>  trash/  s/<short>/app.sock  s/<short>.guard
@@ -6,8 +6,9 @@
 //! aside/<instance>-<id>/data/<app>/  reserve/  known-keys/
 //! ```
 //!
-//! Nothing is written outside of it. Names that come from the cluster are checked before they become paths. Apps may run as
-//! users of their own. So directories on the way to an app's files let others pass, and every other file is for the worker only.
+//! The worker writes nothing outside this directory. Names that come from the cluster are validated before they become
+//! paths. Apps may run as their own Unix users, so the ancestors of an app's files are traversable by others. Every
+//! other file is private to the worker.
 
 pub(crate) mod identity;
 
@@ -25,14 +26,13 @@ use ulid::Ulid;
 
 pub(crate) use crate::reserve::replace;
 
-/// How long to wait for the lock of a worker that is ending.
+/// How long to wait for an exiting worker to release the lock.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
-/// Pause between two tries.
 const LOCK_POLL: Duration = Duration::from_millis(10);
-/// Longest task id that becomes a directory's name: an instance's 64 characters, a dash, a short id.
+/// Limit for a task id used as a directory name: an instance name of 64 characters, a dash and a short id.
 const MAX_TASK_ID: usize = 80;
 
-/// A data directory that is locked for this process while any clone lives.
+/// A data directory that stays locked by this process until the last clone is dropped.
 #[derive(Debug, Clone)]
 pub(crate) struct DataFolder {
     root: PathBuf,
@@ -40,7 +40,7 @@ pub(crate) struct DataFolder {
 }
 
 impl DataFolder {
-    /// Makes the directory when it does not exist, and locks it.
+    /// Creates the directory if necessary, and locks it.
     pub(crate) fn open(path: &Path) -> Result<Self, StartError> {
         let failed = |source| StartError::Folder { path: path.to_owned(), source };
         make_private(path).map_err(failed)?;
@@ -52,70 +52,68 @@ impl DataFolder {
         Ok(folder)
     }
 
-    /// The data directory itself.
     pub(crate) fn root(&self) -> &Path {
         &self.root
     }
 
-    /// What the worker remembers of its cluster.
+    /// The file with the cluster id, the highest accepted epoch and the worker's short id.
     pub(crate) fn cluster(&self) -> PathBuf {
         self.root.join("cluster.json")
     }
 
-    /// The secrets that the worker has made for itself.
+    /// The file with the secrets that the worker has generated for itself.
     pub(crate) fn secrets(&self) -> PathBuf {
         self.root.join("secrets")
     }
 
-    /// The unpacked archives.
+    /// The cache of unpacked archives.
     pub(crate) fn archives(&self) -> PathBuf {
         self.root.join("cache")
     }
 
-    /// Partial downloads.
+    /// Holds partial downloads.
     pub(crate) fn downloads(&self) -> PathBuf {
         self.root.join("downloads")
     }
 
-    /// Notes of files that arrive in other directories.
+    /// Holds symlinks to the temporary files of `file send` transfers in progress, for cleanup after a crash.
     pub(crate) fn arriving(&self) -> PathBuf {
         self.root.join("arriving")
     }
 
-    /// The directories of all tasks.
+    /// The parent of all task directories.
     pub(crate) fn tasks(&self) -> PathBuf {
         self.root.join("tasks")
     }
 
-    /// One task's directory. The id must have passed [`check_task_id`].
-    pub(crate) fn task(&self, task: &TaskId) -> PathBuf {
-        self.tasks().join(task.as_str())
+    /// The directory of one task. The id must have passed [`check_task_id`].
+    pub(crate) fn task(&self, id: &TaskId) -> PathBuf {
+        self.tasks().join(id.as_str())
     }
 
-    /// Data that was set aside.
+    /// Holds task data that was set aside instead of being deleted.
     pub(crate) fn aside(&self) -> PathBuf {
         self.root.join("aside")
     }
 
-    /// Directories that are being removed.
+    /// Holds directories that await deletion.
     pub(crate) fn trash(&self) -> PathBuf {
         self.root.join("trash")
     }
 
-    /// Moves a directory there, which takes no time whatever its size.
+    /// Moves a directory to the trash. This is a rename, so it is fast regardless of size.
     pub(crate) fn throw_away(&self, path: &Path) -> io::Result<()> {
         let trash = self.trash();
         reserve::with_room(&trash, || fs::rename(path, trash.join(Ulid::generate().to_string())))
     }
 
-    /// The directory that a task may write to. Both names must have been checked.
+    /// The directory that a task may write to. Both names must have been validated.
     pub(crate) fn task_data(&self, task: &TaskId, app: &str) -> PathBuf {
         self.task(task).join("data").join(app)
     }
 }
 
-/// Locks the directory. Waits a little: a process that is being started holds a copy of its parent's lock until it executes its
-/// own program.
+/// Locks the directory. Retries briefly, because a forked child holds a copy of its parent's lock until it calls `exec`.
 fn lock(root: &Path) -> Result<File, StartError> {
     let path = root.join("worker.lock");
     let failed = |source| StartError::Folder { path: path.clone(), source };
@@ -131,19 +129,19 @@ fn lock(root: &Path) -> Result<File, StartError> {
     }
 }
 
-/// Whether a task id can be a directory's name: no separator, no leading dot, nothing that a shell treats specially.
+/// Whether a task id is safe as a directory name: no separator, no leading dot, no shell metacharacter.
 pub(crate) fn check_task_id(task: &TaskId) -> bool {
     let text = task.as_str();
     let fine = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_.".contains(&byte);
     (1..=MAX_TASK_ID).contains(&text.len()) && text.bytes().all(fine) && !text.starts_with(['.', '-', '_'])
 }
 
-/// Makes a directory and its parents, for this user only.
+/// Creates a directory and its parents, accessible only to the current user.
 pub(crate) fn make_private(path: &Path) -> io::Result<()> {
     reserve::with_room(path, || fs::DirBuilder::new().recursive(true).mode(0o700).create(path))
 }
 
-/// Makes a directory through which other users can pass. They cannot list it.
+/// Creates a directory that other users can traverse but not list.
 pub(crate) fn make_passable(path: &Path) -> io::Result<()> {
     make_private(path)?;
     fs::set_permissions(path, Permissions::from_mode(0o711))
@@ -154,23 +152,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_has_one_user_and_keeps_its_node_id() {
+    fn data_dir_is_locked_exclusively_and_persists_the_node_id() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = DataFolder::open(&dir.path().join("a/b")).unwrap();
-        let id = folder.node_id().unwrap();
+        let data_dir = DataFolder::open(&dir.path().join("a/b")).unwrap();
+        let id = data_dir.node_id().unwrap();
         assert!(matches!(DataFolder::open(&dir.path().join("a/b")), Err(StartError::InUse(_))));
-        drop(folder);
-        let folder = DataFolder::open(&dir.path().join("a/b")).unwrap();
-        assert_eq!(folder.node_id().unwrap(), id);
+        drop(data_dir);
+        let data_dir = DataFolder::open(&dir.path().join("a/b")).unwrap();
+        assert_eq!(data_dir.node_id().unwrap(), id);
     }
 
     #[test]
-    fn a_task_id_cannot_leave_the_folder() {
-        for fine in ["greeter-3", "a.b_c-12"] {
-            assert!(check_task_id(&TaskId(fine.into())), "{fine}");
+    fn unsafe_task_ids_are_rejected() {
+        for valid in ["greeter-3", "a.b_c-12"] {
+            assert!(check_task_id(&TaskId(valid.into())), "{valid}");
         }
-        for wrong in ["", "..", ".a", "a/b", "A-1", "a b", &"a".repeat(81)] {
-            assert!(!check_task_id(&TaskId(wrong.into())), "{wrong}");
+        for invalid in ["", "..", ".a", "a/b", "A-1", "a b", &"a".repeat(81)] {
+            assert!(!check_task_id(&TaskId(invalid.into())), "{invalid}");
         }
     }
 }

@@ -1,12 +1,12 @@
-//! The one way in which archives, files and binaries reach this worker (docs/decisions/0018-one-download.md).
+//! Resumable downloads of archives, files and binaries (docs/decisions/0018-one-download.md).
 //!
 //! ```text
 //! reserve disk space ─▶ file.get from the end of the local file ─▶ verify SHA-256
-//!                            ▲ cut, new owner, restart │
-//!                            └─────────────────────────┘
+//!                            ▲ disconnect, new owner, restart │
+//!                            └────────────────────────────────┘
 //! ```
 //!
-//! The local file is the only state, so a download may be dropped at any point. It has no overall time limit.
+//! The local file is the only state, so a download may be cancelled at any point. There is no overall timeout.
 
 mod decompress;
 mod locks;
@@ -31,21 +31,21 @@ use tokio::sync::watch;
 use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
 
-/// Pause before another attempt.
 const RETRY: Duration = Duration::from_millis(500);
-/// The control nodes cannot deliver when so many attempts in a row have brought nothing.
+/// A download fails after this many consecutive attempts without progress.
 const ATTEMPTS: u32 = 60;
-/// A stream that is silent for this long is opened again. It may be queued behind other workers; pings find a dead line.
+/// A stream that delivers no data for this long is reopened. The timeout is long because the download may be queued
+/// behind those of other workers, and pings already detect a dead connection.
 const STALLED: Duration = Duration::from_secs(600);
-/// Bytes that are written at a time.
+/// Buffer size for reading and writing downloads.
 const BLOCK: usize = 256 * 1024;
 
-/// What is downloaded.
+/// The content to download.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Source {
     /// A file that a caller has uploaded, and its size.
     File(FileContent, u64),
-    /// An app's archive. Control nodes of 0.1.0 do not tell the size of one that a request needs.
+    /// An app's archive, and its size. Control nodes of 0.1.0 omit the size if the archive is needed for a request.
     Archive(Digest, Option<u64>),
 }
 
@@ -63,20 +63,20 @@ impl Source {
 pub(crate) struct Downloader {
     pub(crate) spool: Arc<Spool>,
     session: watch::Receiver<CurrentSession>,
-    /// Most bytes a second for each download.
+    /// Rate limit for each download, in bytes per second.
     rate: Option<u64>,
 }
 
 impl Downloader {
-    /// Keeps partial downloads in `folder`.
+    /// Creates a downloader that stores partial downloads in `dir`.
     pub(crate) fn new(folder: PathBuf, session: watch::Receiver<CurrentSession>, rate: Option<u64>) -> Self {
         Self { spool: Arc::new(Spool::new(folder)), session, rate }
     }
 
-    /// Completes `file` and verifies it. A file with the wrong content is emptied.
+    /// Downloads the rest of `file` and verifies its digest. Truncates the file on a mismatch.
     ///
     /// # Errors
-    /// [`Code::Corrupt`], or those of [`Downloader::complete`].
+    /// [`Code::Corrupt`] on a mismatch, or any error of [`Downloader::complete`].
     pub(crate) async fn verified(&self, content: FileContent, size: u64, file: &File) -> Result<(), Failure> {
         loop {
             let is_resumed = length(file)? > 0;
@@ -86,17 +86,20 @@ impl Downloader {
                 return Ok(());
             }
             file.set_len(0).map_err(disk)?;
-            // A power cut may have damaged the part that was there.
+            // If the download was resumed, a power failure may have corrupted the earlier part, so start over once.
             if !is_resumed {
-                return Err(Failure::new(Code::Corrupt, "the file was changed on its way; send it again"));
+                return Err(Failure::new(
+                    Code::Corrupt,
+                    "checksum mismatch: the file was changed in transit; send it again",
+                ));
             }
         }
     }
 
-    /// Appends what `file` lacks. Waits while there is no session. The caller verifies the content.
+    /// Appends the missing bytes to `file`, waiting for a session if there is none. The caller verifies the content.
     ///
     /// # Errors
-    /// [`Code::NoSpace`] before anything is sent, or why the control nodes cannot deliver it.
+    /// [`Code::NoSpace`] before any transfer starts, or the error that prevents the control nodes from serving the content.
     pub(crate) async fn complete(&self, source: Source, file: &File) -> Result<(), Failure> {
         self.reserve(file, source.size().unwrap_or(0)).await?;
         let mut attempts = 0;
@@ -110,25 +113,26 @@ impl Downloader {
             if !is_temporary(failure.code) || attempts >= ATTEMPTS {
                 return Err(failure);
             }
-            tracing::debug!(%failure, ?source, "a download was interrupted; resuming");
+            tracing::debug!(%failure, ?source, "download interrupted; resuming");
             sleep(RETRY).await;
         }
     }
 
-    /// Like [`Downloader::complete`], from a stream on which an owner of 0.1.0 pushes the whole content.
+    /// Like [`Downloader::complete`], but reads from a stream on which an owner of 0.1.0 pushes the whole content.
     pub(crate) async fn accept(&self, stream: impl AsyncRead + Unpin, size: u64, file: &File) -> Result<(), Failure> {
         self.reserve(file, size).await?;
         if length(file)? >= size { Ok(()) } else { write(stream, file, 0, Some(size)).await }
     }
 
     async fn reserve(&self, file: &File, size: u64) -> Result<(), Failure> {
-        let (spool, file) = (Arc::clone(&self.spool), file.try_clone().map_err(disk)?);
+        let spool = Arc::clone(&self.spool);
+        let file = file.try_clone().map_err(disk)?;
         blocking(move || spool.reserve(&file, size)).await
     }
 
-    /// Takes what comes over one session.
+    /// Downloads as much as possible over one session.
     async fn attempt(&self, source: Source, file: &File, offset: u64) -> Result<(), Failure> {
-        // Held until the end: it outlasts a change of the owner.
+        // Holding the session keeps it open for the whole transfer, even if the owner changes.
         let session = self.session().await?;
         let mut content = match source {
             Source::File(content, _) => content,
@@ -158,11 +162,11 @@ impl Downloader {
         let stopping = |_| Failure::new(Code::Internal, "this worker is stopping");
         let is_live = |session: &CurrentSession| session.as_ref().is_ok_and(|session| !session.is_closed());
         let live = self.session.clone().wait_for(is_live).await.map_err(stopping)?.clone();
-        live.map_err(|why| Failure::new(Code::NotConnected, why))
+        live.map_err(|reason| Failure::new(Code::NotConnected, reason))
     }
 }
 
-/// Writes a stream into a file, from `offset` on.
+/// Copies a stream into a file, starting at `offset`.
 async fn write(
     mut stream: impl AsyncRead + Unpin,
     file: &File,
@@ -171,12 +175,13 @@ async fn write(
 ) -> Result<(), Failure> {
     let mut out = tokio::fs::File::from_std(file.try_clone().map_err(disk)?);
     out.seek(SeekFrom::Start(offset)).await.map_err(disk)?;
-    let (mut block, most) = (vec![0; BLOCK], size.unwrap_or(Limits::default().max_bytes));
+    let mut block = vec![0; BLOCK];
+    let max_bytes = size.unwrap_or(Limits::default().max_bytes);
     let copying = async {
         loop {
             let count = timeout(STALLED, stream.read(&mut block)).await.map_err(stalled)?.map_err(broken)?;
             offset += count as u64;
-            if offset > most || (count == 0 && size.is_some_and(|size| offset < size)) {
+            if offset > max_bytes || (count == 0 && size.is_some_and(|size| offset < size)) {
                 return Err(Failure::new(
                     Code::Corrupt,
                     "the download does not have the announced size; send it again",
@@ -196,7 +201,7 @@ async fn write(
     result
 }
 
-/// SHA-256 of a whole file. Blocks.
+/// Computes the SHA-256 of a whole file. Blocking.
 pub(crate) fn digest_of(mut file: &File) -> io::Result<Digest> {
     file.rewind()?;
     let mut hash = Hashing::new(io::sink());
@@ -204,21 +209,21 @@ pub(crate) fn digest_of(mut file: &File) -> io::Result<Digest> {
     Ok(hash.finish().0)
 }
 
-/// Does file work on a blocking thread.
+/// Runs file I/O on a blocking thread.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
-    let panicked = |_| Err(Failure::unknown(Code::Internal, "the access to the file panicked"));
+    let panicked = |_| Err(Failure::unknown(Code::Internal, "a file operation panicked"));
     tokio::task::spawn_blocking(work).await.unwrap_or_else(panicked)
 }
 
-/// A failure of this worker's disk.
+/// Converts a local disk error to a [`Failure`].
 pub(crate) fn disk(error: io::Error) -> Failure {
     let code = match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Code::NoSpace,
         _ => Code::Internal,
     };
-    Failure::new(code, format!("the download cannot be written: {error}"))
+    Failure::new(code, format!("cannot write the download: {error}"))
 }
 
 fn length(file: &File) -> Result<u64, Failure> {
@@ -230,10 +235,10 @@ const fn is_temporary(code: Code) -> bool {
 }
 
 fn stalled(_: Elapsed) -> Failure {
-    Failure::new(Code::Timeout, "the control node sends no data")
+    Failure::new(Code::Timeout, "download stalled: no data from the control node")
 }
 
 fn broken(error: io::Error) -> Failure {
-    let lost = || Failure::new(Code::Unavailable, format!("the connection to the control node broke: {error}"));
+    let lost = || Failure::new(Code::Unavailable, format!("lost the connection to the control node: {error}"));
     failure_of(&error).cloned().unwrap_or_else(lost)
 }

@@ -1,23 +1,18 @@
-//! Why a worker cannot start.
+//! The worker's startup error.
 
 use std::io;
 use std::path::PathBuf;
 
-/// Why a worker cannot start.
+/// An error that prevents a worker from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The data directory cannot be used.
+    /// A file operation in the data directory failed.
     #[error("{path}: {source}")]
-    Folder {
-        /// What was touched.
-        path: PathBuf,
-        /// What the system says.
-        source: io::Error,
-    },
-    /// Another process uses the data directory.
-    #[error("{0}: another worker is using this data directory; stop it, or set another node.data_dir")]
+    Folder { path: PathBuf, source: io::Error },
+    /// Another process holds the lock on the data directory.
+    #[error("{0}: another worker is using this data directory; stop it, or set a different node.data_dir")]
     InUse(PathBuf),
-    /// A listener cannot be opened.
+    /// A listener could not be bound.
     #[error(transparent)]
     Listen(#[from] longshore_transport::ListenError),
 }

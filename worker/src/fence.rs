@@ -1,8 +1,9 @@
-//! What the worker remembers of its cluster: the highest epoch that it has obeyed, the cluster's id, its own short id.
+//! Epoch fencing. Persists the highest epoch that the worker has accepted, the cluster id and the worker's short id.
 //!
-//! An epoch is on disk before an order of it is carried out, so that a restarted worker still refuses an owner that was
-//! replaced. An epoch is forgotten only when the worker joins a cluster with another name, or when the file is damaged. The next
-//! owner supplies all of it again, and accepts the worker only after a read index has proven that it is the current owner.
+//! An epoch is written to disk before any command with that epoch is executed, so that a restarted worker still rejects
+//! a replaced owner. The epoch is reset only if the worker joins a cluster with a different name, or if the file is
+//! corrupt. The next owner then supplies all values again. It accepts the worker only after a read index has proven that
+//! it is the current owner.
 
 use crate::data_folder::identity::set_aside;
 use crate::data_folder::replace;
@@ -14,28 +15,28 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
 
-/// Version of the file's format.
 const FORMAT: u32 = 1;
 
-/// The content of the file.
+/// The worker's persistent record of its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Remembered {
     format: u32,
     cluster: String,
-    /// The cluster's id, once known.
+    /// `None` until an owner has sent it.
     pub(crate) cluster_id: Option<ClusterId>,
-    /// The highest epoch obeyed.
+    /// The highest epoch that the worker has accepted.
     pub(crate) epoch: Epoch,
-    /// The short id, once known.
+    /// `None` until an owner has assigned it.
     pub(crate) short_id: Option<ShortId>,
 }
 
-/// The file. With a changed digit in the epoch or the cluster's id, the worker would refuse every owner.
+/// The on-disk format. It has a checksum because one corrupt digit in the epoch or the cluster id would make the worker
+/// reject every owner.
 #[derive(Serialize, Deserialize)]
 struct Stored {
     #[serde(flatten)]
     known: Remembered,
-    /// Release 0.1.0 neither writes nor reads it.
+    /// Release 0.1.0 neither writes nor reads this field.
     checksum: Option<Digest>,
 }
 
@@ -45,16 +46,16 @@ impl Remembered {
     }
 }
 
-/// Refuses orders of a replaced owner.
+/// Rejects commands from an owner that has been replaced.
 pub(crate) struct Fence {
     path: PathBuf,
-    /// Held while the file is written, so that writes keep their order, also when the caller no longer waits.
+    /// Held while the file is written, so that writes stay ordered even if a caller is cancelled.
     writing: Arc<Mutex<()>>,
     known: Arc<watch::Sender<Remembered>>,
 }
 
 impl Fence {
-    /// Reads the file, if there is one.
+    /// Loads the state from `path`. Starts from epoch 0 if the file is missing, corrupt or from another cluster.
     pub(crate) fn open(path: &Path, cluster: &str) -> Self {
         let fresh = Remembered {
             format: FORMAT,
@@ -66,12 +67,16 @@ impl Fence {
         let known = match read(path) {
             Ok(known) if known.cluster == cluster => known,
             Ok(known) => {
-                tracing::warn!(before = known.cluster, now = cluster, "this worker now belongs to another cluster");
+                tracing::warn!(
+                    before = known.cluster,
+                    now = cluster,
+                    "the cluster name has changed; resetting the stored epoch and ids"
+                );
                 fresh
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => fresh,
             Err(error) => {
-                tracing::warn!(file = %path.display(), %error, "this file is damaged; it is rebuilt when the worker connects");
+                tracing::warn!(file = %path.display(), %error, "cluster state file is corrupt; it will be rebuilt when the worker connects");
                 set_aside(path);
                 fresh
             }
@@ -79,23 +84,23 @@ impl Fence {
         Self { path: path.to_owned(), writing: Arc::default(), known: Arc::new(watch::channel(known).0) }
     }
 
-    /// The present content.
+    /// Returns a copy of the current state.
     pub(crate) fn known(&self) -> Remembered {
         self.known.borrow().clone()
     }
 
-    /// Writes down an owner's epoch, before an order of it is carried out.
+    /// Checks and persists an owner's epoch. Call this before executing a command with that epoch.
     ///
     /// # Errors
-    /// [`Code::StaleEpoch`] for a lower epoch than the highest one; [`Code::Internal`] when the file cannot be written.
+    /// [`Code::StaleEpoch`] if a higher epoch has been accepted; [`Code::Internal`] if the file cannot be written.
     pub(crate) async fn admit(&self, epoch: Epoch) -> Result<(), Failure> {
         self.update(epoch, |_| ()).await
     }
 
-    /// As [`Fence::admit`]; also writes down the ids that the cluster has given.
+    /// Like [`Fence::admit`], but also persists the ids that the cluster has assigned.
     ///
     /// # Errors
-    /// As [`Fence::admit`].
+    /// See [`Fence::admit`].
     pub(crate) async fn accept(
         &self,
         epoch: Epoch,
@@ -113,8 +118,9 @@ impl Fence {
         let order = Arc::clone(&self.writing).lock_owned().await;
         let before = self.known();
         if epoch < before.epoch {
-            let text = format!("the owner with epoch {epoch} was replaced: this worker obeys epoch {}", before.epoch);
-            return Err(Failure::new(Code::StaleEpoch, text));
+            let message =
+                format!("the owner with epoch {epoch} was replaced: this worker is at epoch {}", before.epoch);
+            return Err(Failure::new(Code::StaleEpoch, message));
         }
         let mut after = Remembered { epoch, ..before.clone() };
         change(&mut after);
@@ -122,10 +128,11 @@ impl Fence {
             return Ok(());
         }
         let stored = Stored { checksum: Some(after.checksum()), known: after.clone() };
-        let bytes = serde_json::to_vec_pretty(&stored).expect("plain values are JSON");
-        let (path, known) = (self.path.clone(), Arc::clone(&self.known));
+        let bytes = serde_json::to_vec_pretty(&stored).expect("the fence state always serializes to JSON");
+        let path = self.path.clone();
+        let known = Arc::clone(&self.known);
         let written = tokio::task::spawn_blocking(move || {
-            let _order = order;
+            let _write_guard = order;
             replace(&path, &bytes)?;
             known.send_replace(after);
             Ok(())
@@ -134,7 +141,7 @@ impl Fence {
             Ok(()) => Ok(()),
             Err(error) => Err(Failure::new(
                 Code::Internal,
-                format!("{}: {error}; the worker cannot write down its owner's epoch", self.path.display()),
+                format!("cannot persist the owner's epoch to {}: {error}", self.path.display()),
             )),
         }
     }
@@ -143,10 +150,10 @@ impl Fence {
 fn read(path: &Path) -> io::Result<Remembered> {
     let Stored { known, checksum } = serde_json::from_slice(&std::fs::read(path)?)?;
     if known.format != FORMAT {
-        return Err(io::Error::other(format!("format {} is unknown", known.format)));
+        return Err(io::Error::other(format!("unknown format version {}", known.format)));
     }
     if checksum.is_some_and(|checksum| checksum != known.checksum()) {
-        return Err(io::Error::other("its checksum is wrong"));
+        return Err(io::Error::other("checksum mismatch"));
     }
     Ok(known)
 }
@@ -156,7 +163,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_lower_epoch_is_refused_also_after_a_restart() {
+    async fn lower_epoch_is_rejected_even_after_restart() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster.json");
         let fence = Fence::open(&path, "prod");
@@ -170,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_damaged_file_is_rebuilt() {
+    async fn corrupt_file_is_rebuilt() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster.json");
         Fence::open(&path, "prod").admit(Epoch(7)).await.unwrap();

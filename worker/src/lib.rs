@@ -1,17 +1,19 @@
-//! The worker: finds the control node that owns it, runs the tasks that are ordered, and lets them use the cluster.
+//! The worker role: connects to the control node that owns it, runs the tasks assigned to it, and gives them access to
+//! the cluster.
 //!
 //! ```text
 //!            ┌── link: discovery → dial → handshake → attach ─────────────┐
-//! owner ◀──▶ │  orders ─▶ tasks ─▶ processes      reports ◀─ changes      │
-//!            │  archives ─▶ tasks/archives        requests ─▶ services    │
+//! owner ◀──▶ │  commands ─▶ tasks ─▶ processes    reports ◀─ changes      │
+//!            │  archives ─▶ tasks/archives        requests ─▶ handlers    │
 //!            └── socket/uplink ◀── app sockets ◀── processes ─────────────┘
 //! ```
 //!
-//! It owns the worker's data directory, its processes and its session. It listens only where the configuration says so. It never
-//! obeys an owner with a lower epoch than it has seen. Tasks run on when the worker is killed, and the next start finds them.
+//! This crate manages the worker's data directory, its processes and its session. A worker listens only on configured
+//! addresses. It rejects any owner whose epoch is lower than the highest that it has seen. Tasks keep running when the
+//! worker is killed, and the next worker process adopts them.
 //!
-//! The rooms, from top to bottom: `worker`, `link`, `services`, `tasks`, `socket`; then `status`, `users`, `fence`, `data_folder`,
-//! `reserve`, `background`, `options` and `error`, which all may use.
+//! The modules, from top to bottom: `worker`, `link`, `handlers`, `tasks`, `download`, `socket`. Any module may use
+//! `status`, `users`, `fence`, `data_dir`, `reserve`, `log_index`, `background`, `options` and `error`.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod background;

@@ -2,12 +2,13 @@
 //!
 //! ```text
 //! resolve ─▶ dial ─▶ handshake ─▶ attach ─┬─ Accepted ──▶ serve the owner ─┬─ moved ───▶ attach to the new owner first
-//!    ▲                                    │                                └─ cut off ─▶ look for a new owner, stay until then
+//!    ▲                                    │                                └─ cut off ─▶ stay until a new owner accepts
 //!    │                                    ├─ Elsewhere ─▶ dial the owner, else tunnel to it
-//!    └───────── pause with jitter ────────┴─ Wait
+//!    └───────── backoff with jitter ──────┴─ Wait
 //! ```
 //!
-//! It resolves the names again at every attempt, and never gives up. It knows nothing of tasks: orders go to the supervisor.
+//! The loop resolves names again on every attempt and retries forever. It has no task logic: commands are passed to the
+//! supervisor.
 
 mod connect;
 mod connection;
@@ -40,16 +41,17 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// How long the previous session is kept after a move, so that requests in flight can finish.
+/// How long the previous session stays open after a move, so that in-flight requests can finish.
 const RETIRE: Duration = Duration::from_secs(2);
-/// After a session of this length the next pause is short again. Sessions that end at once, as those of a copied node id do,
-/// make the pauses longer.
+/// A session that lasts this long resets the reconnect backoff. Sessions that close immediately, as happens with a
+/// duplicated node id, let the backoff keep growing.
 const SETTLED: Duration = Duration::from_secs(5);
-/// Longest pause at first, and later, while this worker looks for another owner since its own is cut off. All workers of that
-/// node do so, and perhaps no control node can accept them.
-const SEARCH: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// Backoff range for finding a new owner while the current one is cut off from the cluster. All workers of that owner
+/// search at the same time, and there may be no control node that can accept them.
+const SEARCH_BACKOFF_INITIAL: Duration = Duration::from_secs(1);
+const SEARCH_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// The loop that keeps the connection.
+/// The loop that maintains the connection to the owner.
 pub(crate) struct Link {
     pub(crate) connector: Arc<Connector>,
     /// Connections that control nodes have opened.
@@ -59,7 +61,7 @@ pub(crate) struct Link {
     pub(crate) background: Background,
 }
 
-/// Parts of the worker keep the current session, and the session keeps them: one of the two must let go.
+/// Breaks a reference cycle: the worker's components hold the current session, and its handler holds them.
 impl Drop for Link {
     fn drop(&mut self) {
         self.current.send_modify(|current| *current = Err("the worker has stopped".to_owned()));
@@ -67,17 +69,19 @@ impl Drop for Link {
 }
 
 impl Link {
-    /// Runs until it is dropped, which closes the session.
+    /// Runs until the future is dropped, which closes the session.
     pub(crate) async fn run(mut self) {
         self.background.spawn("secret", Arc::clone(&self.connector.secrets).follow_file());
-        let mut secrets = self.connector.secrets.changed();
-        let (mut accepted, mut redirect, mut likely) = (None, None, None);
+        let mut secret_changes = self.connector.secrets.changed();
+        let mut inbound = None;
+        let mut redirect = None;
+        let mut likely = None;
         loop {
-            secrets.mark_unchanged();
-            let error = match self.find_owner(accepted.take(), redirect.take(), likely.take()).await {
+            secret_changes.mark_unchanged();
+            let error = match self.find_owner(inbound.take(), redirect.take(), likely.take()).await {
                 Ok(attached) => {
                     let since = Instant::now();
-                    let error = self.serve(attached, &mut secrets).await;
+                    let error = self.serve(attached, &mut secret_changes).await;
                     if since.elapsed() >= SETTLED {
                         self.backoff.reset();
                     }
@@ -85,22 +89,23 @@ impl Link {
                 }
                 Err(error) => error,
             };
-            // Jitter on top of the requested wait: workers that were all sent away must not come back together.
+            // Add jitter to the requested delay, so that workers that were disconnected together do not reconnect together.
             let pause = error.retry_after.unwrap_or_default() + self.backoff.next();
             self.disconnected(error.message);
-            (redirect, likely) = (error.redirect, error.likely);
+            redirect = error.redirect;
+            likely = error.likely;
             tokio::select! {
                 biased;
-                // Perhaps the secret was wrong.
-                Ok(()) = secrets.changed() => {}
-                Some(connection) = self.accepted.recv() => accepted = Some(connection),
+                // The attempt may have failed because of the secret, so retry immediately with the new one.
+                Ok(()) = secret_changes.changed() => {}
+                Some(connection) = self.accepted.recv() => inbound = Some(connection),
                 () = sleep(pause) => {}
             }
         }
     }
 
-    /// Attaches to the owner: over a connection that a control node opens, now or meanwhile, or by dialling. Addresses to which
-    /// the cluster has sent this worker come first.
+    /// Attaches to the owner, either by dialing or over an inbound connection from a control node, which may also arrive
+    /// while dialing. The addresses of a redirect are tried first.
     async fn find_owner(
         &mut self,
         accepted: Option<Connection>,
@@ -125,7 +130,7 @@ impl Link {
         connector.attach(connection, Wanted::Owner).await
     }
 
-    /// Notes why there is no session. The log shows a reason once as a warning.
+    /// Publishes the reason why there is no session. A repeated reason is logged as a warning only once.
     fn disconnected(&self, reason: String) {
         if self.current.borrow().as_ref().err() == Some(&reason) {
             tracing::debug!(reason, "still not connected to the cluster");
@@ -135,11 +140,11 @@ impl Link {
         self.current.send_modify(|current| *current = Err(reason));
     }
 
-    /// Serves an owner and its successors, until a session is lost.
-    async fn serve(&mut self, mut attached: Attached, secrets: &mut watch::Receiver<()>) -> ConnectError {
+    /// Serves an owner and its successors until a session is lost.
+    async fn serve(&mut self, mut attached: Attached, secret_changes: &mut watch::Receiver<()>) -> ConnectError {
         loop {
             let reporting = self.enter(&attached);
-            let next = self.replacement(&attached, secrets).await;
+            let next = self.replacement(&attached, secret_changes).await;
             drop(reporting);
             match next {
                 Ok(next) => {
@@ -156,7 +161,7 @@ impl Link {
         }
     }
 
-    /// Makes a session the current one, and sends reports and heartbeats over it until the guard is dropped.
+    /// Makes a session the current one, and sends reports and heartbeats over it until the returned guard is dropped.
     fn enter(&self, attached: &Attached) -> DropGuard {
         let Attached { connection, accepted, .. } = attached;
         let session = &connection.session;
@@ -174,16 +179,18 @@ impl Link {
         reporting.drop_guard()
     }
 
-    /// Waits until another session takes the place of this one: with a new owner, or authenticated with a new secret, since the
-    /// old secret may end soon. While an owner that is cut off has no successor, the worker stays.
+    /// Waits for a session that replaces this one: with a new owner, or authenticated with a new secret, because the old
+    /// secret may expire soon. If the owner is cut off, the worker keeps this session until a successor accepts it.
     async fn replacement(
         &mut self,
         present: &Attached,
-        secrets: &mut watch::Receiver<()>,
+        secret_changes: &mut watch::Receiver<()>,
     ) -> Result<Attached, ConnectError> {
         let connection = &present.connection;
         let mut directions = connection.directions.clone();
-        let (mut new_secret, mut pause, mut searches) = (false, None, Backoff::new(SEARCH.0, SEARCH.1));
+        let mut new_secret = false;
+        let mut pause = None;
+        let mut search_backoff = Backoff::new(SEARCH_BACKOFF_INITIAL, SEARCH_BACKOFF_MAX);
         loop {
             tokio::select! {
                 biased;
@@ -196,20 +203,20 @@ impl Link {
                     pause = None;
                     match &*directions.borrow_and_update() {
                         Directions::Search(_) => {
-                            tracing::warn!("the control node of this worker is cut off from the others; looking for another one");
-                            pause = Some(searches.next());
+                            tracing::warn!("this worker's owner is cut off from the other control nodes; looking for a new owner");
+                            pause = Some(search_backoff.next());
                             continue;
                         }
-                        Directions::Stay => searches.reset(),
+                        Directions::Stay => search_backoff.reset(),
                         Directions::Moved(_) => {}
                     }
                 }
-                Ok(()) = secrets.changed() => new_secret = true,
+                Ok(()) = secret_changes.changed() => new_secret = true,
                 () = sleep(pause.unwrap_or_default()), if pause.is_some() => {}
             }
             let told = directions.borrow().clone();
             let result = match &told {
-                // From the first dial on: a session that carries a tunnel was authenticated with the old secret, too.
+                // Reconnect from scratch, because a session that carries a tunnel was also authenticated with the old secret.
                 _ if new_secret => self.connector.connect(Wanted::Owner, None).await,
                 Directions::Stay => continue,
                 Directions::Moved(owner) => self.connector.move_to(owner, connection).await,
@@ -224,9 +231,10 @@ impl Link {
                     return Ok(next);
                 }
                 Err(error) => {
-                    tracing::warn!(reason = error.message, "cannot replace the present session yet; keeping it");
-                    let pauses = if matches!(told, Directions::Search(_)) { &mut searches } else { &mut self.backoff };
-                    pause = Some(error.retry_after.unwrap_or_default() + pauses.next());
+                    tracing::warn!(reason = error.message, "cannot replace the current session yet; keeping it open");
+                    let backoff =
+                        if matches!(told, Directions::Search(_)) { &mut search_backoff } else { &mut self.backoff };
+                    pause = Some(error.retry_after.unwrap_or_default() + backoff.next());
                 }
             }
         }

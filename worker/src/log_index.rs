@@ -1,14 +1,16 @@
-//! The last log index in an answer of the cluster. Each new write carries it, so that its repeats are applied once.
+//! The Raft log index from the cluster's most recent response. Every new write carries it, so that the cluster can
+//! deduplicate retries.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Cheap to clone; all clones share the index.
+/// The most recently seen Raft log index. Cheap to clone; all clones share the value.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LogIndex(Arc<AtomicU64>);
 
 impl LogIndex {
-    /// Notes the index of an answer. A restored cluster begins with a lower one, so the last index counts, not the highest.
+    /// Records the index from a response. The latest value wins, not the highest, because a restored cluster starts at a
+    /// lower index.
     pub(crate) fn note(&self, index: u64) {
         self.0.store(index, Ordering::Relaxed);
     }

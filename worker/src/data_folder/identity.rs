@@ -1,5 +1,5 @@
-//! The files without which the cluster would not recognize this worker. Each is stored twice, so that one damaged file is repaired
-//! from the other.
+//! The files that identify this worker to the cluster. Each is stored twice, so that a corrupt file can be repaired from
+//! its backup copy.
 
 use super::{DataFolder, replace};
 use crate::error::StartError;
@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 const NODE_ID: &str = "node-id";
 
 impl DataFolder {
-    /// The node's id, made at the first start.
+    /// Reads the node id, or generates it on the first start.
     pub(crate) fn node_id(&self) -> Result<NodeId, StartError> {
         let path = self.root().join(NODE_ID);
         if let Some(id) = stored_node_id(self.root()) {
@@ -20,7 +20,7 @@ impl DataFolder {
             return Ok(id);
         }
         if path.exists() {
-            tracing::error!(file = %path.display(), "the node id and its copy are damaged; registering as a new worker");
+            tracing::error!(file = %path.display(), "the node id file and its backup copy are corrupt; registering as a new worker");
             set_aside(&path);
         }
         let id = NodeId::from(Ulid::generate());
@@ -31,30 +31,35 @@ impl DataFolder {
     }
 }
 
-/// The id of the worker that uses this data directory, if it has one.
+/// Reads the node id of the worker that uses this data directory, if it has one.
 pub fn stored_node_id(data_dir: &Path) -> Option<NodeId> {
-    // Operators delete the file to make a cloned machine a new worker, so the copy only replaces a damaged one.
-    let path = Some(data_dir.join(NODE_ID)).filter(|path| !matches!(path.try_exists(), Ok(false)))?;
+    // Operators delete the file to turn a cloned machine into a new worker, so the backup copy only replaces a corrupt
+    // file, never a missing one.
+    let path = data_dir.join(NODE_ID);
+    if matches!(path.try_exists(), Ok(false)) {
+        return None;
+    }
     both_copies(&path).iter().find_map(|path| fs::read_to_string(path).ok()?.trim().parse().ok())
 }
 
-/// A file and its copy.
+/// The paths of a file and of its backup copy.
 pub(crate) fn both_copies(path: &Path) -> [PathBuf; 2] {
     [path.to_owned(), path.with_extension("copy")]
 }
 
-/// Rewrites a file and its copy where they differ from `content`. A full disk must not stop the worker, so a failure is only logged.
+/// Rewrites a file and its backup copy if they differ from `content`. A full disk must not stop the worker, so errors
+/// are only logged.
 pub(crate) fn repair(path: &Path, content: &[u8]) {
     for path in both_copies(path) {
-        if !fs::read(&path).map(Zeroizing::new).is_ok_and(|found| *found == content)
+        if !fs::read(&path).map(Zeroizing::new).is_ok_and(|stored| *stored == content)
             && let Err(error) = replace(&path, content)
         {
-            tracing::warn!(file = %path.display(), %error, "cannot write this file; trying again at the next start");
+            tracing::warn!(file = %path.display(), %error, "cannot write identity file; will retry at the next start");
         }
     }
 }
 
-/// Keeps a damaged file for inspection. If that fails, the next write replaces it.
+/// Renames a corrupt file to preserve it for inspection. If the rename fails, the next write overwrites the file.
 pub(crate) fn set_aside(path: &Path) {
     let _ = fs::rename(path, path.with_extension("damaged"));
 }
@@ -64,20 +69,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_damaged_node_id_is_repaired_and_a_deleted_one_is_not() {
+    fn corrupt_node_id_is_repaired_but_deleted_one_is_regenerated() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = DataFolder::open(dir.path()).unwrap();
-        let (id, files) = (folder.node_id().unwrap(), both_copies(&dir.path().join(NODE_ID)));
-        for damage in [&b""[..], &[0; 27], &[0xff; 27], b"01ARZ"] {
+        let data_dir = DataFolder::open(dir.path()).unwrap();
+        let id = data_dir.node_id().unwrap();
+        let files = both_copies(&dir.path().join(NODE_ID));
+        for garbage in [&b""[..], &[0; 27], &[0xff; 27], b"01ARZ"] {
             for file in &files {
-                fs::write(file, damage).unwrap();
-                assert_eq!(folder.node_id().unwrap(), id);
+                fs::write(file, garbage).unwrap();
+                assert_eq!(data_dir.node_id().unwrap(), id);
             }
         }
         fs::remove_file(&files[0]).unwrap();
-        let new = folder.node_id().unwrap();
-        assert_ne!(new, id);
-        files.iter().for_each(|file| fs::write(file, "").unwrap());
-        assert_ne!(folder.node_id().unwrap(), new, "the worker starts all the same");
+        let new_id = data_dir.node_id().unwrap();
+        assert_ne!(new_id, id);
+        for file in &files {
+            fs::write(file, "").unwrap();
+        }
+        assert_ne!(data_dir.node_id().unwrap(), new_id, "the worker must start even if both copies are corrupt");
     }
 }

@@ -1,4 +1,4 @@
-//! Decompresses a download: Zstandard frames, or a program as one xz stream.
+//! Decompresses a download, which is either a sequence of Zstandard frames or, for a binary, one xz stream.
 
 use async_compression::tokio::bufread::ZstdDecoder;
 use lzma_rust2::{Action, Status, XzStream};
@@ -8,12 +8,12 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncRead, BufReader, ReadBuf};
 use tokio_util::either::Either;
 
-/// The first byte of an xz stream. No Zstandard frame begins with it.
+/// The first byte of an xz stream. No Zstandard frame starts with it.
 const XZ: u8 = 0xfd;
-/// Control nodes use a dictionary of 16 MiB.
+/// Memory limit of the xz decoder. Control nodes compress with a 16 MiB dictionary.
 const MAX_MEMORY_KIB: u32 = 24 * 1024;
 
-/// Waits for the first byte, which tells the format.
+/// Wraps `stream` in a decoder. Waits for the first byte, which identifies the format.
 pub(super) async fn decompress(stream: impl AsyncRead + Unpin) -> io::Result<impl AsyncRead + Unpin> {
     let mut input = BufReader::new(stream);
     if input.fill_buf().await?.first() == Some(&XZ) {
@@ -33,7 +33,7 @@ struct XzDecoder<R> {
 impl<R: AsyncBufRead + Unpin> AsyncRead for XzDecoder<R> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let Self { input, decoder } = self.get_mut();
-        // What is decoded already comes first: the line may be broken by now.
+        // Return already decoded bytes before reading more input, because the connection may have failed by now.
         let mut step = decoder.process(&[], out.initialize_unfilled(), Action::Run)?;
         while step.bytes_produced == 0 && step.status != Status::StreamEnd && out.remaining() > 0 {
             let bytes = ready!(Pin::new(&mut *input).poll_fill_buf(context))?;
@@ -65,16 +65,17 @@ mod tests {
         writer.finish().unwrap()
     }
 
-    /// What comes out when the bytes arrive in pieces of this size.
+    /// Decompresses `bytes` delivered in chunks of the given size. Returns the output so far and the final result.
     async fn unpacked(bytes: &[u8], piece: usize) -> (Vec<u8>, io::Result<usize>) {
-        let ((mut near, far), mut out) = (tokio::io::duplex(piece), Vec::new());
-        let send = async move { drop(near.write_all(bytes).await) };
-        let ((), result) = tokio::join!(send, async { decompress(far).await?.read_to_end(&mut out).await });
+        let (mut writer, reader) = tokio::io::duplex(piece);
+        let mut out = Vec::new();
+        let send = async move { drop(writer.write_all(bytes).await) };
+        let ((), result) = tokio::join!(send, async { decompress(reader).await?.read_to_end(&mut out).await });
         (out, result)
     }
 
     #[tokio::test]
-    async fn a_program_arrives_in_pieces_of_any_size() {
+    async fn xz_stream_decodes_with_any_chunk_size() {
         let program = std::fs::read("/bin/ls").unwrap();
         for piece in [1, 1000, 1 << 20] {
             let (out, result) = unpacked(&packed(&program, 16 << 20), piece).await;
@@ -82,16 +83,16 @@ mod tests {
         }
     }
 
-    /// Else a download on a slow line that breaks often would never get on.
+    /// Otherwise a download over a slow link that fails often would never make progress.
     #[tokio::test]
-    async fn a_cut_stream_fails_after_the_bytes_that_have_arrived() {
+    async fn truncated_stream_yields_received_bytes_before_failing() {
         let program = std::fs::read("/bin/ls").unwrap();
         let (out, result) = unpacked(&packed(&program, 16 << 20)[..4096], 1000).await;
         assert!(result.is_err() && out.len() >= 4096 && program.starts_with(&out), "{} bytes", out.len());
     }
 
     #[tokio::test]
-    async fn a_dictionary_beyond_the_limit_is_refused() {
+    async fn oversized_dictionary_is_rejected() {
         let (out, result) = unpacked(&packed(b"small", 32 << 20), 1000).await;
         assert!(result.is_err() && out.is_empty());
     }

@@ -1,11 +1,11 @@
-//! One lock for each digest.
+//! Per-digest async locks.
 
 use longshore_wire::Digest;
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
 use tokio::sync::Mutex;
 
-/// Keeps only the locks that somebody holds or waits for.
+/// A map of locks by digest. Only locks that are held or awaited are retained.
 #[derive(Default)]
 pub(crate) struct Locks(std::sync::Mutex<BTreeMap<Digest, Arc<Mutex<()>>>>);
 

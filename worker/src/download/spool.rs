@@ -1,4 +1,5 @@
-//! Partial downloads, kept across restarts, and the disk space for them. All but [`Spool::claim`] blocks.
+//! Partial downloads, which persist across restarts, and their disk space. Everything except [`Spool::claim`] is
+//! blocking.
 
 use super::{BLOCK, Locks, disk};
 use crate::data_folder::make_private;
@@ -12,9 +13,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::OwnedMutexGuard;
 
-/// A partial download that nobody resumes for this long is removed.
+/// A partial download that is not resumed for this long is removed.
 const KEEP: Duration = Duration::from_secs(24 * 3600);
-/// After this long it gives way to one that needs its space. Sooner, two downloads could evict each other for ever.
+/// A partial download that is idle for this long may be evicted by one that needs the space. Without this delay, two
+/// downloads could evict each other forever.
 const EVICT: Duration = Duration::from_secs(60);
 const PUNCH: FallocateFlags = FallocateFlags::PUNCH_HOLE.union(FallocateFlags::KEEP_SIZE);
 
@@ -25,7 +27,7 @@ pub(crate) struct Spool {
     opened: Instant,
 }
 
-/// Exclusive use of one partial download, which need not exist yet.
+/// Exclusive access to one partial download. The file may not exist yet.
 pub(crate) struct Partial {
     path: PathBuf,
     _lock: OwnedMutexGuard<()>,
@@ -36,7 +38,7 @@ impl Spool {
         Self { folder, locks: Locks::default(), opened: Instant::now() }
     }
 
-    /// Waits while somebody else works on this download.
+    /// Locks the partial download for `key`, waiting if it is in use.
     pub(crate) async fn claim(&self, key: Digest) -> Partial {
         Partial { _lock: self.locks.of(key).lock_owned().await, path: self.folder.join(key.to_string()) }
     }
@@ -45,33 +47,39 @@ impl Spool {
         Some(Partial { _lock: self.locks.of(key).try_lock_owned().ok()?, path: self.folder.join(key.to_string()) })
     }
 
-    /// Checks that `file` could grow to `size`, if abandoned downloads were removed.
+    /// Checks that there is enough disk space for `file` to grow to `size`, counting idle downloads as free space.
     pub(crate) fn check_room(&self, file: &File, size: u64) -> Result<(), Failure> {
         self.victims(file, size, Duration::ZERO).map(drop)
     }
 
-    /// Allocates the space for `file` to grow to `size`, so that two downloads cannot both count on it.
+    /// Preallocates space for `file` to grow to `size`, so that two downloads cannot count on the same free space.
     pub(super) fn reserve(&self, file: &File, size: u64) -> Result<(), Failure> {
-        self.victims(file, size, EVICT)?.into_iter().for_each(|key| self.remove(key));
+        for key in self.victims(file, size, EVICT)? {
+            self.remove(key);
+        }
         match fallocate(file, FallocateFlags::KEEP_SIZE, 0, size) {
             Err(error @ (Errno::NOSPC | Errno::DQUOT | Errno::FBIG)) => Err(disk(error.into())),
-            // Not every file system can allocate ahead.
+            // Not every file system supports preallocation.
             _ => Ok(()),
         }
     }
 
-    /// Removes abandoned downloads. Time in which the worker was off does not count.
+    /// Removes abandoned downloads. Time during which the worker was not running does not count.
     pub(crate) fn sweep(&self) {
         if self.opened.elapsed() > KEEP {
-            self.idle(KEEP).for_each(|(key, _)| self.remove(key));
+            for (key, _) in self.idle(KEEP) {
+                self.remove(key);
+            }
         }
     }
 
-    /// The downloads, idle for `age`, that must go before `file` can grow to `size`.
+    /// Selects the downloads, idle for at least `min_idle`, that must be evicted before `file` can grow to `size`.
     fn victims(&self, file: &File, size: u64, age: Duration) -> Result<Vec<Digest>, Failure> {
-        let own = file.metadata().map_err(disk)?;
-        let (needed, mut free) = (size.saturating_sub(own.len().max(own.blocks() * 512)), free_space(file)?);
-        let (mut idle, mut victims) = (self.idle(age).filter(|(_, other)| other.dev() == own.dev()), Vec::new());
+        let metadata = file.metadata().map_err(disk)?;
+        let needed = size.saturating_sub(metadata.len().max(metadata.blocks() * 512));
+        let mut free = free_space(file)?;
+        let mut idle = self.idle(age).filter(|(_, other)| other.dev() == metadata.dev());
+        let mut victims = Vec::new();
         while free < needed {
             let (key, other) = idle.next().ok_or_else(|| no_space(needed, free))?;
             free += other.blocks() * 512;
@@ -82,35 +90,41 @@ impl Spool {
 
     fn idle(&self, age: Duration) -> impl Iterator<Item = (Digest, Metadata)> {
         fs::read_dir(&self.folder).into_iter().flatten().flatten().filter_map(move |entry| {
-            let (key, found) = (entry.file_name().to_str()?.parse().ok()?, entry.metadata().ok()?);
-            let is_old = found.modified().ok()?.elapsed().unwrap_or(Duration::MAX) >= age;
-            (is_old && self.locks.of(key).try_lock().is_ok()).then_some((key, found))
+            let key = entry.file_name().to_str()?.parse().ok()?;
+            let metadata = entry.metadata().ok()?;
+            let is_old = metadata.modified().ok()?.elapsed().unwrap_or(Duration::MAX) >= age;
+            (is_old && self.locks.of(key).try_lock().is_ok()).then_some((key, metadata))
         })
     }
 
     fn remove(&self, key: Digest) {
-        self.try_claim(key).iter().for_each(Partial::discard);
+        if let Some(partial) = self.try_claim(key) {
+            partial.discard();
+        }
     }
 }
 
 impl Partial {
-    /// Where it is kept. Creates the directory.
+    /// Returns the path of the file, after creating its parent directory.
     pub(crate) fn path(&self) -> io::Result<&Path> {
-        self.path.parent().map_or(Ok(()), make_private)?;
+        if let Some(parent) = self.path.parent() {
+            make_private(parent)?;
+        }
         Ok(&self.path)
     }
 
-    /// What has arrived so far; empty at first.
+    /// Opens the file with the bytes downloaded so far, creating it if necessary.
     pub(crate) fn open(&self) -> Result<File, Failure> {
         let open = |path| File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
         self.path().and_then(open).map_err(disk)
     }
 
-    /// Reads the complete download for a caller that writes `needed` bytes to the same disk. If there is no room for both,
-    /// the download is discarded, and its space is freed as it is read.
+    /// Returns a reader over the complete download, for a caller that writes `needed` bytes to the same disk. If there is
+    /// not enough space for both, the download is discarded and its space is freed as it is read.
     pub(crate) fn reader(&self, needed: u64) -> Result<impl Read + use<>, Failure> {
         let file = self.open()?;
-        let (size, free) = (file.metadata().map_err(disk)?.len(), free_space(&file)?);
+        let size = file.metadata().map_err(disk)?.len();
+        let free = free_space(&file)?;
         let frees = free < needed;
         if frees {
             let freed = if fallocate(&file, PUNCH, size, 1).is_ok() { size } else { 0 };
@@ -123,22 +137,23 @@ impl Partial {
     }
 
     pub(crate) fn discard(&self) {
-        // The sweep tries again.
+        // If this fails, the periodic cleanup removes the file later.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// Gives back the space that was allocated ahead, and notes the time.
+/// Releases the preallocated space, and updates the modification time, from which the idle time is measured.
 impl Drop for Partial {
     fn drop(&mut self) {
         let Ok(file) = File::options().write(true).open(&self.path) else { return };
-        match file.metadata().map(|found| found.len()) {
+        match file.metadata().map(|metadata| metadata.len()) {
             Ok(0) | Err(_) => self.discard(),
             Ok(size) => drop(file.set_len(size).and_then(|()| file.set_modified(SystemTime::now()))),
         }
     }
 }
 
+/// Reads a download, optionally freeing the disk space of the bytes that it has read.
 struct Reader {
     file: File,
     offset: u64,
@@ -163,6 +178,7 @@ fn free_space(file: &File) -> Result<u64, Failure> {
 }
 
 fn no_space(needed: u64, free: u64) -> Failure {
-    let (needed, free) = (needed.div_ceil(1 << 20), free >> 20);
-    Failure::new(Code::NoSpace, format!("no space: it needs {needed} MiB, and the worker's disk has {free} MiB free"))
+    let needed = needed.div_ceil(1 << 20);
+    let free = free >> 20;
+    Failure::new(Code::NoSpace, format!("no space: needs {needed} MiB, but the worker's disk has {free} MiB free"))
 }

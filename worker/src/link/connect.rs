@@ -22,42 +22,44 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Time for an answer to an attach. The owner may have to commit a registration first.
+/// Timeout for the response to an attach. The owner may have to commit a registration first.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for one connection to the owner. Behind a firewall that drops packets, a tunnel is the faster way.
+/// Timeout for one connection attempt to the owner. Behind a firewall that drops packets, falling back to a tunnel is
+/// faster than waiting.
 const OWNER_CONNECT: Duration = Duration::from_secs(2);
-/// Time for all of the owner's addresses together.
+/// Total timeout for dialing all of the owner's addresses.
 const OWNER_TOTAL: Duration = Duration::from_secs(8);
-/// Time to resolve the addresses of the likely owner. A redirect is faster than a name server that does not answer.
+/// Timeout for resolving the addresses of the likely owner. A redirect is faster than waiting for an unresponsive name
+/// server.
 const HINT_LOOKUP: Duration = Duration::from_millis(250);
-/// Redirects that one attempt follows. The owner may change meanwhile, but not this often.
+/// Limit for one attach attempt. The owner may change during an attempt, but not this often.
 const MAX_REDIRECTS: u32 = 4;
-/// Time for a session that has ended to say why.
+/// How long to wait for a closing session to report its close reason.
 const LAST_WORDS: Duration = Duration::from_secs(3);
 
-/// What the worker says of itself when it attaches.
+/// The worker's metadata, sent in every attach request.
 pub(crate) struct Introduction {
     pub(crate) name: String,
-    /// Names this start of the worker.
+    /// Identifies this worker process; changes on every restart.
     pub(crate) boot: RequestId,
     pub(crate) labels: Labels,
     pub(crate) ephemeral: bool,
     pub(crate) release: String,
     pub(crate) runtimes: tokio::sync::watch::Receiver<Vec<String>>,
-    /// Where control nodes can dial it.
+    /// The addresses at which control nodes can dial this worker.
     pub(crate) addresses: Vec<ClusterUri>,
 }
 
-/// Which owner is looked for.
+/// Which owner an attach may end at.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wanted {
-    /// The present one, or its successor.
+    /// The current owner or its successor.
     Owner,
-    /// Its successor only, since the present one is cut off.
+    /// Only a successor, because the current owner is cut off.
     Successor,
 }
 
-/// Finds the owner.
+/// Finds the owner and attaches to it.
 pub(crate) struct Connector {
     pub(crate) identity: Identity,
     pub(crate) secrets: Arc<Secrets>,
@@ -73,11 +75,11 @@ pub(crate) struct Connector {
 }
 
 impl Connector {
-    /// Finds the owner through the configured URIs. Those of their endpoints that lead to `likely` come first; no other address is
-    /// dialled for it. A dead owner costs a refusal, or the race's delay.
+    /// Finds the owner through the configured URIs. Endpoints that match the hint are dialed first; the hint never adds an
+    /// address. If the hinted owner is down, the cost is one refused connection or the dial race's stagger delay.
     pub(super) async fn connect(&self, wanted: Wanted, likely: Option<&Likely>) -> Result<Attached, ConnectError> {
         if self.uris.is_empty() {
-            let text = "cluster.discovery is empty; this worker waits for a control node to dial it (`longshore node connect URI` there)";
+            let text = "cluster.discovery is empty; waiting for a control node to dial this worker (run `longshore node connect URI` on a control node)";
             return Err(ConnectError::new(text));
         }
         let hinted = async {
@@ -90,24 +92,26 @@ impl Connector {
             let is_last = likely.is_some_and(|likely| likely.last == Some(endpoint.address));
             (!is_last, !hinted.iter().flatten().any(|hint| is_same_listener(hint, endpoint)))
         });
-        let none = "the cluster's URIs lead to no endpoint";
-        self.attach_through(endpoints, &self.dial, wanted).await.map_err(|errors| ConnectError::all(errors, none))
+        let no_endpoint = "the cluster URIs resolve to no endpoint";
+        self.attach_through(endpoints, &self.dial, wanted)
+            .await
+            .map_err(|errors| ConnectError::all(errors, no_endpoint))
     }
 
-    /// Goes where a control node has sent this worker, and tries the configured URIs when nobody answers there. Any control node
-    /// may answer; it names the owner.
+    /// Dials the addresses of a redirect, and falls back to the configured URIs if none responds. Any control node will do,
+    /// because it redirects to the owner.
     pub(super) async fn follow(&self, redirect: &Redirect, wanted: Wanted) -> Result<Attached, ConnectError> {
         let (endpoints, mut errors) = self.safe_endpoints(&redirect.addresses, redirect.carrier).await;
         match self.attach_through(endpoints, &self.short_dial(), wanted).await {
             Ok(attached) => return Ok(attached),
-            Err(more) => errors.extend(more),
+            Err(attach_errors) => errors.extend(attach_errors),
         }
-        let error = ConnectError::all(errors, "this worker may not use any address that the cluster has sent it to");
+        let error = ConnectError::all(errors, "the redirect has no address that this worker may use");
         if error.retry_after.is_some() {
             return Err(error);
         }
         let reason = error.message;
-        tracing::info!(reason, "the other control nodes cannot be reached; trying the configured addresses");
+        tracing::info!(reason, "cannot reach the other control nodes; trying the configured addresses");
         self.connect(wanted, None).await
     }
 
@@ -134,7 +138,7 @@ impl Connector {
         Err(errors)
     }
 
-    /// Attaches to a new owner while the present connection stays.
+    /// Attaches to a new owner while the current connection stays open.
     pub(super) async fn move_to(&self, owner: &Owner, present: &Connection) -> Result<Attached, ConnectError> {
         self.attach(self.reach(owner, present.dialled()).await?, Wanted::Owner).await
     }
@@ -156,21 +160,24 @@ impl Connector {
                 }
                 AttachReply::Wait { retry_after_ms, reason } => {
                     let wait = Duration::from_millis(retry_after_ms);
-                    return Err(ConnectError::wait(format!("the cluster asks to wait: {reason}"), Some(wait)));
+                    return Err(ConnectError::wait(
+                        format!("the cluster asked this worker to wait: {reason}"),
+                        Some(wait),
+                    ));
                 }
             }
         }
     }
 
-    /// Attaches again over the same session whenever the runtimes change: only an attach tells them. If they have changed since
-    /// the worker's start it does so at once, because the change may have crossed the first attach.
+    /// Re-attaches over the same session whenever the available runtimes change, because only an attach carries them. If
+    /// they have changed since the worker started, this re-attaches immediately: the change may have raced the first attach.
     pub(super) async fn announce_runtimes(self: Arc<Self>, session: Session) {
         let mut runtimes = self.introduction.runtimes.clone();
         while runtimes.changed().await.is_ok() {
             let reply =
                 session.request(class::ATTACH, encode(&self.attach_request(Wanted::Owner)), ATTACH_TIMEOUT).await;
             if reply.is_ok_and(|reply| matches!(decode(&reply), Ok(AttachReply::Accepted(_)))) {
-                // The report in the attach may have replaced a newer one.
+                // The report inside the attach may have overwritten a newer one.
                 let _ = self.reporter.send(&session).await;
             } else {
                 tokio::time::sleep(ATTACH_TIMEOUT).await;
@@ -198,30 +205,31 @@ impl Connector {
     }
 
     async fn introduce(&self, connection: &Connection, wanted: Wanted) -> Result<AttachReply, ConnectError> {
-        let (session, attach) = (&connection.session, self.attach_request(wanted));
+        let session = &connection.session;
+        let attach = self.attach_request(wanted);
         match session.request(class::ATTACH, encode(&attach), ATTACH_TIMEOUT).await {
             Ok(reply) => decode(&reply).map_err(ConnectError::new),
             Err(failure) if session.is_closed() => match timeout(LAST_WORDS, session.closed()).await {
-                Ok(ending) => Err(ConnectError::lost(ending, connection.carrier())),
+                Ok(close_info) => Err(ConnectError::lost(close_info, connection.carrier())),
                 Err(_) => Err(ConnectError::new(failure)),
             },
             Err(failure) => Err(ConnectError::new(failure)),
         }
     }
 
-    /// Notes the owner's epoch before it is obeyed. An owner that was replaced is refused.
+    /// Persists the owner's epoch before any of its commands is executed. Rejects an owner that has been replaced.
     async fn accept(&self, connection: Connection, accepted: Accepted) -> Result<Attached, ConnectError> {
         let cluster_id = connection.session.peer().cluster_id;
         self.fence.accept(accepted.epoch, accepted.short_id, cluster_id).await.map_err(ConnectError::new)?;
         if let Some(id) = cluster_id {
-            // Set once. From now on the handshake refuses another cluster with the same name.
+            // The id can be set only once. From now on, the handshake rejects a different cluster with the same name.
             let _ = self.identity.cluster_id.set(id);
         }
         self.index.note(accepted.index);
         Ok(Attached { connection, accepted, successor: watch::Sender::default() })
     }
 
-    /// Dials the owner. If that fails, opens a tunnel to it through the control node at the other end of `present`.
+    /// Dials the owner. If that fails, opens a tunnel to it through the control node at the other end of `current`.
     async fn reach(&self, owner: &Owner, present: &Session) -> Result<Connection, ConnectError> {
         let dialled = timeout(OWNER_TOTAL, self.dial_owner(owner, present.peer().carrier)).await;
         let why = match dialled {
@@ -230,11 +238,12 @@ impl Connector {
                 return Ok(connection);
             }
             Ok(Err(error)) => error.message,
-            Err(_) => format!("its addresses did not answer within {} s", OWNER_TOTAL.as_secs()),
+            Err(_) => format!("no address responded within {} s", OWNER_TOTAL.as_secs()),
         };
-        tracing::info!(owner = owner.name, reason = why, "the owner cannot be dialled; asking for a tunnel");
+        tracing::info!(owner = owner.name, reason = why, "cannot dial the owner; requesting a tunnel");
         self.tunnel(owner, present).await.map_err(|error| {
-            let message = format!("owner {}: {why}; and no tunnel: {}", owner.name, error.message);
+            let message =
+                format!("cannot reach owner {}: {why}; the tunnel also failed: {}", owner.name, error.message);
             ConnectError { message, ..error }
         })
     }
@@ -246,19 +255,20 @@ impl Connector {
             let endpoint = dialled.endpoint.clone();
             match self.enter(dialled).await {
                 Ok(connection) if connection.session.peer().node == owner.node => return Ok(connection),
-                Ok(_) => errors.push(ConnectError::new(format!("{endpoint}: another node answers there"))),
+                Ok(_) => {
+                    errors.push(ConnectError::new(format!("{endpoint}: a different node is listening at this address")))
+                }
                 Err(error) => errors.push(error),
             }
         }
-        Err(ConnectError::all(errors, "it has no address that this worker may use"))
+        Err(ConnectError::all(errors, "the owner has no address that this worker may use"))
     }
 
     async fn tunnel(&self, owner: &Owner, carrier: &Session) -> Result<Connection, ConnectError> {
-        let opened = carrier.open(class::TUNNEL, encode(&owner.node)).await;
-        let stream = opened.map_err(ConnectError::new)?;
+        let stream = carrier.open(class::TUNNEL, encode(&owner.node)).await.map_err(ConnectError::new)?;
         let connection = self.handshake(Link::tunnel(stream)).await?;
         if connection.session.peer().node != owner.node {
-            return Err(ConnectError::new("the tunnel leads to another node"));
+            return Err(ConnectError::new("the tunnel leads to a different node"));
         }
         Ok(Connection { tunnel: Some(carrier.clone()), ..connection })
     }
@@ -271,21 +281,23 @@ impl Connector {
         })
     }
 
-    /// Authenticates both sides, and begins a session.
+    /// Performs mutual authentication and starts a session.
     pub(super) async fn handshake(&self, link: Link) -> Result<Connection, ConnectError> {
         let (number, keyring) = self.secrets.current();
         keyring.refresh().await;
-        let (secret, mut identity) = (UsedSecret { number, fingerprint: keyring.fingerprint() }, self.identity.clone());
+        let secret = UsedSecret { number, fingerprint: keyring.fingerprint() };
+        let mut identity = self.identity.clone();
         identity.ticket = self.secrets.tickets.get(secret.fingerprint);
-        let proven = client_handshake(link, &identity, &keyring).await;
-        let proven = proven.map_err(|error| self.not_proven(number, &error))?;
+        let result = client_handshake(link, &identity, &keyring).await;
+        let authenticated = result.map_err(|error| self.not_proven(number, &error))?;
         self.secrets.accepted();
         let (sender, directions) = watch::channel(Directions::Stay);
         let service = ControlService { dispatch: Arc::clone(&self.dispatch), directions: sender, secret };
-        let session = Session::start(proven, self.session.clone(), Arc::new(service));
+        let session = Session::start(authenticated, self.session.clone(), Arc::new(service));
         Ok(Connection { session, tunnel: None, directions })
     }
 
+    /// Converts a handshake error. If the secret was rejected, switches to the next one and allows an immediate retry.
     fn not_proven(&self, secret: u32, error: &HandshakeError) -> ConnectError {
         let has_another = match error.code() {
             Some(RejectCode::Credential | RejectCode::Revoked | RejectCode::Role) => self.secrets.refused(secret),
@@ -299,36 +311,40 @@ impl Connector {
         found
     }
 
-    /// Dialling that gives up early.
+    /// Dial options with a short connect timeout.
     fn short_dial(&self) -> DialOptions {
         DialOptions { connect_timeout: OWNER_CONNECT.min(self.dial.connect_timeout), ..self.dial.clone() }
     }
 
-    /// The endpoints of addresses that the cluster names, as far as this worker may dial them; and the errors of the others.
+    /// Resolves addresses received from the cluster. Returns the endpoints that this worker may dial, and any resolution
+    /// errors.
     async fn safe_endpoints(&self, addresses: &[ClusterUri], present: Carrier) -> (Vec<Endpoint>, Vec<ConnectError>) {
         let (mut endpoints, mut errors) = (Vec::new(), Vec::new());
         for uri in addresses {
             match self.discovery.resolve(uri).await {
-                Ok(found) => endpoints.extend(found.endpoints.into_iter().filter_map(|one| as_safe_as(present, one))),
+                Ok(resolution) => endpoints
+                    .extend(resolution.endpoints.into_iter().filter_map(|endpoint| as_safe_as(present, endpoint))),
                 Err(error) => errors.push(ConnectError::new(error)),
             }
         }
-        // A worker that uses QUIC keeps to it where it can.
+        // A worker that is already on QUIC prefers QUIC endpoints.
         endpoints.sort_by_key(|endpoint| endpoint.transport != Transport::Quic);
         (endpoints, errors)
     }
 }
 
-/// An endpoint that the cluster names, if it is as safe as the present session. A worker that uses TLS never follows a redirect
-/// to plaintext, nor gives up checking certificates. QUIC is used only by workers that use it already.
+/// Returns an endpoint received from the cluster if it is at least as secure as the current session. A worker that uses
+/// TLS never follows a redirect to plaintext, and never stops verifying certificates. QUIC is allowed only for workers
+/// that already use it.
 fn as_safe_as(present: Carrier, endpoint: Endpoint) -> Option<Endpoint> {
     let encrypted = matches!(present, Carrier::Tls | Carrier::Wss | Carrier::Quic);
     let tls_verify = endpoint.tls_verify.filter(|verify| *verify != TlsVerify::Binding);
-    let uses_quic = endpoint.transport != Transport::Quic || present == Carrier::Quic;
-    (uses_quic && (endpoint.transport.is_encrypted() || !encrypted)).then_some(Endpoint { tls_verify, ..endpoint })
+    let is_transport_allowed = endpoint.transport != Transport::Quic || present == Carrier::Quic;
+    let keeps_encryption = endpoint.transport.is_encrypted() || !encrypted;
+    (is_transport_allowed && keeps_encryption).then_some(Endpoint { tls_verify, ..endpoint })
 }
 
-/// Whether both lead to one listener, perhaps under different names.
+/// Whether both endpoints refer to the same listener, possibly under different host names.
 fn is_same_listener(one: &Endpoint, other: &Endpoint) -> bool {
     (one.transport, one.address) == (other.transport, other.address) && (!one.is_unresolved() || one.host == other.host)
 }
@@ -338,7 +354,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_redirect_never_leads_to_a_less_safe_transport() {
+    fn redirect_never_downgrades_the_transport() {
         let endpoint = |text: &str, tls_verify| Endpoint {
             transport: text.parse().unwrap(),
             address: "127.0.0.1:1".parse().unwrap(),
@@ -352,7 +368,7 @@ mod tests {
         assert!(as_safe_as(Carrier::Quic, endpoint("tcp", None)).is_none());
         assert!(as_safe_as(Carrier::Quic, endpoint("quic", None)).is_some());
         assert!(as_safe_as(Carrier::Wss, endpoint("quic", None)).is_none());
-        let verify = |given| as_safe_as(Carrier::Tls, endpoint("tls", given)).unwrap().tls_verify;
+        let verify = |tls_verify| as_safe_as(Carrier::Tls, endpoint("tls", tls_verify)).unwrap().tls_verify;
         assert_eq!(verify(Some(TlsVerify::Binding)), None);
         assert_eq!(verify(Some(TlsVerify::Ca)), Some(TlsVerify::Ca));
     }

@@ -1,23 +1,23 @@
-//! A session with a control node, and the session below it when it runs through a tunnel.
+//! A session with a control node and, if it is tunneled, the outer session that carries it.
 
 use longshore_transport::{Carrier, Session};
 use longshore_wire::worker::Accepted;
 use longshore_wire::{ClusterUri, NodeId};
 use tokio::sync::watch;
 
-/// What a control node tells the worker that it owns.
+/// The owner's latest instruction about which control node the worker should be attached to.
 #[derive(Debug, Clone, Default)]
 pub(super) enum Directions {
-    /// It drives this worker.
+    /// The current owner still manages this worker.
     #[default]
     Stay,
-    /// This one does from now on.
+    /// The given control node is the new owner.
     Moved(Owner),
-    /// It is cut off from the others. They may know another owner, at these addresses.
+    /// The owner is cut off from the cluster. The control nodes at these addresses may know a new owner.
     Search(Vec<ClusterUri>),
 }
 
-/// The control node that owns this worker, and where it can be dialled.
+/// The control node that owns this worker, and its addresses.
 #[derive(Debug, Clone)]
 pub(super) struct Owner {
     pub(super) node: NodeId,
@@ -25,22 +25,21 @@ pub(super) struct Owner {
     pub(super) addresses: Vec<ClusterUri>,
 }
 
-/// A way to a control node. Its sessions end when nothing uses them any more.
+/// A connection to a control node. Its sessions close when their last handle is dropped.
 pub(crate) struct Connection {
     pub(super) session: Session,
-    /// The session that carries the tunnel in which this one runs.
+    /// The outer session, if `session` runs in a tunnel.
     pub(super) tunnel: Option<Session>,
-    /// Where this control node sends the worker.
     pub(super) directions: watch::Receiver<Directions>,
 }
 
 impl Connection {
-    /// The session that was dialled: this one, or the one around the tunnel. It can carry further tunnels.
+    /// The directly connected session: `session` itself, or the outer one of a tunnel. It can carry further tunnels.
     pub(super) fn dialled(&self) -> &Session {
         self.tunnel.as_ref().unwrap_or(&self.session)
     }
 
-    /// What protects this connection.
+    /// The transport of the direct session, which determines how the connection is protected.
     pub(super) fn carrier(&self) -> Carrier {
         self.dialled().peer().carrier
     }
@@ -50,6 +49,6 @@ impl Connection {
 pub(super) struct Attached {
     pub(super) connection: Connection,
     pub(super) accepted: Accepted,
-    /// The addresses of the control node that will own this worker if this one fails, as its heartbeats have named them.
+    /// The addresses of the control node that will own this worker if the owner fails, taken from heartbeat responses.
     pub(super) successor: watch::Sender<Vec<ClusterUri>>,
 }

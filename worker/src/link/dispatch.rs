@@ -1,6 +1,6 @@
-//! Passes on what arrives over a session: the owner's orders and archives, questions to the services, and readers of task output.
+//! Dispatches incoming session traffic: the owner's commands and archives, requests for the handlers, and log reads.
 //!
-//! Each order and archive names the epoch of its owner, so that a replaced owner is refused whatever session it uses.
+//! Every command and archive carries the owner's epoch, so a replaced owner is rejected on any session.
 
 use super::connection::{Directions, Owner};
 use super::secrets::{Secrets, UsedSecret};
@@ -21,12 +21,12 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Time for the sender of an archive to finish.
+/// How long to wait for the sender of an archive to finish its stream.
 const FINISH: Duration = Duration::from_secs(10);
-/// After this time the owner hears that a download still goes on.
+/// After this long, a fetch request responds that the download is still in progress.
 const FETCH_POLL: Duration = Duration::from_secs(20);
 
-/// The parts of the worker that answer.
+/// The worker components to which incoming traffic is dispatched.
 pub(crate) struct Dispatch {
     pub(crate) fence: Arc<Fence>,
     pub(crate) tasks: Supervisor,
@@ -37,10 +37,10 @@ pub(crate) struct Dispatch {
     pub(crate) background: Background,
 }
 
-/// Answers a control node over one session.
+/// Handles the requests, notifications and streams of one session with a control node.
 pub(super) struct ControlService {
     pub(super) dispatch: Arc<Dispatch>,
-    /// Where the control node sends the worker.
+    /// Publishes the control node's directives to the connection loop.
     pub(super) directions: watch::Sender<Directions>,
     pub(super) secret: UsedSecret,
 }
@@ -55,7 +55,8 @@ impl Service for ControlService {
                 }
                 Err(error) => request.reply(Err(Failure::new(Code::Unsupported, error.to_string()))),
             },
-            // A request that names this worker is for its services, and may come from a client. All others come from the owner.
+            // A request addressed to this worker by id is for the handlers, and may come from a client. All other requests
+            // come from the owner.
             _ if request.worker.is_some() => self.dispatch.services.answer(request),
             class::ORDER => match decode::<OwnerOrder>(&request.body) {
                 Ok(OwnerOrder { epoch, order, secrets }) => {
@@ -80,10 +81,11 @@ impl Service for ControlService {
 
     fn notify(&self, session: &Session, head: Head<'_>, body: Bytes) {
         if head.class == class::TICKET {
-            let (secrets, fingerprint) = (Arc::clone(&self.dispatch.secrets), self.secret.fingerprint);
+            let secrets = Arc::clone(&self.dispatch.secrets);
+            let fingerprint = self.secret.fingerprint;
             self.dispatch.background.tracker.spawn_blocking(move || {
                 if let Err(error) = secrets.tickets.put(fingerprint, &body) {
-                    tracing::warn!(%error, "cannot store the ticket that this worker needs after a restore");
+                    tracing::warn!(%error, "cannot store the ticket that this worker needs after a cluster restore");
                 }
             });
             return;
@@ -135,35 +137,38 @@ fn unseal(session: &Session, sealed: &[u8]) -> Result<Vec<SecretValue>, Failure>
     if sealed.is_empty() {
         return Ok(Vec::new());
     }
-    // The decoder's error might quote a value.
-    let values = session.peer().key.open(sealed).and_then(|plain| decode(&plain).ok());
+    // Discard the decode error, because it might quote a secret value.
+    let values = session.peer().key.open(sealed).and_then(|plaintext| decode(&plaintext).ok());
     values.ok_or_else(|| Failure::new(Code::Invalid, "the task's secrets were not sealed with the key of this session"))
 }
 
 impl Dispatch {
-    /// Downloads an archive. Returns whether it is here by now.
+    /// Downloads an archive. Returns `false` if the download is still in progress after [`FETCH_POLL`].
     async fn fetch(&self, ArchiveHead { epoch, digest, size }: ArchiveHead) -> Result<bool, Failure> {
         self.fence.admit(epoch).await?;
-        timeout(FETCH_POLL, self.archives.fetch(digest, Some(size))).await.map_or(Ok(false), |done| done.map(|()| true))
+        match timeout(FETCH_POLL, self.archives.fetch(digest, Some(size))).await {
+            Ok(result) => result.map(|()| true),
+            Err(_) => Ok(false),
+        }
     }
 
-    /// Receives an archive that an owner of 0.1.0 pushes. Finishes the stream when it is stored, or resets it with the reason.
+    /// Receives an archive pushed by an owner of 0.1.0. Finishes the stream on success, or resets it with the error.
     async fn receive(&self, ArchiveHead { epoch, digest, size }: ArchiveHead, mut stream: Stream) {
         let receiving = async {
             self.fence.admit(epoch).await?;
             self.archives.receive(digest, size, &mut stream).await
         };
         if let Err(failure) = receiving.await {
-            tracing::warn!(%digest, %failure, "an archive was refused");
+            tracing::warn!(%digest, %failure, "rejected an archive");
             return stream.reset(failure);
         }
         let finishing = async {
-            // An archive that was here already is still being sent.
+            // If the archive was already cached, the sender is still transmitting it, so drain the stream.
             tokio::io::copy(&mut stream, &mut tokio::io::sink()).await?;
             stream.shutdown().await
         };
         if !matches!(timeout(FINISH, finishing).await, Ok(Ok(()))) {
-            tracing::debug!(%digest, "the sender of an archive did not wait for its end");
+            tracing::debug!(%digest, "the sender of an archive did not close the stream cleanly");
         }
     }
 }

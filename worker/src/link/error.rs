@@ -1,4 +1,4 @@
-//! Why no owner has accepted this worker, and what the cluster wants it to do next.
+//! Connection errors, including the cluster's instructions for the next attempt.
 
 use longshore_transport::{Carrier, Ending, HandshakeError};
 use longshore_wire::ClusterUri;
@@ -7,36 +7,35 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Longest time that the cluster can tell a worker to stay away.
+/// Upper bound for a retry delay requested by the cluster.
 const MAX_WAIT: Duration = Duration::from_secs(60);
-/// Addresses of a redirect that are tried.
 const MAX_ADDRESSES: usize = 8;
-/// Messages of single endpoints that are shown together.
+/// Maximum number of per-endpoint errors in a combined message.
 const MAX_SHOWN: usize = 6;
 
-/// Why there is no session with the owner.
+/// The reason why there is no session with the owner.
 #[derive(Debug)]
 pub(super) struct ConnectError {
     pub(super) message: String,
-    /// How long the cluster asks this worker to stay away.
+    /// The retry delay that the cluster has requested.
     pub(super) retry_after: Option<Duration>,
-    /// Where the cluster sends this worker.
     pub(super) redirect: Option<Redirect>,
-    /// After a lost session: where the owner is likely to be.
+    /// Set after a lost session.
     pub(super) likely: Option<Box<Likely>>,
-    /// Whether every control node would refuse in the same way.
+    /// Whether every control node would reject the worker in the same way, so that trying other endpoints is pointless.
     pub(super) is_final: bool,
 }
 
-/// Where a control node has sent this worker.
+/// The addresses to which a control node has redirected this worker.
 #[derive(Debug)]
 pub(super) struct Redirect {
     pub(super) addresses: Vec<ClusterUri>,
-    /// What carried that session. Nothing less safe is dialled.
+    /// The transport of the session that delivered the redirect. Less secure endpoints are not dialed.
     pub(super) carrier: Carrier,
 }
 
-/// The last owner, in case only the line has failed, and then the control node that takes over from it.
+/// The endpoints to try first after a lost session: the last owner, in case only the connection failed, and then its
+/// successor.
 #[derive(Debug)]
 pub(super) struct Likely {
     pub(super) last: Option<SocketAddr>,
@@ -44,7 +43,7 @@ pub(super) struct Likely {
 }
 
 impl Redirect {
-    /// Takes the first addresses only.
+    /// Retains at most [`MAX_ADDRESSES`] addresses.
     pub(super) fn new(addresses: &[ClusterUri], carrier: Carrier) -> Self {
         Self { addresses: addresses.iter().take(MAX_ADDRESSES).cloned().collect(), carrier }
     }
@@ -55,26 +54,25 @@ impl ConnectError {
         Self { message: message.to_string(), retry_after: None, redirect: None, likely: None, is_final: false }
     }
 
-    /// The cluster asks this worker to wait.
+    /// An error with the retry delay that the cluster has requested, capped at [`MAX_WAIT`].
     pub(super) fn wait(message: impl ToString, retry_after: Option<Duration>) -> Self {
-        Self { retry_after: retry_after.map(|wait| wait.min(MAX_WAIT)), ..Self::new(message) }
+        Self { retry_after: retry_after.map(|delay| delay.min(MAX_WAIT)), ..Self::new(message) }
     }
 
-    /// The session has ended, with directions perhaps.
+    /// An error for a closed session, with the peer's redirect and retry delay, if any.
     pub(super) fn lost(ending: Ending, carrier: Carrier) -> Self {
-        let redirect = (!ending.go_to.is_empty()).then(|| Redirect::new(&ending.go_to, carrier));
+        let redirect = if ending.go_to.is_empty() { None } else { Some(Redirect::new(&ending.go_to, carrier)) };
         let message = format!("the session was lost: {}", ending.reason.message);
         Self { redirect, ..Self::wait(message, ending.retry_after) }
     }
 
-    /// The handshake has failed.
     pub(super) fn handshake(error: &HandshakeError) -> Self {
         let is_final = matches!(error.code(), Some(RejectCode::Revoked | RejectCode::NotAdmitted));
         Self { is_final, ..Self::wait(error, error.retry_after()) }
     }
 
-    /// One error for several endpoints. The messages have always the same order, so that the log shows them once although the
-    /// endpoints are tried in another order each time.
+    /// Combines the errors of several endpoints. The messages are sorted, so that the log can suppress a repeated error
+    /// even though endpoints are tried in a different order each time.
     pub(super) fn all(errors: Vec<Self>, no_endpoint: &str) -> Self {
         let messages: BTreeSet<&str> = errors.iter().map(|error| error.message.as_str()).collect();
         let shown = messages.iter().take(MAX_SHOWN).copied().collect::<Vec<_>>().join("; ");
@@ -94,7 +92,7 @@ mod tests {
     use longshore_wire::{Code, Failure};
 
     #[test]
-    fn the_clusters_directions_are_followed_within_limits() {
+    fn redirect_addresses_and_retry_delay_are_capped() {
         let address: ClusterUri = "longshore://c2.example".parse().unwrap();
         let reason = Failure::new(Code::Busy, "full");
         let go_to = vec![address; 100];
@@ -108,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn the_errors_of_many_endpoints_make_one_short_message() {
+    fn endpoint_errors_are_sorted_and_truncated() {
         let errors = |count: usize| (0..count).rev().map(|number| ConnectError::new(format!("e{number}"))).collect();
         assert_eq!(ConnectError::all(errors(0), "no endpoint").message, "no endpoint");
         assert_eq!(ConnectError::all(errors(2), "no endpoint").message, "e0; e1");

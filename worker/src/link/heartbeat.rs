@@ -1,4 +1,4 @@
-//! The heartbeat of a session: shows that this worker lives, and renews the leases of its exclusive tasks.
+//! Session heartbeats, which prove that this worker is alive and renew the leases of its exclusive tasks.
 
 use super::connection::{Attached, Connection};
 use super::report::Reporter;
@@ -14,22 +14,22 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-/// Longest pause after a failure, or when the answer lacks a task.
+/// Maximum delay before the next heartbeat after a failure, or after a response that lacks a required lease.
 const RETRY: Duration = Duration::from_secs(1);
-/// Longest wait for an answer.
+/// Upper bound for the timeout of one heartbeat.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends the heartbeats of one session.
 pub(super) struct Heartbeats {
     session: Session,
-    /// The session around the tunnel, if there is one. It needs no pings either.
+    /// The outer session, if `session` runs in a tunnel. Heartbeats replace its pings too.
     tunnel: Option<Session>,
-    /// An older owner knows only `lease`, and pings.
+    /// Older owners support only `lease` requests and pings.
     is_known: bool,
     is_metered: bool,
     tasks: Supervisor,
     reporter: Reporter,
-    /// The last list that the owner has sent.
+    /// The most recent lease list from the owner.
     leases: Leases,
     successor: watch::Sender<Vec<ClusterUri>>,
 }
@@ -49,13 +49,14 @@ impl Heartbeats {
         }
     }
 
-    /// Runs until it is dropped. A change of the exclusive tasks is asked for at once.
+    /// Runs until the future is dropped. A change in the set of exclusive tasks triggers an immediate heartbeat.
     pub(super) async fn run(mut self) {
-        let (mut needs, mut announced) = (self.tasks.lease_needs(), None);
+        let mut needs = self.tasks.lease_needs();
+        let mut announced_interval = None;
         loop {
             let needed = needs.borrow_and_update().clone();
             let every = self.interval(&needed);
-            if self.is_known && announced.replace(every) != Some(every) {
+            if self.is_known && announced_interval.replace(every) != Some(every) {
                 self.announce(every).await;
             }
             let begun = Instant::now();
@@ -63,7 +64,7 @@ impl Heartbeats {
                 Ok(()) if self.covers(&needed) => every,
                 Ok(()) => every.min(RETRY),
                 Err(failure) => {
-                    tracing::debug!(%failure, "a heartbeat has failed");
+                    tracing::debug!(%failure, "heartbeat failed");
                     if needed.tasks.is_empty() { every } else { every.min(RETRY) }
                 }
             };
@@ -79,22 +80,23 @@ impl Heartbeats {
 
     fn covers(&self, needed: &LeaseNeeds) -> bool {
         let granted = || self.leases.tasks.iter().map(|(task, revision, _)| (task, revision));
-        needed.tasks.iter().all(|(task, revision)| granted().any(|each| each == (task, revision)))
+        needed.tasks.iter().all(|(task, revision)| granted().any(|lease| lease == (task, revision)))
     }
 
-    /// Makes both ends of the line expect heartbeats at this interval.
+    /// Configures both ends of the connection to expect heartbeats at this interval.
     async fn announce(&self, every: Duration) {
         let body = encode(&u64::try_from(every.as_millis()).unwrap_or(u64::MAX));
         for session in self.tunnel.iter().chain([&self.session]) {
             session.expect_heartbeats(every);
-            // Fails only when the session has ended.
+            // This fails only if the session is closed.
             let _ = session.notify(class::PACE, body.clone()).await;
         }
     }
 
     async fn beat(&mut self, needed: &LeaseNeeds, timeout: Duration) -> Result<(), Failure> {
-        // A lease counts from before the request, however late its answer is read.
-        let (asked, needs_leases) = (boot_ms(), !needed.tasks.is_empty());
+        // A lease is measured from before the request was sent, no matter how late the response is read.
+        let requested_at_ms = boot_ms();
+        let needs_leases = !needed.tasks.is_empty();
         if self.is_known {
             let heartbeat = Heartbeat { leases: needs_leases.then_some(self.leases.number) };
             let reply: HeartbeatReply = self.ask(class::HEARTBEAT, encode(&heartbeat), timeout).await?;
@@ -104,25 +106,28 @@ impl Heartbeats {
             }
             if !reply.successor.is_empty() {
                 let before = self.successor.send_replace(reply.successor);
-                // Only the first: it may change whenever a worker joins the cluster.
+                // Log only the first successor, because it may change whenever a worker joins the cluster.
                 if before.is_empty() {
                     tracing::info!(address = %self.successor.borrow()[0], "the owner has named its successor");
                 }
             }
-            self.leases = reply.leases.unwrap_or_else(|| std::mem::take(&mut self.leases));
+            if let Some(leases) = reply.leases {
+                self.leases = leases;
+            }
         } else if needs_leases {
             let Lease { tasks, .. } = self.ask(class::LEASE, Vec::new(), timeout).await?;
             self.leases.tasks =
                 tasks.into_iter().map(|(task, revision)| (task, revision, LeaseLength::DEFAULT)).collect();
         }
         if needs_leases {
-            self.tasks.grant(asked, self.leases.tasks.clone()).await;
+            self.tasks.grant(requested_at_ms, self.leases.tasks.clone()).await;
         }
         Ok(())
     }
 
     async fn ask<T: DeserializeOwned>(&self, class: &str, body: Vec<u8>, timeout: Duration) -> Result<T, Failure> {
         let answer = self.session.request(class, body, timeout).await?;
-        decode(&answer).map_err(|error| Failure::new(Code::Internal, format!("the owner's answer: {error}")))
+        decode(&answer)
+            .map_err(|error| Failure::new(Code::Internal, format!("cannot decode the owner's response: {error}")))
     }
 }

@@ -1,6 +1,6 @@
-//! Accepts connections of control nodes, where this worker listens. Most workers do not, and then none of this runs.
+//! Accepts inbound connections from control nodes. Most workers have no listener, in which case none of this runs.
 //!
-//! The control node only opens the connection. The worker authenticates and attaches as if it had dialled itself.
+//! The control node only opens the connection. The worker then authenticates and attaches as if it had dialed.
 
 use super::connect::Connector;
 use super::connection::Connection;
@@ -12,33 +12,34 @@ use longshore_wire::{ClusterUri, Code, Failure};
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 
-/// Connections that wait for the link, which takes one only while it has none.
+/// Inbound connections queued for the connection loop, which takes one only while it is disconnected.
 const QUEUE: usize = 1;
 
-/// The bound listeners.
+/// The worker's bound listeners.
 pub(crate) struct Listeners {
     listeners: Vec<Listener>,
-    /// Where control nodes can dial this worker.
+    /// The advertised addresses at which control nodes can dial this worker.
     pub(crate) addresses: Vec<ClusterUri>,
 }
 
 impl Listeners {
-    /// Binds them.
+    /// Binds all configured listeners.
     ///
     /// # Errors
-    /// When an address is in use, or cannot be used.
+    /// Fails if an address is in use or cannot be bound.
     pub(crate) async fn bind(listen: Vec<Listen>) -> Result<Self, ListenError> {
         let mut bound = Self { listeners: Vec::new(), addresses: Vec::new() };
         for Listen { options, advertise } in listen {
             let listener = Listener::bind(options).await?;
-            tracing::info!(address = %listener.local_addr(), "control nodes can dial this worker");
+            tracing::info!(address = %listener.local_addr(), "listening for connections from control nodes");
             bound.listeners.push(listener);
             bound.addresses.extend(advertise);
         }
         Ok(bound)
     }
 
-    /// Accepts connections while `current` holds no session. The receiver gets them.
+    /// Spawns the accept loops and returns the receiver of authenticated connections. Connections are rejected while
+    /// `current_session` holds a session.
     pub(crate) fn serve(
         self,
         connector: &Arc<Connector>,
@@ -58,7 +59,7 @@ impl Listeners {
     }
 }
 
-/// What a new connection needs.
+/// Authenticates inbound connections and passes them to the connection loop.
 struct Acceptor {
     connector: Arc<Connector>,
     current: watch::Receiver<CurrentSession>,
@@ -68,10 +69,10 @@ struct Acceptor {
 async fn accept(listener: Listener, acceptor: Arc<Acceptor>, background: Background) {
     loop {
         match listener.accept().await {
-            // The listener bounds the number of connections that are not authenticated.
+            // The listener limits the number of unauthenticated connections.
             Ok(pending) => drop(background.tracker.spawn(Arc::clone(&acceptor).enter(pending))),
             Err(error) => {
-                tracing::error!(address = %listener.local_addr(), %error, "the listener has failed");
+                tracing::error!(address = %listener.local_addr(), %error, "listener failed");
                 return;
             }
         }
@@ -82,7 +83,7 @@ impl Acceptor {
     async fn enter(self: Arc<Self>, pending: Pending) {
         let link = match pending.upgrade().await {
             Ok(link) => link,
-            Err(error) => return tracing::debug!(%error, "a connection was not set up"),
+            Err(error) => return tracing::debug!(%error, "cannot set up an inbound connection"),
         };
         let connection = match self.connector.handshake(link).await {
             Ok(connection) => connection,
@@ -94,13 +95,13 @@ impl Acceptor {
             }
         };
         if self.current.borrow().is_ok() {
-            let refusal = Failure::new(Code::Conflict, "this worker is connected already");
+            let refusal = Failure::new(Code::Conflict, "this worker is already connected");
             return connection.session.close(refusal);
         }
         let peer = connection.session.peer();
         let remote = peer.remote.map(tracing::field::display);
         tracing::info!(node = %peer.node, remote, "a control node has dialled this worker");
-        // Without room the connection is closed: the worker takes another one already.
+        // If the queue is full, the worker already has another connection to use, and this one is closed.
         let _ = self.accepted.try_send(connection);
     }
 }

@@ -1,4 +1,5 @@
-//! Reports to the owner: everything at first, then what has changed. An owner without heartbeats gets everything, every 10 s.
+//! Sends reports to the owner: a full report first, then only changes. An owner without heartbeat support gets a full
+//! report every 10 s.
 
 use crate::log_index::LogIndex;
 use crate::status::Status;
@@ -15,33 +16,31 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// Changes within this time make one report: a task that starts goes through several states.
+/// Changes within this window are sent as one report, because a starting task passes through several states.
 const GATHER: Duration = Duration::from_millis(50);
-/// Longest time without a report to an owner that knows no heartbeats.
+/// Maximum time between reports to an owner without heartbeat support.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Pause before a failed report is repeated.
 const RETRY: Duration = Duration::from_secs(1);
-/// Time for the owner to take a report.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A report that the owner has, and its number there.
+/// A report that the owner has acknowledged, with the number that it assigned. Changes are computed against it.
 type Base = (u64, Report);
 
-/// Makes the reports.
+/// Builds reports and sends them to the owner.
 #[derive(Clone)]
 pub(crate) struct Reporter {
     status: watch::Receiver<Status>,
     tasks: watch::Receiver<Vec<TaskStatus>>,
     archives: watch::Receiver<BTreeSet<Digest>>,
     index: LogIndex,
-    /// Changes when the owner asks for a report.
+    /// Signaled when the owner requests a report.
     wanted: watch::Sender<()>,
-    /// The other workers with the name of this one, as last logged.
+    /// Other workers that have the same name as this one, as last logged.
     same_name: Arc<Mutex<Vec<ShortId>>>,
 }
 
 impl Reporter {
-    /// Reports the worker's state, its tasks and its archives. Each answer brings a log `index`.
+    /// Creates a reporter for the worker's state, tasks and archives. Every response updates `log_index`.
     pub(crate) fn new(
         status: watch::Receiver<Status>,
         tasks: watch::Receiver<Vec<TaskStatus>>,
@@ -58,18 +57,19 @@ impl Reporter {
         }
     }
 
-    /// The present state.
+    /// Builds a full report of the current state.
     pub(super) fn report(&self) -> Report {
-        let (tasks, archives) = (self.tasks.borrow().clone(), self.archives.borrow().iter().copied().collect());
+        let tasks = self.tasks.borrow().clone();
+        let archives = self.archives.borrow().iter().copied().collect();
         Report { state: self.status.borrow().reported(!tasks.is_empty()), tasks, archives }
     }
 
-    /// Makes the next report leave though nothing has changed.
+    /// Triggers a report even if nothing has changed.
     pub(super) fn report_soon(&self) {
         self.wanted.send_replace(());
     }
 
-    /// Takes what the owner says in each answer.
+    /// Records the log index and the name conflicts that the owner includes in every response.
     pub(super) fn note_answer(&self, index: u64, same_name: Vec<ShortId>) {
         self.index.note(index);
         let mut known = self.same_name.lock().unwrap_or_else(PoisonError::into_inner);
@@ -82,31 +82,35 @@ impl Reporter {
     /// Sends one full report.
     ///
     /// # Errors
-    /// Why the owner did not take it.
+    /// Fails if the owner does not acknowledge the report.
     pub(crate) async fn send(&self, session: &Session) -> Result<(), Failure> {
         self.send_after(session, None).await.map(drop)
     }
 
-    /// Sends the changes since a numbered report, or everything. Returns the base of the next changes, if the owner offers one.
+    /// Sends the changes since `base`, or a full report without one. Returns the next base if the owner supports changes.
     async fn send_after(&self, session: &Session, base: Option<Base>) -> Result<Option<Base>, Failure> {
         let report = self.report();
         let (class, body) = match base {
-            Some((number, before)) => (class::CHANGES, encode(&ReportChanges::between(number, &before, &report))),
+            Some((number, previous)) => (class::CHANGES, encode(&ReportChanges::between(number, &previous, &report))),
             None => (class::REPORT, encode(&report)),
         };
         let reply = session.request(class, body, TIMEOUT).await?;
-        let wrong = |error: DecodeError| Failure::unknown(Code::Internal, format!("the owner's answer: {error}"));
-        let ReportReply { index, same_name, number } = decode(&reply).map_err(wrong)?;
+        let decode_failure = |error: DecodeError| {
+            Failure::unknown(Code::Internal, format!("cannot decode the owner's response: {error}"))
+        };
+        let ReportReply { index, same_name, number } = decode(&reply).map_err(decode_failure)?;
         self.note_answer(index, same_name);
         Ok(number.map(|number| (number, report)))
     }
 
-    /// Reports over a session until it ends. The owner knows this feature level.
+    /// Sends reports over a session until it closes. `level` is the owner's feature level.
     pub(super) async fn run(mut self, session: Session, level: u32) {
-        // The report in the attach may be older than the last change.
+        // The report inside the attach may predate the latest change.
         self.status.mark_changed();
         let interval = (level < HEARTBEATS).then_some(INTERVAL);
-        let (mut pause, mut base, mut wanted) = (interval, None, self.wanted.subscribe());
+        let mut pause = interval;
+        let mut base = None;
+        let mut wanted = self.wanted.subscribe();
         loop {
             tokio::select! {
                 _ = session.closed() => return,
@@ -121,17 +125,18 @@ impl Reporter {
             self.tasks.mark_unchanged();
             self.archives.mark_unchanged();
             wanted.mark_unchanged();
-            // The state changes by itself once the tasks have been told. Read first: that may happen while the report travels.
+            // The reported state changes without a signal when the stop notice period expires. Read the remaining time
+            // before sending, because it may expire while the report is in flight.
             let notice = self.status.borrow().notice();
             pause = match self.send_after(&session, base.take()).await {
                 Ok(next) => {
                     base = next;
                     notice.or(interval)
                 }
-                // The owner lacks the base, and takes a full report at once.
+                // The owner does not have the base report, so send a full report immediately.
                 Err(Failure { code: Code::Conflict, .. }) => Some(Duration::ZERO),
                 Err(failure) => {
-                    tracing::debug!(%failure, "the owner did not take a report");
+                    tracing::debug!(%failure, "cannot send a report to the owner");
                     Some(RETRY)
                 }
             };
@@ -144,5 +149,8 @@ fn warn_of(same_name: &[ShortId]) {
         return;
     }
     let short_ids = same_name.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    tracing::warn!(short_ids, "other workers of the cluster have the name of this one; give each its own node.name");
+    tracing::warn!(
+        short_ids,
+        "other workers in the cluster have the same name as this one; give each a unique node.name"
+    );
 }

@@ -1,12 +1,12 @@
-//! The secrets with which this worker can prove itself: that of its configuration, and those that it has made for itself while its
-//! credential was rotated.
+//! The secrets with which this worker authenticates: the configured one, and those that it has generated during a
+//! credential rotation.
 //!
 //! ```text
-//! DATA_DIR/secrets     CREDENTIAL NUMBER SECRET     a line for each of its own, newest first
+//! DATA_DIR/secrets     CREDENTIAL NUMBER SECRET     one line per generated secret, newest first
 //! ```
 //!
-//! A new secret is on disk before the cluster hears of it, and the one in use stays beside it. When the cluster refuses one, the
-//! next is tried. So a worker that is killed at any moment gets in again.
+//! A new secret is written to disk, next to the one in use, before the cluster learns of it. If the cluster rejects one
+//! secret, the worker tries the next. A worker that is killed at any point can therefore still authenticate.
 
 use super::tickets::Tickets;
 use crate::data_folder::identity::{both_copies, repair};
@@ -24,31 +24,31 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use zeroize::Zeroizing;
 
-/// Number of the configured secret. Those of the cluster begin with 1.
+/// The number that stands for the configured secret. The numbers assigned by the cluster start at 1.
 const CONFIGURED: u32 = 0;
-/// How often the configured secret's file is checked. Every dial checks it, too.
+/// How often the configured secret's file is checked for changes. It is also checked on every dial.
 const CHECK: Duration = Duration::from_secs(5);
-/// Time for the cluster to note a new secret.
+/// Timeout for registering a new secret with the cluster.
 const TELL: Duration = Duration::from_secs(30);
 
-/// All secrets of this worker.
+/// All secrets of this worker, and which one is in use.
 pub(crate) struct Secrets {
     file: PathBuf,
     configured: Keyring,
     pub(super) tickets: Tickets,
     known: Mutex<Known>,
-    /// Another secret shall be used.
+    /// Signaled when the worker should switch to another secret.
     changes: watch::Sender<()>,
-    /// One new secret at a time.
+    /// Allows only one renewal at a time.
     making: tokio::sync::Mutex<()>,
 }
 
 struct Known {
     /// Newest first.
     own: Vec<Own>,
-    /// Number of the secret that is used, or tried.
+    /// The number of the secret that is in use or being tried.
     current: u32,
-    /// Number of the secret with which the worker waits for `node admit`.
+    /// The number of the secret with which the worker is waiting for `node admit`.
     waiting: Option<u32>,
 }
 
@@ -59,7 +59,7 @@ pub(super) struct UsedSecret {
     pub(super) fingerprint: Digest,
 }
 
-/// A secret that this worker has made.
+/// A secret that this worker has generated.
 #[derive(Clone)]
 struct Own {
     number: u32,
@@ -75,16 +75,18 @@ impl Own {
 }
 
 impl Secrets {
-    /// Reads the worker's own secrets. Blocks.
+    /// Loads the generated secrets and repairs their files. Blocking.
     pub(crate) fn open(folder: &DataFolder, configured: Keyring) -> Self {
-        let (file, credential) = (folder.secrets(), configured.credential());
+        let file = folder.secrets();
+        let credential = configured.credential();
         let own: Vec<Own> =
             read(&file, credential).into_iter().map(|(number, secret)| Own::new(number, secret, credential)).collect();
         if !own.is_empty() {
             repair(&file, text(credential, &own).as_bytes());
         }
         let current = own.first().map_or(CONFIGURED, |own| own.number);
-        let (known, changes) = (Mutex::new(Known { own, current, waiting: None }), watch::Sender::new(()));
+        let known = Mutex::new(Known { own, current, waiting: None });
+        let changes = watch::Sender::new(());
         let tickets = Tickets::open(folder.root());
         Self { file, configured, tickets, known, changes, making: tokio::sync::Mutex::default() }
     }
@@ -93,30 +95,32 @@ impl Secrets {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The secret to prove now, and its number.
+    /// Returns the number and keyring of the secret to authenticate with.
     pub(super) fn current(&self) -> (u32, Keyring) {
         let known = self.known();
-        let own = known.own.iter().find(|own| own.number == known.current);
-        own.map_or_else(|| (CONFIGURED, self.configured.clone()), |own| (own.number, own.keyring.clone()))
+        match known.own.iter().find(|own| own.number == known.current) {
+            Some(own) => (own.number, own.keyring.clone()),
+            None => (CONFIGURED, self.configured.clone()),
+        }
     }
 
-    /// The cluster has refused a secret. Returns whether another one can be tried at once; if not, all were refused, and they are
-    /// tried again from the first.
+    /// Advances to the next secret after the cluster has rejected one. Returns whether that secret can be tried
+    /// immediately. `false` means that all were rejected, and the next attempt starts again with the first.
     pub(super) fn refused(&self, number: u32) -> bool {
         let mut known = self.known();
         if known.current != number {
             return true;
         }
         let order: Vec<u32> = known.own.iter().map(|own| own.number).chain([CONFIGURED]).collect();
-        let next = order.iter().skip_while(|each| **each != number).nth(1).copied();
+        let next = order.iter().skip_while(|candidate| **candidate != number).nth(1).copied();
         known.waiting.take_if(|waiting| *waiting == number);
         let next = next.or(known.waiting);
         known.current = next.unwrap_or(order[0]);
         next.is_some()
     }
 
-    /// The cluster would accept a secret after `node admit`. The others are tried once, since it may know one of them. Returns as
-    /// [`Secrets::refused`].
+    /// Records that the cluster would accept a secret only after `node admit`. The other secrets are tried once, because
+    /// the cluster may know one of them. The return value is as for [`Secrets::refused`].
     pub(super) fn not_admitted(&self, number: u32) -> bool {
         if self.known().waiting == Some(number) {
             return false;
@@ -126,12 +130,12 @@ impl Secrets {
         has_another
     }
 
-    /// The cluster has accepted a secret.
+    /// Records that the cluster has accepted the current secret.
     pub(super) fn accepted(&self) {
         self.known().waiting = None;
     }
 
-    /// Tells when another secret shall be used.
+    /// Returns a receiver that is signaled when the worker should reconnect with another secret.
     pub(super) fn changed(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
@@ -141,32 +145,33 @@ impl Secrets {
         self.changes.send_replace(());
     }
 
-    /// Changes to the configured secret whenever its file has changed.
+    /// Switches to the configured secret whenever its file changes.
     pub(super) async fn follow_file(self: Arc<Self>) {
-        let mut changed = self.configured.changed();
+        let mut file_changes = self.configured.changed();
         loop {
             tokio::select! {
-                Ok(()) = changed.changed() => self.change_to(CONFIGURED),
+                Ok(()) = file_changes.changed() => self.change_to(CONFIGURED),
                 () = sleep(CHECK) => self.configured.refresh().await,
             }
         }
     }
 
-    /// Makes a secret as the owner has asked, and changes to it once the cluster knows it. If that fails, the owner asks again.
+    /// Generates a secret at the owner's request, and switches to it once the cluster has registered it. On failure, the
+    /// owner repeats its request.
     pub(super) async fn renew(self: Arc<Self>, session: Session, used: UsedSecret, asked: NewSecret) {
-        let Ok(_making) = self.making.try_lock() else { return };
-        // A restored cluster may give out the number of the secret in use again.
+        let Ok(_renewal_guard) = self.making.try_lock() else { return };
+        // A restored cluster may assign the number of the secret in use a second time.
         let number = asked.secret.saturating_add(u32::from(asked.secret == used.number));
         if self.known().current == number {
             return;
         }
         match self.make(&session, number, asked).await {
             Ok(()) => {
-                tracing::info!("the cluster has a new secret of this worker; connecting with it");
+                tracing::info!("registered a new secret with the cluster; reconnecting with it");
                 self.change_to(number);
             }
             Err(failure) => {
-                tracing::warn!(%failure, "this worker could not get a new secret yet; it keeps the old one")
+                tracing::warn!(%failure, "cannot register a new secret yet; continuing with the old one")
             }
         }
     }
@@ -187,7 +192,7 @@ impl Secrets {
         session.request(class::OWN_SECRET, encode(&OwnSecret { secret: replaced, verifier }), TELL).await.map(drop)
     }
 
-    /// Stores a new secret, and the one in use. Blocks.
+    /// Persists a new secret together with the one in use. Blocking.
     fn keep(&self, number: u32, secret: Secret) -> io::Result<()> {
         let credential = self.configured.credential();
         let mut own = vec![Own::new(number, secret, credential)];
@@ -195,21 +200,21 @@ impl Secrets {
             let known = self.known();
             own.extend(known.own.iter().find(|own| own.number == known.current).cloned());
         }
-        let text = text(credential, &own);
-        replace(&self.file, text.as_bytes())?;
-        repair(&self.file, text.as_bytes());
+        let content = text(credential, &own);
+        replace(&self.file, content.as_bytes())?;
+        repair(&self.file, content.as_bytes());
         self.known().own = own;
         Ok(())
     }
 }
 
-/// The secrets that the worker of this data directory has made for its credential, newest first.
+/// Reads the secrets that the worker with this data directory has generated for `credential`, newest first.
 pub fn own_secrets(data_dir: &Path, credential: &str) -> Vec<Secret> {
     read(&data_dir.join("secrets"), credential).into_iter().map(|(_, secret)| secret).collect()
 }
 
 fn text(credential: &str, own: &[Own]) -> Zeroizing<String> {
-    // With its whole length from the beginning: a text that grows leaves copies of the secrets in memory.
+    // Allocate the full length up front, because a reallocation would leave copies of the secrets in memory.
     let line = |own: &Own| credential.len() + own.secret.text().len() + 16;
     let mut text = Zeroizing::new(String::with_capacity(own.iter().map(line).sum()));
     for Own { number, secret, .. } in own {
@@ -218,26 +223,31 @@ fn text(credential: &str, own: &[Own]) -> Zeroizing<String> {
     text
 }
 
-/// The secrets in the file and in its copy, newest first. Where the two differ, only the cluster can tell which is right.
+/// Reads the union of the secrets in the file and in its backup copy, newest first. If the two differ, only the cluster
+/// can tell which is right.
 fn read(file: &Path, credential: &str) -> Vec<(u32, Secret)> {
     let parse = |line: &[u8]| {
         let mut words = std::str::from_utf8(line).ok()?.split_whitespace();
-        let is_ours = words.next() == Some(credential);
-        let (number, secret) = (words.next()?.parse::<u32>().ok()?, Secret::from_bytes(words.next()?.as_bytes()).ok()?);
-        is_ours.then_some((number, secret))
+        let matches_credential = words.next() == Some(credential);
+        let number = words.next()?.parse::<u32>().ok()?;
+        let secret = Secret::from_bytes(words.next()?.as_bytes()).ok()?;
+        matches_credential.then_some((number, secret))
     };
     let mut found: Vec<(u32, Secret)> = Vec::new();
     for file in both_copies(file) {
         let bytes = Zeroizing::new(fs::read(&file).unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(file = %file.display(), %error, "cannot read the secrets that this worker has made");
+                tracing::warn!(file = %file.display(), %error, "cannot read the worker's generated secrets");
             }
             Vec::new()
         }));
         for (number, secret) in bytes.split(|byte| *byte == b'\n').filter_map(parse) {
-            if found.iter().all(|(_, known)| known.text() != secret.text()) {
-                let free = (number.max(1)..u32::MAX).find(|free| found.iter().all(|(taken, _)| taken != free));
-                found.extend(free.map(|number| (number, secret)));
+            if found.iter().all(|(_, existing)| existing.text() != secret.text()) {
+                let is_unused = |candidate: &u32| found.iter().all(|(taken, _)| taken != candidate);
+                let unused_number = (number.max(1)..u32::MAX).find(is_unused);
+                if let Some(number) = unused_number {
+                    found.push((number, secret));
+                }
             }
         }
     }
@@ -254,14 +264,14 @@ mod tests {
     }
 
     #[test]
-    fn after_a_kill_the_newest_secret_is_tried_then_the_one_before_then_the_configured_one() {
+    fn after_restart_secrets_are_tried_newest_first_and_configured_last() {
         let dir = tempfile::tempdir().unwrap();
         let secrets = open(dir.path());
         assert_eq!(secrets.current().0, CONFIGURED);
-        assert!(!secrets.refused(CONFIGURED), "there is no other one");
+        assert!(!secrets.refused(CONFIGURED), "there is no other secret to try");
         for number in 2..5 {
             secrets.keep(number, Secret::generate()).unwrap();
-            assert_ne!(secrets.current().0, number, "not before the cluster knows it");
+            assert_ne!(secrets.current().0, number, "a secret must not be used before it is registered");
             secrets.change_to(number);
         }
         secrets.keep(5, Secret::generate()).unwrap();
@@ -274,13 +284,13 @@ mod tests {
             tried.push(secrets.current().0);
         }
         assert_eq!(tried, [5, 4, CONFIGURED]);
-        assert_eq!(secrets.current().0, 5, "they are tried again");
+        assert_eq!(secrets.current().0, 5, "the next round starts with the newest secret");
         assert_eq!(secrets.known().own[0].secret.text(), newest.text());
         assert!(own_secrets(dir.path(), "another").is_empty());
     }
 
     #[test]
-    fn a_secret_survives_any_damage_of_one_file() {
+    fn secret_survives_corruption_of_either_copy() {
         let dir = tempfile::tempdir().unwrap();
         let secret = Secret::generate();
         open(dir.path()).keep(2, secret.clone()).unwrap();
@@ -291,14 +301,14 @@ mod tests {
                 let secrets = open(dir.path());
                 let right = Keyring::new(secret.clone(), "worker".to_owned()).fingerprint();
                 while secrets.current().1.fingerprint() != right {
-                    assert!(secrets.refused(secrets.current().0), "all secrets were tried");
+                    assert!(secrets.refused(secrets.current().0), "every secret was tried and none matched");
                 }
             }
         }
     }
 
     #[test]
-    fn a_waiting_worker_tries_its_other_secrets_once() {
+    fn worker_awaiting_admission_tries_other_secrets_once() {
         let dir = tempfile::tempdir().unwrap();
         open(dir.path()).keep(2, Secret::generate()).unwrap();
         let secrets = open(dir.path());

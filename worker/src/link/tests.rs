@@ -1,4 +1,4 @@
-//! A whole worker against fake control nodes over TCP.
+//! Tests of a complete worker against fake control nodes over TCP.
 
 mod fake;
 
@@ -20,7 +20,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 const SECONDS: Duration = Duration::from_secs(10);
-/// Nothing listens there.
+/// An address at which nothing listens.
 const DEAD: &str = "longshore://127.0.0.1:1;transport=tcp";
 
 /// Pushes an archive as the owner.
@@ -35,7 +35,7 @@ async fn push(control: &Fake, epoch: u64, digest: Digest, bytes: &[u8]) -> Resul
     pushing.await.map(drop).map_err(|error| failure_of(&error).unwrap().clone())
 }
 
-/// Has a worker that obeys epoch 1 run a script as task `t-1`.
+/// Starts a script as task `t-1`, using epoch 1.
 async fn run_script(control: &Fake, script: &str) -> TaskSpec {
     let (digest, bytes) = pack_script(script);
     push(control, 1, digest, &bytes).await.unwrap();
@@ -53,11 +53,11 @@ async fn reported(control: &Fake, state: TaskState) {
 }
 
 async fn stop(worker: &Worker) {
-    tokio::time::timeout(SECONDS * 2, worker.stop(SECONDS)).await.expect("a stop keeps its deadline");
+    tokio::time::timeout(SECONDS * 2, worker.stop(SECONDS)).await.expect("the worker stops within its deadline");
     worker.stopped().await;
 }
 
-/// The task's log, once it contains `part`.
+/// Polls the task's log until it contains `expected`, and returns it.
 async fn log_with(control: &Fake, spec: &TaskSpec, tail: Option<u64>, part: &str) -> String {
     let request = LogRequest { task: spec.task.clone(), from: None, tail, run: None, bytes: 4096 };
     let deadline = tokio::time::Instant::now() + SECONDS;
@@ -74,8 +74,9 @@ async fn log_with(control: &Fake, spec: &TaskSpec, tail: Option<u64>, part: &str
 }
 
 #[tokio::test]
-async fn an_archive_a_task_its_output_and_requests_over_one_session() {
-    let (dir, control) = (tempfile::tempdir().unwrap(), Fake::start(1, 1).await);
+async fn one_session_carries_archives_commands_logs_and_requests() {
+    let dir = tempfile::tempdir().unwrap();
+    let control = Fake::start(1, 1).await;
     let worker = Worker::start(options(dir.path(), &[&control])).await.unwrap();
     assert_eq!(attached(&worker, &control).await, Carrier::Tcp);
 
@@ -90,8 +91,9 @@ async fn an_archive_a_task_its_output_and_requests_over_one_session() {
     let seen = log_with(&control, &spec, Some(2), "line 3").await.into_bytes();
     assert!(seen[..43].ends_with(b"Z 1 stdout F line 2\n") && seen.ends_with(b"Z 1 stdout F line 3\n"));
 
-    // Without a worker's name a request is the owner's; with one it is for the apps.
-    let (session, worker_id) = (control.session(), Some(worker.node_id()));
+    // A request without a worker id is treated as the owner's; one with a worker id goes to the handlers.
+    let session = control.session();
+    let worker_id = Some(worker.node_id());
     let named = |class| Head { worker: worker_id, ..Head::from(class) };
     assert_eq!(session.request(named("echo"), "hello", SECONDS).await.unwrap(), "hello");
     assert_eq!(session.request(named(class::ORDER), "", SECONDS).await.unwrap_err().code, Code::NotFound);
@@ -104,8 +106,9 @@ async fn an_archive_a_task_its_output_and_requests_over_one_session() {
 }
 
 #[tokio::test]
-async fn the_output_of_a_stopped_task_can_be_read() {
-    let (dir, control) = (tempfile::tempdir().unwrap(), Fake::start(1, 1).await);
+async fn log_of_stopped_task_is_readable() {
+    let dir = tempfile::tempdir().unwrap();
+    let control = Fake::start(1, 1).await;
     let worker = Worker::start(options(dir.path(), &[&control])).await.unwrap();
     attached(&worker, &control).await;
     let spec = run_script(&control, "trap 'echo bye; exit 0' TERM; echo hi; while :; do sleep 0.02; done").await;
@@ -120,23 +123,24 @@ async fn the_output_of_a_stopped_task_can_be_read() {
 }
 
 #[tokio::test]
-async fn a_worker_is_redirected_to_its_owner() {
+async fn worker_is_redirected_to_its_owner() {
     let dir = tempfile::tempdir().unwrap();
     let (first, owner) = (Fake::start(1, 1).await, Fake::start(2, 5).await);
     first.sends_to(&owner, &[DEAD.parse().unwrap(), owner.uri()]);
     let worker = Worker::start(options(dir.path(), &[&first])).await.unwrap();
     assert_eq!(attached(&worker, &owner).await, Carrier::Tcp);
-    tokio::time::timeout(SECONDS, first.session().closed()).await.expect("the first session is given up");
+    tokio::time::timeout(SECONDS, first.session().closed()).await.expect("the first session is closed");
     stop(&worker).await;
 }
 
 #[tokio::test]
-async fn a_worker_follows_the_directions_at_the_end_of_a_session() {
+async fn worker_follows_redirect_and_retry_delay_of_a_closed_session() {
     let dir = tempfile::tempdir().unwrap();
     let (first, other) = (Fake::start(1, 1).await, Fake::start(2, 5).await);
     let worker = Worker::start(options(dir.path(), &[&first])).await.unwrap();
     attached(&worker, &first).await;
-    let (wait, steered) = (Duration::from_millis(600), std::time::Instant::now());
+    let wait = Duration::from_millis(600);
+    let steered = std::time::Instant::now();
     let reason = || Failure::new(Code::Unavailable, "this control node is stopping");
     let go_to = vec![DEAD.parse().unwrap(), other.uri()];
     first.session().close(Ending { reason: reason(), retry_after: Some(wait), go_to });
@@ -145,7 +149,7 @@ async fn a_worker_follows_the_directions_at_the_end_of_a_session() {
     assert_eq!(first.attached.lock().unwrap().len(), 1);
     assert_eq!(other.attached.lock().unwrap().len(), 1);
 
-    // A direction that leads nowhere is given up for what is configured.
+    // If the redirect target is unreachable, the worker falls back to the configured addresses.
     *first.attach.lock().unwrap() = [first.accepts(6)].into();
     other.session().close(Ending { reason: reason(), retry_after: None, go_to: vec![DEAD.parse().unwrap()] });
     attached(&worker, &first).await;
@@ -153,7 +157,7 @@ async fn a_worker_follows_the_directions_at_the_end_of_a_session() {
 }
 
 #[tokio::test]
-async fn an_answer_whose_reply_was_lost_is_fetched_over_a_later_session() {
+async fn job_output_can_be_fetched_again_over_a_later_session() {
     let dir = tempfile::tempdir().unwrap();
     let control = Fake::start(1, 1).await;
     let worker = Worker::start(options(dir.path(), &[&control])).await.unwrap();
@@ -174,27 +178,27 @@ async fn an_answer_whose_reply_was_lost_is_fetched_over_a_later_session() {
         decode::<Part>(&send(class::MORE, 0, encode(&more)).await.unwrap()).unwrap()
     };
     let bytes = |part: Part| match part {
-        // On a busy machine the end may come with another part.
+        // On a busy machine, the end of the job may be reported in a later part.
         Part::More(bytes) | Part::Last(bytes) => bytes,
         other => panic!("{other:?}"),
     };
     assert_eq!(bytes(ask(1, "echo").await.unwrap()), [0, 255]);
     assert!(matches!(ask(2, "nothing").await.unwrap(), Part::Failed(Failure { code: Code::NotFound, .. })));
-    // What was answered over one session is there over the next one.
+    // Output produced during one session is still available in the next.
     control.session().abort();
     eventually("a second session", || (control.attached.lock().unwrap().len() == 2).then_some(())).await;
     attached(&worker, &control).await;
     assert_eq!(bytes(more(1, None).await), [0, 255]);
     assert_eq!(more(3, None).await, Part::Forgotten);
     assert_eq!(more(3, Some(boot)).await, Part::NeverAsked);
-    // The same refusal answers a job that has run, so it must not say "not done".
+    // A job that has already run gets the same rejection, so the outcome must not be "not done".
     let refused = ask(3, "echo").await.unwrap_err();
     assert_eq!((refused.code, refused.outcome), (Code::Conflict, Outcome::Unknown));
     stop(&worker).await;
 }
 
 #[tokio::test]
-async fn a_worker_reaches_an_owner_that_it_cannot_dial_through_a_tunnel() {
+async fn worker_tunnels_to_an_owner_that_it_cannot_dial() {
     let dir = tempfile::tempdir().unwrap();
     let (first, owner) = (Fake::start(1, 1).await, Fake::start(2, 5).await);
     first.sends_to(&owner, &[DEAD.parse().unwrap()]);
@@ -208,33 +212,34 @@ async fn a_worker_reaches_an_owner_that_it_cannot_dial_through_a_tunnel() {
     owner.moved(&first, &[first.uri()]).await;
     assert_eq!(attached(&worker, &first).await, Carrier::Tcp);
     let carrier = first.sessions.lock().unwrap()[0].clone();
-    tokio::time::timeout(SECONDS, carrier.closed()).await.expect("the tunnel and its carrier are given up");
+    tokio::time::timeout(SECONDS, carrier.closed()).await.expect("the tunnel and its outer session are closed");
     first.order(6, Order::DropArchives { digests: Vec::new() }).await.unwrap();
     stop(&worker).await;
 }
 
 #[tokio::test]
-async fn the_present_session_stays_until_the_new_owner_accepts() {
+async fn current_session_stays_open_until_the_new_owner_accepts() {
     let dir = tempfile::tempdir().unwrap();
     let (previous, next) = (Fake::start(1, 1).await, Fake::start(2, 2).await);
     previous.beyond.set(Arc::clone(&next)).ok().unwrap();
     let worker = Worker::start(options(dir.path(), &[&previous])).await.unwrap();
     attached(&worker, &previous).await;
-    // While the new owner is not ready, the session with the previous one stays.
+    // The session with the previous owner stays open while the new owner is not ready.
     *next.attach.lock().unwrap() =
         [AttachReply::Wait { retry_after_ms: 1, reason: "soon".into() }, next.accepts(2)].into();
     previous.moved(&next, &[next.uri()]).await;
     attached(&worker, &next).await;
     assert!(next.attached.lock().unwrap().len() >= 2);
     let stale = previous.order(1, Order::DropArchives { digests: Vec::new() }).await.unwrap_err();
-    assert_eq!(stale.code, Code::StaleEpoch, "the previous owner is refused");
-    tokio::time::timeout(SECONDS, previous.session().closed()).await.expect("the previous session ends");
+    assert_eq!(stale.code, Code::StaleEpoch, "the previous owner must be rejected");
+    tokio::time::timeout(SECONDS, previous.session().closed()).await.expect("the previous session is closed");
     stop(&worker).await;
 }
 
 #[tokio::test]
-async fn a_replaced_owner_is_refused_also_after_a_restart() {
-    let (dir, control) = (tempfile::tempdir().unwrap(), Fake::start(1, 7).await);
+async fn replaced_owner_is_rejected_even_after_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let control = Fake::start(1, 7).await;
     let worker = Worker::start(options(dir.path(), &[&control])).await.unwrap();
     attached(&worker, &control).await;
     let stale = control.order(6, Order::DropArchives { digests: Vec::new() }).await.unwrap_err();
@@ -242,10 +247,10 @@ async fn a_replaced_owner_is_refused_also_after_a_restart() {
     assert_eq!(push(&control, 6, Digest([9; 32]), b"x").await.unwrap_err().code, Code::StaleEpoch);
     drop(worker);
 
-    // Also a worker that starts again remembers.
+    // The highest epoch survives a restart of the worker.
     *control.attach.lock().unwrap() = [control.accepts(6)].into();
     let worker = eventually_started(dir.path(), &control).await;
-    eventually("two refusals", || (control.attached.lock().unwrap().len() >= 3).then_some(())).await;
+    eventually("two rejected attaches", || (control.attached.lock().unwrap().len() >= 3).then_some(())).await;
     assert!(worker.session().borrow().is_err());
     assert!(control.attached.lock().unwrap().iter().skip(1).all(|attach| attach.epoch == Epoch(7)));
     *control.attach.lock().unwrap() = [control.accepts(8)].into();
@@ -253,7 +258,7 @@ async fn a_replaced_owner_is_refused_also_after_a_restart() {
     stop(&worker).await;
 }
 
-/// Starts a worker in the directory of one that was just dropped.
+/// Starts a worker in the data directory of one that was just dropped, retrying until the lock is released.
 async fn eventually_started(dir: &std::path::Path, control: &Fake) -> Worker {
     for _ in 0..200 {
         match Worker::start(options(dir, &[control])).await {
@@ -262,12 +267,13 @@ async fn eventually_started(dir: &std::path::Path, control: &Fake) -> Worker {
             Err(error) => panic!("{error}"),
         }
     }
-    panic!("the data directory is never let go of");
+    panic!("the data directory lock was never released");
 }
 
 #[tokio::test]
-async fn a_write_is_repeated_with_its_id_when_the_session_is_lost() {
-    let (dir, control) = (tempfile::tempdir().unwrap(), Fake::start(1, 1).await);
+async fn write_is_retried_with_the_same_id_after_session_loss() {
+    let dir = tempfile::tempdir().unwrap();
+    let control = Fake::start(1, 1).await;
     let worker = Worker::start(options(dir.path(), &[&control])).await.unwrap();
     attached(&worker, &control).await;
     run_script(&control, "exec sleep 100").await;
@@ -291,7 +297,7 @@ async fn a_write_is_repeated_with_its_id_when_the_session_is_lost() {
 }
 
 #[tokio::test]
-async fn a_call_without_a_session_fails_after_its_wait() {
+async fn call_without_a_session_fails_after_the_session_timeout() {
     let uplink = no_uplink().with_session_wait(Duration::from_millis(50));
     let request = longshore_wire::kv::KvRequest::delete("k");
     let ask = longshore_wire::worker::TaskKv { task: TaskId("t-1".into()), fence: None, write: None, request };
@@ -300,8 +306,9 @@ async fn a_call_without_a_session_fails_after_its_wait() {
 }
 
 #[tokio::test]
-async fn a_wrong_secret_is_reported() {
-    let (dir, control) = (tempfile::tempdir().unwrap(), Fake::start(1, 1).await);
+async fn wrong_secret_is_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let control = Fake::start(1, 1).await;
     let mut wrong = options(dir.path(), &[&control]);
     wrong.secret = Secret::from_bytes(b"not the secret at all").unwrap();
     let worker = Worker::start(wrong).await.unwrap();
@@ -312,8 +319,9 @@ async fn a_wrong_secret_is_reported() {
 }
 
 #[tokio::test]
-async fn a_worker_makes_a_new_secret_and_comes_back_with_it() {
-    let (dir, control) = (tempfile::tempdir().unwrap(), Fake::start(1, 1).await);
+async fn worker_generates_a_new_secret_and_reconnects_with_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let control = Fake::start(1, 1).await;
     let worker = Worker::start(options(dir.path(), &[&control])).await.unwrap();
     attached(&worker, &control).await;
     let Verifier { salt, iterations, .. } = control.verifier.lock().unwrap().clone();
@@ -323,14 +331,14 @@ async fn a_worker_makes_a_new_secret_and_comes_back_with_it() {
     stop(&worker).await;
     drop(worker);
 
-    // The configuration still has the old secret, which this control node does not accept any more.
+    // The configuration still has the old secret, which this control node no longer accepts.
     let worker = eventually_started(dir.path(), &control).await;
     attached(&worker, &control).await;
     stop(&worker).await;
 }
 
 #[tokio::test]
-async fn a_worker_whose_owner_is_cut_off_stays_until_a_new_owner_accepts() {
+async fn worker_stays_with_cut_off_owner_until_a_new_owner_accepts() {
     let dir = tempfile::tempdir().unwrap();
     let (owner, next) = (Fake::start(1, 4).await, Fake::start(2, 5).await);
     let not_yet = AttachReply::Wait { retry_after_ms: 1, reason: "no newer owner of this worker is known yet".into() };
@@ -338,13 +346,13 @@ async fn a_worker_whose_owner_is_cut_off_stays_until_a_new_owner_accepts() {
     let worker = Worker::start(options(dir.path(), &[&owner])).await.unwrap();
     attached(&worker, &owner).await;
     owner.cut_off(&[next.uri()]).await;
-    eventually("a question to the other node", || next.attached.lock().unwrap().first().map(drop)).await;
-    assert_eq!(next.attached.lock().unwrap()[0].epoch, Epoch(5), "the present owner will not do");
+    eventually("an attach request to the other node", || next.attached.lock().unwrap().first().map(drop)).await;
+    assert_eq!(next.attached.lock().unwrap()[0].epoch, Epoch(5), "the attach must require a newer owner");
     owner.order(4, Order::DropArchives { digests: Vec::new() }).await.unwrap();
-    assert_eq!(owner.sessions.lock().unwrap().len(), 1, "its session stays");
+    assert_eq!(owner.sessions.lock().unwrap().len(), 1, "the session with the owner must stay open");
 
     *next.attach.lock().unwrap() = [next.accepts(5)].into();
     attached(&worker, &next).await;
-    tokio::time::timeout(SECONDS, owner.session().closed()).await.expect("the old session is given up");
+    tokio::time::timeout(SECONDS, owner.session().closed()).await.expect("the old session is closed");
     stop(&worker).await;
 }

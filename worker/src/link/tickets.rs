@@ -1,10 +1,10 @@
-//! The tickets of this worker: for each of its secrets, what a restored cluster needs to recognize it.
+//! The worker's tickets, one per secret. A cluster restored from a snapshot needs the ticket to recognize the secret.
 //!
 //! ```text
-//! DATA_DIR/tickets     FINGERPRINT TICKET     a line for each secret, newest first
+//! DATA_DIR/tickets     FINGERPRINT TICKET     one line per secret, newest first
 //! ```
 //!
-//! Every session brings a new ticket, so a damaged line is simply skipped.
+//! Every session delivers a new ticket, so a corrupt line is simply skipped.
 
 use crate::data_folder::replace;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -15,20 +15,20 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Enough for the configured secret and those that the worker has made.
+/// Enough for the configured secret and the generated ones.
 const KEPT: usize = 4;
 
-/// The tickets in a worker's data directory, by the fingerprints of their secrets.
+/// The tickets in a worker's data directory, keyed by secret fingerprint.
 #[derive(Debug)]
 pub struct Tickets {
     file: PathBuf,
     known: Mutex<Vec<(Digest, Vec<u8>)>>,
-    /// Held while the file is written. Handshakes do not wait for it.
+    /// Held while the file is written. It is a separate lock so that handshakes do not wait for the disk.
     writing: Mutex<()>,
 }
 
 impl Tickets {
-    /// Reads the tickets. Blocks.
+    /// Loads the tickets. Blocking.
     pub fn open(data_dir: &Path) -> Self {
         let file = data_dir.join("tickets");
         let parse = |line: &str| {
@@ -39,19 +39,19 @@ impl Tickets {
         Self { file, known: Mutex::new(known), writing: Mutex::default() }
     }
 
-    /// The ticket of a secret.
+    /// Returns the ticket for the secret with this fingerprint.
     pub fn get(&self, fingerprint: Digest) -> Option<Vec<u8>> {
-        // A longer one would make every hello too long.
+        // An oversized ticket would push every hello message over its size limit.
         let fits = |(each, ticket): &&(Digest, Vec<u8>)| *each == fingerprint && ticket.len() <= MAX_TICKET;
         self.known().iter().find(fits).map(|(_, ticket)| ticket.clone())
     }
 
-    /// Stores the ticket of a secret. Blocks.
+    /// Stores the ticket for the secret with this fingerprint. Blocking.
     ///
     /// # Errors
-    /// When the file cannot be written. The ticket is still kept in memory.
+    /// Fails if the file cannot be written. The ticket is retained in memory regardless.
     pub fn put(&self, fingerprint: Digest, ticket: &[u8]) -> io::Result<()> {
-        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _write_guard = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let lines: Vec<String> = {
             let mut known = self.known();
             known.retain(|(each, _)| *each != fingerprint);
@@ -72,10 +72,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_tickets_survive_a_restart_and_a_damaged_line() {
+    fn newest_tickets_survive_restart_and_a_corrupt_line() {
         let dir = tempfile::tempdir().unwrap();
         let tickets = Tickets::open(dir.path());
-        (0..5).for_each(|number| tickets.put(Digest([number; 32]), &[number]).unwrap());
+        for number in 0..5 {
+            tickets.put(Digest([number; 32]), &[number]).unwrap();
+        }
         let mut bytes = fs::read(&tickets.file).unwrap();
         bytes[0] = 0xff;
         fs::write(&tickets.file, bytes).unwrap();

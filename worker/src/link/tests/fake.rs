@@ -1,4 +1,4 @@
-//! A control node without a cluster: real TCP, handshake and sessions, and the answers that a test has prepared.
+//! A fake control node without a cluster. It uses real TCP, handshakes and sessions, and sends scripted responses.
 
 use crate::testing::{accepted, eventually};
 use crate::{OnStop, Options, Worker};
@@ -23,35 +23,32 @@ use tokio_util::task::TaskTracker;
 
 pub(super) const SECRET: &[u8] = b"a secret of the workers";
 
-/// What the node answers to a KV operation.
+/// How the fake node reacts to a KV request.
 pub(super) enum OnKv {
-    /// This.
     Answer(KvReply),
-    /// Nothing: it cuts the session.
     Cut,
 }
 
-/// A fake control node.
 pub(super) struct Fake {
     pub(super) node: NodeId,
     pub(super) name: String,
     port: u16,
-    /// What checks the only secret that it accepts.
+    /// The verifier of the only secret that this node accepts.
     pub(super) verifier: Mutex<Verifier>,
-    /// Answers to attaches; the last one stays.
+    /// Scripted replies to attach requests. The last one is repeated.
     pub(super) attach: Mutex<VecDeque<AttachReply>>,
     pub(super) on_kv: Mutex<VecDeque<OnKv>>,
     pub(super) attached: Mutex<Vec<Attach>>,
     pub(super) reports: Mutex<Vec<Report>>,
     pub(super) kv: Mutex<Vec<TaskKv>>,
     pub(super) sessions: Mutex<Vec<Session>>,
-    /// Where a tunnel leads.
+    /// The node to which tunnels are connected.
     pub(super) beyond: OnceLock<Arc<Fake>>,
     tracker: TaskTracker,
 }
 
 impl Fake {
-    /// Listens on loopback and accepts every worker with `epoch`, until the test sets other answers.
+    /// Listens on loopback and accepts every worker with `epoch`, until the test scripts other replies.
     pub(super) async fn start(number: u128, epoch: u64) -> Arc<Self> {
         let options = ListenOptions {
             transport: Transport::Tcp,
@@ -90,11 +87,12 @@ impl Fake {
     }
 
     pub(super) fn accepts(&self, epoch: u64) -> AttachReply {
-        let (owner, owner_name) = (self.node, self.name.clone());
+        let owner = self.node;
+        let owner_name = self.name.clone();
         AttachReply::Accepted(longshore_wire::worker::Accepted { owner, owner_name, ..accepted(epoch) })
     }
 
-    /// Sends workers to `other`, which may be dialled at `addresses`.
+    /// Redirects workers to `other` at `addresses`.
     pub(super) fn sends_to(&self, other: &Self, addresses: &[ClusterUri]) {
         let reply =
             AttachReply::Elsewhere { owner: other.node, name: other.name.clone(), addresses: addresses.to_vec() };
@@ -105,7 +103,7 @@ impl Fake {
         format!("longshore://127.0.0.1:{};transport=tcp", self.port).parse().unwrap()
     }
 
-    /// A session inside a session: boxed, since the futures would contain each other.
+    /// Serves a tunneled session. The future is boxed because its type would otherwise be recursive.
     fn meet_boxed(self: Arc<Self>, link: Link) -> BoxFuture<'static, ()> {
         self.meet(link).boxed()
     }
@@ -121,28 +119,28 @@ impl Fake {
         session.closed().await;
     }
 
-    /// The newest session.
+    /// The most recent session.
     pub(super) fn session(&self) -> Session {
-        self.sessions.lock().unwrap().last().expect("a worker has come").clone()
+        self.sessions.lock().unwrap().last().expect("a worker has connected").clone()
     }
 
-    pub(super) async fn order(&self, epoch: u64, order: Order) -> Result<(), Failure> {
-        let order = OwnerOrder { epoch: Epoch(epoch), order, secrets: Vec::new() };
-        self.session().request(class::ORDER, encode(&order), Duration::from_secs(10)).await.map(drop)
+    pub(super) async fn order(&self, epoch: u64, command: Order) -> Result<(), Failure> {
+        let request = OwnerOrder { epoch: Epoch(epoch), order: command, secrets: Vec::new() };
+        self.session().request(class::ORDER, encode(&request), Duration::from_secs(10)).await.map(drop)
     }
 
     pub(super) async fn moved(&self, to: &Self, addresses: &[ClusterUri]) {
-        let moved = Moved { owner: to.node, name: to.name.clone(), addresses: addresses.to_vec() };
-        self.session().notify(class::MOVED, encode(&moved)).await.unwrap();
+        let notification = Moved { owner: to.node, name: to.name.clone(), addresses: addresses.to_vec() };
+        self.session().notify(class::MOVED, encode(&notification)).await.unwrap();
     }
 
-    /// Says that this node is cut off, and where another owner may be; without addresses that it no longer is.
+    /// Notifies the worker that this node is cut off, and where to look for a new owner. An empty list revokes that.
     pub(super) async fn cut_off(&self, addresses: &[ClusterUri]) {
         self.session().notify(class::CUT_OFF, encode(&addresses)).await.unwrap();
     }
 }
 
-/// Answers a worker.
+/// Handles a worker's requests and tunnels.
 struct Answers(Arc<Fake>);
 
 impl Service for Answers {
@@ -162,7 +160,7 @@ impl Service for Answers {
             class::HEARTBEAT => encode(&HeartbeatReply { index: 7, ..HeartbeatReply::default() }),
             class::KV => {
                 fake.kv.lock().unwrap().push(decode(&request.body).unwrap());
-                match fake.on_kv.lock().unwrap().pop_front().expect("no KV operation is expected") {
+                match fake.on_kv.lock().unwrap().pop_front().expect("a KV action is scripted for this request") {
                     OnKv::Answer(reply) => encode(&KvAnswer { index: 7, reply }),
                     OnKv::Cut => return session.abort(),
                 }
@@ -173,14 +171,14 @@ impl Service for Answers {
                 *fake.verifier.lock().unwrap() = decode(&verifier).unwrap();
                 Vec::new()
             }
-            other => panic!("a worker asks for '{other}'"),
+            other => panic!("unexpected request class '{other}'"),
         };
         request.reply(Ok(reply.into()));
     }
 
     fn open(&self, _: &Session, head: Head<'_>, body: Bytes, mut stream: Stream) {
         assert_eq!(head.class, class::TUNNEL);
-        let beyond = Arc::clone(self.0.beyond.get().expect("a tunnel is expected"));
+        let beyond = Arc::clone(self.0.beyond.get().expect("a tunnel target is set"));
         assert_eq!(decode::<NodeId>(&body).unwrap(), beyond.node);
         let (mut near, far) = tokio::io::duplex(64 * 1024);
         self.0.tracker.spawn(beyond.meet_boxed(Link::tunnel(far)));
@@ -190,7 +188,7 @@ impl Service for Answers {
     }
 }
 
-/// A worker that knows only these nodes.
+/// Options for a worker that is configured with only these control nodes.
 pub(super) fn options(dir: &Path, known: &[&Fake]) -> Options {
     let tls = ClientTls::new(ClientTlsOptions::default()).unwrap();
     Options {
@@ -220,7 +218,7 @@ pub(super) fn options(dir: &Path, known: &[&Fake]) -> Options {
     }
 }
 
-/// Waits until the worker's session with `owner` is the current one. Returns what carries it.
+/// Waits until the worker's current session is with `owner`. Returns the session's transport.
 pub(super) async fn attached(worker: &Worker, owner: &Fake) -> Carrier {
     let session = worker.session();
     eventually(&format!("a session with {}", owner.name), || {
