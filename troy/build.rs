@@ -1,12 +1,12 @@
-//! Puts Tremor's standard library into the program. Its files come with the crate `tremor-script`, which does not
-//! export them: they are taken from where cargo has unpacked that crate.
+//! Embeds Tremor's standard library in the binary. The `tremor-script` crate ships these files but does not export
+//! them, so they are read from cargo's unpacked copy of that crate.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
-/// The version in Cargo.toml.
+/// Must match the version in Cargo.toml.
 const CRATE: &str = "tremor-script-0.13.0-rc.33";
-/// Names the directory in builds with vendored sources.
+/// Overrides the library directory, for builds with vendored sources.
 const VARIABLE: &str = "TREMOR_SCRIPT_LIB";
 
 fn main() -> io::Result<()> {

@@ -1,5 +1,6 @@
-//! `cargo bench -p longshore-flow`: one script between JSON lines in and out, in a flow, in a query, and in a bare loop
-//! around `Script::run`. Each is a process, and they take turns. It compares processor time, so other load matters little.
+//! `cargo bench -p longshore-flow`: runs one script over JSON lines in a flow, in a query, and in a bare loop around
+//! `Script::run`. Each case is a separate process, and the cases are interleaved. The benchmark compares CPU time, so
+//! other load has little effect.
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use std::fs::{self, File};
@@ -11,7 +12,7 @@ use tremor_script::prelude::*;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Many short rounds, since the speed of a shared processor changes within seconds.
+/// Many short rounds, because the speed of a shared CPU varies within seconds.
 const EVENTS: u32 = 400_000;
 const ROUNDS: usize = 21;
 const BUFFER: usize = 64 << 10;
@@ -32,9 +33,11 @@ fn main() -> Result<()> {
 
 fn bare() -> Result<()> {
     let script = tremor_script::Script::parse(SCRIPT, &tremor_script::registry())?;
-    let (mut input, mut output) =
-        (BufReader::with_capacity(BUFFER, stdin()), BufWriter::with_capacity(BUFFER, stdout()));
-    let (mut line, mut buffers, mut state) = (Vec::new(), Default::default(), Value::null());
+    let mut input = BufReader::with_capacity(BUFFER, stdin());
+    let mut output = BufWriter::with_capacity(BUFFER, stdout());
+    let mut line = Vec::new();
+    let mut buffers = Default::default();
+    let mut state = Value::null();
     let context = EventContext::new(0, None);
     while input.read_until(b'\n', &mut line)? > 0 {
         {
@@ -53,13 +56,15 @@ fn bare() -> Result<()> {
 
 fn compare(dir: &Path) -> Result<()> {
     prepare(dir)?;
-    let (own, flow) = (std::env::current_exe()?, Path::new(env!("CARGO_BIN_EXE_longshore-flow")));
+    let own = std::env::current_exe()?;
+    let flow = Path::new(env!("CARGO_BIN_EXE_longshore-flow"));
     let cases = [(own.as_path(), "bare", ""), (flow, "run", "main.troy"), (flow, "query", "query.trickle")];
     let mut rounds = [[0.0; 3]; ROUNDS];
     for round in &mut rounds {
         for (rate, (program, name, file)) in round.iter_mut().zip(cases) {
-            let (input, output, before) =
-                (File::open(dir.join("in"))?, File::create(dir.join(name))?, children_seconds()?);
+            let input = File::open(dir.join("in"))?;
+            let output = File::create(dir.join(name))?;
+            let before = children_seconds()?;
             let status =
                 Command::new(program).args([name, file]).current_dir(dir).stdin(input).stdout(output).status()?;
             *rate = f64::from(EVENTS) / (children_seconds()? - before);
@@ -70,8 +75,9 @@ fn compare(dir: &Path) -> Result<()> {
         }
     }
     for (case, (_, name, _)) in cases.iter().enumerate() {
-        let (rate, ratio) = (median(rounds.map(|it| it[case])), median(rounds.map(|it| it[case] / it[0])));
-        writeln!(stdout(), "{name:5} {rate:9.0} events per second of processor time, {ratio:.2} of the bare loop")?;
+        let rate = median(rounds.map(|rates| rates[case]));
+        let ratio = median(rounds.map(|rates| rates[case] / rates[0]));
+        writeln!(stdout(), "{name:5} {rate:9.0} events per second of CPU time, {ratio:.2} of the bare loop")?;
     }
     Ok(())
 }
@@ -94,7 +100,8 @@ fn prepare(dir: &Path) -> Result<()> {
     fs::write(dir.join("main.troy"), flow)?;
     let mut input = BufWriter::new(File::create(dir.join("in"))?);
     for id in 0..EVENTS {
-        let (site, celsius) = (id % 100, id % 40);
+        let site = id % 100;
+        let celsius = id % 40;
         writeln!(
             input,
             r#"{{"id":{id},"site":"site-{site}","sensor":"hall","celsius":{celsius},"tags":["eu","indoor"]}}"#
@@ -103,7 +110,7 @@ fn prepare(dir: &Path) -> Result<()> {
     Ok(input.flush()?)
 }
 
-/// User and system time of all children that have ended: fields 16 and 17 in proc_pid_stat(5), in hundredths.
+/// User and system time of all exited children: fields 16 and 17 in proc_pid_stat(5), which count 1/100 s.
 fn children_seconds() -> Result<f64> {
     let stat = fs::read_to_string("/proc/self/stat")?;
     let fields = stat.rsplit_once(") ").context("/proc/self/stat has no name")?.1.split(' ');

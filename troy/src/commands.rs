@@ -13,48 +13,48 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const MAIN_FILE: &str = "main.troy";
-/// A worker that does not name the timeout sends SIGKILL after this.
+/// Applies if the worker does not pass a stop timeout. Such a worker sends SIGKILL after this time.
 const OLD_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs flows and pipelines in Troy, the language of Tremor.
+/// Run flows and pipelines written in Troy, the language of Tremor
 ///
-/// `use` finds modules in the file's directory, then in the directories of TREMOR_PATH, then in Tremor's standard library,
-/// which is part of this program.
+/// `use` searches for modules in the file's directory, then in the directories of TREMOR_PATH, then in Tremor's
+/// standard library, which is built into this binary.
 #[derive(Parser)]
 #[command(name = "longshore-flow", version)]
 pub(crate) enum Command {
     /// Run a flow on this machine, without a cluster
     ///
-    /// It ends when all sources have ended, or with SIGTERM or Ctrl-C. SIGUSR1 pauses it, SIGUSR2 resumes it.
+    /// The flow exits when all sources are exhausted, or on SIGTERM or Ctrl-C. SIGUSR1 pauses it, SIGUSR2 resumes it.
     Run {
-        /// A file with flows, such as main.troy
+        /// A file that defines flows, such as main.troy
         file: PathBuf,
-        /// The flow to run [default: main; without --arg the flows that the file deploys, if there are any]
+        /// The flow to run [default: main; without --arg, the flows that the file deploys, if any]
         #[arg(long)]
         flow: Option<String>,
-        /// An argument of the flow. Text if its default is text; otherwise JSON, or else text
+        /// Set a flow argument. VALUE is a string if the default is one; otherwise it is parsed as JSON if possible
         #[arg(long = "arg", value_name = "NAME=VALUE", value_parser = argument)]
         args: Vec<(String, String)>,
-        /// How long a stop may take to deliver the events that are in flight
+        /// Maximum time to deliver in-flight events when the flow stops
         #[arg(long, value_name = "DURATION", default_value = "90s", value_parser = longshore_input::duration)]
         stop_timeout: Duration,
     },
-    /// Run one pipeline: JSON lines on standard input, what leaves any port as JSON lines on standard output
+    /// Run one pipeline: read JSON lines from standard input, and write the events of all ports to standard output
     Query {
-        /// A file with the statements of a pipeline
+        /// A file that contains the statements of a pipeline
         file: PathBuf,
-        /// Do not use the real time: event number n (0, 1, 2, …) arrives at n × NS nanoseconds
+        /// Use a simulated clock: event number n (0, 1, 2, …) arrives at n × NS nanoseconds
         #[arg(long, value_name = "NS")]
         clock: Option<u64>,
     },
-    /// Check an app, and print its flows and libraries as JSON; `longshore app pack` calls this
+    /// Validate an app, and print its flows and libraries as JSON (used by `longshore app pack`)
     Describe {
         /// The app's main.troy
         file: PathBuf,
     },
-    /// Run a task in the current directory; a worker calls this
+    /// Run a task in the current directory (used by the worker)
     Task,
-    /// Time patterns of the extractor `grok`; a running flow calls this
+    /// Measure the run time of `grok` patterns (used by a running flow)
     #[command(hide = true)]
     TryGrok,
 }
@@ -79,11 +79,12 @@ fn local(file: &Path, flow: Option<&str>, given: &[(String, String)]) -> Result<
     if flow.is_none() && given.is_empty() && !deployed.is_empty() {
         return Engine::build(&deployed);
     }
-    let (flow, mut args) = (flow.unwrap_or("main"), Args::new());
+    let flow = flow.unwrap_or("main");
+    let mut args = Args::new();
     let defaults = if given.is_empty() { Args::new() } else { program.defaults(flow)? };
     for (name, text) in given {
         let default = defaults.get(name).unwrap_or(&serde_json::Value::Null);
-        let value = longshore_input::argument(text, default).map_err(|why| anyhow!("--arg {name}: {why}"))?;
+        let value = longshore_input::argument(text, default).map_err(|reason| anyhow!("--arg {name}: {reason}"))?;
         ensure!(args.insert(name.clone(), value).is_none(), "--arg: the same name is given twice");
     }
     Engine::build(&[program.flow(flow, &args)?])
@@ -100,15 +101,17 @@ async fn task() -> Result<()> {
     engine.run(Some(&AppSocket::open()?), stop_timeout.map_or(OLD_STOP_TIMEOUT, Duration::from_millis)).await
 }
 
-/// Adds the arguments that `env` in `app.toml` sets. Their values may be secrets, so an error quotes none.
+/// Adds the arguments that `env` in `app.toml` sets. The values may be secrets, so errors never include them.
 fn with_variables(mut args: Args, defaults: Args) -> Result<Args> {
     for (name, default) in defaults {
-        if let Some(text) = env::var(&name).ok().filter(|_| !args.contains_key(&name)) {
-            let wrong = |_| anyhow!("env.{name} does not fit the type of the argument's default");
+        if let Ok(text) = env::var(&name)
+            && !args.contains_key(&name)
+        {
+            let type_error = |_| anyhow!("env.{name} does not match the type of the argument's default value");
             let value = if default.is_null() {
                 text.into()
             } else {
-                longshore_input::argument(&text, &default).map_err(wrong)?
+                longshore_input::argument(&text, &default).map_err(type_error)?
             };
             args.insert(name, value);
         }
@@ -117,6 +120,6 @@ fn with_variables(mut args: Args, defaults: Args) -> Result<Args> {
 }
 
 fn argument(text: &str) -> Result<(String, String), &'static str> {
-    let (name, value) = text.split_once('=').ok_or("write NAME=VALUE")?;
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok((name.to_owned(), value.to_owned()))
 }

@@ -1,4 +1,4 @@
-//! The sources and sinks of a flow. A new one is a file that implements [`Connector`], and a line in [`KINDS`].
+//! The sources and sinks of a flow. To add one, implement [`Connector`] in a new module and list it in [`KINDS`].
 
 mod cluster_kv;
 mod cluster_topic;
@@ -33,20 +33,20 @@ use serde::de::DeserializeOwned;
 use std::cell::Cell;
 
 trait Connector: Sized + 'static {
-    /// Whether its events are replies to the events that it gets.
+    /// Whether the connector's output events are replies to its input events.
     const REPLIES: bool = false;
-    /// Whether it follows `reconnect`, through [`Context::retry`] or [`Context::open`].
+    /// Whether the connector supports the `reconnect` setting, through [`Context::retry`] or [`Context::open`].
     const RECONNECTS: bool = false;
 
-    /// Checks the settings. It touches nothing, since packing calls it too.
+    /// Validates the settings. Must have no side effects, because `app pack` calls it too.
     fn new(settings: &Settings) -> Result<Self>;
 
     fn inputs(&self) -> Inputs {
         &[&["in"]]
     }
 
-    /// Opens what it needs, calls [`Context::ready`], and works until it has no more events and its queues are closed.
-    /// An error ends the flow.
+    /// Opens the connector's resources, calls [`Context::ready`], and runs until the source is exhausted and the input
+    /// queues are closed. An error stops the flow.
     async fn run(self, context: Context<'_>) -> Result<()>;
 }
 
@@ -74,12 +74,12 @@ const KINDS: &[(&str, Prepare)] = &[
     ("ws_server", prepare::<ws_server::WsServer>),
 ];
 
-/// For each queue of a connector, the names of the ports that lead to it.
+/// For each input queue of a connector, the names of the ports that feed it.
 type Inputs = &'static [&'static [&'static str]];
 type Prepare = fn(&Settings) -> Result<Prepared>;
 type Run = Box<dyn for<'a> FnOnce(Context<'a>) -> LocalBoxFuture<'a, Result<()>>>;
 
-/// A connector of any kind that is ready to run.
+/// A type-erased connector that is ready to run.
 pub(crate) struct Prepared {
     pub(crate) replies: bool,
     pub(crate) inputs: Inputs,
@@ -107,11 +107,11 @@ fn prepare<C: Connector>(settings: &Settings) -> Result<Prepared> {
 pub(crate) fn find(kind: &str) -> Result<Prepare> {
     KINDS.iter().find(|(name, _)| *name == kind).map(|(_, prepare)| *prepare).with_context(|| {
         let known: Vec<&str> = KINDS.iter().map(|(name, _)| *name).collect();
-        format!("Unknown connector type {kind}. There are: {}", known.join(", "))
+        format!("Unknown connector type {kind}. Available types: {}", known.join(", "))
     })
 }
 
-/// The `with` of a connector's definition.
+/// The `with` clause of a connector definition.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Settings {
@@ -134,7 +134,7 @@ impl Settings {
     }
 
     fn format(&self) -> Result<Format> {
-        self.format_with(self.codec.as_ref().context("it needs a codec; write for example `with codec = \"json\"`")?)
+        self.format_with(self.codec.as_ref().context("a codec is required, for example `with codec = \"json\"`")?)
     }
 
     fn format_with(&self, codec: &Named) -> Result<Format> {

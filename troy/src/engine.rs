@@ -1,4 +1,5 @@
-//! The life of the flows in this process: start, pause (SIGUSR1), resume (SIGUSR2), drain and end (SIGTERM, SIGINT).
+//! The lifecycle of the flows in this process: start, pause (SIGUSR1), resume (SIGUSR2), drain and exit (SIGTERM,
+//! SIGINT).
 
 mod stop;
 mod wiring;
@@ -20,16 +21,16 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 use tremor_common::time::nanotime;
 
-/// How often windows and batches look at the clock; as in Tremor.
+/// How often windows and batches check for timeouts. Tremor uses the same interval.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
-/// Between two reports of losses. Each one is a write in the cluster.
+/// The minimum time between two loss reports, each of which is a write to the cluster.
 const REPORT_PAUSE: Duration = Duration::from_secs(10);
-/// For the last report. Without it, the exit code and the log still tell.
+/// If the final report times out, the exit code and the log still show the losses.
 const LAST_REPORT: Duration = Duration::from_secs(2);
-/// Before the worker is asked for requests again after an error.
+/// How often the loss counters are checked. Also the delay before polling the worker for requests after an error.
 const REQUEST_PAUSE: Duration = Duration::from_secs(1);
 
-/// Flows that are built and checked. Nothing is opened before [`Engine::run`].
+/// Flows that are built and validated. No file or port is opened before [`Engine::run`].
 #[derive(Default)]
 pub(crate) struct Engine {
     hub: Hub,
@@ -38,11 +39,13 @@ pub(crate) struct Engine {
 }
 
 impl Engine {
-    /// Runs until a signal or `exit` stops the flows, all sources have ended, or a connector fails.
+    /// Runs until a signal or `exit` stops the flows, all sources are exhausted, or a connector fails.
     pub(crate) async fn run(self, worker: Option<&AppSocket>, stop_timeout: Duration) -> Result<()> {
-        let (hub, stop) = (&self.hub, Stop::new(&self.hub));
+        let hub = &self.hub;
+        let stop = Stop::new(&self.hub);
         let connectors = self.connectors.into_iter().enumerate().map(|(index, connector)| {
-            let (context, stop) = (Context::new(hub, index), &stop);
+            let context = Context::new(hub, index);
+            let stop = &stop;
             async move {
                 if let Err(error) = (connector.run)(context).await {
                     context.own().abandon();
@@ -57,16 +60,16 @@ impl Engine {
             if let Some(worker) = worker
                 && let Err(error) = worker.ready().await
             {
-                stop.fail(error.context("cannot tell the worker that the flow is ready"));
+                stop.fail(error.context("cannot report readiness to the worker"));
             }
             stop.drain().await;
         };
-        // The signals come first: their handlers must be there before the worker hears that the flow is ready.
+        // Poll the signal branch first: the handlers must be installed before readiness is reported to the worker.
         tokio::select! {
             biased;
             Err(error) = obey_signals(hub, &stop, worker) => stop.fail(error),
             () = stop.deadline(stop_timeout) => {}
-            // No source has begun, so there is nothing to drain.
+            // Stopped before any source started, so there is nothing to drain.
             true = async { hub.until(|| hub.is_ready() || hub.phase() >= Phase::Draining).await; !hub.is_ready() } => {}
             never = stop.follow_kill(worker) => match never {},
             never = tick(hub) => match never {},
@@ -76,7 +79,9 @@ impl Engine {
             _ = async { tokio::join!(connectors, life) } => {}
         }
         let result = stop.result();
-        if let Some(worker) = worker.filter(|_| hub.losses() != Losses::default()) {
+        if let Some(worker) = worker
+            && hub.losses() != Losses::default()
+        {
             let _ = timeout(LAST_REPORT, worker.report(hub.losses())).await;
         }
         result
@@ -84,15 +89,19 @@ impl Engine {
 }
 
 async fn obey_signals(hub: &Hub, stop: &Stop<'_>, worker: Option<&AppSocket>) -> Result<Infallible> {
-    let (mut pause, mut resume) = (signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?);
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut pause = signal(SignalKind::user_defined1())?;
+    let mut resume = signal(SignalKind::user_defined2())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     loop {
         let (phase, opposite) = tokio::select! {
             _ = pause.recv(), if hub.is_ready() => (Phase::Paused, Some(&mut resume)),
             _ = resume.recv(), if hub.is_ready() => (Phase::Running, Some(&mut pause)),
             () = hub.until(|| hub.is_ready()), if !hub.is_ready() => continue,
             _ = terminate.recv() => {
-                worker.inspect(|_| stop.expect_kill());
+                if worker.is_some() {
+                    stop.expect_kill();
+                }
                 (Phase::Draining, None)
             }
             _ = interrupt.recv() => match hub.phase() {
@@ -103,7 +112,7 @@ async fn obey_signals(hub: &Hub, stop: &Stop<'_>, worker: Option<&AppSocket>) ->
                 }
             },
         };
-        // Signals have no order. A pause and a resume that arrive together undo each other.
+        // Signals are unordered, so a pause and a resume that arrive together cancel out.
         if opposite.and_then(|signal| signal.recv().now_or_never()).is_none() {
             hub.enter(phase);
         }
@@ -138,10 +147,10 @@ async fn answer_requests(hub: &Hub, worker: Option<&AppSocket>) -> Infallible {
     let Some(worker) = worker else { return pending().await };
     let answer = |name: &str| match name {
         "metrics" => Ok(format!("{}\n", hub.metrics())),
-        _ => Err(format!("an app in Troy has no request '{name}'; it answers 'metrics'")),
+        _ => Err(format!("unknown request '{name}'; a Troy app supports only 'metrics'")),
     };
     loop {
-        // The worker is away, or the caller has gone. The flow does not depend on either.
+        // An error means that the worker is unavailable or the caller has disconnected. The flow depends on neither.
         if worker.answer(answer).await.is_err() {
             sleep(REQUEST_PAUSE).await;
         }

@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 pub(crate) type Port = tremor_common::ports::Port<'static>;
 
-/// Pipelines pass it in a `Box`, since it is moved at each step.
+/// Pipelines pass events in a `Box`, because they are moved at each step.
 #[derive(Clone)]
 pub(crate) struct Event {
     pub(crate) id: EventId,
@@ -18,7 +18,7 @@ pub(crate) struct Event {
     pub(crate) data: EventPayload,
     pub(crate) ingest_ns: u64,
     pub(crate) origin: Option<Rc<EventOriginUri>>,
-    /// For a batch: the watchers of each event in it. Its value is a list of `{"data": {"value", "meta", …}}`.
+    /// For a batch, the watchers of each element. A batch's value is a list of `{"data": {"value", "meta", …}}`.
     pub(crate) batch: Option<Rc<Vec<Watchers>>>,
     pub(crate) watchers: Watchers,
 }
@@ -31,10 +31,12 @@ impl Event {
     /// Value and metadata of this event, or of each event in a batch.
     pub(crate) fn elements(&self) -> impl Iterator<Item = (&Value<'_>, &Value<'_>)> {
         let list = self.list();
-        list.is_none().then(|| self.data.parts()).into_iter().chain(list.into_iter().flatten().filter_map(unwrap))
+        let single = if list.is_none() { Some(self.data.parts()) } else { None };
+        single.into_iter().chain(list.into_iter().flatten().filter_map(unwrap))
     }
 
-    /// The watchers of each of [`Self::elements`], so that no client gets the answer for another one. Never ends.
+    /// The watchers of each of [`Self::elements`], so that no client receives another's response. The iterator is
+    /// infinite.
     pub(crate) fn watchers_by_element(&self) -> impl Iterator<Item = Watchers> {
         let known = match self.list().zip(self.batch.as_deref()) {
             Some((list, watchers)) if list.len() == watchers.len() => watchers.as_slice(),
@@ -44,13 +46,13 @@ impl Event {
         known.iter().cloned().chain(std::iter::repeat_with(Watchers::default))
     }
 
-    /// The events of a batch. A script may have made something else of it; that is one event then.
+    /// The elements of a batch. `None` if a script has changed the batch's structure; it then counts as one event.
     fn list(&self) -> Option<&Vec<Value<'_>>> {
         self.batch.as_ref()?;
         self.data.parts().0.as_array().filter(|list| list.iter().all(|one| unwrap(one).is_some()))
     }
 
-    /// About how many bytes of memory it takes.
+    /// The approximate memory usage in bytes.
     pub(crate) fn size(&self) -> usize {
         let (value, meta) = self.data.parts();
         size_of::<Self>() + size(value) + size(meta)
@@ -83,7 +85,7 @@ fn size_of_fields(fields: &tremor_value::Object) -> usize {
     fields.iter().map(|(key, value)| key.len() + size(value)).sum()
 }
 
-/// A file, connection or request of one connector.
+/// Identifies a file, connection or request of one connector.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct StreamId {
     pub(crate) source: usize,
@@ -93,9 +95,9 @@ pub(crate) struct StreamId {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct EventId {
     pub(crate) stream: StreamId,
-    /// Counts the events of the stream.
+    /// The event's sequence number within the stream.
     pub(crate) event: u64,
-    /// Counts the reads of the stream. One read can bring many events.
+    /// The sequence number of the read that produced the event. One read can produce many events.
     pub(crate) pull: u64,
 }
 
@@ -105,17 +107,17 @@ impl fmt::Display for EventId {
     }
 }
 
-/// A partition for as long as this task holds it. One that returns has a new id.
+/// Identifies one assignment of a partition to this task. A partition that is assigned again gets a new id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct VnodeId(pub(crate) u64);
 
-/// Whether the sinks after some point take events. Tremor calls this the circuit breaker.
+/// The back-pressure from downstream sinks. Tremor calls this the circuit breaker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Pressure {
     #[default]
     Open,
-    /// A sink works, but its queue is full.
+    /// A sink is connected, but its queue is full.
     Full,
-    /// A sink has no connection.
+    /// A sink is disconnected.
     Down,
 }

@@ -1,12 +1,12 @@
-//! Between bytes and values: bytes → preprocessors → codec → value → codec → postprocessors → bytes.
+//! Converts between bytes and values: bytes → preprocessors → codec → value → codec → postprocessors → bytes.
 
 mod compression;
 mod decompression;
+mod decompressor;
 mod framing;
 mod json;
 mod limits;
 mod step;
-mod unpacker;
 
 pub(crate) use step::Message;
 
@@ -25,12 +25,12 @@ use std::rc::Rc;
 use step::{Postprocessor, Preprocessor};
 use tremor_codec::Codec;
 
-/// The longest message, so that a peer cannot take all memory.
-pub(crate) const MAX_MESSAGE: usize = 16 << 20;
+/// Limits the size of a message, so that a peer cannot exhaust memory.
+pub(crate) const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 /// A codec or processor: `"json"`, or `{"name": "json", "config": {…}}`.
 #[derive(Clone, Deserialize)]
-#[serde(untagged, expecting = "a codec or processor is a name, or a record with `name` and `config`")]
+#[serde(untagged, expecting = "a codec or processor must be a name, or a record with `name` and `config`")]
 pub(crate) enum Named {
     Plain(String),
     Configured { name: String, config: Option<serde_json::Value> },
@@ -46,7 +46,7 @@ impl Named {
         if let Self::Configured { config, .. } = self { config.as_ref() } else { None }
     }
 
-    /// Whether this preprocessor finds the same messages however its input is cut.
+    /// Whether this preprocessor produces the same messages regardless of how its input is chunked.
     fn splits(&self) -> bool {
         match self.name() {
             "separate" => self.config::<Separate>().is_ok_and(|separate| separate.buffered),
@@ -54,10 +54,10 @@ impl Named {
         }
     }
 
-    /// The first key of its `config` that it does not read.
+    /// The first key in `config` that this codec or processor would ignore.
     fn unused_key(&self) -> Option<&String> {
         let known: &[&str] = match self.name() {
-            // These refuse unknown keys themselves.
+            // These reject unknown keys themselves.
             "separate" | "compress" | "streaming-compress" | "decompress" | "gzip" => return None,
             "json" => &["mode"],
             "avro" => &["schema", "compression"],
@@ -72,7 +72,7 @@ impl Named {
     }
 }
 
-/// How a connector reads and writes. Each stream gets its own decoder and encoder.
+/// A connector's codec and processors. Each stream gets its own decoder and encoder.
 pub(crate) struct Format {
     codec: Box<dyn Codec>,
     limits: Rc<Limits>,
@@ -116,12 +116,12 @@ impl Format {
         })
     }
 
-    /// Whether a stream gives the same events however it is cut into reads.
+    /// Whether a stream produces the same events regardless of how it is split into reads.
     pub(crate) fn is_framed(&self) -> bool {
         self.preprocessors.iter().find(|step| !matches!(step.name(), "decompress" | "gzip")).is_some_and(Named::splits)
     }
 
-    /// The byte with which each written message ends.
+    /// The byte that terminates each written message, if there is one.
     pub(crate) fn terminator(&self) -> Option<u8> {
         let last = self.postprocessors.last().filter(|last| last.name() == "separate")?;
         Some(last.config::<Separate>().ok()?.separator.0)
@@ -134,7 +134,7 @@ impl Format {
     }
 }
 
-/// Whether the steps around a preprocessor split the stream into messages.
+/// Whether an earlier or later preprocessor splits the stream into messages.
 #[derive(Clone, Copy)]
 struct Neighbours {
     split_before: bool,
@@ -151,7 +151,7 @@ fn preprocessor(named: &Named, neighbours: Neighbours) -> Result<Box<dyn Preproc
         "decompress" => Box::new(Decompress::new(named.config::<decompression::Config>()?.algorithm()?, neighbours)),
         "remove-empty" => Box::new(RemoveEmpty),
         name => bail!(
-            "unknown preprocessor '{name}'; there are: separate, length-prefixed, textual-length-prefixed, base64, gzip, decompress, remove-empty"
+            "unknown preprocessor '{name}'; available: separate, length-prefixed, textual-length-prefixed, base64, gzip, decompress, remove-empty"
         ),
     })
 }
@@ -165,7 +165,7 @@ fn postprocessor(named: &Named) -> Result<Box<dyn Postprocessor>> {
         "gzip" | "compress" => Box::new(named.config::<Compress>()?.validated()?),
         "streaming-compress" => Box::new(named.config::<Compress>()?.validated()?.stream()?),
         name => bail!(
-            "unknown postprocessor '{name}'; there are: separate, length-prefixed, textual-length-prefixed, base64, gzip, compress, streaming-compress"
+            "unknown postprocessor '{name}'; available: separate, length-prefixed, textual-length-prefixed, base64, gzip, compress, streaming-compress"
         ),
     })
 }
@@ -180,10 +180,11 @@ pub(crate) struct Decoder {
 }
 
 impl Decoder {
-    /// Takes more bytes, after all messages were taken out. As with `read`, no bytes mean the end of the stream.
+    /// Adds input. Call this only after all messages have been read. As with `read`, an empty slice marks the end of
+    /// the stream.
     pub(crate) fn push(&mut self, bytes: &[u8]) {
         self.has_ended = bytes.is_empty();
-        self.unread = (!self.has_ended).then(|| bytes.to_vec());
+        self.unread = if self.has_ended { None } else { Some(bytes.to_vec()) };
     }
 
     pub(crate) fn next_message(&mut self) -> Option<Message> {
@@ -193,7 +194,7 @@ impl Decoder {
     /// The next message that has passed the first `steps` preprocessors.
     fn message_after(&mut self, steps: usize) -> Option<Message> {
         let Some(last) = steps.checked_sub(1) else { return self.unread.take().map(Ok) };
-        let mut message = self.steps[last].more();
+        let mut message = self.steps[last].next_buffered();
         while message.is_none() {
             message = match self.message_after(last) {
                 Some(Ok(bytes)) => self.steps[last].read(bytes),
@@ -204,7 +205,7 @@ impl Decoder {
         message
     }
 
-    /// Some codecs have messages that are no event.
+    /// Returns `None` for a message that the codec consumes without producing an event.
     pub(crate) async fn decode(
         &mut self,
         message: Vec<u8>,
@@ -212,7 +213,7 @@ impl Decoder {
         mut now: u64,
     ) -> Result<Option<EventPayload>> {
         self.limits.check(&message).await?;
-        let failed = |_| anyhow!("the codec has failed on a message");
+        let failed = |_| anyhow!("the codec panicked while decoding a message");
         if let Some(json) = &mut self.json {
             return catch_unwind(AssertUnwindSafe(|| json.read(message, meta))).map_err(failed)?.map(Some);
         }
@@ -235,11 +236,11 @@ impl Encoder {
             return postprocess(&mut self.steps, json.write(value)?, out);
         }
         let encoded = AssertUnwindSafe(self.codec.encode(value, meta)).catch_unwind().await;
-        let encoded = encoded.map_err(|_| anyhow!("the codec has failed on an event"))?;
+        let encoded = encoded.map_err(|_| anyhow!("the codec panicked while encoding an event"))?;
         postprocess(&mut self.steps, &encoded.map_err(|error| anyhow!("cannot encode an event: {error}"))?, out)
     }
 
-    /// Appends what compressors hold back. Only after this may the encoded events be acknowledged.
+    /// Appends the data that compressors have buffered. Encoded events may be acknowledged only after this.
     pub(crate) fn flush(&mut self, out: &mut Vec<u8>) -> Result<()> {
         for index in 0..self.steps.len() {
             let held = self.steps[index].flush()?;
@@ -268,7 +269,7 @@ fn postprocess(steps: &mut [Box<dyn Postprocessor>], message: &[u8], out: &mut V
         [first, rest @ ..] => {
             let mut next = Vec::new();
             first.write(message, &mut next)?;
-            // A compressor may keep all bytes for later.
+            // A compressor may buffer all of its input.
             if !next.is_empty() || message.is_empty() {
                 postprocess(rest, &next, out)?;
             }

@@ -1,4 +1,4 @@
-//! Carries events between the connectors and pipelines of this process, all on one thread.
+//! Routes events between the connectors and pipelines of this process, all on one thread.
 //!
 //! ```text
 //!   source ── Outlet ──▶ pipeline ──▶ pipeline ──▶ Queue ──▶ sink
@@ -6,7 +6,7 @@
 //!      └─────────── waits while this is full ────────┘
 //! ```
 //!
-//! A source runs its event through the pipelines itself. So events wait only in the queues of sinks.
+//! A source runs its events through the pipelines synchronously, so events are queued only at sinks.
 
 mod context;
 mod failures;
@@ -41,13 +41,13 @@ use tremor_script::ast::Query;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
-    /// Sources wait. A flow also begins like this, until all its connectors are ready.
+    /// Sources wait. This is also the initial phase, until all connectors are ready.
     #[default]
     Paused,
     Running,
-    /// Sources end. What they have read is still delivered.
+    /// Sources stop. Events that they have already read are still delivered.
     Draining,
-    /// Sinks end.
+    /// Sinks stop.
     Closing,
 }
 
@@ -58,12 +58,12 @@ pub(crate) struct Hub {
     phase: watch::Sender<Phase>,
     activity: Rc<Activity>,
     ready: Cell<usize>,
-    /// Events that lie in the pipes of outputs. Each holds one [`Busy`].
+    /// The number of events that are written to output pipes but not yet read. Each holds one [`Busy`].
     unread: Cell<usize>,
     vnodes: RefCell<BTreeMap<VnodeId, Rc<Cell<Clock>>>>,
-    /// A source continues where an earlier run has stopped. Set before it is ready.
+    /// Whether a source resumes where an earlier run stopped. The source sets this before it is ready.
     pub(crate) is_resuming: Cell<bool>,
-    /// The connector `exit` has stopped the flow.
+    /// Whether the `exit` connector has stopped the flow.
     pub(crate) has_exited: Cell<bool>,
 }
 
@@ -71,10 +71,10 @@ pub(crate) struct WiredPipeline {
     pub(crate) pipeline: RefCell<Pipeline>,
     pub(crate) query: Query<'static>,
     pub(crate) copies: RefCell<BTreeMap<VnodeId, Pipeline>>,
-    /// For each output, where its events go. These links make no cycle of pipelines.
+    /// The targets of each output. Links between pipelines never form a cycle.
     pub(crate) links: Vec<Vec<Link>>,
     pub(crate) metrics_interval_s: Option<u64>,
-    /// Empty; kept for its memory.
+    /// An empty buffer, retained to reuse its allocation.
     pub(crate) results: Cell<Results>,
 }
 
@@ -82,21 +82,21 @@ pub(crate) struct WiredPipeline {
 pub(crate) struct WiredConnector {
     pub(crate) flow: String,
     pub(crate) alias: String,
-    /// Its events are replies to the events that it gets.
+    /// Whether the connector's output events are replies to its input events.
     pub(crate) replies: bool,
     pub(crate) queues: Vec<Queue>,
     pub(crate) out: Output,
     pub(crate) err: Output,
     pub(crate) metrics_interval_s: Option<u64>,
     pub(crate) reconnect: Option<Reconnect>,
-    /// How many of its [`Retry`] wait for a peer.
+    /// The number of the connector's [`Retry`] loops that are waiting for a peer.
     pub(crate) down: Cell<usize>,
-    /// The last such error that was logged.
+    /// The last connection error that was logged, and when.
     pub(crate) last_outage: RefCell<Option<(Instant, String)>>,
     pub(crate) repeat_bytes: Cell<usize>,
-    /// How many different events in a row its peer has answered with a server error.
+    /// The number of consecutive distinct events for which the peer returned a server error.
     pub(crate) server_errors: Cell<u64>,
-    /// Events that it has lost.
+    /// The number of events that the connector has dropped.
     pub(crate) dropped: Cell<u64>,
     pub(crate) received: Cell<u64>,
     pub(crate) streams: Cell<u64>,
@@ -116,11 +116,11 @@ pub(crate) enum Link {
 
 #[derive(Default)]
 struct Activity {
-    /// How many [`Busy`] there are.
+    /// The number of live [`Busy`] values.
     busy: Cell<usize>,
-    /// Wakes all that wait in [`Hub::until`].
+    /// Wakes all callers of [`Hub::until`].
     changed: Notify,
-    /// Counts finished deliveries. A stop goes on while this rises.
+    /// Counts finished deliveries. A drain continues as long as this increases.
     progress: Cell<u64>,
     failures: Failures,
     ids: Cell<u64>,
@@ -136,7 +136,7 @@ impl Activity {
     }
 }
 
-/// Keeps the flow from ending: a source that may still bring events, or an event that is not delivered yet.
+/// Keeps the flow running. Held by each source that may still emit events, and by each undelivered event.
 pub(crate) struct Busy(Rc<Activity>);
 
 impl Busy {
@@ -166,7 +166,7 @@ impl WiredConnector {
         format!("{}::{}", self.flow, self.alias)
     }
 
-    /// It takes no more events, not even those that wait.
+    /// Closes the connector's input queues, and fails the events in them.
     pub(crate) fn abandon(&self) {
         self.queues.iter().for_each(Queue::abandon);
     }
@@ -177,7 +177,7 @@ impl Hub {
         *self.phase.borrow()
     }
 
-    /// A flow that has begun to stop never goes back.
+    /// Changes the phase. Once a flow is draining, its phase only advances.
     pub(crate) fn enter(&self, phase: Phase) {
         if self.phase() < phase.max(Phase::Draining) {
             self.phase.send_replace(phase);
@@ -189,7 +189,7 @@ impl Hub {
         }
     }
 
-    /// Waits for a condition on phase, queues or connectors.
+    /// Waits for a condition on the phase, the queues or the connectors.
     pub(crate) async fn until(&self, condition: impl Fn() -> bool) {
         while !condition() {
             self.activity.changed.notified().await;
@@ -200,7 +200,7 @@ impl Hub {
         self.ready.get() == self.connectors.len()
     }
 
-    /// Whether all sources have ended and all events are delivered.
+    /// Whether all sources are exhausted and all events are delivered.
     pub(crate) fn is_idle(&self) -> bool {
         self.activity.busy.get() == 0
     }
@@ -226,10 +226,12 @@ impl Hub {
         self.activity.changed.notify_waiters();
     }
 
-    /// Sends on the batches that are not full, and ends the open windows. Those of vnodes are always left for replay.
+    /// Emits partial batches, and closes open windows. The windows of vnodes are always left for replay.
     pub(crate) fn drain(&self, how: Drain) {
         self.drain_copies(None, how);
-        self.vnodes.borrow().keys().for_each(|vnode| self.drain_copies(Some(*vnode), Drain::Replay));
+        for vnode in self.vnodes.borrow().keys() {
+            self.drain_copies(Some(*vnode), Drain::Replay);
+        }
     }
 
     fn drain_copies(&self, vnode: Option<VnodeId>, how: Drain) {
@@ -241,7 +243,7 @@ impl Hub {
         }
     }
 
-    /// The length of the longest chain of pipelines after this one.
+    /// The length of the longest chain of pipelines downstream of this one.
     fn pipelines_after(&self, index: usize) -> usize {
         let each = self.pipelines[index].links.iter().flatten().map(|link| match *link {
             Link::Pipeline { index, .. } => 1 + self.pipelines_after(index),
@@ -252,7 +254,7 @@ impl Hub {
 
     fn send(&self, links: &[Link], vnode: Option<VnodeId>, event: Box<Event>) {
         if vnode.is_some_and(|vnode| !self.vnodes.borrow().contains_key(&vnode)) {
-            // A late reply. The partition's next holder asks again.
+            // A late reply for a vnode that has moved. The partition's next holder repeats the request.
             return event.watchers.report(Outcome::Unfinished);
         }
         fan_out(links, event, |link, event| match *link {
@@ -262,7 +264,7 @@ impl Hub {
             Link::Sink { index, queue } => {
                 let connector = &self.connectors[index];
                 connector.received.update(|events| events + 1);
-                // What a closed sink loses is summed up at the end.
+                // Events that a closed sink drops are not logged individually, but summarized at exit.
                 if let Err(error) = connector.queues[queue].push(Delivery::new(event, index, queue, self.busy()))
                     && !connector.queues[queue].is_closed()
                 {
@@ -290,7 +292,7 @@ impl Hub {
         });
     }
 
-    /// The pressure on the events of the last connector in `path`. The connectors before it have led there.
+    /// The back-pressure on the output of the last connector in `path`. The earlier entries are its upstream connectors.
     fn pressure(&self, path: &[usize], vnode: Option<VnodeId>) -> Pressure {
         let WiredConnector { out, err, .. } = &self.connectors[path[path.len() - 1]];
         self.pressure_at(&out.links, path, vnode).max(self.pressure_at(&err.links, path, vnode))
@@ -304,8 +306,8 @@ impl Hub {
                 self.with_pipeline(index, vnode, |pipeline| pipeline.pressure(input, &outputs)).unwrap_or_default()
             }
             Link::Sink { index, queue } => match &self.connectors[index] {
-                // A reply often leads to the next request. If replies waited for room there, none would ever be
-                // made. The sources wait instead, also for the queues that only replies reach.
+                // A reply often triggers the next request, so replies that waited for capacity here would deadlock.
+                // The sources wait instead, even for queues that only replies reach.
                 sink if sink.replies && self.connectors[path[0]].replies => Pressure::Open,
                 sink if sink.down.get() > 0 => Pressure::Down,
                 sink if sink.queues[queue].is_full() || sink.repeat_bytes.get() >= REPEAT_BYTES => Pressure::Full,

@@ -1,4 +1,4 @@
-//! Messages for the operator. They go to standard error, which the worker keeps as the task's log.
+//! Log messages. They are written to standard error, which the worker stores as the task's log.
 
 use std::fmt::Display;
 use std::io::Write;
@@ -12,14 +12,14 @@ pub(crate) fn say(message: impl Display) {
     let _ = std::io::stderr().write_all(line.as_bytes());
 }
 
-/// Refuses a setting that would be ignored. In an archive it only warns: an earlier release may have packed it.
+/// Rejects a setting that would be ignored. In an archive this only warns, because an earlier release may have packed it.
 pub(crate) fn no_effect(setting: impl Display) -> anyhow::Result<()> {
     anyhow::ensure!(IS_PACKED.load(Ordering::Relaxed), "{setting} has no effect; remove it");
     say(format_args!("warning: {setting} has no effect"));
     Ok(())
 }
 
-/// Says that this process runs an archive.
+/// Records that this process runs a packed archive.
 pub(crate) fn set_packed() {
     IS_PACKED.store(true, Ordering::Relaxed);
 }

@@ -1,16 +1,16 @@
-//! `longshore-flow`: runs apps in Troy, the language of Tremor (docs/troy.md). The rooms, from top to bottom:
+//! `longshore-flow`: runs apps in Troy, the language of Tremor (docs/troy.md). The modules, from top to bottom:
 //!
 //! | | |
 //! |---|---|
 //! | `commands` | `run`, `query`, `task`, `describe` |
 //! | `engine` | builds flows; starts, pauses and drains them |
-//! | `connectors` | sources and sinks, one in each file |
-//! | `hub` | carries events between connectors and pipelines; queues, back-pressure, repeats, vnodes |
+//! | `connectors` | sources and sinks, one per file |
+//! | `hub` | routes events between connectors and pipelines; queues, back-pressure, retries, vnodes |
 //! | `pipeline` | the graph of one pipeline |
-//! | `operators` | its nodes: select, windows, scripts, operators |
+//! | `operators` | the graph's nodes: select, windows, scripts, operators |
 //! | `format` | codecs, pre- and postprocessors |
-//! | `troy` | parsing, modules, arguments, errors with their place |
-//! | `socket`, `event`, `log`, `legacy`, `prelude` | the app socket; events and acknowledgements; messages; pinned error text; Tremor's values |
+//! | `troy` | parsing, modules, arguments, errors with source locations |
+//! | `socket`, `event`, `log`, `legacy`, `prelude` | app socket; events and acks; logging; pinned error text; values |
 
 #![expect(clippy::result_large_err, reason = "the error type is that of tremor-script")]
 
@@ -31,7 +31,7 @@ mod troy;
 use clap::Parser;
 use std::process::ExitCode;
 
-/// Tells the worker that the flow has finished with a loss, so that a restart would not help.
+/// Signals to the worker that the flow finished but dropped events, so a restart would not help.
 const DROPPED: u8 = 3;
 
 #[global_allocator]

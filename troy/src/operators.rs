@@ -19,44 +19,44 @@ use serde::de::DeserializeOwned;
 use tremor_script::Result;
 use tremor_script::ast::{Helper, OperatorDefinition};
 
-/// Events with the ports through which they leave a node.
+/// The events that a node has emitted, each with its output port.
 pub(crate) type Emitted = Vec<(Port, Box<Event>)>;
 
-/// Nanoseconds for which a window or batch that time does not close may hold back a tracked source. Without a limit,
-/// one idle key would do so for good.
+/// How long a window or batch that does not close on time may hold back a tracked source. Without a limit, one idle
+/// key would block the source's position forever.
 const MAX_AGE: u64 = 300_000_000_000;
 
 /// What happens to open windows when no more events will come.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Drain {
-    /// They emit what they have.
+    /// Open windows emit their partial results.
     Flush,
-    /// They have no result, as in Tremor.
+    /// Open windows emit nothing, as in Tremor.
     Discard,
-    /// The next holder of the vnode builds them again.
+    /// The vnode's next holder rebuilds the open windows.
     Replay,
 }
 
 pub(crate) trait Operator {
-    /// With an error it may hand the event back, as the last one in `out`, at the port `err`.
+    /// Processes one event. On error, an operator may return the event by pushing it last to `out`, with the `err` port.
     fn on_event(&mut self, port: &Port, event: Box<Event>, out: &mut Emitted) -> Result<()>;
 
-    /// Time has passed.
+    /// Called periodically, so that timeouts can fire without events.
     fn on_tick(&mut self, _now: u64, _out: &mut Emitted) -> Result<()> {
         Ok(())
     }
 
-    /// The flow stops, and no more events will come.
+    /// Called when the flow stops and no more events will arrive.
     fn on_drain(&mut self, _how: Drain, _out: &mut Emitted) -> Result<()> {
         Ok(())
     }
 
-    /// Whether it holds events that a later tick can release.
+    /// Whether the operator holds events that a later tick can release.
     fn awaits_tick(&self) -> bool {
         false
     }
 
-    /// Learns the pressure at its connected ports, and gives the pressure that the nodes before it see.
+    /// Receives the back-pressure at the connected output ports, and returns the back-pressure for upstream nodes.
     fn on_pressure(&mut self, ports: &[(Port, Pressure)]) -> Pressure {
         highest(ports.iter())
     }
@@ -82,7 +82,7 @@ fn make<T: Operator + DeserializeOwned + 'static>(settings: &Value) -> serde_jso
     Ok(Box::new(from_value::<T>(settings)?))
 }
 
-/// Makes the operator of a definition that has all its arguments.
+/// Creates the operator for a definition whose arguments are all bound.
 pub(crate) fn create(
     definition: &OperatorDefinition<'static>,
     helper: &mut Helper<'static, '_>,
@@ -90,7 +90,10 @@ pub(crate) fn create(
     let kind = format!("{}::{}", definition.kind.module, definition.kind.operation);
     let Some((_, make)) = KINDS.iter().find(|(name, _)| *name == kind) else {
         let known: Vec<&str> = KINDS.iter().map(|(name, _)| *name).collect();
-        return Err(error_at(&definition.kind, format!("Unknown operator: {kind}. There are: {}", known.join(", "))));
+        return Err(error_at(
+            &definition.kind,
+            format!("Unknown operator: {kind}. Available operators: {}", known.join(", ")),
+        ));
     };
     let settings = definition.params.generate_config(helper)?;
     if kind == "generic::counter" && settings.as_object().is_some_and(|settings| !settings.is_empty()) {

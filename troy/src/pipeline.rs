@@ -1,7 +1,7 @@
-//! A pipeline: a graph of operators through which one event runs to its end before the next one begins.
+//! A pipeline is a graph of operators. Each event runs to completion before the next one starts.
 //!
-//! The order is Tremor's, since scripts with state can see it: of two branches the later one runs first, and the
-//! results leave in the order of the statements.
+//! The execution order matches Tremor's, because stateful scripts can observe it: of two branches the later one runs
+//! first, and results are emitted in statement order.
 
 mod build;
 
@@ -14,18 +14,18 @@ use std::mem::take;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tremor_script::Result;
 
-/// Events with the number of the output through which they have left.
+/// The events that a pipeline has emitted, each with the index of its output.
 pub(crate) type Results = Vec<(usize, Box<Event>)>;
 
 pub(crate) struct Pipeline {
     pub(crate) name: String,
     pub(crate) inputs: Vec<Counted>,
     pub(crate) outputs: Vec<Counted>,
-    /// Events on which it has failed.
+    /// The number of events on which the pipeline has failed.
     pub(crate) errors: u64,
-    /// Those of them whose source is tracked, until the hub takes them.
+    /// Failed events from tracked sources, which the hub collects as dead letters.
     pub(crate) rejected: Vec<Rejected>,
-    /// For each input, where its events go.
+    /// The targets of each input.
     entries: Vec<Vec<Target>>,
     /// Each node sends only to nodes before it in this list.
     nodes: Vec<Node>,
@@ -39,7 +39,7 @@ pub(crate) struct Rejected {
     pub(crate) watchers: Watchers,
 }
 
-/// A port, and how many events have passed it.
+/// A port and the number of events that have passed it.
 pub(crate) struct Counted {
     pub(crate) port: Port,
     pub(crate) events: u64,
@@ -48,7 +48,7 @@ pub(crate) struct Counted {
 struct Node {
     operator: Box<dyn Operator>,
     routes: Vec<(Port, Vec<Target>)>,
-    /// Its place in the order of the statements.
+    /// The node's position in statement order.
     rank: usize,
 }
 
@@ -59,7 +59,7 @@ enum Target {
 }
 
 impl Pipeline {
-    /// Runs an event through the graph. An error ends only this event, and goes to the log.
+    /// Runs an event through the graph. An error is logged, and affects only this event.
     pub(crate) fn push(&mut self, input: usize, event: Box<Event>, results: &mut Results) {
         self.inputs[input].events += 1;
         fan_out(&self.entries[input], event, |target, event| self.waiting.push((target.clone(), event)));
@@ -76,9 +76,9 @@ impl Pipeline {
         self.run(results);
     }
 
-    /// Sends on the batches that are not full, and ends the open windows.
+    /// Emits partial batches, and closes open windows.
     pub(crate) fn drain(&mut self, how: Drain, results: &mut Results) {
-        // A batch may go into another one.
+        // Drain upstream nodes first, because one batch may feed another.
         for node in (0..self.nodes.len()).rev() {
             self.call(node, |operator, out| operator.on_drain(how, out));
             self.route(node);
@@ -86,18 +86,20 @@ impl Pipeline {
         }
     }
 
-    /// Adds the counts of a vnode's copy, and resets them there.
+    /// Adds the counters of a vnode's copy to this pipeline, and resets them in the copy.
     pub(crate) fn take_counts(&mut self, copy: &mut Self) {
         let ports = self.inputs.iter_mut().zip(&mut copy.inputs).chain(self.outputs.iter_mut().zip(&mut copy.outputs));
-        ports.for_each(|(own, other)| own.events += take(&mut other.events));
+        for (own, other) in ports {
+            own.events += take(&mut other.events);
+        }
         self.errors += take(&mut copy.errors);
     }
 
-    /// For an event at a port `err` that leads nowhere.
+    /// Counts, logs and rejects an event that reached an unconnected `err` port.
     pub(crate) fn unhandled(&mut self, event: &Event) {
         self.errors += 1;
         let error = report_unhandled(&format!("pipeline {}", self.name), event);
-        // A script has wrapped the event in its error.
+        // A failed script wraps the original event in its error record.
         let (value, meta) = event.data.parts();
         self.reject(error, (value.get("event").unwrap_or(value), meta), &event.watchers);
     }
@@ -113,7 +115,7 @@ impl Pipeline {
         self.nodes.iter().any(|node| node.operator.awaits_tick())
     }
 
-    /// The pressure at an input, given that at each output.
+    /// Computes the back-pressure at an input from the back-pressure at each output.
     pub(crate) fn pressure(&mut self, input: usize, outputs: &[Pressure]) -> Pressure {
         let at = |targets: &[Target], nodes: &[Pressure]| {
             let each = targets.iter().map(|target| match *target {
@@ -145,7 +147,9 @@ impl Pipeline {
                         let data = failed.as_ref().map_or((&NULL, &NULL), |(_, event)| event.data.parts());
                         self.reject(error, data, &watchers);
                         watchers.report(Outcome::Fail);
-                        self.waiting.drain(..).for_each(|(_, event)| event.watchers.report(Outcome::Fail));
+                        for (_, event) in self.waiting.drain(..) {
+                            event.watchers.report(Outcome::Fail);
+                        }
                     }
                     self.route(node);
                 }
@@ -154,17 +158,17 @@ impl Pipeline {
         results[first..].reverse();
     }
 
-    /// Logs and returns the error, if there is one.
+    /// Calls a node's operator. Logs and returns the error if it fails or panics.
     fn call(
         &mut self,
         node: usize,
         call: impl FnOnce(&mut dyn Operator, &mut Emitted) -> Result<()>,
     ) -> Option<String> {
-        // The interpreter panics on some values, such as the remainder of the lowest integer by -1.
+        // The interpreter panics on some values, such as `i64::MIN % -1`.
         let error = match catch_unwind(AssertUnwindSafe(|| call(&mut *self.nodes[node].operator, &mut self.emitted))) {
             Ok(Ok(())) => return None,
             Ok(Err(error)) => explain(error).to_string(),
-            Err(_) => "the interpreter has failed on an event".to_owned(),
+            Err(_) => "the interpreter panicked on an event".to_owned(),
         };
         self.errors += 1;
         let error = format!("pipeline {}: {error}", self.name);
@@ -172,7 +176,7 @@ impl Pipeline {
         Some(error)
     }
 
-    /// Passes on what a node has emitted.
+    /// Forwards the events that a node has emitted to their targets.
     fn route(&mut self, node: usize) {
         let mut emitted = take(&mut self.emitted);
         for (port, event) in emitted.drain(..) {
@@ -186,20 +190,21 @@ impl Pipeline {
     }
 }
 
-/// Gives each target the event. The last one gets it without a copy.
+/// Sends the event to each target. The last target gets the original, which saves a clone.
 pub(crate) fn fan_out<T>(targets: &[T], event: Box<Event>, mut send: impl FnMut(&T, Box<Event>)) {
     if let [others @ .., last] = targets {
-        others.iter().for_each(|target| send(target, event.clone()));
+        for target in others {
+            send(target, event.clone());
+        }
         send(last, event);
     }
 }
 
-/// Logs and returns the error of an event at a port `err` that leads nowhere.
+/// Logs and returns the error of an event that reached an unconnected `err` port.
 pub(crate) fn report_unhandled(place: &str, event: &Event) -> String {
     let (value, meta) = event.data.parts();
     let error = value.get_str("error").or(meta.get_str("error"));
-    let error =
-        error.map_or("an event went to a port `err` that is not connected", |it| it.trim_start_matches("Error: "));
+    let error = error.map_or("an event reached an unconnected `err` port", |it| it.trim_start_matches("Error: "));
     say(format_args!("error: {place}: {error}"));
     event.watchers.report(Outcome::Fail);
     format!("{place}: {error}")

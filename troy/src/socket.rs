@@ -60,7 +60,7 @@ impl fmt::Display for SocketError {
 
 impl std::error::Error for SocketError {}
 
-/// Whether the failure lies with the worker or the cluster, so that the same request can succeed later.
+/// Whether the failure was caused by the worker or the cluster, so that the same request can succeed later.
 pub(crate) fn is_transient(error: &anyhow::Error) -> bool {
     let Some(SocketError(error)) = error.downcast_ref() else { return false };
     match error.status() {
@@ -108,11 +108,11 @@ impl AppSocket {
         Ok(self.execute(|| self.client.call(socket::REPLY, [&request.id]).query(&query).bytes(body.clone())).await?)
     }
 
-    /// Returns the entry, and the response's age in seconds if it is the worker's last known one.
+    /// Returns the entry, and its age in seconds if the worker served it from its cache.
     pub(crate) async fn get(&self, key: &str, consistency: Consistency) -> Result<(Option<Entry>, Option<u64>)> {
         check_key(key)?;
         let response = match self.send(|| self.client.call(kv::GET, [key]).query(&ReadQuery { consistency })).await {
-            // A task that the cluster does not know gets the same code, so the reason decides.
+            // An unknown task gets the same error code, so check the reason.
             Err(SocketError(error)) if error.reason() == Some(ProblemReason::KeyNotFound) => {
                 return Ok((None, parse_header(error.header(kv::STALE))));
             }
@@ -162,7 +162,7 @@ impl AppSocket {
         self.send(call).await?.json().await.map_err(SocketError)
     }
 
-    /// Discards the response body. It must be read nevertheless, or the connection is not reused.
+    /// Discards the response body. It must still be read, or the connection is not reused.
     async fn execute<Q, B, R>(&self, call: impl Fn() -> Call<Q, B, R>) -> Result<(), SocketError> {
         self.send(call).await?.bytes().await.map(drop).map_err(SocketError)
     }
@@ -202,7 +202,7 @@ fn conditional<Q, B, R>(call: Call<Q, B, R>, old: Option<&Entry>, write: WriteId
 }
 
 fn check_key(key: &str) -> Result<()> {
-    ensure!(!matches!(key, "" | "." | ".."), "'{key}' cannot be a key");
+    ensure!(!matches!(key, "" | "." | ".."), "invalid key '{key}'");
     Ok(())
 }
 

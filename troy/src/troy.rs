@@ -1,6 +1,6 @@
-//! From source files to syntax trees: the search path, the host's functions, arguments, and errors with their place.
+//! Parses source files into syntax trees: the module search path, host functions, arguments, and error locations.
 //!
-//! `tremor-script` keeps sources, modules and functions in globals. So a process loads one file.
+//! `tremor-script` stores sources, modules and functions in globals, so a process can load only one main file.
 
 mod extractors;
 mod flows;
@@ -28,17 +28,19 @@ use tremor_script::ast::{Helper, Query};
 pub(crate) fn query(source: &Source) -> anyhow::Result<Query<'static>> {
     let (functions, aggregates) = functions::registries();
     let parsed = tremor_script::Query::parse(&source.text, functions, aggregates).map_err(explain)?;
-    parsed.warnings.iter().for_each(|warning| warn(&warning.inner, &warning.msg));
+    for warning in &parsed.warnings {
+        warn(&warning.inner, &warning.msg);
+    }
     Ok(parsed.query)
 }
 
-/// What `tremor-script` needs to look up definitions and to compute constants.
+/// Creates the helper that `tremor-script` needs to look up definitions and evaluate constants.
 pub(crate) fn helper() -> Helper<'static, 'static> {
     let (functions, aggregates) = functions::registries();
     Helper::new(functions, aggregates)
 }
 
-/// Reads settings out of a value of the language.
+/// Deserializes settings from a Tremor value.
 pub(crate) fn from_value<T: DeserializeOwned>(value: &Value) -> serde_json::Result<T> {
     serde_json::from_value(serde_json::to_value(value)?)
 }

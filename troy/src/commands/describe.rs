@@ -1,5 +1,5 @@
-//! `describe`: what packing must know of an app, as `{"flows": {NAME: ARGUMENTS}, "libraries": {PATH: TEXT}}`.
-//! If flows use topics, `"topics": {NAME: [TOPIC]}` is added.
+//! `describe`: prints the information needed to pack an app, as
+//! `{"flows": {NAME: ARGUMENTS}, "libraries": {PATH: TEXT}}`. If flows use topics, it adds `"topics": {NAME: [TOPIC]}`.
 
 use crate::connectors;
 use crate::engine::{Engine, topics_in};
@@ -18,20 +18,21 @@ pub(super) fn describe(file: &Path) -> Result<()> {
     for (kind, place) in program.connector_kinds()? {
         connectors::find(&kind).map_err(|error| explain(error_at(&place, error)))?;
     }
-    let (mut flows, mut topics) = (BTreeMap::new(), BTreeMap::new());
+    let mut flows = BTreeMap::new();
+    let mut topics = BTreeMap::new();
     for (name, definition) in program.definitions() {
         let args = program.defaults(name)?;
-        // The other flows can be built only at their start, with all their arguments.
+        // A flow with required arguments can be built only when it is started.
         if !args.values().any(Value::is_null) {
             Engine::build(&[program.flow(name, &Args::new())?])?;
         }
-        // No topic has this placeholder in its name, so one that depends on a missing argument is left out.
+        // The placeholder is invalid in a topic name, so a topic that depends on a missing argument is omitted.
         let missing = args.iter().filter(|(_, default)| default.is_null()).map(|(name, _)| (name.clone(), json!("?")));
         let flow = program.flow(name, &missing.collect());
         topics.insert(name.as_str(), topics_in(flow.as_ref().map_or(&definition.creates, |flow| &flow.creates)));
         flows.insert(name.as_str(), args);
     }
-    ensure!(!flows.is_empty(), "{} has no flow; write `define flow main flow … end;`", file.display());
+    ensure!(!flows.is_empty(), "{} has no flow; add `define flow main flow … end;`", file.display());
     if !flows.contains_key("main") {
         say(format_args!("warning: {} has no flow 'main'; start its flows as APP/FLOW", file.display()));
     }

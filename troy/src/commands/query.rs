@@ -1,4 +1,4 @@
-//! `query`: one pipeline between standard input and output.
+//! `query`: runs one pipeline between standard input and standard output.
 
 use crate::engine::TICK;
 use crate::event::{Event, EventId, Port};
@@ -26,10 +26,12 @@ struct Query {
     out: BufWriter<StdoutLock<'static>>,
 }
 
-/// What windows and batches hold at the end of the input is not printed.
+/// Events that are still buffered in windows or batches at the end of the input are not printed.
 pub(super) async fn query(file: &Path, clock: Option<u64>) -> Result<()> {
     let mut query = Query::load(file, clock)?;
-    let (mut stdin, mut buffer, mut ticks) = (stdin(), vec![0; READ_SIZE], tokio::time::interval(TICK));
+    let mut stdin = stdin();
+    let mut buffer = vec![0; READ_SIZE];
+    let mut ticks = tokio::time::interval(TICK);
     let mut has_ended = false;
     while !has_ended {
         tokio::select! {

@@ -1,4 +1,5 @@
-//! `cluster_kv`: the cluster's keys. An event is a command in `$kv`; commands run one at a time, in order.
+//! `cluster_kv`: accesses the cluster's key-value store. Each event carries a command in `$kv`. Commands run one at a
+//! time, in order.
 
 use super::shared::{local_origin, persist};
 use super::{Connector, Settings};
@@ -21,10 +22,10 @@ const OPERATIONS: [(&str, Operation); 6] = [
     ("delete", Operation::Delete),
     ("scan", Operation::Scan),
 ];
-/// How often a change begins anew because another writer came between its read and its write.
+/// Limits the attempts of a read-modify-write that conflicts with other writers.
 const ATTEMPTS: usize = 100;
 
-/// A `cas` found another value than the expected one.
+/// The current value did not match the value that a `cas` expected.
 #[derive(Debug)]
 struct CasMismatchError {
     expected: String,
@@ -42,7 +43,7 @@ impl std::error::Error for CasMismatchError {}
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ClusterKv {
-    /// Put before each key, inside the app's keys. Without it `INSTANCE/CONNECTOR/`.
+    /// Prepended to each key, within the app's keys. Defaults to `INSTANCE/CONNECTOR/`.
     prefix: Option<String>,
 }
 
@@ -61,7 +62,7 @@ struct Command<'a> {
     operation: Operation,
     key: &'a str,
     consistency: Consistency,
-    /// All of `$kv`.
+    /// The whole `$kv` record.
     fields: &'a Value<'a>,
 }
 
@@ -72,7 +73,7 @@ impl<'a> Command<'a> {
             [false, false] => Consistency::Local,
             [true, false] => Consistency::Linearizable,
             [false, true] if fields.get_str("get").is_some() => Consistency::Cached,
-            _ => bail!("Invalid command: `cached` goes only with `get`, and not with `strict`: {}", fields.encode()),
+            _ => bail!("Invalid command: `cached` requires `get` and conflicts with `strict`: {}", fields.encode()),
         };
         let named = |(name, operation)| Some(Self { name, operation, key: fields.get_str(name)?, consistency, fields });
         OPERATIONS.into_iter().find_map(named).ok_or_else(|| anyhow!("Invalid command: {}", fields.encode()))
@@ -104,16 +105,16 @@ impl Connector for ClusterKv {
     }
 }
 
-/// The replies to one command.
+/// Emits the replies to one command.
 struct Replies<'a, 'hub> {
     outlet: &'a mut Outlet<'hub>,
     correlation: Option<&'a Value<'a>>,
-    /// The age in seconds of a last known value.
+    /// The value's age in seconds, if it came from the worker's cache.
     stale: Option<u64>,
 }
 
 impl Replies<'_, '_> {
-    /// No value means that the key is absent.
+    /// Emits a successful reply. A `value` of `None` means that the key does not exist.
     async fn ok(&mut self, command: &Command<'_>, key: &str, value: Option<Value<'static>>) {
         let mut about = literal!({"op": command.name, "ok": key.to_owned()});
         if value.is_none() {
@@ -152,7 +153,7 @@ impl Store<'_> {
         };
         match result {
             Ok(()) => ticket.ack(),
-            // A comparison that fails is an answer, not a loss.
+            // A failed comparison is a regular result, so it does not count as a dropped event.
             Err(error) if self.context.has_error_output() || error.is::<CasMismatchError>() => {
                 replies.send(Port::Err, Value::null(), literal!({"error": format!("{error:#}"), "kv": about})).await;
                 ticket.divert();
@@ -186,7 +187,7 @@ impl Store<'_> {
         command: &Command<'_>,
         replies: &mut Replies<'_, '_>,
     ) -> Result<Option<Value<'static>>> {
-        // To wait for a key that the worker does not know would hold up the reads of those that it knows.
+        // Waiting for a key that the worker has not cached would block the reads of cached keys.
         let fails_offline = command.consistency == Consistency::Cached && self.context.has_error_output();
         let read = async || match self.socket.get(key, command.consistency).await {
             Err(error) if fails_offline && is_offline(&error) => Err(anyhow!("{error}")),
@@ -197,7 +198,7 @@ impl Store<'_> {
         Ok(entry.map(|entry| decode(&entry.value)))
     }
 
-    /// Writes or deletes a key, and gives the very value that this has replaced.
+    /// Writes or deletes a key, and returns exactly the value that the write replaced.
     async fn change(
         &self,
         key: &str,
@@ -213,21 +214,23 @@ impl Store<'_> {
                 persist(self.context, async || self.socket.get(key, Consistency::Linearizable).await).await?;
             let old = entry.as_ref().map(|entry| decode(&entry.value));
             if command.operation == Operation::Cas {
-                let (expected, found) = (shown(command.fields.get("old"))?, shown(old.as_ref())?);
+                let expected = shown(command.fields.get("old"))?;
+                let found = shown(old.as_ref())?;
                 ensure!(expected == found, CasMismatchError { expected, found });
             }
-            let (new, id) = (new.map(sorted_serialize).transpose()?, self.socket.write_id());
+            let new = new.map(sorted_serialize).transpose()?;
+            let id = self.socket.write_id();
             if persist(self.context, async || self.socket.replace(key, entry.as_ref(), new.clone(), id).await).await? {
                 return Ok(old);
             }
         }
-        bail!("the write was refused {ATTEMPTS} times because of a conflict; nothing was written")
+        bail!("the write conflicted with another writer {ATTEMPTS} times; nothing was written")
     }
 
-    /// One reply for each key from `start` on, up to but without `end`.
+    /// Emits one reply for each key from `start` (inclusive) to the command's `end` (exclusive).
     async fn scan(&self, start: String, command: &Command<'_>, replies: &mut Replies<'_, '_>) -> Result<()> {
         let is_inside = |key: &str| command.fields.get_str("end").is_none_or(|end| key < end);
-        // A listing begins after a key, not with it.
+        // A listing excludes its start key, so read that key separately.
         if !start.is_empty()
             && is_inside(command.key)
             && let Some(first) = self.get(&start, command, replies).await?
@@ -254,7 +257,7 @@ impl Store<'_> {
     }
 }
 
-/// Other programs may have stored something that is not JSON. That is a string, or else binary.
+/// Decodes a stored value. Other clients may store values that are not JSON; those become a string, or else binary.
 fn decode(bytes: &[u8]) -> Value<'static> {
     let plain = || String::from_utf8(bytes.to_vec()).map_or_else(|_| Value::Bytes(bytes.to_vec().into()), Value::from);
     parse_json(bytes).unwrap_or_else(|_| plain())

@@ -15,7 +15,7 @@ pub(super) struct ClusterTopic {
     topic: String,
     group: Group,
     format: Format,
-    /// Processors have state, so each record then needs a decoder or encoder of its own.
+    /// Pre- and postprocessors are stateful, so with them each record needs its own decoder or encoder.
     has_processors: bool,
 }
 
@@ -27,14 +27,14 @@ struct Config {
     group: Group,
 }
 
-/// Whose offsets a source commits.
+/// The consumer group under which a source commits its offsets.
 #[derive(Default, PartialEq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Group {
-    /// They move with the work.
+    /// One group per instance, so the offsets follow the work from task to task.
     #[default]
     Instance,
-    /// Each task gets every record, however far the others have read.
+    /// One group per task. Each task receives every record, regardless of the other tasks' progress.
     Task,
 }
 
@@ -62,13 +62,13 @@ impl Connector for ClusterTopic {
     }
 }
 
-/// The topic that a connector of this kind names.
+/// Returns the validated topic name from the settings of a `cluster_topic` connector.
 pub(crate) fn topic_of(settings: &Settings) -> Result<String> {
     let Config { topic, .. } = settings.config()?;
     let is_plain = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit();
     ensure!(
         topic.len() <= 64 && topic.starts_with(is_plain) && topic.chars().all(|it| is_plain(it) || "-_.".contains(it)),
-        "topic {topic:?}: a name has 1 to 64 characters a-z 0-9 - _ . and starts with a letter or digit"
+        "topic {topic:?}: the name must have 1 to 64 characters of a-z 0-9 - _ . and start with a letter or digit"
     );
     Ok(topic)
 }

@@ -1,4 +1,4 @@
-//! `crononome`: events on cron schedules, in UTC. After a pause each entry that was due fires once.
+//! `crononome`: emits events on cron schedules, in UTC. After a pause, each entry that became due fires once.
 
 use super::shared::local_origin;
 use super::{Connector, Inputs, Settings};
@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tremor_common::time::nanotime;
 
-/// The clock may be set during a sleep.
+/// Sleeps are short because the system clock may be changed during one.
 const LONGEST_SLEEP: Duration = Duration::from_secs(1);
 
 pub(super) struct Crononome(Vec<Schedule>);
@@ -68,7 +68,7 @@ impl Connector for Crononome {
 }
 
 impl Crononome {
-    /// Ends when no entry has a future time.
+    /// Returns when no entry has a future occurrence.
     async fn fire(&self, context: Context<'_>) {
         let mut due = Vec::from_iter(self.0.iter().map(|schedule| next(&schedule.cron, now())));
         for id in 0_u64.. {
@@ -90,7 +90,7 @@ impl Crononome {
     }
 }
 
-/// Five fields mean what they do in a crontab, and more what they do in Tremor.
+/// Five fields have crontab semantics. Six or more have Tremor's.
 fn parse(expr: &str) -> Result<Cron> {
     let is_tremor = expr.split_whitespace().count() > 5;
     let parser = CronParser::builder().sloppy_ranges(true).alternative_weekdays(is_tremor).dom_and_dow(is_tremor);
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn weekdays_count_as_in_tremor_with_seconds_and_as_in_a_crontab_without() {
+    fn weekday_numbers_follow_tremor_with_seconds_field_and_crontab_without() {
         let first = |expr| next(&parse(expr).unwrap(), DateTime::UNIX_EPOCH).unwrap().to_string();
         assert_eq!(first("0 0 3 * * 1"), "1970-01-04 03:00:00 UTC");
         assert_eq!(first("0 3 * * 1"), "1970-01-05 03:00:00 UTC");

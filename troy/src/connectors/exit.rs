@@ -7,13 +7,13 @@ use anyhow::Result;
 use serde::Deserialize;
 use std::time::Duration;
 
-/// Fields of the event with the same names go before these.
+/// Event fields with the same names override these settings.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Exit {
-    /// Nanoseconds for which the flow runs on.
+    /// How long the flow keeps running before it stops, in nanoseconds.
     delay: Option<u64>,
-    /// If false, only the events that have reached a sink are still delivered.
+    /// If false, only events that are already queued at a sink are delivered.
     graceful: Option<bool>,
 }
 

@@ -23,7 +23,7 @@ struct Config {
     path: String,
     mode: Mode,
     chunk_size: Option<NonZeroUsize>,
-    /// Whether a task continues at the acknowledged position. The default is true.
+    /// Whether a restarted task resumes at the acknowledged position. Defaults to true.
     resume: Option<bool>,
 }
 
@@ -43,9 +43,9 @@ impl Connector for File {
 
     fn new(settings: &Settings) -> Result<Self> {
         let file = Self { config: settings.config()?, format: settings.format()? };
-        ensure!(file.is_source() || file.config.resume.is_none(), "`resume` needs the mode `read` or `follow`");
+        ensure!(file.is_source() || file.config.resume.is_none(), "`resume` requires mode `read` or `follow`");
         if !file.is_source() && file.config.chunk_size.is_some() {
-            crate::log::no_effect("`chunk_size` of a file that is written")?;
+            crate::log::no_effect("`chunk_size` on a file sink")?;
         }
         Ok(file)
     }

@@ -1,5 +1,6 @@
-//! `http_client`: one request for each event or batch. A response of any status is an event, and acknowledges it.
-//! If no pipeline takes responses, a status other than 2xx fails the event. A server that is away is waited for.
+//! `http_client`: sends one request for each event or batch. A response of any status is emitted as an event, and
+//! acknowledges the request's event. If `out` is not connected, a status other than 2xx fails the event. Requests to
+//! an unavailable server are retried.
 
 use super::shared::http::{Formats, Mapping, headers_from_value, headers_to_value, read_body};
 use super::shared::local_origin;
@@ -22,7 +23,7 @@ use std::time::Duration;
 /// Tremor's defaults.
 const CONCURRENCY: usize = 4;
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// These say nothing about the event: the server, or the one behind a proxy, takes no requests of ours now.
+/// These statuses are not caused by the event: the server, or its upstream, currently accepts none of our requests.
 const UNAVAILABLE: [u16; 8] = [401, 407, 408, 429, 502, 503, 504, 507];
 
 pub(super) struct HttpClient {
@@ -41,7 +42,7 @@ struct Config {
     headers: serde_json::Map<String, serde_json::Value>,
     auth: Auth,
     concurrency: Option<NonZeroUsize>,
-    /// Nanoseconds.
+    /// The request timeout in nanoseconds.
     timeout: Option<u64>,
     tls: Option<TlsChoice>,
     mime_mapping: Mapping,
@@ -74,7 +75,7 @@ impl Connector for HttpClient {
         let url = config.url.as_deref().map(|url| config.parse_url(url)).transpose()?;
         let domain = config.tls.as_ref().and_then(|tls| tls.settings()?.domain);
         if domain.is_some() && domain.as_deref() != url.as_ref().and_then(Url::host_str) {
-            no_effect("for HTTP, a `tls.domain` other than the host of the url")?;
+            no_effect("for HTTP, a `tls.domain` that differs from the URL's host")?;
         }
         Ok(Self {
             url,
@@ -99,9 +100,9 @@ impl Connector for HttpClient {
 
 /// Why an event was not delivered.
 enum Failure {
-    /// No request can be made of it.
+    /// The event cannot be converted into a request.
     Invalid(anyhow::Error),
-    /// `reconnect` allows no further attempt.
+    /// The `reconnect` policy allows no more attempts.
     Unreachable(anyhow::Error),
     Failed(anyhow::Error),
 }
@@ -112,8 +113,9 @@ impl HttpClient {
         let exchange = async {
             let request = self.request(client, &event).await.map_err(Failure::Invalid)?;
             let response = self.send(context, client, &request).await.map_err(Failure::Unreachable)?;
-            let (is_error, new) = (response.status().is_server_error(), u64::from(!ticket.is_repeat()));
-            context.own().server_errors.update(|events| if is_error { events + new } else { 0 });
+            let is_error = response.status().is_server_error();
+            let new_events = u64::from(!ticket.is_repeat());
+            context.own().server_errors.update(|events| if is_error { events + new_events } else { 0 });
             self.reply(context, &event, &request, response).await.map_err(Failure::Failed)
         };
         match exchange.await {
@@ -133,17 +135,18 @@ impl HttpClient {
         Ok(())
     }
 
-    /// Sends a request until the server takes it.
+    /// Sends a request, and retries while the server is unavailable.
     async fn send(&self, context: Context<'_>, client: &Client, request: &Request) -> Result<Response> {
-        let (origin, mut retry) = (request.url().origin(), context.retry());
-        // A flow that calls many servers, and handles their errors, must not hang on one of them.
+        let origin = request.url().origin();
+        let mut retry = context.retry();
+        // A flow that calls many servers and handles their errors must not block on one of them.
         let is_foreign = self.url.as_ref().is_none_or(|url| url.origin() != origin);
         loop {
             let error = match client.execute(request.try_clone().context("the body is a stream")?).await {
                 Ok(answer) if context.has_output() || !UNAVAILABLE.contains(&answer.status().as_u16()) => {
                     return Ok(answer);
                 }
-                Ok(answer) => anyhow!("it has answered {}", answer.status()),
+                Ok(answer) => anyhow!("the server responded with {}", answer.status()),
                 // The rest of a URL may hold a secret.
                 Err(error) => error.without_url().into(),
             };
@@ -160,13 +163,15 @@ impl HttpClient {
         let host = url.host_str().unwrap_or_default().to_owned();
         let (head, body) = hyper::Response::from(response).into_parts();
         let body = read_body(body).await;
-        ensure!(context.has_output() || head.status.is_success(), "{host} has answered {}", head.status);
+        ensure!(context.has_output() || head.status.is_success(), "{host} responded with {}", head.status);
         if context.has_output() {
-            let (body, asked) = (body?, request_meta(request));
+            let body = body?;
+            let asked = request_meta(request);
             let path = url.path().split('/').map(str::to_owned).collect();
             let origin = EventOriginUri { scheme: "http_client".to_owned(), host, port: url.port(), path };
             let mut outlet = reply_outlet(context, origin, event);
-            let (status, version) = (head.status.as_u16(), format!("{:?}", head.version));
+            let status = head.status.as_u16();
+            let version = format!("{:?}", head.version);
             let about = literal!({
                 "request": asked,
                 "request_id": outlet.stream().number + 1,
@@ -179,13 +184,13 @@ impl HttpClient {
         Ok(())
     }
 
-    /// `$http_client.request` of the first event goes before the configuration.
+    /// Builds the request. `$http_client.request` of the first event overrides the configuration.
     async fn request(&self, client: &Client, event: &Event) -> Result<Request> {
         let elements: Vec<_> = event.elements().collect();
         let wanted = elements.first().and_then(|(_, meta)| meta.get("http_client")?.get("request")).unwrap_or(&NULL);
         let url = wanted.get_str("url").map(|url| self.config.parse_url(url)).transpose()?.or_else(|| self.url.clone());
-        let url = url.context("there is no url; set it in `config` or in $http_client.request")?;
-        ensure!(matches!(url.scheme(), "http" | "https"), "the url must begin with http or https");
+        let url = url.context("no URL; set `url` in `config` or in $http_client.request")?;
+        ensure!(matches!(url.scheme(), "http" | "https"), "the URL must start with http or https");
         let method = wanted.get_str("method").map_or(Ok(self.method.clone()), method)?;
         let mut headers = self.headers.clone();
         headers.extend(headers_from_value(wanted.get("headers"))?);
@@ -202,7 +207,7 @@ impl HttpClient {
 }
 
 fn method(name: &str) -> Result<Method> {
-    name.to_uppercase().parse().with_context(|| format!("'{name}' is no HTTP method"))
+    name.to_uppercase().parse().with_context(|| format!("invalid HTTP method '{name}'"))
 }
 
 fn reply_outlet<'a>(context: Context<'a>, origin: EventOriginUri, request: &Event) -> Outlet<'a> {
@@ -215,7 +220,7 @@ fn reply_outlet<'a>(context: Context<'a>, origin: EventOriginUri, request: &Even
 
 fn request_meta(request: &Request) -> Value<'static> {
     let mut headers = request.headers().clone();
-    // Metadata is often printed.
+    // Metadata is often logged, so omit credentials.
     headers.remove(AUTHORIZATION);
     literal!({
         "headers": headers_to_value(&headers),

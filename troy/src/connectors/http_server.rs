@@ -1,5 +1,6 @@
-//! `http_server`: each request is an event. An event at its input answers the request in `$http_server.request_id`,
-//! or else the requests from which it has come. If its input is not connected, the sinks' acknowledgements answer.
+//! `http_server`: emits each request as an event. An input event is the response to the request in
+//! `$http_server.request_id`, or else to the requests that it originated from. If the input is not connected, the
+//! sinks' acknowledgements determine the response.
 
 use super::shared::http::{Formats, Mapping, headers_from_value, headers_to_value, read_body};
 use super::shared::local_origin;
@@ -26,9 +27,9 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// For a request's body and the flow's answer together. Proxies commonly wait as long.
+/// Covers reading the request body and waiting for the flow's response. Proxies commonly use the same timeout.
 const DEADLINE: Duration = Duration::from_secs(60);
-/// For sending the last answers when the flow has ended.
+/// How long to wait for the last responses to be sent when the flow closes.
 const LINGER: Duration = Duration::from_secs(1);
 
 type Response = hyper::Response<Full<Bytes>>;
@@ -53,7 +54,10 @@ impl Connector for HttpServer {
 
     fn new(settings: &Settings) -> Result<Self> {
         let config: Config = settings.config()?;
-        ensure!((config.url.scheme == "https") == config.tls.is_some(), "`tls` and a url with https go together");
+        ensure!(
+            (config.url.scheme == "https") == config.tls.is_some(),
+            "`tls` requires an https URL, and an https URL requires `tls`"
+        );
         Ok(Self { formats: Formats::new(settings, &config.mime_mapping)?, config, waiting: RefCell::default() })
     }
 
@@ -77,11 +81,11 @@ impl Connector for HttpServer {
 impl HttpServer {
     async fn serve(&self, context: Context<'_>, stream: Stream) -> Result<()> {
         let service = service_fn(|request| async move {
-            let late = |_| Ok(plain(StatusCode::GATEWAY_TIMEOUT, "the flow has not answered in time"));
+            let late = |_| Ok(plain(StatusCode::GATEWAY_TIMEOUT, "timed out waiting for the flow's response"));
             timeout(DEADLINE, self.handle(context, request)).await.unwrap_or_else(late)
         });
         let mut builder = http1::Builder::new();
-        // With `half_close` a client that goes away does not cancel the events of its request.
+        // With `half_close`, a client that disconnects does not cancel the events of its request.
         let connection =
             builder.timer(TokioTimer::new()).half_close(true).serve_connection(TokioIo::new(stream), service);
         let mut connection = pin!(connection);
@@ -92,7 +96,7 @@ impl HttpServer {
                 timeout(LINGER, connection).await.unwrap_or(Ok(()))
             }
         };
-        // A timeout is the usual end of an idle connection.
+        // Idle connections normally close with a timeout.
         result.or_else(|error| if error.is_timeout() { Ok(()) } else { Err(error.into()) })
     }
 
@@ -111,18 +115,19 @@ impl HttpServer {
         let busy = context.busy();
         let mut outlet = Outlet::new(context, local_origin("http-server", None));
         outlet.meta = self.meta(&head, outlet.stream());
-        let ((answer, answered), receipt) = (oneshot::channel(), outlet.receipt());
-        self.waiting.borrow_mut().retain(|_, answer| !answer.is_closed());
-        self.waiting.borrow_mut().insert(outlet.stream(), answer);
+        let (response_tx, answered) = oneshot::channel();
+        let receipt = outlet.receipt();
+        self.waiting.borrow_mut().retain(|_, sender| !sender.is_closed());
+        self.waiting.borrow_mut().insert(outlet.stream(), response_tx);
         let is_decoded = outlet.emit_body(&body, self.formats.of(&head.headers)).await?;
         drop((busy, body));
         let unanswered = async {
             match receipt.await {
                 _ if !is_decoded => Some(plain(StatusCode::BAD_REQUEST, "the body cannot be decoded")),
-                // Another source may still bring the answer.
+                // Another source may still produce the response.
                 Ok(true) if context.has_input() => None,
                 Ok(true) => Some(plain(StatusCode::ACCEPTED, "accepted")),
-                _ => Some(plain(StatusCode::INTERNAL_SERVER_ERROR, "the event has failed; see the flow's log")),
+                _ => Some(plain(StatusCode::INTERNAL_SERVER_ERROR, "the event failed; see the flow's log")),
             }
         };
         Ok(tokio::select! {
@@ -144,7 +149,7 @@ impl HttpServer {
         literal!({"http_server": {"request": request, "request_id": stream.number + 1}})
     }
 
-    /// The events of a batch may answer different requests.
+    /// Sends an input event as a response. The events of a batch may belong to different requests.
     async fn answer(&self, context: Context<'_>, event: &Event) -> Result<()> {
         let mut answers: HashMap<StreamId, Vec<_>> = HashMap::new();
         for (element, watchers) in event.elements().zip(event.watchers_by_element()) {
@@ -152,14 +157,16 @@ impl HttpServer {
                 Some(id) => vec![context.stream(id.wrapping_sub(1))],
                 None => watchers.streams().collect(),
             };
-            streams.into_iter().for_each(|stream| answers.entry(stream).or_default().push(element));
+            for stream in streams {
+                answers.entry(stream).or_default().push(element);
+            }
         }
         let mut is_used = false;
         for (stream, elements) in answers {
-            let Some(answer) = self.waiting.borrow_mut().remove(&stream) else { continue };
-            is_used |= answer.send(self.response(&elements).await?).is_ok();
+            let Some(response_tx) = self.waiting.borrow_mut().remove(&stream) else { continue };
+            is_used |= response_tx.send(self.response(&elements).await?).is_ok();
         }
-        ensure!(is_used, "an event is dropped: no request waits for it");
+        ensure!(is_used, "dropped an event: no request is waiting for it");
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! `metrics`: the counts of all pipelines and connectors that have a `metrics_interval_s`, as events.
+//! `metrics`: emits the counters of all pipelines and connectors that set `metrics_interval_s`, as events.
 
 use super::shared::local_origin;
 use super::{Connector, Inputs, Settings};

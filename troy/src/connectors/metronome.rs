@@ -1,4 +1,4 @@
-//! `metronome`: an event at each interval. What is missed during a pause is not made up for.
+//! `metronome`: emits an event at a fixed interval. Ticks that are missed during a pause are skipped.
 
 use super::shared::local_origin;
 use super::{Connector, Inputs, Settings};
@@ -15,7 +15,7 @@ use tremor_common::time::nanotime;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Metronome {
-    /// Nanoseconds.
+    /// The interval in nanoseconds.
     interval: NonZeroU64,
 }
 

@@ -1,4 +1,5 @@
-//! `mqtt`: an MQTT 3.1.1 client. Source and sink have a connection each, so that neither holds up the other's acknowledgements.
+//! `mqtt`: an MQTT 3.1.1 client. Source and sink use separate connections, so that neither delays the other's
+//! acknowledgements.
 
 mod sink;
 mod source;
@@ -15,7 +16,7 @@ use rumqttc::{AsyncClient, Event, EventLoop, MqttOptions, QoS, TlsConfiguration,
 use serde::Deserialize;
 use std::time::Duration;
 
-/// The protocol's limit. With a lower one, a large message would end every connection on which the broker repeats it.
+/// The protocol's limit. With a lower one, a large message would break every connection that it is redelivered on.
 const MAX_PACKET: usize = 256 << 20;
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
@@ -51,8 +52,8 @@ impl Connector for Mqtt {
         let mut config: Config = settings.config()?;
         let broker = Broker::new(&config.url, config.tls.as_ref(), [("mqtt", 1883), ("mqtts", 8883)])?;
         ensure!(broker.tls.as_ref().is_none_or(|tls| tls.domain.is_none()), "mqtt does not support `tls.domain`");
-        ensure!(config.qos.is_none_or(|qos| qos <= 1), "`qos` is 0 or 1");
-        ensure!(config.password.is_none() || config.username.is_some(), "`password` needs a `username`");
+        ensure!(config.qos.is_none_or(|qos| qos <= 1), "`qos` must be 0 or 1");
+        ensure!(config.password.is_none() || config.username.is_some(), "`password` requires `username`");
         ensure!(config.client_id.as_ref().is_none_or(|id| is_valid_text(id.trim())), "invalid `client_id`");
         if config.topics.is_empty() {
             config.topics.extend(config.topic.clone());
@@ -70,9 +71,10 @@ impl Connector for Mqtt {
             format!("{}-{node}", durable_name(context))
         });
         let sink_id = if context.has_output() { format!("{id}-out") } else { id.clone() };
-        let (source, sink) = (self.options(id)?, self.options(sink_id)?);
+        let source = self.options(id)?;
+        let sink = self.options(sink_id)?;
         if context.has_output() {
-            ensure!(!self.config.topics.is_empty(), "a source needs `topic` or `topics`");
+            ensure!(!self.config.topics.is_empty(), "a source requires `topic` or `topics`");
             context.hub.is_resuming.set(true);
         }
         context.ready();
@@ -96,9 +98,9 @@ impl Mqtt {
     }
 }
 
-/// A client that connects at the first poll.
+/// Creates a client, which connects on the first poll.
 fn client(options: &MqttOptions) -> (AsyncClient, EventLoop) {
-    // Room for an acknowledgement of every packet id.
+    // The request channel has capacity for one acknowledgement per packet id.
     let (client, mut events) = AsyncClient::new(options.clone(), u16::MAX.into());
     // The library uses this timeout for writes too.
     events.network_options.set_connection_timeout(WRITE.as_secs());
@@ -106,12 +108,12 @@ fn client(options: &MqttOptions) -> (AsyncClient, EventLoop) {
     (client, events)
 }
 
-/// The library's errors repeat the text of their causes.
+/// Polls the event loop. Drops the error's source chain, which the library already includes in the message.
 async fn poll(events: &mut EventLoop) -> Result<Event> {
     events.poll().await.map_err(|error| anyhow!("{error}"))
 }
 
-/// Brokers disconnect a client that sends other text.
+/// Brokers disconnect a client that sends an invalid string.
 fn is_valid_text(text: &str) -> bool {
     (1..=u16::MAX.into()).contains(&text.len()) && !text.contains(char::is_control)
 }

@@ -1,4 +1,4 @@
-//! `nats`: core NATS, or JetStream if `stream` is set. Source and sink have a connection each.
+//! `nats`: a client for core NATS, or for JetStream if `stream` is set. Source and sink use separate connections.
 
 mod consumer;
 mod sink;
@@ -17,7 +17,7 @@ use serde::Deserialize;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The library gives a connection up after a few unanswered pings.
+/// The library closes a connection after a few pings without a response.
 const PING: Duration = Duration::from_secs(15);
 
 pub(super) struct Nats {
@@ -45,13 +45,16 @@ impl Connector for Nats {
 
     fn new(settings: &Settings) -> Result<Self> {
         let config: Config = settings.config()?;
-        ensure!(config.consumer.is_none() || config.stream.is_some(), "`consumer` needs a `stream`");
+        ensure!(config.consumer.is_none() || config.stream.is_some(), "`consumer` requires `stream`");
         ensure!(
             config.queue.is_none() || config.stream.is_none(),
             "with a `stream`, use `consumer` instead of `queue`"
         );
-        ensure!(config.username.is_some() == config.password.is_some(), "give both `username` and `password`");
-        ensure!(config.username.is_none() || config.token.is_none(), "give either `token` or `username`");
+        ensure!(
+            config.username.is_some() == config.password.is_some(),
+            "`username` and `password` must be set together"
+        );
+        ensure!(config.username.is_none() || config.token.is_none(), "set either `token` or `username`, not both");
         for subject in config.subject.iter().chain(&config.queue) {
             ensure!(is_valid_subject(subject), "invalid subject or queue {subject:?}");
         }
@@ -65,10 +68,10 @@ impl Connector for Nats {
     async fn run(self, context: Context<'_>) -> Result<()> {
         let Config { subject, stream, .. } = &self.config;
         if context.has_output() {
-            ensure!(subject.is_some() || stream.is_some(), "a source needs `subject` or `stream`");
+            ensure!(subject.is_some() || stream.is_some(), "a source requires `subject` or `stream`");
             context.hub.is_resuming.update(|is| is || stream.is_some());
         }
-        // A missing certificate fails the start.
+        // Fail at startup if a certificate is missing.
         self.options()?;
         context.ready();
         let source = async {
@@ -83,7 +86,7 @@ impl Connector for Nats {
     }
 }
 
-/// One connection. The library would reconnect by itself, but without following `reconnect` or resending.
+/// One connection. The library's own reconnect is not used, because it ignores `reconnect` and does not resend.
 struct Connection {
     client: Client,
     trouble: watch::Receiver<Trouble>,
@@ -132,7 +135,7 @@ impl Nats {
         Ok(options)
     }
 
-    /// None if the flow closes first.
+    /// Returns `None` if the flow closes first.
     async fn connect(&self, context: Context<'_>) -> Result<Option<Connection>> {
         let (sender, trouble) = watch::channel(Trouble::default());
         let options = self.options()?.event_callback(move |event| {
@@ -154,7 +157,9 @@ impl Nats {
             headers.try_insert(name.to_string(), Vec::from_iter(values.iter().map(ToString::to_string)));
         }
         let mut own = literal!({"source_subject": message.subject.to_string(), "source_headers": headers});
-        if let Some(reply) = message.reply.as_ref().filter(|_| self.config.stream.is_none()) {
+        if self.config.stream.is_none()
+            && let Some(reply) = &message.reply
+        {
             own.try_insert("reply", reply.to_string());
         }
         outlet.meta = literal!({"nats": own});
@@ -163,7 +168,7 @@ impl Nats {
 }
 
 fn is_valid_subject(subject: &str) -> bool {
-    // A server closes the connection at a protocol line of 4,096 bytes.
+    // The server closes the connection if a protocol line reaches 4,096 bytes.
     const MAX_LENGTH: usize = 3072;
     subject.len() <= MAX_LENGTH
         && !subject.split('.').any(str::is_empty)
@@ -180,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn denied_publish_is_told_from_other_server_errors() {
+    fn denied_publish_is_distinguished_from_other_server_errors() {
         let check = |text: &str| is_publish_denied(&ServerError::Other(text.to_owned()));
         assert!(check(r#"Permissions Violation for Publish to "a""#));
         assert!(!check(r#"Permissions Violation for Subscription to "a""#));

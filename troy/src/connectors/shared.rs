@@ -1,4 +1,4 @@
-//! What several connectors need.
+//! Code that several connectors share.
 
 pub(super) mod broker;
 pub(super) mod client;
@@ -11,24 +11,24 @@ pub(super) mod peers;
 pub(super) mod tls;
 pub(super) mod ws;
 
-use crate::format::MAX_MESSAGE;
+use crate::format::MAX_MESSAGE_BYTES;
 use crate::hub::{Context, READ_SIZE};
 use crate::socket::is_transient;
 use anyhow::Result;
 use std::num::NonZeroUsize;
 use tremor_script::EventOriginUri;
 
-/// The origin of events that begin on this machine.
+/// The origin of events that are created on this machine.
 pub(super) fn local_origin(scheme: &str, path: Option<String>) -> EventOriginUri {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     EventOriginUri { scheme: scheme.to_owned(), host, port: None, path: path.into_iter().collect() }
 }
 
 pub(super) fn read_size(wanted: Option<NonZeroUsize>) -> usize {
-    wanted.map_or(READ_SIZE, |size| size.get().min(MAX_MESSAGE))
+    wanted.map_or(READ_SIZE, |size| size.get().min(MAX_MESSAGE_BYTES))
 }
 
-/// Calls the app socket until the cluster answers, or `reconnect` allows no further attempt.
+/// Retries an app socket call on transient errors, as far as the `reconnect` policy allows.
 pub(super) async fn persist<T>(context: Context<'_>, call: impl AsyncFn() -> Result<T>) -> Result<T> {
     let mut retry = context.retry();
     loop {

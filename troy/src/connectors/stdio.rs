@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use stdout::Stdout;
 use tokio::io::{stderr, stdin};
 
-/// Each read passes another thread, so a file is read in large parts.
+/// Each read is a round trip to another thread, so a redirected file is read in large chunks.
 const INPUT_SIZE: usize = 4 * READ_SIZE;
 
 static HAS_READER: AtomicBool = AtomicBool::new(false);
@@ -29,7 +29,7 @@ impl Connector for Stdio {
 
     async fn run(self, context: Context<'_>) -> Result<()> {
         let is_second = context.has_output() && HAS_READER.swap(true, Ordering::Relaxed);
-        ensure!(!is_second, "another connector reads standard input already; connect that one to both pipelines");
+        ensure!(!is_second, "another connector already reads standard input; connect that connector to both pipelines");
         context.ready();
         let read = async {
             if context.has_output() {
@@ -38,7 +38,8 @@ impl Connector for Stdio {
             Ok(())
         };
         let queues = &context.own().queues;
-        let ((output, of_output), (errors, of_errors)) = (measure(Stdout::new()?), measure(stderr()));
+        let (output, of_output) = measure(Stdout::new()?);
+        let (errors, of_errors) = measure(stderr());
         let output = queues[0].write(context, output, &self.0, Unacked::of_output(context.hub, of_output));
         let errors = queues[1].write(context, errors, &self.0, Unacked::of_output(context.hub, of_errors));
         tokio::try_join!(read, output, errors).map(drop)

@@ -1,4 +1,4 @@
-//! `tcp_client`: one connection, made again when it ends. While there is none, its sources wait.
+//! `tcp_client`: one TCP connection, which is reopened when it closes. Sources wait while it is down.
 
 use super::shared::client::StreamClient;
 use super::shared::dial::Dialer;

@@ -1,5 +1,5 @@
-//! `tcp_server`: events from all connections. An event at its input goes to the peer in `$tcp_server.peer`, or else
-//! to the connections from which it has come.
+//! `tcp_server`: emits the events of all connections. An input event is routed to the peer in `$tcp_server.peer`, or
+//! else to the connections that it originated from.
 
 use super::shared::net::{Address, Listen, SocketOptions, named_peer};
 use super::shared::peers::Peers;

@@ -20,10 +20,10 @@ use tokio::time::sleep;
 const MAX_DATAGRAM: usize = 65_535;
 /// Absorbs bursts. The kernel caps it at `net.core.rmem_max`.
 const RECEIVE_BUFFER: usize = 8 << 20;
-/// The least that a datagram takes of that buffer.
+/// The minimum space that a datagram occupies in the receive buffer.
 const DATAGRAM_OVERHEAD: usize = 256;
 const COUNT_DROPS: Duration = Duration::from_secs(1);
-/// A client hears nothing of a server that has moved, so it resolves the name this often.
+/// A UDP client cannot detect that the server has moved, so it resolves the host name again periodically.
 const RESOLVE: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Default, Deserialize)]
@@ -38,7 +38,7 @@ async fn resolve(address: &Address) -> Result<SocketAddr> {
     lookup_host((address.host.as_str(), address.port))
         .await?
         .min_by_key(SocketAddr::is_ipv6)
-        .context("the name has no address")
+        .context("the host name resolved to no address")
 }
 
 fn bind(address: SocketAddr, options: SocketOptions) -> Result<UdpSocket> {
@@ -87,7 +87,8 @@ impl Connector for Server {
             port: Some(url.port),
             path: Vec::new(),
         };
-        let (mut outlet, mut buffer) = (Outlet::new(context, origin), vec![0; MAX_DATAGRAM]);
+        let mut outlet = Outlet::new(context, origin);
+        let mut buffer = vec![0; MAX_DATAGRAM];
         let receive = async {
             while let Some(received) = context.before(Phase::Draining, socket.recv_from(&mut buffer)).await {
                 let (length, peer) = received?;
@@ -99,8 +100,10 @@ impl Connector for Server {
             result = receive => result?,
             never = drops.watch() => match never {},
         }
-        // What the kernel has accepted is still delivered.
-        let (socket, mut rest, mut size) = (socket.into_std()?, Vec::new(), 0);
+        // Deliver the datagrams that are already in the receive buffer.
+        let socket = socket.into_std()?;
+        let mut rest = Vec::new();
+        let mut size = 0;
         while size < 2 * RECEIVE_BUFFER
             && let Ok((length, peer)) = socket.recv_from(&mut buffer)
         {
@@ -179,7 +182,8 @@ impl Connector for Client {
     }
 
     async fn run(self, context: Context<'_>) -> Result<()> {
-        let (Address { host, port, .. }, mut link) = (&self.config.url, None);
+        let Address { host, port, .. } = &self.config.url;
+        let mut link = None;
         context.ready();
         while let Some((delivery, datagram)) = next_message(context.input(), &self.format).await {
             let mut retry = context.retry();
@@ -204,7 +208,7 @@ impl Client {
             None => (self.connect().await?, Instant::now()),
         };
         socket.send(datagram).await?;
-        // A closed port on this machine shows at once.
+        // A closed port on this machine reports its error immediately.
         if let Some(error) = socket.take_error()? {
             return Err(error.into());
         }

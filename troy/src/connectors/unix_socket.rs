@@ -41,15 +41,16 @@ impl Connector for Server {
 
     fn new(settings: &Settings) -> Result<Self> {
         let config: ServerConfig = settings.config()?;
-        let mode = config
-            .permissions
-            .as_deref()
-            .map(|text| parse_mode(text).context("`permissions` are like \"=660\" or \"ug=rw,o=\""));
+        let mode = config.permissions.as_deref().map(|text| {
+            parse_mode(text).context("invalid `permissions`; expected a mode such as \"=660\" or \"ug=rw,o=\"")
+        });
         Ok(Self { mode: mode.transpose()?, config, format: settings.format()? })
     }
 
     async fn run(self, context: Context<'_>) -> Result<()> {
-        let (name, path, peers) = (&self.config.path, writable(&self.config.path), Peers::new());
+        let name = &self.config.path;
+        let path = writable(&self.config.path);
+        let peers = Peers::new();
         let listener = context
             .open(async || self.bind(&path).await.with_context(|| format!("cannot listen on {}", path.display())))
             .await?;
@@ -77,13 +78,15 @@ impl Server {
         remove_stale(path).await?;
         let socket = UnixSocket::new_stream()?;
         socket.bind(path)?;
-        // Before `listen`, so that nobody connects under the default mode.
-        self.mode.map(|mode| fs::set_permissions(path, Permissions::from_mode(mode))).transpose()?;
+        // Set the mode before `listen`, so that no client can connect under the default mode.
+        if let Some(mode) = self.mode {
+            fs::set_permissions(path, Permissions::from_mode(mode))?;
+        }
         socket.listen(BACKLOG)
     }
 }
 
-/// Removes only a socket on which nobody listens.
+/// Removes the path only if it is a socket without a listener.
 async fn remove_stale(path: &Path) -> io::Result<()> {
     let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
     if is_socket && UnixStream::connect(path).await.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) {
@@ -92,7 +95,7 @@ async fn remove_stale(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// A mode as `chmod` takes it, applied to no permissions.
+/// Parses an octal or symbolic `chmod` mode. Symbolic clauses start from mode 0.
 fn parse_mode(text: &str) -> Option<u32> {
     if let Ok(mode) = u32::from_str_radix(text.trim_start_matches('='), 8) {
         return (mode <= 0o777).then_some(mode);
@@ -135,8 +138,8 @@ impl Connector for Client {
     async fn run(self, context: Context<'_>) -> Result<()> {
         let connect = async || {
             let (stream, gauge) = measure(UnixStream::connect(writable(&self.path)).await?);
-            // The buffer absorbs the empty write that probes TCP for a reset. Here that would fail after any close,
-            // and unread data shows as a reset when reading.
+            // The buffer absorbs the empty write that probes a TCP connection for a reset. On a Unix socket that write
+            // would fail after any close, and unread data is reported as a reset on the next read instead.
             let stream: Stream = Box::new(BufWriter::new(stream));
             let mut outlet = Outlet::new(context, local_origin("tremor-unix-socket-client", Some(self.path.clone())));
             outlet.meta = literal!({"unix_socket_client": {"peer": self.path.clone()}});

@@ -1,4 +1,5 @@
-//! `wal`: a disk buffer. It acknowledges an event once that is synced, and keeps it until the sinks behind it have too.
+//! `wal`: a disk buffer. It acknowledges an event once it is synced, and retains it until the downstream sinks have
+//! acknowledged it too.
 
 mod record;
 mod store;
@@ -11,7 +12,7 @@ use crate::event::{Event, Port};
 use crate::hub::{Busy, Context, Delivery, Ledger, Outlet, Phase};
 use crate::prelude::*;
 use anyhow::{Context as _, Result, anyhow, ensure};
-use record::{MAX_PAYLOAD, Record};
+use record::{MAX_PAYLOAD_BYTES, Record};
 use serde::Deserialize;
 use std::cell::Cell;
 use std::num::NonZeroU64;
@@ -19,7 +20,7 @@ use std::sync::Arc;
 use store::Store;
 use tokio::sync::watch;
 
-/// Bytes that share one fsync, if so many wait.
+/// Queued events are batched into one fsync, up to this size.
 const BATCH: u64 = 256 << 10;
 
 #[derive(Deserialize)]
@@ -39,12 +40,13 @@ impl Connector for Wal {
 
     async fn run(self, context: Context<'_>) -> Result<()> {
         let open = async || {
-            let (path, chunk_size) = (writable(&self.path), self.chunk_size.get());
+            let path = writable(&self.path);
+            let chunk_size = self.chunk_size.get();
             blocking(move || Store::open(&path, chunk_size)).await.with_context(|| format!("cannot open {}", self.path))
         };
         let store = context.open(open).await?;
         if store.torn > 0 {
-            context.report(&anyhow!("removed {} bytes of an incomplete last write", store.torn));
+            context.report(&anyhow!("removed {} bytes of an incomplete final write", store.torn));
         }
         let first = store.acknowledged;
         if first > 0 {
@@ -75,25 +77,30 @@ struct Buffer<'a> {
     context: Context<'a>,
     store: Blocking<Store>,
     ledger: Ledger<'a, u64>,
-    /// The number after the last synced record.
+    /// One past the number of the last synced record.
     end: watch::Sender<u64>,
     freed: watch::Sender<()>,
-    /// Keeps a flow whose other sources have ended from ending too.
+    /// Keeps the flow running while there are unread records, even if its other sources are exhausted.
     has_unread: Cell<Option<Busy>>,
 }
 
 impl Buffer<'_> {
     async fn write(&self) -> Result<()> {
-        let (context, limit) = (self.context, BATCH.min(self.config.chunk_size.get()));
+        let context = self.context;
+        let limit = BATCH.min(self.config.chunk_size.get());
         loop {
-            // At a stop, exceeding the limit is better than losing what is in flight.
+            // During a stop, exceed the size limit rather than lose in-flight events.
             context.before(Phase::Draining, self.room()).await;
             let Some(first) = context.input().next().await else { return Ok(()) };
-            let (mut next, mut payloads, mut tickets, mut size) = (Some(first), Vec::new(), Vec::new(), 0);
+            let mut next = Some(first);
+            let mut payloads = Vec::new();
+            let mut tickets = Vec::new();
+            let mut size = 0;
             while let Some(Delivery { event, ticket, .. }) = next {
                 match encode(&event) {
                     Ok(encoded) => {
-                        size += encoded.iter().map(|payload| (record::HEADER + payload.len()) as u64).sum::<u64>();
+                        size +=
+                            encoded.iter().map(|payload| (record::HEADER_BYTES + payload.len()) as u64).sum::<u64>();
                         payloads.extend(encoded);
                         tickets.push(ticket);
                     }
@@ -102,7 +109,9 @@ impl Buffer<'_> {
                 next = if size < limit { next_at_once(context.input()).await } else { None };
             }
             self.append(payloads.into()).await?;
-            tickets.into_iter().for_each(|ticket| ticket.ack());
+            for ticket in tickets {
+                ticket.ack();
+            }
         }
     }
 
@@ -115,12 +124,16 @@ impl Buffer<'_> {
     }
 
     async fn append(&self, payloads: Arc<[Vec<u8>]>) -> Result<()> {
-        let (mut retry, mut stored, mut step) = (self.context.retry(), 0, payloads.len());
+        let mut retry = self.context.retry();
+        let mut stored = 0;
+        let mut step = payloads.len();
         while stored < payloads.len() {
-            let (all, part) = (payloads.clone(), stored..payloads.len().min(stored + step));
+            let all = payloads.clone();
+            let part = stored..payloads.len().min(stored + step);
             match self.store.call(move |store| store.append(&all[part]).map(|()| store.end)).await {
                 Ok(end) => {
-                    (stored, step) = (stored + step, payloads.len().min(2 * step));
+                    stored = stored + step;
+                    step = payloads.len().min(2 * step);
                     if self.context.hub.phase() < Phase::Draining {
                         self.has_unread.set(self.context.busy());
                     }
@@ -128,7 +141,7 @@ impl Buffer<'_> {
                     retry.succeeded();
                 }
                 Err(error) => {
-                    // A nearly full disk may never have room for the whole batch.
+                    // A nearly full disk may never have space for the whole batch.
                     step = step.div_ceil(2);
                     retry.failed(anyhow!("cannot write to {}: {error}", self.config.path)).await?;
                 }
@@ -137,10 +150,11 @@ impl Buffer<'_> {
         Ok(())
     }
 
-    /// Emits the records from number `next` on.
+    /// Emits the records, starting at number `next`.
     async fn read(&self, mut next: u64) -> Result<()> {
         let origin = local_origin("tremor-wal", Some(self.config.path.clone()));
-        let (mut outlet, mut end) = (Outlet::new(self.context, origin).tracked(&self.ledger), self.end.subscribe());
+        let mut outlet = Outlet::new(self.context, origin).tracked(&self.ledger);
+        let mut end = self.end.subscribe();
         while self.context.has_output() {
             let known_end = *end.borrow_and_update();
             if next >= known_end {
@@ -173,7 +187,7 @@ impl Buffer<'_> {
 
     fn skip_damaged(&self, first: u64, end: u64) {
         if first < end {
-            self.context.count_dropped(end - first, &anyhow!("records in {} are damaged", self.config.path));
+            self.context.count_dropped(end - first, &anyhow!("records in {} are corrupt", self.config.path));
             self.ledger.mark(end);
         }
     }
@@ -181,7 +195,7 @@ impl Buffer<'_> {
     async fn release(&self) -> Result<()> {
         while let Some(number) = self.ledger.acknowledged().await.and_then(|mut done| done.pop()) {
             if let Err(error) = self.store.call(move |store| store.acknowledge(number)).await {
-                self.context.report(&anyhow!("cannot store the position, so events may repeat: {error}"));
+                self.context.report(&anyhow!("cannot store the position, so events may be duplicated: {error}"));
             }
             self.freed.send_replace(());
         }
@@ -189,11 +203,11 @@ impl Buffer<'_> {
     }
 }
 
-/// The stored payload of each event in a batch: `[value, metadata]` in MessagePack.
+/// Encodes an event, or each event of a batch, as `[value, metadata]` in MessagePack.
 fn encode(event: &Event) -> Result<Vec<Vec<u8>>> {
     let each = event.elements().map(|(value, meta)| {
         let payload = rmp_serde::to_vec(&(value, meta))?;
-        ensure!(payload.len() <= MAX_PAYLOAD, "an event has more than {MAX_PAYLOAD} bytes");
+        ensure!(payload.len() <= MAX_PAYLOAD_BYTES, "the event exceeds {MAX_PAYLOAD_BYTES} bytes");
         Ok(payload)
     });
     each.collect()

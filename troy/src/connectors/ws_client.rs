@@ -1,4 +1,5 @@
-//! `ws_client`: one WebSocket, opened again when it ends. A pong confirms the messages before its ping.
+//! `ws_client`: one WebSocket connection, which is reopened when it closes. A pong acknowledges all messages that
+//! were sent before its ping.
 
 use super::shared::dial::Dialer;
 use super::shared::messages::{InFlight, reconnecting};
@@ -17,15 +18,15 @@ use tokio::time::timeout;
 use tokio_tungstenite::client_async_with_config;
 use tokio_tungstenite::tungstenite::Message;
 
-/// Unconfirmed messages.
+/// The maximum number of unacknowledged messages.
 const WINDOW: usize = 16 << 10;
-/// Tells our pings from pongs that a server sends unasked.
+/// Distinguishes the pongs for our pings from unsolicited ones.
 const PING: &[u8] = b"sent";
-/// Time for the server to answer a close.
+/// How long to wait for the server's side of the closing handshake.
 const LINGER: Duration = Duration::from_secs(1);
-/// Messages between two pings, while more are waiting.
+/// The number of messages between two pings while more are queued.
 const PING_EVERY: u64 = 64;
-/// An idle connection is pinged too, so that a dead line is noticed.
+/// An idle connection is pinged too, to detect a dead link.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
 pub(super) struct WsClient {
@@ -51,8 +52,11 @@ impl Connector for WsClient {
     fn new(settings: &Settings) -> Result<Self> {
         let Config { url, tls, socket_options: options } = settings.config()?;
         let url = parse_url(&url, if tls.as_ref().and_then(TlsChoice::settings).is_some() { "wss" } else { "ws" })?;
-        ensure!(["ws", "wss"].contains(&url.scheme()), "the url must begin with ws:// or wss://");
-        ensure!(url.username().is_empty() && url.password().is_none(), "the url cannot have a user or password");
+        ensure!(["ws", "wss"].contains(&url.scheme()), "the URL must start with ws:// or wss://");
+        ensure!(
+            url.username().is_empty() && url.password().is_none(),
+            "the URL must not contain a user name or password"
+        );
         let tls = TlsChoice::for_scheme(tls.as_ref(), url.scheme(), "wss")?;
         let address = Address::try_from(url.to_string()).map_err(anyhow::Error::msg)?;
         Ok(Self { url: url.into(), address, tls, options, format: settings.format()? })
@@ -67,14 +71,18 @@ impl Connector for WsClient {
                 anyhow::Ok((client_async_with_config(&self.url, stream, Some(ws::config())).await?.0, outlet))
             });
             let Some(connected) = context.before(Phase::Closing, connect).await else { return Ok(()) };
-            let (socket, outlet) = connected.context("no answer").flatten().context("cannot connect")?;
+            let (socket, outlet) = connected.context("timed out").flatten().context("cannot connect")?;
             retry.succeeded();
-            let ((writer, reader), flight) = (socket.split(), InFlight::new(context.input()));
+            let (writer, reader) = socket.split();
+            let flight = InFlight::new(context.input());
             let mut read = pin!(self.read(context, reader, outlet, &flight));
             tokio::select! {
-            result = &mut read => result,
-            // What the server has sent before a failed write still counts.
-            result = self.write(context, writer, &flight) => { let _ = timeout(LINGER, read).await; result }
+                result = &mut read => result,
+                // After a failed write, still read what the server has already sent.
+                result = self.write(context, writer, &flight) => {
+                    let _ = timeout(LINGER, read).await;
+                    result
+                }
             }
         };
         reconnecting(context, &format!("{}:{}", self.address.host, self.address.port), connection).await
@@ -95,11 +103,13 @@ impl WsClient {
                 Message::Pong(echo) => {
                     let count =
                         echo.strip_prefix(PING).and_then(|count| count.try_into().ok()).map_or(0, u64::from_be_bytes);
-                    (confirmed..count).take(WINDOW).for_each(|_| flight.ack());
+                    for _ in (confirmed..count).take(WINDOW) {
+                        flight.ack();
+                    }
                     confirmed = confirmed.max(count);
                 }
                 Message::Close(_) => {
-                    // The next read sends our reply.
+                    // The next read sends our close frame.
                     let _ = timeout(LINGER, reader.next()).await;
                     break;
                 }
@@ -109,7 +119,7 @@ impl WsClient {
                 }
             }
         }
-        bail!("the server has closed the connection")
+        bail!("the server closed the connection")
     }
 
     async fn write(&self, context: Context<'_>, mut writer: Writer, flight: &InFlight<'_>) -> Result<()> {

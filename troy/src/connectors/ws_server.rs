@@ -1,4 +1,4 @@
-//! `ws_server`: events from all WebSocket connections. Events at its input are routed as those of `tcp_server`.
+//! `ws_server`: emits the events of all WebSocket connections. Input events are routed as in `tcp_server`.
 
 use super::shared::net::{Address, CONNECT, Listen, Measured, SocketOptions, WRITE, named_peer};
 use super::shared::peers::Peers;
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 use tokio_tungstenite::accept_async_with_config;
 
-/// At a stop, a connection is read for this long in sum, since its peer takes what it has written as delivered.
+/// The total time for which a connection is still read during a stop, because the peer considers written data delivered.
 const LAST_READS: Duration = Duration::from_millis(500);
 
 pub(super) struct WsServer {
@@ -40,7 +40,7 @@ impl Connector for WsServer {
 
     fn new(settings: &Settings) -> Result<Self> {
         let config: Config = settings.config()?;
-        ensure!(config.url.scheme != "wss" || config.tls.is_some(), "wss:// needs the setting `tls`");
+        ensure!(config.url.scheme != "wss" || config.tls.is_some(), "wss:// requires the `tls` setting");
         Ok(Self { config, format: settings.format()?, peers: Peers::new() })
     }
 
@@ -64,14 +64,15 @@ impl WsServer {
     ) -> Result<()> {
         let accept = timeout(CONNECT, accept_async_with_config(stream, Some(ws::config())));
         let Some(socket) = context.before(Phase::Draining, accept).await else { return Ok(()) };
-        let (mut writer, reader) = socket.context("no WebSocket handshake")??.split();
+        let (mut writer, reader) = socket.context("the WebSocket handshake timed out")??.split();
         let connection = self.peers.add(context, peer, &mut outlet);
         let queue = Rc::clone(&connection.queue);
         let unacked = Unacked::new(context.hub, Some(gauge), WRITE);
         let write = async {
             while let Some((delivery, message)) = ws::next_frame(&queue, &self.format).await {
-                let (batch, length) = (Batch::default(), message.len());
-                timeout(WRITE, writer.send(message)).await.context("the peer takes no more bytes")??;
+                let batch = Batch::default();
+                let length = message.len();
+                timeout(WRITE, writer.send(message)).await.context("timed out writing to the peer")??;
                 batch.add(delivery);
                 unacked.push(batch, length).await?;
             }
@@ -89,7 +90,8 @@ impl WsServer {
         mut outlet: Outlet<'_>,
         answers: &Queue,
     ) -> Result<()> {
-        let (_busy, mut left) = (context.busy(), LAST_READS);
+        let _busy = context.busy();
+        let mut left = LAST_READS;
         while !left.is_zero() {
             let next = async {
                 context.hub.until(|| !answers.is_full()).await;

@@ -1,4 +1,4 @@
-//! The end of a flow: draining, giving up, and the truthful result.
+//! Shuts a flow down: drains it, aborts a drain that takes too long, and reports lost events in the result.
 
 use super::TICK;
 use crate::hub::{Hub, Phase};
@@ -13,16 +13,17 @@ use std::future::pending;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// The shortest wait for progress. It spans an event's repeats, and ends before a SIGKILL that comes after 10 s.
+/// The minimum time without progress before a drain is aborted. It covers all retries of an event, and expires
+/// before a SIGKILL at 10 s.
 const STALL: Duration = Duration::from_secs(7);
-/// What a task gets when its worker cannot say: at a shutdown, or from release 0.1.
+/// The grace period assumed if the worker does not report one: during its shutdown, or in release 0.1.
 const SHORT_GRACE: Duration = Duration::from_secs(10);
-/// After giving up: for sources to store their positions, and to count what they have read.
+/// After an abort, the time for sources to store their positions and count the events that they have read.
 const CLOSE: Duration = Duration::from_secs(2);
-/// A window's result can return as a reply and open the window again. Such a cycle is cut after so many rounds.
+/// A window's result can come back as a reply and reopen the window. This limit breaks such a cycle.
 const FLUSH_ROUNDS: usize = 16;
 
-/// The flow has ended in order, but dropped events on its way. Running it again would not bring them back.
+/// The flow exited normally but dropped events. A restart would not recover them.
 #[derive(Debug)]
 pub(crate) struct Dropped(String);
 
@@ -36,7 +37,7 @@ impl std::error::Error for Dropped {}
 
 pub(super) struct Stop<'a> {
     hub: &'a Hub,
-    /// Why the drain was cut short, and the events dropped before that.
+    /// Why the drain was aborted, and how many events had been dropped by then.
     gave_up: OnceCell<(String, u64)>,
     /// When the worker will send SIGKILL.
     kill_at: Cell<Option<Instant>>,
@@ -49,7 +50,7 @@ impl<'a> Stop<'a> {
         Self { hub, kill_at: Cell::default(), gave_up: OnceCell::new(), error: OnceCell::new() }
     }
 
-    /// Waits for a stop or for the end of all sources, and delivers what is left.
+    /// Waits for a stop or until all sources are exhausted, and then delivers the remaining events.
     pub(super) async fn drain(&self) {
         let hub = self.hub;
         let has_ended = || hub.phase() == Phase::Running && !hub.awaits_tick();
@@ -65,12 +66,12 @@ impl<'a> Stop<'a> {
         }
     }
 
-    /// Notes a SIGTERM from a worker. Its SIGKILL must not come before the losses are counted.
+    /// Records a SIGTERM from the worker, so that losses can be counted before the SIGKILL that follows.
     pub(super) fn expect_kill(&self) {
         self.kill_at.update(|at| at.or(Some(Instant::now() + SHORT_GRACE)));
     }
 
-    /// A drain or a lease may leave less than the stop timeout.
+    /// Polls the worker for the time until SIGKILL. A node drain or an expiring lease may leave less than the stop timeout.
     pub(super) async fn follow_kill(&self, worker: Option<&AppSocket>) -> Infallible {
         let Some(worker) = worker else { return pending().await };
         self.hub.until(|| self.hub.phase() >= Phase::Draining).await;
@@ -82,27 +83,31 @@ impl<'a> Stop<'a> {
         }
     }
 
-    /// Returns when the connectors have had their time: `limit` after the stop began, or sooner without progress.
+    /// Aborts the drain `limit` after the stop started, or sooner if it stalls. Returns after the connectors' close time.
     pub(super) async fn deadline(&self, limit: Duration) {
         let hub = self.hub;
         hub.until(|| hub.phase() >= Phase::Draining).await;
-        let (start, stall, mut close) = (Instant::now(), STALL.max(limit / 6), CLOSE);
-        let (mut progress, mut advanced) = (hub.progress(), start);
+        let start = Instant::now();
+        let stall = STALL.max(limit / 6);
+        let mut close = CLOSE;
+        let mut progress = hub.progress();
+        let mut advanced = start;
         let mut has_flushed = false;
         while self.gave_up.get().is_none() {
             sleep(TICK).await;
             if hub.progress() != progress {
-                (progress, advanced) = (hub.progress(), Instant::now());
+                progress = hub.progress();
+                advanced = Instant::now();
             }
             let limit = self.kill_at.get().map_or(limit, |at| limit.min(at - start));
             close = CLOSE.min(limit / 10);
-            // A sink that is stuck must not keep batches and windows from the sinks that work, such as a `wal`.
+            // Flush before aborting: a stuck sink must not withhold batches and windows from healthy sinks such as a `wal`.
             if !has_flushed && (advanced.elapsed() + close >= stall || start.elapsed() + 3 * close >= limit) {
                 has_flushed = true;
                 hub.drain(if hub.has_exited.get() { Drain::Discard } else { Drain::Flush });
                 continue;
             }
-            // Half of `close` remains for the last report.
+            // Reserve half of the close time for the final report.
             if start.elapsed() + close + close / 2 >= limit {
                 self.give_up(format!("the stop timeout of {limit:.1?} was reached"));
             } else if advanced.elapsed() >= stall {
@@ -115,10 +120,12 @@ impl<'a> Stop<'a> {
     pub(super) fn give_up(&self, why: String) {
         let _ = self.gave_up.set((why, self.hub.losses().dropped));
         self.hub.enter(Phase::Closing);
-        self.hub.connectors.iter().for_each(|connector| connector.abandon());
+        for connector in &self.hub.connectors {
+            connector.abandon();
+        }
     }
 
-    /// Ends the flow for an error. The sinks that still work get their events.
+    /// Stops the flow because of an error. Healthy sinks still receive their events.
     pub(super) fn fail(&self, error: anyhow::Error) {
         if let Err(later) = self.error.set(error) {
             say(format_args!("error: {later:#}"));
@@ -126,26 +133,31 @@ impl<'a> Stop<'a> {
         self.hub.enter(Phase::Draining);
     }
 
-    /// To be called when all connectors are dropped.
+    /// Returns the flow's final result. Call this after all connectors have been dropped.
     pub(super) fn result(self) -> Result<()> {
         let hub = self.hub;
-        hub.connectors.iter().for_each(|connector| connector.abandon());
+        for connector in &hub.connectors {
+            connector.abandon();
+        }
         hub.drain(Drain::Flush);
         hub.settle();
         if hub.unfinished() > 0 {
-            say(format_args!("warning: {} undelivered events stay in their sources", hub.unfinished()));
+            say(format_args!("warning: {} undelivered events remain in their sources", hub.unfinished()));
         }
         let dropped = hub.losses().dropped;
-        let each = hub.connectors.iter().filter(|connector| connector.dropped.get() > 0);
-        let each: Vec<_> = each.map(|it| format!("{} at connector {}", it.dropped.get(), it.name())).collect();
-        let lost = format!("{dropped} events dropped ({})", each.join(", "));
+        let lossy_connectors = hub.connectors.iter().filter(|connector| connector.dropped.get() > 0);
+        let counts: Vec<_> =
+            lossy_connectors.map(|it| format!("{} at connector {}", it.dropped.get(), it.name())).collect();
+        let lost = format!("{dropped} events dropped ({})", counts.join(", "));
         match (self.error.into_inner(), self.gave_up.into_inner()) {
             (Some(error), _) if dropped == 0 => Err(error),
             (Some(error), _) => bail!("{error:#}; {lost}"),
-            (None, Some((why, before))) if dropped > before => bail!("{why} with events still under way; {lost}"),
+            (None, Some((why, before))) if dropped > before => bail!("{why} with events still in flight; {lost}"),
             (None, _) if dropped > 0 => Err(anyhow!(Dropped(lost))),
             (None, gave_up) => {
-                gave_up.inspect(|(why, _)| say(format_args!("warning: {why}")));
+                if let Some((why, _)) = gave_up {
+                    say(format_args!("warning: {why}"));
+                }
                 Ok(())
             }
         }

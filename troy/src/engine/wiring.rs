@@ -1,4 +1,4 @@
-//! Carries out the `create` and `connect` statements of a flow.
+//! Executes the `create` and `connect` statements of a flow.
 
 use super::Engine;
 use crate::connectors::{self, Settings};
@@ -16,7 +16,7 @@ use tremor_script::ast::{
 };
 use tremor_script::errors::Error;
 
-/// The numbers in the hub of what one flow has created.
+/// The hub indexes of one flow's connectors and pipelines, by name.
 #[derive(Default)]
 struct Names<'a> {
     connectors: HashMap<&'a str, usize>,
@@ -32,7 +32,7 @@ impl Engine {
 
     fn add_flow(&mut self, flow: &Flow) -> Result<()> {
         let mut names = Names::default();
-        // As in Tremor, the later of two with the same name is the one that is connected.
+        // As in Tremor, if two have the same name, the later one is connected.
         for create in &flow.creates {
             match &create.defn {
                 CreateTargetDefinition::Connector(definition) => {
@@ -124,7 +124,10 @@ impl Engine {
             ConnectStmt::PipelineToConnector { from, .. } | ConnectStmt::PipelineToPipeline { from, .. } => {
                 let index = find(&names.pipelines, "pipeline", from)?;
                 if self.leads_to(link, index) {
-                    return Err(error_at(connect, "this closes a cycle of pipelines; only a connector can lead back"));
+                    return Err(error_at(
+                        connect,
+                        "this creates a cycle of pipelines; a cycle must pass through a connector",
+                    ));
                 }
                 let wired = &mut self.hub.pipelines[index];
                 wired.links[port(&wired.pipeline.get_mut().outputs, "output", from)?].push(link);
@@ -139,7 +142,7 @@ impl Engine {
     }
 }
 
-/// The topics that these statements name, as far as their settings can be computed.
+/// The topics that these statements reference. Connectors whose settings cannot be evaluated are skipped.
 pub(crate) fn topics_in(creates: &[CreateStmt<'static>]) -> BTreeSet<String> {
     let each = creates.iter().filter_map(|create| match &create.defn {
         CreateTargetDefinition::Connector(definition) if definition.builtin_kind == "cluster_topic" => {

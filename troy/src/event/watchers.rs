@@ -1,7 +1,7 @@
-//! The way back of acknowledgements.
+//! Propagates acknowledgements from sinks back to sources.
 //!
-//! A source or an operator that wants to know what became of an event adds a [`Watcher`] to it. Copies, batches and
-//! results of windows carry the watchers of all events in them, and each sink reports to all of these.
+//! A source or operator that needs an event's outcome adds a [`Watcher`] to it. Copies, batches and window results
+//! carry the watchers of all events that they contain, and each sink reports to all of them.
 
 use super::{StreamId, VnodeId};
 use std::cell::Cell;
@@ -11,28 +11,28 @@ use tokio::sync::oneshot;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// A sink has delivered the event, and needed this time for it.
+    /// A sink delivered the event, with this latency.
     Ack(Duration),
     Fail,
     /// The flow or vnode stopped first. The source must read the event again.
     Unfinished,
 }
 
-/// Where an event lies in a source that can repeat it.
+/// The position of an event in a source that can replay it.
 #[derive(Clone, Copy)]
 pub(crate) struct Position {
-    /// Names the ledger, and so its connector.
+    /// Identifies the ledger, and thereby its connector.
     pub(crate) ledger: StreamId,
     pub(crate) sequence: u64,
     pub(crate) vnode: Option<VnodeId>,
-    /// Whether a window or batch may hold the source back only for its maximum age.
+    /// Whether the default maximum age limits how long a window or batch may hold this position.
     pub(crate) expires: bool,
 }
 
 pub(crate) trait Watcher {
     fn report(&self, outcome: Outcome);
 
-    /// The stream that waits for an answer, if the watcher belongs to one.
+    /// The stream that is waiting for a response, if the watcher belongs to one.
     fn stream(&self) -> Option<StreamId> {
         None
     }
@@ -42,12 +42,12 @@ pub(crate) trait Watcher {
         None
     }
 
-    /// False when reports are of no use any more.
+    /// Returns false once the outcome is no longer needed.
     fn is_waiting(&self) -> bool {
         true
     }
 
-    /// Whether the event's sender hears of a failure, and so still owns the event.
+    /// Whether a failure is reported to the event's sender, which then remains responsible for the event.
     fn tells_sender(&self) -> bool {
         false
     }
@@ -56,15 +56,16 @@ pub(crate) trait Watcher {
 #[derive(Clone, Default)]
 pub(crate) struct Watchers {
     list: Vec<Rc<dyn Watcher>>,
-    /// A batch or window contains an event that nobody would send again.
+    /// Whether a batch or window contains an event that no source or sender would resend.
     has_unprotected: bool,
-    /// The event has left through its source's `err`, and must not go there again.
+    /// Whether the event was already emitted through its source's `err` port, where it must not be sent again.
     pub(crate) is_dead_letter: bool,
 }
 
 impl Watchers {
     pub(crate) fn add(&mut self, watcher: Rc<dyn Watcher>) {
-        // Both rules keep the list of a long window short. Positions are acknowledged in order, so the oldest is enough.
+        // Pruning keeps the list of a long window short. Positions are acknowledged in order, so the oldest one per
+        // ledger is sufficient.
         if let Some(new) = watcher.position() {
             if self.positions().any(|old| old.ledger == new.ledger && old.sequence <= new.sequence) {
                 return;
@@ -78,7 +79,9 @@ impl Watchers {
     pub(crate) fn merge(&mut self, other: &Self) {
         self.has_unprotected |= !other.is_protected();
         self.is_dead_letter |= other.is_dead_letter;
-        other.list.iter().for_each(|watcher| self.add(watcher.clone()));
+        for watcher in &other.list {
+            self.add(watcher.clone());
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -86,10 +89,12 @@ impl Watchers {
     }
 
     pub(crate) fn report(&self, outcome: Outcome) {
-        self.list.iter().for_each(|watcher| watcher.report(outcome));
+        for watcher in &self.list {
+            watcher.report(outcome);
+        }
     }
 
-    /// The streams that the event has come from and that wait for it.
+    /// The streams that the event originated from and that are waiting for its outcome.
     pub(crate) fn streams(&self) -> impl Iterator<Item = StreamId> {
         self.list.iter().filter_map(|watcher| watcher.stream())
     }
@@ -98,7 +103,7 @@ impl Watchers {
         self.list.iter().filter_map(|watcher| watcher.position())
     }
 
-    /// Whether the event comes from a source that can repeat it.
+    /// Whether the event comes from a source that can replay it.
     pub(crate) fn is_tracked(&self) -> bool {
         self.positions().next().is_some()
     }
@@ -111,24 +116,25 @@ impl Watchers {
         self.positions().find_map(|position| position.vnode)
     }
 
-    /// Whether leaving the event unfinished loses nothing.
+    /// Whether the event can be left unfinished without data loss.
     pub(crate) fn is_protected(&self) -> bool {
         !self.has_unprotected && self.list.iter().any(|watcher| watcher.position().is_some() || watcher.tells_sender())
     }
 
-    /// Without the watchers of operators.
+    /// Returns a copy that has only the watchers of sources.
     pub(crate) fn of_sources(&self) -> Self {
         let list = self.list.iter().filter(|watcher| watcher.stream().is_some() || watcher.position().is_some());
         Self { list: list.cloned().collect(), ..*self }
     }
 }
 
-/// The watcher of a connection or request. When the last event that carries it is gone, it says whether all went well.
+/// The watcher of a connection or request. When the last event that carries it is dropped, it sends whether all
+/// deliveries succeeded.
 pub(crate) struct Receipt {
     stream: StreamId,
     is_good: Cell<bool>,
     done: Option<oneshot::Sender<bool>>,
-    /// Whether the sender gets this result as its answer.
+    /// Whether the result is returned to the sender as its response.
     pub(crate) is_answer: bool,
 }
 

@@ -1,4 +1,4 @@
-//! The postprocessors `compress` (each message by itself) and `streaming-compress`.
+//! The postprocessors `compress`, which compresses each message separately, and `streaming-compress`.
 
 use super::Postprocessor;
 use anyhow::{Result, bail, ensure};
@@ -11,7 +11,7 @@ use xz2::write::XzEncoder;
 
 /// The highest level of gzip, zlib and xz.
 const BEST: u32 = 9;
-/// Their default. At the highest level xz takes 674 MiB.
+/// The default level of gzip, zlib and xz. At the highest level xz needs 674 MiB.
 const USUAL: u32 = 6;
 
 #[derive(Clone, Copy, Default, Deserialize)]
@@ -40,14 +40,15 @@ impl Compress {
         match (self.algorithm, self.level) {
             (_, None) => {}
             (Algorithm::Lz4 | Algorithm::Snappy, _) => bail!("lz4 and snappy have no compression level"),
-            (Algorithm::Zstd, Some(level)) => ensure!((-7..=22).contains(&level), "the level of zstd is -7 to 22"),
-            (_, Some(level)) => ensure!(level >= 0, "the compression level is 0 to {BEST}"),
+            (Algorithm::Zstd, Some(level)) => ensure!((-7..=22).contains(&level), "the zstd level must be -7 to 22"),
+            (_, Some(level)) => ensure!(level >= 0, "the compression level must be 0 to {BEST}"),
         }
         Ok(self)
     }
 
     pub(super) fn stream(&self) -> Result<Packer> {
-        let (level, out) = (self.level.map_or(USUAL, i32::unsigned_abs).min(BEST), Vec::new());
+        let level = self.level.map_or(USUAL, i32::unsigned_abs).min(BEST);
+        let out = Vec::new();
         Ok(match self.algorithm {
             Algorithm::Gzip => Packer::Gzip(GzEncoder::new(out, Compression::new(level))),
             Algorithm::Zlib => Packer::Zlib(ZlibEncoder::new(out, Compression::new(level))),
@@ -79,7 +80,7 @@ pub(super) enum Packer {
 }
 
 impl Packer {
-    /// Takes out the compressed bytes that exist after `action`.
+    /// Runs `action` on the encoder, and takes the compressed bytes produced so far.
     fn output(&mut self, action: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> Result<Vec<u8>> {
         Ok(take(match self {
             Self::Gzip(gzip) => action(gzip).map(|()| gzip.get_mut())?,
@@ -99,7 +100,7 @@ impl Postprocessor for Packer {
     }
 
     fn flush(&mut self) -> Result<Vec<u8>> {
-        // xz2 hands over the end of a flush only at the next call.
+        // xz2 outputs the end of a flush only on the next call.
         let calls = if matches!(self, Self::Xz(_)) { 2 } else { 1 };
         self.output(|writer| (0..calls).try_for_each(|_| writer.flush()))
     }

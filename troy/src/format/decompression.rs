@@ -1,15 +1,15 @@
-//! The preprocessor `decompress`: detects the algorithm, and bounds what a few bytes may expand to.
+//! The `decompress` preprocessor: detects the algorithm, and limits the output size against decompression bombs.
 
 use super::compression::Algorithm;
-use super::unpacker::{SNAPPY_MAGIC, Unpacker};
-use super::{MAX_MESSAGE, Message, Neighbours, Preprocessor};
+use super::decompressor::{SNAPPY_MAGIC, Unpacker};
+use super::{MAX_MESSAGE_BYTES, Message, Neighbours, Preprocessor};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bytes::{Buf, BytesMut};
 use serde::Deserialize;
 use std::mem::take;
 
-/// The limit if no later step splits the result. gzip makes at most 1,032 bytes of one, so a read of 64 KiB fits.
-const MAX_UNPACKED: usize = 5 * MAX_MESSAGE;
+/// Applies if no later step splits the output. gzip expands at most 1,032-fold, so a read of 64 KiB always fits.
+const MAX_UNPACKED: usize = 5 * MAX_MESSAGE_BYTES;
 const MAGIC: &[(&[u8], Algorithm)] = &[
     (b"\x1f\x8b", Algorithm::Gzip),
     (b"\x78\x01", Algorithm::Zlib),
@@ -18,7 +18,7 @@ const MAGIC: &[(&[u8], Algorithm)] = &[
     (b"\x78\xda", Algorithm::Zlib),
     (b"\xfd7zXZ\0", Algorithm::Xz2),
     (b"\x28\xb5\x2f\xfd", Algorithm::Zstd),
-    // The skippable frame with which pzstd begins.
+    // The skippable frame that pzstd output starts with.
     (b"\x50\x2a\x4d\x18", Algorithm::Zstd),
     (b"\x04\x22\x4d\x18", Algorithm::Lz4),
     (SNAPPY_MAGIC, Algorithm::Snappy),
@@ -31,20 +31,20 @@ pub(super) struct Config {
 }
 
 impl Config {
-    /// None means that the first bytes tell.
+    /// `None` means that the algorithm is detected from the first bytes.
     pub(super) fn algorithm(self) -> Result<Option<Algorithm>> {
         let name = self.algorithm.filter(|name| name != "autodetect");
         name.map(|name| serde_json::from_value(name.into())).transpose().context("decompress")
     }
 }
 
-/// Takes compressed messages, or a compressed stream in any pieces.
+/// Accepts compressed messages, or a compressed stream in arbitrary chunks.
 pub(super) struct Decompress {
     algorithm: Option<Algorithm>,
     neighbours: Neighbours,
     unread: BytesMut,
     content: Content,
-    /// Present in the middle of a frame.
+    /// `Some` while a frame is being decompressed.
     unpacker: Option<Unpacker>,
 }
 
@@ -60,7 +60,7 @@ impl Decompress {
         Self { algorithm, neighbours, unread: BytesMut::new(), content: Content::Unknown, unpacker: None }
     }
 
-    /// Starts the next frame, if enough of it has arrived.
+    /// Starts the next frame, if enough of its header has arrived.
     fn begin(&mut self) -> Result<()> {
         if self.content == Content::Compressed {
             // Frames may be padded with zeros.
@@ -71,16 +71,19 @@ impl Decompress {
         }
         let detected = MAGIC.iter().find(|(magic, _)| self.unread.starts_with(magic));
         match self.algorithm.or(detected.map(|(_, algorithm)| *algorithm)) {
-            Some(algorithm) => (self.content, self.unpacker) = (Content::Compressed, Some(Unpacker::new(algorithm)?)),
+            Some(algorithm) => {
+                self.unpacker = Some(Unpacker::new(algorithm)?);
+                self.content = Content::Compressed;
+            }
             None if !self.neighbours.split_before && MAGIC.iter().any(|(magic, _)| magic.starts_with(&self.unread)) => {
             }
-            None if self.content == Content::Compressed => bail!("other data follows the compressed data"),
+            None if self.content == Content::Compressed => bail!("unexpected data after the compressed data"),
             None => self.content = Content::Plain,
         }
         Ok(())
     }
 
-    /// The next piece of the result; empty if more input is needed.
+    /// Returns the next chunk of output, which is empty if more input is needed.
     fn unpack(&mut self) -> Result<Vec<u8>> {
         let mut out = Vec::new();
         while out.is_empty() || !self.neighbours.split_after {
@@ -97,15 +100,15 @@ impl Decompress {
             } else if before == (self.unread.len(), out.len()) {
                 break;
             }
-            ensure!(out.len() <= MAX_UNPACKED, "the result has more than {MAX_UNPACKED} bytes");
+            ensure!(out.len() <= MAX_UNPACKED, "the output exceeds {MAX_UNPACKED} bytes");
         }
-        // Events keep this buffer.
+        // Events retain this buffer, so release its spare capacity.
         out.shrink_to_fit();
         Ok(out)
     }
 
     fn is_between_frames(&self) -> bool {
-        // Snappy has no end mark.
+        // Snappy has no end-of-frame marker.
         self.unread.is_empty() && matches!(self.unpacker, None | Some(Unpacker::Snappy))
     }
 }
@@ -114,18 +117,20 @@ impl Preprocessor for Decompress {
     fn read(&mut self, bytes: Vec<u8>) -> Option<Message> {
         let continues_snappy = self.unpacker.is_some() && matches!(bytes.first(), Some(0 | 1));
         if self.neighbours.split_before && self.is_between_frames() && !continues_snappy {
-            (self.content, self.unpacker) = (Content::Unknown, None);
+            self.content = Content::Unknown;
+            self.unpacker = None;
         }
         self.unread.extend_from_slice(&bytes);
-        self.more()
+        self.next_buffered()
     }
 
-    fn more(&mut self) -> Option<Message> {
+    fn next_buffered(&mut self) -> Option<Message> {
         let unpacked = self.unpack().context("cannot decompress");
         if unpacked.is_err() {
-            (self.unread, self.unpacker) = Default::default();
+            self.unread = BytesMut::new();
+            self.unpacker = None;
         }
-        Some(unpacked).filter(|unpacked| !unpacked.as_ref().is_ok_and(Vec::is_empty))
+        if unpacked.as_ref().is_ok_and(Vec::is_empty) { None } else { Some(unpacked) }
     }
 
     fn finish(&mut self) -> Option<Message> {

@@ -1,26 +1,26 @@
-//! Processors that mark where messages begin and end, and base64.
+//! Processors that delimit messages in a stream, and the base64 processor.
 
-use super::{MAX_MESSAGE, Message, Postprocessor, Preprocessor};
+use super::{MAX_MESSAGE_BYTES, Message, Postprocessor, Preprocessor};
 use anyhow::{Context as _, Result, anyhow};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::{Buf, Bytes, BytesMut};
 use serde::Deserialize;
 use std::mem::take;
 
-/// One byte after each message.
+/// Terminates each message with a separator byte.
 #[derive(Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Separate {
     pub(super) separator: Byte,
-    /// 0 for the general limit.
+    /// The maximum message size in bytes. 0 selects the global limit.
     max_length: usize,
-    /// If false, the end of each read also ends a message.
+    /// If false, the end of each read also terminates a message.
     pub(super) buffered: bool,
     #[serde(skip)]
     unread: Bytes,
     #[serde(skip)]
-    begun: Vec<u8>,
-    /// The current message is too long.
+    partial: Vec<u8>,
+    /// Whether the current message is too long and is being discarded.
     #[serde(skip)]
     is_skipping: bool,
 }
@@ -44,7 +44,7 @@ impl Default for Separate {
             max_length: 0,
             buffered: true,
             unread: Bytes::new(),
-            begun: Vec::new(),
+            partial: Vec::new(),
             is_skipping: false,
         }
     }
@@ -53,33 +53,32 @@ impl Default for Separate {
 impl Preprocessor for Separate {
     fn read(&mut self, bytes: Vec<u8>) -> Option<Message> {
         self.unread = bytes.into();
-        self.more()
+        self.next_buffered()
     }
 
-    fn more(&mut self) -> Option<Message> {
-        let limit = if self.max_length == 0 { MAX_MESSAGE } else { self.max_length };
+    fn next_buffered(&mut self) -> Option<Message> {
+        let limit = if self.max_length == 0 { MAX_MESSAGE_BYTES } else { self.max_length };
         while !self.unread.is_empty() {
             let end = memchr::memchr(self.separator.0, &self.unread);
             let length = end.unwrap_or(self.unread.len());
             if !self.is_skipping {
-                if self.begun.len() + length > limit {
-                    (self.begun, self.is_skipping) = (Vec::new(), true);
-                    return Some(Err(anyhow!(
-                        "a message is longer than {limit} bytes and is left out; see max_length"
-                    )));
+                if self.partial.len() + length > limit {
+                    self.partial = Vec::new();
+                    self.is_skipping = true;
+                    return Some(Err(anyhow!("skipped a message longer than {limit} bytes; see max_length")));
                 }
-                self.begun.extend_from_slice(&self.unread[..length]);
+                self.partial.extend_from_slice(&self.unread[..length]);
             }
             self.unread.advance(end.map_or(length, |end| end + 1));
             if (end.is_some() || !self.buffered) && !take(&mut self.is_skipping) {
-                return Some(Ok(take(&mut self.begun)));
+                return Some(Ok(take(&mut self.partial)));
             }
         }
         None
     }
 
     fn finish(&mut self) -> Option<Message> {
-        (!self.begun.is_empty()).then(|| Ok(take(&mut self.begun)))
+        if self.partial.is_empty() { None } else { Some(Ok(take(&mut self.partial))) }
     }
 }
 
@@ -91,36 +90,37 @@ impl Postprocessor for Separate {
     }
 }
 
-/// The length before each message: 8 bytes, the highest first.
+/// Prefixes each message with its length as a big-endian `u64`.
 #[derive(Default)]
 pub(super) struct LengthPrefixed {
     unread: BytesMut,
-    /// Bytes of the last message that are still to be removed.
+    /// The number of bytes of the previous message that remain to be discarded.
     skip: usize,
 }
 
 impl Preprocessor for LengthPrefixed {
     fn read(&mut self, bytes: Vec<u8>) -> Option<Message> {
         self.unread.extend_from_slice(&bytes);
-        self.more()
+        self.next_buffered()
     }
 
-    fn more(&mut self) -> Option<Message> {
+    fn next_buffered(&mut self) -> Option<Message> {
         let skipped = self.skip.min(self.unread.len());
         self.unread.advance(skipped);
         self.skip -= skipped;
         let (prefix, rest) = self.unread.split_first_chunk()?;
         let length = usize::try_from(u64::from_be_bytes(*prefix)).unwrap_or(usize::MAX);
         let message = match length {
-            ..=MAX_MESSAGE => Ok(rest.get(..length)?.to_vec()),
-            _ => Err(anyhow!("a message of {length} bytes is left out; the limit is {MAX_MESSAGE}")),
+            ..=MAX_MESSAGE_BYTES => Ok(rest.get(..length)?.to_vec()),
+            _ => Err(anyhow!("skipped a message of {length} bytes; the limit is {MAX_MESSAGE_BYTES}")),
         };
         self.skip = length.saturating_add(prefix.len());
         Some(message)
     }
 
     fn finish(&mut self) -> Option<Message> {
-        (!take(&mut self.unread).is_empty()).then(|| Err(anyhow!("the stream has ended in the middle of a message")))
+        let rest = take(&mut self.unread);
+        if rest.is_empty() { None } else { Some(Err(anyhow!("the stream ended in the middle of a message"))) }
     }
 }
 
@@ -132,11 +132,11 @@ impl Postprocessor for LengthPrefixed {
     }
 }
 
-/// The length in decimal digits and a space before each message: octet counting of RFC 6587.
+/// Prefixes each message with its decimal length and a space: the octet counting of RFC 6587.
 #[derive(Default)]
 pub(super) struct TextualLength {
     unread: BytesMut,
-    /// Bytes of the last message that are still to be removed.
+    /// The number of bytes of the previous message that remain to be discarded.
     skip: usize,
     /// After an invalid prefix, the next line is the best guess for the next message.
     is_skipping_line: bool,
@@ -145,36 +145,39 @@ pub(super) struct TextualLength {
 impl Preprocessor for TextualLength {
     fn read(&mut self, bytes: Vec<u8>) -> Option<Message> {
         self.unread.extend_from_slice(&bytes);
-        self.more()
+        self.next_buffered()
     }
 
-    fn more(&mut self) -> Option<Message> {
+    fn next_buffered(&mut self) -> Option<Message> {
         const MAX_DIGITS: usize = 10;
         if self.is_skipping_line {
             let end = memchr::memchr(b'\n', &self.unread);
-            (self.skip, self.is_skipping_line) = (end.unwrap_or(self.unread.len()), end.is_none());
+            self.skip = end.unwrap_or(self.unread.len());
+            self.is_skipping_line = end.is_none();
         }
         let skipped = self.skip.min(self.unread.len());
         self.skip -= skipped;
-        // Some senders add a line end that they do not count.
+        // Some senders append a newline that is not included in the length.
         self.unread.advance(self.unread.len() - self.unread[skipped..].trim_ascii_start().len());
         let digits = self.unread.iter().take(MAX_DIGITS).take_while(|byte| byte.is_ascii_digit()).count();
         let (delimiter, rest) = self.unread[digits..].split_first()?;
-        let length = String::from_utf8_lossy(&self.unread[..digits]).parse::<usize>().ok();
-        let Some(length) = length.filter(|_| delimiter.is_ascii_whitespace()) else {
+        let prefix = String::from_utf8_lossy(&self.unread[..digits]);
+        let length = if delimiter.is_ascii_whitespace() { prefix.parse::<usize>().ok() } else { None };
+        let Some(length) = length else {
             self.is_skipping_line = true;
-            return Some(Err(anyhow!("a message does not begin with its length; the line is left out")));
+            return Some(Err(anyhow!("skipped a line that does not start with a length prefix")));
         };
         let message = match length {
-            ..=MAX_MESSAGE => Ok(rest.get(..length)?.to_vec()),
-            _ => Err(anyhow!("a message of {length} bytes is left out; the limit is {MAX_MESSAGE}")),
+            ..=MAX_MESSAGE_BYTES => Ok(rest.get(..length)?.to_vec()),
+            _ => Err(anyhow!("skipped a message of {length} bytes; the limit is {MAX_MESSAGE_BYTES}")),
         };
         self.skip = length.saturating_add(digits + 1);
         Some(message)
     }
 
     fn finish(&mut self) -> Option<Message> {
-        (!take(&mut self.unread).is_empty()).then(|| Err(anyhow!("the stream has ended in the middle of a message")))
+        let rest = take(&mut self.unread);
+        if rest.is_empty() { None } else { Some(Err(anyhow!("the stream ended in the middle of a message"))) }
     }
 }
 
@@ -190,7 +193,7 @@ pub(super) struct Base64;
 
 impl Preprocessor for Base64 {
     fn read(&mut self, bytes: Vec<u8>) -> Option<Message> {
-        Some(BASE64_STANDARD.decode(bytes).context("a message is not base64"))
+        Some(BASE64_STANDARD.decode(bytes).context("the message is not valid base64"))
     }
 }
 
@@ -205,6 +208,6 @@ pub(super) struct RemoveEmpty;
 
 impl Preprocessor for RemoveEmpty {
     fn read(&mut self, bytes: Vec<u8>) -> Option<Message> {
-        (!bytes.is_empty()).then_some(Ok(bytes))
+        if bytes.is_empty() { None } else { Some(Ok(bytes)) }
     }
 }

@@ -1,5 +1,5 @@
-//! Unsorted JSON, with the parser and printer of Tremor's codec but without its trait. That trait allocates a future
-//! for each call and a copy of each result.
+//! A fast path for unsorted JSON. It uses the parser and printer of Tremor's codec but bypasses the `Codec` trait,
+//! which allocates a future for each call and copies each result.
 
 use crate::prelude::*;
 use anyhow::{Result, anyhow};
@@ -16,13 +16,19 @@ impl Reader {
         let data = EventPayload::new(message, |text| {
             let start = if text.starts_with(BYTE_ORDER_MARK) { BYTE_ORDER_MARK.len() } else { 0 };
             let parsed = tremor_value::parse_to_value_with_buffers(&mut text[start..], &mut self.0);
-            (parsed.map_err(|error| result = Err(anyhow!("{error}"))).unwrap_or_default(), meta).into()
+            match parsed {
+                Ok(value) => (value, meta).into(),
+                Err(error) => {
+                    result = Err(anyhow!("{error}"));
+                    (Value::default(), meta).into()
+                }
+            }
         });
         result.map(|()| data)
     }
 }
 
-/// A `BufWriter` takes the printer's single bytes faster than a `Vec`.
+/// A `BufWriter` handles the printer's single-byte writes faster than a `Vec`.
 pub(super) struct Writer(BufWriter<Vec<u8>>);
 
 impl Writer {

@@ -1,4 +1,5 @@
-//! Refuses messages on which a codec would run out of stack, memory or time. That would end the process, not only the event.
+//! Rejects messages that would make a codec exhaust its stack, memory or time, which would crash or stall the whole
+//! process instead of failing one event.
 
 mod avro;
 mod binary;
@@ -19,7 +20,8 @@ pub(super) enum Limits {
 
 impl Limits {
     pub(super) fn new(codec: &str, config: Option<&serde_json::Value>) -> Result<Self> {
-        let setting = |key| config.and_then(|config| config.get(key)).with_context(|| format!("{codec} needs `{key}`"));
+        let setting =
+            |key| config.and_then(|config| config.get(key)).with_context(|| format!("{codec} requires `{key}`"));
         Ok(match codec {
             "avro" => Self::Avro(Box::new(apache_avro::Schema::parse(setting("schema")?)?)),
             "binflux" => Self::Plain(binary::check_binflux),
@@ -44,9 +46,9 @@ impl Limits {
     }
 }
 
-/// The codec takes memory for as many elements as a list claims to have. This pass takes none.
+/// The codec preallocates memory for the declared length of a list. This validation pass allocates nothing.
 fn check_msgpack(message: &[u8]) -> Result<()> {
     let mut reader = rmp_serde::Deserializer::from_read_ref(message);
     reader.set_max_depth(MAX_NESTING + 1);
-    IgnoredAny::deserialize(&mut reader).map(drop).map_err(|error| anyhow!("a message is not valid msgpack: {error}"))
+    IgnoredAny::deserialize(&mut reader).map(drop).map_err(|error| anyhow!("the message is not valid msgpack: {error}"))
 }

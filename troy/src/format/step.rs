@@ -1,21 +1,21 @@
-//! What a processor is.
+//! The traits of pre- and postprocessors.
 
 use anyhow::Result;
 
-/// A message, or the error in the place of a broken one.
+/// A message, or the error that replaces a malformed one.
 pub(crate) type Message = Result<Vec<u8>>;
 
-/// Gives one message at a time, since a few compressed bytes can hold millions.
+/// Yields one message at a time, because a few compressed bytes can expand to millions of messages.
 pub(super) trait Preprocessor {
-    /// Takes more bytes, and gives the first message that they complete.
+    /// Adds input, and returns the first message that it completes.
     fn read(&mut self, bytes: Vec<u8>) -> Option<Message>;
 
-    /// A further message. It is called until there is none, before the next `read`.
-    fn more(&mut self) -> Option<Message> {
+    /// Returns the next buffered message. Callers repeat this until it returns `None`, before the next `read`.
+    fn next_buffered(&mut self) -> Option<Message> {
         None
     }
 
-    /// Takes out what is left at the end of the stream.
+    /// Returns the remaining data at the end of the stream.
     fn finish(&mut self) -> Option<Message> {
         None
     }
@@ -24,12 +24,12 @@ pub(super) trait Preprocessor {
 pub(super) trait Postprocessor {
     fn write(&mut self, message: &[u8], out: &mut Vec<u8>) -> Result<()>;
 
-    /// The bytes that a reader needs to decode all messages so far.
+    /// Returns the buffered bytes that a reader needs to decode all messages written so far.
     fn flush(&mut self) -> Result<Vec<u8>> {
         Ok(Vec::new())
     }
 
-    /// The bytes that end the stream.
+    /// Returns the stream's trailer.
     fn finish(&mut self) -> Result<Vec<u8>> {
         Ok(Vec::new())
     }

@@ -1,4 +1,4 @@
-//! Processors, with their input cut at every place.
+//! Tests of processors and codec limits, with the input split at various offsets.
 
 use super::*;
 use serde_json::json;
@@ -8,7 +8,7 @@ fn format(pre: serde_json::Value, post: serde_json::Value) -> Format {
     Format::new(&Named::Plain("string".into()), &list(pre), &list(post)).unwrap()
 }
 
-/// The messages as text, `!` for a broken one.
+/// Returns the messages as text, with `!` for a malformed one.
 fn split(format: &Format, bytes: &[u8], piece: usize) -> Vec<String> {
     let mut decoder = format.decoder().unwrap();
     let messages = bytes.chunks(piece).chain([&[][..]]).flat_map(|bytes| {
@@ -19,7 +19,8 @@ fn split(format: &Format, bytes: &[u8], piece: usize) -> Vec<String> {
 }
 
 async fn encode(format: &Format, messages: &[&str]) -> Vec<u8> {
-    let (mut encoder, mut bytes) = (format.encoder().unwrap(), Vec::new());
+    let mut encoder = format.encoder().unwrap();
+    let mut bytes = Vec::new();
     for message in messages {
         encoder.encode(&Value::from(*message), &NULL, &mut bytes).await.unwrap();
     }
@@ -28,7 +29,7 @@ async fn encode(format: &Format, messages: &[&str]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn what_is_written_is_read_back_from_pieces_of_any_size() {
+async fn messages_round_trip_in_chunks_of_any_size() {
     let xz = json!({"name": "streaming-compress", "config": {"algorithm": "xz2", "level": 1}});
     let long = "long ".repeat(30_000);
     let messages = ["one", &long, "three"];
@@ -42,13 +43,13 @@ async fn what_is_written_is_read_back_from_pieces_of_any_size() {
         let format = format(pre.clone(), post);
         let bytes = encode(&format, &messages).await;
         for piece in [1, 7, usize::MAX] {
-            assert!(split(&format, &bytes, piece) == messages, "{pre} in pieces of {piece}");
+            assert!(split(&format, &bytes, piece) == messages, "{pre} in chunks of {piece}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_broken_message_is_an_error_and_the_next_one_is_read() {
+async fn malformed_message_is_an_error_and_reading_continues() {
     let short = format(json!([{"name": "separate", "config": {"separator": "|", "max_length": 3}}]), json!([]));
     for piece in 1..16 {
         assert_eq!(split(&short, b"a|too long||end", piece), ["a", "!", "", "end"]);
@@ -89,16 +90,18 @@ fn compress(name: &str, algorithm: &str) -> serde_json::Value {
 async fn every_algorithm_is_detected_in_messages_and_in_streams() {
     let long = "long ".repeat(30_000);
     let messages = ["one", &long, "three"];
-    let (framed, mut mixed) = ("textual-length-prefixed", Vec::new());
+    let framed = "textual-length-prefixed";
+    let mut mixed = Vec::new();
     for algorithm in ALGORITHMS {
         for name in ["compress", "streaming-compress"] {
             let format = format(json!(["decompress", "separate"]), json!(["separate", compress(name, algorithm)]));
             let bytes = encode(&format, &messages).await;
             for piece in [1, 7, usize::MAX] {
-                assert!(split(&format, &bytes, piece) == messages, "{name} with {algorithm} in pieces of {piece}");
+                assert!(split(&format, &bytes, piece) == messages, "{name} with {algorithm} in chunks of {piece}");
             }
             assert!(split(&format, &bytes[..bytes.len() - 1], 99).contains(&"!".into()), "truncated {algorithm}");
-            let (mut encoder, mut flushed) = (format.encoder().unwrap(), Vec::new());
+            let mut encoder = format.encoder().unwrap();
+            let mut flushed = Vec::new();
             encoder.encode(&"one".into(), &NULL, &mut flushed).await.and(encoder.flush(&mut flushed)).unwrap();
             assert_eq!(split(&format, &flushed, 99)[0], "one", "flushed {algorithm}");
         }
@@ -110,7 +113,7 @@ async fn every_algorithm_is_detected_in_messages_and_in_streams() {
 }
 
 #[test]
-fn a_stream_may_expand_without_limit_but_a_message_may_not() {
+fn decompression_limit_applies_per_message_not_per_stream() {
     let packed = zstd::encode_all(&[vec![b'x'; 1 << 20], vec![b'\n']].concat().repeat(90)[..], 1).unwrap();
     assert_eq!(split(&format(json!(["decompress", "separate"]), json!([])), &packed, usize::MAX).len(), 90);
     assert_eq!(split(&format(json!(["decompress"]), json!([])), &packed, usize::MAX), ["!"]);
@@ -144,7 +147,7 @@ fn avro_container(schema: &serde_json::Value, value: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn yaml_avro_and_tremor_have_limits() {
+async fn yaml_avro_and_tremor_enforce_depth_and_size_limits() {
     let list = json!({"type": "record", "name": "L", "fields": [{"name": "next", "type": ["null", "L"]}]});
     let linked = |levels| avro_container(&list, &[vec![2; levels], vec![0]].concat());
     let lists = |levels| [vec![0, 0], b"\x08\0\0\0\0\0\0\0\x01".repeat(levels), vec![0]].concat();
@@ -171,7 +174,7 @@ async fn yaml_avro_and_tremor_have_limits() {
 }
 
 #[tokio::test]
-async fn valid_messages_pass_the_checks_and_no_changed_byte_makes_them_panic() {
+async fn limit_checks_accept_valid_messages_and_never_panic_on_mutated_ones() {
     let changed = |bytes: Vec<u8>| {
         (0..bytes.len() * 3).map(move |index| {
             let mut copy = bytes.clone();

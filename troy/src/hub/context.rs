@@ -1,4 +1,4 @@
-//! What a connector sees of its flow.
+//! A connector's interface to its flow.
 
 use super::{Busy, Hub, Link, Phase, Queue, WiredConnector};
 use crate::event::{Pressure, StreamId, VnodeId};
@@ -20,41 +20,41 @@ impl<'a> Context<'a> {
         &self.hub.connectors[self.index]
     }
 
-    /// The events at the port `in`.
+    /// The queue of the `in` port.
     pub(crate) fn input(self) -> &'a Queue {
         &self.own().queues[0]
     }
 
     pub(crate) fn has_input(self) -> bool {
-        let own = Link::Sink { index: self.index, queue: 0 };
-        self.hub.pipelines.iter().flat_map(|wired| &wired.links).any(|links| links.contains(&own))
+        let input_link = Link::Sink { index: self.index, queue: 0 };
+        self.hub.pipelines.iter().flat_map(|wired| &wired.links).any(|links| links.contains(&input_link))
     }
 
     pub(crate) fn has_output(self) -> bool {
         !self.own().out.links.is_empty()
     }
 
-    /// Whether a pipeline takes the events of its port `err`.
+    /// Whether the connector's `err` port is connected to a pipeline.
     pub(crate) fn has_error_output(self) -> bool {
         !self.own().err.links.is_empty()
     }
 
-    /// Says, once, that files and ports are open. No source begins before all connectors have said so.
+    /// Signals that the connector's files and ports are open. Call this once. Sources start when all connectors have.
     pub(crate) fn ready(self) {
-        self.hub.ready.update(|ready| ready + 1);
+        self.hub.ready.update(|count| count + 1);
         self.hub.activity.changed.notify_waiters();
     }
 
-    /// A source holds this as long as it may bring events. One that is not connected does not count.
+    /// Returns the guard that a source holds while it may emit events, or `None` if its output is not connected.
     pub(crate) fn busy(self) -> Option<Busy> {
-        self.has_output().then(|| Busy::new(&self.hub.activity))
+        if self.has_output() { Some(Busy::new(&self.hub.activity)) } else { None }
     }
 
-    /// Waits until the connector may emit events. Replies belong to work that is under way, and do not pause.
+    /// Waits until the connector may emit events. Replies belong to in-flight work, so a pause does not apply to them.
     pub(crate) async fn admit(self) {
         let may = || self.own().replies || self.hub.phase() != Phase::Paused;
         let is_open = || self.hub.pressure(&[self.index], self.vnode) == Pressure::Open;
-        // What was read must reach the closed sinks, to be counted there.
+        // When the flow is closing, events that were already read must reach the closed sinks to be counted there.
         self.hub.until(|| self.hub.phase() == Phase::Closing || may() && is_open()).await;
     }
 
@@ -63,7 +63,7 @@ impl<'a> Context<'a> {
         let _ = self.hub.phase.subscribe().wait_for(|now| *now >= phase).await;
     }
 
-    /// The result of `work`, or none if the flow reaches `phase` first.
+    /// Returns the result of `work`, or cancels it and returns `None` if the flow reaches `phase` first.
     pub(crate) async fn before<T>(self, phase: Phase, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
@@ -76,13 +76,13 @@ impl<'a> Context<'a> {
         StreamId { source: self.index, number }
     }
 
-    /// Counts and logs a loss of events that have no ticket.
+    /// Counts and logs dropped events that have no ticket.
     pub(crate) fn count_dropped(self, events: u64, error: &anyhow::Error) {
         self.own().dropped.update(|dropped| dropped + events);
         self.report(&anyhow::anyhow!("{events} events dropped: {error:#}"));
     }
 
-    /// Logs an error after which the connector goes on.
+    /// Logs a non-fatal error.
     pub(crate) fn report(self, error: &anyhow::Error) {
         say(format_args!("error: connector {}: {error:#}", self.own().name()));
     }

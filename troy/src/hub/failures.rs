@@ -1,9 +1,9 @@
-//! What becomes of an event that was not delivered. This is the only place that decides it.
+//! Decides what happens to an event that was not delivered. No other module makes this decision.
 //!
 //! ```text
-//!   sink is closed ──▶ unfinished: the source reads it again, or else it is dropped
-//!   tracked source ──▶ repeats at this sink ──▶ the source's `err` ──▶ dropped, if that is not connected
-//!   other source   ──▶ its sender is told, or else it is dropped
+//!   sink is closed ──▶ unfinished: the source replays it if it can; otherwise it is dropped
+//!   tracked source ──▶ retries at this sink ──▶ the source's `err` port ──▶ dropped, if that is not connected
+//!   other source   ──▶ the failure is reported to its sender if possible; otherwise it is dropped
 //! ```
 
 use super::ticket::Attempt;
@@ -17,13 +17,13 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tremor_common::time::nanotime;
 
-/// With doubling pauses these take 6.2 s: less than a stop waits for progress.
+/// With exponential backoff these retries take 6.2 s, which is less than the stall timeout of a drain.
 const REPEATS: u32 = 5;
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
-/// After so many events in a row have met a server error, the server is to blame and not the events.
+/// After this many consecutive events get a server error, the errors are treated as an outage of the server.
 const OUTAGE_EVENTS: u64 = 3;
 const OUTAGE_PAUSE: Duration = Duration::from_secs(3);
-/// Sources wait while so many bytes wait for a repeat at their sink.
+/// Sources wait while a sink has this many bytes scheduled for a retry.
 pub(super) const REPEAT_BYTES: usize = 1 << 20;
 
 pub(super) struct Failure {
@@ -32,17 +32,17 @@ pub(super) struct Failure {
     pub(super) is_final: bool,
 }
 
-/// When it is due, and at which queue of which sink.
+/// The due time, the sink and queue indexes, and the delivery.
 type DueRepeat = (Instant, (usize, usize), Delivery);
 
 #[derive(Default)]
 pub(super) struct Failures {
     new: RefCell<Vec<Failure>>,
-    /// For the `err` of the connector with this index.
+    /// Events for the `err` port of the connector with the given index.
     dead_letters: RefCell<Vec<(usize, Box<Event>, Busy)>>,
     repeats: RefCell<Vec<DueRepeat>>,
     arrived: Notify,
-    /// Events that their sources must read again.
+    /// The number of events that their sources must replay.
     pub(super) unfinished: Cell<u64>,
 }
 
@@ -68,10 +68,12 @@ impl Hub {
         }
     }
 
-    /// Decides on all failures so far.
+    /// Handles all pending failures.
     pub(crate) fn settle(&self) {
         let failures = &self.activity.failures;
-        failures.new.take().into_iter().for_each(|failure| self.decide(failure));
+        for failure in failures.new.take() {
+            self.decide(failure);
+        }
         for (source, event, _busy) in failures.dead_letters.take() {
             let err = &self.connectors[source].err;
             err.events.update(|events| events + 1);
@@ -82,13 +84,14 @@ impl Hub {
         }
     }
 
-    /// Queues the repeats that are due. When the flow closes, all are.
+    /// Requeues the retries that are due. When the flow is closing, all are due.
     pub(super) fn repeat(&self) {
-        let (now, mut repeats) = (Instant::now(), self.activity.failures.repeats.borrow_mut());
+        let now = Instant::now();
+        let mut repeats = self.activity.failures.repeats.borrow_mut();
         let is_closing = self.phase() == Phase::Closing;
         for (_, (sink, queue), delivery) in repeats.extract_if(.., |(due, ..)| is_closing || *due <= now) {
             self.connectors[sink].repeat_bytes.update(|bytes| bytes - delivery.size);
-            // A queue that refuses it drops its ticket, which brings it back here.
+            // If the queue rejects the delivery, dropping its ticket reports another failure.
             let _ = self.connectors[sink].queues[queue].push(delivery);
         }
     }
@@ -97,8 +100,10 @@ impl Hub {
         let sink = &self.connectors[attempt.sink];
         let is_outage = self.waits_out_errors(&attempt);
         let is_last = is_final || !(is_outage || attempt.has_repeats_left());
-        if let Some(error) = error.as_ref().filter(|_| is_last || attempt.repeats == 0) {
-            let next = if is_last { "" } else { "; the event will be repeated" };
+        if let Some(error) = &error
+            && (is_last || attempt.repeats == 0)
+        {
+            let next = if is_last { "" } else { "; the event will be retried" };
             say(format_args!("error: connector {}: {error}{next}", sink.name()));
         }
         let error = error.as_deref().unwrap_or("the event was not delivered");
@@ -108,7 +113,8 @@ impl Hub {
                 let pause = if is_outage { OUTAGE_PAUSE } else { FIRST_PAUSE * 2_u32.pow(attempt.repeats) };
                 let due = Instant::now() + pause;
                 attempt.repeats = if is_outage { 1 } else { attempt.repeats + 1 };
-                let (place, delivery) = ((attempt.sink, attempt.queue), Delivery::of(event, attempt));
+                let place = (attempt.sink, attempt.queue);
+                let delivery = Delivery::of(event, attempt);
                 sink.repeat_bytes.update(|bytes| bytes + delivery.size);
                 return self.activity.failures.repeats.borrow_mut().push((due, place, delivery));
             }
@@ -123,32 +129,38 @@ impl Hub {
         self.activity.advance();
     }
 
-    /// Whether a server that fails everything would cost this event's only copy. It then keeps its repeats. The sink
-    /// is not marked as down, so that a later event can show that the server works.
+    /// Whether the server is failing all events and giving up would lose this event's only copy. The event is then
+    /// retried without limit. The sink is not marked as down, so that a later event can detect the server's recovery.
     fn waits_out_errors(&self, Attempt { sink, watchers, .. }: &Attempt) -> bool {
         let has_err = |connector: usize| !self.connectors[connector].err.links.is_empty();
         self.connectors[*sink].server_errors.get() >= OUTAGE_EVENTS
             && !has_err(*sink)
             && (watchers.is_dead_letter || !watchers.positions().any(|position| has_err(position.ledger.source)))
-            // A file that is read to its end keeps its lines, and its flow must end.
+            // A file in `read` mode still has its lines, and its flow must terminate.
             && watchers.positions().any(|position| position.expires)
     }
 
-    /// Returns how many of its events no source will read again.
+    /// Reports the event as unfinished. Returns the number of its elements that no source will replay.
     fn leave_unfinished(&self, attempt: &Attempt, event: &Event) -> u64 {
         attempt.watchers.report(Outcome::Unfinished);
-        let each = event.elements().zip(event.watchers_by_element());
-        let lost = each.filter(|(_, own)| !own.is_protected() && !attempt.watchers.is_protected()).count() as u64;
+        let elements = event.elements().zip(event.watchers_by_element());
+        let lost = elements.filter(|(_, watchers)| !watchers.is_protected() && !attempt.watchers.is_protected()).count()
+            as u64;
         self.activity.failures.unfinished.update(|events| events + attempt.events - lost);
         lost
     }
 
-    /// Sends a failed event through the `err` of its tracked source. False if there is no such way.
+    /// Emits a failed event through the `err` port of its tracked source. Returns false if no such port is connected,
+    /// or if the event already is a dead letter.
     pub(super) fn dead_letter(&self, watchers: &Watchers, error: &str, (value, meta): (&Value, &Value)) -> bool {
+        if watchers.is_dead_letter {
+            return false;
+        }
         let mut sources = watchers.positions().map(|position| position.ledger.source);
         let source = sources.find(|source| !self.connectors[*source].err.links.is_empty());
-        let Some(source) = source.filter(|_| !watchers.is_dead_letter) else { return false };
-        let (name, mut meta) = (self.connectors[source].name(), meta.clone_static());
+        let Some(source) = source else { return false };
+        let name = self.connectors[source].name();
+        let mut meta = meta.clone_static();
         meta.try_insert("error", error.to_owned());
         let value = literal!({"error": error.to_owned(), "event": value.clone_static(), "source": name});
         let mut event = Box::new(Event::new(EventId::default(), (value, meta).into(), nanotime()));

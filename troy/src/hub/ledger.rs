@@ -1,7 +1,7 @@
-//! How far a source that can repeat has been acknowledged.
+//! Tracks the acknowledged position of a source that can replay.
 //!
 //! The events between two marks share a [`Hold`], as do their copies, batches, windows and replies. A mark is
-//! acknowledged when its hold and all earlier ones are gone, unless one of them was reported as unfinished.
+//! acknowledged when its hold and all earlier ones are dropped, unless one of them was reported as unfinished.
 
 use super::{Context, Phase};
 use crate::event::{Outcome, Position, Watcher};
@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 use tokio::sync::Notify;
 
-/// Beyond this, finished marks behind an open one are thinned out. More than a broker has in flight.
+/// Above this count, finished marks behind a pending one are compacted. It exceeds what a broker keeps in flight.
 const MAX_MARKS: usize = 1 << 16;
 
 pub(crate) struct Ledger<'a, P> {
@@ -50,15 +50,16 @@ impl<'a, P> Ledger<'a, P> {
         Self { context, tracker: Rc::new(tracker), marks: RefCell::default(), thin_at: MAX_MARKS.into() }
     }
 
-    /// For a finite input: its end closes all windows, so they need no maximum age.
+    /// Disables the default maximum age, for a finite input whose end closes all windows anyway.
     pub(crate) fn without_max_age(self) -> Self {
         self.tracker.next.update(|next| Position { expires: false, ..next });
         self
     }
 
-    /// Says that all events emitted so far lie before `position`.
+    /// Records that all events emitted so far precede `position`.
     pub(crate) fn mark(&self, position: P) {
-        let (tracker, mut marks) = (&self.tracker, self.marks.borrow_mut());
+        let tracker = &self.tracker;
+        let mut marks = self.marks.borrow_mut();
         if marks.len() >= self.thin_at.get() {
             let mut next_is_open = marks.iter().skip(1).map(|mark| self.is_open(mark)).collect::<Vec<_>>().into_iter();
             marks.retain(|mark| next_is_open.next().unwrap_or(true) || self.is_open(mark));
@@ -70,7 +71,7 @@ impl<'a, P> Ledger<'a, P> {
         tracker.changed.notify_one();
     }
 
-    /// The next acknowledged positions, in order; none once the flow is closing. Cancel-safe.
+    /// Waits for the next acknowledged positions, in order. Returns `None` once the flow is closing. Cancel safe.
     pub(crate) async fn acknowledged(&self) -> Option<Vec<P>> {
         loop {
             let done = self.take();
@@ -84,13 +85,13 @@ impl<'a, P> Ledger<'a, P> {
         }
     }
 
-    /// The positions that are acknowledged by now.
+    /// Removes and returns the positions that are already acknowledged.
     pub(crate) fn take(&self) -> Vec<P> {
         let mut marks = self.marks.borrow_mut();
         std::iter::from_fn(|| Some(marks.pop_front_if(|mark| !self.is_open(mark))?.position)).collect()
     }
 
-    /// How many marks can still be acknowledged.
+    /// The number of marks that can still be acknowledged.
     pub(crate) fn pending(&self) -> usize {
         self.marks.borrow().partition_point(|mark| mark.sequence < self.tracker.unfinished.get())
     }
@@ -101,7 +102,7 @@ impl<'a, P> Ledger<'a, P> {
 }
 
 impl Tracker {
-    /// The watcher for an event that is emitted now.
+    /// Returns the watcher for an event that is being emitted.
     pub(super) fn hold(self: &Rc<Self>) -> Rc<dyn Watcher> {
         let mut current = self.current.borrow_mut();
         let hold: Rc<Hold> =
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_pass_in_order_and_never_an_unfinished_event() {
+    fn positions_are_acknowledged_in_order_and_never_past_an_unfinished_event() {
         let hub = Hub::default();
         let ledger = Ledger::new(Context::new(&hub, 0));
         let [first, second, third, fourth] = [1, 2, 3, 4].map(|position| emit(&ledger, position));
@@ -158,7 +159,8 @@ mod tests {
     #[test]
     fn a_long_window_holds_its_oldest_position_in_bounded_memory() {
         let hub = Hub::default();
-        let (ledger, mut window) = (Ledger::new(Context::new(&hub, 0)), Watchers::default());
+        let ledger = Ledger::new(Context::new(&hub, 0));
+        let mut window = Watchers::default();
         emit(&ledger, 0);
         (1..=3 * MAX_MARKS).for_each(|position| window.merge(&emit(&ledger, position)));
         assert_eq!((ledger.take(), window.positions().count()), (vec![0], 1));

@@ -1,4 +1,4 @@
-//! How many events have passed each port since the start.
+//! Counts the events that have passed each port since the flow started.
 
 use super::{Hub, Queue, WiredConnector};
 use crate::pipeline::Counted;
@@ -28,23 +28,27 @@ impl Hub {
         }
     }
 
-    /// Events that were not delivered, and that their sources will read again.
+    /// The number of undelivered events that their sources will replay.
     pub(crate) fn unfinished(&self) -> u64 {
         self.activity.failures.unfinished.get()
     }
 
-    /// Rises with each finished delivery.
+    /// A counter that increases with each finished delivery.
     pub(crate) fn progress(&self) -> u64 {
         self.activity.progress.get()
     }
 
-    /// All figures, for an operator.
+    /// All counters, as the response to the `metrics` request.
     pub(crate) fn metrics(&self) -> serde_json::Value {
         let Losses { dropped, invalid } = self.losses();
-        let ports = |ports: &[Counted]| Map::from_iter(ports.iter().map(|it| (it.port.to_string(), it.events.into())));
+        let ports = |ports: &[Counted]| {
+            Map::from_iter(ports.iter().map(|counter| (counter.port.to_string(), counter.events.into())))
+        };
         let pipelines = self.pipelines.iter().map(|wired| {
-            let it = wired.pipeline.borrow();
-            (it.name.clone(), json!({"inputs": ports(&it.inputs), "outputs": ports(&it.outputs), "errors": it.errors}))
+            let pipeline = wired.pipeline.borrow();
+            let inputs = ports(&pipeline.inputs);
+            let outputs = ports(&pipeline.outputs);
+            (pipeline.name.clone(), json!({"inputs": inputs, "outputs": outputs, "errors": pipeline.errors}))
         });
         let connectors = self.connectors.iter().map(|connector| {
             let figures = connector
@@ -53,12 +57,13 @@ impl Hub {
                 .chain([("waiting", connector.waiting() as u64), ("dropped", connector.dropped.get())]);
             (connector.name(), figures.collect())
         });
-        let (pipelines, connectors) = (Map::from_iter(pipelines), Map::from_iter(connectors));
+        let pipelines = Map::from_iter(pipelines);
+        let connectors = Map::from_iter(connectors);
         let vnodes = self.vnodes.borrow().len();
         json!({"pipelines": pipelines, "connectors": connectors, "dropped": dropped, "invalid": invalid, "vnodes": vnodes})
     }
 
-    /// The figures whose `metrics_interval_s` ends at this second, as Tremor's events.
+    /// The counters whose `metrics_interval_s` is due at this second, as events in Tremor's format.
     pub(crate) fn measurements(&self, second: u64) -> Vec<Value<'static>> {
         self.collect_counts();
         let is_due = |interval: Option<u64>| interval.is_some_and(|interval| second.is_multiple_of(interval.max(1)));
@@ -72,7 +77,8 @@ impl Hub {
             let pipeline = wired.pipeline.borrow();
             for (direction, ports) in [("input", &pipeline.inputs), ("output", &pipeline.outputs)] {
                 for Counted { port, events } in ports {
-                    let (name, port) = (pipeline.name.clone(), port.to_string());
+                    let name = pipeline.name.clone();
+                    let port = port.to_string();
                     let tags = literal!({"pipeline": name, "node": port.clone(), "direction": direction, "port": port});
                     add("events", tags, *events);
                 }

@@ -1,4 +1,4 @@
-//! How a connector emits the events of one stream.
+//! Emits the events of one stream from a connector into the flow.
 
 use super::ledger::Tracker;
 use super::{Context, Ledger, Phase, Queue};
@@ -15,13 +15,13 @@ use tokio::task::yield_now;
 use tokio::time::timeout;
 use tremor_common::time::nanotime;
 
-/// Bytes in one read: what a pipe holds.
+/// The size of one read, which is the capacity of a pipe.
 pub(crate) const READ_SIZE: usize = 64 << 10;
-/// After so many events the sinks get their turn, while these are still in the processor's cache.
+/// A source yields to the sinks after this many events, while the events are still in the CPU cache.
 const TURN: usize = 160;
-/// At a stop, a connection is read until it has been silent for this long in sum.
+/// During a stop, a connection is read until it has been idle for this long in total.
 const LAST_WAIT: Duration = Duration::from_millis(200);
-/// And at most for so many bytes: more than the buffers of both sides hold.
+/// Limits the bytes read from a connection during a stop. It exceeds the socket buffers of both sides.
 const LAST_BYTES: usize = 16 << 20;
 
 pub(crate) struct Outlet<'a> {
@@ -29,16 +29,16 @@ pub(crate) struct Outlet<'a> {
     next: EventId,
     origin: Rc<EventOriginUri>,
     watchers: Watchers,
-    /// Messages and bytes since the sinks had their turn.
+    /// The number of messages and bytes since the last yield.
     since_turn: (usize, usize),
     tracker: Option<Rc<Tracker>>,
-    /// The stored time of the next events, in place of the present.
+    /// Overrides the current time as the ingest time of the following events.
     pub(crate) ingest_ns: Option<u64>,
-    /// Whether it reads a client's connection. A server's has `answers`.
+    /// Whether this outlet reads a client connection. A server connection sets `answers` instead.
     pub(crate) is_client: bool,
     /// The metadata of decoded events.
     pub(crate) meta: Value<'static>,
-    /// Answers to this stream. It is not read while they pile up.
+    /// The queue of responses to this stream. Reading pauses while it is full.
     pub(crate) answers: Option<&'a Queue>,
 }
 
@@ -61,7 +61,7 @@ impl<'a> Outlet<'a> {
         }
     }
 
-    /// Makes its events hold back the ledger's positions until they are delivered.
+    /// Makes the emitted events hold back the ledger's positions until they are delivered.
     pub(crate) fn tracked<P>(self, ledger: &Ledger<P>) -> Self {
         Self { tracker: Some(ledger.tracker.clone()), ..self }
     }
@@ -70,7 +70,7 @@ impl<'a> Outlet<'a> {
         self.next.stream
     }
 
-    /// Tells, once this outlet and all its events are gone, whether none of them has failed.
+    /// Returns a channel that reports whether all events succeeded, once this outlet and its events are dropped.
     pub(crate) fn receipt(&mut self) -> oneshot::Receiver<bool> {
         let (mut receipt, result) = Receipt::new(self.stream());
         receipt.is_answer = !self.context.has_input();
@@ -78,7 +78,8 @@ impl<'a> Outlet<'a> {
         result
     }
 
-    /// Makes its events replies to an event with these watchers: they can answer the connection from which that has come.
+    /// Marks the emitted events as replies to an event with these watchers, so that they can be routed back to the
+    /// connection that the request came from.
     pub(crate) fn replying_to(mut self, request: &Watchers) -> Self {
         self.context.vnode = request.vnode();
         Self { watchers: request.of_sources(), ..self }
@@ -95,11 +96,13 @@ impl<'a> Outlet<'a> {
         self.emit_failed(error, None);
     }
 
-    /// An error with the event that it is about, so that the flow can keep that.
+    /// Emits an error through `err`, with the failed event if given, so that the flow can store it.
     pub(crate) fn emit_failed(&mut self, error: &anyhow::Error, event: Option<Value<'static>>) {
-        let (error, mut meta) = (format!("{error:#}"), self.meta.clone());
+        let error = format!("{error:#}");
+        let mut meta = self.meta.clone();
         meta.try_insert("error", error.clone());
-        let (source, EventId { stream, pull, .. }) = (self.context.own().name(), self.next);
+        let source = self.context.own().name();
+        let EventId { stream, pull, .. } = self.next;
         let mut value = literal!({"error": error, "source": source, "stream_id": stream.number, "pull_id": pull});
         if let Some(event) = event {
             value.try_insert("event", event);
@@ -107,7 +110,7 @@ impl<'a> Outlet<'a> {
         self.send(&Port::Err, (value, meta).into(), nanotime());
     }
 
-    /// Emits the events in a whole body, or null for an empty one. Says whether all of it could be decoded.
+    /// Emits the events in a complete body, or null if it is empty. Returns whether all of it was decoded.
     pub(crate) async fn emit_body(mut self, body: &[u8], format: &Format) -> Result<bool> {
         if body.is_empty() {
             self.emit(Port::Out, Value::null(), self.meta.clone()).await;
@@ -116,16 +119,23 @@ impl<'a> Outlet<'a> {
         self.emit_message(body, format).await
     }
 
-    /// Emits the events in a whole message. Says whether all of it could be decoded.
+    /// Emits the events in a complete message. Returns whether all of it was decoded.
     pub(crate) async fn emit_message(&mut self, message: &[u8], format: &Format) -> Result<bool> {
         let mut decoder = format.decoder()?;
-        Ok(message.is_empty() || self.feed(&mut decoder, message).await & self.feed(&mut decoder, &[]).await)
+        if message.is_empty() {
+            return Ok(true);
+        }
+        let is_body_valid = self.feed(&mut decoder, message).await;
+        let is_end_valid = self.feed(&mut decoder, &[]).await;
+        Ok(is_body_valid && is_end_valid)
     }
 
     /// Emits the events of a stream, until it ends or the flow stops.
     pub(crate) async fn read(mut self, mut reader: impl AsyncRead + Unpin, format: &Format, size: usize) -> Result<()> {
-        let (context, _busy) = (self.context, self.context.busy());
-        let (mut decoder, mut buffer) = (format.decoder()?, vec![0; size]);
+        let context = self.context;
+        let _busy = self.context.busy();
+        let mut decoder = format.decoder()?;
+        let mut buffer = vec![0; size];
         loop {
             let read = async {
                 context.hub.until(|| !self.answers.is_some_and(Queue::is_full)).await;
@@ -138,38 +148,42 @@ impl<'a> Outlet<'a> {
                 return Ok(());
             }
         }
-        // The peer of a connection takes what it has written as delivered.
-        let (mut wait, mut bytes) = (LAST_WAIT, 0);
+        // The flow is stopping. A peer considers written data delivered, so read what it has already sent.
+        let mut wait = LAST_WAIT;
+        let mut bytes = 0;
         while (self.is_client || self.answers.is_some()) && bytes < LAST_BYTES {
             let start = Instant::now();
             let Ok(length) = timeout(wait, reader.read(&mut buffer)).await else { break };
             let length = length?;
-            (wait, bytes) = (wait.saturating_sub(start.elapsed()), bytes + length);
+            wait = wait.saturating_sub(start.elapsed());
+            bytes = bytes + length;
             self.feed(&mut decoder, &buffer[..length]).await;
             if length == 0 {
                 break;
             }
         }
         if bytes >= LAST_BYTES {
-            context.report(&anyhow!("a peer kept sending during the stop; the rest is not read"));
+            context.report(&anyhow!("a peer kept sending during the stop; discarding the rest of its data"));
         }
         Ok(())
     }
 
-    /// Emits the events that these bytes complete; no bytes end the stream. Says whether all could be decoded.
+    /// Emits the events that these bytes complete. An empty slice ends the stream. Returns whether all were decoded.
     pub(crate) async fn feed(&mut self, decoder: &mut Decoder, bytes: &[u8]) -> bool {
-        let (mut turn, mut is_good) = (Vec::new(), true);
+        let mut turn = Vec::new();
+        let mut is_good = true;
         decoder.push(bytes);
         let mut next = decoder.next_message();
         while next.is_some() {
-            // Sources of small messages take their turn over many calls.
+            // The counters persist across calls, so that sources of small messages yield too.
             if self.since_turn.0 >= TURN || self.since_turn.1 >= READ_SIZE {
                 self.since_turn = (0, 0);
                 yield_now().await;
             }
             self.context.admit().await;
-            let (now, mut size) = (self.ingest_ns.unwrap_or_else(nanotime), 0);
-            // Decoding a whole turn first keeps the code of each step in the processor's cache.
+            let now = self.ingest_ns.unwrap_or_else(nanotime);
+            let mut size = 0;
+            // Decoding a whole batch before sending it keeps the code of each stage in the CPU cache.
             while let Some(message) = next.take_if(|_| turn.len() < TURN && size < READ_SIZE) {
                 size += message.as_ref().map_or(0, Vec::len);
                 turn.push(match message {
@@ -193,7 +207,8 @@ impl<'a> Outlet<'a> {
     }
 
     fn send(&mut self, port: &Port, data: EventPayload, ingest_ns: u64) {
-        let (origin, mut watchers) = (Some(self.origin.clone()), self.watchers.clone());
+        let origin = Some(self.origin.clone());
+        let mut watchers = self.watchers.clone();
         if let Some(tracker) = &self.tracker {
             watchers.add(tracker.hold());
             watchers.is_dead_letter = *port == Port::Err;

@@ -1,4 +1,4 @@
-//! The events that wait for a sink, and their way into a stream of bytes.
+//! A sink's event queue, and the loop that writes it to a byte stream.
 
 use super::{Batch, Context, Delivery, Phase, Unacked};
 use crate::format::{Encoder, Format};
@@ -11,11 +11,11 @@ use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
-/// From so many bytes on, sources wait. Small, so that a slow sink can empty its queue when the flow stops.
+/// Sources wait when the queue reaches this size. It is small so that a slow sink can drain it when the flow stops.
 const FULL: usize = 32 << 10;
-/// From so many bytes on, events fail. Only what cannot wait gets this far: results of windows, and replies.
+/// Events fail above this size. Only events that cannot wait reach it: window results and replies.
 const MAX_BYTES: usize = 256 << 20;
-/// Bytes that are gathered for one write, if more events are there.
+/// Queued events are coalesced into writes of about this size.
 const WRITE_SIZE: usize = 128 << 10;
 
 #[derive(Default)]
@@ -29,8 +29,8 @@ pub(crate) struct Queue {
 
 impl Queue {
     pub(crate) fn push(&self, delivery: Delivery) -> Result<()> {
-        ensure!(!self.is_closed.get(), "an event is dropped: the output is closed");
-        ensure!(self.bytes.get() < MAX_BYTES, "an event is dropped: {MAX_BYTES} bytes wait already");
+        ensure!(!self.is_closed.get(), "dropped an event: the output is closed");
+        ensure!(self.bytes.get() < MAX_BYTES, "dropped an event: the queue has reached its limit of {MAX_BYTES} bytes");
         if self.bytes.replace(self.bytes.get() + delivery.size) == 0 {
             self.arrived.notify_one();
         }
@@ -38,7 +38,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Returns events that the sink has taken, oldest first, to the front.
+    /// Returns dequeued events to the front of the queue. `deliveries` is ordered oldest first.
     pub(crate) fn put_back(&self, deliveries: Vec<Delivery>) {
         for delivery in deliveries.into_iter().rev() {
             self.bytes.update(|bytes| bytes + delivery.size);
@@ -56,14 +56,14 @@ impl Queue {
         self.arrived.notify_one();
     }
 
-    /// Closes it, and fails the events that wait.
+    /// Closes the queue, and fails the queued events.
     pub(crate) fn abandon(&self) {
         self.close();
         self.resume();
         while self.pop().is_some() {}
     }
 
-    /// Makes it look closed and empty until [`Self::resume`].
+    /// Makes the queue appear closed and empty until [`Self::resume`].
     pub(crate) fn interrupt(&self) {
         self.is_interrupted.set(true);
         self.arrived.notify_one();
@@ -81,9 +81,9 @@ impl Queue {
         self.bytes.get() >= FULL
     }
 
-    /// The next event, or none when the queue is closed and empty.
+    /// Waits for the next event. Returns `None` when the queue is closed and empty.
     pub(crate) async fn next(&self) -> Option<Delivery> {
-        // A connector that feeds itself must not keep the thread.
+        // A connector that feeds its own input must not monopolize the thread.
         consume_budget().await;
         while self.len() == 0 && !self.is_closed.get() && !self.is_interrupted.get() {
             self.arrived.notified().await;
@@ -91,9 +91,12 @@ impl Queue {
         self.pop()
     }
 
-    /// The next event, if one is there.
+    /// Returns the next event without waiting.
     pub(crate) fn pop(&self) -> Option<Delivery> {
-        let mut delivery = self.waiting.borrow_mut().pop_front_if(|_| !self.is_interrupted.get())?;
+        if self.is_interrupted.get() {
+            return None;
+        }
+        let mut delivery = self.waiting.borrow_mut().pop_front()?;
         let was_full = self.is_full();
         self.bytes.update(|bytes| bytes - delivery.size);
         if was_full && !self.is_full() {
@@ -123,15 +126,18 @@ impl Queue {
     ) -> Result<()> {
         let mut write = async |bytes: &[u8]| {
             let written = async { writer.write_all(bytes).await.and(writer.flush().await) };
-            anyhow::Ok(timeout(unacked.deadline, written).await.context("the peer takes no more bytes")??)
+            anyhow::Ok(timeout(unacked.deadline, written).await.context("timed out writing to the peer")??)
         };
-        let (mut encoder, mut bytes) = (format.encoder()?, Vec::new());
-        let (mut is_used, mut events) = (false, 0);
+        let mut encoder = format.encoder()?;
+        let mut bytes = Vec::new();
+        let mut is_used = false;
+        let mut events = 0;
         self.is_interrupted.set(false);
         while let Some(first) = self.next().await {
             is_used = true;
-            let (mut next, batch) = (Some(first), Batch::with_capacity(events));
-            // A stop must see the progress of a slow reader.
+            let mut next = Some(first);
+            let batch = Batch::with_capacity(events);
+            // Use smaller writes during a drain, so that a slow reader still shows progress.
             let size = if context.hub.phase() >= Phase::Draining { WRITE_SIZE / 32 } else { WRITE_SIZE };
             while let Some(delivery) = next {
                 if delivery.event.batch.is_none() {
@@ -141,7 +147,7 @@ impl Queue {
                         encode(&mut encoder, one, &mut bytes, &batch).await;
                     }
                 }
-                // A source in the middle of a read has had its next turn after two of ours.
+                // Yielding twice guarantees that a source in the middle of a read has been polled again.
                 for _ in 0..2 {
                     if self.len() == 0 {
                         yield_now().await;
@@ -156,7 +162,7 @@ impl Queue {
             bytes.clear();
         }
         unacked.settle().await;
-        // An output that is not in use stays empty, also with a compressor.
+        // An unused output must stay empty, so it gets no compression trailer.
         if is_used {
             encoder.finish(&mut bytes)?;
         }
@@ -164,7 +170,7 @@ impl Queue {
     }
 }
 
-/// Adds the event to the batch, unless it cannot be encoded.
+/// Encodes the event and adds it to the batch, or rejects it if it cannot be encoded.
 async fn encode(encoder: &mut Encoder, delivery: Delivery, out: &mut Vec<u8>, batch: &Batch) {
     let (value, meta) = delivery.event.data.parts();
     if let Err(error) = encoder.encode(value, meta, out).await {

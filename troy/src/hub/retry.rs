@@ -1,4 +1,4 @@
-//! How a connector waits for a peer that it cannot reach: the setting `reconnect`.
+//! Retries with backoff while a connector's peer is unreachable, as configured by the `reconnect` setting.
 
 use super::Context;
 use anyhow::Result;
@@ -6,9 +6,9 @@ use serde::Deserialize;
 use std::time::{Duration, Instant};
 use tremor_common::time::nanotime;
 
-/// Pauses grow up to this, so that a peer that is back is soon used.
+/// Caps the backoff, so that a recovered peer is used again soon.
 const LONGEST_PAUSE_MS: u64 = 5000;
-/// A line that is down for a day must not push everything else out of the log.
+/// Limits repeats of the same error, so that a long outage does not flood the log.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Deserialize)]
@@ -41,7 +41,7 @@ impl Backoff {
     }
 }
 
-/// One series of attempts. A sink is down, and its sources wait, while any of its series is.
+/// One retry loop. A sink is down, and its sources wait, while any of its retry loops is down.
 pub(crate) struct Retry<'a> {
     context: Context<'a>,
     retries: u64,
@@ -53,11 +53,11 @@ impl<'a> Context<'a> {
         Retry { context: self, retries: 0, is_down: false }
     }
 
-    /// Opens a port or file. It is tried again only if `reconnect` is given.
-    pub(crate) async fn open<T>(self, mut open: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    /// Opens a port or file. Retries only if `reconnect` is set.
+    pub(crate) async fn open<T>(self, mut try_open: impl AsyncFnMut() -> Result<T>) -> Result<T> {
         let mut retry = self.retry();
         loop {
-            match open().await {
+            match try_open().await {
                 Err(error) if self.own().reconnect.is_some() => retry.failed(error).await?,
                 result => return result,
             }
@@ -66,7 +66,7 @@ impl<'a> Context<'a> {
 }
 
 impl Retry<'_> {
-    /// Waits for the next attempt, or returns the error if `reconnect` allows none.
+    /// Waits until the next attempt is due, or returns the error if `reconnect` allows no more attempts.
     pub(crate) async fn failed(&mut self, error: anyhow::Error) -> Result<()> {
         let backoff = match self.context.own().reconnect {
             Some(Reconnect::None) => return Err(error),
@@ -88,24 +88,25 @@ impl Retry<'_> {
         self.up();
     }
 
-    /// Holds the sources back, for example until the first connection is made.
+    /// Applies back-pressure to the sources, for example until the first connection is established.
     pub(crate) fn down(&mut self) {
         if !std::mem::replace(&mut self.is_down, true) {
-            self.context.own().down.update(|down| down + 1);
+            self.context.own().down.update(|count| count + 1);
             self.context.hub.activity.changed.notify_waiters();
         }
     }
 
-    /// Lets the sources go on, but keeps the backoff.
+    /// Releases the back-pressure without resetting the backoff.
     pub(crate) fn up(&mut self) {
         if std::mem::take(&mut self.is_down) {
-            self.context.own().down.update(|down| down - 1);
+            self.context.own().down.update(|count| count - 1);
             self.context.hub.activity.changed.notify_waiters();
         }
     }
 
     fn log(&self, error: &anyhow::Error) {
-        let (text, mut last) = (format!("{error:#}"), self.context.own().last_outage.borrow_mut());
+        let text = format!("{error:#}");
+        let mut last = self.context.own().last_outage.borrow_mut();
         if last.as_ref().is_none_or(|(at, logged)| *logged != text || at.elapsed() >= LOG_INTERVAL) {
             self.context.report(&anyhow::anyhow!("{text}; retrying"));
             *last = Some((Instant::now(), text));

@@ -1,4 +1,4 @@
-//! An event on its way to one sink, and the ticket with which the sink says what became of it.
+//! An event that is queued for one sink, and the ticket through which the sink reports the outcome.
 
 use super::Busy;
 use super::failures::Failure;
@@ -14,7 +14,7 @@ pub(crate) struct Delivery {
     pub(super) size: usize,
 }
 
-/// If it is dropped without a verdict, the event has failed.
+/// The handle with which a sink acknowledges or fails an event. Dropping it unused fails the event.
 #[derive(Clone)]
 pub(crate) struct Ticket(Option<Attempt>);
 
@@ -23,12 +23,12 @@ pub(super) struct Attempt {
     pub(super) sink: usize,
     pub(super) queue: usize,
     pub(super) watchers: Watchers,
-    /// Kept for repeats, if its source is tracked.
+    /// Retained for retries, if the event's source is tracked.
     pub(super) event: Option<Rc<Event>>,
-    /// More than one for a batch.
+    /// The number of events, which is greater than one for a batch.
     pub(super) events: u64,
     pub(super) repeats: u32,
-    /// When the sink took the event; measured only if there is a watcher.
+    /// When the sink dequeued the event. Recorded only if the event has a watcher.
     taken: Option<Instant>,
     busy: Busy,
 }
@@ -36,8 +36,9 @@ pub(super) struct Attempt {
 impl Delivery {
     pub(super) fn new(event: Box<Event>, sink: usize, queue: usize, busy: Busy) -> Self {
         let events = if event.batch.is_some() { event.elements().count() as u64 } else { 1 };
-        let (watchers, event) = (event.watchers.clone(), Rc::<Event>::from(event));
-        let kept = watchers.is_tracked().then(|| event.clone());
+        let watchers = event.watchers.clone();
+        let event = Rc::<Event>::from(event);
+        let kept = if watchers.is_tracked() { Some(event.clone()) } else { None };
         Self::of(event, Attempt { sink, queue, watchers, event: kept, events, repeats: 0, taken: None, busy })
     }
 
@@ -45,9 +46,12 @@ impl Delivery {
         Self { size: event.size(), event, ticket: Ticket(Some(attempt)) }
     }
 
-    /// One delivery for each event in a batch, for a sink in which they succeed or fail one by one.
+    /// Splits a batch into one delivery per event, for sinks in which events succeed or fail individually.
     pub(crate) fn unbatch(mut self) -> Vec<Self> {
-        let Some(whole) = self.ticket.0.take_if(|_| self.event.batch.is_some()) else { return vec![self] };
+        if self.event.batch.is_none() {
+            return vec![self];
+        }
+        let Some(whole) = self.ticket.0.take() else { return vec![self] };
         let each = self.event.elements().zip(self.event.watchers_by_element()).map(|((value, meta), watchers)| {
             let data = (value.clone_static(), meta.clone_static()).into();
             let event = Rc::new(Event { watchers, ..Event::new(self.event.id, data, self.event.ingest_ns) });
@@ -59,7 +63,7 @@ impl Delivery {
 }
 
 impl Ticket {
-    /// The peer has the event.
+    /// Reports that the peer has received the event.
     pub(crate) fn ack(mut self) {
         if let Some(Attempt { watchers, taken, busy, .. }) = self.0.take() {
             busy.0.advance();
@@ -67,17 +71,18 @@ impl Ticket {
         }
     }
 
-    /// The peer has failed on this event. It is repeated if its source is tracked.
+    /// Reports that the delivery failed. The event is retried if its source is tracked.
     pub(crate) fn fail(mut self, error: &anyhow::Error) {
         self.hand_back(|attempt| Failure { attempt, error: Some(format!("{error:#}")), is_final: false });
     }
 
-    /// The event can never be delivered, so it is not repeated.
+    /// Reports a permanent failure. The event is not retried.
     pub(crate) fn refuse(mut self, error: &anyhow::Error) {
         self.hand_back(|attempt| Failure { attempt, error: Some(format!("{error:#}")), is_final: true });
     }
 
-    /// The event has failed, and the sink has said so through its own `err`. It is neither repeated nor lost.
+    /// Reports a failure that the sink has emitted through its own `err` port. The event is not retried, and does not
+    /// count as dropped.
     pub(crate) fn divert(mut self) {
         if let Some(Attempt { watchers, busy, .. }) = self.0.take() {
             busy.0.advance();
@@ -85,7 +90,7 @@ impl Ticket {
         }
     }
 
-    /// Whether [`Self::fail`] would lead to a repeat.
+    /// Whether [`Self::fail`] would cause a retry.
     pub(crate) fn has_repeats_left(&self) -> bool {
         self.0.as_ref().is_some_and(Attempt::has_repeats_left)
     }
@@ -101,10 +106,12 @@ impl Ticket {
     }
 
     pub(super) fn wake_sources(&self) {
-        self.0.iter().for_each(|attempt| attempt.busy.0.changed.notify_waiters());
+        if let Some(attempt) = &self.0 {
+            attempt.busy.0.changed.notify_waiters();
+        }
     }
 
-    /// A ticket can be dropped while a pipeline runs, so the hub deals with it later.
+    /// Queues the failure for the hub to handle later, because a ticket can be dropped while a pipeline is running.
     fn hand_back(&mut self, failure: impl FnOnce(Attempt) -> Failure) {
         if let Some(attempt) = take(&mut self.0) {
             attempt.watchers.report(Outcome::Fail);

@@ -1,7 +1,7 @@
-//! The events that are written to a byte stream, until its peer has acknowledged their bytes.
+//! Tracks the events written to a byte stream until the peer has acknowledged their bytes.
 //!
-//! The kernel tells only how many bytes are outstanding. An event is acknowledged when at least as many were written
-//! after it. TLS and WebSocket only add bytes, so this holds for them too.
+//! The kernel reports only the number of outstanding bytes. An event is acknowledged once at least that many bytes have
+//! been written after it. TLS and WebSocket only add bytes, so this also holds for them.
 
 mod diag;
 mod gauge;
@@ -18,26 +18,26 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-/// The writer waits from so many events on. With small ones, the kernel's buffer would hold millions.
+/// The writer waits at this many unacknowledged events. The kernel's buffer could hold millions of small ones.
 const MAX_EVENTS: usize = 64 << 10;
-/// And from so many bytes in memory on, which a compressor may have made small.
+/// The writer also waits at this much event memory, which compression can make far larger than the bytes written.
 const MAX_MEMORY: usize = 32 << 20;
-/// No event tells of an acknowledgement, so the kernel is polled, with pauses between these two.
+/// The kernel has no notification for acknowledgements, so it is polled with exponential backoff between these bounds.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
 pub(crate) struct Unacked<'a> {
     hub: &'a Hub,
     gauge: Option<Gauge>,
-    /// For a peer that acknowledges nothing.
+    /// How long the peer may go without acknowledging any bytes.
     pub(super) deadline: Duration,
-    /// Whether the stream is a local one that keeps its bytes when this process ends.
+    /// Whether the stream is local and retains its bytes after this process exits.
     is_inherited: bool,
-    /// With the position of each one's end, and its number of events and their memory.
+    /// Each batch with its end offset in the stream, its number of events, and their memory usage.
     batches: RefCell<VecDeque<(Batch, u64, usize, usize)>>,
     written: Cell<u64>,
     acknowledged: Cell<u64>,
-    /// The gauge's last reading, and when it has last fallen.
+    /// The gauge's last reading, and when it last decreased.
     outstanding: Cell<u64>,
     fallen: Cell<Instant>,
     events: Cell<usize>,
@@ -45,7 +45,7 @@ pub(crate) struct Unacked<'a> {
     changed: Notify,
 }
 
-/// The tickets of one write. A clone keeps those that are not acknowledged for the next connection.
+/// The tickets of one write. A clone retains the unacknowledged ones for the next connection.
 #[derive(Clone, Default)]
 pub(crate) struct Batch(Rc<RefCell<(Vec<Ticket>, usize)>>);
 
@@ -70,7 +70,7 @@ impl Batch {
 }
 
 impl<'a> Unacked<'a> {
-    /// Without a gauge, what is written is acknowledged.
+    /// Without a gauge, events are acknowledged as soon as they are written.
     pub(crate) fn new(hub: &'a Hub, gauge: Option<Gauge>, deadline: Duration) -> Self {
         Self {
             hub,
@@ -88,14 +88,15 @@ impl<'a> Unacked<'a> {
         }
     }
 
-    /// For standard output and pipes. Their reader may wait for the end of this process, so that does not wait for it.
+    /// Creates a tracker for standard output or a pipe. The reader may be waiting for this process to exit, so the exit
+    /// does not wait for the reader.
     pub(crate) fn of_output(hub: &'a Hub, gauge: Gauge) -> Self {
         let mut unacked = Self::new(hub, Some(gauge), Duration::MAX);
         unacked.is_inherited = unacked.gauge.as_ref().is_some_and(Gauge::is_local);
         unacked
     }
 
-    /// Runs the writer, and acknowledges events meanwhile.
+    /// Runs the writer while polling for acknowledgements.
     pub(crate) async fn during<T>(&self, writer: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
             biased;
@@ -104,9 +105,10 @@ impl<'a> Unacked<'a> {
         }
     }
 
-    /// Takes the events of so many bytes, which are written and flushed. Waits until there is room for more.
+    /// Adds a batch whose `bytes` were written and flushed. Waits until there is capacity for more.
     pub(crate) async fn push(&self, batch: Batch, bytes: usize) -> Result<()> {
-        let (events, memory) = (batch.len(), batch.0.borrow().1);
+        let events = batch.len();
+        let memory = batch.0.borrow().1;
         self.written.update(|written| written + bytes as u64);
         self.batches.borrow_mut().push_back((batch, self.written.get(), events, memory));
         self.count(|sum| sum + events, |sum| sum + memory);
@@ -116,7 +118,7 @@ impl<'a> Unacked<'a> {
         Ok(())
     }
 
-    /// Waits until all is acknowledged.
+    /// Waits until all events are acknowledged.
     pub(crate) async fn settle(&self) {
         self.until(|| self.is_empty()).await;
     }
@@ -134,9 +136,11 @@ impl<'a> Unacked<'a> {
     async fn follow(&self) -> Result<Infallible> {
         loop {
             self.until(|| !self.is_empty()).await;
-            let (start, before, mut pause) = (Instant::now(), self.acknowledged.get(), FIRST_PAUSE);
+            let start = Instant::now();
+            let before = self.acknowledged.get();
+            let mut pause = FIRST_PAUSE;
             while !self.is_empty() && self.acknowledged.get() == before {
-                ensure!(start.max(self.fallen.get()).elapsed() < self.deadline, "the peer takes no more bytes");
+                ensure!(start.max(self.fallen.get()).elapsed() < self.deadline, "timed out writing to the peer");
                 sleep(pause).await;
                 pause = LONGEST_PAUSE.min(2 * pause);
                 self.check()?;
@@ -148,10 +152,11 @@ impl<'a> Unacked<'a> {
         }
     }
 
-    /// Fails if the rest will never be acknowledged.
+    /// Reads the gauge and acknowledges events. Fails if the remaining bytes will never be acknowledged.
     fn check(&self) -> Result<()> {
         let (outstanding, error) = self.gauge.as_ref().map_or((Some(0), None), Gauge::read);
-        // A Unix socket counts memory, far more than the bytes of small writes. Its peer reads long before any is acknowledged.
+        // A Unix socket reports buffer memory, which far exceeds the payload of small writes. Its peer can read for a
+        // long time before any event is acknowledged, so every decrease counts as progress.
         if outstanding.is_some_and(|bytes| bytes < self.outstanding.replace(bytes)) {
             self.fallen.set(Instant::now());
             self.hub.activity.advance();

@@ -1,4 +1,4 @@
-//! A vnode: one partition's own copy of every pipeline that its events reach, on its source's clock.
+//! A vnode is one partition's private copy of every pipeline that its events reach. It runs on its source's clock.
 
 use super::{Context, Hub};
 use crate::event::VnodeId;
@@ -7,9 +7,9 @@ use crate::pipeline::Pipeline;
 use std::cell::Cell;
 use std::rc::Rc;
 
-/// Dropping it discards its pipelines. What their windows hold stays unacknowledged.
+/// Dropping a vnode discards its pipelines. The events in their windows remain unacknowledged.
 pub(crate) struct Vnode<'a> {
-    /// For the outlet and the ledger of this vnode.
+    /// The context for this vnode's outlet and ledger.
     pub(crate) context: Context<'a>,
     id: VnodeId,
 }
@@ -17,7 +17,7 @@ pub(crate) struct Vnode<'a> {
 /// The time that a vnode's windows see between events.
 #[derive(Clone, Copy)]
 pub(crate) enum Clock {
-    /// Stored records are still to come, so time stands at that of the last one.
+    /// The source is reading a backlog, so time is fixed at the last record's timestamp.
     Replay(u64),
     Live,
 }
@@ -30,7 +30,7 @@ impl<'a> Vnode<'a> {
         Self { context, id }
     }
 
-    /// Sends on its batches, and leaves its open windows to the next holder.
+    /// Emits the vnode's partial batches, and leaves its open windows for the next holder to replay.
     pub(crate) fn drain(&self) {
         self.context.hub.drain_copies(Some(self.id), Drain::Replay);
     }
@@ -42,12 +42,15 @@ impl Drop for Vnode<'_> {
         let hub = self.context.hub;
         hub.collect_counts();
         hub.vnodes.borrow_mut().remove(&self.id);
-        hub.pipelines.iter().for_each(|wired| drop(wired.copies.borrow_mut().remove(&self.id)));
+        for wired in &hub.pipelines {
+            wired.copies.borrow_mut().remove(&self.id);
+        }
     }
 }
 
 impl Hub {
-    /// Works on a pipeline or on a vnode's copy of it, which is made on first use. None if the vnode has moved away.
+    /// Runs `work` on a pipeline, or on a vnode's copy of it, which is created on first use. Returns `None` if the vnode
+    /// has moved to another task.
     pub(super) fn with_pipeline<T>(
         &self,
         index: usize,
@@ -55,28 +58,32 @@ impl Hub {
         work: impl FnOnce(&mut Pipeline) -> T,
     ) -> Option<T> {
         let wired = &self.pipelines[index];
-        let (mut original, mut copies) = (wired.pipeline.borrow_mut(), wired.copies.borrow_mut());
+        let mut original = wired.pipeline.borrow_mut();
+        let mut copies = wired.copies.borrow_mut();
         let pipeline = match vnode {
             None => &mut *original,
             Some(vnode) if !self.vnodes.borrow().contains_key(&vnode) => return None,
             Some(vnode) => copies.entry(vnode).or_insert_with(|| {
-                Pipeline::build(original.name.clone(), &wired.query).expect("the same query was built at the start")
+                Pipeline::build(original.name.clone(), &wired.query)
+                    .expect("the same query was built successfully at startup")
             }),
         };
         Some(work(pipeline))
     }
 
-    /// The indexes of the pipelines that a vnode has a copy of; without a vnode, all.
+    /// The indexes of the pipelines that a vnode has a copy of, or of all pipelines if `vnode` is `None`.
     pub(super) fn pipelines_of(&self, vnode: Option<VnodeId>) -> impl Iterator<Item = usize> {
         let exists =
             move |index: &usize| vnode.is_none_or(|id| self.pipelines[*index].copies.borrow().contains_key(&id));
         (0..self.pipelines.len()).filter(exists)
     }
 
-    /// Moves the counts of all copies to their originals, where metrics read them.
+    /// Moves the counters of all copies to their originals, which the metrics read.
     pub(super) fn collect_counts(&self) {
         for wired in &self.pipelines {
-            wired.copies.borrow_mut().values_mut().for_each(|copy| wired.pipeline.borrow_mut().take_counts(copy));
+            for copy in wired.copies.borrow_mut().values_mut() {
+                wired.pipeline.borrow_mut().take_counts(copy);
+            }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `generic::batch`: many events as one, which sinks take apart again.
+//! `generic::batch`: combines events into one batch event, which sinks split again.
 
 use super::{Drain, Emitted, MAX_AGE, Operator};
 use crate::event::{Event, Port};
@@ -12,11 +12,11 @@ use tremor_script::Result;
 #[serde(deny_unknown_fields)]
 pub(super) struct Batch {
     count: NonZeroUsize,
-    /// Nanoseconds after the first event at which a batch leaves although it is not full.
+    /// A partial batch is emitted this many nanoseconds after its first event.
     timeout: Option<u64>,
     #[serde(skip)]
     events: Vec<Event>,
-    /// Whether one of them holds back a source.
+    /// Whether a buffered event holds back a source, so that the default maximum age applies.
     #[serde(skip)]
     expires: bool,
 }
@@ -33,8 +33,10 @@ impl Operator for Batch {
     }
 
     fn on_tick(&mut self, now: u64, out: &mut Emitted) -> Result<()> {
-        let age = self.events.first().map(|first| now.saturating_sub(first.ingest_ns));
-        if age.zip(self.timeout.or(self.expires.then_some(MAX_AGE))).is_some_and(|(age, timeout)| age > timeout) {
+        let Some(first) = self.events.first() else { return Ok(()) };
+        let age = now.saturating_sub(first.ingest_ns);
+        let timeout = self.timeout.or(self.expires.then_some(MAX_AGE));
+        if timeout.is_some_and(|timeout| age > timeout) {
             self.on_drain(Drain::Flush, out)?;
         }
         Ok(())
@@ -46,7 +48,9 @@ impl Operator for Batch {
         let each = Rc::new(self.events.iter().map(|event| event.watchers.clone()).collect());
         let mut batch =
             Event { batch: Some(each), ..Event::new(first.id, Value::from(elements).into(), first.ingest_ns) };
-        self.events.drain(..).for_each(|event| batch.watchers.merge(&event.watchers));
+        for event in self.events.drain(..) {
+            batch.watchers.merge(&event.watchers);
+        }
         out.push((Port::Out, Box::new(batch)));
         self.expires = false;
         Ok(())

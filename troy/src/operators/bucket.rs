@@ -1,4 +1,5 @@
-//! `grouper::bucket`: lets `$rate` events pass in `$time_range` milliseconds, for each `$class` and `$dimensions`.
+//! `grouper::bucket`: a rate limiter that passes `$rate` events per `$time_range` milliseconds, for each `$class` and
+//! `$dimensions`.
 
 use super::{Emitted, Operator};
 use crate::event::{Event, Port};
@@ -9,7 +10,7 @@ use std::collections::{HashMap, VecDeque};
 use std::num::NonZeroUsize;
 use tremor_script::Result;
 
-/// Dimensions that a class remembers without `$cardinality`. The defaults in this file are Tremor's.
+/// The number of dimensions tracked per class if `$cardinality` is not set. The defaults in this file are Tremor's.
 const CARDINALITY: NonZeroUsize = NonZeroUsize::new(1000).expect("not zero");
 const TIME_RANGE_MS: u64 = 1000;
 const SLOTS: u64 = 100;
@@ -32,7 +33,7 @@ impl Operator for Buckets {
 impl Buckets {
     fn bucket(&mut self, meta: &Value) -> Option<&mut Bucket> {
         let class = self.classes.entry(meta.get_str("class")?.to_owned()).or_insert_with(|| {
-            // `LruCache::new` would take all its memory at once, and an event says how much that is.
+            // `LruCache::new` would preallocate its capacity, which an event controls.
             let mut class = LruCache::unbounded();
             class.resize(meta.get_usize("cardinality").and_then(NonZeroUsize::new).unwrap_or(CARDINALITY));
             class
@@ -42,13 +43,13 @@ impl Buckets {
     }
 }
 
-/// A sliding window that moves in whole slots.
+/// A sliding window that advances in whole slots.
 struct Bucket {
     /// How many more events may pass now.
     left: u64,
     slots: u64,
     slot_ns: u64,
-    /// Number of a slot, and the events that have passed in it.
+    /// Slot numbers, each with the number of events that passed in that slot.
     passed: VecDeque<(u64, u64)>,
 }
 

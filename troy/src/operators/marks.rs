@@ -1,4 +1,4 @@
-//! Operators that add a mark to each event: `generic::counter` and `debug::history`.
+//! Operators that annotate each event: `generic::counter` and `debug::history`.
 
 use super::{Emitted, Operator};
 use crate::event::{Event, Port};
@@ -7,7 +7,7 @@ use serde::Deserialize;
 use std::mem::take;
 use tremor_script::Result;
 
-/// Makes `{"count": N, "event": …}` of each event.
+/// Wraps each event as `{"count": N, "event": …}`.
 #[derive(Deserialize)]
 pub(super) struct Counter {
     #[serde(skip)]

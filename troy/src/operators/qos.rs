@@ -1,4 +1,4 @@
-//! Operators that react to how the sinks after them do. What they hold back leaves through the port `overflow`.
+//! Operators that react to the health of downstream sinks. Events that they shed are emitted through `overflow`.
 
 use super::{Emitted, Operator, highest};
 use crate::event::{Event, Outcome, Port, Pressure, Watcher};
@@ -18,7 +18,7 @@ fn is_good(outcome: Outcome, timeout: u64) -> bool {
     matches!(outcome, Outcome::Ack(time) if time <= Duration::from_nanos(timeout))
 }
 
-/// `qos::roundrobin`: uses its outputs in turn, and skips those whose sink is down.
+/// `qos::roundrobin`: rotates over its outputs, and skips those whose sink is down.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RoundRobin {
@@ -30,7 +30,7 @@ pub(super) struct RoundRobin {
 }
 
 impl RoundRobin {
-    /// The next output that is up, and the turn after it.
+    /// The next output that is up, and the index to continue from.
     fn next(&self) -> Option<(Port, usize)> {
         let turns = (0..self.outputs.len()).map(|step| (self.turn + step) % self.outputs.len());
         turns.map(|turn| (Port::from(self.outputs[turn].clone()), turn + 1)).find(|(port, _)| !self.down.contains(port))
@@ -52,7 +52,7 @@ impl Operator for RoundRobin {
     }
 }
 
-/// `qos::backpressure`: after a failed or slow delivery it sends nothing for a time, longer after each one.
+/// `qos::backpressure`: stops forwarding after a failed or slow delivery, with a delay that grows after each one.
 #[derive(Deserialize)]
 pub(super) struct Backpressure(Rc<Backoff>);
 
@@ -98,8 +98,9 @@ impl Watcher for Backoff {
 
 impl Operator for Backpressure {
     fn on_event(&mut self, _: &Port, mut event: Box<Event>, out: &mut Emitted) -> Result<()> {
-        // Not the ingest time, which may be a stored one.
-        let (backoff, now) = (&self.0, nanotime());
+        // Use the current time, because the ingest time may be a stored timestamp.
+        let backoff = &self.0;
+        let now = nanotime();
         if backoff.method == Method::Discard && (backoff.is_down.get() || now < backoff.until.get()) {
             out.push((Port::Overflow, event));
         } else {
@@ -121,7 +122,7 @@ impl Operator for Backpressure {
     }
 }
 
-/// `qos::percentile`: holds back a share of the events, which grows with each failed or slow delivery.
+/// `qos::percentile`: sheds a fraction of the events, which grows with each failed or slow delivery.
 #[derive(Deserialize)]
 pub(super) struct Percentile(Rc<Share>);
 
@@ -133,18 +134,19 @@ struct Share {
     step_up: Option<f64>,
     #[serde(skip)]
     held_back: Cell<f64>,
-    /// The sum of the shares. For each whole 1 in it, an event is held back.
+    /// Accumulates the shed ratio for each event. An event is shed whenever the sum reaches 1.
     #[serde(skip)]
     due: Cell<f64>,
 }
 
 impl Watcher for Share {
     fn report(&self, outcome: Outcome) {
-        let step = match is_good(outcome, self.timeout) {
-            true => -self.step_up.unwrap_or(STEP_UP),
-            false => self.step_down.unwrap_or(STEP_DOWN),
+        let step = if is_good(outcome, self.timeout) {
+            -self.step_up.unwrap_or(STEP_UP)
+        } else {
+            self.step_down.unwrap_or(STEP_DOWN)
         };
-        // Never all: only a delivery can show that the sink is well again.
+        // Never shed all events, because only a delivery can show that the sink has recovered.
         self.held_back.update(|share| (share + step).clamp(0.0, 1.0 - STEP_UP));
     }
 }

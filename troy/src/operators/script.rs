@@ -1,4 +1,4 @@
-//! A script with its state. An event on which it fails leaves through the port `err`.
+//! A script operator and its state. An event on which the script fails is emitted through the `err` port.
 
 use super::{Emitted, Operator};
 use crate::event::{Event, Port};
@@ -18,7 +18,7 @@ pub(crate) struct Script {
 }
 
 impl Script {
-    /// The definition must have all its arguments.
+    /// All arguments of the definition must be bound.
     pub(crate) fn new(mut definition: ScriptDefinition<'static>, helper: &mut Helper<'static, '_>) -> Result<Self> {
         Optimizer::new(helper).walk_definitional_args(&mut definition.params)?;
         let mut rewriter = ArgsRewriter::new(definition.params.render()?, helper, definition.params.meta());
@@ -26,7 +26,9 @@ impl Script {
         Optimizer::new(helper).walk_script_defn(&mut definition)?;
         LimitExtractors::new().walk_script_defn(&mut definition)?;
         let state = match &definition.script.state {
-            Some(first) => first.as_lit().ok_or_else(|| error_at(first, "the first state must be a constant"))?.clone(),
+            Some(first) => {
+                first.as_lit().ok_or_else(|| error_at(first, "the initial state must be a constant"))?.clone()
+            }
             None => Value::null(),
         };
         Ok(Self { definition, state })

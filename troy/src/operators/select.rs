@@ -1,7 +1,7 @@
-//! `select`: where, group by, windows, the result, having.
+//! `select`: evaluates `where`, `group by`, windows, the target expression and `having`.
 //!
-//! Each group has one frame for each window of `from in[second, minute]`. Events go into the first frame. A frame
-//! that closes gives a result, and goes into the next frame like an event.
+//! Each group has one frame for each window of `from in[second, minute]`. Events are added to the first frame. When a
+//! frame closes, it emits a result and is merged into the next frame, where it counts like one event.
 
 use super::window::{Close, Progress, Window};
 use super::{Drain, Emitted, Operator};
@@ -20,15 +20,17 @@ use tremor_script::{Result, SelectType};
 use tremor_value::utils::sorted_serialize;
 
 const OPTIONS: ExecOpts = ExecOpts { result_needed: true, aggr: AggrType::Emit };
-/// Nanoseconds between two looks at the ages of all groups.
+/// How often the age of all groups is checked.
 const AGE_CHECK: u64 = 1_000_000_000;
 
-/// The node for a select, or none if it passes all events on as they are.
+/// Builds the operator for a select. Returns `None` if the select passes all events through unchanged.
 pub(crate) fn select(tree: &SelectStmt<'static>, helper: &Helper<'static, '_>) -> Result<Option<Box<dyn Operator>>> {
     if matches!(tree.complexity(), SelectType::Passthrough) {
         return Ok(None);
     }
-    if let Some(aggregate) = tree.aggregates.first().filter(|_| tree.stmt.windows.is_empty()) {
+    if let Some(aggregate) = tree.aggregates.first()
+        && tree.stmt.windows.is_empty()
+    {
         return Err(error_at(aggregate, "an aggregate function needs a window; write `from STREAM[WINDOW]`"));
     }
     let mut windows = Vec::new();
@@ -48,7 +50,7 @@ pub(crate) fn select(tree: &SelectStmt<'static>, helper: &Helper<'static, '_>) -
     }))
 }
 
-/// A select without groups and windows. It changes the event in place.
+/// A select without groups or windows, which modifies the event in place.
 struct Plain {
     statement: Statement,
     group: Value<'static>,
@@ -86,7 +88,7 @@ struct Grouped {
 }
 
 struct Group {
-    /// The value of `group`: the values of `group by`, and last all of them as JSON text.
+    /// The value of `group`: the `group by` values, followed by all of them serialized as JSON.
     value: Value<'static>,
     frames: Vec<Frame>,
 }
@@ -94,9 +96,9 @@ struct Group {
 struct Frame {
     progress: Progress,
     aggregates: Aggregates<'static>,
-    /// The id of the last event in it; none while it is empty.
+    /// The id of the last event in the frame, or `None` while it is empty.
     last: Option<EventId>,
-    /// The ingest time of the first event in it, and how many there are.
+    /// The ingest time of the frame's first event.
     opened: u64,
     events: u64,
     watchers: Watchers,
@@ -116,15 +118,16 @@ impl Grouped {
                 Group { value, frames: statement.new_frames() }
             });
             let mut step = Step { statement, group: &group.value, cardinality, event, out };
-            let is_empty = match group.frames.is_empty() {
-                true => step.emit(&NULL, None).map(|()| true),
-                false => step.feed(&statement.windows, &mut group.frames, None),
+            let is_empty = if group.frames.is_empty() {
+                step.emit(&NULL, None).map(|()| true)
+            } else {
+                step.feed(&statement.windows, &mut group.frames, None)
             };
             if matches!(is_empty, Ok(true)) {
                 self.groups.swap_remove_index(index);
             } else if let Some(window) = statement.windows.iter().find(|window| index >= window.max_groups) {
                 let key = self.groups.pop().map(|(key, _)| key).unwrap_or_default();
-                let message = format!("max_groups is {}, so the new group {key} is left out", window.max_groups);
+                let message = format!("max_groups is {}, so the new group {key} is dropped", window.max_groups);
                 return Err(error_at(&statement.tree, message));
             }
             is_empty?;
@@ -132,7 +135,7 @@ impl Grouped {
         Ok(())
     }
 
-    /// Takes a step without an event in each group, and removes those for which it gives `true`.
+    /// Runs `work` on each group without an event, and removes the groups for which it returns `true`.
     fn sweep(
         &mut self,
         now: u64,
@@ -140,12 +143,19 @@ impl Grouped {
         work: impl Fn(&mut Step, &mut [Frame]) -> Result<bool>,
     ) -> Result<()> {
         let mut tick = Event::new(EventId::default(), Value::null().into(), now);
-        let (statement, cardinality) = (&self.statement, self.groups.len());
+        let statement = &self.statement;
+        let cardinality = self.groups.len();
         let mut result = Ok(());
         self.groups.retain(|_, group| {
             let mut step = Step { statement, group: &group.value, cardinality, event: &mut tick, out };
-            // An error in one group must not hold up the others.
-            work(&mut step, &mut group.frames).map_err(|error| result = Err(error)) != Ok(true)
+            match work(&mut step, &mut group.frames) {
+                Ok(is_empty) => !is_empty,
+                // An error in one group must not block the others.
+                Err(error) => {
+                    result = Err(error);
+                    true
+                }
+            }
         });
         result
     }
@@ -181,7 +191,7 @@ impl Operator for Grouped {
         if how == Drain::Discard && events > 0 {
             warn(
                 &self.statement.tree,
-                &format!("the flow exits with {events} events in open windows; they have no result"),
+                &format!("the flow is exiting with {events} events in open windows, which emit no result"),
             );
         }
         Ok(())
@@ -193,7 +203,7 @@ impl Operator for Grouped {
     }
 }
 
-/// What one event or tick does to one group. A result of `true` says that nothing is left of the group.
+/// Applies one event or tick to one group. Its methods return `true` if the group is empty afterwards.
 struct Step<'a> {
     statement: &'a Statement,
     group: &'a Value<'static>,
@@ -210,13 +220,14 @@ impl Step<'_> {
 
     fn is_too_old(&self, frames: &[Frame], default: Option<u64>) -> bool {
         self.statement.windows.iter().zip(frames).any(|(window, frame)| {
-            let limit = window.max_age.or(default.filter(|_| frame.watchers.expires()));
+            let default_limit = if frame.watchers.expires() { default } else { None };
+            let limit = window.max_age.or(default_limit);
             frame.last.is_some()
                 && limit.is_some_and(|limit| self.event.ingest_ns.saturating_sub(frame.opened) >= limit)
         })
     }
 
-    /// Closes all frames, however far they are. They are empty afterwards, also after an error.
+    /// Closes all frames, even incomplete ones. They are empty afterwards, even after an error.
     fn flush(&mut self, frames: &mut [Frame]) -> Result<bool> {
         let mut result = Ok(());
         for (index, window) in self.statement.windows.iter().enumerate() {
@@ -232,7 +243,7 @@ impl Step<'_> {
         result.map(|()| true)
     }
 
-    /// Gives the first of `frames` the frame that has `closed` before it, or else the event.
+    /// Adds the preceding window's `closed` frame, or else the current event, to the first of `frames`.
     fn feed(&mut self, windows: &[Window], frames: &mut [Frame], closed: Option<&Frame>) -> Result<bool> {
         let Some(window) = windows.first() else { return Ok(true) };
         let close = window.on_event(&mut frames[0].progress, self.event)?;
@@ -245,7 +256,7 @@ impl Step<'_> {
         Ok(close == Close::After && self.close(windows, frames)?)
     }
 
-    /// Closes the first of `frames`. It is empty afterwards, also after an error.
+    /// Closes the first of `frames`. It is empty afterwards, even after an error.
     fn close(&mut self, windows: &[Window], frames: &mut [Frame]) -> Result<bool> {
         let Some((frame, wider)) = frames.split_first_mut() else { return Ok(true) };
         let emitted = if frame.last.is_some() { self.emit(&windows[0].name, Some(frame)) } else { Ok(()) };
@@ -290,8 +301,11 @@ impl Step<'_> {
 
 impl Frame {
     fn clear(&mut self) -> Watchers {
-        self.aggregates.iter_mut().for_each(|aggregate| aggregate.invocable.init());
-        (self.last, self.events) = (None, 0);
+        for aggregate in &mut self.aggregates {
+            aggregate.invocable.init();
+        }
+        self.last = None;
+        self.events = 0;
         take(&mut self.watchers)
     }
 
@@ -311,7 +325,7 @@ impl Frame {
     }
 }
 
-/// The part of a select that never changes.
+/// The immutable part of a select.
 struct Statement {
     tree: SelectStmt<'static>,
     windows: Vec<Window>,
@@ -337,7 +351,7 @@ impl Statement {
         self.windows.iter().map(frame).collect()
     }
 
-    /// None if `where` refuses the event; several with `each`.
+    /// Returns the event's groups: none if `where` rejects it, and possibly several with `each`.
     fn groups_of(&self, event: &Event, cardinality: usize) -> Result<Vec<Vec<Value<'static>>>> {
         let context = context(event, cardinality);
         let (value, meta) = event.data.parts();

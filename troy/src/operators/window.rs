@@ -1,4 +1,4 @@
-//! When a tumbling window closes: by count, by time, or when its script says so.
+//! Decides when a tumbling window closes: by count, by time, or by the result of its script.
 
 use super::MAX_AGE;
 use crate::event::Event;
@@ -12,14 +12,14 @@ pub(super) struct Window {
     /// The value of `window` in a select.
     pub(super) name: Value<'static>,
     pub(super) max_groups: usize,
-    /// Nanoseconds after its first event at which it closes in any case.
+    /// The window always closes this many nanoseconds after its first event.
     pub(super) max_age: Option<u64>,
     definition: WindowDefinition<'static>,
-    /// How far a new group is.
+    /// The initial state of each new group.
     pub(super) start: Progress,
 }
 
-/// How far the window of one group is.
+/// The progress of one group's window towards closing.
 #[derive(Clone)]
 pub(super) enum Progress {
     Count { size: u64, seen: u64 },
@@ -27,7 +27,7 @@ pub(super) enum Progress {
     State(Value<'static>),
 }
 
-/// What an event does to a window.
+/// Whether an event closes the window, and on which side of the boundary it falls.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Close {
     No,
@@ -40,11 +40,11 @@ pub(super) enum Close {
 impl Window {
     pub(super) fn new(definition: WindowDefinition<'static>) -> Result<Self> {
         if definition.kind != WindowKind::Tumbling {
-            return Err(error_at(&definition, "there are only tumbling windows"));
+            return Err(error_at(&definition, "only tumbling windows are supported"));
         }
         for (name, _) in &definition.params.with.0 {
             if !matches!(name.as_str(), "size" | "interval" | "max_groups" | "max_age") {
-                let known = "A window has the settings size, interval, max_groups and max_age";
+                let known = "Valid window settings are size, interval, max_groups and max_age";
                 no_effect(format!("`{name}` on a window"))
                     .map_err(|error| error_at(name, format!("{error}. {known}")))?;
             }
@@ -55,13 +55,13 @@ impl Window {
             (None, Some(interval), None) => Progress::Time { interval, end: None },
             (None, None, Some(state)) if definition.script.is_some() => Progress::State(state.clone()),
             _ => {
-                let rule = "a window needs exactly one of: a number `size`, a number `interval`, `state` with a script";
+                let rule = "a window requires exactly one of: a numeric `size`, a numeric `interval`, or `state` with a script";
                 return Err(error_at(&definition, rule));
             }
         };
         for name in ["size", "interval", "max_groups", "max_age"] {
             if settings.get(name).is_some_and(|value| value.as_u64().is_none()) {
-                no_effect(format!("a `{name}` that is no whole number"))
+                no_effect(format!("a `{name}` that is not a non-negative integer"))
                     .map_err(|error| error_at(&definition, error))?;
             }
         }
@@ -74,15 +74,18 @@ impl Window {
         Ok(Self { name: definition.id.clone().into(), max_groups, max_age, definition, start })
     }
 
-    /// The maximum age of these nested windows while they hold back a source. None if the clock closes them anyway.
+    /// The maximum age of these nested windows while they hold back a source. `None` if they close on time anyway.
     pub(super) fn default_max_age(windows: &[Self]) -> Option<u64> {
         let interval = |window: &Self| if let Progress::Time { interval, .. } = window.start { interval } else { 0 };
         let is_timed =
             interval(windows.first()?) > 0 && windows.iter().all(|window| window.definition.script.is_none());
-        (!is_timed).then(|| windows.iter().map(|window| interval(window).saturating_mul(2)).fold(MAX_AGE, u64::max))
+        if is_timed {
+            return None;
+        }
+        Some(windows.iter().map(|window| interval(window).saturating_mul(2)).fold(MAX_AGE, u64::max))
     }
 
-    /// Whether time alone can close it.
+    /// Whether a tick alone can close the window.
     pub(super) fn follows_ticks(&self) -> bool {
         match self.start {
             Progress::Count { .. } => false,
@@ -95,9 +98,9 @@ impl Window {
         progress.advance(self.definition.script.as_ref(), event)
     }
 
-    /// Only for windows that follow ticks. Says whether the window closes.
+    /// Returns whether the tick closes the window. Call this only if [`Self::follows_ticks`] is true.
     pub(super) fn on_tick(&self, progress: &mut Progress, tick: &mut Event) -> Result<bool> {
-        let script = self.definition.tick_script.as_ref().filter(|_| matches!(progress, Progress::State(_)));
+        let script = if matches!(progress, Progress::State(_)) { self.definition.tick_script.as_ref() } else { None };
         Ok(progress.advance(script, tick)? != Close::No)
     }
 }
@@ -108,7 +111,7 @@ impl Progress {
         let mut number = |default| {
             let Some(script) = script else { return Ok(default) };
             let number = ask(script, event, &mut Value::null())?.as_u64();
-            number.ok_or_else(|| error_at(script, "the script of this window must give a whole number, 0 or more"))
+            number.ok_or_else(|| error_at(script, "the window's script must return a non-negative integer"))
         };
         match self {
             Self::Count { size, seen } => {
@@ -124,7 +127,7 @@ impl Progress {
                 Ok(if is_over { Close::Before } else { Close::No })
             }
             Self::State(state) => script.map_or(Ok(Close::No), |script| {
-                let rule = "the script of this window must give true, false, or two of these as [emit, include]";
+                let rule = "the window's script must return a boolean, or two booleans as [emit, include]";
                 decision(&ask(script, event, state)?).ok_or_else(|| error_at(script, rule))
             }),
         }

@@ -1,5 +1,5 @@
-//! From statements to the graph. Nested pipelines become part of it. Streams, selects that change nothing, and nodes
-//! from which no output can be reached are left out.
+//! Builds the operator graph from statements. Nested pipelines are inlined. Streams, pass-through selects, and nodes
+//! that cannot reach an output are eliminated.
 
 use super::{Counted, Node, Pipeline, Target};
 use crate::event::Port;
@@ -25,7 +25,9 @@ impl Pipeline {
         let entries = inputs.iter().map(|(_, vertex)| graph.resolve(*vertex, &Port::In, query.extent()));
         let entries = entries.collect::<Result<_>>()?;
         let counted = |ports: Vec<_>| ports.into_iter().map(|(port, _)| Counted { port, events: 0 }).collect();
-        let (inputs, outputs, nodes) = (counted(inputs), counted(outputs), graph.nodes);
+        let inputs = counted(inputs);
+        let outputs = counted(outputs);
+        let nodes = graph.nodes;
         Ok(Self {
             name,
             inputs,
@@ -52,12 +54,12 @@ struct Vertex {
 }
 
 enum State {
-    /// Not resolved yet. Without an operator it is a stream.
+    /// Not resolved yet. A vertex without an operator is a stream.
     New(Option<Box<dyn Operator>>),
     Resolving,
-    /// It has become the node with this number.
+    /// Resolved to the node with this index.
     Node(usize),
-    /// It is left out, and its events go here.
+    /// Has no node of its own. Its events go directly to these targets.
     Leads(Vec<Target>),
 }
 
@@ -74,7 +76,7 @@ struct Ports {
     outputs: Vec<(Port, usize)>,
 }
 
-/// What the statements of one pipeline can name.
+/// The names that are visible to the statements of one pipeline.
 #[derive(Default)]
 struct Scope {
     ports: Ports,
@@ -98,7 +100,7 @@ impl Graph {
         self.vertices.len() - 1
     }
 
-    /// The vertex of a port, which is added if it is new.
+    /// Returns the vertex of a port, adding it if it is new.
     fn port(&mut self, ports: &mut Vec<(Port, usize)>, port: Port) -> usize {
         find(ports, &port).unwrap_or_else(|| {
             let vertex = self.add(None);
@@ -181,7 +183,7 @@ impl Graph {
         Ok(match (named, side) {
             (Named::Pipeline(inner), Side::From) => (find(&inner.outputs, &port).ok_or_else(no_port)?, Port::Out),
             (Named::Pipeline(inner), Side::Into) => (find(&inner.inputs, &port).ok_or_else(no_port)?, Port::In),
-            // `in/NAME` and `out/NAME` are further ports of this pipeline.
+            // `in/NAME` and `out/NAME` are additional ports of this pipeline.
             (_, Side::From) if name.as_str() == "in" && port != Port::Out => {
                 (self.port(&mut scope.ports.inputs, port), Port::Out)
             }
@@ -192,7 +194,7 @@ impl Graph {
         })
     }
 
-    /// Where an event really goes that `statement` sends to this port of a vertex.
+    /// Returns the final targets of the events that `statement` sends to this port of a vertex.
     fn resolve(&mut self, vertex: usize, port: &Port, statement: Span) -> Result<Vec<Target>> {
         let state = match replace(&mut self.vertices[vertex].state, State::Resolving) {
             State::New(operator) => self.place(vertex, operator)?,
@@ -201,7 +203,7 @@ impl Graph {
         let targets = match &state {
             State::Node(node) => vec![Target::Node(*node, port.clone())],
             State::Leads(targets) => targets.clone(),
-            _ => return Err(error_at(&statement, "this select closes a cycle; events in a pipeline go one way")),
+            _ => return Err(error_at(&statement, "this select creates a cycle; a pipeline must be acyclic")),
         };
         self.vertices[vertex].state = state;
         Ok(targets)

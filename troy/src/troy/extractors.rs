@@ -1,7 +1,7 @@
 //! Limits for the extractors `json` (recursive) and `grok` (backtracking).
 //!
-//! Tremor has no hook for extractors. So `match TARGET of …` becomes `match check(TARGET) of …`, where `check` fails if
-//! a text that one of the patterns would extract from is over its limit.
+//! Tremor has no hook for extractors, so `match TARGET of …` is rewritten to `match check(TARGET) of …`. `check` fails
+//! if a string that one of the patterns would extract from exceeds its limit.
 
 use super::{check_nesting, grok};
 use crate::prelude::*;
@@ -18,9 +18,9 @@ use tremor_script::ast::{
 use tremor_script::registry::{FResult, mfa, to_runtime_error};
 use tremor_script::{Result, TremorFn};
 
-/// Adds the checks to the tree that it walks.
+/// An AST visitor that inserts the checks.
 pub(crate) struct LimitExtractors {
-    /// A call to copy, since only the parser can make one.
+    /// A template to clone, because only the parser can construct a call.
     call: Invoke<'static>,
 }
 
@@ -36,7 +36,8 @@ impl LimitExtractors {
         }
         let mut call = self.call.clone();
         let function = Checks { checks, line: target.s().line() }.into_function();
-        (call.invocable, call.args) = (Invocable::Intrinsic(function), vec![target.clone()]);
+        call.invocable = Invocable::Intrinsic(function);
+        call.args = vec![target.clone()];
         *target = ImutExpr::Invoke1(call);
     }
 }
@@ -60,7 +61,7 @@ impl ImutExprWalker<'static> for LimitExtractors {}
 impl ExprWalker<'static> for LimitExtractors {}
 impl QueryWalker<'static> for LimitExtractors {}
 
-// Tremor's walkers leave out the bodies of functions, the arguments of aggregates and the start value of a fold.
+// Tremor's walkers skip function bodies, the arguments of aggregates, and the initial value of a fold.
 impl imut_expr::Visitor<'static> for LimitExtractors {
     fn leave_expr(&mut self, expr: &mut ImutExpr<'static>) -> Result<()> {
         match expr {
@@ -97,7 +98,7 @@ impl query::Visitor<'static> for LimitExtractors {
     }
 }
 
-/// The path from a target to a text, and its extractor.
+/// The path from a `match` target to a string, and the extractor that is applied to it.
 #[derive(Clone)]
 enum Check {
     Json,
@@ -108,10 +109,10 @@ enum Check {
 }
 
 impl Check {
-    /// `time` is what is left for `grok`.
+    /// `time` is the remaining CPU time budget for `grok`.
     fn run(&self, value: &Value, time: &mut Duration) -> anyhow::Result<()> {
         match (self, value) {
-            // Text that is not JSON just does not match. Finding that out needs no recursion.
+            // Invalid JSON simply does not match, and the parser detects it without recursion.
             (Self::Json, Value::String(text)) => check_nesting(text.as_bytes()).or_else(|error| {
                 ensure!(simd_json::to_tape(&mut text.as_bytes().to_vec()).is_err(), "json||: {error}");
                 Ok(())
@@ -189,7 +190,7 @@ fn of_test(test: &TestExpr) -> Vec<Check> {
     }
 }
 
-/// Returns its argument if that passes.
+/// The inserted function. It returns its argument if all checks pass.
 #[derive(Clone, Default)]
 struct Checks {
     checks: Vec<Check>,

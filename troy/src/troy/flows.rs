@@ -1,4 +1,4 @@
-//! The flows of a file, and how arguments get into them.
+//! The flows of a file, and the binding of their arguments.
 
 use super::report::{explain, warn};
 use super::{Source, functions, helper, parse_json};
@@ -17,7 +17,7 @@ pub(crate) type Args = BTreeMap<String, serde_json::Value>;
 /// A parsed `.troy` file.
 pub(crate) struct Program(Deploy);
 
-/// A flow with its arguments filled in.
+/// A flow with its arguments bound.
 pub(crate) struct Flow {
     pub(crate) name: String,
     pub(crate) creates: Vec<CreateStmt<'static>>,
@@ -34,7 +34,9 @@ impl Program {
     pub(crate) fn parse(source: &Source) -> Result<Self> {
         let (functions, aggregates) = functions::registries();
         let parsed = Deploy::parse(&source.text, functions, aggregates).map_err(explain)?;
-        parsed.warnings.iter().for_each(|warning| warn(&warning.inner, &warning.msg));
+        for warning in &parsed.warnings {
+            warn(&warning.inner, &warning.msg);
+        }
         Ok(Self(parsed))
     }
 
@@ -42,7 +44,7 @@ impl Program {
         &self.0.deploy.scope.content.flows
     }
 
-    /// The flows that `deploy` statements name.
+    /// The flows that the file's `deploy` statements start.
     pub(crate) fn deployed(&self) -> Vec<Flow> {
         self.0.iter_flows().map(|deploy| Flow::new(&deploy.instance_alias, deploy.defn.clone())).collect()
     }
@@ -55,7 +57,7 @@ impl Program {
 
     /// The kinds of all connectors that this file defines or creates.
     pub(crate) fn connector_kinds(&self) -> Result<Vec<(String, Span)>> {
-        // The syntax tree lacks definitions that are never created.
+        // Scan the tokens, because the syntax tree omits definitions that are never created.
         let tokens = Lexer::new(Arena::io_get(self.0.aid)?, self.0.aid).tokenize_until_err();
         let is_blank =
             |token: &Token| matches!(token, Token::Whitespace(_) | Token::NewLine | Token::SingleLineComment(_));
@@ -74,7 +76,7 @@ impl Program {
         Ok(defined.chain(created).collect())
     }
 
-    /// The arguments of a flow as `app.json` has them: with the default, or null if it must be given.
+    /// The arguments of a flow as stored in `app.json`: each with its default, or null if it is required.
     pub(crate) fn defaults(&self, flow: &str) -> Result<Args> {
         let mut params = self.definition(flow)?.params.clone();
         let helper = helper();
@@ -83,7 +85,7 @@ impl Program {
         for (name, default) in params.args.0 {
             let default = default.map(|default| default.try_into_value(&helper)).transpose().map_err(explain)?;
             if default.as_ref().is_some_and(Value::is_null) {
-                warn(&name, "null is no default in an app; this argument must be given at the start");
+                warn(&name, "a null default makes this argument required when the flow is started");
             }
             defaults.insert(name.to_string(), serde_json::to_value(default)?);
         }
@@ -115,7 +117,8 @@ impl Program {
     }
 }
 
-/// Only `create … with` sees the flow's arguments. In a definition, `args` are the definition's own.
+/// Substitutes the flow's arguments into its `create … with` clauses. Within a definition, `args` refers to that
+/// definition's own arguments.
 fn pass_on_args(flow: &mut FlowDefinition<'static>) -> tremor_script::Result<()> {
     let mut helper = helper();
     Optimizer::new(&helper).walk_definitional_args(&mut flow.params)?;

@@ -1,4 +1,4 @@
-//! The functions that tell a script where it runs.
+//! Host functions that return a script's instance name and node id.
 
 use crate::prelude::*;
 use std::env;
@@ -23,7 +23,8 @@ pub(super) fn registries() -> &'static (Registry, AggrRegistry) {
     &REGISTRIES
 }
 
-/// Not marked as constant: a default of an argument would get the value of the machine that packs.
+/// Returns a fixed value. It is not marked as constant, because an argument's default would then be evaluated on the
+/// machine that packs the app.
 #[derive(Clone)]
 struct Fixed(Value<'static>);
 

@@ -1,7 +1,8 @@
-//! Finds out, in bounded time, whether a pattern of `grok` is too slow on a text.
+//! Determines, in bounded time, whether a `grok` pattern is too slow on a given input.
 //!
-//! Tremor's matcher backtracks, and cannot be interrupted. Most texts are cleared by a copy of the pattern with a limit
-//! of retries. That limit must assume the worst, so the other texts are tried in a child process, which can end.
+//! Tremor's matcher backtracks and cannot be interrupted. Most inputs are cleared by a copy of the pattern with a
+//! backtracking limit. That limit must assume the worst case, so the remaining inputs are timed in a child process,
+//! which can be terminated.
 
 mod trial;
 
@@ -14,18 +15,20 @@ use rustix::time::{ClockId, clock_gettime};
 use std::path::Path;
 use std::time::Duration;
 
-/// A syslog datagram fits.
+/// Large enough for a syslog datagram.
 const MAX_TEXT: usize = 64 << 10;
-/// CPU time for the patterns of one `match`. Less than the matcher needs to give up by itself, which looks like no match.
+/// The CPU time budget for the patterns of one `match`. It is shorter than the time after which the matcher gives up,
+/// which would be indistinguishable from a mismatch.
 pub(super) const MAX_TIME: Duration = Duration::from_millis(50);
-/// Retries times the length of the text, since each retry may scan all of it. At worst some milliseconds.
+/// Limits backtracking retries times input length, because each retry may scan the whole input. This takes a few
+/// milliseconds at worst.
 const QUICK_STEPS: usize = 1 << 23;
 /// If this file exists, Tremor prefers its definitions to the built-in ones.
 const SITE_PATTERNS: &str = "/etc/tremor/grok.patterns";
 
 pub(super) struct Limit {
     rule: String,
-    /// Finds the pattern anywhere within one attempt, since retries are counted for each attempt.
+    /// Searches the whole input in a single match attempt, because the backtracking limit applies per attempt.
     copy: Option<Regex>,
 }
 
@@ -36,9 +39,9 @@ impl Limit {
         Self { rule: rule.to_owned(), copy: expanded.and_then(|it| Regex::new(&format!("{start}(?:{it})")).ok()) }
     }
 
-    /// Takes the time that the pattern needs from `left`.
+    /// Subtracts the pattern's run time from the budget, and fails if the budget is exhausted.
     pub(super) fn check(&self, text: &str, left: &mut Duration) -> Result<()> {
-        ensure!(text.len() <= MAX_TEXT, "grok||: the text has more than {MAX_TEXT} bytes");
+        ensure!(text.len() <= MAX_TEXT, "grok||: the input exceeds {MAX_TEXT} bytes");
         let start = cpu_time(ClockId::ThreadCPUTime);
         let time = if self.is_quick(text) {
             cpu_time(ClockId::ThreadCPUTime).saturating_sub(start)
@@ -61,7 +64,7 @@ impl Limit {
     }
 }
 
-/// The regular expression of a rule that uses only built-in definitions.
+/// Expands a rule into a regular expression. Returns `None` unless it uses only built-in definitions.
 fn expand(rule: &str) -> Option<String> {
     let part = |part: GrokComponent<'_>| match part {
         GrokComponent::RegularExpression { string, .. } => Some(string.to_owned()),
@@ -74,7 +77,7 @@ fn expand(rule: &str) -> Option<String> {
     grok_split(rule).map(part).collect()
 }
 
-/// Unlike the wall clock, it does not fail events because the machine is busy.
+/// Limits use CPU time instead of wall-clock time, so that events do not fail just because the machine is busy.
 fn cpu_time(clock: ClockId) -> Duration {
     clock_gettime(clock).try_into().unwrap_or_default()
 }

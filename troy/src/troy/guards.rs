@@ -10,7 +10,7 @@ use tremor_script::ast::warning::Class;
 use tremor_script::registry::{FResult, mfa, to_runtime_error};
 
 const MODULES: &[&str] = &["json", "random", "range"];
-/// Elements of a range, or characters of a random string. Events can supply these numbers.
+/// Limits the elements of a range and the characters of a random string, because events can supply these lengths.
 const MAX_GENERATED: u32 = 4 << 20;
 
 static IS_REPEATABLE: AtomicBool = AtomicBool::new(false);
@@ -52,9 +52,9 @@ impl TremorFn for Guarded {
     fn invoke<'event>(&self, context: &EventContext, args: &[&Value<'event>]) -> FResult<Value<'event>> {
         let name = || mfa(self.module, self.inner.name(), args.len());
         self.check(args).map_err(|error| to_runtime_error(name(), error))?;
-        // The ingest time is the seed, and many events share one.
+        // Tremor seeds with the ingest time, which many events share.
         let needs_seed = self.module == "random" && !IS_REPEATABLE.load(Ordering::Relaxed);
-        let seeded = needs_seed.then(|| EventContext::new(rand::random(), None));
+        let seeded = if needs_seed { Some(EventContext::new(rand::random(), None)) } else { None };
         self.inner.invoke(seeded.as_ref().unwrap_or(context), args)
     }
 

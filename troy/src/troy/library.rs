@@ -1,4 +1,4 @@
-//! Where `use` finds modules.
+//! The search path for the modules that `use` imports.
 
 use super::text::{self, MAX_DEPTH, Text};
 use anyhow::{Context as _, Result};
@@ -15,23 +15,23 @@ use tremor_script::path::ModulePath;
 const STANDARD: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/library.rs"));
 const CLUSTER: &str = "## The worker's short id; 0 outside a cluster.\nintrinsic fn node_id() as cluster::node_id;\n";
 
-/// The main file, and the user's directories with modules.
+/// The main file, and the user's module directories.
 static LOADED: OnceLock<(PathBuf, Vec<PathBuf>)> = OnceLock::new();
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Modules {
     /// Only the file's directory.
     Archive,
-    /// The file's directory, then `TREMOR_PATH`, then the standard library in this program.
+    /// The file's directory, then `TREMOR_PATH`, then the standard library embedded in this binary.
     Machine,
 }
 
-/// The main file. Its modules can be found as long as this lives.
+/// The main file. Its modules can be resolved as long as this value is alive.
 pub(crate) struct Source {
     pub(super) text: String,
     path: ModulePath,
     own: PathBuf,
-    /// The main file's name, if `text` differs from its bytes.
+    /// The main file's name, if normalization changed its content.
     cleaned: Option<PathBuf>,
     _temporary: [Option<TempDir>; 2],
 }
@@ -42,7 +42,8 @@ impl Source {
             text::read(file).with_context(|| format!("cannot read {}", file.display()))?;
         let own = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let mut folders = vec![own.to_owned()];
-        let (mut copies, mut standard) = (None, None);
+        let mut copies = None;
+        let mut standard = None;
         if modules == Modules::Machine {
             folders.extend(env::split_paths(&env::var_os("TREMOR_PATH").unwrap_or_default()).filter(|it| it.is_dir()));
             standard =
@@ -58,16 +59,17 @@ impl Source {
         Manager::clear_path()?;
         mounts.iter().try_for_each(Manager::add_path)?;
         LOADED.get_or_init(|| (file.to_owned(), folders));
-        let cleaned = file.file_name().filter(|_| differs).map(PathBuf::from);
+        let cleaned = if differs { file.file_name().map(PathBuf::from) } else { None };
         Ok(Self { text, path: ModulePath { mounts }, own: own.to_owned(), cleaned, _temporary: [copies, standard] })
     }
 
-    /// The sources that an archive cannot take from the file's own directory as they are: path in an archive, and text.
+    /// The sources that cannot be packed unchanged from the main file's directory, keyed by their path in the archive.
     pub(crate) fn libraries(&self) -> Result<BTreeMap<PathBuf, &str>> {
         let mut libraries = BTreeMap::from_iter(self.cleaned.clone().map(|name| (name, self.text.as_str())));
         for module in MODULES.read().unwrap_or_else(PoisonError::into_inner).modules() {
             for id in module.paths() {
-                let file = self.path.resolve_id(id).with_context(|| format!("the file of module {id} is gone"))?;
+                let file =
+                    self.path.resolve_id(id).with_context(|| format!("the file of module {id} no longer exists"))?;
                 let inside = id.module().iter().collect::<PathBuf>().join(file.file_name().unwrap_or_default());
                 if file != self.own.join(&inside) {
                     libraries.insert(inside, Arena::io_get(module.arena_idx)?);
@@ -78,7 +80,7 @@ impl Source {
     }
 }
 
-/// The parser reads modules itself, so those that need cleaning are copied into a directory that it searches first.
+/// The parser reads modules itself, so normalized copies are written to a directory that it searches first.
 fn clean_copies(main: &str, folders: &[PathBuf]) -> io::Result<TempDir> {
     let folder = TempDir::with_prefix("longshore-modules-")?;
     for (name, text) in text::modules(main, folders).into_iter().filter(|(_, text)| text.differs) {
@@ -89,7 +91,7 @@ fn clean_copies(main: &str, folders: &[PathBuf]) -> io::Result<TempDir> {
     Ok(folder)
 }
 
-/// The parser of queries takes modules only from files.
+/// Writes the standard library to a temporary directory, because the query parser loads modules only from files.
 fn unpack() -> io::Result<TempDir> {
     let folder = TempDir::with_prefix("longshore-standard-library-")?;
     for (name, text) in STANDARD.iter().chain(&[("tremor/cluster.tremor", CLUSTER)]) {
@@ -100,7 +102,8 @@ fn unpack() -> io::Result<TempDir> {
     Ok(folder)
 }
 
-/// The file of a loaded text. The parser keeps no name of a module that has an error, so it is found by its content.
+/// Returns the path of a loaded source. The parser does not record the name of a module that has an error, so the file
+/// is found by its content.
 pub(super) fn file_of(index: Index) -> Option<PathBuf> {
     let (main, folders) = LOADED.get()?;
     if index == Index::default() {
@@ -112,7 +115,7 @@ pub(super) fn file_of(index: Index) -> Option<PathBuf> {
     folders.iter().find_map(|folder| find(folder, text, &loaded, MAX_DEPTH)).or_else(standard)
 }
 
-/// Looks only at files and directories whose names occur in the `loaded` sources.
+/// Searches only files and directories whose names occur in the `loaded` sources.
 fn find(folder: &Path, text: &str, loaded: &str, depth: usize) -> Option<PathBuf> {
     let is_named = |path: &PathBuf| path.file_stem().is_some_and(|stem| loaded.contains(&*stem.to_string_lossy()));
     fs::read_dir(folder).ok()?.flatten().map(|entry| entry.path()).filter(is_named).find_map(|path| {

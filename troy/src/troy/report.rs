@@ -1,4 +1,4 @@
-//! Errors and warnings with file, line and the marked place.
+//! Formats errors and warnings with their file, line and highlighted source.
 
 use super::library::file_of;
 use crate::log::say;
@@ -8,7 +8,7 @@ use std::fmt::Display;
 use tremor_script::errors::{Error, error_generic};
 use tremor_script::highlighter::Dumb;
 
-/// `main.troy:3:7: what is wrong`, and below it the lines of the source.
+/// Formats an error as `main.troy:3:7: MESSAGE`, followed by the highlighted source lines.
 pub(crate) fn explain(error: Error) -> anyhow::Error {
     let (Some(outer), inner) = error.context() else { return anyhow!("{error}") };
     let marked = Dumb::error_to_string(&error).unwrap_or_default();

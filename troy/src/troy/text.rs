@@ -1,17 +1,18 @@
-//! Source files as editors save them. The parser takes no byte order mark, and no CR or blank after the quotes that open a heredoc.
+//! Normalizes source files. The parser rejects a byte order mark, and a CR or space after the quotes that open a
+//! heredoc.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 const EXTENSIONS: [&str; 3] = ["tremor", "trickle", "troy"];
-/// Ends the search for modules in directories that link to themselves.
+/// Limits the module search, which would otherwise loop on cyclic symlinks.
 pub(super) const MAX_DEPTH: usize = 8;
 
-/// The content of a source file, as the parser needs it.
+/// The content of a source file, normalized for the parser.
 pub(super) struct Text {
     pub(super) clean: String,
-    /// Whether the file has other bytes.
+    /// Whether normalization changed the content.
     pub(super) differs: bool,
 }
 
@@ -29,9 +30,11 @@ pub(super) fn read(file: &Path) -> io::Result<Text> {
     Ok(Text { differs: clean.as_bytes() != bytes, clean })
 }
 
-/// The modules in `folders` that `main` may use, directly or not, by their relative paths. The first directory wins.
+/// The modules in `folders` that `main` may import, directly or transitively, keyed by relative path. The first
+/// directory that has a module wins.
 pub(super) fn modules(main: &str, folders: &[PathBuf]) -> BTreeMap<PathBuf, Text> {
-    let (mut found, mut users) = (BTreeMap::new(), vec![main.to_owned()]);
+    let mut found = BTreeMap::new();
+    let mut users = vec![main.to_owned()];
     while let Some(user) = users.pop() {
         for folder in folders {
             for path in named_in(&user, folder, Path::new("")) {
@@ -47,7 +50,7 @@ pub(super) fn modules(main: &str, folders: &[PathBuf]) -> BTreeMap<PathBuf, Text
     found
 }
 
-/// The source files below `root`/`inside` of whose paths every name occurs in `text`.
+/// Lists the source files under a subdirectory of `root` whose path components all occur in `text`.
 fn named_in(text: &str, root: &Path, inside: &Path) -> Vec<PathBuf> {
     let is_named = |path: &PathBuf| path.file_stem().is_some_and(|stem| text.contains(&*stem.to_string_lossy()));
     let entries = fs::read_dir(root.join(inside)).into_iter().flatten().flatten();

@@ -1,4 +1,4 @@
-//! The sources of `format` that need nothing of Tremor, with the few items that they import.
+//! The sources of `format` that do not depend on Tremor, and stubs for the few items that they import.
 
 #[path = "../../src/format/limits/avro.rs"]
 mod avro;
@@ -18,13 +18,13 @@ mod yaml;
 use step::{Message, Postprocessor, Preprocessor};
 
 /// Far below the real limit, so that short inputs reach it.
-const MAX_MESSAGE: usize = 4096;
+const MAX_MESSAGE_BYTES: usize = 4096;
 
-mod unpacker {
-    pub(super) const MAX_WINDOW: u64 = 16 << 20;
+mod decompressor {
+    pub(super) const MAX_WINDOW_BYTES: u64 = 16 << 20;
 }
 
-/// The codecs whose scanners accept a message. None may panic or hang.
+/// Returns the codecs whose scanners accept a message. No scanner may panic or hang.
 pub(crate) fn scan(data: &[u8]) -> Vec<&'static str> {
     let results = [
         ("avro", avro::check_container(data, &apache_avro::Schema::Null)),
@@ -40,18 +40,19 @@ pub(crate) fn check_framing(data: &[u8]) {
     check_prefixed::<framing::LengthPrefixed>(data);
 }
 
-/// A stream has the same messages however it is cut, and a written message is read back.
+/// Checks that a stream yields the same messages however it is chunked, and that a written message round-trips.
 fn check_prefixed<P: Default + Preprocessor + Postprocessor>(data: &[u8]) {
     assert_eq!(messages::<P>(data, 1), messages::<P>(data, usize::MAX));
     let mut stream = Vec::new();
     (0..2).for_each(|_| P::default().write(data, &mut stream).expect("framing cannot fail"));
-    assert_eq!(messages::<P>(&stream, 7), vec![(data.len() <= MAX_MESSAGE).then(|| data.to_vec()); 2]);
+    assert_eq!(messages::<P>(&stream, 7), vec![(data.len() <= MAX_MESSAGE_BYTES).then(|| data.to_vec()); 2]);
 }
 
-fn messages<P: Default + Preprocessor>(stream: &[u8], piece: usize) -> Vec<Option<Vec<u8>>> {
-    let (mut reader, mut found) = (P::default(), Vec::new());
-    for bytes in stream.chunks(piece) {
-        found.extend(std::iter::successors(reader.read(bytes.to_vec()), |_| reader.more()));
+fn messages<P: Default + Preprocessor>(stream: &[u8], chunk_size: usize) -> Vec<Option<Vec<u8>>> {
+    let mut reader = P::default();
+    let mut found = Vec::new();
+    for bytes in stream.chunks(chunk_size) {
+        found.extend(std::iter::successors(reader.read(bytes.to_vec()), |_| reader.next_buffered()));
     }
     found.into_iter().chain(reader.finish()).map(Result::ok).collect()
 }

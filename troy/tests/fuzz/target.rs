@@ -1,4 +1,4 @@
-//! The fuzz target for the parsers of `longshore-flow`. It includes their sources, so the fuzzer builds no Tremor.
+//! The fuzz target for the parsers of `longshore-flow`. It includes their sources, so the fuzzer need not build Tremor.
 
 #[path = "format.rs"]
 pub(crate) mod format;
@@ -14,14 +14,15 @@ pub(crate) mod troy {
 pub(crate) fn run(data: &[u8]) {
     format::scan(data);
     format::check_framing(data);
-    check_wal(data).expect("a temporary file works");
+    check_wal(data).expect("I/O on a temporary file succeeds");
 }
 
-/// Each record that is read stands in the chunk as written, and damage hides no later record.
+/// Checks that each record read matches its bytes in the chunk, and that corruption never hides a later record.
 fn check_wal(data: &[u8]) -> std::io::Result<()> {
-    let (mut chunk, mut file) = (data.to_vec(), tempfile::tempfile()?);
-    // Keeps a record that is cut short from being completed by the next one's magic.
-    chunk.extend([0; record::HEADER]);
+    let mut chunk = data.to_vec();
+    let mut file = tempfile::tempfile()?;
+    // The padding keeps a truncated record from being completed by the next record's magic.
+    chunk.extend([0; record::HEADER_BYTES]);
     record::write(7, data, &mut chunk);
     file.write_all(&chunk)?;
     let mut offset = 0;

@@ -1,4 +1,4 @@
-//! `mqtt` and `nats` with real servers.
+//! Tests of `mqtt` and `nats` against real servers.
 
 use crate::files::{lines, to_dead_sink};
 use crate::network::address;
@@ -22,14 +22,16 @@ struct Server {
 
 impl Server {
     fn start(program: &str, config: &str) -> Self {
-        let (dir, mut command) = (tempfile::tempdir().unwrap(), Command::new(program));
+        let dir = tempfile::tempdir().unwrap();
+        let mut command = Command::new(program);
         fs::write(dir.path().join("config"), config).unwrap();
         command.args(["-c", "config"]).current_dir(&dir).stderr(File::create(dir.path().join("log")).unwrap());
         Self { child: command.spawn().unwrap(), command, dir }
     }
 
     fn kill(&mut self) {
-        let _ = (self.child.kill(), self.child.wait());
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 
     fn restart(&mut self) {
@@ -68,7 +70,7 @@ fn receive_all(flow: &mut Running, count: u64) {
 }
 
 #[test]
-fn mqtt_keeps_unacknowledged_messages_and_outlasts_its_broker() {
+fn mqtt_redelivers_unacknowledged_messages_and_survives_broker_restart() {
     if !has_programs(&["mosquitto", "mosquitto_pub"]) {
         return;
     }
@@ -104,7 +106,7 @@ fn mqtt_keeps_unacknowledged_messages_and_outlasts_its_broker() {
 }
 
 #[tokio::test]
-async fn jetstream_keeps_unacknowledged_messages_and_a_full_stream_holds_the_source_back() {
+async fn jetstream_redelivers_unacknowledged_messages_and_full_stream_applies_backpressure() {
     if !has_programs(&["nats-server"]) {
         return;
     }
@@ -146,7 +148,7 @@ async fn jetstream_keeps_unacknowledged_messages_and_a_full_stream_holds_the_sou
 }
 
 #[test]
-fn core_nats_carries_subjects_and_headers_and_refuses_a_bad_subject() {
+fn core_nats_carries_subjects_and_headers_and_rejects_invalid_subject() {
     if !has_programs(&["nats-server"]) {
         return;
     }

@@ -1,4 +1,4 @@
-//! Nothing is lost in silence: retries, repeats, dead letters, exact counts, and the drain at a stop.
+//! Tests that no event is lost silently: reconnects, retries, dead letters, exact drop counts, and draining on stop.
 
 use crate::running::{JSON_LINES, PASS, PATIENCE, Running, connector, main_flow, through};
 use rustix::process::Signal;
@@ -12,11 +12,13 @@ use std::time::Duration;
 
 type Attempts = Arc<Mutex<Vec<(u64, u16)>>>;
 
-/// A connector `sink` with its HTTP server, which takes numbers. `status` gets each with the count of earlier requests,
-/// and 0 closes the connection without an answer.
+/// Starts an HTTP server that accepts numbers, and defines a connector `sink` for it. `status` receives each number
+/// and the count of earlier requests. A status of 0 closes the connection without a response.
 fn http_sink(settings: &str, status: impl Fn(u64, usize) -> u16 + Send + 'static) -> (String, Attempts) {
-    let (listener, attempts) = (TcpListener::bind("127.0.0.1:0").unwrap(), Attempts::default());
-    let (address, seen) = (listener.local_addr().unwrap(), attempts.clone());
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let attempts = Attempts::default();
+    let address = listener.local_addr().unwrap();
+    let seen = attempts.clone();
     let serve = move |count, mut stream: TcpStream| {
         let mut reader = BufReader::new(&stream);
         let head: Vec<_> = (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
@@ -40,7 +42,7 @@ fn lines(count: u64) -> String {
     (0..count).map(|number| format!("{number}\n")).collect()
 }
 
-/// A flow with a connector `numbers`, which reads so many from a file.
+/// Starts a flow with a connector `numbers` that reads `count` numbers from a file.
 fn from_file(count: u64, statements: &[String], options: &[&str]) -> Running {
     let file =
         connector("numbers", "file", &format!(r#"{JSON_LINES}, config = {{"path": "numbers", "mode": "read"}}"#));
@@ -48,7 +50,7 @@ fn from_file(count: u64, statements: &[String], options: &[&str]) -> Running {
     Running::start(&[&["run", "main.troy"], options].concat(), &files)
 }
 
-/// A flow that has got so many numbers over TCP, and leads them to `sink`.
+/// Starts a flow that forwards TCP input to `sink`, and sends it `count` numbers.
 fn from_tcp(count: u64, sink: String, host: u8, stop_timeout: &str) -> Running {
     let [.., high, low] = std::process::id().to_be_bytes();
     let address = SocketAddr::from(([127, high | 0x80, low, host], 14243));
@@ -64,7 +66,7 @@ fn from_tcp(count: u64, sink: String, host: u8, stop_timeout: &str) -> Running {
 }
 
 #[test]
-fn an_http_server_that_is_away_uses_up_no_repeats() {
+fn unavailable_http_server_does_not_consume_event_retries() {
     let reconnect = r#"reconnect = {"retry": {"interval_ms": 1, "growth_rate": 1.0}},"#;
     let (sink, attempts) = http_sink(reconnect, |_, count| if count < 60 { [0, 503][count % 2] } else { 200 });
     from_file(300, &[sink, through("numbers", "p", PASS, "sink")], &[]).end(0);
@@ -72,15 +74,15 @@ fn an_http_server_that_is_away_uses_up_no_repeats() {
 }
 
 #[test]
-fn a_flow_fails_when_reconnect_allows_no_further_attempt() {
+fn flow_fails_when_reconnect_attempts_are_exhausted() {
     let (sink, attempts) = http_sink(r#"reconnect = {"retry": {"interval_ms": 1, "max_retries": 2}},"#, |_, _| 503);
     let log = from_file(1, &[sink, through("numbers", "p", PASS, "sink")], &[]).end(1);
-    assert!(log.contains("1 undelivered events stay in their sources") && !log.contains("dropped"), "{log}");
+    assert!(log.contains("1 undelivered events remain in their sources") && !log.contains("dropped"), "{log}");
     assert_eq!(attempts.lock().unwrap().len(), 3);
 }
 
 #[test]
-fn a_failed_event_is_repeated_and_then_leaves_through_err_or_is_counted() {
+fn failed_event_is_retried_then_dead_lettered_or_counted_as_dropped() {
     let dead_letters = through("numbers/err", "dead", "select event.`event` from in into out;", "io");
     let runs = [dead_letters, String::new()].map(|errors| {
         let (sink, attempts) = http_sink("", |number, count| if number == 7 || count == 0 { 500 } else { 200 });
@@ -95,8 +97,8 @@ fn a_failed_event_is_repeated_and_then_leaves_through_err_or_is_counted() {
 }
 
 #[test]
-fn a_server_that_fails_every_event_costs_a_wal_none() {
-    // Six errors for each event would use up its repeats.
+fn wal_loses_no_events_while_server_fails_all_requests() {
+    // Six errors per event would normally exhaust its retries.
     let (sink, attempts) = http_sink("", |_, count| if count < 6 * 10 { 500 } else { 200 });
     let wal = connector("buffer", "wal", r#"config = {"path": "wal", "chunk_size": 4096, "max_chunks": 4}"#);
     let statements = [sink, wal, through("numbers", "p", PASS, "buffer"), through("buffer", "q", PASS, "sink")];
@@ -109,7 +111,7 @@ fn a_server_that_fails_every_event_costs_a_wal_none() {
 }
 
 #[test]
-fn a_stop_delivers_what_a_peer_has_sent_to_a_slow_sink() {
+fn stop_delivers_received_tcp_data_to_slow_sink() {
     let (sink, attempts) = http_sink("", |_, _| {
         std::thread::sleep(Duration::from_millis(2));
         200
@@ -122,7 +124,7 @@ fn a_stop_delivers_what_a_peer_has_sent_to_a_slow_sink() {
 }
 
 #[test]
-fn a_stop_without_progress_counts_exactly_what_it_drops() {
+fn stalled_stop_reports_exact_drop_count() {
     let (sink, attempts) = http_sink("", |number, _| if number < 10 { 200 } else { 503 });
     let mut flow = from_tcp(1000, sink, 2, "20s");
     flow.wait(|_| (delivered(&attempts).len() == 10).then_some(()));
@@ -132,7 +134,7 @@ fn a_stop_without_progress_counts_exactly_what_it_drops() {
 }
 
 #[test]
-fn a_stop_timeout_loses_nothing_that_its_source_can_repeat() {
+fn stop_timeout_drops_no_replayable_events() {
     let (sink, attempts) = http_sink("", |_, _| 503);
     let count = "define window w from tumbling with size = 100 end; select aggr::stats::count() from in[w] into out;";
     let statements = [sink, through("numbers", "p", PASS, "sink"), through("numbers", "count", count, "io")];
@@ -140,17 +142,18 @@ fn a_stop_timeout_loses_nothing_that_its_source_can_repeat() {
     flow.wait(|_| attempts.lock().unwrap().pop());
     flow.signal(Signal::TERM);
     let log = flow.end(0);
-    assert!(log.contains("stop timeout") && log.contains(" undelivered events stay in their sources"), "{log}");
-    assert_eq!(flow.events(), [20], "the sink that works gets the open window");
+    assert!(log.contains("stop timeout") && log.contains(" undelivered events remain in their sources"), "{log}");
+    assert_eq!(flow.events(), [20], "the healthy sink must receive the open window");
 }
 
 #[test]
-fn what_a_tcp_reset_has_discarded_is_sent_again() {
+fn events_discarded_by_tcp_reset_are_resent() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
     let settings = format!(r#"{JSON_LINES}, config = {{"url": "{}"}}"#, listener.local_addr().unwrap());
     let statements = [connector("sink", "tcp_client", &settings), through("numbers", "p", PASS, "sink")];
-    let (mut flow, mut arrived) = (from_file(20_000, &statements, &[]), BTreeSet::new());
+    let mut flow = from_file(20_000, &statements, &[]);
+    let mut arrived = BTreeSet::new();
     // Closing with unread bytes resets the connection.
     for wanted in [100, 5000, usize::MAX] {
         let (stream, _) = flow.wait(|_| listener.accept().ok());
@@ -177,7 +180,7 @@ fn an_open_window_emits_at_its_maximum_age_and_at_a_stop() {
 }
 
 #[test]
-fn a_setting_without_effect_is_refused_but_only_warned_of_in_an_archive() {
+fn unused_setting_is_rejected_but_only_warns_in_archive() {
     for (kind, settings) in [
         ("exit", r#"codec = "json""#),
         ("exit", r#"reconnect = {"retry": {}}"#),
@@ -186,14 +189,14 @@ fn a_setting_without_effect_is_refused_but_only_warned_of_in_an_archive() {
     ] {
         let files = [("main.troy", &*format!("define flow main flow {} end;", connector("c", kind, settings)))];
         assert!(Running::start(&["describe", "main.troy"], &files).end(1).contains("has no effect; remove it"));
-        // The task gets as far as looking for its worker.
+        // The task proceeds until it needs the worker's socket.
         let log = Running::start(&["task"], &files).end(1);
         assert!(log.starts_with("warning: ") && log.contains("LONGSHORE_SOCKET is not set"), "{log}");
     }
 }
 
 #[test]
-fn an_unknown_setting_of_a_window_is_refused_but_only_warned_of_in_an_archive() {
+fn unused_window_setting_is_rejected_but_only_warns_in_archive() {
     for rest in [", emit_empty_windows = true", "script from tick true script 1"] {
         let count = format!(
             "define window w from tumbling with size = 2 {rest} end; select aggr::stats::count() from in[w] into out;"
@@ -210,7 +213,7 @@ fn an_unknown_setting_of_a_window_is_refused_but_only_warned_of_in_an_archive() 
 }
 
 #[test]
-fn describe_names_the_topics_that_do_not_depend_on_a_missing_argument() {
+fn describe_omits_topics_that_depend_on_missing_arguments() {
     let text = r#"define flow main args missing, given = "b" flow
         define connector t from cluster_topic args name = "a" with codec = "json", config = {"topic": args.name} end;
         create connector a from t;

@@ -1,4 +1,4 @@
-//! `file` and `wal` across restarts.
+//! Tests of `file` and `wal` across restarts.
 
 use crate::network::address;
 use crate::running::{PASS, Running, connector, through};
@@ -14,10 +14,10 @@ pub(crate) fn lines(numbers: Range<u64>) -> String {
     numbers.map(|number| format!("{number}\n")).collect()
 }
 
-/// Leads from a connector to a sink whose server never comes, and to standard output.
+/// Routes a connector's events to an unreachable sink and to standard output.
 pub(crate) fn to_dead_sink(from: &str) -> String {
     let dead = connector("dead", "http_client", &format!(r#"config = {{"url": "http://{}/"}}"#, address()));
-    dead + &through(from, "stuck", PASS, "dead") + &through(from, "shown", PASS, "io")
+    dead + &through(from, "stuck", PASS, "dead") + &through(from, "printed", PASS, "io")
 }
 
 fn file(name: &str, path: &Path, mode: &str) -> String {
@@ -35,9 +35,10 @@ fn gzip(bytes: impl AsRef<[u8]>) -> Vec<u8> {
 }
 
 #[test]
-fn a_file_resumes_after_what_was_acknowledged_and_its_copy_is_not_truncated() {
+fn file_source_resumes_at_acknowledged_position_without_truncating_sink() {
     let dir = tempfile::tempdir().unwrap();
-    let (input, output) = (dir.path().join("in.gz"), dir.path().join("copy"));
+    let input = dir.path().join("in.gz");
+    let output = dir.path().join("copy");
     append(&input, gzip(lines(0..3000)));
     Running::with_data(dir.path(), &[file("a", &input, "read"), to_dead_sink("a")]).wait_events(1);
     let copy = || {
@@ -55,7 +56,7 @@ fn a_file_resumes_after_what_was_acknowledged_and_its_copy_is_not_truncated() {
 }
 
 #[test]
-fn a_log_is_followed_through_rotations_also_while_the_flow_is_stopped() {
+fn follow_handles_rotations_while_running_and_while_stopped() {
     let dir = tempfile::tempdir().unwrap();
     let log = |suffix: &str| dir.path().join(format!("app.log{suffix}"));
     let start = || Running::with_data(dir.path(), &[file("a", &log(""), "follow"), through("a", "p", PASS, "io")]);
@@ -69,7 +70,7 @@ fn a_log_is_followed_through_rotations_also_while_the_flow_is_stopped() {
     append(&log(""), "12\n");
     flow.wait_events(3);
 
-    // copytruncate, and the log is longer again before the flow looks.
+    // Simulate copytruncate, with the log growing past its old length before the flow polls it.
     flow.signal(Signal::STOP);
     append(&log(""), "13\n");
     fs::copy(log(""), log(".1")).unwrap();
@@ -89,9 +90,10 @@ fn a_log_is_followed_through_rotations_also_while_the_flow_is_stopped() {
 }
 
 #[test]
-fn a_log_that_is_copied_and_truncated_before_its_first_read_is_not_missed() {
+fn follow_detects_copytruncate_before_first_read() {
     let dir = tempfile::tempdir().unwrap();
-    let (log, server) = (dir.path().join("app.log"), address());
+    let log = dir.path().join("app.log");
+    let server = address();
     append(&log, "1\n");
     File::open(&log).unwrap().set_modified(SystemTime::now() - Duration::from_secs(60)).unwrap();
     let late = connector("b", "tcp_client", &format!(r#"codec = "json", config = {{"url": "{server}"}}"#));
@@ -109,7 +111,7 @@ fn wal() -> String {
 }
 
 #[test]
-fn a_full_wal_holds_its_source_back_and_a_kill_loses_nothing() {
+fn full_wal_applies_backpressure_and_survives_kill() {
     let dir = tempfile::tempdir().unwrap();
     let input = dir.path().join("in");
     append(&input, lines(0..5000));
@@ -125,7 +127,7 @@ fn a_full_wal_holds_its_source_back_and_a_kill_loses_nothing() {
     };
     let mut flow = start(to_dead_sink("wal"));
     flow.wait(|flow| (size() >= 4 * 4096 && flow.file("log").contains("retrying")).then_some(()));
-    assert!(start(String::new()).end(1).contains("another `wal` uses it"));
+    assert!(start(String::new()).end(1).contains("locked by another `wal`"));
     drop(flow);
     assert!(size() < 6 * 4096, "{}", size());
 
@@ -137,7 +139,7 @@ fn a_full_wal_holds_its_source_back_and_a_kill_loses_nothing() {
 }
 
 #[test]
-fn a_wal_keeps_bytes_and_metadata_and_counts_damaged_records() {
+fn wal_preserves_bytes_and_metadata_and_counts_corrupt_records() {
     let dir = tempfile::tempdir().unwrap();
     let mark = "define script s script let $n = event; [<<255:8>>, 1.0] end; create script s; select event from in into s; select event from s into out;";
     let mut flow = Running::with_data(dir.path(), &[wal(), through("io", "p", mark, "wal")]);

@@ -1,11 +1,11 @@
-//! Pause, resume, drain, the end of the input, and what acknowledgements do.
+//! Tests of pause, resume, drain, end of input, and the effects of acknowledgements.
 
 use crate::running::{JSON_LINES, PASS, Running, connector, main_flow, through};
 use rustix::process::Signal;
 use serde_json::json;
 use std::time::Duration;
 
-/// A pipeline with one operator. What that holds back becomes "overflow".
+/// A pipeline with one operator. Each event that the operator sheds is replaced by "overflow".
 fn operator(definition: &str) -> String {
     format!(
         "define operator o from {definition} end; create operator o; select event from in into o;
@@ -14,12 +14,12 @@ fn operator(definition: &str) -> String {
 }
 
 #[test]
-fn a_pause_stops_sources_and_a_stop_delivers_what_is_under_way() {
+fn pause_stops_sources_and_stop_delivers_in_flight_events() {
     let mut flow = Running::flow(&[
         connector("beat", "metronome", r#"config = {"interval": 5000000}"#),
-        connector("kept", "file", &format!(r#"{JSON_LINES}, config = {{"path": "kept", "mode": "append"}}"#)),
+        connector("saved", "file", &format!(r#"{JSON_LINES}, config = {{"path": "saved", "mode": "append"}}"#)),
         through("beat", "direct", PASS, "io"),
-        through("beat", "batched", &operator("generic::batch with count = 1000000"), "kept"),
+        through("beat", "batched", &operator("generic::batch with count = 1000000"), "saved"),
     ]);
     flow.wait_events(3);
     flow.signal(Signal::USR1);
@@ -30,15 +30,15 @@ fn a_pause_stops_sources_and_a_stop_delivers_what_is_under_way() {
     });
     flow.signal(Signal::USR2);
     flow.wait_events(paused + 3);
-    assert_eq!(flow.file("kept"), "");
+    assert_eq!(flow.file("saved"), "");
     flow.signal(Signal::TERM);
     assert_eq!(flow.end(0), "");
     assert!(flow.events().iter().enumerate().all(|(number, event)| event["id"] == number));
-    assert_eq!(flow.file("kept"), flow.file("out"));
+    assert_eq!(flow.file("saved"), flow.file("out"));
 }
 
 #[test]
-fn a_flow_ends_after_its_input_and_its_last_window() {
+fn flow_exits_after_input_is_exhausted_and_last_window_closes() {
     let count = "define window w from tumbling with interval = 300000000 end;
                  select aggr::stats::count() from in[w] into out;";
     let file = |name, mode| {
@@ -46,8 +46,8 @@ fn a_flow_ends_after_its_input_and_its_last_window() {
     };
     let statements = [
         file("numbers", "read"),
-        file("twin", "write"),
-        through("numbers", "a", PASS, "twin"),
+        file("mirror", "write"),
+        through("numbers", "a", PASS, "mirror"),
         through("numbers", "b", count, "io"),
     ];
     let numbers: String = (0..30_000).map(|number| format!("{number}\n")).collect();
@@ -55,17 +55,17 @@ fn a_flow_ends_after_its_input_and_its_last_window() {
         [("main.troy", &*main_flow(&statements.concat())), ("numbers", &format!("no json\n{}", numbers.trim_end()))];
     let mut flow = Running::start(&["run", "main.troy"], &files);
     assert!(flow.end(0).starts_with("error: connector main::numbers: "));
-    assert!(flow.file("twin") == numbers);
+    assert!(flow.file("mirror") == numbers);
     assert_eq!(flow.events().iter().map(|count| count.as_u64().unwrap()).sum::<u64>(), 30_000);
 }
 
 #[test]
-fn failed_deliveries_make_operators_hold_events_back() {
+fn qos_operators_shed_events_after_failed_deliveries() {
     for kind in ["qos::backpressure with steps = [600000]", "qos::percentile with step_down = 1.0"] {
         let mut flow = Running::flow(&[
-            // This codec takes only lists.
-            connector("picky", "stdio", r#"codec = "csv""#),
-            through("io", "p", &operator(&format!("{kind}, timeout = 600000000000")), "picky/stderr"),
+            // The csv codec encodes only lists.
+            connector("csv_sink", "stdio", r#"codec = "csv""#),
+            through("io", "p", &operator(&format!("{kind}, timeout = 600000000000")), "csv_sink/stderr"),
             "connect /pipeline/p/err to /connector/io;".to_owned(),
         ]);
         for (line, logged) in [("[\"first\"]", "first"), ("[\"second\"]", "second"), ("3", "cannot encode")] {
@@ -78,7 +78,7 @@ fn failed_deliveries_make_operators_hold_events_back() {
 }
 
 #[test]
-fn metrics_count_the_events_of_a_pipeline_and_exit_ends_the_flow() {
+fn metrics_count_pipeline_events_and_exit_stops_flow() {
     let seen = "select event.tags from in where event.fields.count == 2 into out;";
     let mut flow = Running::flow(&[
         "define connector m from metrics; create connector m; define connector exit from exit; create connector exit;"

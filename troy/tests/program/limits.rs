@@ -1,4 +1,4 @@
-//! Extractors and functions fail only the event that is over a limit.
+//! Tests that extractors and functions fail only the event that exceeds a limit.
 
 use crate::running::Running;
 use serde_json::{Value, json};
@@ -38,13 +38,14 @@ fn nested_json_fails_its_event_wherever_it_is_extracted() {
     ] {
         let (events, log) = query(&text, &[json!({"m": deep}), json!({"m": "1", "unused": deep})], &[]);
         assert!(events.last() == Some(&json!(1)), "{text}");
-        assert!((log + &events[0].to_string()).contains("more than"), "{text}");
+        let expected_error = if text.contains("grok|") { "the input exceeds" } else { "more than" };
+        assert!((log + &events[0].to_string()).contains(expected_error), "{text}");
     }
     assert_eq!(query(&select(plain), &[json!({"m": "[x".repeat(999)})], &[]).0, [0]);
 }
 
 #[test]
-fn random_values_differ_unless_the_clock_is_fixed_and_their_length_is_limited() {
+fn random_values_are_length_limited_and_differ_unless_clock_is_simulated() {
     let text = "use std::random; select [random::string(event), random::string(event)] from in into out;";
     let events = [vec![json!(1_u64 << 40)], vec![json!(16); 200]].concat();
     let drawn = query(text, &events, &[]).0;
@@ -53,9 +54,9 @@ fn random_values_differ_unless_the_clock_is_fixed_and_their_length_is_limited() 
 }
 
 #[test]
-fn a_text_on_which_grok_is_slow_fails_only_its_event() {
+fn slow_grok_match_fails_only_its_event() {
     for (rule, good, long, slow) in [
-        // Minutes of backtracking, and seconds of scanning without any.
+        // The first rule backtracks for minutes. The second scans for seconds without backtracking.
         (
             "%{DATA:a} %{DATA:b} %{DATA:c} %{DATA:d} %{INT:n}$",
             "a b c d 1",

@@ -1,10 +1,10 @@
-//! What is refused before anything starts, and what `describe` tells packing.
+//! Tests of validation before a flow starts, and of the output of `describe`.
 
 use crate::running::{PASS, Running, connector, main_flow, through};
 use serde_json::json;
 
 #[test]
-fn a_mistake_is_shown_with_file_line_and_place() {
+fn errors_show_file_line_and_highlighted_source() {
     let pipeline = |statements| through("io", "p", statements, "io");
     for (statements, place, words) in [
         ("create connector;".to_owned(), "main.troy:2:17", "`;`"),
@@ -44,7 +44,7 @@ const APP: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn arguments_reach_the_pipeline_and_wrong_ones_are_refused_by_name() {
+fn arguments_reach_pipeline_and_errors_name_invalid_ones() {
     let run = |args: &[&str]| Running::start(&[&["run", "main.troy"], args].concat(), APP);
     for (args, line) in [
         (&["--arg", "room=hall", "--arg", "floor=2"][..], "in hall 3\n"),
@@ -62,7 +62,7 @@ fn arguments_reach_the_pipeline_and_wrong_ones_are_refused_by_name() {
 }
 
 #[test]
-fn an_archive_gets_all_libraries_and_a_task_looks_nowhere_else() {
+fn describe_lists_all_libraries_and_task_searches_only_archive() {
     let mut describe = Running::start(&["describe", "main.troy"], APP);
     assert!(describe.end(0).contains("main.troy:9:9: `deploy` is ignored"));
     let found = &describe.events()[0];
@@ -76,7 +76,7 @@ fn an_archive_gets_all_libraries_and_a_task_looks_nowhere_else() {
 }
 
 #[test]
-fn sources_from_windows_are_read_and_packed_clean() {
+fn sources_with_bom_and_crlf_are_normalized() {
     let main = "use own;\ndefine flow main args text = own::TEXT flow\nuse own;\nend;\n";
     let clean = [
         ("main.troy", main),

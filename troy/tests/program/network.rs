@@ -1,4 +1,4 @@
-//! The TCP and HTTP connectors.
+//! Tests of the TCP and HTTP connectors.
 
 use crate::running::{JSON_LINES, PASS, PATIENCE, Running, connector, main_flow, through};
 use rustix::process::Signal;
@@ -25,7 +25,7 @@ fn connect(flow: &mut Running, address: SocketAddr) -> TcpStream {
     stream
 }
 
-/// Sends a text, closes its side, and reads all of the answer.
+/// Sends `text`, half-closes the connection, and reads the whole response.
 fn ask(flow: &mut Running, address: SocketAddr, text: &str) -> String {
     let mut stream = connect(flow, address);
     stream.write_all(text.as_bytes()).and_then(|()| stream.shutdown(Shutdown::Write)).unwrap();
@@ -33,23 +33,27 @@ fn ask(flow: &mut Running, address: SocketAddr, text: &str) -> String {
 }
 
 #[test]
-fn a_tcp_peer_that_does_not_read_holds_up_only_itself() {
+fn tcp_peer_that_does_not_read_blocks_only_itself() {
     let address = address();
     let mut flow = Running::flow(&[tcp("server", "tcp_server", address), through("server", "echo", PASS, "server")]);
     let mut deaf = connect(&mut flow, address);
     deaf.set_write_timeout(Some(Duration::from_millis(500))).unwrap();
     let line = format!("\"{}\"\n", "x".repeat(10_000));
-    assert!((0..10_000).any(|_| deaf.write_all(line.as_bytes()).is_err()), "the flow has taken 100 MB");
+    assert!(
+        (0..10_000).any(|_| deaf.write_all(line.as_bytes()).is_err()),
+        "the flow accepted 100 MB without back-pressure"
+    );
     assert_eq!(ask(&mut flow, address, "1\nbroken\n[2]"), "1\n[2]\n");
     drop(deaf);
     let _idle = connect(&mut flow, address);
     flow.signal(Signal::TERM);
-    assert!(flow.end(1).contains("events dropped ("), "the answers to that peer are lost");
+    assert!(flow.end(1).contains("events dropped ("), "responses to the stalled peer must count as dropped");
 }
 
 #[test]
-fn events_wait_for_a_tcp_server_and_pass_by_one_that_is_down() {
-    let (late, never) = (address(), address());
+fn round_robin_waits_for_a_tcp_server_and_skips_one_that_is_down() {
+    let late = address();
+    let never = address();
     let turns = r#"define operator o from qos::roundrobin with outputs = ["a", "b"] end; create operator o;
                    select event from in into o; select event from o/a into out; select event from o/b into out/b;"#;
     let mut flow = Running::flow(&[
@@ -58,7 +62,7 @@ fn events_wait_for_a_tcp_server_and_pass_by_one_that_is_down() {
         through("io", "p", turns, "late"),
         "connect /pipeline/p/b to /connector/never;".to_owned(),
     ]);
-    for logged in [format!("cannot connect to {late}"), "the server has closed it".to_owned()] {
+    for logged in [format!("cannot connect to {late}"), "the server closed the connection".to_owned()] {
         flow.wait(|flow| flow.file("log").contains(&logged).then_some(()));
         flow.send("1\n2\n3");
         let listener = TcpListener::bind(late).unwrap();
@@ -73,7 +77,7 @@ fn events_wait_for_a_tcp_server_and_pass_by_one_that_is_down() {
 }
 
 #[test]
-fn an_http_request_is_answered_by_the_acknowledgement_of_its_event() {
+fn http_status_reflects_event_acknowledgement() {
     let address = address();
     let sum = "define window w from tumbling with interval = 1000000 end;
                select aggr::stats::sum(event.n) from in[w] where event.n > 0 into out;";
@@ -81,21 +85,22 @@ fn an_http_request_is_answered_by_the_acknowledgement_of_its_event() {
     let mut flow = Running::flow(&[server, through("server", "p", sum, "io")]);
     for (body, status) in [(r#"{"n": 5}"#, 202), (r#"{"n": 0}"#, 202), ("{}", 500), ("{", 400)] {
         let head = format!("POST / HTTP/1.1\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());
-        let answer = ask(&mut flow, address, &format!("{head}\r\n\r\n{body}"));
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{body}: {answer}");
+        let response = ask(&mut flow, address, &format!("{head}\r\n\r\n{body}"));
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{body}: {response}");
         assert_eq!(flow.events(), [5.0]);
     }
 }
 
 /// Standard input → TCP client → TCP server → HTTP client → HTTP server, and all the way back.
 #[test]
-fn clients_and_servers_talk_over_tls_and_replies_find_their_connection() {
-    let (inner, outer) = (address(), address());
+fn replies_are_routed_back_through_tls_clients_and_servers() {
+    let inner = address();
+    let outer = address();
     let made = rcgen::generate_simple_self_signed([inner.ip().to_string(), "dock".to_owned()]).unwrap();
     let tls = r#""tls": {"cert": "cert.pem", "key": "key.pem"}"#;
     let ca = r#""tls": {"cafile": "cert.pem"}"#;
     let trust = r#""tls": {"cafile": "cert.pem", "domain": "dock"}"#;
-    let answer = r#"define script s script
+    let respond = r#"define script s script
         let $http_server.response = {"status": 418}; [event + 1, $http_server.request.headers.authorization[0]]
       end; create script s; select event from in into s; select event from s into out;"#;
     let statements = [
@@ -105,11 +110,12 @@ fn clients_and_servers_talk_over_tls_and_replies_find_their_connection() {
         connector("d", "http_server", &format!(r#"config = {{"url": "https://{inner}", {tls}}}"#)),
         through("io", "p1", PASS, "a"),
         through("b", "p2", PASS, "c"),
-        through("d", "p3", answer, "d"),
+        through("d", "p3", respond, "d"),
         through("c", "p4", "select [$http_client.response.status, event] from in into out;", "b"),
         through("a", "p5", PASS, "io"),
     ];
-    let (cert, key) = (made.cert.pem(), made.signing_key.serialize_pem());
+    let cert = made.cert.pem();
+    let key = made.signing_key.serialize_pem();
     let files = [("main.troy", &*main_flow(&statements.concat())), ("cert.pem", &cert), ("key.pem", &key)];
     let mut flow = Running::start(&["run", "main.troy"], &files);
     (0..500).for_each(|number| flow.send(&number.to_string()));
@@ -123,7 +129,7 @@ fn clients_and_servers_talk_over_tls_and_replies_find_their_connection() {
 #[test]
 fn each_client_gets_only_its_own_part_of_a_batch() {
     let address = address();
-    // The script takes away the metadata that names the client.
+    // The script removes the metadata that identifies the client.
     let pairs = "define script s script let $tcp_server = null; event end; create script s;
                  define operator b from generic::batch with count = 2 end; create operator b;
                  select event from in into s; select event from s into b; select event from b into out;";

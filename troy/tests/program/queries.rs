@@ -1,10 +1,10 @@
-//! The cases in `tests/queries`. Comments in each file give its input, its output, and parts of its log.
+//! Runs the cases in `tests/queries`. Comments in each file specify its input, expected output, and log fragments.
 
 use crate::running::Running;
 use serde_json::Value;
 
 #[test]
-fn queries_give_the_output_that_their_files_name() {
+fn queries_produce_expected_output() {
     for entry in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/queries")).unwrap() {
         let path = entry.unwrap().path().display().to_string();
         let text = std::fs::read_to_string(&path).unwrap();

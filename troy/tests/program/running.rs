@@ -1,4 +1,4 @@
-//! The program under test, in a directory of its own.
+//! The test harness: runs the binary under test in its own temporary directory.
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -17,14 +17,14 @@ pub(crate) struct Running {
     dir: TempDir,
 }
 
-/// A flow `main` with the connector `io` for JSON lines on standard input and output.
+/// Defines a flow `main` with a connector `io` for JSON lines on standard input and output.
 pub(crate) fn main_flow(statements: &str) -> String {
     let io =
         format!("use tremor::pipelines; define connector io from stdio with {JSON_LINES} end; create connector io;");
     format!("define flow main flow {io}\n{statements}\nend;")
 }
 
-/// Leads from one connector through a pipeline to another.
+/// Defines a pipeline, and connects it between two connectors.
 pub(crate) fn through(from: &str, name: &str, pipeline: &str, to: &str) -> String {
     format!(
         "define pipeline {name} pipeline {pipeline} end; create pipeline {name};
@@ -43,7 +43,7 @@ impl Running {
         Self::spawn(args, files, &[])
     }
 
-    /// A flow with the data directory of a task.
+    /// Starts a flow with a task's data directory.
     pub(crate) fn with_data(data: &Path, statements: &[String]) -> Self {
         Self::with_variables(&[("LONGSHORE_DATA", data.to_str().unwrap())], statements)
     }
@@ -83,7 +83,7 @@ impl Running {
         fs::read_to_string(self.dir.path().join(name)).unwrap()
     }
 
-    /// The whole lines of its output so far.
+    /// Parses the complete lines of standard output so far.
     pub(crate) fn events(&self) -> Vec<Value> {
         let out = self.file("out");
         let lines = out.split_inclusive('\n').filter(|line| line.ends_with('\n'));
@@ -101,7 +101,7 @@ impl Running {
             if let Some(result) = probe(self) {
                 return result;
             }
-            assert!(!is_over, "waited in vain:\n{}\n{}", self.file("log"), self.file("out"));
+            assert!(!is_over, "the process exited or the wait timed out:\n{}\n{}", self.file("log"), self.file("out"));
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -111,7 +111,7 @@ impl Running {
         self
     }
 
-    /// Waits for its end with this exit code, and gives its log.
+    /// Waits for the process to exit, asserts its exit code, and returns its log.
     pub(crate) fn end(&mut self, code: i32) -> String {
         let status = self.wait(|this| this.child.try_wait().unwrap());
         assert_eq!(status.code(), Some(code), "{}", self.file("log"));
@@ -121,6 +121,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let _ = (self.child.kill(), self.child.wait());
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 }

@@ -1,4 +1,4 @@
-//! UDP, WebSocket, Unix sockets and `crononome`.
+//! Tests of the UDP, WebSocket, Unix socket and `crononome` connectors.
 
 use crate::files::lines;
 use crate::network::address;
@@ -15,7 +15,7 @@ pub(crate) fn json_connector(name: &str, kind: &str, config: &Value) -> String {
     connector(name, kind, &format!(r#"codec = "json", config = {config}"#))
 }
 
-/// Starts a flow and waits until its ports are open. Its first event says so.
+/// Starts a flow, and waits for a probe event, which shows that its ports are open.
 fn started(statements: &[String]) -> Running {
     let mut flow = Running::flow(&[statements.join("\n"), through("io", "probe", PASS, "io")]);
     flow.send("\"ready\"");
@@ -24,10 +24,12 @@ fn started(statements: &[String]) -> Running {
 }
 
 #[test]
-fn syslog_of_logger_arrives_over_udp_tcp_and_a_unix_socket() {
+fn syslog_from_logger_arrives_over_udp_tcp_and_a_unix_socket() {
     let Some(logger) = longshore_testkit::program("logger") else { return };
-    let (address, dir) = (address(), tempfile::tempdir().unwrap());
-    let (path, counted) = (dir.path().join("log"), r#"preprocessors = ["textual-length-prefixed"],"#);
+    let address = address();
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("log");
+    let counted = r#"preprocessors = ["textual-length-prefixed"],"#;
     let source = |kind, framing, config| {
         connector(kind, kind, &format!(r#"codec = "syslog", {framing} config = {config}"#))
             + &through(kind, &format!("of_{kind}"), "select [event.appname, event.msg] from in into out;", "io")
@@ -71,8 +73,9 @@ fn every_datagram_is_delivered_or_counted() {
 }
 
 #[test]
-fn clients_and_servers_of_each_kind_talk_to_each_other() {
-    let (address, dir) = (address(), tempfile::tempdir().unwrap());
+fn websocket_unix_and_udp_clients_interoperate_with_their_servers() {
+    let address = address();
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("socket");
     drop(UnixListener::bind(&path).unwrap());
     let made = rcgen::generate_simple_self_signed([address.ip().to_string()]).unwrap();
@@ -104,7 +107,7 @@ fn clients_and_servers_of_each_kind_talk_to_each_other() {
 }
 
 #[test]
-fn a_websocket_client_sends_unconfirmed_messages_again() {
+fn websocket_client_resends_unacknowledged_messages() {
     let listener = TcpListener::bind(address()).unwrap();
     listener.set_nonblocking(true).unwrap();
     let client = json_connector("a", "ws_client", &json!({"url": listener.local_addr().unwrap()}));

@@ -1,4 +1,4 @@
-//! A sink that writes to a byte stream acknowledges only what has reached the peer.
+//! Tests that a byte stream sink acknowledges only the events that have reached the peer.
 
 use crate::files::lines;
 use crate::network::address;
@@ -14,11 +14,11 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 use tokio_tungstenite::tungstenite::{self, Message};
 
-/// Their bytes fit into the sender's kernel, but not into a receiver that does not read.
+/// This many padded events fit into the sender's socket buffer, but not into that of a receiver that does not read.
 const EVENTS: usize = 1000;
 const PADDED: &str = r##"use std::array; use std::range;
     select [event, array::join(for range::range(0, 100) of case (i, x) => "0123456789" end, "")] from in into out;"##;
-/// Long enough for a source to store its position, which it does twice a second.
+/// Long enough for a source to checkpoint its position, which it does twice a second.
 const STORED: Duration = Duration::from_millis(1500);
 
 fn numbers(data: &Path) -> String {
@@ -32,7 +32,7 @@ fn received(stream: impl Read) -> Vec<usize> {
     BufReader::new(stream).lines().map(Result::unwrap).map(number).collect()
 }
 
-/// Kills a flow whose peer reads nothing, and gives the first event of its next run.
+/// Kills a flow whose peer has stopped reading, and returns the first event of its next run.
 fn resumes_at<S: Read>(data: &Path, sink: String, accept: impl Fn() -> Option<S>) -> usize {
     let statements = [numbers(data), sink, through("numbers", "p", PADDED, "sink")];
     let mut flow = Running::with_data(data, &statements);
@@ -43,14 +43,15 @@ fn resumes_at<S: Read>(data: &Path, sink: String, accept: impl Fn() -> Option<S>
     let mut flow = Running::with_data(data, &statements);
     let arrived = received(flow.wait(|_| accept()));
     flow.end(0);
-    let first = *arrived.first().expect("the source has passed events that the peer never had");
+    let first = *arrived.first().expect("the source must not advance past events that the peer never received");
     assert!(arrived.into_iter().eq(first..EVENTS));
     first
 }
 
 #[test]
-fn a_killed_tcp_client_repeats_what_the_peer_has_not_acknowledged() {
-    let (listener, data) = (TcpListener::bind(address()).unwrap(), tempfile::tempdir().unwrap());
+fn killed_tcp_client_resends_unacknowledged_events() {
+    let listener = TcpListener::bind(address()).unwrap();
+    let data = tempfile::tempdir().unwrap();
     listener.set_nonblocking(true).unwrap();
     rustix::net::sockopt::set_socket_recv_buffer_size(&listener, 16 << 10).unwrap();
     let settings = format!(r#"{JSON_LINES}, config = {{"url": "{}"}}"#, listener.local_addr().unwrap());
@@ -59,7 +60,7 @@ fn a_killed_tcp_client_repeats_what_the_peer_has_not_acknowledged() {
 }
 
 #[test]
-fn a_killed_unix_client_repeats_what_the_peer_has_not_read() {
+fn killed_unix_client_resends_unread_events() {
     let data = tempfile::tempdir().unwrap();
     let listener = UnixListener::bind(data.path().join("socket")).unwrap();
     listener.set_nonblocking(true).unwrap();
@@ -67,7 +68,8 @@ fn a_killed_unix_client_repeats_what_the_peer_has_not_read() {
     assert_eq!(resumes_at(data.path(), sink, || listener.accept().ok().map(|(stream, _)| stream)), 0);
 }
 
-/// Sends three requests, which the flow also prints, and leaves without taking the answers.
+/// Asserts that three responses count as dropped. The callback sends three requests, which the flow also prints, and
+/// disconnects without reading the responses.
 fn answers_are_counted(kind: &str, config: &serde_json::Value, ask: impl FnOnce(&mut Running)) {
     let server = connector("server", kind, &format!("{JSON_LINES}, config = {config}"));
     let mut flow = Running::flow(&[
@@ -83,13 +85,16 @@ fn answers_are_counted(kind: &str, config: &serde_json::Value, ask: impl FnOnce(
 }
 
 #[test]
-fn answers_that_do_not_reach_their_peer_are_counted() {
-    let (tcp, ws, dir) = (address(), address(), tempfile::tempdir().unwrap());
-    let (path, large) = (dir.path().join("socket"), format!("\"{}\"\n", "x".repeat(10_000)));
+fn undelivered_responses_are_counted_as_dropped() {
+    let tcp = address();
+    let ws = address();
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("socket");
+    let large = format!("\"{}\"\n", "x".repeat(10_000));
     let connect = |flow: &mut Running, address: std::net::SocketAddr| {
         flow.wait(|_| {
             let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
-            // Smaller than one answer.
+            // Smaller than one response.
             socket.set_recv_buffer_size(2048).unwrap();
             socket.set_read_timeout(Some(PATIENCE)).unwrap();
             socket.connect(&address.into()).ok().map(|()| TcpStream::from(socket))
@@ -116,7 +121,7 @@ fn answers_that_do_not_reach_their_peer_are_counted() {
 }
 
 #[test]
-fn what_the_reader_of_a_pipe_leaves_behind_is_counted_but_the_end_does_not_wait_for_it() {
+fn exit_does_not_wait_for_pipe_reader_and_closed_pipe_counts_unread_events() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("main.troy"), main_flow(&through("io", "p", PASS, "io"))).unwrap();
     let start = || {
@@ -148,8 +153,10 @@ fn two_connectors_write_whole_lines_to_one_pipe() {
     fs::write(dir.path().join("main.troy"), main_flow(&statements.join("\n"))).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_longshore-flow"));
     let mut child = command.args(["run", "main.troy"]).current_dir(&dir).stdout(Stdio::piped()).spawn().unwrap();
-    // Single bytes keep the pipe full.
-    let (mut output, mut byte, mut all) = (child.stdout.take().unwrap(), [0], Vec::new());
+    // Reading one byte at a time keeps the pipe full.
+    let mut output = child.stdout.take().unwrap();
+    let mut byte = [0];
+    let mut all = Vec::new();
     while output.read(&mut byte).unwrap() == 1 {
         all.extend(byte);
     }

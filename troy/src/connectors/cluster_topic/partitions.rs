@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// Between two commits: after a crash, the records of about this time are read again.
+/// After a crash, roughly this interval's worth of records is read again.
 pub(super) const COMMIT_PAUSE: Duration = Duration::from_millis(250);
-/// For the events of a leaving partition to be acknowledged. The worker waits 30 s.
+/// How long to wait for the events of a revoked partition to be acknowledged. The worker waits 30 s.
 const HANDOVER: Duration = Duration::from_secs(10);
 const LAST_COMMIT: Duration = Duration::from_secs(5);
 
@@ -22,9 +22,9 @@ pub(super) struct Partitions<'a> {
     pub(super) socket: &'a AppSocket,
     pub(super) topic: &'a str,
     pub(super) group: String,
-    /// None if the instance is not placed by this topic: then the task reads all of it, without vnodes.
+    /// `None` if the instance is not placed by this topic. The task then reads all partitions, without vnodes.
     pub(super) assignment: watch::Sender<Option<Assignment>>,
-    /// Records arrive in the order of their appends, so one clock serves all vnodes.
+    /// Records arrive in append order, so one clock serves all vnodes.
     pub(super) clock: Rc<Cell<Clock>>,
     pub(super) held: RefCell<BTreeMap<u32, Rc<Partition<'a>>>>,
 }
@@ -34,7 +34,7 @@ pub(super) struct Partition<'a> {
     pub(super) ledger: Ledger<'a, u64>,
     /// The next offset to read.
     pub(super) next: Cell<u64>,
-    /// Acknowledged, but not committed yet.
+    /// The offset that is acknowledged but not yet committed.
     due: Cell<Option<u64>>,
     vnode: Option<Vnode<'a>>,
     fence: Option<u64>,
@@ -42,14 +42,16 @@ pub(super) struct Partition<'a> {
 }
 
 impl<'a> Partitions<'a> {
-    /// Brings the held partitions in line with the assignment, and returns those to read. Nothing may be read meanwhile.
+    /// Reconciles the held partitions with the assignment, and returns those to read. The caller must not read records
+    /// while this runs.
     pub(super) async fn adjust(&self) -> Result<Vec<(u32, Rc<Partition<'a>>)>> {
         let wanted = self.assignment.borrow().as_ref().map(|assignment| assignment.partitions.clone());
         let fence = |number: &u32| wanted.as_ref()?.get(number).copied();
         for (_, partition) in self.held.borrow().iter().filter(|(number, held)| held.fence != fence(number)) {
             partition.leaves_since.update(|since| since.or_else(|| Some(Instant::now())));
         }
-        // One that has come back has lost its windows, and starts anew from its commit.
+        // A partition that was revoked and assigned again has lost its windows. Wait until it is released, so that it
+        // restarts from its committed offset.
         while self.held.borrow().iter().any(|(number, held)| held.leaves_since.get().and(fence(number)).is_some()) {
             sleep(COMMIT_PAUSE).await;
         }
@@ -64,7 +66,9 @@ impl<'a> Partitions<'a> {
     fn open(&self, next: u64, fence: Option<u64>) -> Rc<Partition<'a>> {
         let vnode = fence.map(|_| Vnode::open(self.context, self.clock.clone()));
         let context = vnode.as_ref().map_or(self.context, |vnode| vnode.context);
-        let (ledger, (due, leaves_since)) = (Ledger::new(context), Default::default());
+        let ledger = Ledger::new(context);
+        let due = Cell::new(None);
+        let leaves_since = Cell::new(None);
         Rc::new(Partition { context, ledger, next: next.into(), due, vnode, fence, leaves_since })
     }
 
@@ -80,29 +84,30 @@ impl<'a> Partitions<'a> {
         }
     }
 
-    /// Commits and hands over until the flow closes. A commit that fails costs only duplicates.
+    /// Commits offsets and hands over revoked partitions until the flow closes. A failed commit causes only duplicates.
     pub(super) async fn keep_committing(&self) {
         let rounds = async {
             let mut has_failed = false;
             loop {
                 sleep(COMMIT_PAUSE).await;
                 let result = self.round().await;
-                if let (Err(error), false) = (&result, has_failed) {
+                if !has_failed && let Err(error) = &result {
                     self.context.report(error);
                 }
                 has_failed = result.is_err();
             }
         };
         self.context.before(Phase::Closing, rounds).await;
-        if let Err(error) = timeout(LAST_COMMIT, self.commit()).await.context("no answer to the last commit").flatten()
-        {
+        if let Err(error) = timeout(LAST_COMMIT, self.commit()).await.context("the final commit timed out").flatten() {
             self.context.report(&error.context("some records will be read again"));
         }
     }
 
     async fn round(&self) -> Result<()> {
         for partition in self.held.borrow().values().filter(|held| held.leaves_since.get().is_some()) {
-            partition.vnode.iter().for_each(Vnode::drain);
+            if let Some(vnode) = &partition.vnode {
+                vnode.drain();
+            }
         }
         let committed = self.commit().await;
         self.held.borrow_mut().retain(|_, held| {
@@ -111,7 +116,7 @@ impl<'a> Partitions<'a> {
         });
         let release = self.assignment.borrow().as_ref().map(|assignment| assignment.release.clone());
         for number in release.into_iter().flatten().filter(|number| !self.held.borrow().contains_key(number)) {
-            // It stays in the list, and is tried again, until the worker has heard this.
+            // The partition stays in the `release` list until the worker receives this call, so a failure is retried.
             let _ = self.socket.release(number).await;
         }
         committed
@@ -136,7 +141,7 @@ impl Partition<'_> {
         self.vnode.is_some()
     }
 
-    /// All records before `next` are emitted.
+    /// Records that all records before `next` have been emitted.
     pub(super) fn advance(&self, next: u64) {
         self.next.set(next);
         self.ledger.mark(next);

@@ -1,4 +1,4 @@
-//! Appends events in batches. One batch is in flight at a time, which keeps the order; the next one fills meanwhile.
+//! Appends events in batches. Only one batch is in flight at a time, which preserves order, while the next one fills.
 
 use super::ClusterTopic;
 use crate::event::Event;
@@ -16,10 +16,10 @@ use std::mem::{replace, take};
 use std::pin::pin;
 use tremor_value::utils::sorted_serialize;
 
-/// Half of what an append may hold.
+/// Half of the limits of one append request.
 const BATCH_RECORDS: usize = 5000;
 const BATCH_BYTES: usize = 512 << 10;
-/// After a timeout an append is halved down to this, so that a slow line gets through.
+/// After a timeout the batch is halved, down to this size, so that appends succeed over a slow link.
 const SMALL_BATCH: usize = 8 << 10;
 const MAX_KEY: usize = 1024;
 
@@ -41,7 +41,9 @@ struct Record<'a> {
 
 pub(super) async fn run(own: &ClusterTopic, context: Context<'_>, socket: &AppSocket) -> Result<()> {
     let mut writer = Writer { own, encoder: own.format.encoder()?, value: Vec::new() };
-    let (mut batch, mut sending, mut is_open) = (Batch::default(), pin!(Fuse::terminated()), true);
+    let mut batch = Batch::default();
+    let mut sending = pin!(Fuse::terminated());
+    let mut is_open = true;
     loop {
         if sending.is_terminated() && !batch.records.is_empty() {
             sending.set(take(&mut batch).send(&own.topic, context, socket).fuse());
@@ -101,9 +103,11 @@ impl Batch {
         self.records.len() < BATCH_RECORDS && self.lines.len() < BATCH_BYTES
     }
 
-    /// A refused append is halved until the record that is to blame is alone.
+    /// Appends the batch. A rejected append is bisected until the invalid record is isolated.
     async fn send(mut self, topic: &str, context: Context<'_>, socket: &AppSocket) -> Result<()> {
-        let (mut lines, mut retry, mut count) = (Bytes::from(self.lines), context.retry(), BATCH_RECORDS);
+        let mut lines = Bytes::from(self.lines);
+        let mut retry = context.retry();
+        let mut count = BATCH_RECORDS;
         while !self.records.is_empty() {
             count = count.min(self.records.len()).min(BATCH_RECORDS);
             let length: usize = self.records[..count].iter().map(|(length, _)| length).sum();
@@ -114,7 +118,7 @@ impl Batch {
                     if is_invalid(&error) || length > SMALL_BATCH {
                         count = count.div_ceil(2);
                     }
-                    // Also for a topic that is full or does not exist yet.
+                    // This also retries if the topic is full or does not exist yet.
                     if !is_invalid(&error) {
                         retry.failed(error.context(format!("cannot append to topic '{topic}'"))).await?;
                     }
@@ -122,7 +126,8 @@ impl Batch {
                 }
             }
             retry.succeeded();
-            (lines, count) = (lines.slice(length..), count * 2);
+            lines = lines.slice(length..);
+            count = count * 2;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Reads all held partitions over one stream, which is opened anew when they change.
+//! Reads all held partitions over one stream, which is reopened when the assignment changes.
 
 use super::partitions::{Partition, Partitions};
 use super::{ClusterTopic, Group};
@@ -23,14 +23,17 @@ thread_local! {
 }
 
 pub(super) async fn run(own: &ClusterTopic, context: Context<'_>, socket: &AppSocket) -> Result<()> {
-    let (topic, busy) = (own.topic.as_str(), context.busy());
-    // They would commit each other's records.
+    let topic = own.topic.as_str();
+    let busy = context.busy();
+    // Two sources of one topic would commit each other's offsets.
     let is_first = TOPICS.with_borrow_mut(|topics| topics.insert(topic.to_owned()));
-    ensure!(is_first, "another connector reads topic '{topic}' already; connect that one to both pipelines");
+    ensure!(is_first, "another connector already reads topic '{topic}'; connect that connector to both pipelines");
     let has_vnodes = persist(context, async || socket.partitioned_topic().await).await?.as_deref() == Some(topic);
     let variable = match own.group {
         Group::Instance => "LONGSHORE_INSTANCE",
-        Group::Task if has_vnodes => bail!("the offsets of vnodes move between tasks; remove `group`"),
+        Group::Task if has_vnodes => {
+            bail!("vnodes cannot use a per-task group, because their offsets move between tasks; remove `group`")
+        }
         Group::Task => "LONGSHORE_TASK",
     };
     let partitions = Partitions {
@@ -65,9 +68,10 @@ pub(super) async fn run(own: &ClusterTopic, context: Context<'_>, socket: &AppSo
     }
 }
 
-/// May be cancelled: a record that is not marked yet is read again.
+/// Cancel safe: a record that is not yet marked in the ledger is read again.
 async fn read(own: &ClusterTopic, partitions: &Partitions<'_>) -> Result<Infallible> {
-    let (mut retry, failed) = (partitions.context.retry(), || format!("cannot read topic '{}'", own.topic));
+    let mut retry = partitions.context.retry();
+    let failed = || format!("cannot read topic '{}'", own.topic);
     loop {
         let error = match Reader::open(own, partitions).await {
             Ok((mut reader, lines)) => {
@@ -78,7 +82,7 @@ async fn read(own: &ClusterTopic, partitions: &Partitions<'_>) -> Result<Infalli
             Err(error) => return Err(error.context(failed())),
         };
         retry.failed(error.context(failed())).await?;
-        // The sink of this connector has its own attempts.
+        // Release back-pressure: the sink side of this connector tracks its own retries.
         retry.up();
     }
 }
@@ -92,7 +96,8 @@ struct Reader<'a, 'hub> {
 
 impl<'a, 'hub> Reader<'a, 'hub> {
     async fn open(own: &'a ClusterTopic, partitions: &'a Partitions<'hub>) -> Result<(Self, RecordStream)> {
-        let (mut outlets, mut from) = (BTreeMap::new(), Vec::new());
+        let mut outlets = BTreeMap::new();
+        let mut from = Vec::new();
         let origin = local_origin("tremor-cluster-topic", Some(own.topic.clone()));
         for (partition, held) in partitions.adjust().await? {
             from.push(Offset { partition, offset: held.next.get() });
@@ -123,12 +128,13 @@ impl<'a, 'hub> Reader<'a, 'hub> {
 
     async fn emit(&mut self, mut record: Record) -> Result<()> {
         let Record { partition, offset, time_ms, .. } = record;
-        let (outlet, held) = self.outlets.get_mut(&partition).context("a record is of another partition")?;
+        let (outlet, held) =
+            self.outlets.get_mut(&partition).context("received a record for a partition that was not requested")?;
         let key = record.key.take().map_or_else(Value::null, Value::from);
         let bytes = record.bytes()?;
         let time = time_ms.saturating_mul(1_000_000);
         self.partitions.clock.set(Clock::Replay(time));
-        // A pipeline that is no vnode's has the wall clock, which would close the windows of a backlog at once.
+        // Pipelines outside a vnode use the wall clock, which would close the windows of a backlog immediately.
         outlet.ingest_ns = held.is_vnode().then_some(time);
         outlet.meta = literal!({"cluster_topic": {"partition": partition, "offset": offset, "key": key}});
         if bytes.is_empty() {
@@ -143,12 +149,15 @@ impl<'a, 'hub> Reader<'a, 'hub> {
     }
 
     fn skip(&self, RecordGap { partition, from, to, reason }: &RecordGap) {
-        let (context, place) = (self.partitions.context, format!("partition {partition} of '{}'", self.own.topic));
+        let context = self.partitions.context;
+        let place = format!("partition {partition} of '{}'", self.own.topic);
         if *reason == GapReason::Restore {
-            context.report(&anyhow!("{place} goes on at offset {to}: the cluster was restored from a snapshot"));
+            context.report(&anyhow!("{place} resumes at offset {to}: the cluster was restored from a snapshot"));
         } else {
-            context.count_dropped(to.saturating_sub(*from), &anyhow!("retention removed them unread from {place}"));
+            context.count_dropped(to.saturating_sub(*from), &anyhow!("retention removed unread records from {place}"));
         }
-        self.outlets.get(partition).inspect(|(_, held)| held.advance(*to));
+        if let Some((_, held)) = self.outlets.get(partition) {
+            held.advance(*to);
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Reads a file, and the files that replace it, as a sequence of steps. All calls block.
 //!
-//! A file is recognized by the checksum of what was read. Inodes change with each version of an archive and with
-//! `copytruncate`, and are reused after a deletion.
+//! A file is identified by the checksum of the bytes read so far. Inodes are unreliable: they change with each version
+//! of an archive and with `copytruncate`, and are reused after a deletion.
 
 use super::rotation::{Generation, generations, modified};
 use flate2::read::MultiGzDecoder;
@@ -12,22 +12,22 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-/// The last bytes read, which are compared to notice a truncation even if the file has grown again.
+/// This many of the last bytes read are compared on each read, to detect a truncation even if the file has regrown.
 const TAIL: usize = 1024;
-/// Time for the writers of a renamed log to finish.
+/// How long the writers of a renamed log get to finish.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// Stored in the task's data directory: a new field needs a default.
+/// Stored in the task's data directory, so a new field needs a default.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Position {
     pub(super) offset: u64,
-    /// Of all bytes before `offset`.
+    /// CRC-32 of all bytes before `offset`.
     crc: u32,
     inode: u64,
-    /// The file's length and time when it was last read.
+    /// The file's length and modification time at the last read.
     length: u64,
     modified: SystemTime,
-    /// Whether a last message without a separator was emitted.
+    /// Whether the end of the file was processed, which emits a final message that has no separator.
     pub(super) has_ended: bool,
 }
 
@@ -35,21 +35,21 @@ impl Position {
     pub(super) fn advance(&mut self, bytes: &[u8]) {
         let mut crc = crc32fast::Hasher::new_with_initial(self.crc);
         crc.update(bytes);
-        (self.offset, self.crc) = (self.offset + bytes.len() as u64, crc.finalize());
+        self.offset = self.offset + bytes.len() as u64;
+        self.crc = crc.finalize();
     }
 }
 
 pub(super) enum Step {
-    /// Bytes, and the position before them.
+    /// A chunk of the file, and the position of its first byte.
     Data(Vec<u8>, Position),
     /// The end of one file.
     End(Position),
-    /// The file is gone, and had at least so many unread bytes.
+    /// The file no longer exists, and had at least this many unread bytes.
     Gone(u64),
     Idle,
 }
 
-/// One open file.
 struct Open {
     file: File,
     gzip: Option<MultiGzDecoder<File>>,
@@ -75,9 +75,10 @@ impl Open {
         if open.position.inode == generation.inode { Ok(open) } else { Err(ErrorKind::NotFound.into()) }
     }
 
-    /// Empty at the end; none if the bytes that were read before have changed.
+    /// Returns an empty buffer at the end of the file, and `None` if previously read bytes have changed.
     fn read(&mut self, size: u64) -> io::Result<Option<Vec<u8>>> {
-        let (mut bytes, about) = (Vec::with_capacity(size as usize), self.file.metadata()?);
+        let mut bytes = Vec::with_capacity(size as usize);
+        let about = self.file.metadata()?;
         if let Some(gzip) = &mut self.gzip {
             gzip.take(size).read_to_end(&mut bytes)?;
         } else {
@@ -96,7 +97,7 @@ impl Open {
         Ok(Some(bytes))
     }
 
-    /// Reads up to a position, and says whether that belongs to this file.
+    /// Reads up to a stored position, and returns whether offset and checksum match this file.
     fn reaches(&mut self, wanted: &Position) -> bool {
         const BLOCK: u64 = 256 << 10;
         while self
@@ -111,7 +112,9 @@ impl Open {
         if self.gzip.is_some() {
             self.gzip = Some(MultiGzDecoder::new(self.file.try_clone()?));
         }
-        (self.position.offset, self.position.crc, self.tail) = Default::default();
+        self.position.offset = 0;
+        self.position.crc = 0;
+        self.tail = Vec::new();
         Ok(())
     }
 }
@@ -120,11 +123,11 @@ pub(super) struct Reader {
     path: PathBuf,
     follows: bool,
     open: Option<Open>,
-    /// Where reading stopped in a file that is gone.
+    /// Where reading stopped in a file that no longer exists.
     lost: Option<Position>,
-    /// Since when the open file has had a successor and no new bytes.
+    /// When the open file was first seen with a successor and no new bytes.
     quiet_since: Option<Instant>,
-    /// The time of the newest bytes that were read, in any file.
+    /// The modification time of the newest bytes read from any file.
     read_until: Option<SystemTime>,
 }
 
@@ -151,7 +154,8 @@ impl Reader {
         })
     }
 
-    /// Goes to the start of the file that has this position. Otherwise returns the bytes that are known to be unread.
+    /// Opens the file that contains `position`, at offset 0. If there is none, returns the number of bytes that are
+    /// known to be unread.
     pub(super) fn find(&mut self, position: Position) -> io::Result<Result<(), u64>> {
         match self.locate(&position) {
             Some(open) => return self.open.insert(open).rewind().map(Ok),
@@ -167,10 +171,10 @@ impl Reader {
 
     fn locate(&self, position: &Position) -> Option<Open> {
         let rotated = if self.follows { generations(&self.path, position.inode) } else { Vec::new() };
-        // Compression may round a file's time down.
+        // Compression may round a file's modification time down.
         let rotated = rotated.iter().filter(|it| it.modified + Duration::from_secs(2) >= position.modified);
         let mut candidates = Vec::from_iter(rotated.map(Open::rotated).chain([Open::new(&self.path)]).flatten());
-        // An empty prefix fits every file.
+        // An empty prefix matches every file.
         candidates.retain(|open| position.offset > 0 || open.position.modified >= position.modified);
         candidates.sort_by_key(|open| position.offset > 0 && open.position.inode != position.inode);
         candidates.into_iter().find_map(|mut open| open.reaches(position).then_some(open))
@@ -201,16 +205,18 @@ impl Reader {
                 Ok(Step::Data(bytes, Position { offset: before.offset, crc: before.crc, ..open.position }))
             }
             Ok(None) => {
-                (self.open, self.lost) = (self.locate(&before), Some(before));
+                self.open = self.locate(&before);
+                self.lost = Some(before);
                 Ok(if self.open.is_some() {
                     Step::Idle
                 } else {
                     Step::Gone(before.length.saturating_sub(before.offset))
                 })
             }
-            // A damaged archive must not block the newer logs.
+            // A corrupt gzip file must not block the newer logs.
             Err(_) if open.gzip.is_some() => {
-                (self.open, self.lost) = (None, Some(before));
+                self.open = None;
+                self.lost = Some(before);
                 Ok(Step::Gone(1))
             }
             Err(error) => Err(error),
@@ -228,20 +234,25 @@ impl Reader {
         // While the new file is empty, the writer may still use the old one.
         let is_unused = fs::metadata(&self.path).is_ok_and(|file| file.ino() == next.position.inode && file.len() == 0);
         let is_old = position.modified.elapsed().is_ok_and(|age| age >= QUIET);
-        let Some(since) = self.quiet_since.filter(|_| !is_unused) else {
-            self.quiet_since = (!is_unused).then(Instant::now);
+        if is_unused {
+            self.quiet_since = None;
+            return Ok(Step::Idle);
+        }
+        let Some(since) = self.quiet_since else {
+            self.quiet_since = Some(Instant::now());
             return Ok(Step::Idle);
         };
         if !is_old && since.elapsed() < QUIET {
             return Ok(Step::Idle);
         }
-        (self.open, self.quiet_since) = (Some(next), None);
+        self.open = Some(next);
+        self.quiet_since = None;
         Ok(Step::End(position))
     }
 
-    /// The file that was written after the one with this position.
+    /// Opens the file that was written after the one that contains `position`.
     fn successor(&self, position: &Position) -> io::Result<Open> {
-        // Opened before the listing, so that a rotation in between skips no file.
+        // Open before listing, so that a rotation in between cannot skip a file.
         let newest = Open::new(&self.path);
         let rotated = generations(&self.path, if self.open.is_some() { position.inode } else { 0 });
         let own = rotated.iter().position(|it| self.open.is_some() && it.inode == position.inode);
@@ -253,9 +264,12 @@ impl Reader {
     }
 }
 
-/// Before the first byte of a log is read, only a new generation shows that it was copied and truncated.
+/// Detects a `copytruncate` before the first byte of a log was read, when a new generation is the only evidence.
 fn missed_copy(log: &Path, position: &Position, read_until: Option<SystemTime>) -> Option<Open> {
-    fs::metadata(log).ok().filter(|file| file.ino() == position.inode && modified(file) > position.modified)?;
+    let metadata = fs::metadata(log).ok()?;
+    if metadata.ino() != position.inode || modified(&metadata) <= position.modified {
+        return None;
+    }
     let seen = read_until.max(Some(position.modified));
     Open::rotated(generations(log, 0).iter().find(|it| Some(it.modified) > seen)?).ok()
 }

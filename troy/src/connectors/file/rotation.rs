@@ -18,12 +18,13 @@ pub(super) fn modified(file: &Metadata) -> SystemTime {
     file.modified().unwrap_or(UNIX_EPOCH)
 }
 
-/// The rotated files, oldest first. The one with the inode `known` counts whatever its name is.
+/// Lists the rotated files, oldest first. The file with inode `known` is included regardless of its name.
 pub(super) fn generations(log: &Path, known: u64) -> Vec<Generation> {
     let name = log.file_name().unwrap_or_default().to_string_lossy();
     let entries = fs::read_dir(parent_dir(log)).into_iter().flatten().flatten();
     let mut found = Vec::from_iter(entries.filter_map(|entry| {
-        let (path, own) = (entry.path(), entry.file_name().into_string().ok().filter(|own| *own != name)?);
+        let path = entry.path();
+        let own = entry.file_name().into_string().ok().filter(|own| *own != name)?;
         let file = entry.metadata().ok().filter(Metadata::is_file)?;
         let suffix =
             own.trim_end_matches(".gz").strip_prefix(&*name).and_then(|rest| rest.strip_prefix(['.', '-', '_']));
@@ -34,7 +35,7 @@ pub(super) fn generations(log: &Path, known: u64) -> Vec<Generation> {
         if is_being_compressed || (suffix.is_none() && file.ino() != known) {
             return None;
         }
-        // File times are coarse. Among equal ones, a higher counter or a lower date is older.
+        // Modification times are coarse. On a tie, a higher counter or an earlier date means an older file.
         let order = (modified(&file), Reverse(suffix.and_then(|suffix| suffix.parse::<u16>().ok())), own);
         Some((order, Generation { path, inode: file.ino(), modified: modified(&file), is_gzip }))
     }));

@@ -1,4 +1,4 @@
-//! The modes that write. An event is acknowledged once it is synced.
+//! The write modes of `file`. An event is acknowledged once it is synced.
 
 use super::{File, Mode};
 use crate::connectors::shared::disk::{blocking, replace, state_file, writable};
@@ -17,7 +17,9 @@ use tokio::io::{AsyncSeekExt, AsyncWrite, AsyncWriteExt};
 
 impl File {
     pub(super) async fn write(&self, context: Context<'_>) -> Result<()> {
-        let (path, mode, mut options) = (writable(&self.config.path), self.config.mode, fs::OpenOptions::new());
+        let path = writable(&self.config.path);
+        let mode = self.config.mode;
+        let mut options = fs::OpenOptions::new();
         options.write(true).create(true).append(mode == Mode::Append);
         let mut file = context.open(async || Ok(options.open(&path).await?)).await?;
         context.ready();
@@ -32,10 +34,11 @@ impl File {
         let end = if appends { file.seek(SeekFrom::End(0)).await? } else { 0 };
         let last_byte = blocking(move || {
             // A user may be allowed to write the file, but not to read it or its directory.
-            let (_, mut byte) = (sync_parent(&path), [0]);
+            let _ = sync_parent(&path);
+            let mut byte = [0];
             std::fs::File::open(path).ok()?.read_exact_at(&mut byte, end.checked_sub(1)?).ok().map(|()| byte[0])
         });
-        // A line that a crash has cut short must not spoil the next one.
+        // Terminate a line that a crash left incomplete, so that it does not corrupt the next one.
         if let Some((last, terminator)) = last_byte.await.zip(self.format.terminator())
             && last != terminator
         {
@@ -46,7 +49,7 @@ impl File {
         context.input().write(context, Synced { file, handle, syncing: None }, &self.format, unacked).await
     }
 
-    /// Whether the file holds output of an earlier run of this task, which the sources will not send again.
+    /// Whether the file contains output from an earlier run of this task, which the sources will not replay.
     async fn continues(&self, context: Context<'_>) -> Result<bool> {
         let Some(marker) = state_file(context, "written") else { return Ok(false) };
         let has_written = fs::read(&marker).await.is_ok_and(|path| path == self.config.path.as_bytes());

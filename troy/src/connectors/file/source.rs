@@ -1,4 +1,4 @@
-//! The modes `read` and `follow`: emits what the reader finds, and stores the acknowledged position.
+//! The `read` and `follow` modes of `file`: emits the reader's data, and checkpoints the acknowledged position.
 
 use super::reader::{Position, Reader, Step};
 use super::{File, Mode};
@@ -15,16 +15,17 @@ use std::time::Duration;
 use tokio::fs;
 use tokio::time::sleep;
 
-/// Between looks at a log that has nothing new.
+/// How often an idle log is checked for new data.
 const POLL: Duration = Duration::from_millis(100);
-/// Between writes of the position. A crash repeats the events of this time.
+/// How often the position is stored. After a crash, up to this interval's worth of events is replayed.
 const CHECKPOINT: Duration = Duration::from_millis(500);
-/// Bytes between two positions. A stop has to deliver up to so many more.
+/// The distance between two ledger marks. A stop has to deliver up to this many additional bytes.
 const SLICE: usize = 4 << 10;
 
 impl File {
     pub(super) async fn read(&self, context: Context<'_>) -> Result<()> {
-        let (path, follows) = (&self.config.path, self.config.mode == Mode::Follow);
+        let path = &self.config.path;
+        let follows = self.config.mode == Mode::Follow;
         let mut outlet = Outlet::new(context, local_origin("tremor-file", Some(path.clone())));
         outlet.meta = literal!({"file": {"path": path.clone()}});
         if fs::metadata(path).await.is_ok_and(|file| !file.is_file()) {
@@ -38,8 +39,8 @@ impl File {
             Ok(blocking(move || if follows { Reader::following(path) } else { Reader::once(path) }).await?)
         };
         let reader = Blocking::new(context.open(open).await?);
-        let checkpoint = state_file(context, "position");
-        let checkpoint = checkpoint.filter(|_| context.has_output() && self.config.resume != Some(false));
+        let has_checkpoint = context.has_output() && self.config.resume != Some(false);
+        let checkpoint = if has_checkpoint { state_file(context, "position") } else { None };
         let mut start = None;
         if let Some(position) = load(context, checkpoint.as_deref()).await {
             match reader.call(move |reader| reader.find(position)).await? {
@@ -75,9 +76,10 @@ impl File {
         tokio::try_join!(emit, store(context, &ledger, checkpoint)).map(drop)
     }
 
-    /// Brings the preprocessors to their state at `start`. A compressed stream cannot be entered in the middle.
+    /// Restores the preprocessors' state at `start` by rereading the file, because a compressed stream is not seekable.
     async fn replay(&self, reader: &Blocking<Reader>, start: Option<Position>) -> Result<Decoder> {
-        let (mut decoder, mut left) = (self.format.decoder()?, start.map_or(0, |start| start.offset));
+        let mut decoder = self.format.decoder()?;
+        let mut left = start.map_or(0, |start| start.offset);
         while left > 0 {
             let size = left.min(read_size(self.config.chunk_size) as u64);
             match reader.call(move |reader| reader.step(size)).await? {
@@ -86,7 +88,7 @@ impl File {
                     decoder.push(&bytes);
                     while decoder.next_message().is_some() {}
                 }
-                _ => anyhow::bail!("the file has changed while it was read"),
+                _ => anyhow::bail!("the file changed while it was being read"),
             }
         }
         if start.is_some_and(|start| start.has_ended) { self.format.decoder() } else { Ok(decoder) }
@@ -133,7 +135,7 @@ impl File {
     fn report_gone(&self, context: Context<'_>, unread: u64) {
         let gone = format!("{} was truncated or replaced, and there is no readable copy", self.config.path);
         match unread {
-            0 => context.report(&anyhow!("{gone}; lines written after the last read would be lost")),
+            0 => context.report(&anyhow!("{gone}; any lines written after the last read are lost")),
             _ => context.count_dropped(1, &anyhow!("{gone}; at least {unread} bytes were not read")),
         }
     }
@@ -144,7 +146,10 @@ async fn load(context: Context<'_>, checkpoint: Option<&Path>) -> Option<Positio
         Err(error) if error.kind() == ErrorKind::NotFound => return None,
         read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
     };
-    loaded.context("cannot load the position, so events may repeat").inspect_err(|error| context.report(error)).ok()
+    loaded
+        .context("cannot load the position, so events may be duplicated")
+        .inspect_err(|error| context.report(error))
+        .ok()
 }
 
 async fn store(context: Context<'_>, ledger: &Ledger<'_, Position>, checkpoint: Option<PathBuf>) -> Result<()> {
@@ -152,8 +157,8 @@ async fn store(context: Context<'_>, ledger: &Ledger<'_, Position>, checkpoint: 
     while let Some(done) = ledger.acknowledged().await {
         let Some(checkpoint) = checkpoint.clone() else { continue };
         let stored = replace(checkpoint, serde_json::to_vec(&done.last())?).await;
-        if let (Err(error), false) = (&stored, has_failed) {
-            context.report(&anyhow!("cannot store the position, so events may repeat: {error}"));
+        if !has_failed && let Err(error) = &stored {
+            context.report(&anyhow!("cannot store the position, so events may be duplicated: {error}"));
         }
         has_failed = stored.is_err();
         context.before(Phase::Closing, sleep(CHECKPOINT)).await;

@@ -1,8 +1,8 @@
-//! Publishes events, and sends those without a PUBACK again on the next connection.
+//! Publishes events, and resends those without a PUBACK on the next connection.
 
 use super::{Mqtt, client, is_valid_text, poll};
 use crate::connectors::shared::messages::{InFlight, meta, next_message, reconnecting};
-use crate::format::MAX_MESSAGE;
+use crate::format::MAX_MESSAGE_BYTES;
 use crate::hub::{Context, Phase, Retry};
 use crate::prelude::*;
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -10,11 +10,12 @@ use rumqttc::{AsyncClient, Event, MqttOptions, Outgoing, Packet, QoS};
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-/// Messages in flight; the library's default.
+/// The library's default.
 const WINDOW: usize = 100;
-/// MQTT 3.1.1 can refuse a message only by disconnecting. So many such connections in a row fail the oldest event.
+/// An MQTT 3.1.1 broker can reject a message only by disconnecting. After this many consecutive disconnects, the
+/// oldest event fails.
 const MAX_REFUSALS: u32 = 5;
-/// A connection that lasted longer has timed out, which is the line's fault.
+/// A disconnect later than this is a timeout caused by the network, and does not count as a rejection.
 const REFUSAL_TIME: Duration = Duration::from_secs(10);
 
 impl Mqtt {
@@ -25,7 +26,8 @@ impl Mqtt {
             let Some(connected) = context.before(Phase::Closing, poll(&mut events)).await else { return Ok(()) };
             connected.inspect_err(|_| refusals.set(0))?;
             retry.succeeded();
-            let (flight, start) = (InFlight::new(context.input()), Instant::now());
+            let flight = InFlight::new(context.input());
+            let start = Instant::now();
             let confirm = async {
                 loop {
                     match poll(&mut events).await? {
@@ -48,7 +50,7 @@ impl Mqtt {
                 refusals.set(0);
                 delivery
                     .ticket
-                    .fail(&anyhow!("the broker disconnects at this message; it may be too large or forbidden"));
+                    .fail(&anyhow!("the broker disconnects on this message; it may be too large or forbidden"));
             }
             Err(error)
         };
@@ -70,7 +72,7 @@ impl Mqtt {
                 }
                 Err(error) => delivery.ticket.refuse(&error),
             }
-            // One at a time shows which message is refused.
+            // After a rejection, send one message at a time to identify the rejected one.
             flight.room(if refusals.get() == 0 { WINDOW } else { 1 }).await;
         }
         Ok(client.disconnect().await?)
@@ -78,9 +80,9 @@ impl Mqtt {
 
     fn destination(&self, event: &crate::event::Event, payload: &[u8]) -> Result<(String, bool)> {
         let topic = meta(event, "mqtt", "topic").map_or(self.config.topic.as_deref(), Value::as_str);
-        let topic = topic.context("an event needs a string in `$mqtt.topic`, or the setting `topic`")?;
-        ensure!(is_valid_text(topic) && rumqttc::valid_topic(topic), "cannot publish to the topic {topic:?}");
-        ensure!(payload.len() <= MAX_MESSAGE, "a message has more than {MAX_MESSAGE} bytes");
+        let topic = topic.context("no topic for the event; set `$mqtt.topic` to a string, or configure `topic`")?;
+        ensure!(is_valid_text(topic) && rumqttc::valid_topic(topic), "cannot publish to invalid topic {topic:?}");
+        ensure!(payload.len() <= MAX_MESSAGE_BYTES, "the message exceeds {MAX_MESSAGE_BYTES} bytes");
         Ok((topic.to_owned(), meta(event, "mqtt", "retain").and_then(Value::as_bool).unwrap_or(self.config.retain)))
     }
 }

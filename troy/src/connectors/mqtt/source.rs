@@ -1,8 +1,8 @@
-//! Subscribes in a persistent session, and sends each PUBACK only when the message's events are delivered.
+//! Subscribes in a persistent session, and sends a PUBACK only after the message's events are delivered.
 
 use super::{Mqtt, client, poll};
 use crate::connectors::shared::messages::reconnecting;
-use crate::format::MAX_MESSAGE;
+use crate::format::MAX_MESSAGE_BYTES;
 use crate::hub::{Context, Ledger, Outlet, Phase, Retry};
 use crate::prelude::*;
 use anyhow::{Result, anyhow, ensure};
@@ -13,9 +13,9 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// More than brokers have in flight by default, so that keep-alives go on while the flow is held back.
+/// More than brokers keep in flight by default, so that keep-alives continue while the flow is under back-pressure.
 const READ_AHEAD: usize = 128;
-/// Time for the broker to read the last acknowledgements and close.
+/// How long the broker gets to read the last acknowledgements and close the connection.
 const LINGER: Duration = Duration::from_secs(1);
 
 /// A message, and the client of the connection on which its packet id is valid.
@@ -32,9 +32,11 @@ struct Source<'a> {
 impl Mqtt {
     pub(super) async fn subscribe(&self, context: Context<'_>, mut options: MqttOptions) -> Result<()> {
         options.set_manual_acks(true).set_clean_session(self.config.clean_session);
-        let (client, has_subscribed) = Default::default();
+        let client = RefCell::new(None);
+        let has_subscribed = Cell::new(false);
         let source = Source { mqtt: self, context, ledger: Ledger::new(context), client, has_subscribed };
-        let ((sender, receiver), address) = (mpsc::channel(READ_AHEAD), self.broker.address());
+        let (sender, receiver) = mpsc::channel(READ_AHEAD);
+        let address = self.broker.address();
         let receive = reconnecting(context, &address, async |retry| source.receive(&options, &sender, retry).await);
         tokio::try_join!(source.emit(receiver), receive, source.acknowledge()).map(drop)
     }
@@ -51,12 +53,12 @@ impl Source<'_> {
         let Some(first) = self.context.before(Phase::Closing, poll(&mut events)).await else { return Ok(()) };
         let has_session = matches!(first?, Event::Incoming(Packet::ConnAck(answer)) if answer.session_present);
         self.client.replace(Some(client.clone()));
-        // Subscribing again would repeat the retained messages.
+        // Subscribing again would redeliver the retained messages.
         if has_session && self.has_subscribed.get() {
             retry.succeeded();
         } else {
             if self.has_subscribed.take() && !options.clean_session() {
-                self.context.report(&anyhow!("the broker has lost the session, and any messages that it had queued"));
+                self.context.report(&anyhow!("the broker lost the session, including any queued messages"));
             }
             let filters =
                 self.mqtt.config.topics.iter().map(|topic| SubscribeFilter::new(topic.clone(), self.mqtt.qos));
@@ -65,11 +67,14 @@ impl Source<'_> {
         loop {
             match poll(&mut events).await? {
                 Event::Incoming(Packet::SubAck(answer)) => {
-                    ensure!(!answer.return_codes.contains(&SubscribeReasonCode::Failure), "a subscription was refused");
+                    ensure!(
+                        !answer.return_codes.contains(&SubscribeReasonCode::Failure),
+                        "the broker rejected a subscription"
+                    );
                     self.has_subscribed.set(true);
                     retry.succeeded();
                 }
-                // Fails during a stop. The broker then keeps the message.
+                // The send fails during a stop. The broker then retains the message for the next run.
                 Event::Incoming(Packet::Publish(message)) => _ = sender.send((message, client.clone())).await,
                 Event::Outgoing(Outgoing::Disconnect) => break,
                 _ => {}
@@ -80,9 +85,11 @@ impl Source<'_> {
     }
 
     async fn emit(&self, mut receiver: mpsc::Receiver<Received>) -> Result<()> {
-        let (context, _busy) = (self.context, self.context.busy());
+        let context = self.context;
+        let _busy = self.context.busy();
         let outlet = || Outlet::new(context, self.mqtt.broker.origin("tremor-mqtt"));
-        let (mut tracked, mut untracked) = (outlet().tracked(&self.ledger), outlet());
+        let mut tracked = outlet().tracked(&self.ledger);
+        let mut untracked = outlet();
         loop {
             let received = context.before(Phase::Draining, receiver.recv()).await.unwrap_or_else(|| {
                 receiver.close();
@@ -93,12 +100,12 @@ impl Source<'_> {
             if can_repeat && receiver.is_closed() {
                 continue;
             }
-            let (outlet, payload) =
-                (if can_repeat { &mut tracked } else { &mut untracked }, take(&mut message.payload));
+            let outlet = if can_repeat { &mut tracked } else { &mut untracked };
+            let payload = take(&mut message.payload);
             outlet.meta = literal!({"mqtt": {"source_topic": message.topic.clone(), "qos": message.qos as u8, "retained": message.retain}});
-            if payload.len() > MAX_MESSAGE {
+            if payload.len() > MAX_MESSAGE_BYTES {
                 outlet.emit_error(&anyhow!(
-                    "a message of {} bytes is left out; the limit is {MAX_MESSAGE}",
+                    "skipped a message of {} bytes; the limit is {MAX_MESSAGE_BYTES}",
                     payload.len()
                 ));
             } else if self.is_wanted(&message.topic) {
@@ -110,10 +117,11 @@ impl Source<'_> {
         }
     }
 
-    /// The session still has the subscriptions of earlier versions of the flow. What `$` means is up to the broker.
+    /// Whether a topic matches the configured filters. The session may still have subscriptions from earlier versions
+    /// of the flow. A filter that starts with `$` is broker-specific, and matches everything here.
     fn is_wanted(&self, topic: &str) -> bool {
         self.mqtt.config.topics.iter().any(|filter| {
-            // The library's matcher panics if a topic does not begin with ASCII.
+            // The library's matcher panics if a topic does not start with an ASCII character.
             filter.starts_with('$') || rumqttc::matches(&format!("/{topic}"), &format!("/{filter}"))
         })
     }
@@ -121,7 +129,7 @@ impl Source<'_> {
     async fn acknowledge(&self) -> Result<()> {
         while let Some(done) = self.ledger.acknowledged().await {
             for (message, client) in done {
-                // Fails if that connection is gone. The broker then repeats the message.
+                // This fails if the connection has closed. The broker then redelivers the message.
                 let _ = client.ack(&message).await;
             }
         }

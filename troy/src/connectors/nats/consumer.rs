@@ -1,4 +1,4 @@
-//! The source of JetStream: a durable pull consumer that acknowledges a message when its events are delivered.
+//! The JetStream source: a durable pull consumer that acknowledges a message after its events are delivered.
 
 use super::{Connection, Nats};
 use crate::connectors::shared::broker::durable_name;
@@ -14,18 +14,17 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::{Instant, interval_at};
 
-/// After this time the server repeats the messages of a task that has crashed.
+/// After this time the server redelivers the messages of a crashed task.
 const ACK_WAIT: Duration = Duration::from_secs(15);
 const MAX_ACK_PENDING: i64 = 10_000;
-/// Messages of one pull.
 const BATCH: usize = 256;
-/// A stop waits for the last pull to end, so that no message is left to time out.
+/// A stop waits for the last pull to expire, so that no message is left to time out.
 const PULL_TIME: Duration = Duration::from_secs(1);
 
 struct Source<'a> {
     nats: &'a Nats,
     context: Context<'a>,
-    /// Positions are the subjects that take the acknowledgements. They stay valid across connections.
+    /// Positions are the messages' acknowledgement subjects, which stay valid across connections.
     ledger: Ledger<'a, Subject>,
     /// The subjects of all unacknowledged messages.
     held: RefCell<VecDeque<Subject>>,
@@ -39,7 +38,7 @@ impl Nats {
             let open = connection.unless_lost(source.open(&connection, stream));
             let Some(consumer) = context.before(Phase::Closing, open).await.transpose()? else { return Ok(()) };
             retry.succeeded();
-            // What the last connection has received but not emitted must time out.
+            // Messages that the previous connection received but did not emit are left to time out and be redelivered.
             source.held.borrow_mut().truncate(source.ledger.pending());
             let acknowledge = source.acknowledge(&connection.client, consumer.cached_info().config.ack_wait);
             connection.unless_lost(async { tokio::try_join!(source.pull(&consumer), acknowledge).map(drop) }).await
@@ -66,14 +65,15 @@ impl Source<'_> {
         let may_differ = subject.is_empty() && self.nats.config.consumer.is_some();
         ensure!(
             may_differ || actual.filter_subject == subject,
-            "consumer '{name}' exists with another subject; set a new `consumer`"
+            "consumer '{name}' already exists with a different subject; set `consumer` to a new name"
         );
-        ensure!(actual.ack_policy == AckPolicy::Explicit, "consumer '{name}' needs the ack policy `explicit`");
+        ensure!(actual.ack_policy == AckPolicy::Explicit, "consumer '{name}' must have the ack policy `explicit`");
         Ok(consumer)
     }
 
     async fn pull(&self, consumer: &PullConsumer) -> Result<()> {
-        let (context, _busy) = (self.context, self.context.busy());
+        let context = self.context;
+        let _busy = self.context.busy();
         let mut outlet = Outlet::new(context, self.nats.broker.origin("tremor-nats")).tracked(&self.ledger);
         while context.before(Phase::Draining, context.admit()).await.is_some() {
             let mut batch =
@@ -84,7 +84,7 @@ impl Source<'_> {
                     let message = message.map_err(|error| anyhow!("{error}"))?;
                     if context.hub.phase() < Phase::Draining {
                         self.nats.emit(&mut outlet, &message).await?;
-                        self.ledger.mark(message.reply.clone().context("a message cannot be acknowledged")?);
+                        self.ledger.mark(message.reply.clone().context("the message has no acknowledgement subject")?);
                     }
                 }
             }
@@ -106,14 +106,16 @@ impl Source<'_> {
                 done = self.ledger.acknowledged() => {
                     let Some(done) = done else { break };
                     let mut held = self.held.borrow_mut();
-                    done.iter().for_each(|done| while held.pop_front().is_some_and(|first| first != *done) {});
+                    for subject in &done {
+                        while held.pop_front().is_some_and(|first| first != *subject) {}
+                    }
                     (done, AckKind::Ack)
                 }
                 _ = timer.tick() => (self.held.borrow().clone().into(), AckKind::Progress),
             };
             send(subjects, kind).await?;
         }
-        // The next run gets the rest at once.
+        // NAK the remaining messages, so that the next run receives them immediately.
         send(self.held.take().into(), AckKind::Nak(None)).await?;
         Ok(client.flush().await?)
     }

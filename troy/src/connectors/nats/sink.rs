@@ -1,4 +1,4 @@
-//! Publishes events. JetStream confirms each message; for core NATS a successful write has to do.
+//! Publishes events. JetStream acknowledges each message. With core NATS, a successful write counts as delivery.
 
 use super::{Connection, Nats, is_valid_subject};
 use crate::connectors::shared::messages::{InFlight, meta, next_message, reconnecting};
@@ -15,9 +15,8 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-/// Messages in flight.
 const WINDOW: usize = 256;
-/// Time for the server's complaints about the last messages.
+/// How long to wait for server errors about the last messages.
 const LINGER: Duration = Duration::from_millis(200);
 
 impl Nats {
@@ -38,11 +37,12 @@ impl Nats {
     }
 
     async fn watch_permissions(&self, context: Context<'_>, connection: &Connection) -> anyhow::Error {
-        let (mut trouble, mut counted) = (connection.trouble.clone(), 0);
+        let mut trouble = connection.trouble.clone();
+        let mut counted = 0;
         while let Ok(total) =
             trouble.wait_for(|it| it.forbidden_publishes > counted).await.map(|it| it.forbidden_publishes)
         {
-            let error = anyhow!("this user may not publish to the subject");
+            let error = anyhow!("the user has no permission to publish to the subject");
             if self.config.stream.is_some() {
                 return error;
             }
@@ -53,8 +53,10 @@ impl Nats {
     }
 
     async fn send(&self, context: Context<'_>, connection: &Connection, retry: &mut Retry<'_>) -> Result<()> {
-        let (client, queue) = (&connection.client, context.input());
-        let (flight, mut jetstream) = (InFlight::new(queue), jetstream::new(client.clone()));
+        let client = &connection.client;
+        let queue = context.input();
+        let flight = InFlight::new(queue);
+        let mut jetstream = jetstream::new(client.clone());
         jetstream.set_timeout(WRITE);
         let (sent, mut answers) = mpsc::channel(WINDOW);
         let write = async {
@@ -84,7 +86,7 @@ impl Nats {
         let confirm = async {
             let mut batch = Vec::new();
             while answers.recv_many(&mut batch, WINDOW).await > 0 {
-                timeout(WRITE, client.flush()).await.context("the server takes no more bytes")??;
+                timeout(WRITE, client.flush()).await.context("timed out writing to the server")??;
                 for answer in batch.drain(..) {
                     match answer {
                         Some((subject, answer)) => self.settle(&jetstream, &subject, answer, &flight).await?,
@@ -100,9 +102,10 @@ impl Nats {
 
     fn destination(&self, event: &Event, room: Option<usize>) -> Result<(String, HeaderMap)> {
         let subject = meta(event, "nats", "subject").map_or(self.config.subject.as_deref(), Value::as_str);
-        let subject = subject.context("an event needs a string in `$nats.subject`, or the setting `subject`")?;
+        let subject =
+            subject.context("no subject for the event; set `$nats.subject` to a string, or configure `subject`")?;
         let has_wildcard = subject.split('.').any(|token| token == "*" || token == ">");
-        ensure!(is_valid_subject(subject) && !has_wildcard, "cannot publish to the subject {subject:?}");
+        ensure!(is_valid_subject(subject) && !has_wildcard, "cannot publish to invalid subject {subject:?}");
         let mut headers = HeaderMap::new();
         for (name, values) in meta(event, "nats", "headers").and_then(Value::as_object).into_iter().flatten() {
             for value in values.as_array().map_or(std::slice::from_ref(values), Vec::as_slice) {
@@ -117,11 +120,12 @@ impl Nats {
             .iter()
             .flat_map(|(name, values)| values.iter().map(move |value| format!("{name}: {value}\r\n").len()));
         let size = if headers.is_empty() { 0 } else { "NATS/1.0\r\n\r\n".len() + lines.sum::<usize>() };
-        ensure!(room.is_some_and(|room| size <= room), "a message is larger than the server's max_payload");
+        ensure!(room.is_some_and(|room| size <= room), "the message exceeds the server's max_payload");
         Ok((subject.to_owned(), headers))
     }
 
-    /// Settles the oldest event. A stream that is full, missing or unavailable is an outage, and fails no event.
+    /// Acknowledges or rejects the oldest in-flight event. A full, missing or unavailable stream counts as an outage,
+    /// and does not fail the event.
     async fn settle(
         &self,
         jetstream: &jetstream::Context,
@@ -137,7 +141,7 @@ impl Nats {
         let cause = error.source().and_then(|cause| cause.downcast_ref::<jetstream::Error>());
         let is_invalid = match (error.kind(), &self.config.stream) {
             (PublishErrorKind::WrongLastMessageId | PublishErrorKind::WrongLastSequence, _) => true,
-            // One event with a stray subject must not block the others.
+            // An event whose subject belongs to no stream must not block the others.
             (PublishErrorKind::StreamNotFound, Some(stream)) if self.config.subject.as_deref() != Some(subject) => {
                 jetstream.get_stream(stream).await.is_ok()
                     && jetstream
@@ -152,7 +156,9 @@ impl Nats {
         if !is_invalid {
             bail!("JetStream: {error}");
         }
-        flight.pop().into_iter().for_each(|delivery| delivery.ticket.refuse(&anyhow!("JetStream: {error}")));
+        if let Some(delivery) = flight.pop() {
+            delivery.ticket.refuse(&anyhow!("JetStream: {error}"));
+        }
         Ok(())
     }
 }

@@ -1,4 +1,5 @@
-//! The source of core NATS. The server does not wait, so what overflows the library's buffer is counted.
+//! The core NATS source. The server has no flow control, so messages that overflow the library's buffer are counted
+//! as dropped.
 
 use super::{Connection, Nats};
 use crate::connectors::shared::messages::reconnecting;
@@ -24,10 +25,11 @@ impl Nats {
     }
 
     async fn receive(&self, context: Context<'_>, connection: &Connection, mut subscriber: Subscriber) -> Result<()> {
-        let (mut outlet, _busy, mut counted) =
-            (Outlet::new(context, self.broker.origin("tremor-nats")), context.busy(), 0);
+        let mut outlet = Outlet::new(context, self.broker.origin("tremor-nats"));
+        let _busy = context.busy();
+        let mut counted = 0;
         loop {
-            let next = connection.unless_lost(async { subscriber.next().await.context("the subscription has ended") });
+            let next = connection.unless_lost(async { subscriber.next().await.context("the subscription was closed") });
             let (mut messages, end): (Vec<Message>, _) = match context.before(Phase::Draining, next).await.transpose() {
                 Ok(Some(message)) => (vec![message], None),
                 end => (Vec::new(), Some(end.map(drop))),

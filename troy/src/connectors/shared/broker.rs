@@ -1,4 +1,4 @@
-//! The settings that the clients of message brokers share.
+//! Settings that the message broker clients share.
 
 use super::net::parse_url;
 use super::tls::{ClientTls, TlsChoice};
@@ -7,26 +7,26 @@ use crate::prelude::*;
 use anyhow::{Context as _, Result, ensure};
 
 pub(crate) struct Broker {
-    /// An IPv6 address has its brackets.
+    /// An IPv6 address includes its brackets.
     pub(crate) host: String,
     pub(crate) port: u16,
     pub(crate) tls: Option<ClientTls>,
 }
 
 impl Broker {
-    /// `schemes` are the URL scheme and default port without TLS, and with it.
+    /// `schemes` has the URL scheme and default port for plain TCP, and then those for TLS.
     pub(crate) fn new(url: &str, tls: Option<&TlsChoice>, schemes: [(&str, u16); 2]) -> Result<Self> {
         let [(plain, plain_port), (secure, secure_port)] = schemes;
         let url = parse_url(url, plain)?;
-        ensure!([plain, secure, "tcp"].contains(&url.scheme()), "the url must begin with {plain}:// or {secure}://");
+        ensure!([plain, secure, "tcp"].contains(&url.scheme()), "the URL must start with {plain}:// or {secure}://");
         ensure!(
             url.username().is_empty() && url.password().is_none(),
-            "give `username` and `password` outside the url"
+            "the URL must not contain credentials; set `username` and `password` instead"
         );
-        ensure!(url.path().len() <= 1 && url.query().is_none(), "the url takes only a host and a port");
+        ensure!(url.path().len() <= 1 && url.query().is_none(), "the URL must contain only a host and a port");
         let tls = TlsChoice::for_scheme(tls, url.scheme(), secure)?;
         let port = url.port().unwrap_or(if tls.is_some() { secure_port } else { plain_port });
-        Ok(Self { host: url.host_str().context("the url needs a host")?.to_owned(), port, tls })
+        Ok(Self { host: url.host_str().context("the URL has no host")?.to_owned(), port, tls })
     }
 
     pub(crate) fn address(&self) -> String {
@@ -38,7 +38,8 @@ impl Broker {
     }
 }
 
-/// A name for the connector's state on a broker, which lasts through restarts and upgrades. Users' sessions have it: never change it.
+/// The name of the connector's session on a broker, which is stable across restarts and upgrades. Existing sessions
+/// use it, so the format must never change.
 pub(crate) fn durable_name(context: Context<'_>) -> String {
     let instance = std::env::var("LONGSHORE_INSTANCE").unwrap_or_else(|_| {
         let command = Vec::from_iter(std::env::args_os().skip(1)).join(std::ffi::OsStr::new(" "));

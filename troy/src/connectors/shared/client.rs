@@ -1,7 +1,7 @@
-//! The client of a byte stream: one connection, made again when it ends. While there is none, its sources wait.
+//! The client of a byte stream: one connection, which is reopened when it closes. Sources wait while it is down.
 //!
 //! An event is acknowledged when its bytes have reached the peer's socket. A reset may still discard them there, so the
-//! last messages are kept beyond that, and sent again unless the connection has ended in order.
+//! most recent messages stay in a resend buffer, and are resent unless the connection closed cleanly.
 
 use super::net::{CONNECT, Measured, Stream};
 use super::read_size;
@@ -21,20 +21,21 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 /// More than Linux buffers by default in a sender (4 MiB) and a receiver (6 MiB).
 const KEPT_BYTES: usize = 16 << 20;
-/// Twice the time after which a dead connection is noticed.
+/// Twice the time that it takes to detect a dead connection.
 const KEPT_TIME: Duration = Duration::from_secs(60);
-/// Bytes that are gathered for one write, if more events are there.
+/// Queued events are coalesced into writes of about this size.
 const CHUNK: usize = 32 << 10;
-/// A peer that has closed answers a write with a reset within this time.
+/// A peer that has closed the connection responds to a write with a reset within this time.
 const ROUND_TRIP: Duration = Duration::from_millis(500);
-/// Time for the peer to confirm the end by closing its side.
+/// How long to wait for the peer to close its side.
 const LINGER: Duration = Duration::from_secs(5);
-/// A connection that breaks sooner counts as a failed attempt.
+/// A connection that breaks sooner counts as a failed attempt, so the backoff keeps growing.
 const STEADY: Duration = Duration::from_secs(5);
 
 pub(crate) struct StreamClient {
     format: Format,
-    /// The two halves of `format`. Messages are kept in between, since a compressor starts anew with each connection.
+    /// `format`, split into two stages. Messages are buffered between them, because a compressor restarts with each
+    /// connection.
     codec: Format,
     framing: Format,
     read_size: usize,
@@ -45,15 +46,15 @@ struct Unconfirmed<'a> {
     context: Context<'a>,
     chunks: VecDeque<Chunk>,
     bytes: usize,
-    /// Keeps the flow from ending while they wait to be sent again.
+    /// Keeps the flow running while messages are waiting to be resent.
     busy: Option<Busy>,
 }
 
 struct Chunk {
     bytes: Vec<u8>,
-    /// Where each message ends.
+    /// The end offset of each message in `bytes`.
     ends: Vec<usize>,
-    /// Empty once the peer has acknowledged it.
+    /// Empty once the peer has acknowledged the chunk.
     tickets: Batch,
     written: Instant,
 }
@@ -69,14 +70,15 @@ impl StreamClient {
         })
     }
 
-    /// Says that the connector is ready, and works until the flow closes.
+    /// Marks the connector as ready, and runs until the flow closes.
     pub(crate) async fn run<'a>(
         &self,
         context: Context<'a>,
         peer: &str,
         connect: impl AsyncFn() -> Result<(Measured, Outlet<'a>)>,
     ) -> Result<()> {
-        let (busy, mut retry) = (context.busy(), context.retry());
+        let busy = context.busy();
+        let mut retry = context.retry();
         retry.down();
         context.ready();
         let is_source = async {
@@ -87,17 +89,18 @@ impl StreamClient {
         let stay_connected = async {
             // The server may be a connector of this process.
             context.hub.until(|| context.hub.is_ready()).await;
-            let (mut kept, mut error) = (Unconfirmed { context, chunks: VecDeque::new(), bytes: 0, busy: None }, None);
+            let mut kept = Unconfirmed { context, chunks: VecDeque::new(), bytes: 0, busy: None };
+            let mut error = None;
             loop {
                 let attempt = async {
                     if let Some(error) = error.take() {
-                        // A flow that stops needs a new connection only for events.
+                        // A stopping flow reconnects only if it has events to send.
                         retry.up();
                         let is_needed = || context.hub.phase() < Phase::Draining || context.input().len() > 0;
                         context.hub.until(|| is_needed() || !kept.chunks.is_empty()).await;
                         retry.failed(error).await?;
                     }
-                    anyhow::Ok(timeout(CONNECT, connect()).await.context("no answer").flatten())
+                    anyhow::Ok(timeout(CONNECT, connect()).await.context("timed out").flatten())
                 };
                 let connected = tokio::select! {
                     biased;
@@ -114,7 +117,7 @@ impl StreamClient {
                         if result.is_ok() || start.elapsed() >= STEADY {
                             retry.succeeded();
                         }
-                        kept.ended(result).context(format!("the connection to {peer} has ended"))
+                        kept.ended(result).context(format!("disconnected from {peer}"))
                     }
                 });
             }
@@ -122,28 +125,30 @@ impl StreamClient {
         tokio::try_join!(is_source, stay_connected).map(drop)
     }
 
-    /// Ends well if the server has closed in order, or the flow has.
+    /// Reads and writes one connection. Returns `Ok` if the server or the flow closed it cleanly.
     async fn exchange(&self, (stream, gauge): Measured, outlet: Outlet<'_>, kept: &mut Unconfirmed<'_>) -> Result<()> {
-        let (context, (mut reader, mut writer)) = (kept.context, io::split(stream));
-        // TCP has its own timeout. A local peer that does not read holds the sources back.
+        let context = kept.context;
+        let (mut reader, mut writer) = io::split(stream);
+        // TCP has its own timeout. A local peer that does not read applies back-pressure to the sources.
         let unacked = Unacked::new(context.hub, Some(gauge), Duration::MAX);
         let read = async {
             let read = async {
                 outlet.read(&mut reader, &self.format, self.read_size).await?;
-                // After a stop only the end of the stream matters.
+                // After a stop, discard the input and wait only for the end of the stream.
                 anyhow::Ok(io::copy(&mut reader, &mut io::sink()).await.map(drop)?)
             };
             let result = read.await;
             context.input().interrupt();
-            // Many TLS servers close without saying so first.
+            // Many TLS servers close the connection without sending `close_notify`.
             let kind = |error: &anyhow::Error| error.downcast_ref().map(io::Error::kind);
             result.or_else(|error| if kind(&error) == Some(ErrorKind::UnexpectedEof) { Ok(()) } else { Err(error) })
         };
         context.input().resume();
-        let (mut read, mut write) = (pin!(read.fuse()), pin!(unacked.during(self.write(&mut writer, kept, &unacked))));
+        let mut read = pin!(read.fuse());
+        let mut write = pin!(unacked.during(self.write(&mut writer, kept, &unacked)));
         let (written, mut was_read) = tokio::select! {
             written = &mut write => (written, Ok(())),
-            // A server that has only closed its own side still gets what is being written.
+            // A server that has half-closed the connection still receives the write in progress.
             was_read = &mut read => (write.await, was_read),
         };
         if !read.is_terminated() {
@@ -159,7 +164,9 @@ impl StreamClient {
         unacked: &Unacked<'_>,
     ) -> Result<()> {
         let context = kept.context;
-        let (mut codec, mut framing, mut out) = (self.codec.encoder()?, self.framing.encoder()?, Vec::new());
+        let mut codec = self.codec.encoder()?;
+        let mut framing = self.framing.encoder()?;
+        let mut out = Vec::new();
         for chunk in &mut kept.chunks {
             let mut start = 0;
             for end in &chunk.ends {
@@ -171,7 +178,9 @@ impl StreamClient {
         unacked.settle().await;
         kept.busy = None;
         let resent = Instant::now();
-        kept.chunks.iter_mut().for_each(|chunk| chunk.written = resent);
+        for chunk in &mut kept.chunks {
+            chunk.written = resent;
+        }
         while let Some(first) = context.input().next().await {
             let mut chunk = Chunk { bytes: Vec::new(), ends: Vec::new(), tickets: Batch::default(), written: resent };
             let mut next = Some(first);
@@ -192,7 +201,7 @@ impl StreamClient {
         framing.finish(&mut out)?;
         writer.write_all(&out).await.and(writer.flush().await)?;
         sleep_until(last + ROUND_TRIP).await;
-        // An empty write fails if a reset has come. For TLS, the shutdown does.
+        // An empty write fails if a reset has arrived. With TLS, the shutdown fails instead.
         Ok(writer.write(&[]).await.and(writer.shutdown().await)?)
     }
 }
@@ -203,7 +212,8 @@ async fn frame(framing: &mut Encoder, message: &[u8], out: &mut Vec<u8>) -> Resu
 
 impl Chunk {
     async fn add(&mut self, delivery: Delivery, codec: &mut Encoder, framing: &mut Encoder, out: &mut Vec<u8>) {
-        let (start, (value, meta)) = (self.bytes.len(), delivery.event.data.parts());
+        let start = self.bytes.len();
+        let (value, meta) = delivery.event.data.parts();
         let encoded = async {
             codec.encode(value, meta, &mut self.bytes).await?;
             frame(framing, &self.bytes[start..], out).await
@@ -224,7 +234,7 @@ impl Chunk {
         Ok(())
     }
 
-    /// About its bytes on the wire, with a separator for each message.
+    /// The approximate size on the wire, assuming one separator byte per message.
     fn size(&self) -> usize {
         self.bytes.len() + self.ends.len()
     }
@@ -239,24 +249,25 @@ impl Unconfirmed<'_> {
         }
         self.bytes += chunk.size();
         self.chunks.push_back(chunk);
-        self.chunks.back_mut().expect("one was just added")
+        self.chunks.back_mut().expect("a chunk was just pushed")
     }
 
-    /// Takes the result of a connection, and says why it has ended.
+    /// Updates the buffer for the result of a connection, and returns the reason for the disconnect.
     fn ended(&mut self, result: Result<()>) -> anyhow::Error {
         let Err(error) = result else {
-            (self.chunks, self.bytes) = Default::default();
-            return anyhow!("the server has closed it");
+            self.chunks = VecDeque::new();
+            self.bytes = 0;
+            return anyhow!("the server closed the connection");
         };
         let messages: usize = self.chunks.iter().map(|chunk| chunk.ends.len()).sum();
-        self.busy = (messages > 0).then(|| self.context.hub.busy());
+        self.busy = if messages > 0 { Some(self.context.hub.busy()) } else { None };
         if messages > 0 { anyhow!("{error:#}; the last {messages} events are unconfirmed") } else { error }
     }
 }
 
 impl Drop for Unconfirmed<'_> {
     fn drop(&mut self) {
-        // Events that still have their ticket are counted by it.
+        // Events that still have a ticket are counted when the ticket is dropped.
         let messages: usize = self.chunks.iter().map(|chunk| chunk.ends.len() - chunk.tickets.len()).sum();
         if messages > 0 && self.busy.is_some() {
             self.context

@@ -30,7 +30,7 @@ impl<'c> Dialer<'c> {
 
     async fn dial(&self) -> Result<TcpStream> {
         let Address { host, port, .. } = self.address;
-        let mut last = anyhow!("the name has no address");
+        let mut last = anyhow!("the host name resolved to no address");
         for address in lookup_host((host.as_str(), *port)).await? {
             match async { self.options.socket(address)?.connect(address).await }.await {
                 Ok(stream) => return Ok(stream),
@@ -40,13 +40,14 @@ impl<'c> Dialer<'c> {
         Err(last)
     }
 
-    /// `kind` names the connector in the origin and metadata of events.
+    /// `kind` is the connector type, which appears in the origin and metadata of events.
     pub(crate) async fn connect<'a>(&self, context: Context<'a>, kind: &'static str) -> Result<(Measured, Outlet<'a>)> {
         let Address { host, port, .. } = self.address;
         let stream = self.dial().await?;
-        // Otherwise a dead line takes writes for a quarter of an hour.
+        // Without this, a dead connection accepts writes for about 15 minutes.
         set_tcp_user_timeout(&stream, WRITE.as_millis().try_into()?)?;
-        let (scheme, path) = (origin_scheme(kind), vec![stream.local_addr()?.port().to_string()]);
+        let scheme = origin_scheme(kind);
+        let path = vec![stream.local_addr()?.port().to_string()];
         let mut outlet = Outlet::new(context, EventOriginUri { scheme, host: host.clone(), port: Some(*port), path });
         outlet.meta.try_insert(kind, literal!({"tls": self.tls.is_some(), "peer": peer_meta(stream.peer_addr()?)}));
         let (stream, gauge) = measure(stream);

@@ -1,4 +1,4 @@
-//! Files of connectors: where they are, and blocking calls off the flow's thread.
+//! File helpers for connectors: path resolution, and running blocking calls off the flow's thread.
 
 use crate::hub::Context;
 use longshore_util::atomic_file::{self, DEFAULT_MODE};
@@ -9,12 +9,12 @@ use std::{env, io, panic};
 
 const DATA: &str = "LONGSHORE_DATA";
 
-/// Resolves a path to write to. A task's working directory is the archive, which is read-only.
+/// Resolves a path relative to the data directory, because a task's working directory is the read-only archive.
 pub(crate) fn writable(path: impl AsRef<Path>) -> PathBuf {
     PathBuf::from(env::var_os(DATA).unwrap_or_default()).join(path)
 }
 
-/// Where a connector keeps state between the runs of a task. None outside a task.
+/// The file in which a connector stores state across the runs of a task. `None` outside a task.
 pub(crate) fn state_file(context: Context<'_>, extension: &str) -> Option<PathBuf> {
     let name = context.own().name();
     let name = format!(".{}.{extension}", utf8_percent_encode(&name, NON_ALPHANUMERIC));
@@ -30,7 +30,7 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| panic::resume_unwind(error.into_panic()))
 }
 
-/// A value whose methods block.
+/// Wraps a value whose methods block, and runs them on the blocking thread pool.
 pub(crate) struct Blocking<T>(Arc<Mutex<T>>);
 
 impl<T: Send + 'static> Blocking<T> {

@@ -1,7 +1,7 @@
-//! Headers as values, and the codec for each content type.
+//! Converts between HTTP headers and values, and selects the codec for a content type.
 
 use crate::connectors::Settings;
-use crate::format::{Format, MAX_MESSAGE, Named};
+use crate::format::{Format, MAX_MESSAGE_BYTES, Named};
 use crate::prelude::*;
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 const ANY: &str = "*/*";
 const BINARY: &str = "application/octet-stream";
-/// Content types with their codecs. The first one for a codec is what is sent.
+/// Content types and their codecs. The first type listed for a codec is the one that is sent.
 const KNOWN: &[(&str, &str)] = &[
     ("application/json", "json"),
     ("application/msgpack", "msgpack"),
@@ -26,18 +26,18 @@ const KNOWN: &[(&str, &str)] = &[
     ("text/syslog", "syslog"),
 ];
 
-/// The setting `mime_mapping`.
+/// The `mime_mapping` setting.
 pub(crate) type Mapping = BTreeMap<String, Named>;
 
 pub(crate) struct Formats {
-    /// Always has [`ANY`].
+    /// Always contains [`ANY`].
     by_type: BTreeMap<String, Format>,
-    /// Sent where no header names a content type.
+    /// Sent if no header sets a content type.
     default_type: HeaderValue,
 }
 
 impl Formats {
-    /// `codec` counts as the mapping for all types. The known types are used where there is no such mapping.
+    /// The `codec` setting acts as the mapping for `*/*`. The built-in types apply only if `*/*` is not mapped.
     pub(crate) fn new(settings: &Settings, given: &Mapping) -> Result<Self> {
         let general = given.get(ANY).or(settings.codec.as_ref());
         let mut mapping: Mapping = match general {
@@ -61,10 +61,11 @@ impl Formats {
         self.by_type.get(&kind).unwrap_or(&self.by_type[ANY])
     }
 
-    /// The body for some values with their metadata. Sets the content type if there is none.
+    /// Encodes values and their metadata as a body. Sets the content type if it is missing.
     pub(crate) async fn body(&self, headers: &mut HeaderMap, elements: &[(&Value<'_>, &Value<'_>)]) -> Result<Vec<u8>> {
         headers.entry(CONTENT_TYPE).or_insert(self.default_type.clone());
-        let (mut encoder, mut body) = (self.of(headers).encoder()?, Vec::new());
+        let mut encoder = self.of(headers).encoder()?;
+        let mut body = Vec::new();
         for (value, meta) in elements {
             encoder.encode(value, meta, &mut body).await?;
         }
@@ -74,17 +75,17 @@ impl Formats {
 }
 
 pub(crate) async fn read_body(body: impl Body<Error: std::error::Error + Send + Sync + 'static>) -> Result<Bytes> {
-    let whole = Limited::new(body, MAX_MESSAGE).collect().await;
-    Ok(whole.map_err(|error| anyhow!("cannot read the body (at most {MAX_MESSAGE} bytes): {error}"))?.to_bytes())
+    let whole = Limited::new(body, MAX_MESSAGE_BYTES).collect().await;
+    Ok(whole.map_err(|error| anyhow!("cannot read the body (at most {MAX_MESSAGE_BYTES} bytes): {error}"))?.to_bytes())
 }
 
-/// A record with a list of strings for each name.
+/// Converts headers to a record that maps each name to a list of strings.
 pub(crate) fn headers_to_value(headers: &HeaderMap) -> Value<'static> {
     let text = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
     headers.keys().map(|name| (name.to_string(), headers.get_all(name).iter().map(text).collect::<Vec<_>>())).collect()
 }
 
-/// From a record with a value or a list of values for each name.
+/// Parses headers from a record that maps each name to a value or a list of values.
 pub(crate) fn headers_from_value(record: Option<&Value>) -> Result<HeaderMap> {
     let mut headers = HeaderMap::new();
     for (name, values) in record.and_then(Value::as_object).into_iter().flatten() {
@@ -93,7 +94,7 @@ pub(crate) fn headers_from_value(record: Option<&Value>) -> Result<HeaderMap> {
             headers.append(name.parse::<HeaderName>()?, text.parse()?);
         }
     }
-    // Headers that a script has copied from another message would give a wrong length.
+    // A Content-Length that a script copied from another message would be wrong.
     headers.remove(hyper::header::CONTENT_LENGTH);
     Ok(headers)
 }

@@ -1,4 +1,4 @@
-//! For connectors that exchange whole messages instead of a byte stream.
+//! Helpers for connectors that exchange whole messages instead of a byte stream.
 
 use crate::event::Event;
 use crate::format::Format;
@@ -10,9 +10,9 @@ use std::collections::VecDeque;
 use tokio::sync::Notify;
 use tokio::task::yield_now;
 
-/// The next event, if a source has one without waiting for input.
+/// Returns the next event, if a source can produce one without waiting for input.
 pub(crate) async fn next_at_once(queue: &Queue) -> Option<Delivery> {
-    // A source in the middle of a read has had its next turn after two of ours.
+    // Yielding twice guarantees that a source in the middle of a read has been polled again.
     for _ in 0..2 {
         if queue.len() == 0 {
             yield_now().await;
@@ -23,7 +23,8 @@ pub(crate) async fn next_at_once(queue: &Queue) -> Option<Delivery> {
 
 /// Encodes an event as a complete stream, so that the message can be decoded alone.
 async fn encode(format: &Format, event: &Event) -> Result<Vec<u8>> {
-    let (mut encoder, mut bytes) = (format.encoder()?, Vec::new());
+    let mut encoder = format.encoder()?;
+    let mut bytes = Vec::new();
     for (value, meta) in event.elements() {
         encoder.encode(value, meta, &mut bytes).await?;
     }
@@ -31,12 +32,12 @@ async fn encode(format: &Format, event: &Event) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// `$connector.key` of an event.
+/// Returns the metadata field `$connector.key` of an event.
 pub(crate) fn meta<'a>(event: &'a Event, connector: &str, key: &str) -> Option<&'a Value<'a>> {
     event.data.parts().1.get(connector)?.get(key)
 }
 
-/// The next event and its message. Batches are split, and what cannot be encoded is refused.
+/// Returns the next event and its encoded message. Splits batches, and rejects events that cannot be encoded.
 pub(crate) async fn next_message(queue: &Queue, format: &Format) -> Option<(Delivery, Vec<u8>)> {
     loop {
         let delivery = queue.next().await?;
@@ -51,7 +52,7 @@ pub(crate) async fn next_message(queue: &Queue, format: &Format) -> Option<(Deli
     }
 }
 
-/// Runs one connection after another, until one ends without an error or the flow closes.
+/// Calls `connection` again after each error, until it returns `Ok` or the flow closes.
 pub(crate) async fn reconnecting<'a>(
     context: Context<'a>,
     peer: &str,
@@ -78,7 +79,7 @@ pub(crate) async fn reconnecting<'a>(
     tokio::try_join!(is_source, connections).map(drop)
 }
 
-/// The events that the peer of one connection has yet to confirm, in order. When dropped, it returns them to the queue.
+/// The events sent on one connection that the peer has not yet acknowledged, oldest first. Dropping this requeues them.
 pub(crate) struct InFlight<'a> {
     queue: &'a Queue,
     sent: RefCell<VecDeque<(Delivery, usize)>>,
@@ -87,7 +88,7 @@ pub(crate) struct InFlight<'a> {
 }
 
 impl<'a> InFlight<'a> {
-    /// Fills a line of 100 Mbit/s with a round trip of 300 ms.
+    /// The bandwidth-delay product of a 100 Mbit/s link with a round trip of 300 ms.
     const MAX_BYTES: usize = 4 << 20;
 
     pub(crate) fn new(queue: &'a Queue) -> Self {
@@ -109,7 +110,7 @@ impl<'a> InFlight<'a> {
         self.sent.borrow_mut().push_back((delivery, size));
     }
 
-    /// Takes out the oldest.
+    /// Removes the oldest event.
     pub(crate) fn pop(&self) -> Option<Delivery> {
         let (delivery, size) = self.sent.borrow_mut().pop_front()?;
         self.bytes.update(|bytes| bytes - size);

@@ -16,19 +16,19 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-/// For connecting and the TLS handshake.
+/// Applies to connecting and to the TLS handshake.
 pub(crate) const CONNECT: Duration = Duration::from_secs(10);
-/// A peer that does not take one write in this time is disconnected.
+/// A peer that blocks a write for this long is disconnected.
 pub(crate) const WRITE: Duration = Duration::from_secs(30);
-/// Of one server; more wait in the system's backlog. Below the usual limit of 1,024 open files.
+/// Per server; further connections wait in the listen backlog. Stays below the usual limit of 1,024 open files.
 const MAX_CONNECTIONS: usize = 900;
 const BACKLOG: u32 = 128;
-/// After `accept` has failed, mostly for lack of file descriptors.
+/// The delay after `accept` fails, which usually means that file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A connection with or without TLS.
 pub(crate) type Stream = Box<dyn Io>;
-/// The same, with the gauge of its socket.
+/// A stream and the gauge of its socket.
 pub(crate) type Measured = (Stream, Gauge);
 pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Io for T {}
@@ -51,13 +51,13 @@ impl TryFrom<String> for Address {
             let host = url.host_str()?.trim_matches(['[', ']']).to_owned();
             Some(Self { scheme: url.scheme().to_owned(), host, port: url.port_or_known_default()? })
         };
-        parse().ok_or_else(|| format!("the url '{text}' needs a host and a port, such as 127.0.0.1:4242"))
+        parse().ok_or_else(|| format!("the URL '{text}' must have a host and a port, such as 127.0.0.1:4242"))
     }
 }
 
 pub(crate) fn parse_url(text: &str, scheme: &str) -> Result<Url> {
     let whole = if text.contains("://") { text.to_owned() } else { format!("{scheme}://{text}") };
-    Url::parse(&whole).context("the url is not valid")
+    Url::parse(&whole).context("invalid URL")
 }
 
 #[derive(Clone, Copy, Deserialize)]
@@ -89,7 +89,7 @@ pub(crate) fn peer_meta(peer: SocketAddr) -> Value<'static> {
     literal!({"host": peer.ip().to_string(), "port": peer.port()})
 }
 
-/// The peer in `$KIND.peer`.
+/// Parses the peer address in `$KIND.peer`.
 pub(crate) fn named_peer(event: &Event, kind: &str) -> Option<SocketAddr> {
     let peer = super::messages::meta(event, kind, "peer")?;
     Some(SocketAddr::new(peer.get_str("host")?.parse().ok()?, peer.get_u16("port")?))
@@ -107,7 +107,7 @@ pub(crate) struct Listen<'a> {
 }
 
 impl Listen<'_> {
-    /// Accepts connections until the flow stops, and then waits for their end. A connection fails alone.
+    /// Accepts connections until the flow stops, and then waits for them to close. An error affects only its connection.
     pub(crate) async fn serve(
         &self,
         context: Context<'_>,
@@ -126,9 +126,10 @@ impl Listen<'_> {
         accept_all(context, async move || listener.accept().await, connection).await
     }
 
-    /// `kind` names the connector in the origin and metadata of events.
+    /// `kind` is the connector type, which appears in the origin and metadata of events.
     pub(crate) fn outlet<'a>(&self, context: Context<'a>, kind: &'static str, peer: SocketAddr) -> Outlet<'a> {
-        let (scheme, path) = (origin_scheme(kind), vec![self.address.port.to_string()]);
+        let scheme = origin_scheme(kind);
+        let path = vec![self.address.port.to_string()];
         let origin = EventOriginUri { scheme, host: peer.ip().to_string(), port: Some(peer.port()), path };
         let mut outlet = Outlet::new(context, origin);
         outlet.meta.try_insert(kind, literal!({"tls": self.tls.is_some(), "peer": peer_meta(peer)}));
@@ -137,7 +138,7 @@ impl Listen<'_> {
 
     async fn bind(&self) -> Result<TcpListener> {
         let found = lookup_host((self.address.host.as_str(), self.address.port)).await?;
-        let address = found.min_by_key(SocketAddr::is_ipv6).context("the name has no address")?;
+        let address = found.min_by_key(SocketAddr::is_ipv6).context("the host name resolved to no address")?;
         // Accepted connections inherit the options.
         let socket = self.options.socket(address)?;
         socket.bind(address)?;
@@ -145,7 +146,7 @@ impl Listen<'_> {
     }
 }
 
-/// Says that the connector is ready, and serves connections. `accept` owns the listener, and is dropped at the stop.
+/// Marks the connector as ready, and serves connections. `accept` owns the listener, and is dropped when the flow stops.
 pub(crate) async fn accept_all<T>(
     context: Context<'_>,
     accept: impl AsyncFn() -> std::io::Result<T>,
@@ -176,7 +177,7 @@ pub(crate) async fn accept_all<T>(
 async fn secure(stream: TcpStream, tls: Option<&TlsAcceptor>) -> Result<Measured> {
     let (stream, gauge) = measure(stream);
     let stream: Stream = match tls {
-        Some(tls) => Box::new(timeout(CONNECT, tls.accept(stream)).await.context("no TLS handshake")??),
+        Some(tls) => Box::new(timeout(CONNECT, tls.accept(stream)).await.context("the TLS handshake timed out")??),
         None => Box::new(stream),
     };
     Ok((stream, gauge))

@@ -1,5 +1,5 @@
-//! The connections of a server. An event at its input goes to the peer that its metadata names, or else to the
-//! connections from which it has come. Each connection has its own queue, so a slow peer holds up only itself.
+//! The connections of a server. An input event is routed to the peer named in its metadata, or else to the
+//! connections that it originated from. Each connection has its own queue, so a slow peer blocks only itself.
 
 use super::net::{Measured, WRITE};
 use crate::event::{Event, StreamId};
@@ -17,10 +17,10 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// How long a peer that has closed its side can wait for answers that are in flight.
+/// How long a half-closed connection stays open for responses that are in flight.
 const LAST_ANSWERS: Duration = Duration::from_secs(30);
 
-/// `K` is how metadata names a peer.
+/// `K` identifies a peer in event metadata.
 pub(crate) struct Peers<K> {
     queues: RefCell<HashMap<StreamId, Rc<Queue>>>,
     streams: RefCell<HashMap<K, StreamId>>,
@@ -41,13 +41,15 @@ impl<K: Copy + Eq + Hash> Peers<K> {
     }
 
     pub(crate) fn add<'a>(&'a self, context: Context<'a>, peer: K, outlet: &mut Outlet) -> Connection<'a, K> {
-        let (id, queue) = (outlet.stream(), Rc::new(Queue::default()));
+        let id = outlet.stream();
+        let queue = Rc::new(Queue::default());
         self.queues.borrow_mut().insert(id, queue.clone());
         self.streams.borrow_mut().insert(peer, id);
-        Connection { queue, peers: self, context, peer, id, receipt: context.has_input().then(|| outlet.receipt()) }
+        let receipt = if context.has_input() { Some(outlet.receipt()) } else { None };
+        Connection { queue, peers: self, context, peer, id, receipt }
     }
 
-    /// Passes the connector's input on to the connections.
+    /// Routes the connector's input events to the connections.
     pub(crate) async fn route(&self, context: Context<'_>, named: fn(&Event) -> Option<K>) -> Result<()> {
         while let Some(delivery) = context.input().next().await {
             for one in delivery.unbatch() {
@@ -64,7 +66,7 @@ impl<K: Copy + Eq + Hash> Peers<K> {
         };
         let queues = self.queues.borrow();
         let mut found = streams.iter().filter_map(|stream| queues.get(stream));
-        let first = found.next().context("an event is dropped: it belongs to no open connection")?;
+        let first = found.next().context("dropped an event: it belongs to no open connection")?;
         let others = found.map(|queue| queue.push(delivery.clone())).fold(Ok(()), Result::and);
         first.push(delivery).and(others)
     }
@@ -79,7 +81,9 @@ impl<K: Eq + Hash> Connection<'_, K> {
         format: &Format,
         size: usize,
     ) -> Result<()> {
-        let (context, queue, (reader, mut writer)) = (self.context, self.queue.clone(), tokio::io::split(stream));
+        let context = self.context;
+        let queue = self.queue.clone();
+        let (reader, mut writer) = tokio::io::split(stream);
         let mut outlet = outlet;
         outlet.answers = Some(&queue);
         let unacked = Unacked::new(context.hub, Some(gauge), WRITE);
@@ -88,7 +92,7 @@ impl<K: Eq + Hash> Connection<'_, K> {
         Ok(())
     }
 
-    /// `read` owns the outlet, and `write` ends when the queue is closed.
+    /// Runs both directions of the connection. `read` must own the outlet, and `write` must return when the queue closes.
     pub(crate) async fn run(
         self,
         read: impl Future<Output = Result<()>>,
@@ -105,7 +109,7 @@ impl<K: Eq + Hash> Connection<'_, K> {
         let mut read = pin!(read.fuse());
         let result = tokio::try_join!(&mut read, write);
         if !read.is_terminated() {
-            // The peer takes no answers. What it has sent still counts.
+            // The peer no longer accepts responses, but the data that it has sent is still read.
             self.queue.abandon();
             let _ = timeout(WRITE, read).await;
         }

@@ -1,4 +1,4 @@
-//! The setting `tls` of clients and servers.
+//! The `tls` setting of clients and servers.
 
 use anyhow::{Context as _, Result, bail};
 use rustls::pki_types::pem::PemObject;
@@ -24,18 +24,18 @@ impl ServerTls {
 }
 
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "tls is true, false, or a record with some of `cafile`, `domain`, `cert`, `key`")]
+#[serde(untagged, expecting = "tls must be true, false, or a record with any of `cafile`, `domain`, `cert`, `key`")]
 pub(crate) enum TlsChoice {
     Switch(bool),
     Custom(ClientTls),
 }
 
 impl TlsChoice {
-    /// TLS is used if the setting asks for it, or the URL's scheme is `secure`.
+    /// Returns TLS settings if the setting enables TLS or the URL's scheme is the secure one.
     pub(crate) fn for_scheme(choice: Option<&Self>, scheme: &str, secure: &str) -> Result<Option<ClientTls>> {
         let settings = choice.unwrap_or(&Self::Switch(scheme == secure)).settings();
         if settings.is_none() && scheme == secure {
-            bail!("{secure}:// contradicts `\"tls\": false`");
+            bail!("{secure}:// conflicts with `\"tls\": false`");
         }
         Ok(settings)
     }
@@ -51,7 +51,7 @@ impl TlsChoice {
 #[derive(Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ClientTls {
-    /// Trusted instead of the system's authorities.
+    /// CA certificates that are trusted instead of the system's.
     cafile: Option<PathBuf>,
     /// The name in the server's certificate, if it is not the host of the URL.
     pub(crate) domain: Option<String>,
@@ -70,7 +70,7 @@ impl ClientTls {
         Ok(match (&self.cert, &self.key) {
             (Some(cert), Some(key)) => builder.with_client_auth_cert(certificates(cert)?, private_key(key)?)?,
             (None, None) => builder.with_no_client_auth(),
-            _ => bail!("tls: give both `cert` and `key`, or none of them"),
+            _ => bail!("tls: `cert` and `key` must be set together"),
         })
     }
 }

@@ -1,8 +1,8 @@
-//! Between events and WebSocket messages. `$binary` tells binary messages from text.
+//! Converts between events and WebSocket messages. `$binary` distinguishes binary messages from text.
 
 use super::messages::next_message;
 use super::net::Stream;
-use crate::format::{Format, MAX_MESSAGE};
+use crate::format::{Format, MAX_MESSAGE_BYTES};
 use crate::hub::{Delivery, Outlet, Queue, READ_SIZE};
 use crate::prelude::*;
 use anyhow::{Result, anyhow};
@@ -15,8 +15,8 @@ pub(crate) type Reader = SplitStream<WebSocketStream<Stream>>;
 pub(crate) type Writer = SplitSink<WebSocketStream<Stream>, Message>;
 
 pub(crate) fn config() -> WebSocketConfig {
-    let config = WebSocketConfig::default().read_buffer_size(READ_SIZE).max_write_buffer_size(2 * MAX_MESSAGE);
-    config.max_message_size(Some(MAX_MESSAGE)).max_frame_size(Some(MAX_MESSAGE))
+    let config = WebSocketConfig::default().read_buffer_size(READ_SIZE).max_write_buffer_size(2 * MAX_MESSAGE_BYTES);
+    config.max_message_size(Some(MAX_MESSAGE_BYTES)).max_frame_size(Some(MAX_MESSAGE_BYTES))
 }
 
 pub(crate) async fn emit(outlet: &mut Outlet<'_>, message: Message, format: &Format) -> Result<()> {
@@ -31,8 +31,8 @@ pub(crate) async fn emit(outlet: &mut Outlet<'_>, message: Message, format: &For
 pub(crate) async fn next_frame(queue: &Queue, format: &Format) -> Option<(Delivery, Message)> {
     loop {
         let (delivery, bytes) = next_message(queue, format).await?;
-        if bytes.len() > MAX_MESSAGE {
-            delivery.ticket.refuse(&anyhow!("a message has more than {MAX_MESSAGE} bytes"));
+        if bytes.len() > MAX_MESSAGE_BYTES {
+            delivery.ticket.refuse(&anyhow!("the message exceeds {MAX_MESSAGE_BYTES} bytes"));
             continue;
         }
         let message = match delivery.event.data.parts().1.get_bool("binary") {

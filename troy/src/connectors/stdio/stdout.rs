@@ -1,4 +1,4 @@
-//! Standard output for one connector. Tokio's own passes another thread once more for each flush.
+//! Standard output for one connector. Tokio's `Stdout` needs an extra round trip to another thread for each flush.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -10,7 +10,7 @@ use tokio::io::AsyncWrite;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::PollSemaphore;
 
-/// A full pipe takes a write in parts, between which another connector must not write.
+/// A nearly full pipe accepts partial writes. This lock keeps other connectors from writing between the parts.
 static TURNS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(1)));
 
 pub(super) struct Stdout {

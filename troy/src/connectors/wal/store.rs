@@ -1,11 +1,12 @@
 //! A queue of numbered records in a directory. All calls block.
 //!
 //! ```text
-//! NUMBER.wal      a chunk, named after its first record; deleted when all of it is acknowledged
-//! acknowledged    the first unacknowledged number and its complement; also the lock
+//! NUMBER.wal      a chunk, named after its first record; deleted when all its records are acknowledged
+//! acknowledged    the first unacknowledged number and its complement; also the lock file
 //! ```
 //!
-//! Freeing space never needs space: `acknowledged` is overwritten in place. If it is stale or torn, records repeat.
+//! Freeing space never requires space, because `acknowledged` is overwritten in place. If that file is stale or torn,
+//! records are delivered again.
 
 use super::record::{self, Record};
 use longshore_util::atomic_file::sync_parent;
@@ -19,14 +20,14 @@ pub(super) struct Store {
     directory: PathBuf,
     chunk_size: u64,
     checkpoint: File,
-    /// The synced length of each chunk, by its first number.
+    /// The synced length of each chunk, keyed by its first record number.
     chunks: BTreeMap<u64, u64>,
     /// The chunk and offset of the next read.
     cursor: (u64, u64),
     pub(super) acknowledged: u64,
     /// The number of the next appended record.
     pub(super) end: u64,
-    /// Bytes after the last intact record that `open` has removed.
+    /// The number of bytes after the last intact record that `open` truncated.
     pub(super) torn: u64,
 }
 
@@ -36,7 +37,7 @@ impl Store {
         fs::create_dir_all(directory)?;
         missing.into_iter().try_for_each(sync_parent)?;
         let checkpoint = open(&directory.join("acknowledged"))?;
-        checkpoint.try_lock().map_err(|error| io::Error::other(format!("another `wal` uses it: {error}")))?;
+        checkpoint.try_lock().map_err(|error| io::Error::other(format!("locked by another `wal`: {error}")))?;
         let mut chunks = BTreeMap::new();
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
@@ -61,13 +62,15 @@ impl Store {
         Ok(store)
     }
 
-    /// Removes an interrupted write, and syncs what a killed process has left in the page cache.
+    /// Truncates an interrupted write, and syncs data that a killed process left in the page cache.
     fn recover(&mut self) -> io::Result<()> {
         let Some((&first, &length)) = self.chunks.last_key_value() else { return Ok(()) };
-        let (file, mut intact) = (open(&self.path(first))?, 0);
+        let file = open(&self.path(first))?;
+        let mut intact = 0;
         self.end = self.end.max(first);
         while let Some(last) = record::read(&file, intact, length)?.pop() {
-            (intact, self.end) = (last.end, self.end.max(last.number + 1));
+            intact = last.end;
+            self.end = self.end.max(last.number + 1);
         }
         self.torn = length - intact;
         self.chunks.insert(first, intact);
@@ -83,7 +86,9 @@ impl Store {
     /// Stores all payloads durably, or none.
     pub(super) fn append(&mut self, payloads: &[Vec<u8>]) -> io::Result<()> {
         let mut bytes = Vec::new();
-        (self.end..).zip(payloads).for_each(|(number, payload)| record::write(number, payload, &mut bytes));
+        for (number, payload) in (self.end..).zip(payloads) {
+            record::write(number, payload, &mut bytes);
+        }
         let last = self.chunks.last_key_value().filter(|(_, length)| **length < self.chunk_size);
         let (first, length) = last.map_or((self.end, 0), |(first, length)| (*first, *length));
         let file = open(&self.path(first))?;
@@ -94,7 +99,7 @@ impl Store {
         };
         if let Err(error) = write() {
             file.set_len(length)?;
-            // On a full disk, delivered records may be all that is in the way.
+            // On a full disk, deleting delivered records may free enough space.
             self.remove_delivered(0)?;
             return Err(error);
         }
@@ -103,7 +108,7 @@ impl Store {
         Ok(())
     }
 
-    /// The records after those of the last call; empty at the end. Damaged ones are missing.
+    /// Returns the next records after the cursor, or none at the end. Corrupt records are skipped.
     pub(super) fn read(&mut self) -> io::Result<Vec<Record>> {
         for (&first, &length) in self.chunks.range(self.cursor.0..) {
             let offset = if first == self.cursor.0 { self.cursor.1 } else { 0 };
@@ -119,7 +124,7 @@ impl Store {
     /// Releases the records below `number`.
     pub(super) fn acknowledge(&mut self, number: u64) -> io::Result<()> {
         self.acknowledged = number;
-        // First, since a copy-on-write file system needs room even to overwrite.
+        // Delete first, because a copy-on-write file system needs free space even to overwrite.
         self.remove_delivered(self.chunk_size)?;
         self.checkpoint.write_all_at([number, !number].map(u64::to_le_bytes).as_flattened(), 0)
     }
@@ -129,7 +134,7 @@ impl Store {
         self.checkpoint.sync_all()
     }
 
-    /// Keeps the last chunk while it has less than `min_length` bytes.
+    /// Deletes fully acknowledged chunks. The last chunk is retained while it is shorter than `min_length` bytes.
     fn remove_delivered(&mut self, min_length: u64) -> io::Result<()> {
         while let Some((&first, &length)) = self.chunks.first_key_value() {
             let end = self.chunks.keys().nth(1).copied().or((length >= min_length).then_some(self.end));
@@ -168,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn the_stored_format_stays_readable() {
+    fn on_disk_format_stays_readable() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(
             dir.path().join("00000000000000000007.wal"),
@@ -180,15 +185,17 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_byte_costs_one_record_and_a_cut_only_those_after_it() {
-        let (file, mut bytes) = (tempfile::tempfile().unwrap(), Vec::new());
+    fn corrupt_byte_loses_one_record_and_truncation_only_later_records() {
+        let file = tempfile::tempfile().unwrap();
+        let mut bytes = Vec::new();
         (0..3).for_each(|number| record::write(number, b"event", &mut bytes));
         let read = |bytes: &[u8]| {
             file.write_all_at(bytes, 0).unwrap();
             Vec::from_iter(record::read(&file, 0, bytes.len() as u64).unwrap().iter().map(|record| record.number))
         };
         for at in 0..bytes.len() {
-            let (mut damaged, hit) = (bytes.clone(), (at * 3 / bytes.len()) as u64);
+            let mut damaged = bytes.clone();
+            let hit = (at * 3 / bytes.len()) as u64;
             damaged[at] ^= 0x10;
             assert_eq!(read(&damaged), Vec::from_iter((0..3).filter(|number| *number != hit)));
             assert_eq!(read(&bytes[..at]), Vec::from_iter(0..hit));

@@ -1,8 +1,9 @@
-//! Avro. A message brings its own schema, which can be recursive, and can claim billions of values that take no bytes.
+//! Limits for Avro. A message embeds its own schema, which can be recursive, and it can declare billions of values
+//! that occupy no bytes.
 
 use super::input::take;
-use crate::format::MAX_MESSAGE;
-use crate::format::unpacker::MAX_WINDOW;
+use crate::format::MAX_MESSAGE_BYTES;
+use crate::format::decompressor::MAX_WINDOW_BYTES;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use apache_avro::Schema;
 use apache_avro::schema::{Name, ResolvedSchema};
@@ -11,45 +12,45 @@ use std::io::Read;
 
 /// Unions and references to named types count as levels, since the codec recurses for them too.
 const MAX_DEPTH: usize = 128;
-const MAX_SCHEMA: usize = 256 << 10;
-/// The memory of the decoded value, at [`VALUE_SIZE`] for each value plus the names that are copied from the schema.
-const MAX_DECODED: usize = 4 * MAX_MESSAGE;
-const VALUE_SIZE: usize = 32;
-const SYNC_MARKER: u64 = 16;
+const MAX_SCHEMA_BYTES: usize = 256 << 10;
+/// Limits the memory of the decoded value: [`VALUE_OVERHEAD_BYTES`] per value, plus the names copied from the schema.
+const MAX_DECODED_BYTES: usize = 4 * MAX_MESSAGE_BYTES;
+const VALUE_OVERHEAD_BYTES: usize = 32;
+const SYNC_MARKER_BYTES: u64 = 16;
 
 /// Checks the first value of an object container file, which is the one that the codec reads.
 pub(super) fn check_container(message: &[u8], configured: &Schema) -> Result<()> {
-    let input = &mut message.strip_prefix(b"Obj\x01").context("a message is not an Avro container")?;
+    let input = &mut message.strip_prefix(b"Obj\x01").context("the message is not an Avro container")?;
     let mut header = HashMap::new();
-    items(input, |input| {
-        header.insert(bytes(input)?, bytes(input)?);
+    for_each_item(input, |input| {
+        header.insert(read_bytes(input)?, read_bytes(input)?);
         Ok(())
     })?;
-    let schema = *header.get(&b"avro.schema"[..]).context("an Avro container has no schema")?;
-    ensure!(schema.len() <= MAX_SCHEMA, "an Avro schema has more than {MAX_SCHEMA} bytes");
+    let schema = *header.get(&b"avro.schema"[..]).context("the Avro container has no schema")?;
+    ensure!(schema.len() <= MAX_SCHEMA_BYTES, "the Avro schema exceeds {MAX_SCHEMA_BYTES} bytes");
     let schema = str::from_utf8(schema)?;
     let schema = std::panic::catch_unwind(|| Schema::parse_str(schema).map_err(anyhow::Error::from))
         .map_err(|_| anyhow!("invalid Avro schema"))??;
-    take(input, SYNC_MARKER)?;
+    take(input, SYNC_MARKER_BYTES)?;
     if input.is_empty() {
         return Ok(());
     }
-    let count = long(input)?;
-    let block = decompress(header.get(&b"avro.codec"[..]).copied().unwrap_or(b"null"), bytes(input)?)?;
-    // To convert between two schemas, the codec goes through the content of each union twice.
+    let count = read_long(input)?;
+    let block = decompress(header.get(&b"avro.codec"[..]).copied().unwrap_or(b"null"), read_bytes(input)?)?;
+    // To convert between two schemas, the codec traverses the content of each union twice.
     let union_factor = if schema == *configured { 1 } else { 2 };
     if count == 0 { Ok(()) } else { check_value(&block, &[schema], union_factor) }
 }
 
-/// Checks a value of the last of `schemas`. The others define the names that it uses.
+/// Checks a value against the last of `schemas`. The other schemas define the names that it references.
 pub(super) fn check_value(mut input: &[u8], schemas: &[Schema], union_factor: usize) -> Result<()> {
     let resolved = ResolvedSchema::try_from(Vec::from_iter(schemas))?;
-    let mut walk = Walk { names: resolved.get_names(), union_factor, size: 0 };
-    walk.value(&mut input, schemas.last().context("no Avro schema")?, 0, VALUE_SIZE)
+    let mut checker = SizeChecker { names: resolved.get_names(), union_factor, size: 0 };
+    checker.scan_value(&mut input, schemas.last().context("no Avro schema")?, 0, VALUE_OVERHEAD_BYTES)
 }
 
 fn decompress(codec: &[u8], block: &[u8]) -> Result<Vec<u8>> {
-    let too_large = || anyhow!("an Avro block has more than {MAX_MESSAGE} bytes");
+    let too_large = || anyhow!("an Avro block exceeds {MAX_MESSAGE_BYTES} bytes");
     let reader: Box<dyn Read> = match codec {
         b"null" => Box::new(block),
         b"deflate" => Box::new(flate2::bufread::DeflateDecoder::new(block)),
@@ -57,31 +58,31 @@ fn decompress(codec: &[u8], block: &[u8]) -> Result<Vec<u8>> {
         b"bzip2" => Box::new(bzip2::bufread::BzDecoder::new(block)),
         b"xz" => Box::new(xz2::bufread::XzDecoder::new_stream(
             block,
-            xz2::stream::Stream::new_stream_decoder(MAX_WINDOW, 0)?,
+            xz2::stream::Stream::new_stream_decoder(MAX_WINDOW_BYTES, 0)?,
         )),
         b"snappy" => {
             let (block, _checksum) = block.split_last_chunk::<4>().context("the message is truncated")?;
-            ensure!(snap::raw::decompress_len(block)? <= MAX_MESSAGE, too_large());
+            ensure!(snap::raw::decompress_len(block)? <= MAX_MESSAGE_BYTES, too_large());
             return Ok(snap::raw::Decoder::new().decompress_vec(block)?);
         }
         _ => bail!("unknown Avro compression"),
     };
     let mut out = Vec::new();
-    ensure!(reader.take(MAX_MESSAGE as u64 + 1).read_to_end(&mut out)? <= MAX_MESSAGE, too_large());
+    ensure!(reader.take(MAX_MESSAGE_BYTES as u64 + 1).read_to_end(&mut out)? <= MAX_MESSAGE_BYTES, too_large());
     Ok(out)
 }
 
-struct Walk<'a> {
+struct SizeChecker<'a> {
     names: &'a HashMap<Name, &'a Schema>,
     union_factor: usize,
     size: usize,
 }
 
-impl Walk<'_> {
-    fn value(&mut self, input: &mut &[u8], schema: &Schema, depth: usize, cost: usize) -> Result<()> {
+impl SizeChecker<'_> {
+    fn scan_value(&mut self, input: &mut &[u8], schema: &Schema, depth: usize, cost: usize) -> Result<()> {
         self.size += cost;
         ensure!(depth <= MAX_DEPTH, "an Avro value is nested more than {MAX_DEPTH} levels deep");
-        ensure!(self.size <= MAX_DECODED, "an Avro value expands to more than {MAX_DECODED} bytes");
+        ensure!(self.size <= MAX_DECODED_BYTES, "an Avro value expands to more than {MAX_DECODED_BYTES} bytes");
         let depth = depth + 1;
         match schema {
             Schema::Null => {}
@@ -90,57 +91,57 @@ impl Walk<'_> {
             Schema::Double => _ = take(input, 8)?,
             Schema::Duration => _ = take(input, 12)?,
             Schema::Fixed(fixed) => _ = take(input, fixed.size as u64)?,
-            Schema::Bytes | Schema::String | Schema::BigDecimal | Schema::Uuid => _ = bytes(input)?,
-            Schema::Decimal(decimal) => self.value(input, &decimal.inner, depth, cost)?,
-            Schema::Enum(choice) => self.size += chosen(input, &choice.symbols)?.len(),
-            Schema::Array(array) => items(input, |input| self.value(input, &array.items, depth, cost))?,
-            Schema::Map(map) => {
-                items(input, |input| bytes(input).and_then(|_| self.value(input, &map.types, depth, cost)))?
-            }
+            Schema::Bytes | Schema::String | Schema::BigDecimal | Schema::Uuid => _ = read_bytes(input)?,
+            Schema::Decimal(decimal) => self.scan_value(input, &decimal.inner, depth, cost)?,
+            Schema::Enum(choice) => self.size += read_choice(input, &choice.symbols)?.len(),
+            Schema::Array(array) => for_each_item(input, |input| self.scan_value(input, &array.items, depth, cost))?,
+            Schema::Map(map) => for_each_item(input, |input| {
+                read_bytes(input).and_then(|_| self.scan_value(input, &map.types, depth, cost))
+            })?,
             Schema::Union(union) => {
-                let variant = chosen(input, union.variants())?;
-                self.value(input, variant, depth, cost * self.union_factor)?;
+                let variant = read_choice(input, union.variants())?;
+                self.scan_value(input, variant, depth, cost * self.union_factor)?;
             }
             Schema::Record(record) => {
                 for field in &record.fields {
                     self.size += field.name.len();
-                    self.value(input, &field.schema, depth, cost)?;
+                    self.scan_value(input, &field.schema, depth, cost)?;
                 }
             }
             Schema::Ref { name } => {
-                self.value(input, self.names.get(name).context("unknown Avro type")?, depth, cost)?
+                self.scan_value(input, self.names.get(name).context("unknown Avro type")?, depth, cost)?
             }
             // Integers, dates and times.
-            _ => _ = long(input)?,
+            _ => _ = read_long(input)?,
         }
         Ok(())
     }
 }
 
-fn items<'a>(input: &mut &'a [u8], mut each: impl FnMut(&mut &'a [u8]) -> Result<()>) -> Result<()> {
+fn for_each_item<'a>(input: &mut &'a [u8], mut visit: impl FnMut(&mut &'a [u8]) -> Result<()>) -> Result<()> {
     loop {
-        let count = long(input)?;
+        let count = read_long(input)?;
         match count {
             0 => return Ok(()),
             // The block's size in bytes follows.
-            ..0 => _ = long(input)?,
+            ..0 => _ = read_long(input)?,
             _ => {}
         }
-        (0..count.unsigned_abs()).try_for_each(|_| each(input))?;
+        (0..count.unsigned_abs()).try_for_each(|_| visit(input))?;
     }
 }
 
-fn chosen<'a, T>(input: &mut &[u8], choices: &'a [T]) -> Result<&'a T> {
-    choices.get(usize::try_from(long(input)?)?).context("an Avro index is out of range")
+fn read_choice<'a, T>(input: &mut &[u8], choices: &'a [T]) -> Result<&'a T> {
+    choices.get(usize::try_from(read_long(input)?)?).context("an Avro index is out of range")
 }
 
-fn bytes<'a>(input: &mut &'a [u8]) -> Result<&'a [u8]> {
-    let length = long(input)?;
+fn read_bytes<'a>(input: &mut &'a [u8]) -> Result<&'a [u8]> {
+    let length = read_long(input)?;
     take(input, length.try_into()?)
 }
 
-/// A zigzag varint.
-fn long(input: &mut &[u8]) -> Result<i64> {
+/// Reads a zigzag varint.
+fn read_long(input: &mut &[u8]) -> Result<i64> {
     let mut number = 0_u64;
     for shift in (0..64).step_by(7) {
         let byte = take(input, 1)?[0];

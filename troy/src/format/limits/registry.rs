@@ -1,4 +1,5 @@
-//! Avro whose schema is in a Confluent registry. The codec does not share its schemas, so they are fetched here too.
+//! Limits for Avro with a Confluent schema registry. The codec does not expose its schemas, so they are fetched here
+//! too.
 
 use super::avro::check_value;
 use anyhow::{Context as _, Result, ensure};
@@ -9,9 +10,9 @@ use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Ends a cycle of references.
+/// Breaks a cycle of schema references.
 const MAX_REFERENCES: usize = 1000;
-/// For a schema and all that it refers to.
+/// Covers a schema and all schemas that it references.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(in crate::format) struct Registry {
@@ -25,20 +26,22 @@ impl Registry {
     }
 
     pub(super) async fn check(&self, message: &[u8]) -> Result<()> {
-        // The codec refuses other messages by itself.
+        // The codec itself rejects messages without this header.
         let Some(([0, id @ ..], value)) = message.split_first_chunk::<5>() else { return Ok(()) };
         let id = u32::from_be_bytes(*id);
         if !self.schemas.borrow().contains_key(&id) {
-            let schemas =
-                timeout(FETCH_TIMEOUT, self.fetch(id)).await.context("the schema registry does not answer")??;
+            let schemas = timeout(FETCH_TIMEOUT, self.fetch(id))
+                .await
+                .context("the request to the schema registry timed out")??;
             self.schemas.borrow_mut().insert(id, schemas);
         }
         check_value(value, &self.schemas.borrow()[&id], 1)
     }
 
-    /// The schema, after those that it refers to.
+    /// Fetches a schema and its references. The requested schema is last in the result.
     async fn fetch(&self, id: u32) -> Result<Vec<Schema>> {
-        let (mut pending, mut texts) = (vec![get_schema_by_id(id, &self.settings).await?], Vec::new());
+        let mut pending = vec![get_schema_by_id(id, &self.settings).await?];
+        let mut texts = Vec::new();
         while let Some(next) = pending.pop() {
             ensure!(texts.len() < MAX_REFERENCES, "schema {id} has more than {MAX_REFERENCES} references");
             for reference in &next.references {
@@ -48,7 +51,7 @@ impl Registry {
         }
         let unique: indexmap::IndexSet<&str> = texts.iter().rev().map(String::as_str).collect();
         Ok(match Vec::from_iter(unique).as_slice() {
-            // A list can hold only named types.
+            // `parse_list` accepts only named types.
             [only] => vec![Schema::parse_str(only)?],
             all => Schema::parse_list(all)?,
         })

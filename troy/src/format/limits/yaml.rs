@@ -1,14 +1,15 @@
-//! YAML. The codec scans nested brackets in quadratic time before it applies its own limit, and copies what aliases name.
+//! Limits for YAML. The codec scans nested brackets in quadratic time before it applies its own limit, and it expands
+//! aliases by copying.
 
-use crate::format::MAX_MESSAGE;
+use crate::format::MAX_MESSAGE_BYTES;
 use anyhow::{Context as _, Result, ensure};
 use saphyr_parser::{Event, Parser};
 use std::collections::HashMap;
 
 /// The codec's own limit.
 const MAX_DEPTH: usize = 128;
-/// What a value takes in memory besides its text.
-const VALUE_SIZE: usize = 32;
+/// The memory overhead of a value, in addition to its text.
+const VALUE_OVERHEAD_BYTES: usize = 32;
 
 pub(super) fn check(message: &[u8]) -> Result<()> {
     let may_have_aliases = message.contains(&b'&') && message.contains(&b'*');
@@ -16,10 +17,13 @@ pub(super) fn check(message: &[u8]) -> Result<()> {
     if !may_have_aliases && openers <= MAX_DEPTH {
         return Ok(());
     }
-    let (mut open, mut anchors, mut size, mut copied) = (Vec::new(), HashMap::new(), 0, 0);
+    let mut open = Vec::new();
+    let mut anchors = HashMap::new();
+    let mut size = 0;
+    let mut copied = 0;
     for event in Parser::new_from_str(str::from_utf8(message)?.trim_start_matches('\u{feff}')) {
-        size += VALUE_SIZE;
-        match event.context("a message is not valid YAML, or is nested too deeply")?.0 {
+        size += VALUE_OVERHEAD_BYTES;
+        match event.context("the message is not valid YAML, or is nested too deeply")?.0 {
             Event::SequenceStart(anchor, ..) | Event::MappingStart(anchor, ..) => open.push((anchor, size)),
             Event::SequenceEnd | Event::MappingEnd => {
                 anchors.extend(open.pop().map(|(anchor, start)| (anchor, size - start)));
@@ -29,14 +33,14 @@ pub(super) fn check(message: &[u8]) -> Result<()> {
                 anchors.insert(anchor, text.len());
             }
             Event::Alias(anchor) => {
-                let named = anchors.get(&anchor).context("a YAML value contains itself")?;
-                size += named;
-                copied += named;
+                let anchor_size = anchors.get(&anchor).context("a YAML value contains itself")?;
+                size += anchor_size;
+                copied += anchor_size;
             }
             _ => {}
         }
         ensure!(open.len() <= MAX_DEPTH, "lists and records are nested more than {MAX_DEPTH} levels deep");
-        ensure!(copied <= MAX_MESSAGE, "YAML aliases expand to more than {MAX_MESSAGE} bytes");
+        ensure!(copied <= MAX_MESSAGE_BYTES, "YAML aliases expand to more than {MAX_MESSAGE_BYTES} bytes");
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Asks the kernel for the send queue of one of our own sockets, as `ss` does: sock_diag(7). `SIOCOUTQ` gives the same
-//! number, but only to unsafe code.
+//! Queries the send queue of one of this process's sockets through sock_diag(7), as `ss` does. `SIOCOUTQ` returns the
+//! same number, but requires unsafe code.
 
 use rustix::io::{Errno, Result};
 use rustix::net::sockopt::socket_type;
@@ -27,7 +27,7 @@ pub(super) struct Query {
 }
 
 impl Query {
-    /// None unless it is a TCP or Unix stream socket.
+    /// Returns `None` unless the socket is a TCP or Unix stream socket.
     pub(super) fn of(socket: BorrowedFd<'_>, inode: u32) -> Result<Option<Self>> {
         let local = getsockname(socket)?;
         let family = local.address_family().as_raw() as u8;
@@ -35,21 +35,24 @@ impl Query {
             _ if socket_type(socket)? != SocketType::STREAM => return Ok(None),
             // `unix_diag_req`
             AddressFamily::UNIX => {
-                let (inode, show) = (inode.to_ne_bytes(), UDIAG_SHOW_RQLEN.to_ne_bytes());
+                let inode = inode.to_ne_bytes();
+                let show = UDIAG_SHOW_RQLEN.to_ne_bytes();
                 [&[family, 0, 0, 0][..], &ANY_STATE, &inode, &show, &NO_COOKIE].concat()
             }
             // `inet_diag_req_v2`
             AddressFamily::INET | AddressFamily::INET6 => {
                 let peer = getpeername(socket)?.ok_or(Errno::NOTCONN)?;
                 let ends = [SocketAddr::try_from(local)?, SocketAddr::try_from(peer)?];
-                let (ports, hosts) = (ends.map(|end| end.port().to_be_bytes()).concat(), ends.map(octets).concat());
+                let ports = ends.map(|end| end.port().to_be_bytes()).concat();
+                let hosts = ends.map(octets).concat();
                 let interface = if let SocketAddr::V6(peer) = ends[1] { peer.scope_id() } else { 0 }.to_ne_bytes();
                 [&[family, IPPROTO_TCP, 0, 0][..], &ANY_STATE, &ports, &hosts, &interface, &NO_COOKIE].concat()
             }
             _ => return Ok(None),
         };
         let length = ((HEADER + body.len()) as u32).to_ne_bytes();
-        let (kind, flags) = (SOCK_DIAG_BY_FAMILY.to_ne_bytes(), NLM_F_REQUEST.to_ne_bytes());
+        let kind = SOCK_DIAG_BY_FAMILY.to_ne_bytes();
+        let flags = NLM_F_REQUEST.to_ne_bytes();
         Ok(Some(Self { message: [&length[..], &kind, &flags, &[0; 8], &body].concat(), inode }))
     }
 
@@ -57,7 +60,7 @@ impl Query {
         self.message[HEADER + 1] == IPPROTO_TCP
     }
 
-    /// For TCP, the bytes that are not acknowledged. For a Unix socket, the memory of those that are not read.
+    /// For TCP, the number of unacknowledged bytes. For a Unix socket, the buffer memory of the unread bytes.
     pub(super) fn send_queue(&self) -> Result<u64> {
         let mut reply = [0; 512];
         KERNEL.with_borrow_mut(|kernel| {
@@ -66,7 +69,7 @@ impl Query {
             };
             let socket = kernel.take().map_or_else(open, Ok)?;
             send(&socket, &self.message, SendFlags::empty())?;
-            // The kernel answers within the call above.
+            // The kernel queues its reply during `send`, so this never has to wait.
             recv(&socket, &mut reply[..], RecvFlags::DONTWAIT)?;
             *kernel = Some(socket);
             Ok::<_, Errno>(())
@@ -74,9 +77,9 @@ impl Query {
         let short = |at: usize| u16::from_ne_bytes([reply[at], reply[at + 1]]);
         let word = |at: usize| u32::from_ne_bytes([reply[at], reply[at + 1], reply[at + 2], reply[at + 3]]);
         match short(4) {
-            // `inet_diag_msg`. For a connection that is gone, the kernel describes the listener on its port.
+            // `inet_diag_msg`. For a closed connection the kernel describes the listener on its port, so check the inode.
             SOCK_DIAG_BY_FAMILY if self.is_tcp() && word(HEADER + 68) == self.inode => Ok(word(HEADER + 60).into()),
-            // `unix_diag_msg`, and the one attribute that was asked for.
+            // `unix_diag_msg`, followed by the one requested attribute.
             SOCK_DIAG_BY_FAMILY if !self.is_tcp() && short(HEADER + 18) == UNIX_DIAG_RQLEN => {
                 Ok(word(HEADER + 24).into())
             }

@@ -1,6 +1,6 @@
-//! How many of the bytes that were written to a socket or pipe have not reached the other end.
+//! Measures how many of the bytes written to a socket or pipe have not yet reached the peer.
 //!
-//! | | a byte has reached it when |
+//! | stream | a byte has reached the peer when |
 //! |---|---|
 //! | TCP | the peer's kernel has acknowledged it |
 //! | Unix socket, pipe | the peer has read it |
@@ -21,7 +21,7 @@ use std::sync::Once;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The outstanding bytes, or more, if that is known; and why they will stay outstanding.
+/// An upper bound on the outstanding bytes, if known, and the error that prevents their delivery, if any.
 type Reading = (Option<u64>, Option<io::Error>);
 
 pub(crate) struct Gauge {
@@ -42,7 +42,6 @@ enum Kind {
     Tcp(Query),
     Unix(Query),
     Pipe,
-    /// A socket without a connection.
     Broken,
     Other,
 }
@@ -76,7 +75,8 @@ impl Gauge {
 
     pub(super) fn read(&self) -> Reading {
         let stream = self.shared.stream.borrow();
-        let (fd, reset) = (stream.as_fd(), || (None, Some(Errno::CONNRESET.into())));
+        let fd = stream.as_fd();
+        let reset = || (None, Some(Errno::CONNRESET.into()));
         match &self.kind {
             Kind::Tcp(query) => match query.send_queue() {
                 Ok(bytes) => (Some(bytes), None),
@@ -90,7 +90,7 @@ impl Gauge {
                 if self.shared.was_reset.get() { reset() } else { queue.map_or_else(unmeasured, |it| (Some(it), None)) }
             }
             Kind::Pipe => {
-                // In this order, since a reader may take the rest and then close.
+                // Check for a close first, because the reader may read the remaining bytes and then close.
                 let mut polled = [PollFd::new(&fd, PollFlags::empty())];
                 let is_closed = poll(&mut polled, Some(&Timespec::default())).is_ok_and(|ready| ready > 0);
                 (ioctl_fionread(fd).ok(), is_closed.then(|| Errno::PIPE.into()))
@@ -101,7 +101,7 @@ impl Gauge {
     }
 }
 
-/// Some sandboxes and small kernels have no socket diagnostics.
+/// The reading to use if the query fails. Some sandboxes and minimal kernels have no socket diagnostics.
 fn unmeasured(error: Errno) -> Reading {
     static WARNING: Once = Once::new();
     if [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS, Errno::AGAIN, Errno::INTR].contains(&error) {
@@ -159,7 +159,7 @@ mod tests {
         }
     }
 
-    /// `writer` does not block.
+    /// `writer` must be non-blocking.
     fn check(mut writer: impl AsFd + Write, mut peer: impl Read) {
         let gauge = measure(writer.as_fd().try_clone_to_owned().unwrap()).1;
         let mut fill = || std::iter::from_fn(|| writer.write(&[0; 4096]).ok()).sum();
@@ -170,15 +170,17 @@ mod tests {
         fill();
         drop(peer);
         wait(&gauge, |reading| reading.1.is_some());
-        assert!(matches!(gauge.read(), (None | Some(1..), Some(_))), "discarded bytes have not arrived");
+        assert!(matches!(gauge.read(), (None | Some(1..), Some(_))), "discarded bytes must not count as delivered");
     }
 
     #[test]
     fn bytes_are_outstanding_until_the_peer_has_them() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         for is_server in [false, true] {
-            let (client, server) = (TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
-            let (client, server) = (client.unwrap(), server.unwrap().0);
+            let client = TcpStream::connect(listener.local_addr().unwrap());
+            let server = listener.accept();
+            let client = client.unwrap();
+            let server = server.unwrap().0;
             let (writer, peer) = if is_server { (server, client) } else { (client, server) };
             writer.set_nonblocking(true).unwrap();
             check(writer, peer);

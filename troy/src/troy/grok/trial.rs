@@ -1,6 +1,6 @@
-//! The child process that tries a pattern on a text, and ends itself when that takes too long.
+//! The child process that times a pattern on an input, and exits if the match takes too long.
 //!
-//! A request is one JSON line: the rule, the text and the time allowed. The reply is a line with the time used.
+//! A request is one JSON line with the rule, the input and the time limit. The reply is one line with the time used.
 
 use super::cpu_time;
 use anyhow::{Context as _, Result, anyhow};
@@ -15,9 +15,9 @@ use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 use tremor_script::grok::Pattern;
 
-/// For a child that gets no CPU at all.
+/// Applies if the child gets no CPU time at all.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often the child looks at its clock.
+/// How often the child checks its CPU time.
 const TICK: Duration = Duration::from_millis(10);
 
 thread_local!(static CHILD: RefCell<Option<Trials>> = const { RefCell::new(None) });
@@ -27,7 +27,7 @@ struct Trials {
     socket: BufReader<UnixStream>,
 }
 
-/// The CPU time of the match, or at least `allowed`.
+/// Returns the CPU time of the match, which is at least the limit if the match was aborted.
 pub(super) fn time(rule: &str, text: &str, allowed: Duration) -> Result<Duration> {
     let request = serde_json::to_string(&(rule, text, allowed))? + "\n";
     let attempt = || {
@@ -36,8 +36,8 @@ pub(super) fn time(rule: &str, text: &str, allowed: Duration) -> Result<Duration
         CHILD.set((used < allowed).then_some(trials));
         anyhow::Ok(used)
     };
-    // A signal to all processes of the task may have ended the child.
-    attempt().or_else(|_| attempt()).context("grok||: cannot try the pattern")
+    // Retry once: a signal to all processes of the task may have killed the child.
+    attempt().or_else(|_| attempt()).context("grok||: cannot time the pattern in a child process")
 }
 
 impl Trials {
@@ -45,8 +45,9 @@ impl Trials {
         let (socket, theirs) = UnixStream::pair()?;
         socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
         socket.set_write_timeout(Some(REPLY_TIMEOUT))?;
-        let (input, output) = (OwnedFd::from(theirs.try_clone()?), OwnedFd::from(theirs));
-        // This path also leads to a binary that an upgrade has replaced.
+        let input = OwnedFd::from(theirs.try_clone()?);
+        let output = OwnedFd::from(theirs);
+        // This path works even if an upgrade has replaced the binary.
         let child = Command::new("/proc/self/exe").arg("try-grok").stdin(input).stdout(output).spawn()?;
         Ok(Self { child, socket: BufReader::new(socket) })
     }
@@ -61,13 +62,15 @@ impl Trials {
 
 impl Drop for Trials {
     fn drop(&mut self) {
-        let _ = (self.child.kill(), self.child.wait());
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 }
 
-/// The child's side. It ends with its input, or after a match that is not finished in time.
+/// The child's main loop. It exits at the end of its input, or after a match that exceeds its time limit.
 pub(crate) fn serve_trials() -> Result<()> {
-    let ((work, jobs), (done, results)) = (sync_channel::<(Pattern, String)>(1), sync_channel(1));
+    let (work, jobs) = sync_channel::<(Pattern, String)>(1);
+    let (done, results) = sync_channel(1);
     std::thread::Builder::new().spawn(move || {
         for (pattern, text) in jobs {
             let _ = done.send(pattern.matches(text.as_bytes()).is_ok());
@@ -85,7 +88,7 @@ pub(crate) fn serve_trials() -> Result<()> {
         };
         let start = cpu_time(ClockId::ProcessCPUTime);
         let used = || cpu_time(ClockId::ProcessCPUTime).saturating_sub(start);
-        work.send((pattern.clone(), text)).map_err(|_| anyhow!("the matcher has ended"))?;
+        work.send((pattern.clone(), text)).map_err(|_| anyhow!("the matcher thread has exited"))?;
         while results.recv_timeout(TICK).is_err() && used() < allowed {}
         let used = used();
         writeln!(io::stdout(), "{}", serde_json::to_string(&used)?)?;

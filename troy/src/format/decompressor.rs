@@ -1,4 +1,4 @@
-//! The decompression libraries behind one incremental interface, with bounded output for each step.
+//! Wraps the decompression libraries in one incremental interface, with bounded output per step.
 
 use super::compression::Algorithm;
 use anyhow::{Result, ensure};
@@ -9,9 +9,9 @@ use std::io::{ErrorKind, Read};
 use zstd::stream::raw::{InBuffer, Operation, OutBuffer};
 
 pub(super) const SNAPPY_MAGIC: &[u8] = b"\xff\x06\0\0sNaPpY";
-/// Enough for `xz -9`, and what zstd allows by default.
-pub(super) const MAX_WINDOW: u64 = 128 << 20;
-/// Output of one step.
+/// Enough for `xz -9`, and equal to zstd's default limit.
+pub(super) const MAX_WINDOW_BYTES: u64 = 128 << 20;
+/// The output size of one step.
 const PIECE: usize = 64 << 10;
 /// The largest block of the lz4 frame format.
 const LZ4_BLOCK: usize = 4 << 20;
@@ -33,7 +33,7 @@ impl Unpacker {
         Ok(match algorithm {
             Algorithm::Gzip => Self::GzipHeader,
             Algorithm::Zlib => Self::Zlib(flate2::Decompress::new(true)),
-            Algorithm::Xz2 => Self::Xz(xz2::stream::Stream::new_stream_decoder(MAX_WINDOW, 0)?),
+            Algorithm::Xz2 => Self::Xz(xz2::stream::Stream::new_stream_decoder(MAX_WINDOW_BYTES, 0)?),
             Algorithm::Zstd => Self::Zstd(zstd::stream::raw::Decoder::new()?),
             Algorithm::Lz4 => {
                 Self::Lz4(Box::new(Lz4 { decoder: lz4_flex::frame::FrameDecoder::new(VecDeque::new()), flags: None }))
@@ -42,7 +42,7 @@ impl Unpacker {
         })
     }
 
-    /// Consumes input or appends output, unless it needs more input. Returns whether the frame is complete.
+    /// Consumes input or appends output, unless more input is needed. Returns whether the frame is complete.
     pub(super) fn step(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<bool> {
         out.reserve(PIECE);
         let start = out.len();
@@ -64,7 +64,7 @@ impl Unpacker {
             }
             Self::GzipTrailer(expected) if input.len() < size_of_val(expected) => Ok(false),
             Self::GzipTrailer(expected) => {
-                ensure!([input.get_u32_le(), input.get_u32_le()] == *expected, "wrong gzip checksum");
+                ensure!([input.get_u32_le(), input.get_u32_le()] == *expected, "gzip checksum mismatch");
                 Ok(true)
             }
             Self::Zlib(stream) => inflate(stream, input, out),
@@ -107,7 +107,8 @@ fn gzip_header(input: &[u8]) -> Result<Option<usize>> {
 }
 
 fn inflate(stream: &mut flate2::Decompress, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<bool> {
-    let (before, mut piece) = (stream.total_in(), Vec::with_capacity(PIECE));
+    let before = stream.total_in();
+    let mut piece = Vec::with_capacity(PIECE);
     // flate2 zeroes all spare capacity at each call, and `out` can have megabytes of it.
     let status = stream.decompress_vec(input, &mut piece, FlushDecompress::None)?;
     out.append(&mut piece);
@@ -119,7 +120,7 @@ fn first_word(input: &[u8]) -> Option<usize> {
     input.first_chunk().map(|word| u32::from_le_bytes(*word) as usize)
 }
 
-/// The library cannot wait in the middle of a block, so it gets only whole ones.
+/// The library cannot resume in the middle of a block, so it is fed only complete blocks.
 pub(super) struct Lz4 {
     decoder: lz4_flex::frame::FrameDecoder<VecDeque<u8>>,
     /// The header's FLG byte.
