@@ -1,4 +1,4 @@
-//! What a worker is started with.
+//! The worker's startup options.
 
 use longshore_discovery::ResolverOptions;
 use longshore_transport::{Backoff, DialOptions, ListenOptions, Secret, SessionOptions};
@@ -6,71 +6,70 @@ use longshore_upgrade::Upgrades;
 use longshore_wire::{ClusterUri, Labels};
 use std::path::PathBuf;
 
-/// Everything that a worker needs.
+/// The configuration with which a worker is started.
 pub struct Options {
-    /// Its name, for people.
+    /// The worker's display name.
     pub name: String,
-    /// Its data directory, created when it does not exist. Never the one of a control node.
+    /// The data directory, created if necessary. Must not be shared with a control node.
     pub data_dir: PathBuf,
-    /// Name of the cluster.
+    /// The name of the cluster.
     pub cluster: String,
-    /// Its labels.
+    /// The labels from the configuration.
     pub labels: Labels,
-    /// Whether the cluster forgets it some time after it was lost.
+    /// Whether the cluster removes this worker automatically some time after losing it.
     pub ephemeral: bool,
-    /// URIs of the control nodes.
+    /// The URIs through which the control nodes are found.
     pub discovery: Vec<ClusterUri>,
-    /// How names are resolved.
+    /// DNS resolver settings.
     pub resolver: ResolverOptions,
-    /// Where control nodes can dial it. Empty for most workers.
+    /// Listeners for connections from control nodes. Empty for most workers.
     pub listen: Vec<Listen>,
-    /// The secret of its credential.
+    /// The secret of the worker's credential.
     pub secret: Secret,
-    /// Name of the credential: `worker`, unless the cluster has others.
+    /// The name of the credential: `worker`, unless the cluster defines others.
     pub credential: String,
-    /// How control nodes are dialled.
+    /// Settings for dialing control nodes.
     pub dial: DialOptions,
-    /// Runtimes that it offers, as far as this machine has them.
+    /// The runtimes to offer, provided that they are available on this machine.
     pub runtimes: Vec<String>,
-    /// The users of this machine that a flow may ask for.
+    /// The Unix users that a flow may run as.
     pub users: Vec<String>,
-    /// Programs that `longshore exec` may run here; `any` for all, empty for none.
+    /// The executables that `longshore exec` may run: `any` for all, empty for none.
     pub exec: Vec<String>,
     /// TCP ports of this machine to which `longshore forward` may connect.
     pub forward: Vec<u16>,
     /// Directories in which `longshore file` may read and write.
     pub files: Vec<PathBuf>,
-    /// Most bytes a second for each download.
+    /// Rate limit for each download, in bytes per second.
     pub download_rate: Option<u64>,
-    /// Whether its line is metered: it then speaks less often while it is idle.
+    /// Whether the network link is metered. If so, an idle worker sends less traffic.
     pub metered: bool,
-    /// Pings and limits of its sessions.
+    /// Keepalive settings and limits for sessions.
     pub session: SessionOptions,
-    /// Pauses between attempts to reach the cluster.
+    /// Backoff between attempts to connect to the cluster.
     pub backoff: Backoff,
-    /// Release of the program.
+    /// The release version of the running binary.
     pub release: String,
-    /// Takes new programs.
+    /// Receives and installs new binaries.
     pub upgrades: Upgrades,
     /// What happens to the tasks when the worker is stopped.
     pub on_stop: OnStop,
 }
 
-/// Where a worker listens, and the address that it publishes.
+/// A worker's listener and its advertised address.
 #[derive(Debug)]
 pub struct Listen {
-    /// The listener.
     pub options: ListenOptions,
     /// The address that control nodes dial.
     pub advertise: Option<ClusterUri>,
 }
 
-/// What happens to the tasks when the worker is stopped on request. When it is killed, they always run on.
+/// What happens to the tasks on a graceful shutdown of the worker. If the worker is killed, they always keep running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum OnStop {
-    /// They are stopped, and started again at the worker's next start unless their restart policy is `never`.
+    /// The tasks are stopped. They restart with the worker unless their restart policy is `never`.
     #[default]
     StopTasks,
-    /// They run on, and the worker's next start finds them.
+    /// The tasks keep running, and the next worker process adopts them.
     KeepTasks,
 }

@@ -1,8 +1,8 @@
-//! Disk space that the worker keeps for itself, so that it can connect and restart tasks on a full disk.
+//! Disk space that the worker reserves so that it can still connect and restart tasks when the disk is full.
 //!
-//! The reserve is a directory of spare files. Space that is freed goes to whoever fills the disk, so a JSON file is written into a
-//! spare, padded with blanks, and becomes a spare again when it is replaced. Guards share the directory: a rename claims a spare.
-//! All functions block.
+//! The reserve is a directory of spare files. Freed space would be taken by whichever process is filling the disk, so a
+//! JSON file is instead written into a spare, padded with spaces, and becomes a spare again when it is replaced. Guards
+//! share the directory, and claim a spare by renaming it. All functions are blocking.
 
 use longshore_util::atomic_file::{self, PRIVATE_MODE};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -13,19 +13,21 @@ use std::path::{Path, PathBuf};
 use ulid::Ulid;
 
 const FOLDER: &str = "reserve";
-/// Bytes of a spare: several times the usual size of a task's largest file.
+/// The size of a spare file: several times the typical size of a task's largest file.
 const SPARE: usize = 16 * 1024;
-/// Spares of an idle worker (1 MiB), and for each task: one for each of its files.
+/// The number of spares for an idle worker (1 MiB in total).
 const BASE: usize = 64;
+/// Additional spares for each task: one for each of its files.
 const PER_TASK: usize = 5;
-/// The last spares are only for the files that the worker needs to connect.
+/// The last spares are reserved for the files that the worker needs in order to connect.
 const FOR_WORKER: usize = 8;
-/// Deleted spares do not come back while the disk is full, so tasks delete none of the last ones.
+/// A deleted spare cannot be recreated while the disk is full, so tasks never delete the last of them.
 const FOR_RESTARTS: usize = 24;
 
-/// Adds spares to the data directory at `root` until there are enough for so many tasks.
+/// Adds spares to the data directory at `root` until there are enough for `task_count` tasks.
 pub(crate) fn fill(root: &Path, tasks: usize) -> io::Result<()> {
-    let (pool, new) = (root.join(FOLDER), root.join("reserve.new"));
+    let pool = root.join(FOLDER);
+    let new = root.join("reserve.new");
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&pool)?;
     for _ in fs::read_dir(&pool)?.count()..BASE + PER_TASK * tasks {
         atomic_file::create(&new, PRIVATE_MODE)?.write_all(&[b' '; SPARE])?;
@@ -34,7 +36,7 @@ pub(crate) fn fill(root: &Path, tasks: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// Runs `work`, which creates something small at `path`. While the disk is full, deletes spares and retries.
+/// Runs `operation`, which creates something small at `path`. While the disk is full, deletes spares and retries.
 pub(crate) fn with_room<T>(path: &Path, mut work: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
         match work() {
@@ -45,7 +47,7 @@ pub(crate) fn with_room<T>(path: &Path, mut work: impl FnMut() -> io::Result<T>)
     }
 }
 
-/// Replaces a file atomically and durably.
+/// Replaces a file atomically and durably, using the reserve if the disk is full.
 pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     let new = path.with_extension("new");
     let fits = content.len() <= SPARE && is_json(path);
@@ -56,9 +58,9 @@ pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
             // Truncating the spare would release its blocks.
             atomic_file::write_to(OpenOptions::new().write(true).open(&new)?, &padded)
         }
-        written => written,
+        result => result,
     };
-    // Tickets and backup copies are written again later, so they are not worth a spare.
+    // Tickets and backup copies are rewritten later anyway, so they are not worth a spare.
     if is_json(path) || path.ends_with("secrets") || path.ends_with("labels") {
         with_room(path, attempt)?;
     } else {
@@ -69,14 +71,14 @@ pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
         with_room(path, || fs::rename(&new, path))?;
     }
     atomic_file::sync_parent(path)?;
-    // Only now: before the sync, a power cut could bring the old file back.
+    // Recycle only after the sync. Before it, a power failure could bring the old file back.
     if exchanged {
         recycle(&new);
     }
     Ok(())
 }
 
-/// Removes a file that [`replace`] has written.
+/// Removes a file written by [`replace`], returning it to the reserve if it occupies a spare.
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
     if is_spare(path) && recycle(path) { Ok(()) } else { fs::remove_file(path) }
 }
@@ -93,21 +95,23 @@ fn is_spare(path: &Path) -> bool {
     is_json(path) && path.metadata().is_ok_and(|file| file.len() == SPARE as u64)
 }
 
-/// The reserve of the data directory that holds `path`.
+/// Finds the reserve directory of the data directory that contains `path`.
 fn pool(path: &Path) -> Option<PathBuf> {
     Some(path.ancestors().skip(1).find(|folder| folder.join("worker.lock").is_file())?.join(FOLDER))
 }
 
-/// Calls `claim` on spares until it succeeds. Leaves `own` of them if `path` is one of the worker's own files, else `other`.
-fn take(path: &Path, [own, other]: [usize; 2], claim: impl Fn(&Path) -> io::Result<()>) -> bool {
+/// Calls `claim` on one spare after another until it succeeds. Leaves `min_for_worker` spares untouched if `path` is one
+/// of the worker's own files, and `min_for_tasks` otherwise.
+fn take(path: &Path, [min_for_worker, min_for_tasks]: [usize; 2], claim: impl Fn(&Path) -> io::Result<()>) -> bool {
     let Some(pool) = pool(path) else { return false };
-    let keep = if pool.parent() == path.parent() { own } else { other };
+    let keep = if pool.parent() == path.parent() { min_for_worker } else { min_for_tasks };
     fs::read_dir(pool).into_iter().flatten().flatten().skip(keep).any(|spare| claim(&spare.path()).is_ok())
 }
 
-/// Makes a file a spare again. It may hold secrets, so it is blanked first, under a name that nobody reads.
+/// Turns a file back into a spare. It may contain secrets, so it is first blanked under a temporary name.
 fn recycle(path: &Path) -> bool {
-    let (Some(pool), unused) = (pool(path), path.with_extension("new")) else { return false };
+    let Some(pool) = pool(path) else { return false };
+    let unused = path.with_extension("new");
     if fs::rename(path, &unused).is_err() {
         return false;
     }

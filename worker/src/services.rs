@@ -1,14 +1,14 @@
-//! Answers what control nodes and clients ask this worker.
+//! Handlers for the requests that control nodes and clients send to this worker.
 //!
 //! ```text
-//! ask, more, stop ─▶ jobs ─▶ echo · node · app · exec · file · upgrade   an answer in parts, which can be ended
-//! streams ────────────────▶ forward · files                            a connection to a port, a file
-//! echo ───────────────────▶ the same bytes                             for clients, and for a control node that looks whether anybody is there
+//! ask, more, stop ─▶ jobs ─▶ echo · node · app · exec · file · upgrade   a cancellable response, sent in parts
+//! streams ─────────────────▶ forward · files                             a TCP connection or a file
+//! echo ────────────────────▶ the same bytes                              for clients, and as a liveness probe
 //! ```
 //!
-//! A service is an `async` function that writes its answer to an [`Output`]. When it is dropped, all that it has begun ends. It is
-//! never run twice for one question, and it holds up neither the session nor the other services. Only the commands of `exec`
-//! outlive the worker: each has a guard process.
+//! A handler is an `async` function that writes its response to an [`Output`]. Dropping its future cancels everything
+//! that it has started. A handler never runs twice for one request, and blocks neither the session nor other handlers.
+//! Only `exec` commands outlive the worker process, because each has a guard process.
 
 mod app;
 mod exec;
@@ -45,11 +45,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use upgrade::Program;
 
-/// What the services need.
+/// The dependencies of the handlers.
 pub(crate) struct ServiceOptions<'a> {
     pub(crate) options: &'a Options,
     pub(crate) folder: &'a DataFolder,
-    /// This start of the worker.
+    /// Identifies this worker process; changes on every restart.
     pub(crate) boot: RequestId,
     pub(crate) tasks: Supervisor,
     pub(crate) archives: Arc<Archives>,
@@ -59,7 +59,7 @@ pub(crate) struct ServiceOptions<'a> {
     pub(crate) background: Background,
 }
 
-/// All services. Cheap to clone.
+/// All request handlers. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Services(Arc<Inner>);
 
@@ -76,7 +76,7 @@ struct Inner {
 }
 
 impl Services {
-    /// Also begins to report on the machine.
+    /// Creates the handlers, and spawns the loop that reports machine information to the owner.
     pub(crate) fn new(parts: ServiceOptions<'_>) -> Self {
         let ServiceOptions { options, folder, boot, tasks, archives, downloader, mailbox, session, background } = parts;
         let name = options.name.clone();
@@ -103,7 +103,7 @@ impl Services {
         }))
     }
 
-    /// Answers a request that names this worker.
+    /// Handles a request that is addressed to this worker by id.
     pub(crate) fn answer(&self, request: Request) {
         let found = match request.class.as_str() {
             class::ASK => decode(&request.body).map_err(unreadable).and_then(|ask| self.begin(request.id, ask)).map(Ok),
@@ -119,7 +119,7 @@ impl Services {
                 return request.reply(Ok(body));
             }
             other => {
-                let message = format!("this worker does not know '{other}'");
+                let message = format!("this worker does not support the request class '{other}'");
                 return request.reply(Err(Failure::new(Code::NotFound, message)));
             }
         };
@@ -132,7 +132,7 @@ impl Services {
         }
     }
 
-    /// Takes a stream to a port of this machine, or from a file.
+    /// Handles an incoming stream: a port forward or a file read.
     pub(crate) fn open(&self, session: &Session, class: &str, body: &[u8], stream: Stream) {
         match class {
             class::FORWARD => match decode(body) {
@@ -146,27 +146,30 @@ impl Services {
         }
     }
 
-    /// Serves a stream, and holds its session until then: the worker may have another owner meanwhile.
+    /// Spawns a stream handler, and keeps the session open until it finishes, even if the worker's owner changes.
     fn stream<F: Future<Output = ()> + Send + 'static>(&self, session: &Session, serve: impl FnOnce(Self) -> F) {
-        let (session, serving) = (session.clone(), serve(self.clone()));
+        let session = session.clone();
+        let handler = serve(self.clone());
         let serving = async move {
-            serving.await;
+            handler.await;
             drop(session);
         };
         let Background { stop, tracker } = &self.0.background;
         tracker.spawn(stop.clone().run_until_cancelled_owned(serving));
     }
 
-    /// Begins a job, whose first part is the answer.
+    /// Starts a job. Returns the job, and the number and maximum size of the part to respond with, which is the first.
     fn begin(&self, id: RequestId, ask: Ask) -> Result<(Arc<Job>, u32, u32), Failure> {
-        let (services, part) = (self.clone(), ask.part);
-        let [limit, away] = [ask.timeout_ms, ask.away_ms].map(Duration::from_millis);
+        let services = self.clone();
+        let max_part_bytes = ask.part;
+        let timeout = Duration::from_millis(ask.timeout_ms);
+        let reconnect_timeout = Duration::from_millis(ask.away_ms);
         let work = move |output| async move {
             services.0.outcomes.once(ask.id, output, |output| services.serve(ask, output)).await
         };
-        let job = self.0.jobs.begin(id, limit, work)?;
-        job.allow_away(away);
-        Ok((job, 0, part))
+        let job = self.0.jobs.begin(id, timeout, work)?;
+        job.allow_away(reconnect_timeout);
+        Ok((job, 0, max_part_bytes))
     }
 
     async fn serve(&self, ask: Ask, output: Output) -> Result<(), Failure> {
@@ -177,7 +180,7 @@ impl Services {
             }
             service::NODE => {
                 let info = serde_json::to_vec(&self.0.machine.info().await?);
-                output.write(&info.expect("it has only texts and numbers")).await;
+                output.write(&info.expect("node info always serializes to JSON")).await;
                 Ok(())
             }
             service::DATA => {

@@ -4,9 +4,9 @@
 //! task ── curl --unix-socket "$LONGSHORE_SOCKET" http://app/v1/kv/greeting ──▶ socket ──▶ uplink ──▶ owner
 //! ```
 //!
-//! Each task has a socket of its own, which only its app's user can open, so there is no authentication. A task reaches only
-//! the keys of its app: the owner puts the app's prefix before every key. The worker has a socket of its own, for the user that
-//! runs it.
+//! Each task has its own socket, which only its app's Unix user can open, so there is no authentication. A task can
+//! access only its app's keys, because the owner adds the app's prefix to every key. The worker also has a socket of its
+//! own, for the user that runs it.
 
 mod events;
 mod folder;
@@ -51,13 +51,14 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-/// Bytes that this worker keeps for all of its tasks' requests. One task can have half of it.
+/// Memory budget for the requests of all tasks on this worker. One task can use half of it.
 const MEMORY: usize = 32 * 1024 * 1024;
 
-/// Bytes that are kept for the requests to the worker's own socket, and its connections.
-const LOCAL: (usize, usize) = (1024 * 1024, 16);
+/// Memory budget for requests to the worker's own socket.
+const LOCAL_SOCKET_MEMORY_BYTES: usize = 1024 * 1024;
+const LOCAL_SOCKET_MAX_CONNECTIONS: usize = 16;
 
-/// Makes the sockets of a worker's tasks.
+/// Opens the sockets of a worker's tasks, and holds the state that they share.
 #[derive(Clone)]
 pub(crate) struct Sockets {
     folder: SocketFolder,
@@ -72,11 +73,11 @@ pub(crate) struct Sockets {
     member_readers: Arc<Semaphore>,
     known_keys: Arc<KnownKeys>,
     news: Arc<Notify>,
-    /// The longest stop timeout that a task has set. `longshore drain` must wait that long.
+    /// The longest stop timeout that any task has set. `longshore drain` must wait that long.
     longest_stop: watch::Sender<Option<u64>>,
 }
 
-/// An open socket; closed and removed when dropped.
+/// A listening socket. Dropping it stops the server and removes the socket file.
 pub(crate) struct OpenSocket {
     path: PathBuf,
     _running: DropGuard,
@@ -88,7 +89,7 @@ pub(crate) struct AppSocket {
     state: Arc<RunState>,
 }
 
-/// What the handlers of one socket know.
+/// The state of the HTTP handlers of one app socket.
 #[derive(Clone)]
 struct App {
     uplink: Uplink,
@@ -106,7 +107,7 @@ struct App {
 }
 
 impl Sockets {
-    /// Sockets in `folder`, for a worker with this id and name.
+    /// Creates the socket factory for the worker with this id and name. Opens no socket yet.
     pub(crate) fn new(
         folder: SocketFolder,
         uplink: Uplink,
@@ -117,8 +118,10 @@ impl Sockets {
     ) -> Self {
         let known_keys = KnownKeys::new(data_dir, tracker.clone());
         let news = Arc::default();
-        let (budget, mailbox) = (Budget::new("the app sockets", MEMORY), Mailbox::new(Arc::clone(&news)));
-        let (labels, member_readers) = (Arc::default(), Arc::new(Semaphore::new(events::MAX_READERS)));
+        let budget = Budget::new("the app sockets", MEMORY);
+        let mailbox = Mailbox::new(Arc::clone(&news));
+        let labels = Arc::default();
+        let member_readers = Arc::new(Semaphore::new(events::MAX_READERS));
         let longest_stop = watch::Sender::default();
         Self {
             folder,
@@ -157,18 +160,18 @@ impl Sockets {
         &self.uplink
     }
 
-    /// Wakes the supervisor when a task has done something that it must see.
+    /// Notified when a task changes state that the supervisor must act on.
     pub(crate) fn news(&self) -> Arc<Notify> {
         Arc::clone(&self.news)
     }
 
-    /// The requests to the tasks.
+    /// The queue of requests for running tasks.
     pub(crate) fn mailbox(&self) -> Mailbox {
         self.mailbox.clone()
     }
 
-    /// Opens a task's socket, for its app's user or the worker's own. Its path is the same at every start of the worker, since
-    /// the task outlives it.
+    /// Opens a task's socket for its app's Unix user, or for the worker's user if `user` is `None`. The path is stable
+    /// across worker restarts, because the task outlives the worker process.
     pub(crate) fn open(
         &self,
         spec: &TaskSpec,
@@ -177,7 +180,7 @@ impl Sockets {
         user: Option<User>,
     ) -> io::Result<AppSocket> {
         make_passable(&self.folder.folder_of(&spec.task))?;
-        self.longest_stop.send_modify(|longest| *longest = spec.settings.stop_timeout_ms.max(*longest));
+        self.longest_stop.send_modify(|max| *max = spec.settings.stop_timeout_ms.max(*max));
         let state = Arc::new(RunState::new(partitions, self.news()));
         let path = self.folder.path_of(&spec.task);
         let socket = Socket::Unix(listener::bind(&path, user)?);
@@ -206,7 +209,7 @@ impl Sockets {
         Ok(AppSocket { _open: OpenSocket { path, _running: token.drop_guard() }, state })
     }
 
-    /// Opens the worker's own socket, until `stop` is cancelled.
+    /// Opens the worker's own socket, and serves it until `stop` is cancelled.
     pub(crate) fn open_local(
         &self,
         tasks: watch::Receiver<Vec<TaskStatus>>,
@@ -214,7 +217,7 @@ impl Sockets {
     ) -> Option<OpenSocket> {
         let path = self.folder.path_of_worker();
         let failed = |error: &io::Error| {
-            tracing::warn!(%error, "`longshore drain` will not work on this machine: the worker's socket cannot be made");
+            tracing::warn!(%error, "cannot create the worker's socket; `longshore drain` will not work on this machine");
         };
         let listener = listener::bind(&path, None).inspect_err(failed).ok()?;
         let worker = LocalWorker {
@@ -225,12 +228,11 @@ impl Sockets {
             tasks,
             longest_stop: self.longest_stop.subscribe(),
         };
-        let (memory, connections) = LOCAL;
         let server = Server {
             socket: Socket::Unix(listener),
             router: local::router(worker),
-            budget: Budget::new("the worker's socket", memory),
-            connections,
+            budget: Budget::new("the worker's socket", LOCAL_SOCKET_MEMORY_BYTES),
+            connections: LOCAL_SOCKET_MAX_CONNECTIONS,
             caller_name: Some("local".to_owned()),
         };
         let token = stop.child_token();
@@ -240,7 +242,6 @@ impl Sockets {
 }
 
 impl OpenSocket {
-    /// Where it is.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -278,7 +279,7 @@ fn router(app: App, known_keys: Arc<KnownKeys>) -> Router {
         .layer(map_response_with_state(app, with_index))
 }
 
-/// Every answer has a log index. A program needs it for a write that it may repeat.
+/// Adds the Raft log index to every response. A client needs it to make a write safe to retry.
 async fn with_index(State(app): State<App>, mut response: Response) -> Response {
     response.headers_mut().insert(longshore_http::INDEX, app.uplink.index().into());
     response

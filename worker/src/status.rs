@@ -1,31 +1,32 @@
-//! What this worker does: it takes tasks, keeps them, or ends them. Its owner orders that, its tasks are told, its reports say it.
+//! The worker's lifecycle state: ready, standby or stopping. The owner sets it, tasks can watch it, and reports carry it.
 
 use longshore_wire::task::{NodeState, WantedState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// Time for the tasks to hear that they will be ended. Then the reports say it, and the owner ends them.
+/// How long tasks are given to learn that they will be stopped. Only then do the reports say `stopping`, which makes the
+/// owner stop the tasks.
 const NOTICE: Duration = Duration::from_secs(1);
 
-/// The state of this worker at one moment.
+/// A snapshot of the worker's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Status {
-    /// What the tasks are told.
+    /// The state that tasks see.
     pub(crate) state: NodeState,
     since: Instant,
-    /// Whether the process stops, whatever the owner orders.
+    /// Whether the worker process is shutting down, regardless of the owner's commands.
     is_leaving: bool,
 }
 
 impl Status {
-    /// What is left of the time for the tasks to hear that they will be ended.
+    /// The remainder of the stop notice period, if it is running.
     pub(crate) fn notice(&self) -> Option<Duration> {
         let left = NOTICE.saturating_sub(self.since.elapsed());
         (self.state == NodeState::Stopping && !self.is_leaving && !left.is_zero()).then_some(left)
     }
 
-    /// The state to report.
+    /// The state to report to the owner.
     pub(crate) fn reported(&self, has_tasks: bool) -> NodeState {
         match self.state {
             NodeState::Stopping if self.notice().is_some() => NodeState::Standby,
@@ -35,25 +36,24 @@ impl Status {
     }
 }
 
-/// Keeps the state. Cheap to clone.
+/// Holds and publishes the worker's state. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct StatusKeeper(Arc<watch::Sender<Status>>);
 
 impl StatusKeeper {
-    /// A worker that takes tasks.
+    /// Starts in the ready state.
     pub(crate) fn new() -> Self {
         let status = Status { state: NodeState::Ready, since: Instant::now(), is_leaving: false };
         Self(Arc::new(watch::channel(status).0))
     }
 
-    /// Follows the state.
     pub(crate) fn watch(&self) -> watch::Receiver<Status> {
         self.0.subscribe()
     }
 
-    /// Does what the owner orders, unless the process stops. A repeat changes nothing.
-    pub(crate) fn obey(&self, wanted: WantedState) {
-        let state = match wanted {
+    /// Applies the state that the owner requests, unless the worker is shutting down. Idempotent.
+    pub(crate) fn obey(&self, desired: WantedState) {
+        let state = match desired {
             WantedState::Ready => NodeState::Ready,
             WantedState::Standby => NodeState::Standby,
             WantedState::Drained => NodeState::Stopping,
@@ -61,14 +61,15 @@ impl StatusKeeper {
         self.0.send_if_modified(|status| {
             let is_news = status.state != state && !status.is_leaving;
             if is_news {
-                tracing::info!(%wanted, "the cluster wants another state of this worker");
-                (status.state, status.since) = (state, Instant::now());
+                tracing::info!(%desired, "the desired state of this worker has changed");
+                status.state = state;
+                status.since = Instant::now();
             }
             is_news
         });
     }
 
-    /// The process stops, and so do the tasks.
+    /// Sets the state during a shutdown that also stops the tasks. The owner can no longer change it afterwards.
     pub(crate) fn leave(&self, state: NodeState) {
         self.0.send_replace(Status { state, since: Instant::now(), is_leaving: true });
     }
@@ -79,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tasks_hear_first_that_they_will_be_ended() {
+    fn tasks_see_stopping_before_it_is_reported() {
         let keeper = StatusKeeper::new();
         let now = || *keeper.watch().borrow();
         assert_eq!(now().reported(true), NodeState::Ready);
@@ -89,6 +90,6 @@ mod tests {
         assert_eq!((later.reported(true), later.reported(false)), (NodeState::Stopping, NodeState::Stopped));
         keeper.leave(NodeState::Stopping);
         keeper.obey(WantedState::Ready);
-        assert_eq!(now().reported(true), NodeState::Stopping, "the process stops");
+        assert_eq!(now().reported(true), NodeState::Stopping, "the owner cannot cancel a shutdown");
     }
 }

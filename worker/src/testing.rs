@@ -1,4 +1,4 @@
-//! What the tests share.
+//! Shared test helpers.
 
 use crate::data_folder::DataFolder;
 use crate::download::Downloader;
@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
-/// A task that runs `entry` of an archive that does not exist.
+/// A task spec that runs `entry` from an archive that does not exist.
 pub(crate) fn spec(task: &str, entry: &[&str]) -> TaskSpec {
     TaskSpec {
         revision: 1,
@@ -43,7 +43,7 @@ pub(crate) fn with_settings(spec: &TaskSpec, change: impl FnOnce(&mut TaskSettin
     spec
 }
 
-/// What an owner answers.
+/// An owner's response that accepts an attach.
 pub(crate) fn accepted(epoch: u64) -> Accepted {
     Accepted {
         epoch: Epoch(epoch),
@@ -57,7 +57,7 @@ pub(crate) fn accepted(epoch: u64) -> Accepted {
     }
 }
 
-/// An archive with one shell script, `run.sh`.
+/// Packs an archive with one shell script, `run.sh`.
 pub(crate) fn pack_script(script: &str) -> (Digest, Vec<u8>) {
     let dir = tempfile::tempdir().unwrap();
     let toml = "name = \"app\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"./run.sh\"]\n";
@@ -70,12 +70,12 @@ pub(crate) fn pack_script(script: &str) -> (Digest, Vec<u8>) {
     (report.digest, bytes)
 }
 
-/// The way to a cluster that is never there.
+/// An uplink that never has a session.
 pub(crate) fn no_uplink() -> Uplink {
     Uplink::new(watch::channel(Err("not connected yet".to_owned())).1, LogIndex::default())
 }
 
-/// What a supervisor needs, in `dir`, with one script among its archives.
+/// Creates a supervisor context in `dir`, with an archive that contains `script` already cached.
 pub(crate) async fn context(dir: &Path, script: &str, tracker: &TaskTracker) -> (DataFolder, Context, TaskSpec) {
     let folder = DataFolder::open(dir).unwrap();
     let downloader = Downloader::new(folder.downloads(), watch::channel(Err(String::new())).1, None);
@@ -102,21 +102,22 @@ pub(crate) async fn context(dir: &Path, script: &str, tracker: &TaskTracker) -> 
     (folder, context, TaskSpec { digest, ..spec("t-1", &["./run.sh"]) })
 }
 
-/// Waits until `check` gives something; panics after 20 s.
+/// Polls `check` until it returns a value. Panics after 20 s.
 pub(crate) async fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
     let end = Instant::now() + Duration::from_secs(20);
     loop {
         if let Some(found) = check() {
             return found;
         }
-        assert!(Instant::now() < end, "waited too long for: {what}");
+        assert!(Instant::now() < end, "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// A worker starts its own program as a guard. Here that is the program of the tests, which then runs only this one.
+/// The worker starts a guard by executing its own binary. In tests that is the test binary, which then runs only this
+/// test, as the guard's entry point.
 #[test]
 fn the_tests_can_be_a_guard() {
-    let arguments = std::env::args_os().skip_while(|word| word != "testing::the_tests_can_be_a_guard");
+    let arguments = std::env::args_os().skip_while(|argument| argument != "testing::the_tests_can_be_a_guard");
     crate::run_guard(arguments.skip(1));
 }

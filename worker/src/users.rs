@@ -1,7 +1,9 @@
-//! The Unix user of each app. Where the worker is root, every app has a user of its own; elsewhere all run as the worker's user.
+//! Assigns Unix users to apps. If the worker runs as root, every app gets its own user. Otherwise, all apps run as the
+//! worker's user.
 //!
-//! A user is a number without an entry in `/etc/passwd`. The owner of an app's data directories, `tasks/TASK/data/APP`, is the
-//! record of its number. So the number stays as long as anything of the app is left, and no list can contradict the disk.
+//! An app's user is a uid without an entry in `/etc/passwd`. The only record of it is the file owner of the app's data
+//! directories, `tasks/TASK/data/APP`. The uid therefore stays the same as long as any of the app's data exists, and
+//! there is no separate list that could disagree with the disk.
 
 use crate::data_folder::{DataFolder, make_passable, make_private};
 use longshore_wire::TaskId;
@@ -19,36 +21,37 @@ use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use ulid::Ulid;
 
-/// The numbers for apps. Lower ones belong to people, containers and directory services, and some programs know none from
-/// 2^31 on.
+/// The uid range for apps. Lower uids belong to people, containers and directory services, and some programs cannot
+/// handle uids of 2^31 or more.
 const IDS: Range<u32> = 2_001_000_000..2_147_000_000;
-/// The same in a container that has only 65,536 users.
+/// The uid range for apps in a container that maps only 65,536 uids.
 const CONTAINER_IDS: Range<u32> = 40_000..60_000;
-/// Processes and threads of an app on one machine, so that one app cannot take all that the machine can have.
+/// Limit for an app's processes and threads on one machine, so that one app cannot exhaust the machine's pids.
 pub(crate) const MAX_PROCESSES: u64 = 4096;
 
-/// Number of an app's user, and of its group.
+/// An app's uid, which is also its gid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct User(pub(crate) u32);
 
-/// What a task runs as.
+/// The Unix credentials that a task runs with.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Identity {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
-    /// More groups.
+    /// Supplementary groups.
     pub(crate) groups: Vec<u32>,
 }
 
 impl Identity {
-    /// An app's own user.
+    /// The identity of an app's own user.
     pub(crate) const fn of(User(id): User) -> Self {
         Self { uid: id, gid: id, groups: Vec::new() }
     }
 
-    /// A user of the machine. It gets the app's group too, and with that the app's files, data and socket. Blocks.
+    /// Looks up an existing user of the machine, and adds the app's group, which grants access to the app's files, data and
+    /// socket. Blocking.
     pub(crate) fn named(name: &str, User(app): User) -> io::Result<Self> {
-        // `id` also knows the users of a directory service, which may hang.
+        // `id` also finds users of a directory service, which may hang, hence the timeout.
         let ask = |option| {
             let output = Command::new("timeout").args(["2", "id", option, "--", name]).output()?.stdout;
             io::Result::Ok(
@@ -62,17 +65,17 @@ impl Identity {
     }
 }
 
-/// Gives users to apps.
+/// Allocates Unix users to apps.
 #[derive(Debug, Clone)]
 pub(crate) struct Users {
     folder: DataFolder,
-    /// The numbers for apps; none where they run as the worker's user.
+    /// `None` if apps run as the worker's user.
     ids: Option<Range<u32>>,
-    /// The apps whose programs answer requests now, and how many do.
+    /// The number of running request processes for each app.
     answering: Arc<Mutex<BTreeMap<String, usize>>>,
 }
 
-/// A program of an app answers a request, until this is dropped.
+/// Counts a request process of an app as running until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Answering {
     app: String,
@@ -80,34 +83,36 @@ pub(crate) struct Answering {
 }
 
 impl Users {
-    /// Finds out whether this worker can run programs as other users. If so, those can pass through its data directory, but
-    /// not list it. Blocks.
+    /// Detects whether this worker can run processes as other users. If so, makes the data directory traversable, but not
+    /// listable, by them. Blocking.
     pub(crate) fn open(folder: DataFolder) -> io::Result<Self> {
         let ids = if rustix::process::geteuid().is_root() { available() } else { None };
         if ids.is_some() {
             fs::set_permissions(folder.root(), Permissions::from_mode(0o711))?;
         }
         if ids == Some(IDS) {
-            // Apps inherit it. It does not bind root itself, except in a container with few users.
+            // Apps inherit this limit. It does not apply to root itself, except in a container with a small uid range.
             let most = getrlimit(Resource::Nproc).maximum.map_or(MAX_PROCESSES, |own| own.min(MAX_PROCESSES));
             setrlimit(Resource::Nproc, Rlimit { current: Some(most), maximum: Some(most) })?;
         }
         Ok(Self { folder, ids, answering: Arc::default() })
     }
 
-    /// Makes a task's data directory, which only its app can open. Returns the app's user; none if it is the worker's. Blocks.
-    /// `run_as` is the Unix user that the task runs as, if that is not the app's own.
+    /// Creates a task's data directory, which only its app can access. Returns the app's user, or `None` if that is the
+    /// worker's user. `run_as` is the Unix user that the task runs as, if not the app's own. Blocking.
     pub(crate) fn make_data(&self, task: &TaskId, app: &str, run_as: Option<&str>) -> io::Result<Option<User>> {
         let data = self.folder.task_data(task, app);
         let Some(ids) = &self.ids else { return make_private(&data).map(|()| None) };
-        // A first request and a first task must not choose a user each.
-        let _alone = self.answering();
+        // Hold the lock, so that an app's first request and its first task cannot allocate different users.
+        let _lock = self.answering();
         let user = match self.find(app)? {
             Some(user) => user,
             None => self.unused(ids)?,
         };
         make_passable(&self.folder.task(task))?;
-        data.parent().map_or(Ok(()), make_passable)?;
+        if let Some(parent) = data.parent() {
+            make_passable(parent)?;
+        }
         make_private(&data)?;
         if run_as.is_none() {
             take_from_root(&data, user)?;
@@ -123,41 +128,49 @@ impl Users {
         self.answering.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes that a program of the app is about to answer a request. Blocks.
+    /// Records that a request process of the app is about to start. Blocking.
     pub(crate) fn begin_answer(&self, app: &str) -> Answering {
         *self.answering().entry(app.to_owned()).or_default() += 1;
         Answering { app: app.to_owned(), users: self.clone() }
     }
 
-    /// Whether a program of the app answers a request now. Blocks.
+    /// Whether a request process of the app is running. Blocking.
     pub(crate) fn is_answering(&self, app: &str) -> bool {
         self.answering().contains_key(app)
     }
 
-    /// Calls `end` with the app's user, unless one of its programs answers a request; none begins to meanwhile. Blocks.
+    /// Calls `action` with the app's user, unless one of its request processes is running. None can start during the call.
+    /// Blocking.
     pub(crate) fn unless_answering(&self, app: &str, end: impl FnOnce(User) -> io::Result<()>) -> io::Result<()> {
         let answering = self.answering();
-        if answering.contains_key(app) { Ok(()) } else { self.find(app)?.map_or(Ok(()), end) }
+        if answering.contains_key(app) {
+            return Ok(());
+        }
+        match self.find(app)? {
+            Some(user) => end(user),
+            None => Ok(()),
+        }
     }
 
-    /// The user that an app has already. Blocks.
+    /// Returns the user that is already allocated to an app. Blocking.
     pub(crate) fn find(&self, app: &str) -> io::Result<Option<User>> {
         Ok(self.known()?.into_iter().find_map(|(name, user)| (name == app).then_some(user)))
     }
 
-    /// A number that no app of this worker has. It is random, so that another worker on this machine does not choose it too.
+    /// Picks a uid that no app of this worker has. It is random, so that another worker on the same machine is unlikely to
+    /// pick it too.
     fn unused(&self, ids: &Range<u32>) -> io::Result<User> {
         let known = self.known()?;
         loop {
             let offset = Ulid::generate().random() % u128::from(ids.end - ids.start);
-            let user = User(ids.start + u32::try_from(offset).expect("the range is one of u32"));
+            let user = User(ids.start + u32::try_from(offset).expect("the offset is within a u32 range"));
             if !known.iter().any(|(_, other)| *other == user) {
                 return Ok(user);
             }
         }
     }
 
-    /// The apps that have left anything here, with their users.
+    /// Lists the apps that have data on this worker, with their users.
     fn known(&self) -> io::Result<Vec<(OsString, User)>> {
         let mut known = Vec::new();
         let Some(ids) = &self.ids else { return Ok(known) };
@@ -168,9 +181,9 @@ impl Users {
             for app in apps {
                 let app = app?;
                 let owner = match app.metadata() {
-                    // It was moved meanwhile.
+                    // The directory was moved concurrently.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                    found => found?.uid(),
+                    metadata => metadata?.uid(),
                 };
                 if ids.contains(&owner) {
                     known.push((app.file_name(), User(owner)));
@@ -193,8 +206,8 @@ impl Drop for Answering {
     }
 }
 
-/// Gives an app what its tasks have written when they ran as root. Enters only directories of root, and changes each after its content,
-/// so the app cannot redirect the walk.
+/// Transfers the files that an app's tasks wrote while running as root to the app's user. Descends only into directories
+/// owned by root, and changes each one after its contents, so the app cannot redirect the walk.
 fn take_from_root(path: &Path, user: User) -> io::Result<()> {
     let found = path.symlink_metadata()?;
     if found.uid() != 0 {
@@ -206,19 +219,21 @@ fn take_from_root(path: &Path, user: User) -> io::Result<()> {
     lchown(path, Some(user.0), Some(user.0))
 }
 
-/// The numbers that this process can change to.
+/// Finds a uid range that this process is able to switch to.
 fn available() -> Option<Range<u32>> {
     for ids in [IDS, CONTAINER_IDS] {
-        // This program does not exist. The system notices it last, after the change of the user.
+        // This executable does not exist. `exec` fails only after the uid change, so `NotFound` means that it worked.
         let refused = Command::new("/-").uid(ids.start).gid(ids.start).status().err();
         match refused {
             Some(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::debug!(%error, id = ids.start, "cannot run a program as this user");
+                tracing::debug!(%error, id = ids.start, "cannot run a process as this user");
             }
             _ => return Some(ids),
         }
     }
-    tracing::warn!("this worker is root, but cannot run programs as other users: its apps are not separated");
+    tracing::warn!(
+        "this worker is root, but cannot run processes as other users; its apps are not isolated from each other"
+    );
     None
 }
 
@@ -227,17 +242,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_app_keeps_its_user_while_anything_of_it_is_left() {
+    fn app_keeps_its_user_while_any_of_its_data_exists() {
         let dir = tempfile::tempdir().unwrap();
         let users = Users::open(DataFolder::open(dir.path()).unwrap()).unwrap();
         if users.ids.is_none() {
-            return longshore_testkit::skip("it needs root, with the right to change users");
+            return longshore_testkit::skip("requires root with permission to change users");
         }
         let make = |task: &str, app: &str| users.make_data(&TaskId(task.into()), app, None).unwrap().unwrap();
         let first = make("a-1", "a");
         assert_ne!(make("b-1", "b"), first);
         assert_eq!(make("a-2", "a"), first);
-        assert_ne!(make("a-1", "c"), first, "another app got the task's name, and with it the data");
+        assert_ne!(make("a-1", "c"), first, "an app that reuses a task name must not get the previous app's user");
         fs::remove_dir_all(dir.path().join("tasks/a-1")).unwrap();
         assert_eq!(users.find("a").unwrap(), Some(first));
         fs::remove_dir_all(dir.path().join("tasks/a-2")).unwrap();

@@ -1,4 +1,4 @@
-//! The handle of a running worker. It owns the order in which the parts start and stop.
+//! The handle of a running worker. It defines the order in which the components start and stop.
 
 use crate::background::Background;
 use crate::data_folder::DataFolder;
@@ -28,12 +28,12 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::DropGuard;
 use ulid::Ulid;
 
-/// Part of the deadline of a stop that is kept for the last report and the end of the session.
+/// The share of the shutdown timeout that is reserved for the final report and for closing the session.
 const LAST_REPORT: Duration = Duration::from_secs(2);
 
-/// A running worker. Dropped without [`Worker::stop`], it ends as if killed: its tasks run on.
+/// A running worker. Dropping it without [`Worker::stop`] behaves like a kill: its tasks keep running.
 pub struct Worker {
-    // Dropped first: the loops must not see that their counterparts have gone.
+    // Dropped first, so that the loops are cancelled before they see their channels close.
     _stop_on_drop: DropGuard,
     node: NodeId,
     supervisor: Supervisor,
@@ -46,22 +46,23 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Takes the data directory, finds the tasks of an earlier run, and begins to search for the cluster. Returns before it is
-    /// connected.
+    /// Locks the data directory, adopts the tasks of an earlier worker process, and starts connecting to the cluster.
+    /// Returns without waiting for the connection.
     ///
     /// # Errors
-    /// When the data directory, a listener or the resolver cannot be used.
+    /// Fails if the data directory or a listener cannot be used.
     pub async fn start(mut options: Options) -> Result<Self, StartError> {
         let listeners = Listeners::bind(std::mem::take(&mut options.listen)).await?;
         let Opened { folder, node, fence, sockets, users, secrets } = open(&options).await?;
         let runtimes = Runtimes::find(&options.runtimes, options.upgrades.clone());
-        tracing::info!(%node, name = options.name, runtimes = runtimes.names().join(","), "the worker starts");
+        tracing::info!(%node, name = options.name, runtimes = runtimes.names().join(","), "starting the worker");
 
         let background = Background::default();
         let _stop_on_drop = background.stop.clone().drop_guard();
         let (current, session) = watch::channel(Err("not connected yet".to_owned()));
         let (downloader, archives) = start_downloads(&folder, &options, session.clone(), &background).await?;
-        let (index, status) = (LogIndex::default(), StatusKeeper::new());
+        let index = LogIndex::default();
+        let status = StatusKeeper::new();
         let uplink = Uplink::new(session.clone(), index.clone());
         let labels = NodeLabels::open(folder.root(), options.labels.clone(), &background).await;
         let me = (node, options.name.clone());
@@ -84,7 +85,9 @@ impl Worker {
         let socket = sockets.open_local(supervisor.statuses(), &background.stop);
         let reporter = Reporter::new(status.watch(), supervisor.statuses(), &archives, index.clone());
 
-        let (boot, on_stop, backoff) = (RequestId::from(Ulid::generate()), options.on_stop, options.backoff.clone());
+        let boot = RequestId::from(Ulid::generate());
+        let on_stop = options.on_stop;
+        let backoff = options.backoff.clone();
         let services = Services::new(ServiceOptions {
             options: &options,
             folder: &folder,
@@ -128,40 +131,41 @@ impl Worker {
         self.node
     }
 
-    /// The socket through which the user that runs this worker drains it.
+    /// The path of the worker's own socket, through which the user that runs the worker can drain it.
     pub fn socket(&self) -> Option<&Path> {
         self.socket.as_ref().map(OpenSocket::path)
     }
 
-    /// The current session.
     #[cfg(test)]
     pub(crate) fn session(&self) -> watch::Receiver<CurrentSession> {
         self.session.clone()
     }
 
-    /// Resolves when the worker stops: on request, or because a part of it has ended by itself.
+    /// Resolves when the worker stops, either on request or because a background loop has exited.
     pub async fn stopped(&self) {
         self.background.stop.cancelled().await;
     }
 
     /// Resolves when the worker has a session with its owner.
     pub async fn connected(&self) {
-        // Fails only when the worker stops.
+        // This fails only if the worker is stopping.
         let _ = self.session.clone().wait_for(Result::is_ok).await;
     }
 
-    /// The shortest lease that ends if this worker is down for long.
+    /// The shortest lease held by an exclusive task, which is the first to expire while this worker is down.
     pub fn sustained_lease(&self) -> Option<LeaseLength> {
         let needs = self.supervisor.lease_needs().borrow().clone();
         (!needs.tasks.is_empty()).then_some(needs.shortest)
     }
 
-    /// Lets the tasks run on when the worker stops, whatever [`Options::on_stop`] says: another process takes over.
+    /// Keeps the tasks running when the worker stops, regardless of [`Options::on_stop`], so that another worker process
+    /// can adopt them.
     pub const fn keep_tasks(&mut self) {
         self.on_stop = OnStop::KeepTasks;
     }
 
-    /// Stops: tasks as [`Options::on_stop`] says, a last report, the session, the loops; all within `deadline`.
+    /// Shuts down within `time_limit`: stops the tasks if [`Options::on_stop`] says so, sends a final report, closes the
+    /// session, and waits for the background loops.
     pub async fn stop(&self, deadline: Duration) {
         let end = Instant::now() + deadline;
         let last_report = LAST_REPORT.min(deadline / 2);
@@ -169,7 +173,7 @@ impl Worker {
             self.status.leave(NodeState::Stopping);
             let grace = STOP_GRACE.min(deadline.saturating_sub(last_report * 2));
             if timeout_at(end - last_report, self.supervisor.stop_all(grace)).await.is_err() {
-                tracing::error!("not all tasks have ended in time; the next start finds those that still run");
+                tracing::error!("some tasks did not stop in time; the worker will adopt them at its next start");
             }
             self.status.leave(NodeState::Stopped);
             self.report_stopped(last_report / 2).await;
@@ -178,12 +182,15 @@ impl Worker {
         self.background.stop.cancel();
         if let Ok(session) = session {
             session.close(Failure::new(Code::Unavailable, "the worker has stopped"));
-            // The owner learns it only if the last message leaves before the program ends.
+            // Wait for the close message to be sent before the process exits, or the owner will not learn the reason.
             let _ = timeout_at(end, session.closed()).await;
         }
         self.background.tracker.close();
         if timeout_at(end, self.background.tracker.wait()).await.is_err() {
-            tracing::warn!(left = self.background.tracker.len(), "not all parts of the worker have ended in time");
+            tracing::warn!(
+                remaining = self.background.tracker.len(),
+                "some background jobs of the worker did not stop in time"
+            );
         }
     }
 
@@ -191,13 +198,13 @@ impl Worker {
         let Ok(session) = self.session.borrow().clone() else { return };
         match timeout(time, self.reporter.send(&session)).await {
             Ok(Ok(())) => {}
-            Ok(Err(failure)) => tracing::warn!(%failure, "the owner did not take the last report"),
-            Err(_) => tracing::warn!("the owner did not take the last report in time"),
+            Ok(Err(failure)) => tracing::warn!(%failure, "cannot send the final report to the owner"),
+            Err(_) => tracing::warn!("timed out sending the final report to the owner"),
         }
     }
 }
 
-/// What the data directory holds.
+/// The state that is loaded from the data directory at startup.
 struct Opened {
     folder: DataFolder,
     node: NodeId,
@@ -207,17 +214,19 @@ struct Opened {
     secrets: Arc<Secrets>,
 }
 
-/// Reads the data directory.
+/// Runs [`read`] on a blocking thread.
 async fn open(options: &Options) -> Result<Opened, StartError> {
     let keyring = Keyring::new(options.secret.clone(), options.credential.clone());
-    let (path, data_dir, cluster) = (options.data_dir.clone(), options.data_dir.clone(), options.cluster.clone());
-    let reading = tokio::task::spawn_blocking(move || read(&data_dir, &cluster, keyring));
+    let path = options.data_dir.clone();
+    let dir = options.data_dir.clone();
+    let cluster = options.cluster.clone();
+    let reading = tokio::task::spawn_blocking(move || read(&dir, &cluster, keyring));
     reading.await.unwrap_or_else(|error| Err(StartError::Folder { path, source: io::Error::other(error) }))
 }
 
-/// See [`open`]. Blocks.
-fn read(data_dir: &Path, cluster: &str, keyring: Keyring) -> Result<Opened, StartError> {
-    let folder = DataFolder::open(data_dir)?;
+/// Locks the data directory and loads its state. Blocking.
+fn read(root: &Path, cluster: &str, keyring: Keyring) -> Result<Opened, StartError> {
+    let folder = DataFolder::open(root)?;
     TasksUnit::init(folder.root());
     let failed = |path: PathBuf| move |source| StartError::Folder { path, source };
     Ok(Opened {
@@ -241,7 +250,7 @@ async fn start_downloads(
     Ok((downloader, archives.map_err(|source| StartError::Folder { path: folder.archives(), source })?))
 }
 
-/// What this worker says of itself to its owner.
+/// Builds the metadata that this worker sends in attach requests.
 fn introduction(options: &Options, boot: RequestId, tasks: &Supervisor, addresses: Vec<ClusterUri>) -> Introduction {
     Introduction {
         name: options.name.clone(),
@@ -254,7 +263,7 @@ fn introduction(options: &Options, boot: RequestId, tasks: &Supervisor, addresse
     }
 }
 
-/// Who this worker is in a handshake.
+/// Builds the identity that this worker presents in handshakes.
 fn identity(node: NodeId, options: &Options, fence: &Fence) -> Identity {
     let identity = Identity::new(node, Role::Worker, options.cluster.clone(), options.release.clone());
     if let Some(id) = fence.known().cluster_id {

@@ -1,4 +1,5 @@
-//! Requests to apps: a program of the archive answers each, or a running task takes them through its socket.
+//! Requests to apps. Each is handled either by a command from the app's archive, started for that request, or by a
+//! running task that polls its app socket.
 
 use super::jobs::Output;
 use super::program::{Pipe, run};
@@ -12,12 +13,12 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWriteExt};
 use tokio_util::sync::CancellationToken;
 
-/// Bytes of an answer that are read at a time.
+/// Read size for the command's stdout.
 const CHUNK: usize = 16 * 1024;
-/// Last bytes of the standard error that an error shows.
+/// How much of the end of stderr is included in an error message.
 const TAIL: usize = 1024;
 
-/// Asks apps.
+/// Passes requests to apps.
 pub(super) struct Apps {
     pub(super) tasks: Supervisor,
     pub(super) archives: Arc<Archives>,
@@ -34,32 +35,34 @@ impl Apps {
         }
         self.archives.fetch(request.digest, request.size).await?;
         let (mut child, _running) = self.tasks.start_answer(&request).await?;
-        let (input, out, err) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-        let ended = CancellationToken::new();
-        let talking = async {
-            let body = async {
-                if let Some(mut input) = input {
-                    // A program need not read its input.
-                    let _ = input.write_all(&request.body).await;
+        let stdin = child.stdin.take();
+        let stdout = child.stdout.take();
+        let stderr = child.stderr.take();
+        let exited = CancellationToken::new();
+        let pipe_io = async {
+            let write_stdin = async {
+                if let Some(mut stdin) = stdin {
+                    // The command is not required to read its input.
+                    let _ = stdin.write_all(&request.body).await;
                 }
             };
-            let answer = copy(out.map(|reader| Pipe { reader, ended: &ended }), output);
-            let errors = tail(err.map(|reader| Pipe { reader, ended: &ended }));
-            tokio::join!(errors, answer, body).0
+            let copy_stdout = copy(stdout.map(|reader| Pipe { reader, ended: &exited }), output);
+            let read_stderr = tail(stderr.map(|reader| Pipe { reader, ended: &exited }));
+            tokio::join!(read_stderr, copy_stdout, write_stdin).0
         };
-        // The program may end before it has read everything.
-        let (code, errors) = run(child, &ended, talking).await;
+        // The command may exit before it has read all of its input.
+        let (code, stderr_tail) = run(child, &exited, pipe_io).await;
         if code == Some(0) {
             return Ok(());
         }
         let code = code.map_or_else(|| "?".to_owned(), |code| code.to_string());
-        let errors = String::from_utf8_lossy(&errors);
-        let message = format!("{}/{} has ended with code {code}: {}", request.app, request.name, errors.trim());
+        let stderr_tail = String::from_utf8_lossy(&stderr_tail);
+        let message = format!("{}/{} exited with code {code}: {}", request.app, request.name, stderr_tail.trim());
         Err(Failure { outcome: Outcome::Done, ..Failure::new(Code::Internal, message) })
     }
 }
 
-/// Passes on what a program writes.
+/// Copies a pipe to the job's output.
 async fn copy<R: AsyncRead + Unpin>(pipe: Option<Pipe<'_, R>>, output: &Output) {
     let Some(mut pipe) = pipe else { return };
     let mut buffer = Vec::new();
@@ -69,7 +72,7 @@ async fn copy<R: AsyncRead + Unpin>(pipe: Option<Pipe<'_, R>>, output: &Output) 
     }
 }
 
-/// The last bytes that a program writes.
+/// Reads a pipe to its end, and returns the last [`TAIL`] bytes.
 async fn tail<R: AsyncRead + Unpin>(pipe: Option<Pipe<'_, R>>) -> Vec<u8> {
     let mut buffer = Vec::new();
     if let Some(mut pipe) = pipe {

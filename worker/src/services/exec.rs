@@ -1,4 +1,5 @@
-//! Runs programs of the machine, as the worker's user. Only those that the worker's configuration allows: at first none.
+//! Runs commands on this machine as the worker's user. Only executables listed in `worker.exec` are allowed, and the
+//! default is none.
 
 use super::jobs::Output;
 use crate::download::Downloader;
@@ -13,37 +14,37 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// `worker.exec` has this instead of programs when all are allowed.
+/// The `worker.exec` value that allows every executable.
 const ANY: &str = "any";
-/// Bytes of a command that the log shows.
+/// Commands are truncated to this length in logs and errors.
 const MAX_SHOWN: usize = 512;
-/// What a program gets besides the environment of a task, and the field of passwd(5) that has it.
+/// The variables that a command gets in addition to a task's environment, each with its field index in passwd(5).
 const OF_THE_USER: [(&str, usize); 4] = [("HOME", 5), ("USER", 0), ("LOGNAME", 0), ("SHELL", 6)];
 
-/// Runs programs.
+/// Handles `longshore exec` requests.
 pub(super) struct Exec {
-    /// The worker's name.
     pub(super) name: String,
-    /// The programs that are allowed, or [`ANY`].
+    /// The allowed executables, or [`ANY`].
     pub(super) allowed: Vec<String>,
-    /// Large input is stored here, in a file without a name.
+    /// Large input is stored in an unnamed temporary file in this directory.
     pub(super) data_dir: PathBuf,
     pub(super) downloader: Downloader,
     pub(super) worker_stop: CancellationToken,
 }
 
 impl Exec {
-    /// Starts a program under a guard, which answers from then on.
+    /// Starts a command under a guard process, which produces the response from then on.
     pub(super) async fn run(&self, ask: &Ask, output: &Output) -> Result<(), Failure> {
         let start = Instant::now();
         let ExecRequest { command, input } =
             decode(&ask.body).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))?;
         let Some(program) = command.first() else {
-            return Err(Failure::new(Code::Invalid, "there is no program to run"));
+            return Err(Failure::new(Code::Invalid, "the command is empty"));
         };
         let allowed = self.check(program);
-        let (who, shown) = (&ask.caller, shorten(command.join(" "), MAX_SHOWN));
-        tracing::info!(target: "longshore::audit", who, command = shown, allowed = allowed.is_ok(), "audit: exec");
+        let who = &ask.caller;
+        let logged_command = shorten(command.join(" "), MAX_SHOWN);
+        tracing::info!(target: "longshore::audit", who, command = logged_command, allowed = allowed.is_ok(), "audit: exec");
         allowed?;
 
         let input = match input {
@@ -63,7 +64,7 @@ impl Exec {
         Ok(())
     }
 
-    /// All input, before the program starts: a cut must not look like its end.
+    /// Receives all input before the command starts, so that a lost connection cannot be mistaken for end of input.
     async fn receive(&self, input: ExecInput) -> Result<File, Failure> {
         let failed =
             |error: io::Error| Failure::new(Code::Internal, format!("cannot store the command's input: {error}"));
@@ -84,7 +85,7 @@ impl Exec {
             return Ok(());
         }
         let message = format!(
-            "worker '{}' does not allow this program; in the configuration file on that machine, set `exec = [\"{}\"]` below [worker], or `exec = \"any\"` for all programs, and restart the worker",
+            "worker '{}' does not allow this command; in the configuration file on that machine, set `exec = [\"{}\"]` under [worker], or `exec = \"any\"` for all commands, and restart the worker",
             self.name,
             shorten(program.to_owned(), MAX_SHOWN)
         );
@@ -94,10 +95,12 @@ impl Exec {
 
 fn in_memory(bytes: &[u8]) -> io::Result<File> {
     let mut file = File::from(memfd_create("stdin", MemfdFlags::CLOEXEC)?);
-    file.write_all(bytes).map(|()| file)
+    file.write_all(bytes)?;
+    Ok(file)
 }
 
-/// systemd sets the user's variables only for units with `User=`, so those that the worker lacks come from `/etc/passwd`.
+/// Builds a command's environment. systemd sets the user variables only for units with `User=`, so any that the worker
+/// lacks are read from `/etc/passwd`.
 fn environment() -> Vec<(String, OsString)> {
     let passwd = String::from_utf8_lossy(&std::fs::read("/etc/passwd").unwrap_or_default()).into_owned();
     let uid = rustix::process::geteuid().as_raw().to_string();
@@ -119,7 +122,7 @@ mod tests {
     use longshore_wire::{RequestId, decode_all, encode};
     use std::sync::Arc;
 
-    /// The answer to a command, put together; `lines` of the two outputs and the exit code.
+    /// Runs a command to completion. Returns its stdout, stderr and exit code.
     async fn exec(allowed: &[&str], command: &[&str], limit: Duration) -> Result<(String, String, i32), Failure> {
         let allowed = allowed.iter().map(ToString::to_string).collect();
         let exec = Exec {
@@ -137,7 +140,9 @@ mod tests {
         let jobs = Arc::new(Jobs::new(RequestId::default(), Background::default()));
         let work = |output| async move { exec.run(&ask, &output).await };
         let job = jobs.begin(ulid::Ulid::generate().into(), limit, work).unwrap();
-        let (mut out, mut err, mut code) = (Vec::new(), Vec::new(), None);
+        let mut out = Vec::new();
+        let mut err = Vec::new();
+        let mut code = None;
         for number in 0.. {
             let (bytes, is_last) = match job.part(number, 4096).await {
                 Part::More(bytes) => (bytes, false),
@@ -149,7 +154,7 @@ mod tests {
                 match piece {
                     ExecOutput::Stdout(bytes) => out.extend(bytes),
                     ExecOutput::Stderr(bytes) => err.extend(bytes),
-                    ExecOutput::Exit(ended) => code = Some(ended),
+                    ExecOutput::Exit(exit_code) => code = Some(exit_code),
                 }
             }
             if is_last {
@@ -162,7 +167,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(30);
 
     #[tokio::test]
-    async fn output_and_exit_code_come_back() {
+    async fn output_and_exit_code_are_returned() {
         let script = "echo out; echo err >&2; printf 'no newline'; exit 3";
         let answer = exec(&["any"], &["sh", "-c", script], LONG).await.unwrap();
         assert_eq!(answer, ("out\nno newline".into(), "err\n".into(), 3));
@@ -175,17 +180,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_gets_sigterm_at_its_timeout() {
+    async fn command_gets_sigterm_on_timeout() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("cleaned");
         let script = "trap 'sleep 1; echo bye; touch $0' TERM; sleep 1000 & wait";
         let late = exec(&["any"], &["sh", "-c", script, file.to_str().unwrap()], Duration::from_secs(3)).await;
         assert_eq!(late.unwrap_err().code, Code::Timeout);
-        eventually("the handler", || file.exists().then_some(())).await;
+        eventually("the SIGTERM handler to run", || file.exists().then_some(())).await;
     }
 
     #[tokio::test]
-    async fn only_a_detached_process_outlives_the_program_and_it_may_still_write() {
+    async fn only_detached_processes_outlive_the_command_and_can_still_write() {
         let dir = tempfile::tempdir().unwrap();
         let script = "cd $0; for _ in $(seq 600); do [ -e go ] && echo late && exec touch lived; sleep 0.1; done";
         exec(&["any"], &["setsid", "sh", "-c", script, dir.path().to_str().unwrap()], LONG).await.unwrap();
@@ -196,7 +201,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_cannot_run_is_explained() {
+    async fn forbidden_missing_and_oversized_commands_fail_with_clear_errors() {
         let refused = exec(&["uptime"], &["sh", "-c", "true"], LONG).await.unwrap_err();
         assert!(refused.code == Code::Forbidden && refused.message.contains("exec = [\"sh\"]"), "{refused}");
         let missing = exec(&["any"], &["no-such-program"], LONG).await.unwrap_err();
@@ -206,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_of_a_program_is_left_after_its_time() {
+    async fn timeout_kills_the_whole_process_group() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("pids");
         let script = format!("trap '' TERM; sleep 1000 & echo $! $$ >{0}.new; mv {0}.new {0}; wait", file.display());
@@ -214,9 +219,9 @@ mod tests {
         assert_eq!(late.code, Code::Timeout);
         let pids = std::fs::read_to_string(file).unwrap();
         for pid in pids.split_whitespace() {
-            // Empty once it has ended, also while nobody has waited for it.
+            // The command line is empty once the process has exited, even if it has not been reaped.
             let command = || std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            eventually("the end of the program", || command().is_empty().then_some(())).await;
+            eventually("the process to exit", || command().is_empty().then_some(())).await;
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Writes files for callers, and sends them files, within the directories that the configuration allows.
+//! Writes and reads files on behalf of callers, within the directories that the configuration allows.
 //!
 //! ```text
-//! FOLDER/.longshore-ID   arrives; removed when anything fails
-//! FOLDER/NAME            complete: appears by rename, with its permissions
-//! DATA/arriving/ID       a link to the first, so that the next start removes what a power cut has left
-//! DATA/downloads/KEY     a hard link to the first, from which sending the same file again resumes
+//! DIR/.longshore-ID    the temporary file of a transfer in progress; removed on any failure
+//! DIR/NAME             the complete file, renamed into place with its final permissions
+//! DATA/arriving/ID     a symlink to the temporary file, so that the next start can clean up after a power failure
+//! DATA/downloads/KEY   a hard link to the temporary file, so that sending the same file again resumes the transfer
 //! ```
 
 mod attributes;
@@ -33,14 +33,13 @@ use tokio::fs::File;
 use tokio::io::AsyncReadExt;
 use ulid::Ulid;
 
-/// The permissions that are kept: those of owner, group and others. No file gets the rights of its owner from far away.
+/// The permission bits that are preserved. Setuid, setgid and sticky bits are never set on behalf of a remote caller.
 const MODE: u32 = 0o777;
-/// Bytes of a file that are read at a time.
 const BLOCK: usize = 64 * 1024;
-/// Bytes of a path that the log shows.
+/// Paths are truncated to this length in the audit log.
 const MAX_SHOWN: usize = 512;
 
-/// Files of this machine.
+/// Handles `longshore file` requests.
 pub(super) struct Files {
     folders: Arc<Folders>,
     arriving: PathBuf,
@@ -48,7 +47,7 @@ pub(super) struct Files {
 }
 
 impl Files {
-    /// Removes what an earlier run has left unfinished.
+    /// Creates the handler, and removes the temporary files that an earlier worker process left behind.
     pub(super) fn new(folders: Folders, arriving: PathBuf, downloader: Downloader) -> Self {
         for entry in fs::read_dir(&arriving).into_iter().flatten().flatten() {
             let link = entry.path();
@@ -57,21 +56,23 @@ impl Files {
                 _ => fs::remove_file(&link),
             });
             if let Err(error) = removed {
-                tracing::warn!(link = %link.display(), %error, "a part of a file stays on the disk");
+                tracing::warn!(link = %link.display(), %error, "cannot remove a leftover temporary file");
             }
         }
         Self { folders: Arc::new(folders), arriving, downloader }
     }
 
-    /// Writes a file, or says whether that would work.
+    /// Writes a file. If the request has no content, only checks that the write would succeed.
     pub(super) async fn write(&self, ask: &Ask, output: &Output) -> Result<(), Failure> {
         let wish: FileWrite = decode(&ask.body).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))?;
         let FileWrite { size, content, .. } = wish;
-        let (folders, arriving, spool) =
-            (Arc::clone(&self.folders), self.arriving.clone(), Arc::clone(&self.downloader.spool));
+        let folders = Arc::clone(&self.folders);
+        let arriving = self.arriving.clone();
+        let spool = Arc::clone(&self.downloader.spool);
         let shown = shorten(format!("{} {}", wish.path, wish.name), MAX_SHOWN);
         let created = blocking(move || {
-            let (place, attributes) = (folders.place(&wish.path, &wish.name)?, Attributes::of(&wish)?);
+            let place = folders.place(&wish.path, &wish.name)?;
+            let attributes = Attributes::of(&wish)?;
             let partial = content.and_then(|content| spool.try_claim(spool_key(content.digest, &place)));
             let (unfinished, file) = Unfinished::create(&folders, place, arriving, partial)?;
             spool.check_room(&file, size)?;
@@ -80,7 +81,8 @@ impl Files {
         })
         .await;
         if content.is_some() {
-            let (who, allowed) = (&ask.caller, created.is_ok());
+            let who = &ask.caller;
+            let allowed = created.is_ok();
             tracing::info!(target: "longshore::audit", who, file = shown, size, allowed, "audit: file send");
         }
         let (unfinished, file, attributes) = created?;
@@ -94,7 +96,7 @@ impl Files {
         Ok(())
     }
 
-    /// Sends a file to a caller.
+    /// Streams a file to a caller.
     pub(super) async fn read(&self, wish: FileRead, mut stream: Stream) {
         if let Err(failure) = self.send(wish, &mut stream).await {
             stream.reset(failure);
@@ -102,10 +104,11 @@ impl Files {
     }
 
     async fn send(&self, FileRead { caller, path, offset }: FileRead, stream: &mut Stream) -> Result<(), Failure> {
-        let (folders, shown) = (Arc::clone(&self.folders), shorten(path.clone(), MAX_SHOWN));
+        let folders = Arc::clone(&self.folders);
+        let shown = shorten(path.clone(), MAX_SHOWN);
         let opened = blocking(move || {
             let Place { folder, name, path } = folders.place(&path, "")?;
-            // Not blocking: a pipe that has just taken the file's place would wait for its writer.
+            // Use O_NONBLOCK: if a FIFO has just replaced the file, opening it would block until it has a writer.
             let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
             let file = openat(&folder, &name, flags, Mode::empty()).map_err(|error| folders.failed(&path, error))?;
             let file = fs::File::from(file);
@@ -119,21 +122,23 @@ impl Files {
         let head = encode(&head);
         let mut first = u32::try_from(head.len()).unwrap_or(u32::MAX).to_be_bytes().to_vec();
         first.extend(head);
-        let gone = |error: io::Error| Failure::new(Code::Unavailable, format!("the caller has gone: {error}"));
+        let gone = |error: io::Error| Failure::new(Code::Unavailable, format!("the caller disconnected: {error}"));
         stream.send(first.into()).await.map_err(gone)?;
-        // What is written to the file meanwhile is not sent.
-        let (mut file, mut hash, mut at) = (File::from_std(file).take(size), Sha256::new(), 0);
+        // Data appended to the file after this point is not sent.
+        let mut file = File::from_std(file).take(size);
+        let mut hash = Sha256::new();
+        let mut at = 0;
         while at < size {
             let mut block = BytesMut::with_capacity(BLOCK);
             let count = file.read_buf(&mut block).await.map_err(|error| unreadable(&error))?;
             if count == 0 {
                 return Err(Failure::new(
                     Code::Conflict,
-                    "the file has become shorter while it was read; fetch it again",
+                    "the file was truncated while it was being read; fetch it again",
                 ));
             }
             hash.update(&block);
-            // The receiver has the first bytes already. They count for the SHA-256 all the same.
+            // Skip the bytes that the receiver already has. They are still included in the SHA-256.
             let skipped = usize::try_from(offset.saturating_sub(at)).unwrap_or(usize::MAX).min(count);
             at += count as u64;
             block.advance(skipped);
@@ -144,18 +149,18 @@ impl Files {
     }
 }
 
-/// A file that arrives. Removed when dropped, unless it is finished.
+/// The temporary file of a transfer in progress. It is removed on drop unless `finish` has renamed it.
 struct Unfinished {
     place: Place,
     name: String,
-    /// The link in the data directory.
+    /// The cleanup symlink in the data directory.
     link: PathBuf,
-    /// None while another job writes the same file.
+    /// `None` if another job is writing the same file.
     partial: Option<Partial>,
 }
 
 impl Unfinished {
-    /// Makes a file beside the place, with what an earlier attempt has downloaded. Blocks.
+    /// Creates a temporary file next to the destination, reusing the bytes of an earlier attempt. Blocking.
     fn create(
         folders: &Folders,
         place: Place,
@@ -163,11 +168,15 @@ impl Unfinished {
         partial: Option<Partial>,
     ) -> Result<(Self, fs::File), Failure> {
         let id = Ulid::generate().to_string();
-        let (name, link) = (format!(".longshore-{id}"), arriving.join(id));
-        let noted = make_private(&arriving).and_then(|()| symlink(place.path.with_file_name(&name), &link));
-        noted.map_err(|error| Failure::new(Code::Internal, format!("{}: {error}", link.display())))?;
+        let name = format!(".longshore-{id}");
+        let link = arriving.join(id);
+        let linked = make_private(&arriving).and_then(|()| symlink(place.path.with_file_name(&name), &link));
+        linked.map_err(|error| Failure::new(Code::Internal, format!("{}: {error}", link.display())))?;
         let unfinished = Self { place, name, link, partial };
-        let file = unfinished.resume().map_or_else(|| unfinished.begin(), Ok);
+        let file = match unfinished.resume() {
+            Some(file) => Ok(file),
+            None => unfinished.begin(),
+        };
         let file = file.map_err(|error| folders.failed(&unfinished.place.path, error))?;
         Ok((unfinished, file))
     }
@@ -175,37 +184,46 @@ impl Unfinished {
     fn resume(&self) -> Option<fs::File> {
         let partial = self.partial.as_ref()?;
         let path = partial.path().ok()?;
-        // After a power cut it may also be the finished file.
-        let is_private =
-            |found: &fs::Metadata| found.nlink() == 1 && found.uid() == rustix::process::geteuid().as_raw();
-        let file = path.metadata().ok().filter(is_private).and_then(|_| partial.open().ok())?;
-        linkat(CWD, path, &self.place.folder, &self.name, AtFlags::empty()).ok().map(|()| file)
+        // After a power failure, the partial download may still be a hard link to the finished file.
+        let metadata = path.metadata().ok()?;
+        let is_private = metadata.nlink() == 1 && metadata.uid() == rustix::process::geteuid().as_raw();
+        if !is_private {
+            return None;
+        }
+        let file = partial.open().ok()?;
+        linkat(CWD, path, &self.place.folder, &self.name, AtFlags::empty()).ok()?;
+        Some(file)
     }
 
     fn begin(&self) -> Result<fs::File, Errno> {
-        self.partial.iter().for_each(Partial::discard);
+        if let Some(partial) = &self.partial {
+            partial.discard();
+        }
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let file = openat(&self.place.folder, &self.name, flags, Mode::RUSR | Mode::WUSR)?;
         if let Some(path) = self.partial.as_ref().and_then(|partial| partial.path().ok()) {
-            // By its descriptor, since others may rename files there. Across file systems this fails, and nothing is kept.
+            // Link by descriptor, because other processes may rename files in that directory. This fails across file
+            // systems, in which case the transfer cannot be resumed.
             let _ = linkat(CWD, format!("/proc/self/fd/{}", file.as_raw_fd()), CWD, path, AtFlags::SYMLINK_FOLLOW);
         }
         Ok(file.into())
     }
 
-    /// Gives the file its owner, its permissions and its name, so that it survives a power cut. Blocks.
+    /// Sets the file's owner and permissions, and durably renames it into place. Blocking.
     fn finish(&self, file: &fs::File, attributes: &Attributes, folders: &Folders) -> Result<(), Failure> {
         let Place { folder, name, path } = &self.place;
-        self.partial.iter().for_each(Partial::discard);
+        if let Some(partial) = &self.partial {
+            partial.discard();
+        }
         attributes.apply(file, &self.place)?;
         file.sync_all().map_err(disk)?;
         renameat(folder, &self.name, folder, name).map_err(|error| folders.failed(path, error))?;
         let opened = openat(folder, ".", OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
         match opened.and_then(rustix::fs::fsync) {
-            // A directory that may not be read cannot be synced.
+            // A directory without read permission cannot be synced.
             Ok(()) | Err(Errno::ACCESS) => Ok(()),
             Err(error) => {
-                let message = format!("{} is written, but may not survive a power cut: {error}", path.display());
+                let message = format!("{} was written, but may not survive a power failure: {error}", path.display());
                 Err(Failure::unknown(Code::Internal, message))
             }
         }
@@ -214,7 +232,7 @@ impl Unfinished {
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
-        // After `finish` there is none.
+        // After `finish`, the temporary file no longer exists.
         let exists = || rustix::fs::statat(&self.place.folder, &self.name, AtFlags::SYMLINK_NOFOLLOW).is_ok();
         let removed = match unlinkat(&self.place.folder, &self.name, AtFlags::empty()) {
             Err(error) if exists() => Err(error.into()),
@@ -222,12 +240,13 @@ impl Drop for Unfinished {
         };
         if let Err(error) = removed {
             let path = self.place.path.with_file_name(&self.name);
-            tracing::warn!(path = %path.display(), %error, "a part of a file stays on the disk until the next start");
+            tracing::warn!(path = %path.display(), %error, "cannot remove a temporary file; will retry at the next start");
         }
     }
 }
 
-/// A partial file is resumed only at the same place, from whose directory it has inherited its group and its ACL.
+/// The key includes the destination, because a partial file has inherited its group and ACL from that directory and
+/// must not be resumed elsewhere.
 fn spool_key(content: Digest, place: &Place) -> Digest {
     Digest(
         Sha256::new().chain_update(content.0).chain_update(place.path.as_os_str().as_encoded_bytes()).finalize().into(),
@@ -235,7 +254,7 @@ fn spool_key(content: Digest, place: &Place) -> Digest {
 }
 
 fn unreadable(error: &io::Error) -> Failure {
-    Failure::new(Code::Internal, format!("the file cannot be read: {error}"))
+    Failure::new(Code::Internal, format!("cannot read the file: {error}"))
 }
 
 #[cfg(test)]

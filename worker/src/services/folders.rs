@@ -1,7 +1,7 @@
-//! The directories in which callers may read and write files: `worker.files`. No path leads out of them.
+//! Confines file access to the directories listed in `worker.files`. No path can escape them.
 //!
-//! A path is followed name by name, each from the directory before it, and never through a symbolic link. So nobody can change the way
-//! between a check and its use.
+//! A path is resolved one component at a time with `openat`, never following a symbolic link. Another process therefore
+//! cannot redirect the path between the check and the use.
 
 use longshore_wire::{Code, Failure};
 use rustix::fd::OwnedFd;
@@ -10,38 +10,38 @@ use rustix::io::Errno;
 use std::ffi::{OsStr, OsString};
 use std::path::{Component, Path, PathBuf};
 
-/// Opens a directory as a place, which needs no permission to read it.
+/// Opens a directory with `O_PATH`, which does not require read permission.
 const FOLDER: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
-/// What the configuration allows.
+/// The directories that `worker.files` allows.
 #[derive(Debug)]
 pub(super) struct Folders {
-    /// The worker's name, for errors.
+    /// Used in error messages.
     pub(super) worker: String,
     pub(super) allowed: Vec<PathBuf>,
 }
 
-/// Where a file is, or will be.
+/// The open parent directory and the name of a file, which may not exist yet.
 #[derive(Debug)]
 pub(super) struct Place {
     pub(super) folder: OwnedFd,
     pub(super) name: OsString,
-    /// For people.
+    /// The full path, for messages.
     pub(super) path: PathBuf,
 }
 
 impl Folders {
-    /// Finds the place of a file. A relative path begins in the first allowed directory; in a path that is a directory, the file is called
-    /// `name`. Blocks.
+    /// Resolves the location of a file. A relative path starts at the first allowed directory. If `path` is a directory,
+    /// the file is `name` inside it. Blocking.
     ///
     /// # Errors
-    /// [`Code::Forbidden`] outside of the allowed directories, [`Code::NotFound`] when a directory does not exist, [`Code::Invalid`] when the
-    /// path is that of something else.
+    /// [`Code::Forbidden`] outside the allowed directories, [`Code::NotFound`] if a directory does not exist,
+    /// [`Code::Invalid`] if the path is not a regular file.
     pub(super) fn place(&self, path: &str, name: &str) -> Result<Place, Failure> {
         let first = self.allowed.first().ok_or_else(|| self.forbidden(Path::new(path)))?;
         let whole = first.join(path);
         let around = self.allowed.iter().filter(|folder| whole.starts_with(folder));
-        // One allowed directory may lie in another.
+        // Allowed directories may be nested, so use the innermost.
         let root = around.max_by_key(|folder| folder.components().count()).ok_or_else(|| self.forbidden(&whole))?;
         let mut at = root.clone();
         let mut folder =
@@ -66,10 +66,10 @@ impl Folders {
         self.file(folder, OsStr::new(name), at)
     }
 
-    /// Accepts a file or nothing.
+    /// Returns the location if it holds a regular file or does not exist.
     fn file(&self, folder: OwnedFd, name: &OsStr, path: PathBuf) -> Result<Place, Failure> {
         let kind = match statat(&folder, name, AtFlags::SYMLINK_NOFOLLOW) {
-            Ok(found) => FileType::from_raw_mode(found.st_mode),
+            Ok(stat) => FileType::from_raw_mode(stat.st_mode),
             Err(Errno::NOENT) => FileType::RegularFile,
             Err(error) => return Err(self.failed(&path, error)),
         };
@@ -89,22 +89,22 @@ impl Folders {
             if folders.is_empty() { "no directory".to_owned() } else { format!("only {}", folders.join(", ")) };
         folders.push(folder.display().to_string());
         let message = format!(
-            "worker '{}' allows {allowed} for files; in the configuration file on that machine, set `files = {folders:?}` below [worker], and restart the worker",
+            "worker '{}' allows {allowed} for files; in the configuration file on that machine, set `files = {folders:?}` under [worker], and restart the worker",
             self.worker
         );
         Failure::new(Code::Forbidden, message)
     }
 
-    /// What the operator learns when the system refuses a path.
+    /// Converts an OS error on `path` to a message for the operator.
     pub(super) fn failed(&self, path: &Path, error: Errno) -> Failure {
         let (code, why) = match error {
-            Errno::NOENT => (Code::NotFound, "it does not exist".to_owned()),
+            Errno::NOENT => (Code::NotFound, "the file or directory does not exist".to_owned()),
             Errno::NOTDIR | Errno::LOOP => {
-                (Code::Invalid, "it is not a directory, or a symbolic link, which is not followed".to_owned())
+                (Code::Invalid, "not a directory (symbolic links are not followed)".to_owned())
             }
             Errno::ACCESS | Errno::PERM => {
                 let user = rustix::process::geteuid().as_raw();
-                (Code::Forbidden, format!("the worker runs as user {user}, who may not do this"))
+                (Code::Forbidden, format!("permission denied: the worker runs as user {user}"))
             }
             Errno::NOSPC | Errno::DQUOT => (Code::NoSpace, "the disk is full".to_owned()),
             other => (Code::Internal, other.to_string()),
@@ -120,16 +120,17 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     #[test]
-    fn no_path_leads_out_of_the_allowed_folders() {
+    fn paths_cannot_escape_the_allowed_dirs() {
         let dir = tempfile::tempdir().unwrap();
-        let (allowed, outside) = (dir.path().join("allowed"), dir.path().join("outside"));
+        let allowed = dir.path().join("allowed");
+        let outside = dir.path().join("outside");
         fs::create_dir_all(allowed.join("in")).unwrap();
         fs::create_dir(&outside).unwrap();
         fs::write(allowed.join("file"), "").unwrap();
         symlink(&outside, allowed.join("link")).unwrap();
         let folders = Folders { worker: "w1".into(), allowed: vec![allowed.clone()] };
         let text = |path: &Path| path.to_str().unwrap().to_owned();
-        let found = |path: &str| folders.place(path, "a.txt").map(|place| place.path);
+        let resolve = |path: &str| folders.place(path, "a.txt").map(|location| location.path);
 
         for (path, expected) in [
             (text(&allowed), "a.txt"),
@@ -139,7 +140,7 @@ mod tests {
             ("in/new".into(), "in/new"),
             ("./file".into(), "file"),
         ] {
-            assert_eq!(found(&path).unwrap(), allowed.join(expected), "{path}");
+            assert_eq!(resolve(&path).unwrap(), allowed.join(expected), "{path}");
         }
         for (path, code) in [
             (text(&outside), Code::Forbidden),
@@ -152,8 +153,8 @@ mod tests {
             ("none/x".into(), Code::NotFound),
             ("none/".into(), Code::NotFound),
         ] {
-            let refused = found(&path).unwrap_err();
-            assert_eq!(refused.code, code, "{path}: {refused}");
+            let failure = resolve(&path).unwrap_err();
+            assert_eq!(failure.code, code, "{path}: {failure}");
         }
         for name in ["", "..", "a/b"] {
             assert!(folders.place("in", name).is_err(), "{name}");

@@ -1,4 +1,5 @@
-//! Connects callers to TCP ports of this machine, as far as the configuration allows: at first to none.
+//! Forwards callers' streams to local TCP ports. Only ports listed in `worker.forward` are allowed, and the default is
+//! none.
 
 use longshore_transport::{Stream, join};
 use longshore_wire::worker::Forward;
@@ -11,14 +12,14 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// Connections at a time. A session has 128 streams, and archives and files need some.
+/// Limit for concurrent forwarded connections. A session has 128 streams, and archives and files need some of them.
 const MOST: usize = 100;
-/// Time to connect. A program of this machine that needs longer does not take connections any more.
+/// A local server that takes longer than this is no longer accepting connections.
 const CONNECT: Duration = Duration::from_secs(5);
 
-/// The ports of this machine.
+/// Handles `longshore forward` streams.
 pub(super) struct Ports {
-    /// The worker's name, for errors.
+    /// Used in error messages.
     worker: String,
     allowed: Vec<u16>,
     places: Semaphore,
@@ -29,10 +30,11 @@ impl Ports {
         Self { worker, allowed, places: Semaphore::new(MOST) }
     }
 
-    /// Joins the stream with a connection to a port, until both directions have ended.
+    /// Copies data between the stream and a local port until both directions are closed.
     pub(super) async fn serve(&self, wish: Forward, mut stream: Stream) {
         let allowed = self.check(wish.port);
-        let (who, port) = (&wish.caller, wish.port);
+        let who = &wish.caller;
+        let port = wish.port;
         if !wish.only_check {
             tracing::info!(target: "longshore::audit", who, port, allowed = allowed.is_ok(), "audit: forward");
         }
@@ -40,12 +42,12 @@ impl Ports {
             return stream.reset(failure);
         }
         if wish.only_check {
-            // The caller may have gone.
+            // The caller may have disconnected.
             let _ = stream.shutdown().await;
             return;
         }
-        let Ok(_place) = self.places.try_acquire() else {
-            let message = format!("{MOST} connections lead to worker '{}' already; close some", self.worker);
+        let Ok(_permit) = self.places.try_acquire() else {
+            let message = format!("worker '{}' already has {MOST} forwarded connections; close some", self.worker);
             return stream.reset(Failure::new(Code::Busy, message));
         };
         let mut connection = match self.connect(port).await {
@@ -53,8 +55,8 @@ impl Ports {
             Err(failure) => return stream.reset(failure),
         };
         if let Err(failure) = join(stream, &mut connection).await {
-            tracing::debug!(port, %failure, "a forwarded connection has ended early");
-            // The program must not take a part of the data for all of it.
+            tracing::debug!(port, %failure, "a forwarded connection was interrupted");
+            // Reset the connection, so that the local server does not mistake truncated data for complete data.
             let _ = connection.set_zero_linger();
         }
     }
@@ -65,26 +67,26 @@ impl Ports {
         }
         let ports = [&self.allowed[..], &[port]].concat();
         let message = format!(
-            "worker '{}' does not allow connections to port {port}; in the configuration file on that machine, set `forward = {ports:?}` below [worker], and restart the worker",
+            "worker '{}' does not allow connections to port {port}; in the configuration file on that machine, set `forward = {ports:?}` under [worker], and restart the worker",
             self.worker
         );
         Err(Failure::new(Code::Forbidden, message))
     }
 
     async fn connect(&self, port: u16) -> Result<TcpStream, Failure> {
-        // IPv4 last: its error counts, and many machines have no IPv6.
+        // Try IPv4 last, because the last error is the one reported and many machines have no IPv6.
         let addresses = [SocketAddr::from((Ipv6Addr::LOCALHOST, port)), SocketAddr::from((Ipv4Addr::LOCALHOST, port))];
         let connected = timeout(CONNECT, TcpStream::connect(&addresses[..])).await;
         let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         let connection = connected.map_err(|error| {
             let why = match error.kind() {
-                io::ErrorKind::ConnectionRefused => "nothing listens there".to_owned(),
-                io::ErrorKind::TimedOut => "the program there takes no connections".to_owned(),
+                io::ErrorKind::ConnectionRefused => "connection refused; nothing is listening on that port".to_owned(),
+                io::ErrorKind::TimedOut => "timed out; the server on that port is not accepting connections".to_owned(),
                 _ => error.to_string(),
             };
             Failure::new(Code::Unavailable, format!("port {port} of worker '{}': {why}", self.worker))
         })?;
-        // Keys that somebody types must not wait for more.
+        // Disable Nagle's algorithm, so that interactive keystrokes are not delayed.
         let _ = connection.set_nodelay(true);
         Ok(connection)
     }

@@ -1,4 +1,5 @@
-//! What this machine is, and how much of it is in use; told to the owner every minute, and as soon as the machine has changed.
+//! Collects machine information and resource usage. The owner gets a report every minute, and whenever the machine
+//! itself changes.
 
 use crate::socket::CurrentSession;
 use longshore_wire::info::{Disk, NodeInfo, Space};
@@ -12,51 +13,53 @@ use sysinfo::{DiskRefreshKind, Disks, Networks, System};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-/// Time between two reports.
 pub(super) const EVERY: Duration = Duration::from_secs(60);
-/// The same on a metered line.
+/// The report interval on a metered link.
 pub(super) const METERED_EVERY: Duration = Duration::from_secs(600);
-/// How often changes are looked for.
+/// How often the machine is checked for changes.
 const CHECK: Duration = Duration::from_secs(10);
-/// A disk that does not answer must not keep anybody waiting.
+/// An unresponsive disk must not block callers for longer than this.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Most disks and addresses that are named, and bytes of a text: control nodes keep a report of each worker.
+/// Limits for the number of disks and addresses, and for the length of each string. Control nodes store one report per
+/// worker, so reports must stay small.
 const MAX_ITEMS: usize = 16;
 const MAX_TEXT: usize = 96;
 
-/// Describes this machine.
+/// Collects and reports information about this machine.
 pub(crate) struct Machine {
     data: PathBuf,
     release: String,
-    /// Locked while the system is asked, so that one disk that hangs costs one thread.
+    /// Held during collection, so that a hung disk blocks at most one thread.
     asking: Arc<Mutex<()>>,
 }
 
 impl Machine {
-    /// A worker of this release, with its data directory.
     pub(crate) fn new(data: PathBuf, release: String) -> Self {
         Self { data, release, asking: Arc::default() }
     }
 
-    /// How the machine is now.
+    /// Collects the current machine information.
     pub(super) async fn info(&self) -> Result<NodeInfo, Failure> {
-        let (data, release) = (self.data.clone(), self.release.clone());
-        let asking = async {
+        let data = self.data.clone();
+        let release = self.release.clone();
+        let collect = async {
             let guard = Arc::clone(&self.asking).lock_owned().await;
-            let asking = tokio::task::spawn_blocking(move || {
+            let task = tokio::task::spawn_blocking(move || {
                 let _guard = guard;
                 describe(&data, release)
             });
-            asking.await
+            task.await
         };
-        match timeout(PATIENCE, asking).await {
+        match timeout(PATIENCE, collect).await {
             Ok(Ok(info)) => Ok(info),
-            Ok(Err(error)) => Err(Failure::new(Code::Internal, format!("the machine cannot be described: {error}"))),
-            Err(_) => Err(Failure::new(Code::Timeout, "the machine's disks do not answer")),
+            Ok(Err(error)) => Err(Failure::new(Code::Internal, format!("cannot collect machine information: {error}"))),
+            Err(_) => {
+                Err(Failure::new(Code::Timeout, "timed out collecting machine information; a disk is not responding"))
+            }
         }
     }
 
-    /// Reports to the owner for as long as the worker runs.
+    /// Sends reports to the owner for as long as the worker runs.
     pub(crate) async fn report(self: Arc<Self>, mut session: watch::Receiver<CurrentSession>, every: Duration) {
         let mut last: Option<(Instant, NodeInfo)> = None;
         loop {
@@ -64,14 +67,15 @@ impl Machine {
             if let Ok(session) = current
                 && let Ok(info) = self.info().await.map(for_owner)
             {
-                let is_due =
-                    |(at, before): &(Instant, NodeInfo)| at.elapsed() >= every || !info.is_same_machine(before);
+                let is_due = |(sent_at, previous): &(Instant, NodeInfo)| {
+                    sent_at.elapsed() >= every || !info.is_same_machine(previous)
+                };
                 if last.as_ref().is_none_or(is_due) && session.notify(class::NODE_INFO, encode(&info)).await.is_ok() {
                     last = Some((Instant::now(), info));
                 }
             }
             tokio::select! {
-                // A new session may lead to another owner, who knows nothing yet.
+                // A new session may be with a different owner, which has no report yet.
                 changed = session.changed() => match changed {
                     Ok(()) => last = None,
                     Err(_) => return,
@@ -82,13 +86,14 @@ impl Machine {
     }
 }
 
-/// The owner keeps only a summary. Containers bring addresses and mounts, which would make the traffic grow with the tasks.
+/// Reduces the information to the summary that the owner stores. Containers add addresses and mounts, which would
+/// otherwise make the traffic grow with the number of tasks.
 fn for_owner(mut info: NodeInfo) -> NodeInfo {
     info.disks.truncate(1);
     NodeInfo { addresses: Vec::new(), ..info }
 }
 
-/// Asks the system. Blocks.
+/// Queries the operating system. Blocking.
 fn describe(data: &Path, release: String) -> NodeInfo {
     let memory = System::new().map_or(Space::default(), |mut system| {
         system.refresh_memory();
@@ -110,10 +115,10 @@ fn describe(data: &Path, release: String) -> NodeInfo {
 }
 
 fn disks(data: &Path) -> Vec<Disk> {
-    let own = rustix::fs::statvfs(data).ok().map(|found| Disk {
+    let data_disk = rustix::fs::statvfs(data).ok().map(|stats| Disk {
         path: shorten(data.display().to_string(), MAX_TEXT),
-        total: found.f_blocks * found.f_frsize,
-        available: found.f_bavail * found.f_frsize,
+        total: stats.f_blocks * stats.f_frsize,
+        available: stats.f_bavail * stats.f_frsize,
     });
     let listed = Disks::new_with_refreshed_list_specifics(DiskRefreshKind::nothing().with_storage());
     let mut others: Vec<Disk> = Vec::new();
@@ -122,7 +127,7 @@ fn disks(data: &Path) -> Vec<Disk> {
         others.push(Disk { path, total: disk.total_space(), available: disk.available_space() });
     }
     others.sort_by(|one, other| one.path.cmp(&other.path));
-    own.into_iter().chain(others).take(MAX_ITEMS).collect()
+    data_disk.into_iter().chain(others).take(MAX_ITEMS).collect()
 }
 
 fn addresses() -> Vec<IpAddr> {
@@ -138,7 +143,7 @@ mod tests {
     use longshore_wire::info::MAX_INFO;
 
     #[tokio::test]
-    async fn the_machine_is_described_in_few_bytes() {
+    async fn machine_info_is_plausible_and_within_the_size_limit() {
         let machine = Machine::new(std::env::temp_dir(), "1.2.3".to_owned());
         let info = machine.info().await.unwrap();
         assert!(info.cpus > 0 && info.memory.total > 0 && info.uptime_s > 0 && info.disks[0].total > 0, "{info:?}");

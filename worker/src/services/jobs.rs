@@ -1,13 +1,13 @@
-//! The jobs that control nodes have given to this worker's services, and their answers in parts.
+//! The jobs that control nodes have started on this worker. A job runs one handler and returns its output in parts.
 //!
 //! ```text
-//! ask ─▶ Job: service ── pieces ─▶ Answer ─▶ part 0, part 1, …, the last one
+//! ask ─▶ Job: handler ── chunks ─▶ ResponseBuffer ─▶ part 0, part 1, …, last part
 //! ```
 //!
-//! A service waits while nobody takes its pieces. A job ends when its answer was taken, when its time is over, when it is told to
-//! stop, or when nobody has asked for its answer for a while. An asker that has lost its session comes back for the same part.
-//! The table remembers jobs that are over: none is ever begun twice, or after it was reported as never asked.
-//! The parts of an `exec` job come from its guard, which the next worker process adopts when it is asked for them.
+//! A handler blocks while its chunks are not consumed. A job ends when its response has been fetched, when it times
+//! out, when it is stopped, or when the caller stops polling. A caller that has lost its session requests the same part
+//! again. The table retains the ids of finished jobs, so that no job starts twice, or after it was reported as never
+//! received. The parts of an `exec` job come from its guard, which the next worker process adopts on the first poll.
 
 pub(super) mod outcomes;
 
@@ -23,32 +23,34 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-/// Jobs at a time; each keeps at most a part and [`QUEUE`] pieces.
+/// Limit for concurrent jobs. Each buffers at most one part and [`QUEUE`] chunks.
 const MAX_JOBS: usize = 512;
-/// Jobs that are remembered after their end, and for how long. Nobody asks later: a way to a worker is not searched for so long.
+/// How many ids of finished jobs are retained, and for how long. No caller polls later than that, because callers give
+/// up on an unreachable worker sooner.
 const MAX_PAST: usize = 16 * 1024;
 const KEEP_PAST: Duration = Duration::from_secs(600);
-/// Pieces that wait to be taken.
+/// Chunks that a handler can write before it blocks.
 const QUEUE: usize = 16;
-/// Largest part, whatever the asker wants.
+/// Upper bound for the part size that a caller requests.
 const MAX_PART: usize = 1024 * 1024;
-/// After the first piece of a part, others within this time go with it: most programs write little and end at once.
+/// Chunks that arrive within this time of the first go into the same part. Most commands write little and exit
+/// immediately, so one part is usually enough.
 const GATHER: Duration = Duration::from_millis(5);
-/// An asker that has lost its session, or that has got the last part, comes back within this time.
+/// How long a job waits for the next poll after the caller has lost its session or has received the last part.
 const AWAY: Duration = Duration::from_secs(15);
-/// The most that a long job allows. Jobs are not remembered for much longer.
+/// Upper bound for the reconnect timeout of a long job. Finished jobs are not retained for much longer.
 const LONGEST_AWAY: Duration = Duration::from_secs(300);
-/// An asker that has got a part needs this time at most before it takes the next one.
+/// How long a caller may take to request the next part after it has received one.
 const SLOW: Duration = Duration::from_secs(60);
-/// How often that is checked.
+/// How often a job checks whether its caller has abandoned it.
 const CHECK: Duration = Duration::from_secs(3);
 
-/// The jobs of this start of the worker.
+/// The jobs of this worker process.
 pub(super) struct Jobs {
     boot: RequestId,
     background: Background,
     table: Mutex<Table>,
-    /// Held while a job is looked up: a second handle to a guard would stop its command when dropped.
+    /// Held during a job lookup, so that a guard is adopted only once. Dropping a second handle would stop its command.
     adopting: Mutex<()>,
 }
 
@@ -57,11 +59,11 @@ struct Table {
     jobs: HashMap<RequestId, Arc<Job>>,
     past: HashSet<RequestId>,
     oldest_first: VecDeque<(Instant, RequestId)>,
-    /// When a job was forgotten before its time.
+    /// When an id was last evicted from `finished` before its retention had expired.
     forgot: Option<Instant>,
 }
 
-/// Where a service writes its answer.
+/// The sink to which a handler writes its response.
 pub(crate) struct Output {
     pub(super) job: RequestId,
     pieces: mpsc::Sender<Piece>,
@@ -74,15 +76,15 @@ enum Piece {
 }
 
 impl Output {
-    /// Leaves the whole answer, and the timeout, to a guard. Nothing may have been written.
+    /// Delegates the whole response and the timeout to a guard. Must be called before anything is written.
     pub(super) async fn hand_over(&self, guard: ExecGuard) {
         let _ = self.pieces.send(Piece::Guard(guard)).await;
     }
 
-    /// Writes a piece that stays whole: at most [`MIN_PART`] bytes. Waits while the asker does not take it.
+    /// Writes a chunk of at most [`MIN_PART`] bytes, which is never split across parts. Waits while the queue is full.
     pub(crate) async fn piece(&self, bytes: Vec<u8>) {
         debug_assert!(bytes.len() <= MIN_PART);
-        // When nobody asks any more, the service is dropped.
+        // A closed channel needs no handling: if the caller has gone, the handler is about to be dropped.
         let _ = self.pieces.send(Piece::Bytes(bytes)).await;
     }
 
@@ -94,22 +96,22 @@ impl Output {
     }
 }
 
-/// One job.
+/// A running handler and its buffered response.
 pub(super) struct Job {
     answer: tokio::sync::Mutex<Answer>,
     interest: Mutex<Interest>,
     stop: CancellationToken,
 }
 
-/// Whether somebody still wants the answer.
+/// Tracks whether the caller is still polling for the response.
 struct Interest {
-    /// How long an asker that has lost its session may take to come back.
+    /// How long a caller that has lost its session may take to poll again.
     away: Duration,
-    /// How many wait for a part now: two, when a session was lost and the worker has not noticed yet.
+    /// The number of polls in flight. It can be two if a session was lost and the worker has not noticed yet.
     waiting: usize,
-    /// Until when the asker may come back.
+    /// The job is abandoned if no poll arrives by this time.
     until: Instant,
-    /// Whether the last part was taken.
+    /// Whether the last part has been fetched.
     is_over: bool,
 }
 
@@ -128,10 +130,11 @@ impl Jobs {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a job that may take so long. A repeat finds the job that runs already.
+    /// Starts a job with a time limit. A retry with the same id returns the job that is already running.
     ///
     /// # Errors
-    /// [`Code::Busy`] when there are too many; [`Code::Conflict`] when it is over, or was reported as never asked.
+    /// [`Code::Busy`] if there are too many jobs; [`Code::Conflict`] if the job has finished, or was reported as never
+    /// received.
     pub(super) fn begin<F>(
         self: &Arc<Self>,
         id: RequestId,
@@ -150,7 +153,7 @@ impl Jobs {
             if id == RequestId::default() || table.past.contains(&id) {
                 return Err(Failure::unknown(
                     Code::Conflict,
-                    format!("job {id} is over, or was reported as never asked"),
+                    format!("job {id} has already finished, or was reported as never received"),
                 ));
             }
             table.make_room()?;
@@ -158,19 +161,20 @@ impl Jobs {
             table.jobs.insert(id, Arc::clone(&job));
             job
         };
-        let (jobs, own, working) =
-            (Arc::clone(self), Arc::clone(&job), work(Output { job: id, pieces: sender.clone() }));
+        let jobs = Arc::clone(self);
+        let spawned_job = Arc::clone(&job);
+        let handler = work(Output { job: id, pieces: sender.clone() });
         let running = async move {
-            own.run(limit, working, sender).await;
+            spawned_job.run(limit, handler, sender).await;
             jobs.table().end(id);
         };
         self.background.tracker.spawn(self.background.stop.clone().run_until_cancelled_owned(running));
         Ok(job)
     }
 
-    /// The job with this id; without one, what its asker must know.
+    /// Looks up a job. If there is none, returns the part that tells the caller whether it may have run.
     pub(super) fn find(self: &Arc<Self>, id: RequestId, boot: Option<RequestId>) -> Result<Arc<Job>, Part> {
-        let _adopting = self.adopting.lock().unwrap_or_else(PoisonError::into_inner);
+        let _adopt_guard = self.adopting.lock().unwrap_or_else(PoisonError::into_inner);
         let mut table = self.table();
         if let Some(job) = table.jobs.get(&id) {
             return Ok(Arc::clone(job));
@@ -187,17 +191,17 @@ impl Jobs {
         Err(Part::NeverAsked)
     }
 
-    /// Continues the job of an earlier worker process.
+    /// Adopts a job that an earlier worker process started.
     fn adopt(self: &Arc<Self>, id: RequestId, guard: ExecGuard) -> Option<Arc<Job>> {
         let work = move |output: Output| {
-            // The queue is empty, and the guard must be in it before a part is asked for.
+            // The queue is empty, so this succeeds. The guard must be queued before the first part is requested.
             let _ = output.pieces.try_send(Piece::Guard(guard));
             async { Ok(()) }
         };
         self.begin(id, AWAY, work).ok()
     }
 
-    /// Ends a job. One that arrives later is refused.
+    /// Stops a job. If it has not arrived yet, it is rejected when it does.
     pub(super) fn stop(&self, id: RequestId) {
         let mut table = self.table();
         match table.jobs.get(&id) {
@@ -211,13 +215,13 @@ impl Jobs {
 }
 
 impl Table {
-    /// Drops a job whose answer was taken, if there are too many.
+    /// If the table is full, evicts a job whose response has been fetched.
     fn make_room(&mut self) -> Result<(), Failure> {
         if self.jobs.len() < MAX_JOBS {
             return Ok(());
         }
         let Some(over) = self.jobs.iter().find(|(_, job)| job.interest().is_over).map(|(id, _)| *id) else {
-            let message = format!("this worker works on {MAX_JOBS} requests already; try again later");
+            let message = format!("this worker is already handling {MAX_JOBS} requests; try again later");
             return Err(Failure::new(Code::Busy, message));
         };
         self.end(over);
@@ -270,17 +274,17 @@ impl Job {
         self.interest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lets the asker be away for longer than usual.
+    /// Extends the time that the caller may take to poll again after losing its session.
     pub(super) fn allow_away(&self, away: Duration) {
         let mut interest = self.interest();
         interest.away = away.clamp(AWAY, LONGEST_AWAY);
     }
 
-    /// Works until nobody needs the job any more.
+    /// Runs the handler, and returns only when the job is stopped or abandoned.
     async fn run(&self, limit: Duration, work: impl Future<Output = Result<(), Failure>>, sender: mpsc::Sender<Piece>) {
         let working = async {
             let late = |_| {
-                let message = format!("it had not ended after {} s and was stopped", limit.as_secs_f32());
+                let message = format!("the request timed out after {} s and was stopped", limit.as_secs_f32());
                 Err(Failure::unknown(Code::Timeout, message))
             };
             let result = timeout(limit, work).await.unwrap_or_else(late);
@@ -295,7 +299,7 @@ impl Job {
         }
     }
 
-    /// Resolves when nobody has asked for the answer for too long.
+    /// Resolves when the caller has not polled for too long.
     async fn abandoned(&self) {
         loop {
             sleep(CHECK).await;
@@ -305,7 +309,7 @@ impl Job {
         }
     }
 
-    /// The part with this number: the next one, or the last one again. Waits for it.
+    /// Waits for the part with this number, which must be the next part or a retry of the previous one.
     pub(super) async fn part(&self, number: u32, most: u32) -> Part {
         let mut waiting = Waiting::new(self);
         let most = usize::try_from(most).unwrap_or(usize::MAX).clamp(MIN_PART, MAX_PART);
@@ -317,7 +321,7 @@ impl Job {
     }
 }
 
-/// Somebody waits for a part, until this is dropped.
+/// Counts a poll as in flight until it is dropped, and then sets the deadline for the next one.
 struct Waiting<'a> {
     job: &'a Job,
     patience: Duration,
@@ -341,17 +345,17 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// The answer of a job, as far as it has come.
+/// Assembles a job's chunks into numbered parts.
 struct Answer {
     pieces: mpsc::Receiver<Piece>,
-    /// What has come and is not given yet.
+    /// Bytes received from the handler but not yet returned in a part.
     gathered: Vec<u8>,
-    /// The first piece of the next part.
+    /// The first chunk of the next part.
     next: Option<Vec<u8>>,
     end: Option<Result<(), Failure>>,
-    /// The last part that was given, and its number.
+    /// The most recently returned part and its number, retained for retries.
     given: Option<(u32, Part)>,
-    /// Makes the parts in place of the service.
+    /// If set, the guard produces the parts instead of the handler.
     guard: Option<ExecGuard>,
 }
 
@@ -362,15 +366,16 @@ impl Answer {
             Some((last, _)) => last + 1,
             None => 0,
         };
-        // An adopted job starts at any number.
+        // An adopted job can start at any part number.
         if number == next || (self.given.is_none() && !self.pieces.is_empty()) {
             self.gather(most).await;
         }
         if let Some(guard) = &self.guard {
             let part = guard.part(number, most).await;
             if matches!(part, Part::Last(_) | Part::Failed(_)) {
-                // Lets the guard exit; a repeat is answered from here.
-                (self.guard, self.given) = (None, Some((number, part.clone())));
+                // Dropping the handle lets the guard exit. A retry is served from `last_part`.
+                self.guard = None;
+                self.given = Some((number, part.clone()));
             }
             return part;
         }
@@ -381,28 +386,27 @@ impl Answer {
         let part = match &self.end {
             Some(Ok(())) => Part::Last(bytes),
             Some(Err(failure)) if bytes.is_empty() => Part::Failed(failure.clone()),
-            // A failure comes after all output.
+            // A failure is returned only after all output.
             Some(Err(_)) | None => Part::More(bytes),
         };
         self.given = Some((number, part.clone()));
         part
     }
 
-    /// Takes pieces until the part is full or no more come. When it is given up, what has come stays.
+    /// Receives chunks until the part is full or the batch window closes. Cancel-safe: received chunks stay buffered.
     async fn gather(&mut self, most: usize) {
         if let Some(next) = self.next.take() {
             self.gathered.extend_from_slice(&next);
         }
-        let mut until = None;
+        let mut batch_deadline = None;
         while self.end.is_none() && self.next.is_none() && self.guard.is_none() {
-            let piece = match self.gathered.is_empty() {
-                true => self.pieces.recv().await,
-                false => {
-                    let until = *until.get_or_insert_with(|| Instant::now() + GATHER);
-                    match timeout_at(until, self.pieces.recv()).await {
-                        Ok(piece) => piece,
-                        Err(_) => return,
-                    }
+            let piece = if self.gathered.is_empty() {
+                self.pieces.recv().await
+            } else {
+                let deadline = *batch_deadline.get_or_insert_with(|| Instant::now() + GATHER);
+                match timeout_at(deadline, self.pieces.recv()).await {
+                    Ok(piece) => piece,
+                    Err(_) => return,
                 }
             };
             match piece {

@@ -1,4 +1,4 @@
-//! A program that runs for somebody who waits: with its whole process group, and never longer than the job.
+//! Runs a subprocess for a waiting caller. The subprocess and its process group never outlive the job.
 
 use crate::tasks::Process;
 use std::time::Duration;
@@ -6,11 +6,11 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Child;
 use tokio_util::sync::CancellationToken;
 
-/// Once a program has ended, its output is read for this long after the last bytes. Processes that have left its group may keep the
-/// pipe open.
+/// After the process has exited, a pipe is abandoned once it has been idle for this long. Processes that have left the
+/// process group may keep it open.
 const REST: Duration = Duration::from_millis(500);
 
-/// Kills the group when the job is dropped.
+/// Kills the process group if the job is dropped before the process has exited.
 struct KillOnDrop<'a> {
     process: Process,
     ended: &'a CancellationToken,
@@ -24,8 +24,8 @@ impl Drop for KillOnDrop<'_> {
     }
 }
 
-/// Waits until a program has ended and `talking`, which uses its pipes, has finished. Cancels `ended` when the program has. Returns
-/// the exit code, as shells give it. Dropped before, it kills the whole group.
+/// Waits until the process has exited and `pipe_io` has finished. Cancels `exited` when the process exits. Returns the
+/// exit code in shell convention. Dropping the future early kills the whole process group.
 pub(super) async fn run<T>(
     child: Child,
     ended: &CancellationToken,
@@ -38,19 +38,21 @@ pub(super) async fn run<T>(
         ended.cancel();
         code
     });
-    // Declared after the child, so dropped before it: while nobody has read its exit code, no other group gets its number.
+    // The guard is declared after the child, so it is dropped first. Until the child is reaped, its process group id
+    // cannot be reused.
     let _guard = KillOnDrop { process, ended };
     tokio::join!(waiting.as_mut(), talking)
 }
 
-/// One output of a program.
+/// The stdout or stderr pipe of a subprocess.
 pub(super) struct Pipe<'a, R> {
     pub(super) reader: R,
     pub(super) ended: &'a CancellationToken,
 }
 
 impl<R: AsyncRead + Unpin> Pipe<'_, R> {
-    /// Appends the next bytes, until there are `most`. Returns how many have come; 0 at the end.
+    /// Appends the next bytes to `buffer`, up to a total length of `max_len`. Returns the number of bytes read, or 0 at the
+    /// end of the output.
     pub(super) async fn read(&mut self, buffer: &mut Vec<u8>, most: usize) -> usize {
         let start = buffer.len();
         buffer.resize(most, 0);

@@ -1,4 +1,4 @@
-//! Tells the asker of a job how far its download is.
+//! Reports the progress of a download to the job's caller.
 
 use super::jobs::Output;
 use longshore_wire::encode;
@@ -8,11 +8,11 @@ use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reports the length of `file` until `download` has ended.
+/// Reports the length of `file` periodically until `download` completes.
 pub(super) async fn with_progress<T>(download: impl Future<Output = T>, file: &File, output: &Output) -> T {
     let reporting = async {
         loop {
-            let received = file.metadata().map_or(0, |found| found.len());
+            let received = file.metadata().map_or(0, |metadata| metadata.len());
             output.piece(encode(&FileProgress::Received(received))).await;
             tokio::time::sleep(INTERVAL).await;
         }

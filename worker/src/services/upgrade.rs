@@ -1,4 +1,5 @@
-//! Gets a new program for this worker, and has the worker go on with it. What follows is decided where the node was started.
+//! Downloads a new binary for this worker, and requests a restart with it. The code that started the node performs the
+//! restart.
 
 use super::jobs::Output;
 use super::progress::with_progress;
@@ -9,7 +10,7 @@ use longshore_wire::file::FileContent;
 use longshore_wire::upgrade::{UpgradeState, UpgradeStep};
 use longshore_wire::{Code, Failure, decode, encode};
 
-/// The program of this worker.
+/// Handles upgrade requests.
 pub(super) struct Program {
     pub(super) upgrades: Upgrades,
     pub(super) downloader: Downloader,
@@ -22,8 +23,9 @@ impl Program {
         let state = match step {
             UpgradeStep::Send { content, size } => {
                 let state = self.receive(content, size, output).await;
-                let (who, sha256) = (&ask.caller, content.digest);
-                tracing::info!(target: "longshore::audit", who, %sha256, taken = state.is_ok(), "audit: a new program");
+                let who = &ask.caller;
+                let sha256 = content.digest;
+                tracing::info!(target: "longshore::audit", who, %sha256, taken = state.is_ok(), "audit: binary upload");
                 state?
             }
             UpgradeStep::Start(sha256) => self.upgrades.start(sha256)?,
@@ -46,7 +48,7 @@ impl Program {
                     Ok(())
                 })
                 .await?;
-                // Any release can be a worker.
+                // Any release can run as a worker, so no compatibility check is needed.
                 self.upgrades.keep(arriving, |_| Ok(())).await
             }
         }

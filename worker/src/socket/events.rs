@@ -1,4 +1,4 @@
-//! `/v1/events` on the app socket: a task follows the membership, and adds its own events to the history.
+//! `/v1/events` on the app socket: a task can watch the cluster membership and add custom events to the event history.
 
 use super::App;
 use super::uplink::{Uplink, retry};
@@ -18,14 +18,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 use ulid::Ulid;
 
-/// Readers of the membership on one worker. Each takes one of the session's 128 streams, which downloads and forwards need too.
+/// Limit for concurrent membership readers on one worker. Each uses one of the session's 128 streams, which downloads
+/// and port forwards also need.
 pub(super) const MAX_READERS: usize = 64;
-/// Requests of one task to these routes at a time.
+/// Limit for one task's concurrent requests to these routes.
 const MAX_CALLS: usize = 32;
-/// Most bytes of a page: a snapshot of a hundred thousand nodes.
+/// Large enough for a snapshot of 100,000 nodes.
 const MAX_PAGE: u64 = 32 * 1024 * 1024;
 
-/// A task's socket, and its [`MAX_CALLS`].
+/// The socket's state, and the semaphore that enforces [`MAX_CALLS`].
 type Limited = (App, Arc<Semaphore>);
 
 pub(super) fn routes(app: App) -> Routes<Limited> {
@@ -38,7 +39,7 @@ async fn send(State((app, calls)): State<Limited>, input: Input<0, (), CustomEve
     let write = match write_id(&input.parts.headers)? {
         Some(write) => write,
         None => {
-            // A new session brings a recent log index.
+            // Wait for a session first, because a new session provides a recent log index.
             app.uplink.session(Instant::now() + MEMBERS_WAIT).await?;
             WriteId { id: Ulid::generate().into(), since: app.uplink.index() }
         }
@@ -65,7 +66,7 @@ fn enter(permits: Arc<Semaphore>, holder: &str) -> Result<OwnedSemaphorePermit, 
     permits.try_acquire_owned().map_err(busy)
 }
 
-/// Each page is a request of its own, so the stream outlasts a change of the owner.
+/// Feeds membership events. Each page is a separate request, so the stream survives a change of owner.
 struct Members {
     uplink: Uplink,
     follow: bool,
@@ -93,8 +94,9 @@ impl Feed for Members {
 }
 
 async fn fetch(session: Session, request: &MembersRequest) -> Result<MembersPage, Failure> {
-    let (mut stream, mut page) = (session.open(class::MEMBERS, encode(request)).await?.take(MAX_PAGE), Vec::new());
-    // A handle would keep the session with a previous owner open.
+    let mut stream = session.open(class::MEMBERS, encode(request)).await?.take(MAX_PAGE);
+    let mut page = Vec::new();
+    // Holding the handle would keep the session with a previous owner open.
     drop(session);
     loop {
         match timeout(2 * MEMBERS_WAIT, stream.read_buf(&mut page)).await {
@@ -104,7 +106,7 @@ async fn fetch(session: Session, request: &MembersRequest) -> Result<MembersPage
                 let lost = || Failure::new(Code::Unavailable, error.to_string());
                 return Err(failure_of(&error).cloned().unwrap_or_else(lost));
             }
-            Err(_) => return Err(Failure::new(Code::Timeout, "the owner does not answer")),
+            Err(_) => return Err(Failure::new(Code::Timeout, "timed out waiting for the owner's response")),
         }
     }
     let _ = stream.get_mut().shutdown().await;
@@ -112,5 +114,5 @@ async fn fetch(session: Session, request: &MembersRequest) -> Result<MembersPage
 }
 
 fn unreadable(error: longshore_wire::DecodeError) -> Failure {
-    Failure::unknown(Code::Internal, format!("the owner's answer: {error}"))
+    Failure::unknown(Code::Internal, format!("cannot decode the owner's response: {error}"))
 }

@@ -1,4 +1,4 @@
-//! The directory of the app sockets: in the data directory, unless that makes their paths too long.
+//! The directory of the app sockets. It is inside the data directory, unless that would make socket paths too long.
 
 use crate::data_folder::{make_passable, make_private};
 use longshore_wire::TaskId;
@@ -9,20 +9,20 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Longest path of a Unix socket: `sun_path` has 108 bytes, the last one 0 (unix(7)).
+/// `sun_path` holds 108 bytes, including the terminating NUL (unix(7)).
 const MAX_PATH: usize = 107;
-/// Hexadecimal digits of a socket's name: enough that no two tasks of a worker get the same.
+/// Hex digits of the hash that names a task's socket directory: enough to avoid collisions within one worker.
 const NAME_DIGITS: usize = 12;
 
-/// The directory of all app sockets of a worker.
+/// The directory that holds all app sockets of a worker.
 #[derive(Debug, Clone)]
 pub(crate) struct SocketFolder {
     folder: PathBuf,
 }
 
 impl SocketFolder {
-    /// `s` in the data directory; if that is too long for a socket's path, a directory for this worker in `/run` or the temporary
-    /// directory. The same at every start, since running tasks know their socket's path.
+    /// Chooses `s` in the data directory. If socket paths would be too long there, chooses a per-worker directory in `/run`
+    /// or in the temporary directory. The choice is stable across restarts, because running tasks know their socket's path.
     pub(crate) fn choose(data: &Path) -> io::Result<Self> {
         let near = data.join("s");
         if fits(&near) {
@@ -31,7 +31,7 @@ impl SocketFolder {
         }
         let name = format!("longshore-{}", short(data.as_os_str().as_bytes()));
         let candidates = [PathBuf::from("/run"), std::env::temp_dir(), PathBuf::from("/tmp")];
-        let mut refused = io::Error::other("every directory for the app sockets is too long for a socket's path");
+        let mut refused = io::Error::other("no directory has a path short enough for the app sockets");
         for folder in candidates.into_iter().map(|parent| parent.join(&name)).filter(|folder| fits(folder)) {
             match make_private(&folder).and_then(|()| check_ours(&folder)) {
                 Ok(()) => return Ok(Self { folder }),
@@ -41,17 +41,17 @@ impl SocketFolder {
         Err(refused)
     }
 
-    /// A task's socket. It has a directory of its own, which a container can mount: each start of the worker makes a new socket.
+    /// The path of a task's socket. The socket has its own directory so that a container can mount that: the socket file
+    /// itself is recreated whenever the worker restarts.
     pub(crate) fn path_of(&self, task: &TaskId) -> PathBuf {
         self.folder_of(task).join("app.sock")
     }
 
-    /// The socket of a task's guard.
     pub(crate) fn path_of_guard(&self, task: &TaskId) -> PathBuf {
         self.folder_of(task).with_extension("guard")
     }
 
-    /// Removes what a task has here, if anything.
+    /// Removes a task's socket directory, if it exists.
     pub(crate) fn forget(&self, task: &TaskId) {
         let _ = fs::remove_dir_all(self.folder_of(task));
     }
@@ -60,7 +60,6 @@ impl SocketFolder {
         self.folder.join(short(task.as_str().as_bytes()))
     }
 
-    /// The worker's own socket.
     pub(super) fn path_of_worker(&self) -> PathBuf {
         self.folder.join("worker.sock")
     }
@@ -70,7 +69,8 @@ fn fits(folder: &Path) -> bool {
     folder.as_os_str().len() + "/".len() + NAME_DIGITS + "/app.sock".len() <= MAX_PATH
 }
 
-/// Refuses a directory of another user, who could listen to the tasks.
+/// Rejects a directory that belongs to another user, who could intercept the tasks' requests, and makes it traversable
+/// otherwise.
 fn check_ours(folder: &Path) -> io::Result<()> {
     let found = fs::symlink_metadata(folder)?;
     if !found.is_dir() || found.uid() != rustix::process::getuid().as_raw() {
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_data_folder_gets_a_short_socket_folder_that_never_changes() {
+    fn long_data_dir_gets_a_short_and_stable_socket_dir() {
         let dir = tempfile::tempdir().unwrap();
         let task = TaskId("greeter-3".into());
         assert!(SocketFolder::choose(dir.path()).unwrap().path_of(&task).starts_with(dir.path()));

@@ -1,11 +1,12 @@
-//! The worker's copy of the keys that its tasks have read with `consistency=cached`.
+//! The worker's cache of the keys that its tasks have read with `consistency=cached`.
 //!
 //! ```text
 //! cached read ──▶ cluster ── every reply to a task ──▶ table (memory) ── changes ──▶ disk (sled)
-//!      └── no session, or no answer in time ──────────▶ table ◀── on first use ────────┘
+//!      └── no session, or no reply in time ───────────▶ table ◀── on first use ────────┘
 //! ```
 //!
-//! Reads use only the table, so a failing disk fails none. A reply reaches its task after the change is on disk.
+//! Reads use only the in-memory table, so a disk failure never fails a read. A reply is returned to its task only after
+//! the change has been written to disk.
 
 mod disk;
 mod files;
@@ -28,54 +29,56 @@ pub(super) use table::{Scope, Stamp};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::TaskTracker;
 
-/// For the cluster's answer. A line that has died is noticed only much later.
+/// How long a read waits for the cluster if the key is cached. A dead connection is detected only much later.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same if the copy cannot answer either.
+/// How long a read waits for the cluster if the key is not cached.
 const LAST_TIMEOUT: Duration = Duration::from_secs(3);
-/// A reply waits no longer for the disk.
+/// How long a reply may be delayed by disk I/O.
 const DISK_TIMEOUT: Duration = Duration::from_secs(10);
-/// While the cluster does not answer, no more reads are sent to it than these.
+/// Limit for reads in flight while the cluster is not responding.
 const MAX_LATE: usize = 32;
 
 pub(super) struct KnownKeys {
     table: Mutex<Table>,
-    /// Held while the table is loaded or stored.
+    /// Locked while the table is loaded or persisted.
     disk: Arc<tokio::sync::Mutex<Disk>>,
-    /// Whether an earlier run has left a copy, which any write may outdate.
+    /// Whether an earlier worker process left a cache on disk, which any write may make stale.
     was_stored: bool,
-    /// The reads that wait for the cluster, oldest first.
+    /// The reads that are waiting for the cluster, oldest first.
     reads: Mutex<BTreeMap<Stamp, (Id, Instant)>>,
     tracker: TaskTracker,
 }
 
 impl KnownKeys {
-    /// Opens nothing yet.
+    /// Creates the cache. The database is opened lazily, on first use.
     pub(super) fn new(data_dir: &Path, tracker: TaskTracker) -> Arc<Self> {
         let path = data_dir.join("known-keys");
-        let (was_stored, disk) = (path.exists(), Arc::new(Disk::new(path).into()));
+        let was_stored = path.exists();
+        let disk = Arc::new(Disk::new(path).into());
         Arc::new(Self { table: Mutex::default(), disk, was_stored, reads: Mutex::default(), tracker })
     }
 
-    /// Sends a request of a task, and updates the copy from the reply.
+    /// Sends a task's request, and updates the cache from the reply.
     pub(super) async fn observe<F: Future<Output = Result<KvReply, Failure>>>(
         self: &Arc<Self>,
         scope: &Scope,
         request: KvRequest,
         send: impl FnOnce(KvRequest) -> F,
     ) -> Result<KvReply, Failure> {
-        // The copy may come into use while this is in flight.
-        let (sent, asked) = (self.table().stamp(), request.clone());
+        // Always take a stamp, because the cache may come into use while this request is in flight.
+        let sent = self.table().stamp();
+        let request_copy = request.clone();
         let reply = send(request).await?;
         if self.was_stored {
             self.load().await;
         }
-        if self.table().learn(scope, (&asked, &reply), sent, unix_seconds()) {
+        if self.table().learn(scope, (&request_copy, &reply), sent, unix_seconds()) {
             self.store().await;
         }
         Ok(reply)
     }
 
-    /// Answers from `cluster`, which is none without a session, or else from the copy.
+    /// Reads a key from the cluster, falling back to the cache. `cluster_read` is `None` if there is no session.
     pub(super) async fn read(
         self: &Arc<Self>,
         scope: &Scope,
@@ -85,17 +88,17 @@ impl KnownKeys {
         let id = (scope.clone(), key.to_owned());
         self.load().await;
         let is_known = self.table().get(&id).is_some();
-        let (is_late, may_ask) = self.backlog(&id);
-        if let Some(cluster) = cluster.filter(|_| may_ask) {
-            // It outlives its deadline, so that a slow line still refreshes the copy.
-            let (answer, answered) = tokio::sync::oneshot::channel();
-            self.refresh(id.clone(), cluster, answer);
+        let (is_late, should_send) = self.backlog(&id);
+        if should_send && let Some(cluster) = cluster {
+            // The read continues after the timeout, so that a slow link still refreshes the cache.
+            let (reply_sender, reply_receiver) = tokio::sync::oneshot::channel();
+            self.refresh(id.clone(), cluster, reply_sender);
             let limit = match (is_known, is_late) {
                 (true, true) => Duration::ZERO,
                 (true, false) => ANSWER_TIMEOUT,
                 (false, _) => LAST_TIMEOUT,
             };
-            match timeout(limit, answered).await {
+            match timeout(limit, reply_receiver).await {
                 Ok(Ok(Ok(KvReply::Entry(entry)))) => {
                     self.store().await;
                     return Ok(Cached { entry, stale: None });
@@ -107,17 +110,18 @@ impl KnownKeys {
             }
         }
         let (entry, confirmed) = self.table().get(&id).ok_or_else(|| {
-            let why = format!("the cluster does not answer, and this worker has no last known value of '{key}'");
+            let why = format!("the cluster is not responding, and this worker has no cached value for '{key}'");
             Failure::new(Code::NotConnected, why)
         })?;
         Ok(Cached { entry, stale: Some(unix_seconds().saturating_sub(confirmed)) })
     }
 
-    /// Whether an earlier read is overdue, and whether this one is worth sending.
+    /// Returns whether an earlier read is overdue, and whether a new read of this key should be sent.
     fn backlog(&self, id: &Id) -> (bool, bool) {
         let reads = lock(&self.reads);
         let is_late = reads.values().next().is_some_and(|(_, sent)| sent.elapsed() >= ANSWER_TIMEOUT);
-        (is_late, !is_late || reads.len() < MAX_LATE && reads.values().all(|(other, _)| other != id))
+        let should_send = !is_late || (reads.len() < MAX_LATE && reads.values().all(|(other, _)| other != id));
+        (is_late, should_send)
     }
 
     fn refresh(
@@ -126,7 +130,8 @@ impl KnownKeys {
         cluster: impl Future<Output = Result<KvReply, Failure>> + Send + 'static,
         answer: tokio::sync::oneshot::Sender<Result<KvReply, Failure>>,
     ) {
-        let (this, sent) = (Arc::clone(self), self.table().expect(&id));
+        let this = Arc::clone(self);
+        let sent = self.table().expect(&id);
         lock(&self.reads).insert(sent, (id.clone(), Instant::now()));
         self.tracker.spawn(async move {
             let result = cluster.await;
@@ -165,7 +170,7 @@ impl KnownKeys {
             self.tracker.spawn_blocking(blocking).await
         };
         if timeout(DISK_TIMEOUT, done).await.is_err() {
-            tracing::warn!("the disk is too slow for the last known keys");
+            tracing::warn!("timed out waiting for disk I/O of the key cache");
         }
     }
 
@@ -174,7 +179,7 @@ impl KnownKeys {
     }
 }
 
-/// The keys of one app. An app that is deployed after a removal does not get those of its namesake.
+/// The cache scope of a task's app. An app that is removed and deployed again under the same name gets a new scope.
 pub(super) fn scope_of(spec: &TaskSpec) -> Scope {
     (spec.app.clone(), spec.data.app_removed)
 }

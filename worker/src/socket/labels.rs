@@ -1,4 +1,5 @@
-//! The worker's labels, for `/v1/self` and templates. Those that operators have set are kept in a file, so tasks also see them after an offline start.
+//! The worker's labels, for `/v1/self` and templates. Labels set by operators are persisted, so that tasks also see them
+//! when the worker starts offline.
 
 use crate::background::Background;
 use crate::data_folder::replace;
@@ -11,10 +12,9 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-/// Pause before a write that has failed is tried again.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// The configured labels, and those that the owner has sent.
+/// The labels from the configuration, and those that operators have set through the cluster.
 #[derive(Default)]
 pub(crate) struct NodeLabels {
     configured: Labels,
@@ -22,7 +22,7 @@ pub(crate) struct NodeLabels {
 }
 
 impl NodeLabels {
-    /// Every session brings the labels again, so a damaged file is ignored.
+    /// Loads the persisted labels. A corrupt file is ignored, because every session delivers the labels again.
     pub(crate) async fn open(data_dir: &Path, configured: Labels, background: &Background) -> Arc<Self> {
         let file = data_dir.join("labels");
         let set: Labels = tokio::fs::read_to_string(&file).await.unwrap_or_default().parse().unwrap_or_default();
@@ -31,7 +31,7 @@ impl NodeLabels {
         labels
     }
 
-    /// Marked as changed whenever the owner sends other labels.
+    /// Returns a receiver that is signaled whenever the owner sends different labels.
     pub(crate) fn changes(&self) -> watch::Receiver<Labels> {
         self.set.subscribe()
     }
@@ -40,19 +40,20 @@ impl NodeLabels {
         self.configured.merged(&self.set.borrow(), &[])
     }
 
-    /// Takes effect at once, and is stored in the background.
+    /// Replaces the assigned labels. They take effect immediately, and are persisted in the background.
     pub(crate) fn set(&self, labels: Labels) {
-        self.set.send_if_modified(|known| std::mem::replace(known, labels) != *known);
+        self.set.send_if_modified(|current| std::mem::replace(current, labels) != *current);
     }
 
-    /// Writes each change to the file, and retries until that succeeds. Holds the sender, so that the loop never ends.
+    /// Writes every change to the file, retrying on errors. Holds `self`, and with it the sender, so the loop never exits.
     async fn store(self: Arc<Self>, file: PathBuf, mut changes: watch::Receiver<Labels>) {
         while changes.changed().await.is_ok() {
             loop {
-                let (file, text) = (file.clone(), changes.borrow_and_update().to_string());
+                let file = file.clone();
+                let text = changes.borrow_and_update().to_string();
                 let written = spawn_blocking(move || replace(&file, text.as_bytes())).await;
                 let Err(error) = written.unwrap_or_else(|panic| Err(io::Error::other(panic))) else { break };
-                tracing::warn!(%error, "cannot store this worker's labels for an offline start; trying again");
+                tracing::warn!(%error, "cannot persist this worker's labels for an offline start; retrying");
                 sleep(RETRY).await;
             }
         }

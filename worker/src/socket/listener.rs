@@ -1,4 +1,4 @@
-//! Binds a task's Unix socket, for one user.
+//! Binds a Unix socket that only one user can connect to.
 
 use crate::users::User;
 use std::fs;
@@ -7,11 +7,10 @@ use std::os::unix::fs::{PermissionsExt, lchown};
 use std::path::Path;
 use tokio::net::{UnixListener, UnixSocket};
 
-/// Connections that wait to be accepted.
 const BACKLOG: u32 = 64;
 
-/// Listens at `path` for the app's user, or for the worker's own. Replaces the socket of an earlier run. Nobody can connect before
-/// the socket listens, and then only its owner can.
+/// Listens at `path` for the app's Unix user, or for the worker's user if `user` is `None`. Replaces a leftover socket.
+/// Permissions are set before `listen`, so no other user can ever connect.
 pub(crate) fn bind(path: &Path, user: Option<User>) -> io::Result<UnixListener> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -19,7 +18,7 @@ pub(crate) fn bind(path: &Path, user: Option<User>) -> io::Result<UnixListener> 
     }
     let socket = UnixSocket::new_stream()?;
     crate::reserve::with_room(path, || socket.bind(path))?;
-    // A task that runs as another user is in its app's group.
+    // A task that runs as a different user is a member of its app's group.
     fs::set_permissions(path, fs::Permissions::from_mode(if user.is_some() { 0o660 } else { 0o600 }))?;
     if let Some(User(id)) = user {
         lchown(path, Some(id), Some(id))?;

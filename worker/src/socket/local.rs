@@ -1,4 +1,5 @@
-//! The worker's own socket, for the user that runs it: what the worker does, and a way to drain it before its machine goes away.
+//! The worker's own socket, for the user that runs it. It reports the worker's status, and can drain the worker before
+//! its machine shuts down.
 
 use super::uplink::Uplink;
 use crate::status::Status;
@@ -15,10 +16,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Time for the owner to confirm a drain. The caller asks again until its own deadline.
+/// Timeout for the owner to confirm a drain. The client keeps polling until its own deadline.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the handlers know.
+/// The state of the HTTP handlers of the worker's own socket.
 #[derive(Clone)]
 pub(super) struct LocalWorker {
     pub(super) node: NodeId,
@@ -49,7 +50,8 @@ async fn drain(State(worker): State<LocalWorker>, input: Input<0, DrainQuery>) -
     progress(worker).await
 }
 
-/// The worker, and whether the cluster has committed its drain: `null` if the owner's release cannot tell.
+/// Returns the worker's status, and whether the cluster has committed its drain (`null` if the owner's release cannot
+/// report that).
 async fn progress(worker: LocalWorker) -> Result<DrainProgress, Problem> {
     let described = worker.describe();
     let mut status = Some(DrainStatus::default());

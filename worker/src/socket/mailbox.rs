@@ -1,10 +1,11 @@
-//! Requests that wait for a running task of their app, and the routes through which tasks take and answer them.
+//! Queues requests for the running tasks of an app, and provides the routes through which tasks receive and reply to
+//! them.
 //!
 //! ```text
-//! ask ─▶ waits ─▶ GET /v1/requests ─▶ task ─▶ POST /v1/requests/ID/reply ─▶ answer
+//! request ─▶ queue ─▶ GET /v1/requests ─▶ task ─▶ POST /v1/requests/ID/reply ─▶ response
 //! ```
 //!
-//! A task that is being replaced gets no more requests; they wait for its successor.
+//! A task that is being replaced receives no more requests. They stay queued for its successor.
 
 use super::App;
 use axum::extract::State;
@@ -23,42 +24,42 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 use ulid::Ulid;
 
-/// A task that asks for a request gets an empty answer after this time, and asks again.
+/// A task's long poll returns an empty response after this time, and the task polls again.
 const POLL: Duration = Duration::from_secs(30);
-/// A task that has been ready for this long and has never asked for a request takes none.
+/// A task that has been ready for this long without ever polling is assumed not to handle requests.
 const FIRST_POLL: Duration = Duration::from_secs(3);
-/// How often a waiting request looks whether a task can still take it, and how long a task that gets none waits for that answer.
+/// How often a queued request checks whether any task can still receive it. Also the long poll timeout for a task that
+/// is not accepting requests.
 const LOOK: Duration = Duration::from_millis(250);
-/// A request that no task has taken fails this long before its time is over, while it is still certain that nothing was done.
+/// An undelivered request fails this long before its timeout, while its outcome is still certain to be *not done*.
 const MARGIN: Duration = Duration::from_millis(50);
-/// Requests to one app that may wait, or be in work, and bytes of their bodies. Half of what the worker takes, so that a paused app
-/// leaves room for the others.
+/// Limits for one app's queued and in-progress requests, and for the total size of their bodies. This is half of the
+/// worker's job capacity, so that a paused app cannot starve the others.
 const MAX_WAITING: usize = 256;
 const MAX_BYTES: usize = 8 * 1024 * 1024;
-/// Longest answer, in bytes.
 const MAX_REPLY: usize = 1024 * 1024;
 
-/// The requests of all tasks on this worker. Cheap to clone.
+/// The request queue for all tasks on this worker. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Mailbox(Arc<Inner>);
 
-/// Whether a task gets requests.
+/// Whether a task accepts requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Intake {
-    /// Yes, though it is not ready yet.
+    /// The task accepts requests, although it is not ready yet.
     Starting,
     Ready,
-    /// They wait: it is paused, or its next run takes them.
+    /// Requests stay queued, because the task is paused or its next run will receive them.
     Later,
-    /// It ends for good.
+    /// The task will not accept requests again.
     Never,
 }
 
 struct Inner {
     state: Mutex<Waiting>,
-    /// A request has come, or a task's intake has changed.
+    /// Notified when a request is queued or a task's intake state changes.
     arrived: Notify,
-    /// A task may be drained.
+    /// Notified when a task may have finished draining.
     news: Arc<Notify>,
 }
 
@@ -72,7 +73,7 @@ struct Taker {
     app: String,
     intake: Intake,
     since: Instant,
-    /// Whether any of its runs has asked for a request.
+    /// Whether any run of the task has polled for a request.
     has_polled: bool,
 }
 
@@ -83,7 +84,7 @@ struct Pending {
     answer: oneshot::Sender<Result<Bytes, Failure>>,
 }
 
-/// A task that requests can wait for, until this is dropped.
+/// Registers a task as a recipient of requests until it is dropped.
 pub(crate) struct Reachable {
     mailbox: Mailbox,
     task: TaskId,
@@ -94,18 +95,20 @@ impl Reachable {
         let mut waiting = self.mailbox.waiting();
         let Some(taker) = waiting.tasks.get_mut(&self.task) else { return };
         if taker.intake != intake || taker.app != app {
-            (taker.app, taker.intake, taker.since) = (app.to_owned(), intake, Instant::now());
+            taker.app = app.to_owned();
+            taker.intake = intake;
+            taker.since = Instant::now();
             self.mailbox.0.arrived.notify_waiters();
             self.mailbox.0.news.notify_one();
         }
     }
 
-    /// Whether it gets no requests now, and has answered all.
+    /// Whether the task is not accepting requests and has replied to all that it received.
     pub(crate) fn is_drained(&self) -> bool {
         self.mailbox.waiting().is_drained(&self.task)
     }
 
-    /// The requests that it has taken will get no answer.
+    /// Fails the requests that the task has received, because the run that would reply to them has exited.
     pub(crate) fn run_ended(&self) {
         self.mailbox.waiting().requests.retain(|pending| pending.taken_by.as_ref() != Some(&self.task));
     }
@@ -118,7 +121,7 @@ impl Drop for Reachable {
     }
 }
 
-/// A request whose caller waits, until this is dropped.
+/// Removes a request from the queue when its caller stops waiting.
 struct Asking<'a>(&'a Mailbox, RequestId);
 
 impl Drop for Asking<'_> {
@@ -136,34 +139,36 @@ impl Mailbox {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a task, which gets no requests yet.
+    /// Registers a task, which does not accept requests yet.
     pub(crate) fn open(&self, task: &TaskId) -> Reachable {
         let taker = Taker { app: String::new(), intake: Intake::Never, since: Instant::now(), has_polled: false };
         self.waiting().tasks.insert(task.clone(), taker);
         Reachable { mailbox: self.clone(), task: task.clone() }
     }
 
-    /// Asks a task, which must take the request within `time`, and waits for its answer.
+    /// Queues a request, which a task must receive within `delivery_timeout`, and waits for the reply.
     ///
     /// # Errors
-    /// [`Code::NotFound`] when no task can take it, [`Code::Timeout`] when none has; or what the task answers.
+    /// [`Code::NotFound`] if no task can receive it, [`Code::Timeout`] if none did in time, or the task's own error.
     pub(crate) async fn ask(&self, request: AppRequest, time: Duration) -> Result<Bytes, Failure> {
-        let (id, begun) = (RequestId::from(Ulid::generate()), Instant::now());
-        let (answer, mut answered) = oneshot::channel();
-        self.waiting().add(Pending { id, request, taken_by: None, answer })?;
-        let _asking = Asking(self, id);
+        let id = RequestId::from(Ulid::generate());
+        let begun = Instant::now();
+        let (reply_sender, mut reply_receiver) = oneshot::channel();
+        self.waiting().add(Pending { id, request, taken_by: None, answer: reply_sender })?;
+        let _remove_on_drop = Asking(self, id);
         self.0.arrived.notify_waiters();
         loop {
             let left = (time - MARGIN.min(time / 10)).saturating_sub(begun.elapsed());
             self.waiting().withdraw_if_hopeless(id, left)?;
-            if let Ok(answer) = timeout(if left.is_zero() { POLL } else { left.min(LOOK) }, &mut answered).await {
-                let ended = "the task that had taken the request has ended without an answer";
-                return answer.unwrap_or_else(|_| Err(Failure::unknown(Code::Unavailable, ended)));
+            let wait = if left.is_zero() { POLL } else { left.min(LOOK) };
+            if let Ok(reply) = timeout(wait, &mut reply_receiver).await {
+                let message = "the task that received the request exited without replying";
+                return reply.unwrap_or_else(|_| Err(Failure::unknown(Code::Unavailable, message)));
             }
         }
     }
 
-    /// The next request for a task. One that is being stopped is not kept waiting, so that it can end.
+    /// Waits for a task's next request. A task that is being stopped waits only briefly, so that it can exit.
     async fn next(&self, task: &TaskId) -> Option<(RequestId, AppRequest)> {
         let begun = Instant::now();
         loop {
@@ -185,21 +190,21 @@ impl Mailbox {
         Some(pending)
     }
 
-    fn answer(&self, id: RequestId, task: &TaskId, answer: Result<Bytes, Failure>) -> Result<(), Failure> {
+    fn answer(&self, id: RequestId, task: &TaskId, reply: Result<Bytes, Failure>) -> Result<(), Failure> {
         let is_it = |pending: &Pending| pending.id == id && pending.taken_by.as_ref() == Some(task);
         let Some(pending) = self.remove(&mut self.waiting(), is_it) else {
-            let message = "this task has no such request; its caller no longer waits";
+            let message = "this task has no such request; its caller is no longer waiting";
             return Err(Failure::new(Code::NotFound, message));
         };
-        // The caller may have gone just now.
-        let _ = pending.answer.send(answer);
+        // The caller may have just disconnected.
+        let _ = pending.answer.send(reply);
         Ok(())
     }
 }
 
 impl Pending {
     fn is_for(&self, task: &TaskId, taker: &Taker) -> bool {
-        self.request.app == taker.app && self.request.task.as_ref().is_none_or(|wanted| wanted == task)
+        self.request.app == taker.app && self.request.task.as_ref().is_none_or(|target| target == task)
     }
 }
 
@@ -212,7 +217,7 @@ impl Waiting {
         !self.is_open(task) && self.requests.iter().all(|pending| pending.taken_by.as_ref() != Some(task))
     }
 
-    /// Removes a request that no task has taken or will take in the time that is left.
+    /// Removes and fails an undelivered request if no task can receive it in the remaining time.
     fn withdraw_if_hopeless(&mut self, id: RequestId, left: Duration) -> Result<(), Failure> {
         let found = self.requests.iter().find(|pending| pending.id == id && pending.taken_by.is_none());
         let Some(pending) = found else { return Ok(()) };
@@ -226,20 +231,21 @@ impl Waiting {
             |taker: &Taker| taker.has_polled || taker.intake != Intake::Ready || taker.since.elapsed() < FIRST_POLL;
         let failure = if takers.peek().is_none() {
             let message = match task {
-                Some(task) => format!("task '{task}' of app '{app}' does not run on this worker"),
+                Some(task) => format!("task '{task}' of app '{app}' is not running on this worker"),
                 None => format!(
-                    "no task of app '{app}' runs on this worker, and request '{name}' has no program of its own; see `longshore app show {app}` and `longshore task list`"
+                    "no task of app '{app}' is running on this worker, and request '{name}' has no command of its own; see `longshore app show {app}` and `longshore task list`"
                 ),
             };
             Failure::new(Code::NotFound, message)
         } else if !pending.request.declared && !takers.any(|(_, taker)| may_poll(taker)) {
             let message = format!(
-                "app '{app}' has no program for request '{name}', and its task here takes no requests (GET /v1/requests); see `longshore app show {app}`"
+                "app '{app}' has no command for request '{name}', and its task on this worker does not poll for requests (GET /v1/requests); see `longshore app show {app}`"
             );
             Failure::new(Code::NotFound, message)
         } else if left.is_zero() {
-            let message =
-                format!("no task of app '{app}' has taken the request in time: it is busy, paused or not started yet");
+            let message = format!(
+                "no task of app '{app}' accepted the request in time: the task is busy, paused or not started yet"
+            );
             Failure::new(Code::Timeout, message)
         } else {
             return Ok(());
@@ -254,7 +260,7 @@ impl Waiting {
         if of_app().count() >= MAX_WAITING || bytes + pending.request.body.len() > MAX_BYTES {
             return Err(Failure::new(
                 Code::Busy,
-                "too many requests wait for this app on this worker; try again later",
+                "too many requests are queued for this app on this worker; try again later",
             ));
         }
         self.requests.push_back(pending);
@@ -263,7 +269,10 @@ impl Waiting {
 
     fn take(&mut self, task: &TaskId) -> Option<(RequestId, AppRequest)> {
         self.tasks.get_mut(task)?.has_polled = true;
-        let taker = self.tasks.get(task).filter(|_| self.is_open(task))?;
+        if !self.is_open(task) {
+            return None;
+        }
+        let taker = self.tasks.get(task)?;
         let pending =
             self.requests.iter_mut().find(|pending| pending.taken_by.is_none() && pending.is_for(task, taker))?;
         pending.taken_by = Some(task.clone());
@@ -271,13 +280,13 @@ impl Waiting {
     }
 }
 
-/// The routes of a task's socket.
+/// Adds the request routes to a task's socket.
 pub(super) fn routes(routes: Routes<App>) -> Routes<App> {
     routes.add(socket::NEXT_REQUEST, next).add_limited(socket::REPLY, MAX_REPLY, reply)
 }
 
 async fn next(State(app): State<App>, _: Input<0>) -> Result<Reply<Json<Option<IncomingRequest>>>, Problem> {
-    // A connection of a run that has ended must not take what is meant for its successor.
+    // A connection left over from a finished run must not receive requests meant for its successor.
     let next = tokio::select! {
         biased;
         () = app.stop.cancelled() => None,
@@ -293,15 +302,14 @@ async fn next(State(app): State<App>, _: Input<0>) -> Result<Reply<Json<Option<I
 
 async fn reply(State(app): State<App>, input: Input<1, ReplyQuery, Bytes>) -> Result<Reply<Raw>, Problem> {
     let Input { path: [id], query: ReplyQuery { failed }, body, .. } = input;
-    let id = id.parse().map_err(|error| Problem::invalid(format!("the request's id: {error}")))?;
-    let answer = match failed {
-        true => {
-            let message = String::from_utf8_lossy(&body).into_owned();
-            Err(Failure { code: Code::Internal, message, outcome: Outcome::Done })
-        }
-        false => Ok(body),
+    let id = id.parse().map_err(|error| Problem::invalid(format!("invalid request id: {error}")))?;
+    let reply = if failed {
+        let message = String::from_utf8_lossy(&body).into_owned();
+        Err(Failure { code: Code::Internal, message, outcome: Outcome::Done })
+    } else {
+        Ok(body)
     };
-    app.mailbox.answer(id, &app.spec.task, answer)?;
+    app.mailbox.answer(id, &app.spec.task, reply)?;
     Ok(Reply::stream(()))
 }
 
@@ -322,33 +330,33 @@ mod tests {
             name: "state".into(),
             entry: Vec::new(),
             task: task.map(|task| TaskId(task.into())),
-            body: b"question".to_vec(),
+            body: b"request body".to_vec(),
         }
     }
 
     fn ready(mailbox: &Mailbox, task: &str) -> Reachable {
-        let open = mailbox.open(&TaskId(task.into()));
-        open.set(&task[..1], Intake::Ready);
-        open
+        let registration = mailbox.open(&TaskId(task.into()));
+        registration.set(&task[..1], Intake::Ready);
+        registration
     }
 
     #[tokio::test]
-    async fn a_request_reaches_the_task_that_is_meant_and_only_that_one_answers() {
+    async fn request_reaches_only_the_addressed_task_and_only_it_can_reply() {
         let mailbox = Mailbox::new(Arc::default());
         let [one, two, _other] = ["a-1", "a-2", "b-1"].map(|task| ready(&mailbox, task));
         let working = async {
             assert!(timeout(Duration::from_millis(20), mailbox.next(&one.task)).await.is_err());
-            let (id, asked) = mailbox.next(&two.task).await.unwrap();
-            assert_eq!(asked.body, b"question");
+            let (id, received) = mailbox.next(&two.task).await.unwrap();
+            assert_eq!(received.body, b"request body");
             assert!(mailbox.answer(id, &one.task, Ok(Bytes::new())).is_err());
-            mailbox.answer(id, &two.task, Ok("answer".into())).unwrap();
+            mailbox.answer(id, &two.task, Ok("reply".into())).unwrap();
         };
-        let (answer, ()) = tokio::join!(mailbox.ask(request(Some("a-2")), POLL), working);
-        assert_eq!(answer.unwrap(), "answer");
+        let (reply, ()) = tokio::join!(mailbox.ask(request(Some("a-2")), POLL), working);
+        assert_eq!(reply.unwrap(), "reply");
     }
 
     #[tokio::test]
-    async fn a_request_waits_for_the_successor_and_fails_when_that_ends_without_an_answer() {
+    async fn request_waits_for_the_next_run_and_fails_if_it_exits_without_replying() {
         let mailbox = Mailbox::new(Arc::default());
         let open = ready(&mailbox, "a-1");
         let working = async {
@@ -370,9 +378,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_that_no_task_takes_is_not_done() {
+    async fn undelivered_request_is_reported_as_not_done() {
         let mailbox = Mailbox::new(Arc::default());
-        let failure = async |time| mailbox.ask(request(None), time).await.map_err(|it| (it.code, it.outcome));
+        let failure =
+            async |limit| mailbox.ask(request(None), limit).await.map_err(|error| (error.code, error.outcome));
         assert_eq!(failure(POLL).await, Err((Code::NotFound, Outcome::NotDone)));
         let open = ready(&mailbox, "a-1");
         mailbox.waiting().tasks.get_mut(&open.task).unwrap().since -= FIRST_POLL;

@@ -1,5 +1,5 @@
-//! What one run of a task and the supervisor tell each other over the app socket: readiness and partitions. Also the fence of the
-//! run's writes.
+//! The state that one run of a task shares with the supervisor through the app socket: readiness, partitions, event
+//! losses and the kill deadline. Also attaches the fence to the run's writes.
 
 use super::App;
 use axum::extract::{Request, State};
@@ -17,11 +17,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
-/// Reports of losses wake the supervisor at most this often: each change is a write on disk and in the cluster.
+/// Loss reports wake the supervisor at most this often, because each change causes a write to disk and to the cluster.
 const LOSSES_PAUSE: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
-    /// The fence of the request that is being answered. The routes of the keys are shared with the API, and know nothing of it.
+    /// The fence of the request being handled. It is task-local because the KV routes are shared with the HTTP API, and
+    /// know nothing about fences.
     pub(super) static FENCE: Fence;
 }
 
@@ -29,17 +30,17 @@ tokio::task_local! {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Partitions {
     pub(crate) keep: BTreeMap<u32, u64>,
-    /// Those that it must let go of.
+    /// The partitions that the task must release.
     pub(crate) release: BTreeMap<u32, u64>,
 }
 
-/// Shared by a run's socket and the supervisor.
+/// State shared between a run's socket and the supervisor.
 pub(crate) struct RunState {
     ready: AtomicBool,
-    /// Each receiver is a connection that follows them.
+    /// Each receiver is a connection that is watching the partitions.
     pub(super) partitions: watch::Sender<Partitions>,
     released: Mutex<BTreeSet<u32>>,
-    /// The last report, and when the supervisor was last woken for one.
+    /// The latest loss report, and when the supervisor was last woken for one.
     losses: Mutex<Option<(Losses, Instant)>>,
     kill_at: Mutex<Option<Instant>>,
     news: Arc<Notify>,
@@ -65,42 +66,47 @@ impl RunState {
         self.losses.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(losses, _)| losses.clone())
     }
 
-    /// Says how long the task has until SIGKILL.
+    /// Sets the time that remains until the task receives SIGKILL.
     pub(crate) fn set_deadline(&self, left: Option<Duration>) {
         *self.kill_at.lock().unwrap_or_else(PoisonError::into_inner) = left.map(|left| Instant::now() + left);
     }
 
-    /// Whether the task follows its partitions now.
+    /// Whether the task is currently watching its partitions.
     pub(crate) fn is_followed(&self) -> bool {
         self.partitions.receiver_count() > 0
     }
 
-    /// The partitions that the task has let go of since the last call.
+    /// Returns the partitions that the task has released since the last call.
     pub(crate) fn take_released(&self) -> BTreeSet<u32> {
         std::mem::take(&mut self.released())
     }
 
-    /// Tells the task its partitions, if they have changed.
+    /// Updates the task's partitions, and notifies the task if they have changed.
     pub(crate) fn tell(&self, new: Partitions) {
         let mut released = self.released();
-        // One that has come back meanwhile is held again.
+        // A partition that has been assigned to the task again no longer counts as released.
         released.retain(|number| !new.keep.contains_key(number));
-        self.partitions.send_if_modified(|told| std::mem::replace(told, new) != *told);
+        self.partitions.send_if_modified(|current| std::mem::replace(current, new) != *current);
     }
 
     fn released(&self) -> MutexGuard<'_, BTreeSet<u32>> {
         self.released.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The partition and the fencing number that a header means.
+    /// Parses the partition header into a partition number and a fencing number.
     fn fence_of(&self, header: &str) -> Result<(u32, u64), Failure> {
-        let invalid =
-            |_| Failure::new(Code::Invalid, format!("{PARTITION} is '{header}'; write P or P:FENCE, such as 5:120"));
+        let invalid = |_| {
+            Failure::new(
+                Code::Invalid,
+                format!("invalid {PARTITION} header '{header}'; use P or P:FENCE, such as 5:120"),
+            )
+        };
         if let Some((number, fence)) = header.split_once(':') {
             return Ok((number.parse().map_err(invalid)?, fence.parse().map_err(invalid)?));
         }
-        let (number, held) = (header.parse().map_err(invalid)?, self.partitions.borrow());
-        let fence = held.keep.get(&number).or(held.release.get(&number)).map(|fence| (number, *fence));
+        let number = header.parse().map_err(invalid)?;
+        let partitions = self.partitions.borrow();
+        let fence = partitions.keep.get(&number).or(partitions.release.get(&number)).map(|fence| (number, *fence));
         fence.ok_or_else(|| Failure::new(Code::Conflict, format!("this task does not hold partition {number}")))
     }
 }
@@ -114,7 +120,7 @@ pub(super) fn routes(routes: Routes<App>) -> Routes<App> {
         .add(socket::RELEASE, release)
 }
 
-/// Sets [`FENCE`] for a request.
+/// Middleware that sets [`FENCE`] for a request.
 pub(super) async fn fenced(State(app): State<App>, request: Request, next: Next) -> Result<Response, Problem> {
     let header = request.headers().get(PARTITION).map(|header| header.to_str().unwrap_or_default());
     let partition = header.map(|header| app.run.fence_of(header)).transpose()?;
@@ -143,26 +149,29 @@ async fn report_losses(State(app): State<App>, input: Input<0, (), Losses>) -> R
     Ok(Reply::stream(()))
 }
 
-/// All partitions of the task, now and after each change.
+/// Streams the task's full set of partitions, initially and after every change.
 async fn follow(State(app): State<App>, _: Input<0>) -> Result<Reply<Events<PartitionsEvent>>, Problem> {
     let partitions = app.run.partitions.subscribe();
     app.run.news.notify_one();
-    let describe = |held: &Partitions| PartitionsEvent {
-        partitions: held.keep.clone(),
-        release: held.release.keys().copied().collect(),
+    let describe = |current: &Partitions| PartitionsEvent {
+        partitions: current.keep.clone(),
+        release: current.release.keys().copied().collect(),
     };
     Ok(Reply::stream(Follower::events(&app.stop).latest("partitions", partitions, describe)))
 }
 
-/// The task has let go of a partition. A repeat is no error.
+/// Records that the task has released a partition. Idempotent.
 async fn release(State(app): State<App>, Input { path: [number], .. }: Input<1>) -> Result<Reply<Raw>, Problem> {
     let number: u32 = number.parse().map_err(|_| Problem::invalid(format!("'{number}' is not a partition number")))?;
-    let (mut released, held) = (app.run.released(), app.run.partitions.borrow());
-    if held.keep.contains_key(&number) {
-        let message = format!("partition {number} stays with this task; let go only of those in `release`");
+    let mut released = app.run.released();
+    let partitions = app.run.partitions.borrow();
+    if partitions.keep.contains_key(&number) {
+        let message = format!(
+            "partition {number} is still assigned to this task; release only the partitions listed in `release`"
+        );
         return Err(Failure::new(Code::Conflict, message).into());
     }
-    if held.release.contains_key(&number) && released.insert(number) {
+    if partitions.release.contains_key(&number) && released.insert(number) {
         app.run.news.notify_one();
     }
     Ok(Reply::stream(()))

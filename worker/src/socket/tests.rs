@@ -1,4 +1,4 @@
-//! The app socket, asked over a real Unix socket.
+//! Tests of the app socket over a real Unix socket.
 
 use super::*;
 use crate::status::StatusKeeper;
@@ -32,7 +32,7 @@ async fn ask(socket: &OpenSocket, line: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_task_learns_who_it_is() {
+async fn self_returns_the_task_identity_and_unknown_routes_return_problems() {
     let dir = tempfile::tempdir().unwrap();
     let socket = open(dir.path());
     let answer = ask(&socket, "GET /v1/self").await;

@@ -1,4 +1,4 @@
-//! Topics on the app socket. The owner checks the permission.
+//! Topics on the app socket. The owner checks the task's permissions.
 
 use super::run_state::FENCE;
 use super::uplink::{TaskStore, may_pass};
@@ -11,12 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Followers of one task. They are counted apart from its other calls, which idle followers would otherwise block.
+/// Limit for one task's concurrent followers. It is separate from the limit for other requests, which idle followers
+/// would otherwise exhaust.
 const MAX_FOLLOWERS: usize = 128;
-/// Keeps a follower from spinning while the worker stops, when calls fail at once.
+/// Prevents a follower from spinning during worker shutdown, when requests fail immediately.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// The topics as one task sees them.
+/// One task's access to topics.
 #[derive(Clone)]
 pub(super) struct TaskTopics {
     store: TaskStore,
@@ -28,10 +29,11 @@ impl TaskTopics {
         Self { store, followers: Arc::new(Semaphore::new(MAX_FOLLOWERS)) }
     }
 
-    /// Waits for a follower's next page through any outage, until the task closes the stream.
+    /// Waits for a follower's next page, retrying through any outage until the task closes the stream.
     async fn follow(&self, call: &TaskTopic) -> Result<TopicReply, Failure> {
-        let _place = self.followers.try_acquire().map_err(|_| {
-            let message = format!("this task has {MAX_FOLLOWERS} followers; read several partitions in one stream");
+        let _permit = self.followers.try_acquire().map_err(|_| {
+            let message =
+                format!("this task already has {MAX_FOLLOWERS} followers; read several partitions in one stream");
             Failure::new(Code::Busy, message)
         })?;
         loop {
@@ -50,7 +52,7 @@ impl Store for TaskTopics {
         if matches!(&call.request, TopicRequest::Read(read) if read.wait) {
             return self.follow(&call).await;
         }
-        let (_place, write) = self.store.admit(id).await?;
+        let (_permit, write) = self.store.admit(id).await?;
         self.store.uplink.call_topic(&TaskTopic { write: Some(write), ..call }).await
     }
 }

@@ -1,7 +1,7 @@
-//! A task's way to the cluster: the session with the owner.
+//! Sends tasks' requests to the cluster, over the session with the owner.
 //!
-//! A call waits for a session, and is repeated when its session is lost. All repeats have the same [`WriteId`], so the cluster
-//! carries the write out once. A task notices a new owner only by a slower answer.
+//! A request waits for a session, and is retried if the session is lost. All retries have the same [`WriteId`], so the
+//! cluster applies a write only once. A task notices a change of owner only as a slower response.
 
 use super::known_keys::{KnownKeys, Scope, scope_of};
 use super::run_state::FENCE;
@@ -24,20 +24,19 @@ use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use ulid::Ulid;
 
-/// How long a call waits for a session.
+/// How long a request waits for a session.
 const SESSION_WAIT: Duration = Duration::from_secs(10);
-/// How long a call may take with all its repeats.
+/// Total timeout for a request, including all retries.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// Calls of one task at a time. The session must keep room for leases, reports and other tasks.
+/// Limit for one task's concurrent requests. The session needs capacity for leases, reports and other tasks.
 const CALLS: usize = 128;
-/// Pauses between repeats.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
-/// The session with the owner, or why there is none.
+/// The session with the owner, or the reason why there is none.
 pub(crate) type CurrentSession = Result<Session, String>;
 
-/// The key-value store as one task sees it.
+/// One task's access to the key-value store.
 #[derive(Clone)]
 pub(super) struct TaskStore {
     pub(super) uplink: Uplink,
@@ -49,19 +48,21 @@ pub(super) struct TaskStore {
 
 impl TaskStore {
     pub(super) fn new(uplink: Uplink, spec: &TaskSpec, known_keys: Arc<KnownKeys>) -> Self {
-        let (task, calls) = (spec.task.clone(), Arc::new(Semaphore::new(CALLS)));
+        let task = spec.task.clone();
+        let calls = Arc::new(Semaphore::new(CALLS));
         Self { uplink, task, calls, known_keys, scope: scope_of(spec) }
     }
 
-    /// Takes a place for a call, and gives it an id unless the task has.
+    /// Acquires a permit for a request, and generates a write id unless the task has supplied one.
     pub(super) async fn admit(&self, id: Option<WriteId>) -> Result<(SemaphorePermit<'_>, WriteId), Failure> {
         let busy =
-            |_| Failure::new(Code::Busy, format!("this task has {CALLS} requests and watches under way already"));
+            |_| Failure::new(Code::Busy, format!("this task already has {CALLS} requests and watches in flight"));
         let place = timeout_at(Instant::now() + DEADLINE, self.calls.acquire()).await.map_err(busy)?;
         let write = match id {
             Some(id) => id,
             None => {
-                // A new session brings a recent log index. With an old one the cluster could not tell whether this is a repeat.
+                // Wait for a session first, because it provides a recent log index. With an old index, the cluster could not
+                // tell whether this request is a retry.
                 self.uplink.session(Instant::now() + DEADLINE).await?;
                 WriteId { id: RequestId::from(Ulid::generate()), since: self.uplink.index.last() }
             }
@@ -72,8 +73,9 @@ impl TaskStore {
 
 impl Store for TaskStore {
     async fn request(&self, id: Option<WriteId>, request: KvRequest) -> Result<KvReply, Failure> {
-        let (_place, write) = self.admit(id).await?;
-        let (task, fence) = (self.task.clone(), FENCE.try_get().ok());
+        let (_permit, write) = self.admit(id).await?;
+        let task = self.task.clone();
+        let fence = FENCE.try_get().ok();
         let send = |request| self.uplink.call(TaskKv { task, fence, write: Some(write), request });
         self.known_keys.observe(&self.scope, request, send).await
     }
@@ -81,12 +83,13 @@ impl Store for TaskStore {
     async fn cached(&self, key: &str) -> Result<Cached, Failure> {
         let request = KvRequest::Get { key: key.to_owned(), consistency: Consistency::Linearizable };
         let body = encode(&TaskKv { task: self.task.clone(), fence: FENCE.try_get().ok(), write: None, request });
-        let (uplink, calls) = (self.uplink.clone(), Arc::clone(&self.calls));
-        // One attempt: the copy answers in place of a repeat.
+        let uplink = self.uplink.clone();
+        let calls = Arc::clone(&self.calls);
+        // Make a single attempt. On failure, the cache responds instead of a retry.
         let cluster = async move {
             let deadline = Instant::now() + DEADLINE;
-            let busy = |_| Failure::new(Code::Busy, "this task has too many requests under way");
-            let _place = timeout_at(deadline, calls.acquire()).await.map_err(busy)?;
+            let busy = |_| Failure::new(Code::Busy, "this task has too many requests in flight");
+            let _permit = timeout_at(deadline, calls.acquire()).await.map_err(busy)?;
             let KvAnswer { index, reply } = uplink.attempt(class::KV, body.into(), deadline).await?;
             uplink.index.note(index);
             Ok(reply)
@@ -95,7 +98,7 @@ impl Store for TaskStore {
     }
 }
 
-/// Calls the present owner. Cheap to clone.
+/// Sends requests to the current owner. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Uplink {
     session: watch::Receiver<CurrentSession>,
@@ -104,7 +107,7 @@ pub(crate) struct Uplink {
 }
 
 impl Uplink {
-    /// Uses the sessions of the link.
+    /// Creates an uplink that uses the sessions published by the connection loop.
     pub(crate) const fn new(session: watch::Receiver<CurrentSession>, index: LogIndex) -> Self {
         Self { session, index, session_wait: SESSION_WAIT }
     }
@@ -114,20 +117,20 @@ impl Uplink {
         Self { session_wait, ..self }
     }
 
-    /// The last log index in an answer of the cluster.
+    /// The Raft log index from the cluster's most recent response.
     pub(super) fn index(&self) -> u64 {
         self.index.last()
     }
 
-    /// Whether there is a session now.
+    /// Whether there is an open session with the owner.
     pub(super) fn is_connected(&self) -> bool {
         is_live(&self.session.borrow())
     }
 
-    /// Carries out a KV request. Repeats it, within 30 s, when the session is lost or the cluster is busy.
+    /// Sends a KV request. Retries for up to 30 s if the session is lost or the cluster is busy.
     ///
     /// # Errors
-    /// The last failure. Its outcome is *unknown* when any attempt may have been carried out.
+    /// The last failure. Its outcome is *unknown* if any attempt may have been applied.
     pub(crate) async fn call(&self, request: TaskKv) -> Result<KvReply, Failure> {
         let body = Bytes::from(encode(&request));
         let KvAnswer { index, reply } = retry(|deadline| self.attempt(class::KV, body.clone(), deadline)).await?;
@@ -135,7 +138,7 @@ impl Uplink {
         Ok(reply)
     }
 
-    /// The same for a topic.
+    /// Like [`Uplink::call`], for a topic request.
     pub(super) async fn call_topic(&self, request: &TaskTopic) -> Result<TopicReply, Failure> {
         let body = Bytes::from(encode(request));
         let TopicAnswer { index, reply } = retry(|deadline| self.attempt(class::TOPIC, body.clone(), deadline)).await?;
@@ -143,7 +146,7 @@ impl Uplink {
         Ok(reply)
     }
 
-    /// Asks the owner for something else, once.
+    /// Sends any other request to the owner, without retries.
     ///
     /// # Errors
     /// The owner's failure; [`Code::NotConnected`] without a session.
@@ -153,25 +156,25 @@ impl Uplink {
         session.request(class, body, deadline.saturating_duration_since(Instant::now())).await
     }
 
-    /// Asks the cluster whether a leased task may run a tick.
+    /// Requests the cluster's permission for a leased task to run a scheduled tick.
     ///
     /// # Errors
-    /// [`Code::Conflict`] when it may not; any other failure leaves that open.
+    /// [`Code::Conflict`] if permission is denied. After any other failure, the decision is unknown.
     pub(crate) async fn claim_tick(&self, claim: &TickClaim) -> Result<(), Failure> {
         retry(|_| self.ask(class::CLAIM_TICK, encode(claim))).await.map(drop)
     }
 
-    /// The removals of these apps; none without an answer.
+    /// Queries which of these apps have been removed. Returns an empty list if the query fails.
     pub(crate) async fn removals(&self, apps: &BTreeSet<String>) -> Vec<Removal> {
         if apps.is_empty() {
             return Vec::new();
         }
         match self.ask(class::REMOVALS, encode(apps)).await {
-            Ok(answer) => decode(&answer).unwrap_or_default(),
-            // An owner of release 0.1.0 knows only names.
+            Ok(response) => decode(&response).unwrap_or_default(),
+            // An owner of release 0.1.0 reports only the names of removed apps.
             Err(failure) if matches!(failure.code, Code::NotFound | Code::Unsupported | Code::Forbidden) => {
-                let answer = self.ask(class::REMOVED_APPS, encode(apps)).await.unwrap_or_default();
-                let removed = decode::<Vec<String>>(&answer).unwrap_or_default().into_iter();
+                let response = self.ask(class::REMOVED_APPS, encode(apps)).await.unwrap_or_default();
+                let removed = decode::<Vec<String>>(&response).unwrap_or_default().into_iter();
                 removed
                     .map(|app| Removal { app, revision: 0, action: RemovalAction::SetAside, redeployed: false })
                     .collect()
@@ -183,13 +186,14 @@ impl Uplink {
     async fn attempt<A: DeserializeOwned>(&self, class: &str, body: Bytes, deadline: Instant) -> Result<A, Failure> {
         let session = self.session(deadline).await?;
         let reply = session.request(class, body, deadline.saturating_duration_since(Instant::now())).await?;
-        decode(&reply).map_err(|error| Failure::unknown(Code::Internal, format!("the owner's answer: {error}")))
+        decode(&reply)
+            .map_err(|error| Failure::unknown(Code::Internal, format!("cannot decode the owner's response: {error}")))
     }
 
     pub(super) async fn session(&self, deadline: Instant) -> Result<Session, Failure> {
         let until = deadline.min(Instant::now() + self.session_wait);
         let mut session = self.session.clone();
-        let not_connected = |text: String| Failure::new(Code::NotConnected, text);
+        let not_connected = |message: String| Failure::new(Code::NotConnected, message);
         match timeout_at(until, session.wait_for(is_live)).await {
             Ok(Ok(live)) => live.clone().map_err(not_connected),
             Ok(Err(_)) => Err(not_connected("this worker is stopping".to_owned())),
@@ -201,7 +205,7 @@ impl Uplink {
     }
 }
 
-/// Repeats a call, within 30 s, when the session is lost or the cluster is busy.
+/// Retries a request for up to 30 s if the session is lost or the cluster is busy.
 pub(super) async fn retry<T, F: Future<Output = Result<T, Failure>>>(
     attempt: impl Fn(Instant) -> F,
 ) -> Result<T, Failure> {
@@ -217,13 +221,13 @@ pub(super) async fn retry<T, F: Future<Output = Result<T, Failure>>>(
         let next = Instant::now() + backoff.next();
         if !may_pass(failure.code) || next >= deadline {
             let outcome = match failure.outcome {
-                // This attempt was refused on its way, which says nothing about an earlier one.
+                // This attempt was rejected before it reached the store, which says nothing about earlier attempts.
                 Outcome::NotDone if is_unknown && !is_decided(failure.code) => Outcome::Unknown,
                 outcome => outcome,
             };
             return Err(Failure { outcome, ..failure });
         }
-        tracing::debug!(%failure, "repeating a request");
+        tracing::debug!(%failure, "retrying a request");
         sleep_until(next).await;
     }
 }
@@ -232,12 +236,12 @@ fn is_live(session: &CurrentSession) -> bool {
     session.as_ref().is_ok_and(|session| !session.is_closed())
 }
 
-/// Whether the key-value store itself has refused the request. It refuses every repeat alike.
+/// Whether the key-value store itself rejected the request, in which case it rejects every retry in the same way.
 const fn is_decided(code: Code) -> bool {
     matches!(code, Code::Invalid | Code::NotFound | Code::Conflict | Code::TooLarge)
 }
 
-/// Whether the connection or the present state of the cluster is to blame, so that a repeat may succeed.
+/// Whether the failure is caused by the connection or by a transient cluster state, so that a retry may succeed.
 pub(super) const fn may_pass(code: Code) -> bool {
     matches!(code, Code::Unavailable | Code::NotOwner | Code::StaleEpoch | Code::NoQuorum | Code::Busy | Code::Timeout)
 }

@@ -1,4 +1,4 @@
-//! The owner and the permissions of a file that is sent. Everything here blocks.
+//! Sets the ownership and permissions of a received file. All functions are blocking.
 
 use super::MODE;
 use crate::services::folders::Place;
@@ -12,13 +12,14 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::Path;
 use std::process::Command;
 
-/// With an ACL, the group bits of the mode are its mask: copied alone, they could give the group more than it had.
+/// If a file has an ACL, the group bits of its mode are the ACL mask. Copying the mode without the ACL could therefore
+/// give the group more access than it had.
 const ACL: &str = "system.posix_acl_access";
 const SELINUX_LABEL: &str = "security.selinux";
-/// Largest extended attribute on Linux.
+/// The Linux limit for the value of an extended attribute.
 const MAX_XATTR: usize = 64 * 1024;
 
-/// What the caller has asked for. The rest comes from the file that is replaced.
+/// The attributes that the caller has requested. Anything unspecified is copied from the file being replaced.
 #[derive(Debug)]
 pub(super) struct Attributes {
     mode: u32,
@@ -28,20 +29,22 @@ pub(super) struct Attributes {
 }
 
 impl Attributes {
-    /// Looks up the names of user and group on this machine.
+    /// Resolves the requested user and group names on this machine.
     pub(super) fn of(request: &FileWrite) -> Result<Self, Failure> {
         let owner = request.owner.as_deref().unwrap_or_default();
         let (user, group) = owner.split_once(':').unwrap_or((owner, ""));
-        let (uid, gid) = (look_up("passwd", "user", user)?, look_up("group", "group", group)?);
+        let uid = look_up("passwd", "user", user)?;
+        let gid = look_up("group", "group", group)?;
         Ok(Self { mode: request.mode, keep_mode: request.keep_mode, uid, gid })
     }
 
-    /// Fails before the download if the worker may not set the owner. Root gives the file away only when it is verified.
+    /// Fails early, before the download, if the worker may not set the file owner. As root, the worker changes the file
+    /// owner only after the content has been verified.
     pub(super) fn check(&self, file: &File, place: &Place) -> Result<(), Failure> {
         if rustix::process::geteuid().is_root() { Ok(()) } else { self.set_owner(file, place) }
     }
 
-    /// Sets them on the `file` that is about to take `place`.
+    /// Applies the attributes to `file`, which is about to be renamed to `location`.
     pub(super) fn apply(&self, file: &File, place: &Place) -> Result<(), Failure> {
         self.set_owner(file, place)?;
         self.set_permissions(file, place).map_err(|error| {
@@ -50,31 +53,35 @@ impl Attributes {
     }
 
     fn set_owner(&self, file: &File, place: &Place) -> Result<(), Failure> {
-        let (old, new) = (existing(place), file.metadata().map_err(crate::download::disk)?);
+        let old = existing(place);
+        let new = file.metadata().map_err(crate::download::disk)?;
         let uid = self.uid.or(old.map(|old| old.st_uid)).unwrap_or(new.uid());
         let gid = self.gid.or(old.map(|old| old.st_gid)).unwrap_or(new.gid());
         if (uid, gid) == (new.uid(), new.gid()) {
             return Ok(());
         }
         fchown(file, Some(uid), Some(gid)).map_err(|error| {
-            let (path, own) = (place.path.display(), format!("{}:{}", new.uid(), new.gid()));
-            let message =
-                format!("the worker cannot give {path} the owner {uid}:{gid}: {error}; --owner {own} would work");
+            let path = place.path.display();
+            let current = format!("{}:{}", new.uid(), new.gid());
+            let message = format!(
+                "the worker cannot change the owner of {path} to {uid}:{gid}: {error}; --owner {current} would work"
+            );
             Failure::new(Code::Forbidden, message)
         })
     }
 
     fn set_permissions(&self, file: &File, place: &Place) -> io::Result<()> {
         if let Some(label) = xattr(place, SELINUX_LABEL) {
-            // A policy may forbid it; the directory's default label then stays.
+            // The SELinux policy may forbid this, in which case the directory's default label remains.
             let _ = fsetxattr(file, SELINUX_LABEL, &label, XattrFlags::empty());
         }
-        let old = existing(place).filter(|_| self.keep_mode);
-        match old.map(|_| xattr(place, ACL)) {
-            Some(Some(acl)) => fsetxattr(file, ACL, &acl, XattrFlags::empty())?,
-            // The new file may have inherited one from its directory.
-            Some(None) => drop(fremovexattr(file, ACL)),
-            None => {}
+        let old = if self.keep_mode { existing(place) } else { None };
+        if old.is_some() {
+            match xattr(place, ACL) {
+                Some(acl) => fsetxattr(file, ACL, &acl, XattrFlags::empty())?,
+                // The new file may have inherited an ACL from its directory.
+                None => drop(fremovexattr(file, ACL)),
+            }
         }
         file.set_permissions(Permissions::from_mode(old.map_or(self.mode, |old| old.st_mode) & MODE))
     }
@@ -93,7 +100,7 @@ fn xattr(place: &Place, name: &str) -> Option<Vec<u8>> {
     Some(value)
 }
 
-/// The id for a name or a number; none for an empty name.
+/// Resolves a user or group name, or a number, to an id. Returns `None` for an empty name.
 fn look_up(database: &str, what: &str, name: &str) -> Result<Option<u32>, Failure> {
     if name.is_empty() {
         return Ok(None);
@@ -103,7 +110,7 @@ fn look_up(database: &str, what: &str, name: &str) -> Result<Option<u32>, Failur
         String::from_utf8_lossy(&lines).lines().find_map(id)
     };
     let local = || find(std::fs::read(Path::new("/etc").join(database)).ok()?);
-    // A directory service may hang.
+    // Use a timeout, because a directory service such as LDAP may hang.
     let remote = || find(Command::new("timeout").args(["5", "getent", "--", database, name]).output().ok()?.stdout);
     let id = name.parse().ok().or_else(local).or_else(remote).filter(|id| *id != u32::MAX);
     id.map(Some).ok_or_else(|| Failure::new(Code::NotFound, format!("this machine has no {what} {name:?}")))

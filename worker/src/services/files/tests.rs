@@ -1,4 +1,4 @@
-//! Files that arrive over a session that breaks, that are refused, and that are sent.
+//! Tests of file transfers: resuming after a lost session, rejected writes, and reads.
 
 use super::*;
 use crate::background::Background;
@@ -17,7 +17,7 @@ use tokio_util::task::TaskTracker;
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// The worker's end of a session with `control`.
+/// Connects an in-memory session pair. Returns the worker's end, and the peer's end, which `control` serves.
 fn session(control: impl Service) -> (Session, Session) {
     let (near, far) = tokio::io::duplex(64 * 1024);
     let start = |io, role, service: Arc<dyn Service>| {
@@ -27,7 +27,7 @@ fn session(control: impl Service) -> (Session, Session) {
     (start(near, Role::Control, Arc::new(RefuseAll)), start(far, Role::Worker, Arc::new(control)))
 }
 
-/// A control node that has a file, and whose session breaks after so many bytes.
+/// A fake control node that serves one file, and aborts each session after a number of bytes.
 struct Holder {
     bytes: Vec<u8>,
     most: usize,
@@ -40,14 +40,15 @@ impl Service for Holder {
         }
         let start = usize::try_from(decode::<FileGet>(&body).unwrap().offset).unwrap();
         let end = self.bytes.len().min(start + self.most);
-        let (bytes, is_all) = (Bytes::copy_from_slice(&self.bytes[start..end]), end == self.bytes.len());
+        let bytes = Bytes::copy_from_slice(&self.bytes[start..end]);
+        let is_all = end == self.bytes.len();
         let session = session.clone();
         TaskTracker::new().spawn(async move {
             stream.send(bytes).await.unwrap();
             if is_all {
                 tokio::io::AsyncWriteExt::shutdown(&mut stream).await.unwrap();
             } else {
-                // How many of them arrive does not matter.
+                // It does not matter how many of the bytes arrive before the abort.
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 session.abort();
             }
@@ -66,9 +67,10 @@ struct Scene {
 impl Scene {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let (allowed, arriving) = (dir.path().join("allowed"), dir.path().join("data/arriving"));
+        let allowed = dir.path().join("allowed");
+        let arriving = dir.path().join("data/arriving");
         fs::create_dir(&allowed).unwrap();
-        let (current, session) = watch::channel(Err("none yet".to_owned()));
+        let (current, session) = watch::channel(Err("not connected yet".to_owned()));
         let folders = Folders { worker: "w1".into(), allowed: vec![allowed.clone()] };
         let files = Arc::new(Files::new(
             folders,
@@ -78,13 +80,13 @@ impl Scene {
         Self { allowed, arriving, files, current, _dir: dir }
     }
 
-    /// What is in the allowed directory, and the notes of what arrives.
+    /// Counts the entries in the allowed directory and the cleanup symlinks.
     fn left(&self) -> usize {
         let count = |folder: &Path| fs::read_dir(folder).map_or(0, Iterator::count);
         count(&self.allowed) + count(&self.arriving)
     }
 
-    /// Begins to write a file.
+    /// Starts a job that writes a file.
     fn write(&self, jobs: &Arc<Jobs>, wish: &FileWrite) -> Arc<crate::services::jobs::Job> {
         let ask = Ask {
             id: None,
@@ -99,7 +101,7 @@ impl Scene {
         jobs.begin(RequestId::from_u128(1), LONG, |output| async move { files.write(&ask, &output).await }).unwrap()
     }
 
-    /// Writes a file, and gives the last that was said of it.
+    /// Writes a file, and returns the last progress message.
     async fn written(&self, wish: &FileWrite) -> Result<FileProgress, Failure> {
         let job = self.write(&jobs(), wish);
         let mut last = None;
@@ -138,12 +140,12 @@ fn wish(path: &str, bytes: &[u8]) -> FileWrite {
 }
 
 #[tokio::test]
-async fn a_file_arrives_over_several_sessions_and_keeps_its_permissions() {
+async fn file_transfer_spans_sessions_and_preserves_permissions() {
     let scene = Scene::new();
     let bytes: Vec<u8> = (0..200_000_u32).flat_map(u32::to_be_bytes).collect();
     let control = || session(Holder { bytes: bytes.clone(), most: 300_000 });
-    let wish = wish("", &bytes);
-    let writing = scene.written(&wish);
+    let request = wish("", &bytes);
+    let writing = scene.written(&request);
     let connecting = async {
         loop {
             let (worker, _control) = control();
@@ -158,12 +160,12 @@ async fn a_file_arrives_over_several_sessions_and_keeps_its_permissions() {
     let path = scene.allowed.join("a.txt");
     assert_eq!(written, FileProgress::Written(path.display().to_string()));
     assert_eq!(fs::read(&path).unwrap(), bytes);
-    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o7777, 0o750, "nobody gets its owner's rights");
+    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o7777, 0o750, "the setuid bit must be dropped");
     assert_eq!(scene.left(), 1);
 }
 
 #[tokio::test]
-async fn what_fails_leaves_nothing() {
+async fn failed_transfers_leave_no_files_behind() {
     let scene = Scene::new();
     let (worker, _control) = session(Holder { bytes: b"other".to_vec(), most: 100 });
     drop(scene.current.send_replace(Ok(worker)));
@@ -175,15 +177,15 @@ async fn what_fails_leaves_nothing() {
     assert!(matches!(scene.written(&only_asked).await, Ok(FileProgress::Written(_))));
     assert_eq!(scene.left(), 0);
 
-    // Without a session it waits.
+    // Without a session, the transfer waits.
     drop(scene.current.send_replace(Err("cut off".into())));
     let jobs = jobs();
     let _job = scene.write(&jobs, &good);
-    eventually("a file that arrives", || (scene.left() == 2).then_some(())).await;
+    eventually("the temporary file and its symlink", || (scene.left() == 2).then_some(())).await;
     jobs.stop(RequestId::from_u128(1));
-    eventually("its end", || (scene.left() == 0).then_some(())).await;
+    eventually("the cleanup after the stop", || (scene.left() == 0).then_some(())).await;
 
-    // As after a power cut.
+    // Simulate the leftovers of a power failure.
     make_private(&scene.arriving).unwrap();
     fs::write(scene.allowed.join(".longshore-1"), "half").unwrap();
     symlink(scene.allowed.join(".longshore-1"), scene.arriving.join("1")).unwrap();
@@ -194,7 +196,8 @@ async fn what_fails_leaves_nothing() {
 
 #[tokio::test]
 async fn sending_a_file_again_resumes_it() {
-    let (scene, jobs) = (Scene::new(), jobs());
+    let scene = Scene::new();
+    let jobs = jobs();
     let request = wish("", b"first second");
     let (worker, _control) = session(Holder { bytes: b"first second".to_vec(), most: 6 });
     drop(scene.current.send_replace(Ok(worker)));
@@ -202,8 +205,8 @@ async fn sending_a_file_again_resumes_it() {
     let arrived = || fs::read_dir(&scene.allowed).unwrap().flatten().find(|file| file.metadata().unwrap().len() == 6);
     eventually("the first part", arrived).await;
     jobs.stop(RequestId::from_u128(1));
-    eventually("the job's end", || (scene.left() == 0).then_some(())).await;
-    // This control node could not supply the first part.
+    eventually("the job to stop", || (scene.left() == 0).then_some(())).await;
+    // This control node has the wrong first part, so the write succeeds only if it resumes.
     let (worker, _control) = session(Holder { bytes: b"wrong second".to_vec(), most: 100 });
     drop(scene.current.send_replace(Ok(worker)));
     scene.written(&request).await.unwrap();
@@ -212,9 +215,10 @@ async fn sending_a_file_again_resumes_it() {
 }
 
 #[tokio::test]
-async fn a_replaced_file_keeps_its_mode_and_owner_unless_they_are_given() {
+async fn replaced_file_keeps_its_mode_and_owner_unless_overridden() {
     let scene = Scene::new();
-    let (request, path) = (wish("", b""), scene.allowed.join("a.txt"));
+    let request = wish("", b"");
+    let path = scene.allowed.join("a.txt");
     let attributes = || path.metadata().map(|file| (file.mode() & 0o7777, file.uid(), file.gid())).unwrap();
     fs::write(&path, "old").unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
@@ -232,7 +236,7 @@ async fn a_replaced_file_keeps_its_mode_and_owner_unless_they_are_given() {
     assert_eq!((refusal, attributes()), expected);
 }
 
-/// Gives away the streams that the peer opens.
+/// Passes the streams that the peer opens to a channel.
 struct Taker(mpsc::Sender<Stream>);
 
 impl Service for Taker {
@@ -242,7 +246,7 @@ impl Service for Taker {
 }
 
 #[tokio::test]
-async fn a_file_is_sent_from_any_byte_on_with_the_digest_of_all() {
+async fn read_from_an_offset_returns_the_digest_of_the_whole_file() {
     let scene = Scene::new();
     let bytes = vec![7; 100_000];
     fs::write(scene.allowed.join("log"), &bytes).unwrap();

@@ -1,6 +1,7 @@
-//! The results of recent requests by the caller's id, for `longshore outcome` and for retries.
+//! The results of recent requests, keyed by the caller's request id, for `longshore outcome` and for retries.
 //!
-//! Kept in memory and bounded. A request is reported as never received only if this process would remember it, and is then refused.
+//! The table is in memory and bounded. A request is reported as never received only if this process would still have a
+//! record of it. If such a request arrives later, it is rejected.
 
 use super::{Output, Piece};
 use longshore_wire::ask::{OutcomeQuery, Part};
@@ -9,11 +10,13 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::mpsc;
 
-/// Results that are kept, their bytes in all, and the bytes of one.
+/// Limit for the number of retained results.
 const MAX_RESULTS: usize = 1024;
+/// Limit for the total size of retained results.
 const MAX_BYTES: usize = 1024 * 1024;
+/// Larger replies are not retained.
 const MAX_REPLY: usize = 64 * 1024;
-/// Refused ids are never evicted, so the answer for further ones is "unknown".
+/// Rejected ids are never evicted, so beyond this limit the outcome of an unseen id is reported as unknown.
 const MAX_REFUSED: usize = 4096;
 
 pub(crate) struct Outcomes {
@@ -23,16 +26,16 @@ pub(crate) struct Outcomes {
 
 #[derive(Default)]
 struct Table {
-    /// [`Part::More`] stands for a request that still runs.
+    /// [`Part::More`] marks a request that is still running.
     results: HashMap<RequestId, Part>,
-    /// The finished ones with their sizes, oldest first.
+    /// The ids and result sizes of finished requests, oldest first.
     finished: VecDeque<(RequestId, usize)>,
     bytes: usize,
     has_evicted: bool,
     refused: HashSet<RequestId>,
 }
 
-/// Stores its result when dropped, so a cancelled request does not count as running.
+/// Stores a request's result when dropped, so that a cancelled request does not appear to be running.
 struct Attempt<'a> {
     outcomes: &'a Outcomes,
     id: RequestId,
@@ -48,7 +51,8 @@ impl Outcomes {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs `work`, unless the id is known: a retry gets the first result. Commands, whose guards answer, have no id.
+    /// Runs `work` at most once per id; a retry gets the first result. `exec` requests have no id, because their guards
+    /// produce the response.
     pub(crate) async fn once<F: Future<Output = Result<(), Failure>>>(
         &self,
         id: Option<RequestId>,
@@ -61,11 +65,12 @@ impl Outcomes {
             output.write(&reply).await;
             return Ok(());
         }
-        let cancelled = Failure::unknown(Code::Unavailable, "the request was stopped before it ended");
+        let cancelled = Failure::unknown(Code::Unavailable, "the request was stopped before it finished");
         let mut attempt = Attempt { outcomes: self, id, result: Part::Failed(cancelled) };
-        let ((sender, mut pieces), mut reply) = (mpsc::channel(1), Vec::new());
+        let (sender, mut chunks) = mpsc::channel(1);
+        let mut reply = Vec::new();
         let copying = async {
-            while let Some(Piece::Bytes(bytes)) = pieces.recv().await {
+            while let Some(Piece::Bytes(bytes)) = chunks.recv().await {
                 if reply.len() <= MAX_REPLY {
                     reply.extend_from_slice(&bytes);
                 }
@@ -90,7 +95,7 @@ impl Outcomes {
 }
 
 impl Table {
-    /// The first reply to this id, or `None` after marking it as running.
+    /// Returns the stored reply for this id. If the id is new, marks it as running and returns `None`.
     fn begin(&mut self, id: RequestId) -> Result<Option<Vec<u8>>, Failure> {
         match self.results.get(&id) {
             Some(Part::Last(reply)) => Ok(Some(reply.clone())),
@@ -113,7 +118,7 @@ impl Attempt<'_> {
             Ok(()) if reply.len() <= MAX_REPLY => Part::Last(reply),
             Ok(()) => {
                 let failure =
-                    Failure::new(Code::Forgotten, "the request succeeded, but its reply was too large to keep");
+                    Failure::new(Code::Forgotten, "the request succeeded, but its reply was too large to store");
                 Part::Failed(Failure { outcome: Outcome::Done, ..failure })
             }
             Err(failure) => Part::Failed(failure.clone()),
@@ -178,12 +183,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cancelled_request_is_unknown_and_one_with_a_long_reply_is_done() {
+    async fn cancelled_request_is_unknown_and_oversized_reply_is_done() {
         let outcomes = Outcomes::new(BOOT);
         tokio::select! {
             biased;
             _ = outcomes.once(Some(RequestId::from_u128(1)), discard(), |_| std::future::pending()) => unreachable!(),
-            found = async { find(&outcomes, 1) } => assert_eq!(found, Part::More(Vec::new())),
+            part = async { find(&outcomes, 1) } => assert_eq!(part, Part::More(Vec::new())),
         }
         assert!(matches!(find(&outcomes, 1), Part::Failed(Failure { outcome: Outcome::Unknown, .. })));
         echo(&outcomes, 2, &vec![0; MAX_REPLY + 1]).await.unwrap();

@@ -1,4 +1,4 @@
-//! Tests of the job table and of answers in parts.
+//! Tests of the job table and of multi-part responses.
 
 use super::*;
 
@@ -14,19 +14,19 @@ fn jobs() -> Arc<Jobs> {
     Arc::new(Jobs::new(BOOT, Background::default()))
 }
 
-/// A service that writes two pieces of a part's size, and fails.
+/// A handler that writes more than one part of output, and then fails.
 async fn write(output: Output) -> Result<(), Failure> {
     output.write(&[1; 5000]).await;
     Err(Failure::new(Code::NotFound, "the rest"))
 }
 
 #[tokio::test]
-async fn an_answer_comes_in_parts_and_each_can_be_asked_for_again() {
+async fn response_is_split_into_parts_that_can_be_retried() {
     let jobs = jobs();
     let job = jobs.begin(id(1), LONG, write).unwrap();
     assert_eq!(job.part(0, PART).await, Part::More(vec![1; 4096]));
-    assert_eq!(job.part(0, PART).await, Part::More(vec![1; 4096]), "the reply was lost");
-    let repeat = jobs.begin(id(1), LONG, |_| async { panic!("carried out twice") }).unwrap();
+    assert_eq!(job.part(0, PART).await, Part::More(vec![1; 4096]), "a retry must return the same part");
+    let repeat = jobs.begin(id(1), LONG, |_| async { panic!("the job ran twice") }).unwrap();
     assert_eq!(repeat.part(1, PART).await, Part::More(vec![1; 904]));
     let failed = Part::Failed(Failure::new(Code::NotFound, "the rest"));
     assert_eq!(jobs.find(id(1), None).unwrap().part(2, PART).await, failed);
@@ -34,7 +34,7 @@ async fn an_answer_comes_in_parts_and_each_can_be_asked_for_again() {
 }
 
 #[tokio::test]
-async fn a_job_ends_when_it_is_stopped_or_nobody_asks_for_it() {
+async fn job_ends_when_stopped_or_abandoned() {
     let jobs = jobs();
     let (alive, dropped) = tokio::sync::oneshot::channel::<()>();
     let work = |_: Output| async move {
@@ -44,33 +44,40 @@ async fn a_job_ends_when_it_is_stopped_or_nobody_asks_for_it() {
     let job = jobs.begin(id(1), LONG, work).unwrap();
     let is_lost = |after| job.interest().is_lost(Instant::now() + after);
     {
-        let _waiting = Waiting::new(&job);
-        // The session was lost, and the asker is back before the worker has noticed.
+        let _stale_poll = Waiting::new(&job);
+        // The session was lost, and the caller polls again before the worker has noticed.
         assert!(timeout(Duration::from_millis(10), job.part(0, PART)).await.is_err());
-        assert!(!is_lost(LONG), "somebody still waits");
+        assert!(!is_lost(LONG), "a poll is still in flight");
     }
     assert!(!is_lost(AWAY / 2) && is_lost(AWAY));
     jobs.stop(id(1));
-    assert!(dropped.await.is_err(), "the work is dropped");
+    assert!(dropped.await.is_err(), "the handler must be dropped");
 }
 
 #[tokio::test]
-async fn never_asked_is_said_only_when_it_is_certain_and_then_it_stays_so() {
+async fn never_received_is_reported_only_when_certain_and_is_final() {
     let jobs = jobs();
-    assert_eq!(jobs.find(id(1), Some(id(98))).err(), Some(Part::Forgotten), "another start of the worker");
+    assert_eq!(
+        jobs.find(id(1), Some(id(98))).err(),
+        Some(Part::Forgotten),
+        "the boot id is that of another worker process"
+    );
     assert_eq!(jobs.find(id(1), Some(BOOT)).err(), Some(Part::NeverAsked));
-    let late = jobs.begin(id(1), LONG, |_| async { panic!("carried out after all") }).err().unwrap();
+    let late = jobs
+        .begin(id(1), LONG, |_| async { panic!("the job ran after being reported as never received") })
+        .err()
+        .unwrap();
     assert_eq!(late.code, Code::Conflict);
     jobs.stop(id(2));
-    assert!(jobs.begin(id(2), LONG, |_| async { Ok(()) }).is_err(), "it was stopped before it came");
+    assert!(jobs.begin(id(2), LONG, |_| async { Ok(()) }).is_err(), "the job was stopped before it arrived");
     for number in 0..=MAX_PAST as u128 {
         jobs.stop(id(1000 + number));
     }
-    assert_eq!(jobs.find(id(3), Some(BOOT)).err(), Some(Part::Forgotten), "too many to remember");
+    assert_eq!(jobs.find(id(3), Some(BOOT)).err(), Some(Part::Forgotten), "finished ids were evicted early");
 }
 
 #[tokio::test]
-async fn there_is_room_for_new_jobs_when_old_answers_were_taken() {
+async fn full_table_evicts_only_jobs_whose_response_was_fetched() {
     let jobs = jobs();
     let first = jobs.begin(id(1), LONG, |_| async { Ok(()) }).unwrap();
     for number in 2..=MAX_JOBS as u128 {

@@ -1,6 +1,6 @@
-//! Stores the last known keys. Whatever fails, no old value stays on disk: the copy is removed, and written anew.
+//! Persists the key cache. No failure leaves a stale value on disk: the database is removed and rebuilt instead.
 //!
-//! All functions block.
+//! All functions are blocking.
 
 use super::files::{Files, sync};
 use super::lock;
@@ -13,27 +13,29 @@ use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// sled frees space late. The copy is written anew when its files exceed this plus [`GROWTH`] times its content.
+/// sled reclaims space lazily. The database is rebuilt when its files exceed this size plus [`GROWTH`] times the size of
+/// the content.
 const SPARE_BYTES: u64 = 16 << 20;
 const GROWTH: u64 = 8;
-/// sled gets no write unless so much is free beyond twice its size.
+/// A write is attempted only if the free disk space is at least this much plus twice the size of the write.
 const FREE_BYTES: u64 = 256 << 10;
-/// After a failure, only a change that must not be missed is tried sooner.
+/// Delay after a failed write. A change that would leave a stale value on disk is attempted regardless.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
-/// A machine that boots keeps its disk busy.
+/// Generous, because the disk is busy while the machine boots.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(120);
-/// Less than a reply waits, so that an old value is removed before its successor is acknowledged.
+/// Shorter than the time that a reply waits for the disk, so that a stale value is removed before the new one is
+/// acknowledged.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(8);
-/// For sled to release its lock after a failure.
+/// How long to wait for sled to release its file lock after a failure.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
-/// With so many threads that hang in sled, the copy stays in memory.
+/// Once this many threads are hung in sled, the cache is no longer persisted.
 const MAX_HUNG: usize = 4;
 
 pub(super) struct Disk {
     path: PathBuf,
     files: Option<Files>,
     failed: Option<Instant>,
-    /// Each thread that uses sled holds a clone.
+    /// Every thread that uses sled holds a clone, so the reference count reveals hung threads.
     threads: Arc<()>,
 }
 
@@ -42,17 +44,17 @@ impl Disk {
         Self { path, files: None, failed: None, threads: Arc::default() }
     }
 
-    /// What an earlier run has stored; nothing if that is damaged.
+    /// Loads the records of an earlier worker process. Returns none if the database is corrupt.
     pub(super) fn load(&mut self) -> Vec<(Id, Record)> {
         let path = self.path.clone();
         with_room(&path, || self.with_files(LOAD_TIMEOUT, |files| files.read())).unwrap_or_else(|error| {
-            tracing::warn!(%error, "the last known keys cannot be read; they are collected anew");
+            tracing::warn!(%error, "cannot read the key cache; starting with an empty one");
             self.remove();
             Vec::new()
         })
     }
 
-    /// Writes what has changed in the table.
+    /// Persists the table's changes.
     pub(super) fn store(&mut self, table: &Mutex<Table>) {
         let is_paused = self.failed.is_some_and(|at| at.elapsed() < RETRY_PAUSE);
         let (mut changes, content) = {
@@ -65,7 +67,7 @@ impl Disk {
         let mut result = self.write(&changes.records);
         let rebuilds = match &result {
             Ok(bytes) => *bytes > SPARE_BYTES + GROWTH * content,
-            // The files are still good, and their space might not come back.
+            // The files are still valid, and if they were removed, another process might take their space.
             Err(error) if is_full(error) => changes.outdates_disk,
             Err(_) => true,
         };
@@ -77,14 +79,16 @@ impl Disk {
                 self.remove();
             }
         }
-        if let (Err(error), None) = (&result, self.failed) {
-            tracing::warn!(%error, "the last known keys cannot be stored; they may not outlast a restart");
+        if let Err(error) = &result
+            && self.failed.is_none()
+        {
+            tracing::warn!(%error, "cannot persist the key cache; it may not survive a restart");
         }
-        self.failed = result.is_err().then(Instant::now);
+        self.failed = if result.is_err() { Some(Instant::now()) } else { None };
         lock(table).end_storing(if result.is_ok() { Vec::new() } else { changes.records });
     }
 
-    /// Gives the size of the files.
+    /// Writes records, and returns the size of the database files in bytes.
     fn write(&mut self, records: &[(Id, Option<Record>)]) -> io::Result<u64> {
         let bytes: usize = records.iter().map(|(id, record)| size(id, record.as_ref())).sum();
         let disk = rustix::fs::statvfs(self.path.parent().unwrap_or(&self.path))?;
@@ -95,17 +99,20 @@ impl Disk {
         self.with_files(WRITE_TIMEOUT, move |files| files.write(&records))
     }
 
-    /// On a thread of its own: sled panics on some damage, and after a failed write it may hang, also when it is closed.
+    /// Runs `work` on a dedicated thread. sled panics on some kinds of corruption, and after a failed write it may hang,
+    /// even while closing.
     fn with_files<T: Send + 'static>(
         &mut self,
         timeout: Duration,
         work: impl FnOnce(&mut Files) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let hangs = || io::Error::other("sled has panicked or hangs");
+        let hangs = || io::Error::other("sled has panicked or is hung");
         if Arc::strong_count(&self.threads) > MAX_HUNG {
             return Err(hangs());
         }
-        let (files, path, thread) = (self.files.take(), self.path.clone(), Arc::clone(&self.threads));
+        let files = self.files.take();
+        let path = self.path.clone();
+        let thread = Arc::clone(&self.threads);
         let (done, results) = sync_channel::<io::Result<(T, Files)>>(1);
         std::thread::Builder::new().name("known-keys".to_owned()).spawn(move || {
             let _thread = thread;
@@ -125,14 +132,16 @@ impl Disk {
 
     fn remove(&mut self) {
         if let Some(files) = self.files.take() {
-            // Closed by a thread that may hang; its end frees the space.
+            // Close the database on a separate thread, because closing may hang. The space is freed when it finishes.
             let (closed, is_closed) = sync_channel::<()>(1);
             let _ = std::thread::Builder::new().spawn(move || drop((files, closed)));
             let _ = is_closed.recv_timeout(CLOSE_TIMEOUT);
         }
         let removed = fs::remove_dir_all(&self.path).and_then(|()| self.path.parent().map_or(Ok(()), sync));
-        if let Some(error) = removed.err().filter(|error| error.kind() != ErrorKind::NotFound) {
-            tracing::error!(%error, "outdated last known keys cannot be removed");
+        if let Err(error) = removed
+            && error.kind() != ErrorKind::NotFound
+        {
+            tracing::error!(%error, "cannot remove the stale key cache");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The last known keys in sled, with the syncs that it leaves out. All functions block.
+//! The sled database of the key cache, with the fsyncs that sled omits. All functions are blocking.
 
 use super::table::{Id, Record};
 use longshore_wire::{decode, encode};
@@ -7,13 +7,13 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-/// Reads use the table, so sled needs little.
+/// Reads use the in-memory table, so sled's own page cache can be small.
 const CACHE_BYTES: u64 = 256 << 10;
 
 pub(super) struct Files {
     path: PathBuf,
     db: sled::Db,
-    /// The number of the last blob that is synced.
+    /// The number of the most recent blob that has been synced.
     synced_blob: Option<u64>,
 }
 
@@ -35,7 +35,7 @@ impl Files {
         Ok(records)
     }
 
-    /// Gives the size of the files.
+    /// Writes records durably, and returns the size of the database files in bytes.
     pub(super) fn write(&mut self, records: &[(Id, Option<Record>)]) -> io::Result<u64> {
         for (id, record) in records {
             match record {
@@ -47,9 +47,11 @@ impl Files {
         self.sync()
     }
 
-    /// sled's flush syncs neither its log, nor the files in which it keeps large pages.
+    /// Syncs sled's log and the blob files that hold large pages, which its `flush` does not do. Returns their total size.
     fn sync(&mut self) -> io::Result<u64> {
-        let (blobs, log, synced) = (self.path.join("blobs"), File::open(self.path.join("db"))?, self.synced_blob);
+        let blobs = self.path.join("blobs");
+        let log = File::open(self.path.join("db"))?;
+        let synced = self.synced_blob;
         let mut bytes = log.metadata()?.len();
         for blob in fs::read_dir(&blobs)? {
             let blob = blob?;
@@ -68,7 +70,7 @@ impl Files {
     }
 }
 
-/// A file that sled has removed meanwhile needs no sync.
+/// Syncs a file or directory. A file that sled has removed in the meantime is ignored.
 pub(super) fn sync(path: &Path) -> io::Result<()> {
     match File::open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),

@@ -1,31 +1,32 @@
-//! What is known of each key, and which reply may change that. Pure.
+//! The in-memory table of the key cache, and the rules by which replies update it. No I/O.
 //!
-//! Replies overtake each other, and local reads and watches lag. So a reply replaces a value only if it is surely newer:
-//! by its revision, or since it is linearizable and was asked for after the last change. In doubt the key is forgotten.
+//! Replies can be reordered, and local reads and watches can lag. A reply therefore replaces a value only if it is
+//! certainly newer: it has a higher revision, or it is linearizable and was requested after the last change. If the
+//! order is unclear, the cached value is dropped.
 
 use longshore_wire::kv::{Consistency, KvChange, KvEntry, KvReply, KvRequest, TxnOp};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// For all apps. Beyond it, the app with the largest share loses the key that it has not read for the longest time.
+/// Size limit for all apps together. Beyond it, the least recently read key of the largest app is evicted.
 pub(super) const MAX_BYTES: usize = 16 << 20;
-/// Counted for each key, which limits their number too.
+/// Added to the size of every key, which also limits the number of keys.
 const OVERHEAD: usize = 1024;
-/// Twice what fits, so that keys without a value push out no other.
+/// Twice the number of keys that fit, so that tracked keys without a value never displace keys with one.
 const MAX_SLOTS: usize = 2 * MAX_BYTES / OVERHEAD;
 
-/// An app, and the revision at which an app of that name was last removed.
+/// An app's name, and the revision at which an app of that name was last removed.
 pub(in crate::socket) type Scope = (String, u64);
 pub(super) type Id = (Scope, String);
-/// Orders requests and changes within this process.
+/// A logical timestamp that orders requests and changes within this process.
 pub(in crate::socket) type Stamp = u64;
 
-/// As it is stored.
+/// A cached value, in its on-disk form.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Record {
-    /// None if the key is absent.
+    /// `None` if the key is known not to exist.
     entry: Option<KvEntry>,
-    /// When the cluster last said so, in Unix seconds.
+    /// When the cluster last confirmed this value, in Unix seconds.
     confirmed: u64,
 }
 
@@ -35,32 +36,34 @@ pub(super) struct Table {
     slots: BTreeMap<Id, Slot>,
     bytes: BTreeMap<Scope, usize>,
     clock: Stamp,
-    /// The keys that differ from the disk, and whether it may hold an old value of one.
+    /// The keys that differ from the disk.
     dirty: BTreeSet<Id>,
+    /// Whether the disk may hold a stale value for one of the dirty keys.
     outdates_disk: bool,
     is_storing: bool,
 }
 
+/// The cached value of a tracked key, and the metadata for ordering updates to it.
 #[derive(Default)]
 struct Slot {
     record: Option<Record>,
-    /// Whatever has a lower revision is older.
+    /// An update with a lower revision is older than the cached value.
     revision: u64,
-    /// The key was seen absent at an unknown revision, so a higher one need not be newer.
+    /// The key was seen absent at an unknown revision, so an update with a higher revision is not necessarily newer.
     is_undated: bool,
     changed: Stamp,
     used: Stamp,
 }
 
-/// What a reply says of one key.
+/// The state of one key according to a reply.
 struct Sighting<'a> {
     entry: Option<&'a KvEntry>,
     revision: Option<u64>,
-    /// When it was asked for, if it is linearizable.
+    /// When the request was sent. Set only for linearizable requests.
     sent: Option<Stamp>,
 }
 
-/// What the disk lacks.
+/// The changes that have not been written to disk.
 pub(super) struct Changes {
     pub(super) records: Vec<(Id, Option<Record>)>,
     pub(super) outdates_disk: bool,
@@ -74,18 +77,19 @@ impl Table {
 
     pub(super) fn load(&mut self, records: Vec<(Id, Record)>) {
         for (id, record) in records {
-            // What was learned while the disk kept us waiting is newer.
+            // Anything that was cached while the disk was being read is newer.
             if !self.slots.contains_key(&id) {
                 *self.bytes.entry(id.0.clone()).or_default() += size(&id, Some(&record));
                 let revision = record.entry.as_ref().map(|entry| entry.revision);
-                let (revision, is_undated) = (revision.unwrap_or(0), revision.is_none());
+                let is_undated = revision.is_none();
+                let revision = revision.unwrap_or(0);
                 self.slots.insert(id, Slot { record: Some(record), revision, is_undated, ..Slot::default() });
             }
         }
         self.is_loaded = true;
     }
 
-    /// The entry or its absence, and when that was confirmed.
+    /// Returns the cached entry (`None` if the key is known not to exist), and when it was last confirmed.
     pub(super) fn get(&mut self, id: &Id) -> Option<(Option<KvEntry>, u64)> {
         let now = self.stamp();
         let slot = self.slots.get_mut(id)?;
@@ -93,7 +97,8 @@ impl Table {
         slot.record.as_ref().map(|record| (record.entry.clone(), record.confirmed))
     }
 
-    /// Follows a key from now on: before it is read, so that a write meanwhile is seen. Gives the read's stamp.
+    /// Starts tracking a key, and returns the stamp for its read. Call this before sending the read, so that a concurrent
+    /// write is noticed.
     pub(super) fn expect(&mut self, id: &Id) -> Stamp {
         if self.slots.len() >= MAX_SLOTS {
             self.slots.retain(|_, slot| slot.record.is_some());
@@ -103,12 +108,12 @@ impl Table {
         now
     }
 
-    /// Takes the reply to a linearizable read.
+    /// Applies the reply to a linearizable read.
     pub(super) fn confirm(&mut self, id: &Id, entry: Option<&KvEntry>, sent: Stamp, time: u64) {
         self.see(id, &Sighting { entry, revision: entry.map(|entry| entry.revision), sent: Some(sent) }, time);
     }
 
-    /// Takes any reply. Says whether it concerns a key of the copy.
+    /// Applies the reply to any request. Returns whether it affects a tracked key.
     pub(super) fn learn(&mut self, scope: &Scope, exchange: (&KvRequest, &KvReply), sent: Stamp, time: u64) -> bool {
         if self.slots.is_empty() {
             return false;
@@ -132,9 +137,10 @@ impl Table {
             }
             (KvRequest::Txn(txn), KvReply::Txn(reply)) => {
                 let branch = if reply.unmet.is_none() { &txn.then } else { &txn.otherwise };
-                // Of several operations on a key, the last one tells how it was left.
-                let last = branch.iter().zip(&reply.results).filter_map(|it| Some((it.0.key()?, it)));
-                for (key, operation) in BTreeMap::from_iter(last) {
+                // If there are several operations on one key, the last determines its final state.
+                let operations =
+                    branch.iter().zip(&reply.results).filter_map(|(op, result)| Some((op.key()?, (op, result))));
+                for (key, operation) in BTreeMap::from_iter(operations) {
                     let entry = match operation {
                         (TxnOp::Put { value, lease, .. }, result) => self.written(scope, (key, value, *lease), result),
                         (_, KvReply::Entry(entry)) => entry.clone(),
@@ -146,45 +152,46 @@ impl Table {
             (KvRequest::List { prefix, after, consistency, .. }, KvReply::Entries { entries, more, revision }) => {
                 let keys = self.slots.range((scope.clone(), prefix.clone())..).map(|(id, _)| id);
                 let keys = keys.take_while(|id| id.0 == *scope && id.1.starts_with(prefix)).map(|id| id.1.clone());
-                let last = entries.last().filter(|_| *more);
+                let last = if *more { entries.last() } else { None };
                 let is_listed = |key: &String| Some(key) > after.as_ref() && last.is_none_or(|last| *key <= last.key);
                 for key in Vec::from_iter(keys.filter(is_listed)) {
-                    let entry = entries.binary_search_by(|entry| entry.key.cmp(&key)).ok().map(|at| &entries[at]);
+                    let entry = entries.binary_search_by(|entry| entry.key.cmp(&key)).ok().map(|index| &entries[index]);
                     see(self, &key, entry, Some(*revision), if_linearizable(consistency));
                 }
             }
-            (_, KvReply::Changes { changes, .. }) => changes.iter().for_each(|change| match change {
-                KvChange::Put(entry) => see(self, &entry.key, Some(entry), None, None),
-                KvChange::Delete { key, revision, .. } => see(self, key, None, Some(*revision), None),
-            }),
+            (_, KvReply::Changes { changes, .. }) => {
+                for change in changes {
+                    match change {
+                        KvChange::Put(entry) => see(self, &entry.key, Some(entry), None, None),
+                        KvChange::Delete { key, revision, .. } => see(self, key, None, Some(*revision), None),
+                    }
+                }
+            }
             _ => {}
         }
         is_concerned
     }
 
-    /// The entry that a write has left, if the key is followed.
+    /// Reconstructs the entry that a put has produced, if the key is tracked.
     fn written(
         &self,
         scope: &Scope,
         (key, value, lease): (&str, &[u8], Option<u64>),
         reply: &KvReply,
     ) -> Option<KvEntry> {
-        let (slot, &KvReply::Written { revision, created }) =
-            (self.slots.get(&(scope.clone(), key.to_owned()))?, reply)
-        else {
-            return None;
-        };
-        let before = slot.record.as_ref().and_then(|record| record.entry.as_ref()).filter(|_| !created);
-        let created_revision = before.map_or(revision, |entry| entry.created_revision);
+        let slot = self.slots.get(&(scope.clone(), key.to_owned()))?;
+        let &KvReply::Written { revision, created } = reply else { return None };
+        let previous = if created { None } else { slot.record.as_ref().and_then(|record| record.entry.as_ref()) };
+        let created_revision = previous.map_or(revision, |entry| entry.created_revision);
         Some(KvEntry { key: key.to_owned(), value: value.to_vec(), revision, created_revision, lease })
     }
 
     fn see(&mut self, id: &Id, seen: &Sighting<'_>, time: u64) -> bool {
         let now = self.stamp();
         let Some(slot) = self.slots.get_mut(id) else { return false };
-        // A repeated write gets its first reply again.
-        let is_current =
-            seen.sent.is_some_and(|sent| sent > slot.changed) && seen.revision.is_none_or(|it| it >= slot.revision);
+        // The revision is checked too, because a retried write gets its original reply again.
+        let is_current = seen.sent.is_some_and(|sent| sent > slot.changed)
+            && seen.revision.is_none_or(|revision| revision >= slot.revision);
         if let Some(record) = slot.record.as_mut().filter(|record| record.entry.as_ref() == seen.entry) {
             if is_current {
                 record.confirmed = time;
@@ -200,10 +207,13 @@ impl Table {
             Some(revision) => revision > slot.revision && !slot.is_undated,
             None => false,
         };
-        // In doubt, the next linearizable reply decides, even with a lower revision: the cluster may have been restored.
+        // If the order is unclear, the next linearizable reply wins, even with a lower revision, because the cluster may
+        // have been restored.
         slot.revision = if is_newer { seen.revision.unwrap_or(slot.revision) } else { 0 };
-        (slot.is_undated, slot.changed) = (!is_newer || seen.revision.is_none(), now);
-        self.set(id, is_newer.then(|| Record { entry: seen.entry.cloned(), confirmed: time }));
+        slot.is_undated = !is_newer || seen.revision.is_none();
+        slot.changed = now;
+        let record = if is_newer { Some(Record { entry: seen.entry.cloned(), confirmed: time }) } else { None };
+        self.set(id, record);
         self.evict();
         true
     }
@@ -241,7 +251,7 @@ impl Table {
         self.outdates_disk
     }
 
-    /// Must be followed by [`Self::end_storing`].
+    /// Takes the pending changes. Must be followed by [`Self::end_storing`].
     pub(super) fn begin_storing(&mut self) -> Changes {
         self.is_storing = true;
         let record = |id: &Id| self.slots.get(id).and_then(|slot| slot.record.clone());
@@ -250,7 +260,7 @@ impl Table {
         Changes { records, outdates_disk: std::mem::take(&mut self.outdates_disk) }
     }
 
-    /// `failed` are to be stored again. The disk holds no old value of them.
+    /// Marks the `failed` records as dirty again. The caller guarantees that the disk holds no stale value for them.
     pub(super) fn end_storing(&mut self, failed: Vec<(Id, Option<Record>)>) {
         self.is_storing = false;
         self.dirty.extend(failed.into_iter().filter(|(_, record)| record.is_some()).map(|(id, _)| id));

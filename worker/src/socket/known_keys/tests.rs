@@ -1,4 +1,4 @@
-//! The copy, with a scripted cluster.
+//! Tests of the key cache with scripted cluster replies.
 
 use super::*;
 use longshore_wire::kv::{Consistency, KvChange, KvEntry, MAX_VALUE, Txn, TxnOp, TxnReply};
@@ -19,11 +19,11 @@ fn open(dir: &Path) -> Arc<KnownKeys> {
     KnownKeys::new(dir, TaskTracker::new())
 }
 
-/// Opens a copy of the files, as a worker finds them after a kill.
+/// Opens a copy of the database files, in the state in which a worker would find them after being killed.
 fn restart(dir: &Path) -> (Arc<KnownKeys>, tempfile::TempDir) {
     let copy = tempfile::tempdir().unwrap();
     let mut command = std::process::Command::new("cp");
-    // It may complain of a file that sled removes meanwhile.
+    // The exit status is ignored, because `cp` may fail on a file that sled removes concurrently.
     command.arg("-a").arg(dir.join("known-keys")).arg(copy.path()).status().unwrap();
     (open(copy.path()), copy)
 }
@@ -50,7 +50,7 @@ const fn written(revision: u64) -> KvReply {
 }
 
 #[tokio::test]
-async fn nothing_is_opened_before_a_cached_read_and_nothing_written_without_a_change() {
+async fn database_is_opened_lazily_and_written_only_on_change() {
     let dir = tempfile::tempdir().unwrap();
     let keys = open(dir.path());
     exchange(&keys, KvRequest::put("k", "1"), written(1)).await;
@@ -62,20 +62,21 @@ async fn nothing_is_opened_before_a_cached_read_and_nothing_written_without_a_ch
     online(&keys, "a", entry("k", "1", 1)).await;
     exchange(&keys, KvRequest::put("other", "2"), written(2)).await;
     assert_eq!([offline(&keys, "a", "k").await, offline(&keys, "b", "k").await], ["1", "not_connected"]);
-    assert!(keys.read(&("a".to_owned(), 9), "k", OFFLINE).await.is_err(), "it belongs to a removed app");
+    assert!(keys.read(&("a".to_owned(), 9), "k", OFFLINE).await.is_err(), "the key belongs to a removed app");
     assert!(stored() == before);
 }
 
 #[tokio::test]
-async fn every_kind_of_reply_updates_the_copy_also_before_its_first_use_after_a_restart() {
+async fn every_reply_type_updates_the_cache_even_before_the_first_read_after_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let (first, names) = (open(dir.path()), ["put", "delete", "txn", "get", "list/gone", "list/later", "watch"]);
+    let first = open(dir.path());
+    let names = ["put", "delete", "txn", "get", "list/gone", "list/later", "watch"];
     for key in names {
         online(&first, "a", entry(key, "old", 1)).await;
     }
     let (keys, dir) = restart(dir.path());
-    let (consistency, put) =
-        (Consistency::Linearizable, TxnOp::Put { key: "txn".into(), value: "new".into(), lease: None });
+    let consistency = Consistency::Linearizable;
+    let put = TxnOp::Put { key: "txn".into(), value: "new".into(), lease: None };
     exchange(&keys, KvRequest::put("put", "new"), written(2)).await;
     exchange(&keys, KvRequest::delete("delete"), KvReply::Deleted { revision: 3, existed: true }).await;
     let txn = Txn { otherwise: vec![TxnOp::Delete { key: "txn".into() }, put], ..Txn::default() };
@@ -95,19 +96,22 @@ async fn every_kind_of_reply_updates_the_copy_also_before_its_first_use_after_a_
 }
 
 #[test]
-fn a_late_reply_brings_no_old_value_back() {
-    let (mut table, id) = (Table::default(), (scope("a"), "k".to_owned()));
+fn reordered_reply_never_restores_a_stale_value() {
+    let mut table = Table::default();
+    let id = (scope("a"), "k".to_owned());
     let value = |table: &mut Table| table.get(&id).map(|(entry, _)| entry.map(|entry| entry.revision));
     let local = KvRequest::Get { key: "k".into(), consistency: Consistency::Local };
     // The first read is overtaken by a write.
-    let (read, write) = (table.expect(&id), table.stamp());
+    let read = table.expect(&id);
+    let write = table.stamp();
     table.learn(&id.0, (&KvRequest::put("k", "new"), &written(5)), write, 0);
     table.confirm(&id, Some(&entry("k", "old", 4)), read, 0);
     let later = table.stamp();
     table.learn(&id.0, (&local, &KvReply::Entry(Some(entry("k", "old", 4)))), later, 0);
     assert_eq!(value(&mut table), Some(Some(5)));
-    // A write is overtaken by a read that finds the key deleted since.
-    let (write, read) = (table.stamp(), table.expect(&id));
+    // A write is overtaken by a read that finds that the key has since been deleted.
+    let write = table.stamp();
+    let read = table.expect(&id);
     table.confirm(&id, None, read, 0);
     table.learn(&id.0, (&KvRequest::put("k", "deleted"), &written(6)), write, 0);
     assert_eq!(value(&mut table), None);
@@ -117,9 +121,10 @@ fn a_late_reply_brings_no_old_value_back() {
 }
 
 #[tokio::test]
-async fn a_silent_cluster_is_waited_for_only_once_and_a_late_answer_still_counts() {
+async fn unresponsive_cluster_delays_only_one_read_and_late_reply_is_cached() {
     let dir = tempfile::tempdir().unwrap();
-    let (keys, app) = (open(dir.path()), scope("a"));
+    let keys = open(dir.path());
+    let app = scope("a");
     online(&keys, "a", entry("k", "old", 1)).await;
     let (answer, answered) = tokio::sync::oneshot::channel();
     assert!(keys.read(&app, "k", Some(async { answered.await.unwrap() })).await.unwrap().stale.is_some());
@@ -134,18 +139,20 @@ async fn a_silent_cluster_is_waited_for_only_once_and_a_late_answer_still_counts
 }
 
 #[tokio::test]
-async fn a_damaged_copy_is_rebuilt() {
+async fn corrupt_database_is_rebuilt() {
     for damaged in ["conf", "db", "snap"] {
         let dir = tempfile::tempdir().unwrap();
         online(&open(dir.path()), "a", entry("k", "1", 1)).await;
-        // The second run has written a snapshot.
+        // Opening the database a second time makes sled write a snapshot.
         let (second, dir) = restart(dir.path());
         assert_eq!(offline(&second, "a", "k").await, "1");
         let (keys, dir) = restart(dir.path());
         let files = fs::read_dir(dir.path().join("known-keys")).unwrap().flatten();
         let files = Vec::from_iter(files.filter(|file| file.file_name().to_string_lossy().starts_with(damaged)));
         assert!(!files.is_empty(), "{damaged}");
-        files.iter().for_each(|file| fs::write(file.path(), [0x5a; 100]).unwrap());
+        for file in &files {
+            fs::write(file.path(), [0x5a; 100]).unwrap();
+        }
         assert!(["1", "not_connected"].contains(&&*offline(&keys, "a", "k").await));
         online(&keys, "a", entry("k", "2", 2)).await;
         assert_eq!(offline(&restart(dir.path()).0, "a", "k").await, "2", "{damaged}");
@@ -153,9 +160,10 @@ async fn a_damaged_copy_is_rebuilt() {
 }
 
 #[tokio::test]
-async fn a_greedy_app_pushes_out_only_its_own_keys_and_the_files_stay_bounded() {
+async fn large_app_evicts_only_its_own_keys_and_disk_usage_is_bounded() {
     let dir = tempfile::tempdir().unwrap();
-    let (keys, large) = (open(dir.path()), "x".repeat(MAX_VALUE));
+    let keys = open(dir.path());
+    let large = "x".repeat(MAX_VALUE);
     online(&keys, "b", entry("k", "small", 1)).await;
     for number in 0..20 {
         online(&keys, "a", entry(&number.to_string(), &large, 1)).await;
@@ -174,9 +182,10 @@ async fn a_greedy_app_pushes_out_only_its_own_keys_and_the_files_stay_bounded() 
 }
 
 #[tokio::test]
-async fn a_write_that_fails_inside_sled_leaves_no_old_value() {
+async fn failed_sled_write_leaves_no_stale_value() {
     let dir = tempfile::tempdir().unwrap();
-    let (keys, large) = (open(dir.path()), "x".repeat(MAX_VALUE));
+    let keys = open(dir.path());
+    let large = "x".repeat(MAX_VALUE);
     online(&keys, "a", entry("k", "old", 1)).await;
     fs::remove_dir(dir.path().join("known-keys/blobs")).unwrap();
     exchange(&keys, KvRequest::put("k", large.clone()), written(2)).await;
