@@ -35,9 +35,9 @@ responses! {
         pub epoch: Option<u64>,
     }
 
-    /// A node in a snapshot.
+    /// A node in a membership snapshot.
     pub struct SnapshotMember {
-        /// The node.
+        /// The node's identity and state.
         #[serde(flatten)]
         pub node: Member,
         /// The Raft role, `voter` or `learner`, if the node is in the Raft group.

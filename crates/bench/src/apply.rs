@@ -1,4 +1,5 @@
-//! `apply`: a file whose instances all run already, on three control nodes. The time includes the program's start and packing.
+//! `apply`: measures applying a file whose instances are all running already, on three control nodes. The time includes
+//! process startup and packing.
 
 use crate::args::{Build, Pace};
 use crate::cluster::{Cluster, temporary_folder};
@@ -11,12 +12,13 @@ use std::time::Instant;
 
 const INSTANCES_PER_APP: u32 = 10;
 const QUICK_INSTANCES: u32 = 3;
-/// A job, so that idle processes do not load the machine.
+/// The flow exits at once, so that idle processes do not load the machine.
 const APP: &str = "[flows.main]\nentry = [\"./run.sh\"]\nargs.site = \"\"\n";
 
 pub(crate) async fn apply(instances: u32, pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
-    let [build] = builds else { anyhow::bail!("this benchmark measures one build; leave out --against") };
-    let (instances, folder) = (if pace.quick { QUICK_INSTANCES } else { instances }, temporary_folder(None)?);
+    let [build] = builds else { anyhow::bail!("this benchmark measures one build; omit --against") };
+    let instances = if pace.quick { QUICK_INSTANCES } else { instances };
+    let folder = temporary_folder(None)?;
     let mut text = "name = \"bench\"\n".to_owned();
     for number in 0..instances {
         let app = format!("app-{}", number / INSTANCES_PER_APP);
@@ -42,7 +44,7 @@ pub(crate) async fn apply(instances: u32, pace: Pace, builds: &[Build]) -> anyho
         let applied = start.elapsed();
         anyhow::ensure!(output.status.success(), "apply failed: {}", String::from_utf8_lossy(&output.stderr));
         let report: Value = serde_json::from_slice(&output.stdout)?;
-        anyhow::ensure!(report["unchanged"] == instances, "apply has found changes: {report}");
+        anyhow::ensure!(report["unchanged"] == instances, "apply found unexpected changes: {report}");
         let start = Instant::now();
         cluster.run(&["flow", "list"]).await?;
         case.add([applied, start.elapsed()].map(|time| Figures::value(time.as_secs_f64() * 1000.0)).to_vec());

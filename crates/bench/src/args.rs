@@ -1,4 +1,4 @@
-//! Arguments of `longshore-bench`.
+//! Command-line arguments of `longshore-bench`.
 
 use anyhow::Context as _;
 use clap::{Parser, Subcommand, ValueEnum};
@@ -7,111 +7,109 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Measures longshore beside a floor, another store, or another build
+/// Benchmark longshore against a baseline, another system, or another build
 #[derive(Debug, Parser)]
 #[command(name = "longshore-bench", version)]
 pub(crate) struct Args {
-    /// How results are printed
+    /// Output format
     #[arg(short, long, global = true, value_parser = ["table", "json", "wide"], default_value = "table")]
     pub(crate) output: String,
-    /// The program to measure [default: `longshore` in the directory of this program]
+    /// The binary to benchmark [default: `longshore` in the same directory as this binary]
     #[arg(long, global = true, env = "LONGSHORE", value_name = "PATH")]
     longshore: Option<PathBuf>,
-    /// Another build of longshore to measure in the same run; with another session protocol only `push` and `kv --over http`
+    /// Another longshore binary to benchmark in the same run; if its session protocol differs, only `push` and `kv
+    /// --over http` work
     #[arg(long, global = true, value_name = "PATH")]
     against: Option<PathBuf>,
-    /// Rounds; the median counts
+    /// Number of rounds; the median is reported
     #[arg(long, global = true, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Time of one case in one round
+    /// Duration of each case in each round
     #[arg(long, global = true, default_value = "1s", value_parser = humantime::parse_duration)]
     time: Duration,
-    /// One short round: shows that everything works, and measures nothing
+    /// Run one short round as a smoke test; the results are not meaningful
     #[arg(long, global = true)]
     quick: bool,
     #[command(subcommand)]
     pub(crate) command: Command,
 }
 
-/// How long to measure.
+/// The number and duration of benchmark rounds.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Pace {
-    /// Rounds.
     pub(crate) rounds: u32,
-    /// Time of one case in one round.
+    /// The duration of each case in each round.
     pub(crate) time: Duration,
-    /// Only show that everything works.
+    /// Whether this is a smoke test, whose results are not meaningful.
     pub(crate) quick: bool,
 }
 
-/// A build of longshore to measure.
+/// A build of longshore to benchmark.
 #[derive(Debug, Clone)]
 pub(crate) struct Build {
-    /// The program.
     pub(crate) program: PathBuf,
-    /// Its name in the results.
+    /// The name shown in the results.
     pub(crate) name: String,
 }
 
 impl Args {
-    /// How long to measure.
     pub(crate) fn pace(&self) -> Pace {
-        match self.quick {
-            true => Pace { rounds: 1, time: Duration::from_millis(50), quick: true },
-            false => Pace { rounds: self.rounds, time: self.time, quick: false },
+        if self.quick {
+            Pace { rounds: 1, time: Duration::from_millis(50), quick: true }
+        } else {
+            Pace { rounds: self.rounds, time: self.time, quick: false }
         }
     }
 
-    /// What to measure: ours, then the other build if one was named.
+    /// Returns the primary build, followed by the `--against` build if there is one.
     pub(crate) fn builds(&self) -> anyhow::Result<Vec<Build>> {
         let ours = match &self.longshore {
             Some(path) => path.clone(),
             None => std::env::current_exe()?.with_file_name("longshore"),
         };
         let build = |path: &PathBuf| {
-            let program = path.canonicalize();
-            let program = program.with_context(|| {
+            let binary = path.canonicalize().with_context(|| {
                 format!(
-                    "{} does not exist: run `cargo build --release`, or name a program with --longshore",
+                    "{} does not exist: run `cargo build --release`, or specify a binary with --longshore",
                     path.display()
                 )
             })?;
-            Ok(Build { name: program.display().to_string(), program })
+            Ok(Build { name: binary.display().to_string(), program: binary })
         };
         std::iter::once(&ours).chain(&self.against).map(build).collect()
     }
 }
 
-/// What to measure.
+/// The benchmark to run.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Requests to a worker and back, beside a bare relay over the same transport
+    /// Request round trips to a worker, compared with a bare relay over the same transport
     Rpc(Rpc),
-    /// An archive on its way to a worker, beside a bare copy over the same transport
+    /// Archive transfer to a worker, compared with a bare copy over the same transport
     Push(Push),
-    /// Idle workers on one control node: memory, processor time, and the return of all after it was killed
+    /// Idle workers on one control node: memory, CPU time, and time to reconnect after the node is killed
     Workers(Workers),
-    /// Questions to many workers while a control node is killed, or real workers beside Salt minions
+    /// Requests to many workers while a control node is killed, or real workers compared with Salt minions
     Fanout(Fanout),
-    /// Time and bytes for the dashboard's first screen. Needs chromium and chromedriver
+    /// Load time and transfer size of the dashboard's first screen. Needs chromium and chromedriver
     Dashboard(Dashboard),
-    /// Writes and reads of three control nodes, beside etcd or the disk
+    /// Key-value writes and reads on three control nodes, compared with etcd or the raw disk
     Kv(Kv),
-    /// Appends to a topic and delivery to its followers, beside NATS JetStream
+    /// Topic appends and delivery to followers, compared with NATS JetStream
     Topic(Topic),
-    /// A flow in Troy through a topic, beside the same flow without it. Needs longshore-flow beside longshore
+    /// Throughput of a Troy flow with and without a topic. Needs longshore-flow in the same directory as longshore
     Troy,
-    /// `longshore apply` of a file whose instances all run already, beside `flow list`
+    /// `longshore apply` of an unchanged file, compared with `flow list`
     Apply {
-        /// How many instances the file has; every tenth has another app
+        /// Number of instances in the file; each app has ten instances
         #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=2000))]
         instances: u32,
     },
-    /// Time to start, memory, idle traffic and failover of two workers, beside Nomad. Needs root and `ip`
+    /// Task start time, memory, idle traffic and failover with two workers, compared with Nomad. Needs root and `ip`
     Edge(Edge),
-    /// Bytes of log for a task's restart, and bytes of the program on its way to a worker
+    /// Raft log bytes per task restart, and bytes transferred to send the binary to a worker
     Sizes,
-    /// The other end of a bare connection; started by the benchmarks
+    /// The remote end of a bare connection; started by the benchmarks
     #[command(hide = true)]
     OtherEnd(OtherEnd),
 }
@@ -130,16 +128,16 @@ pub(crate) struct Topic {
     /// The store to compare with; needs `nats-server` 2.10 or later
     #[arg(long, value_parser = ["nats"])]
     pub(crate) peer: Option<String>,
-    /// How many clients append at once
+    /// Numbers of concurrent clients that append
     #[arg(long, value_delimiter = ',', default_value = "1,16,256", value_parser = clap::value_parser!(u32).range(1..=512))]
     pub(crate) clients: Vec<u32>,
-    /// How many clients follow the topic
+    /// Number of clients that follow the topic
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=512))]
     pub(crate) followers: u32,
     /// Compare speed and memory with this many records stored and with ten times as many
     #[arg(long, conflicts_with = "peer", value_parser = clap::value_parser!(u32).range(100..=1_000_000))]
     pub(crate) stored: Option<u32>,
-    /// Where the data directories are created
+    /// Directory in which the nodes' data directories are created
     #[arg(long, value_name = "DIR")]
     pub(crate) data: Option<PathBuf>,
 }
@@ -147,10 +145,10 @@ pub(crate) struct Topic {
 /// `longshore-bench rpc`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Rpc {
-    /// Which transports
+    /// Transports to benchmark
     #[arg(long, value_delimiter = ',', default_value = "tcp,tls,wss")]
     pub(crate) transports: Vec<Transport>,
-    /// How many requests at once
+    /// Numbers of concurrent requests
     #[arg(long, value_delimiter = ',', default_value = "1,64", value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub(crate) in_flight: Vec<u32>,
 }
@@ -161,17 +159,17 @@ pub(crate) struct Push {
     /// Size of the archive in MiB or with a unit, up to 1GiB
     #[arg(long, default_value_t = 512, value_name = "MIB", value_parser = mebibytes)]
     pub(crate) size: u32,
-    /// Which transports
+    /// Transports to benchmark
     #[arg(long, alias = "transport", value_delimiter = ',', default_value = "tcp,tls,wss")]
     pub(crate) transports: Vec<Transport>,
-    /// Instead: requests to the worker while an archive comes over a line of 100 Mbit/s; needs root, `ip` and `tc`
+    /// Instead, measure requests to the worker during a transfer over a 100 Mbit/s link; needs root, `ip` and `tc`
     #[arg(long, alias = "link")]
     pub(crate) line: bool,
 }
 
 fn mebibytes(text: &str) -> Result<u32, String> {
     match text.parse().or_else(|_| longshore_input::size(text).map(|bytes| bytes.div_ceil(1 << 20)))? {
-        // The archive's own headers must fit into the limit too.
+        // The archive's headers must also fit within the 1 GiB limit.
         size @ 1..=1024 => Ok(size.min(1023) as u32),
         _ => Err("the size must be 1MiB to 1GiB".to_owned()),
     }
@@ -180,16 +178,16 @@ fn mebibytes(text: &str) -> Result<u32, String> {
 /// `longshore-bench workers`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Workers {
-    /// How many workers
+    /// Number of workers
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=50_000))]
     pub(crate) count: u32,
-    /// How they are connected
+    /// Transport that the workers use
     #[arg(long, default_value = "wss")]
     pub(crate) transport: Transport,
-    /// How long they are watched while idle
+    /// How long to measure the idle workers
     #[arg(long, default_value = "30s", value_parser = humantime::parse_duration)]
     pub(crate) idle: Duration,
-    /// Time before memory is measured; by default all have been pinged and have reported by then
+    /// Delay before memory is measured; the default lets every worker send a heartbeat and a report
     #[arg(long, default_value = "15s", value_parser = longshore_input::duration)]
     pub(crate) settle: Duration,
 }
@@ -197,10 +195,10 @@ pub(crate) struct Workers {
 /// `longshore-bench dashboard`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Dashboard {
-    /// How many workers
+    /// Number of workers
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=50_000))]
     pub(crate) count: u32,
-    /// Time between the start of the workers' tasks and the first round
+    /// Delay between starting the workers' tasks and the first round
     #[arg(long, default_value = "15s", value_parser = longshore_input::duration)]
     pub(crate) settle: Duration,
 }
@@ -208,66 +206,66 @@ pub(crate) struct Dashboard {
 /// `longshore-bench fanout`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Fanout {
-    /// How many workers [default: 10000, or 50 with --peer]
+    /// Number of workers [default: 10000, or 50 with --peer]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=50_000))]
     pub(crate) count: Option<u32>,
-    /// How they are connected
+    /// Transport that the workers use
     #[arg(long, default_value = "wss")]
     pub(crate) transport: Transport,
-    /// Instead: real workers run a program and get a file, beside as many minions of Salt
+    /// Instead, run a command and send a file to real workers, and compare with the same number of Salt minions
     #[arg(long)]
     pub(crate) peer: Option<FleetPeer>,
 }
 
-/// Another program that commands many machines, installed on this one.
+/// A fleet management tool to compare with, installed on this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum FleetPeer {
-    /// Salt (pip install salt, with its programs in PATH); needs root
+    /// Salt (pip install salt, with its executables on the PATH); needs root
     Salt,
 }
 
 /// `longshore-bench kv`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Kv {
-    /// How many clients at once
+    /// Numbers of concurrent clients
     #[arg(long, value_delimiter = ',', default_value = "1,16,64,256")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub(crate) clients: Vec<u32>,
-    /// What they do
+    /// Operations to benchmark
     #[arg(long, value_delimiter = ',', default_value = "put,get,get-local")]
     pub(crate) operations: Vec<Operation>,
-    /// Where the nodes keep their data: the disk to measure [default: a temporary folder]
+    /// Directory for the nodes' data, on the disk to measure [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     pub(crate) data: Option<PathBuf>,
-    /// What clients of longshore speak
+    /// Protocol that longshore's clients use
     #[arg(long, default_value = "session")]
     pub(crate) over: Over,
-    /// Three nodes of these too, started here
+    /// Stores to compare with; three nodes of each are started on this machine
     #[arg(long, value_delimiter = ',')]
     pub(crate) peer: Vec<Peer>,
-    /// Instead: a node's memory with so many keys, and the time until the killed cluster reads again
+    /// Instead, measure a node's memory with this many keys, and the time until a killed cluster serves reads again
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=900_000))]
     pub(crate) keys: Option<u32>,
-    /// Instead: kill the leader in every round, and say how long no write was acknowledged
+    /// Instead, kill the leader in every round and measure how long no write is acknowledged
     #[arg(long, conflicts_with = "keys")]
     pub(crate) kill_leader: bool,
-    /// The same as --kill-leader --rounds COUNT
+    /// Same as --kill-leader --rounds COUNT
     #[arg(long, value_name = "COUNT", conflicts_with = "keys", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) kills: Option<u32>,
 }
 
-/// An operation of a store.
+/// A key-value operation to benchmark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Operation {
     /// A write of 256 bytes
     Put,
     /// A linearizable read
     Get,
-    /// A read of what the asked node has
+    /// A read from the node's local state
     GetLocal,
 }
 
-/// What clients of longshore speak.
+/// The protocol that longshore's clients use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Over {
     /// The session protocol
@@ -276,7 +274,7 @@ pub(crate) enum Over {
     Http,
 }
 
-/// Another store that is installed on this machine.
+/// A key-value store to compare with, installed on this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Peer {
     /// etcd (apt-get install etcd-server)
@@ -286,22 +284,22 @@ pub(crate) enum Peer {
 /// `longshore-bench other-end`
 #[derive(Debug, clap::Args)]
 pub(crate) struct OtherEnd {
-    /// What it does
+    /// Role of this process
     pub(crate) kind: Kind,
-    /// How it listens, and dials
+    /// Transport for listening and dialing
     pub(crate) transport: Transport,
-    /// Where a relay passes messages on to
+    /// Address to which a relay forwards messages
     pub(crate) to: Option<SocketAddr>,
 }
 
-/// What the other end of a bare connection does.
+/// The role of the remote end of a bare connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kind {
     /// Sends every message back
     Echo,
-    /// Passes messages on to another end, and its answers back
+    /// Forwards messages to another process, and its responses back
     Relay,
-    /// Sends as many bytes as it is asked for
+    /// Sends the requested number of bytes
     Copy,
 }
 
@@ -310,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_flags_of_every_release_are_accepted() {
+    fn flags_of_earlier_releases_are_accepted() {
         for line in ["push --size 1GiB --transport tcp --link --time 8s", "workers --settle 1s", "kv --kills 3"] {
             Args::try_parse_from(format!("longshore-bench {line}").split(' ')).unwrap();
         }

@@ -1,12 +1,12 @@
-//! The floors of requests and of bulk: bare connections of the transports, without sessions and without authentication.
+//! Baselines for requests and bulk transfers: bare transport connections, without sessions or authentication.
 //!
 //! ```text
 //! relay   this process ═════▶ relay ═════▶ echo
-//! copy    this process ◀═════ a process that sends
+//! copy    this process ◀═════ sender
 //! ```
 //!
-//! Every other end is a process of its own, as a worker and a control node are: tasks of one runtime wake each other without
-//! the kernel.
+//! Each remote end is a separate process, like a worker or a control node. Tasks within one runtime would wake each
+//! other without involving the kernel.
 
 use crate::args::{Kind, OtherEnd};
 use crate::figures::Figures;
@@ -26,20 +26,17 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-/// Bytes of a message.
 pub(crate) const MESSAGE: usize = 64;
-/// Bytes that are read or written at once.
 const BUFFER: usize = 64 * 1024;
-/// Time for the other end to start.
 const START: Duration = Duration::from_secs(10);
 
-/// An endpoint on this machine.
+/// Returns the endpoint of a listener on this machine.
 pub(crate) fn endpoint(transport: Transport, address: SocketAddr) -> Endpoint {
     let host = address.ip().to_string();
     Endpoint { transport, address, host, path: DEFAULT_WS_PATH.to_owned(), tls_verify: None }
 }
 
-/// How the benchmarks dial.
+/// Returns the dial options that all benchmarks use.
 pub(crate) fn dial_options() -> anyhow::Result<DialOptions> {
     let options = ClientTlsOptions { verify: TlsVerify::Binding, ca_file: None, pin_file: None };
     Ok(DialOptions::new(ClientTls::new(options)?))
@@ -49,28 +46,28 @@ async fn connect(transport: Transport, address: SocketAddr) -> anyhow::Result<Bo
     Ok(dial(&endpoint(transport, address), &dial_options()?).await?.io)
 }
 
-/// A bare connection to other processes.
+/// A transport connection to a child process, without a session.
 pub(crate) struct Bare {
     io: Box<dyn Io>,
-    /// Killed when dropped.
+    /// Killed on drop.
     _others: Vec<Child>,
 }
 
 impl Bare {
-    /// Connects to a relay in front of an echo.
+    /// Starts a relay in front of an echo server, and connects to the relay.
     pub(crate) async fn relay(transport: Transport) -> anyhow::Result<Self> {
         let (echo, to) = start(Kind::Echo, transport, None).await?;
         let (relay, address) = start(Kind::Relay, transport, Some(to)).await?;
         Ok(Self { io: connect(transport, address).await?, _others: vec![relay, echo] })
     }
 
-    /// Connects to a process that sends what it is asked for.
+    /// Starts a process that sends bytes on request, and connects to it.
     pub(crate) async fn copy(transport: Transport) -> anyhow::Result<Self> {
         let (sender, address) = start(Kind::Copy, transport, None).await?;
         Ok(Self { io: connect(transport, address).await?, _others: vec![sender] })
     }
 
-    /// Keeps `in_flight` messages on their way for `time`.
+    /// Keeps `in_flight` messages outstanding for `time`.
     pub(crate) async fn round(&mut self, in_flight: u32, time: Duration) -> anyhow::Result<Figures> {
         let start = Instant::now();
         let mut latencies = Vec::new();
@@ -90,7 +87,7 @@ impl Bare {
         Ok(Figures::of(latencies, start.elapsed()))
     }
 
-    /// Takes so many bytes; the time until all have come.
+    /// Requests `size` bytes and returns how long they took to arrive.
     pub(crate) async fn take(&mut self, size: u64) -> anyhow::Result<Duration> {
         let start = Instant::now();
         self.io.write_u64(size).await?;
@@ -102,19 +99,19 @@ impl Bare {
     }
 }
 
-/// Starts another end, and waits until it says where it listens.
+/// Starts a remote end and waits until it prints its listen address.
 async fn start(kind: Kind, transport: Transport, to: Option<SocketAddr>) -> anyhow::Result<(Child, SocketAddr)> {
-    let kind = kind.to_possible_value().context("every kind has a name")?;
+    let kind = kind.to_possible_value().context("the role has no command-line name")?;
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["other-end", kind.get_name(), transport.name()]).args(to.map(|to| to.to_string()));
     let mut process = command.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
     let mut line = String::new();
-    let stdout = process.stdout.take().context("its output is a pipe")?;
+    let stdout = process.stdout.take().context("the child's stdout is not piped")?;
     tokio::time::timeout(START, BufReader::new(stdout).read_line(&mut line)).await??;
-    Ok((process, line.trim().parse().context("the other end did not say where it listens")?))
+    Ok((process, line.trim().parse().context("the remote end did not print its listen address")?))
 }
 
-/// Says where it listens, and serves one connection to its end.
+/// Prints the listen address, then serves one connection until it closes.
 pub(crate) async fn other_end(args: &OtherEnd) -> anyhow::Result<()> {
     let ip = Ipv4Addr::LOCALHOST;
     let listener = Listener::bind(ListenOptions {
@@ -136,15 +133,15 @@ pub(crate) async fn other_end(args: &OtherEnd) -> anyhow::Result<()> {
             let echo = connect(args.transport, args.to.context("a relay needs an address")?).await?;
             let ((from_client, to_client), (from_echo, to_echo)) = (tokio::io::split(io), tokio::io::split(echo));
             tokio::select! {
-                ended = forward(from_client, to_echo) => ended,
-                ended = forward(from_echo, to_client) => ended,
+                result = forward(from_client, to_echo) => result,
+                result = forward(from_echo, to_client) => result,
             }
         }
         Kind::Copy => send(io).await,
     }
 }
 
-/// Passes whole messages on; what has arrived together leaves together.
+/// Forwards complete messages. Messages that arrive together are written together.
 async fn forward(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> anyhow::Result<()> {
     let mut buffer = BytesMut::with_capacity(BUFFER);
     while from.read_buf(&mut buffer).await? > 0 {
@@ -157,7 +154,7 @@ async fn forward(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unp
     Ok(())
 }
 
-/// Sends as many bytes as the taker asks for, again and again.
+/// Repeatedly reads a byte count from the peer and sends that many bytes.
 async fn send(mut io: Box<dyn Io>) -> anyhow::Result<()> {
     let chunk = vec![b'x'; BUFFER];
     while let Ok(mut left) = io.read_u64().await {

@@ -1,4 +1,4 @@
-//! A cluster of the longshore that is measured: child processes in a temporary directory, commanded as an operator would.
+//! The cluster under test: child processes in a temporary directory, controlled through the CLI and the API.
 
 use crate::args::Build;
 use crate::node::{Node, free_address};
@@ -19,37 +19,35 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::process::Command;
 
-/// Name of the cluster.
 pub(crate) const CLUSTER: &str = "bench";
-/// Time for the cluster to reach a state.
+/// How long to wait for the cluster to reach an expected state.
 const DEADLINE: Duration = Duration::from_secs(180);
-/// Pause between two looks at the state.
 const POLL: Duration = Duration::from_millis(50);
 
 /// A running cluster.
 pub(crate) struct Cluster {
-    /// The control nodes; their address is the API's.
+    /// The control nodes. `Node::address` is the API address.
     pub(crate) control: Vec<Node>,
-    /// Where each of them listens for sessions, in the order of the transports.
+    /// The session listeners of each control node, in the order of the transports.
     listening: Vec<Vec<(Transport, SocketAddr)>>,
     workers: Vec<Node>,
-    /// For the APIs.
+    /// The bearer token for the HTTP API.
     pub(crate) token: Arc<str>,
     program: PathBuf,
-    // The last field: the nodes must have ended before their directory is removed.
+    // Declared last, so that the nodes are killed before their directory is removed.
     folder: TempDir,
 }
 
-/// Where a control node listens.
+/// The listen addresses of a control node.
 pub(crate) struct Place {
-    /// Its network namespace, if not this one.
+    /// The network namespace to run in, if not the current one.
     pub(crate) namespace: Option<String>,
     pub(crate) api: SocketAddr,
     pub(crate) sessions: Vec<(Transport, SocketAddr)>,
 }
 
 impl Cluster {
-    /// Starts so many control nodes on free ports, and waits until all of them vote.
+    /// Starts `nodes` control nodes on free ports, and waits until all of them are voters.
     pub(crate) async fn start(
         build: &Build,
         data: Option<&Path>,
@@ -68,7 +66,7 @@ impl Cluster {
         Self::start_at(build, data, places).await
     }
 
-    /// The same at given addresses.
+    /// Like [`Self::start`], but with the given listen addresses.
     pub(crate) async fn start_at(build: &Build, data: Option<&Path>, places: Vec<Place>) -> anyhow::Result<Self> {
         let folder = temporary_folder(data)?;
         let mut cluster = Self {
@@ -81,7 +79,9 @@ impl Cluster {
         };
         cluster.run(&["init", "--cluster", CLUSTER, "--iterations", "4096", "secrets"]).await?;
         let nodes = places.len();
-        places.into_iter().try_for_each(|place| cluster.add_control(place))?;
+        for node_addresses in places {
+            cluster.add_control(node_addresses)?;
+        }
         let voters = |status: &ClusterStatus| {
             status.members.iter().filter(|member| member.role == Some(MemberRole::Voter)).count()
         };
@@ -106,7 +106,7 @@ impl Cluster {
         }
         node.start()?;
         if founds {
-            // Only its first start founds the cluster.
+            // Only the first start bootstraps the cluster.
             node.arguments.pop();
         }
         self.control.push(node);
@@ -124,7 +124,7 @@ impl Cluster {
         self.add_configured(name, transport, namespace, "").await
     }
 
-    /// The same with more sections of configuration.
+    /// Like [`Self::add_worker`], but appends extra sections to the configuration.
     pub(crate) async fn add_configured(
         &mut self,
         name: &str,
@@ -139,10 +139,10 @@ impl Cluster {
         self.workers.push(node);
         let ready = |node: &nodes::Node| node.name == name && is_ready_worker(node);
         let nodes = self.wait(nodes::LIST, |nodes| nodes.iter().any(ready)).await?;
-        Ok(nodes.into_iter().find(ready).context("the worker is listed")?.id.parse()?)
+        Ok(nodes.into_iter().find(ready).context("the worker is not in the node list")?.id.parse()?)
     }
 
-    /// Starts so many workers at once, and waits until all are ready. They run every program, and take files.
+    /// Starts `count` workers at once, and waits until all are ready. They allow any `exec` command and accept files.
     pub(crate) async fn add_fleet(&mut self, count: u32, transport: Transport) -> anyhow::Result<()> {
         let control = self.address(0, transport)?;
         for number in 1..=count {
@@ -165,14 +165,13 @@ impl Cluster {
             .map(drop)
     }
 
-    /// The workers that were added.
     pub(crate) fn workers(&self) -> &[Node] {
         &self.workers
     }
 
-    /// Kills the worker that was started last, and removes its data.
+    /// Kills the most recently started worker and removes its data.
     pub(crate) async fn remove_worker(&mut self) -> anyhow::Result<()> {
-        let mut worker = self.workers.pop().context("no worker runs")?;
+        let mut worker = self.workers.pop().context("no worker is running")?;
         worker.kill().await?;
         let data = worker.log.with_extension("");
         // Unpacked archives are read-only.
@@ -180,7 +179,7 @@ impl Cluster {
         Ok(std::fs::remove_dir_all(&data)?)
     }
 
-    /// What the configurations of all nodes have in common; `dial` is where it looks for the cluster.
+    /// Returns the configuration that all nodes share. `dial` is the address at which the node discovers the cluster.
     fn config(&self, name: &str, role: &str, dial: (Transport, SocketAddr)) -> String {
         let (transport, address) = dial;
         format!(
@@ -202,13 +201,13 @@ impl Cluster {
         Ok(Node { program, arguments: command, log: file.with_extension("log"), address, child: None })
     }
 
-    /// Where control node `index` listens for sessions over this transport.
+    /// Returns the address at which control node `index` accepts sessions over this transport.
     pub(crate) fn address(&self, index: usize, transport: Transport) -> anyhow::Result<SocketAddr> {
-        let found = self.listening[index].iter().find(|(spoken, _)| *spoken == transport);
-        Ok(found.with_context(|| format!("no control node listens with {transport}"))?.1)
+        let listener = self.listening[index].iter().find(|(candidate, _)| *candidate == transport);
+        Ok(listener.with_context(|| format!("no control node listens on {transport}"))?.1)
     }
 
-    /// The secret of a role.
+    /// Returns a keyring with the secret of `role`.
     pub(crate) fn keyring(&self, role: Role) -> anyhow::Result<Keyring> {
         let secret = Secret::from_file(self.folder.path().join(format!("secrets/{}.secret", role.name())))?;
         Ok(Keyring::new(secret, role.name().to_owned()))
@@ -223,12 +222,12 @@ impl Cluster {
         format!("unix://{}/{}/api.sock", self.folder.path().display(), control_name(index))
     }
 
-    /// A client of control node `index`.
+    /// Returns an API client for control node `index`.
     pub(crate) fn api(&self, index: usize) -> anyhow::Result<Client> {
         Ok(Client::new(&self.socket(index))?.with_timeout(DEADLINE))
     }
 
-    /// A `longshore` command in the cluster's directory that asks control node `index`, and prints JSON.
+    /// Builds a `longshore` command that runs in the cluster's directory, uses control node `index` and prints JSON.
     pub(crate) fn command(&self, index: usize, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
         command.args(["--api", &self.socket(index), "-o", "json"]).args(arguments);
@@ -239,19 +238,19 @@ impl Cluster {
     /// Runs a `longshore` command.
     pub(crate) async fn run(&self, arguments: &[&str]) -> anyhow::Result<()> {
         let output = self.command(0, &[&["--timeout", "5m"][..], arguments].concat()).output().await?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        anyhow::ensure!(output.status.success(), "`longshore {}` failed: {said}", arguments.join(" "));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        anyhow::ensure!(output.status.success(), "`longshore {}` failed: {stderr}", arguments.join(" "));
         Ok(())
     }
 
-    /// Which control node leads.
+    /// Returns the index of the leader.
     pub(crate) async fn leader(&self) -> anyhow::Result<usize> {
         let leader = self.api(0)?.call(cluster::STATUS, []).await?.leader_name.context("there is no leader")?;
         let index = (0..self.control.len()).find(|index| leader == control_name(*index));
         index.context("the leader has an unknown name")
     }
 
-    /// Polls a route until its answer is as wanted.
+    /// Polls a route until its response satisfies the predicate.
     pub(crate) async fn wait<Q: 'static, T: DeserializeOwned + std::fmt::Debug + 'static>(
         &mut self,
         route: Route<0, Q, (), Json<T>>,
@@ -272,7 +271,7 @@ impl Cluster {
     }
 }
 
-/// Name of control node `index`.
+/// Returns the name of control node `index`.
 pub(crate) fn control_name(index: usize) -> String {
     format!("control-{}", index + 1)
 }
@@ -281,9 +280,9 @@ fn is_ready_worker(node: &nodes::Node) -> bool {
     node.roles.contains(&nodes::Role::Worker) && node.state == NodeState::Ready
 }
 
-/// A directory that is removed when it is dropped.
-pub(crate) fn temporary_folder(place: Option<&Path>) -> anyhow::Result<TempDir> {
-    let place = place.map_or_else(std::env::temp_dir, Path::to_owned);
-    let made = tempfile::Builder::new().prefix("longshore-bench-").tempdir_in(&place);
-    made.with_context(|| format!("cannot write to {}", place.display()))
+/// Creates a directory that is removed on drop, by default in the system's temporary directory.
+pub(crate) fn temporary_folder(parent: Option<&Path>) -> anyhow::Result<TempDir> {
+    let parent = parent.map_or_else(std::env::temp_dir, Path::to_owned);
+    let created = tempfile::Builder::new().prefix("longshore-bench-").tempdir_in(&parent);
+    created.with_context(|| format!("cannot write to {}", parent.display()))
 }

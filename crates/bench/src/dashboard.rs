@@ -1,6 +1,6 @@
-//! `dashboard`: the first screen of a large fleet, in headless Chromium with an empty cache.
+//! `dashboard`: measures loading the first screen for a large fleet, in headless Chromium with an empty cache.
 //!
-//! The workers are simulated, in sites of 20, and one in a hundred is offline. Each has a task of one instance.
+//! The workers are simulated, in sites of 20, and 1% of them are offline. Each has one task of a single instance.
 
 use crate::args::{Build, Dashboard, Pace};
 use crate::cluster::Cluster;
@@ -24,10 +24,10 @@ use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
 const SITE: u32 = 20;
-/// For one command of the browser.
+/// The timeout of one WebDriver command.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Runs before the page's own scripts. It resolves when every panel has its data and that frame is painted.
+/// Runs before the page's own scripts. Its promise resolves when every panel has its data and the frame is painted.
 const OBSERVER: &str = "window.firstScreen = new Promise((resolve) => {
   const kilobytes = (part) => performance.getEntries().filter((each) => each.name.includes(part))
     .reduce((sum, each) => sum + (each.transferSize ?? 0), 0) / 1000;
@@ -40,7 +40,7 @@ const OBSERVER: &str = "window.firstScreen = new Promise((resolve) => {
   }).observe(document, {childList: true, subtree: true});
 })";
 
-/// In the order of the observer's figures.
+/// The name and unit of each case, in the order of the values that the observer script returns.
 const CASES: [(&str, &str); 3] = [
     ("from opening the link to the complete first screen", "s"),
     ("data from the API", "KB"),
@@ -61,7 +61,7 @@ pub(crate) async fn dashboard(args: &Dashboard, pace: Pace, build: &Build) -> an
         browser.post("url", json!({"url": link.url})).await?;
         let result = browser.post("execute/sync", json!({"script": "return firstScreen", "args": []})).await?;
         let figures: [f64; 3] =
-            serde_json::from_value(result.clone()).with_context(|| format!("the page says {result}"))?;
+            serde_json::from_value(result.clone()).with_context(|| format!("the page reported {result}"))?;
         for (case, figure) in cases.iter_mut().zip(figures) {
             case.add(vec![Figures::value(figure)]);
         }
@@ -69,11 +69,12 @@ pub(crate) async fn dashboard(args: &Dashboard, pace: Pace, build: &Build) -> an
     Ok(cases.into())
 }
 
-/// Returns the workers that stay connected.
+/// Starts `count` workers with one task each, then disconnects 1% of them. Returns the workers that stay connected.
 async fn populate(cluster: &mut Cluster, count: u32) -> anyhow::Result<Fleet> {
     let addresses = (0..3).map(|index| cluster.address(index, Transport::Tcp)).collect::<anyhow::Result<Vec<_>>>()?;
     let fleet = || Fleet::new(Transport::Tcp, addresses.clone(), cluster.keyring(Role::Worker)?);
-    let (mut staying, mut leaving) = (fleet()?, fleet()?);
+    let mut staying = fleet()?;
+    let mut leaving = fleet()?;
     for number in 0..count {
         let fleet = if number % 100 == 0 { &mut leaving } else { &mut staying };
         fleet.start_labelled(number, format!("site=site-{}, kind=till", number / SITE).parse()?)?;
@@ -96,7 +97,7 @@ async fn populate(cluster: &mut Cluster, count: u32) -> anyhow::Result<Fleet> {
     Ok(staying)
 }
 
-/// Chromium under ChromeDriver. Both end when this is dropped.
+/// Chromium controlled by ChromeDriver. Both are killed on drop.
 struct Browser {
     driver: Child,
     address: SocketAddr,
@@ -105,7 +106,8 @@ struct Browser {
 
 impl Browser {
     async fn start(folder: &Path) -> anyhow::Result<Self> {
-        let (address, mut command) = (free_address()?, Command::new("chromedriver"));
+        let address = free_address()?;
+        let mut command = Command::new("chromedriver");
         command.arg(format!("--port={}", address.port())).env("HOME", folder).env("TMPDIR", folder);
         let driver = command.stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).spawn();
         let driver = driver.context("cannot start chromedriver; install chromium and chromium-driver")?;
@@ -115,7 +117,7 @@ impl Browser {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(TIMEOUT, listening).await.context("chromedriver does not listen")?;
+        timeout(TIMEOUT, listening).await.context("timed out waiting for chromedriver to listen")?;
         let mut args = vec![
             "--headless",
             "--disable-gpu",
@@ -124,10 +126,13 @@ impl Browser {
             "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.*",
             "--window-size=1600,1000",
         ];
-        args.extend(geteuid().is_root().then_some("--no-sandbox"));
+        if geteuid().is_root() {
+            args.push("--no-sandbox");
+        }
         let capabilities = json!({"capabilities": {"alwaysMatch": {"goog:chromeOptions": {"args": args}}}});
         let session = browser.post("session", capabilities).await?;
-        browser.path = format!("/session/{}", session["sessionId"].as_str().context("a session id")?);
+        browser.path =
+            format!("/session/{}", session["sessionId"].as_str().context("chromedriver returned no session id")?);
         browser.devtools("Page.addScriptToEvaluateOnNewDocument", json!({"source": OBSERVER})).await?;
         Ok(browser)
     }
@@ -137,9 +142,10 @@ impl Browser {
     }
 
     async fn post(&self, command: &str, body: Value) -> anyhow::Result<Value> {
-        let (mut connection, path) = (Connection::open(self.address).await?, format!("{}/{command}", self.path));
-        let answer = timeout(TIMEOUT, connection.send(Method::POST, &path, body.to_string().into())).await??;
-        Ok(serde_json::from_slice::<Value>(&answer)?["value"].take())
+        let mut connection = Connection::open(self.address).await?;
+        let path = format!("{}/{command}", self.path);
+        let response = timeout(TIMEOUT, connection.send(Method::POST, &path, body.to_string().into())).await??;
+        Ok(serde_json::from_slice::<Value>(&response)?["value"].take())
     }
 }
 

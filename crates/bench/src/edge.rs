@@ -1,4 +1,5 @@
-//! `edge`: what one control node and two workers cost on small machines and metered lines, beside Nomad.
+//! `edge`: measures resource usage that matters on small machines and metered links, with one control node and two
+//! workers, compared with Nomad.
 
 mod net;
 mod nomad;
@@ -14,45 +15,46 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// The hosts of the workers, which have the same names.
+/// The names of the workers and of their hosts.
 const WORKERS: [&str; 2] = ["worker-1", "worker-2"];
-/// Tasks on a worker while its memory and traffic are measured.
+/// The number of tasks on a worker while its memory and traffic are measured.
 const TASKS: usize = 10;
-/// Time for all that follows a start to end.
+/// How long to wait for activity to subside after a start.
 const SETTLE: Duration = Duration::from_secs(15);
-/// Traffic is counted for this long: a whole number of Longshore's heartbeats, and about ten of Nomad's.
+/// How long traffic is counted: a whole number of Longshore's heartbeat intervals, and about ten of Nomad's.
 const WINDOW: Duration = Duration::from_secs(150);
-/// Time for a task to run.
+/// How long to wait for a task to start.
 const DEADLINE: Duration = Duration::from_secs(180);
 
 /// Where the tasks of a job run.
 #[derive(Debug, Clone, Copy)]
 enum Placement {
-    /// One on each worker.
+    /// One task on each worker.
     Everywhere,
-    /// [`TASKS`] on this worker. Exclusive ones, unless the worker is metered.
+    /// [`TASKS`] tasks on this worker. They are exclusive unless the worker is metered.
     Crowd(&'static str),
-    /// One on either worker, which moves when that is lost; perhaps with a lease of this many milliseconds.
+    /// One task on either worker, which fails over if that worker is lost. The value is an optional lease in
+    /// milliseconds.
     Exclusive(Option<u64>),
 }
 
-/// A running cluster. Each task makes a file `JOB.WORKER.PID` in the directory of marks, and becomes `sleep`.
+/// A running cluster. Each task creates a file `JOB.WORKER.PID` in the marker directory, and then executes `sleep`.
 trait Scheduler {
     async fn start(&mut self, job: &str, placement: Placement) -> anyhow::Result<()>;
-    /// Returns when the tasks have ended.
+    /// Returns when the tasks have exited.
     async fn stop(&mut self, job: &str) -> anyhow::Result<()>;
-    /// Returns when both workers take tasks.
+    /// Returns when both workers accept tasks.
     async fn wait_ready(&mut self) -> anyhow::Result<()>;
 }
 
-/// The figures of one side.
+/// The results for one scheduler.
 struct Measured {
     idle_mib: f64,
     start_s: Vec<f64>,
     busy_mib: f64,
-    /// Of each worker with tasks.
+    /// One value for each worker with tasks.
     daily_mb: Vec<f64>,
-    /// For each lease.
+    /// One value for each lease setting.
     failover_s: Vec<f64>,
 }
 
@@ -62,7 +64,7 @@ pub(crate) async fn edge(args: &Edge, pace: Pace, builds: &[Build]) -> anyhow::R
         nomad::check_installed()?;
     }
     let marks = temporary_folder(None)?;
-    // Tasks may run as users of their own.
+    // Tasks may run as other Unix users.
     fs::set_permissions(marks.path(), Permissions::from_mode(0o777))?;
     let ours = {
         let net = Net::new()?;
@@ -74,7 +76,8 @@ pub(crate) async fn edge(args: &Edge, pace: Pace, builds: &[Build]) -> anyhow::R
     };
     let mut peer = None;
     if args.peer.is_some() {
-        let (net, marks) = (Net::new()?, temporary_folder(Some(marks.path()))?);
+        let net = Net::new()?;
+        let marks = temporary_folder(Some(marks.path()))?;
         let mut cluster = nomad::Nomad::launch(&net, marks.path())?;
         let measured = Run { net: &net, marks: marks.path(), pace }.measure(&mut cluster, &WORKERS[..1], &[None]).await;
         net.end_processes();
@@ -92,7 +95,7 @@ fn cases(ours: &Measured, peer: Option<&Measured>) -> Vec<Case> {
         }
         case
     };
-    // The peer has one figure where Longshore has one for each setting.
+    // The peer has a single result where Longshore has one for each setting.
     let setting = |figures: &[f64], index: usize| figures[index.min(figures.len() - 1)];
     let mut cases = vec![
         case("request until the tasks run", "s", ours.start_s.len(), &|side, round| side.start_s[round]),
@@ -108,7 +111,7 @@ fn cases(ours: &Measured, peer: Option<&Measured>) -> Vec<Case> {
     cases
 }
 
-/// One side's turn.
+/// The benchmark run for one scheduler.
 struct Run<'a> {
     net: &'a Net,
     marks: &'a Path,
@@ -122,17 +125,18 @@ impl Run<'_> {
         crowded: &[&'static str],
         leases: &[Option<u64>],
     ) -> anyhow::Result<Measured> {
-        let (settle, window) =
-            if self.pace.quick { (Duration::ZERO, Duration::from_secs(1)) } else { (SETTLE, WINDOW) };
+        let settle = if self.pace.quick { Duration::ZERO } else { SETTLE };
+        let window = if self.pace.quick { Duration::from_secs(1) } else { WINDOW };
         cluster.wait_ready().await?;
         sleep(settle).await;
         let idle_mib = self.net.anonymous_mib(WORKERS[0])?;
         let mut start_s = Vec::new();
         for round in 0..self.pace.rounds {
-            let (job, begun) = (format!("start-{round}"), Instant::now());
+            let job = format!("start-{round}");
+            let started = Instant::now();
             cluster.start(&job, Placement::Everywhere).await?;
             self.wait_marks(&job, WORKERS.len()).await?;
-            start_s.push(begun.elapsed().as_secs_f64());
+            start_s.push(started.elapsed().as_secs_f64());
             cluster.stop(&job).await?;
         }
         for worker in crowded {
@@ -140,11 +144,13 @@ impl Run<'_> {
             self.wait_marks(worker, TASKS).await?;
         }
         sleep(settle).await;
-        let used = || crowded.iter().map(|worker| self.net.ip_bytes(worker)).collect::<anyhow::Result<Vec<_>>>();
-        let (before, begun) = (used()?, Instant::now());
+        let ip_bytes = || crowded.iter().map(|worker| self.net.ip_bytes(worker)).collect::<anyhow::Result<Vec<_>>>();
+        let before = ip_bytes()?;
+        let started = Instant::now();
         sleep(window).await;
-        let daily = |(after, before): (u64, u64)| (after - before) as f64 / begun.elapsed().as_secs_f64() * 0.0864;
-        let daily_mb = used()?.into_iter().zip(before).map(daily).collect();
+        // 86,400 seconds per day, divided by 1,000,000 bytes per MB.
+        let daily = |(after, before): (u64, u64)| (after - before) as f64 / started.elapsed().as_secs_f64() * 0.0864;
+        let daily_mb = ip_bytes()?.into_iter().zip(before).map(daily).collect();
         let busy_mib = self.net.anonymous_mib(WORKERS[0])?;
         for worker in crowded {
             cluster.stop(worker).await?;
@@ -157,7 +163,7 @@ impl Run<'_> {
         Ok(Measured { idle_mib, start_s, busy_mib, daily_mb, failover_s })
     }
 
-    /// Seconds from a silent cut of a task's worker until the task runs on the other one.
+    /// Silently disconnects a task's worker, and returns the seconds until the task runs on the other worker.
     async fn failover(&self, cluster: &mut impl Scheduler, job: &str, lease: Option<u64>) -> anyhow::Result<f64> {
         cluster.start(job, Placement::Exclusive(lease)).await?;
         let first = self.wait_marks(job, 1).await?.remove(0);
@@ -166,14 +172,17 @@ impl Run<'_> {
         let cut = Instant::now();
         let workers = self.wait_marks(job, 2).await?;
         let seconds = cut.elapsed().as_secs_f64();
-        anyhow::ensure!(workers.iter().any(|worker| *worker != first), "the task has restarted on {first}");
+        anyhow::ensure!(
+            workers.iter().any(|worker| *worker != first),
+            "the task restarted on {first} instead of failing over"
+        );
         self.net.plug(&first, true)?;
         Ok(seconds)
     }
 
-    /// Waits until so many tasks of a job have run. Returns their workers.
+    /// Waits until `count` tasks of a job have started, and returns the names of their workers.
     async fn wait_marks(&self, job: &str, count: usize) -> anyhow::Result<Vec<String>> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             let worker = |name: String| Some(name.strip_prefix(job)?.split('.').nth(1)?.to_owned());
             let names = fs::read_dir(self.marks)?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
@@ -181,9 +190,9 @@ impl Run<'_> {
             if workers.len() >= count {
                 return Ok(workers);
             }
-            anyhow::ensure!(begun.elapsed() < DEADLINE, "only {} of {count} tasks of {job} have run", workers.len());
-            // Never more than a hundredth of the time that is measured.
-            sleep((begun.elapsed() / 100).max(Duration::from_millis(1))).await;
+            anyhow::ensure!(started.elapsed() < DEADLINE, "only {} of {count} tasks of {job} started", workers.len());
+            // The poll interval is 1% of the time being measured, but at least 1 ms.
+            sleep((started.elapsed() / 100).max(Duration::from_millis(1))).await;
         }
     }
 }

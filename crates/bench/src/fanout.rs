@@ -1,7 +1,8 @@
-//! `fanout`: a question to many workers of three control nodes, while the leader is killed; and the list of these workers.
+//! `fanout`: measures a request to many workers on three control nodes while the leader is killed, and listing those
+//! workers.
 //!
-//! The workers are simulated; the control nodes and the command line are whole. Each answer is compared with what the worker
-//! has done.
+//! The workers are simulated; the control nodes and the CLI are real. Each reported outcome is checked against what the
+//! worker actually did.
 
 mod salt;
 
@@ -20,22 +21,19 @@ use std::process::Output;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// Workers, unless the arguments say how many.
 const WORKERS: u32 = 10_000;
-/// With fewer workers, chance may leave a control node without any.
+/// With fewer workers, a control node might own none by chance.
 const FEWEST: u32 = 50;
-/// Control nodes.
 const CONTROL: usize = 3;
-/// Time that each worker needs for its answer, in milliseconds.
+/// How long each worker takes to respond.
 const WORK: &str = "1000";
-/// The leader is killed so long after the question was asked.
+/// The delay between sending the request and killing the leader.
 const KILL_AFTER: Duration = Duration::from_millis(500);
-/// Time for all workers to be attached.
+/// How long to wait for all workers to attach.
 const ATTACH: Duration = Duration::from_secs(180);
-/// Pause between two looks.
 const POLL: Duration = Duration::from_millis(20);
 
-/// What is measured; the figures of [`round`] have the same order.
+/// The name and unit of each case, in the order of the values that [`round`] returns.
 const CASES: [(&str, &str); 8] = [
     ("`node list`", "s"),
     ("a question to all", "s"),
@@ -73,15 +71,17 @@ async fn measure(args: &Fanout, pace: Pace, build: &Build, count: u32) -> anyhow
     let mut cluster = Cluster::start(build, None, CONTROL, &[args.transport]).await?;
     let addresses = (0..CONTROL).map(|node| cluster.address(node, args.transport)).collect::<anyhow::Result<_>>()?;
     let mut fleet = Fleet::new(args.transport, addresses, cluster.keyring(Role::Worker)?)?;
-    (0..count).try_for_each(|number| fleet.start(number))?;
+    for number in 0..count {
+        fleet.start(number)?;
+    }
     let mut rounds = Vec::new();
     for _ in 0..pace.rounds {
-        // All control nodes own workers: also one that was killed in the round before.
+        // Wait until every control node owns workers, including one that was killed in the previous round.
         until(&fleet, |spread| spread.iter().sum::<u32>() == count && spread.iter().all(|workers| *workers > 0))
             .await?;
         until_driven(&cluster, 0).await?;
         if !pace.quick {
-            // A fleet at rest: every worker has had a heartbeat since the ring last changed.
+            // Reach a steady state, in which every worker has sent a heartbeat since the ring last changed.
             sleep(HEARTBEAT).await;
         }
         rounds.push(round(&mut cluster, &fleet, count).await?);
@@ -102,17 +102,18 @@ async fn round(cluster: &mut Cluster, fleet: &Fleet, count: u32) -> anyhow::Resu
     let start = Instant::now();
     let output = cluster.command(asked, &["request", "--all", "echo", "0"]).output().await?;
     let calm = start.elapsed();
-    let answers = Answers::read(&output, &fleet.take_carried_out(), count)?;
-    anyhow::ensure!(answers.done == count && answers.wrong == 0, "not all workers have answered: {}", said(&output));
+    let outcomes = Answers::read(&output, &fleet.take_carried_out(), count)?;
+    anyhow::ensure!(outcomes.done == count && outcomes.wrong == 0, "not all workers responded: {}", said(&output));
 
-    let mut question = cluster.command(asked, &["request", "--all", "echo", WORK]);
-    let (orphans, connections) = (fleet.spread()[leader], fleet.connections());
+    let mut request = cluster.command(asked, &["request", "--all", "echo", WORK]);
+    let orphans = fleet.spread()[leader];
+    let connections = fleet.connections();
     let start = Instant::now();
-    let answering = async {
-        let output = question.output().await?;
+    let run_request = async {
+        let output = request.output().await?;
         anyhow::Ok((output, start.elapsed()))
     };
-    let failing = async {
+    let fail_over = async {
         sleep(KILL_AFTER).await;
         cluster.control[leader].kill().await?;
         let killed = Instant::now();
@@ -120,27 +121,28 @@ async fn round(cluster: &mut Cluster, fleet: &Fleet, count: u32) -> anyhow::Resu
         until_driven(cluster, asked).await?;
         anyhow::Ok(killed.elapsed())
     };
-    let ((output, answered), driven) = tokio::try_join!(answering, failing)?;
-    let answers = Answers::read(&output, &fleet.take_carried_out(), count)?;
+    let ((output, request_time), failover_time) = tokio::try_join!(run_request, fail_over)?;
+    let outcomes = Answers::read(&output, &fleet.take_carried_out(), count)?;
     let handshakes = f64::from(fleet.connections() - connections) / f64::from(orphans);
     cluster.control[leader].start()?;
     Ok([
         listed.as_secs_f64(),
         calm.as_secs_f64(),
-        answered.as_secs_f64(),
-        answers.not_done.into(),
-        answers.unknown.into(),
-        answers.wrong.into(),
-        driven.as_secs_f64(),
+        request_time.as_secs_f64(),
+        outcomes.not_done.into(),
+        outcomes.unknown.into(),
+        outcomes.wrong.into(),
+        failover_time.as_secs_f64(),
         handshakes,
     ])
 }
 
-/// Waits until so many workers are attached to each control node.
+/// Waits until the numbers of workers attached to each control node satisfy the predicate.
 async fn until(fleet: &Fleet, good: impl Fn(&[u32]) -> bool) -> anyhow::Result<()> {
     let start = Instant::now();
     while !good(&fleet.spread()) {
-        let (spread, error) = (fleet.spread(), fleet.last_error());
+        let spread = fleet.spread();
+        let error = fleet.last_error();
         anyhow::ensure!(
             start.elapsed() < ATTACH,
             "after {ATTACH:?} the control nodes have {spread:?} workers: {error}"
@@ -150,14 +152,16 @@ async fn until(fleet: &Fleet, good: impl Fn(&[u32]) -> bool) -> anyhow::Result<(
     Ok(())
 }
 
-/// Waits until control node `asked` shows all workers as ready.
+/// Waits until the given control node reports all workers as ready.
 async fn until_driven(cluster: &Cluster, asked: usize) -> anyhow::Result<()> {
     let start = Instant::now();
     loop {
         let others = NodeQuery { selector: Some("role=worker && state!=ready".to_owned()), ..NodeQuery::default() };
         match cluster.api(asked)?.call(nodes::LIST, []).query(&others).await.map(|nodes| nodes.len()) {
             Ok(0) => return Ok(()),
-            left => anyhow::ensure!(start.elapsed() < ATTACH, "not all workers are ready after {ATTACH:?}: {left:?}"),
+            remaining => {
+                anyhow::ensure!(start.elapsed() < ATTACH, "not all workers are ready after {ATTACH:?}: {remaining:?}")
+            }
         }
         sleep(POLL).await;
     }
@@ -167,41 +171,41 @@ fn said(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// The answers to a question.
+/// Counts of the outcomes reported for one fan-out request.
 #[derive(Debug, Default)]
 struct Answers {
     done: u32,
     not_done: u32,
     unknown: u32,
-    /// Missing ones, and those that say something else than what the worker has done.
+    /// Outcomes that are missing, or that contradict what the worker actually did.
     wrong: u32,
 }
 
 impl Answers {
-    /// `carried_out`: how often each worker has.
+    /// Parses the CLI's output. The map says how many times each worker executed the request.
     fn read(output: &Output, carried_out: &HashMap<NodeId, u32>, count: u32) -> anyhow::Result<Self> {
-        let mut answers = Self::default();
+        let mut counts = Self::default();
         for line in output.stdout.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
             let line: NodeResult = serde_json::from_slice(line)?;
             let worker: NodeId = line.node.parse()?;
             let times = carried_out.get(&worker).copied().unwrap_or_default();
             let is_true = match line.outcome {
                 Some(Outcome::Done) => {
-                    answers.done += 1;
+                    counts.done += 1;
                     times == 1
                 }
                 Some(Outcome::NotDone) => {
-                    answers.not_done += 1;
+                    counts.not_done += 1;
                     times == 0
                 }
                 _ => {
-                    answers.unknown += 1;
+                    counts.unknown += 1;
                     times <= 1
                 }
             };
-            answers.wrong += u32::from(!is_true);
+            counts.wrong += u32::from(!is_true);
         }
-        answers.wrong += count.abs_diff(answers.done + answers.not_done + answers.unknown);
-        Ok(answers)
+        counts.wrong += count.abs_diff(counts.done + counts.not_done + counts.unknown);
+        Ok(counts)
     }
 }

@@ -1,30 +1,30 @@
-//! What was measured, and how it is printed.
+//! Benchmark results and their output as a table or JSON.
 
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::io::Write as _;
 use std::time::Duration;
 
-/// Figures of one side of a case in one round.
+/// The result of one system in one round of a case.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(crate) struct Figures {
-    /// In the case's unit: operations a second, unless the unit says something else.
+    /// The value in the case's unit, which is usually operations per second.
     rate: f64,
-    /// Median latency in microseconds, where single operations are measured.
+    /// The median latency in microseconds, if individual operations are timed.
     #[serde(skip_serializing_if = "Option::is_none")]
     p50_us: Option<f64>,
-    /// 99th percentile of the latency in microseconds.
+    /// The 99th percentile latency in microseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     p99_us: Option<f64>,
 }
 
 impl Figures {
-    /// A single number.
+    /// Creates a result that is a single value, without latencies.
     pub(crate) fn value(value: f64) -> Self {
         Self { rate: rounded(value), p50_us: None, p99_us: None }
     }
 
-    /// Rate and latencies of operations that ran for `elapsed`.
+    /// Computes the rate and the latency percentiles of operations that ran for `elapsed`.
     pub(crate) fn of(mut latencies: Vec<Duration>, elapsed: Duration) -> Self {
         latencies.sort_unstable();
         let percentile = |percent: usize| {
@@ -36,7 +36,7 @@ impl Figures {
     }
 }
 
-/// Four digits: a noisy machine does not give more.
+/// Rounds to about four significant digits; further digits would be noise.
 fn rounded(number: f64) -> f64 {
     let parts = match number.abs() {
         ..10.0 => 1000.0,
@@ -46,7 +46,7 @@ fn rounded(number: f64) -> f64 {
     (number * parts).round() / parts
 }
 
-/// The figure that a case's ratio compares.
+/// The metric that a case's ratio compares.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(crate) enum Main {
     #[serde(rename = "rate")]
@@ -67,22 +67,22 @@ impl Main {
     }
 }
 
-/// What ours is compared with.
+/// What the primary build is compared with.
 #[derive(Debug, Clone)]
 pub(crate) enum Other {
-    /// The least that any program would need on this machine.
+    /// A baseline: the minimum cost of the operation on this machine.
     Floor(&'static str),
-    /// Another program, or another build of ours.
+    /// Another system, or another build of Longshore.
     Peer(String),
 }
 
-/// One case: ours beside the others, round by round.
+/// One benchmark case, with the results of the primary build and its comparisons in each round.
 pub(crate) struct Case {
     name: String,
     unit: &'static str,
     main: Main,
     others: Vec<Other>,
-    /// Ours first, then the others in their order.
+    /// Each round has the primary build's result first, then one result for each comparison.
     rounds: Vec<Vec<Figures>>,
 }
 
@@ -91,20 +91,20 @@ impl Case {
         Self { name: name.into(), unit, main, others: others.to_vec(), rounds: Vec::new() }
     }
 
-    /// Adds a round: ours, then each of the others.
+    /// Adds a round: the primary build's result, then one result for each comparison.
     pub(crate) fn add(&mut self, round: Vec<Figures>) {
-        assert_eq!(round.len(), 1 + self.others.len(), "{}: figures of each side", self.name);
+        assert_eq!(round.len(), 1 + self.others.len(), "{}: expected one result for each side", self.name);
         self.rounds.push(round);
     }
 
-    /// The median round of one side, by the main figure.
+    /// Returns the median round of one side, ranked by the primary metric.
     fn median(&self, side: usize) -> Option<Figures> {
         let mut all: Vec<Figures> = self.rounds.iter().map(|round| round[side]).collect();
         all.sort_by(|a, b| self.main.of(*a).total_cmp(&self.main.of(*b)));
         all.get(all.len() / 2).copied()
     }
 
-    /// The median of each round's own ratio, since both sides of a round had the same machine.
+    /// Returns the median of the per-round ratios, because both sides of a round ran under the same machine load.
     fn ratio(&self, side: usize) -> Option<f64> {
         let ratio = |round: &Vec<Figures>| self.main.of(round[0]) / self.main.of(round[side]);
         let mut ratios: Vec<f64> = self.rounds.iter().map(ratio).collect();
@@ -112,7 +112,7 @@ impl Case {
         ratios.get(ratios.len() / 2).copied().map(rounded)
     }
 
-    /// An object for each of the others; a single one where there is none.
+    /// Returns one JSON object for each comparison, or a single object if there are no comparisons.
     fn report(&self) -> Vec<Value> {
         let ours = json!({"case": self.name, "unit": self.unit, "ours": self.median(0), "rounds": self.rounds.len()});
         if self.others.is_empty() {
@@ -159,12 +159,17 @@ fn row(report: &Value) -> [String; 11] {
         Value::String(text) => text.clone(),
         number => number.to_string(),
     };
-    let (ours, other) = (&report["ours"], report.get("floor").unwrap_or(&report["peer"]));
+    let ours = &report["ours"];
+    let other = report.get("floor").unwrap_or(&report["peer"]);
     let side = |side: &Value| [cell(&side["rate"]), cell(&side["p50_us"]), cell(&side["p99_us"])];
-    let ([rate, p50, p99], [other_rate, other_p50, other_p99]) = (side(ours), side(other));
-    let (name, unit, beside) = (cell(&report["case"]), cell(&report["unit"]), cell(&other["name"]));
-    let (ratio, of) = (cell(&report["ratio"]), cell(&report["ratio_of"]));
-    [name, unit, rate, p50, p99, beside, other_rate, other_p50, other_p99, ratio, of]
+    let [rate, p50, p99] = side(ours);
+    let [other_rate, other_p50, other_p99] = side(other);
+    let name = cell(&report["case"]);
+    let unit = cell(&report["unit"]);
+    let other_name = cell(&other["name"]);
+    let ratio = cell(&report["ratio"]);
+    let ratio_of = cell(&report["ratio_of"]);
+    [name, unit, rate, p50, p99, other_name, other_rate, other_p50, other_p99, ratio, ratio_of]
 }
 
 #[cfg(test)]
@@ -176,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn the_median_round_is_reported_beside_each_other_side() {
+    fn median_round_is_reported_for_each_comparison() {
         let others = [Other::Floor("relay"), Other::Peer("etcd".to_owned())];
         let mut case = Case::new("c", "requests/s", Main::Rate, &others);
         for operations in [100, 300, 200] {

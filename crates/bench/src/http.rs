@@ -11,10 +11,9 @@ use std::net::SocketAddr;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-/// One connection.
 pub(crate) struct Connection {
     sender: SendRequest<Full<Bytes>>,
-    /// Drives the connection; ends when this is dropped.
+    /// The task that drives the connection. It is aborted on drop.
     _driver: JoinSet<()>,
 }
 
@@ -28,18 +27,18 @@ impl Connection {
         stream.set_nodelay(true)?;
         let (sender, connection) = handshake(TokioIo::new(stream)).await?;
         let mut driver = JoinSet::new();
-        // Its errors come out of the requests too.
+        // Connection errors are also reported to the pending request.
         driver.spawn(async move { drop(connection.await) });
         Ok(Self { sender, _driver: driver })
     }
 
-    /// Sends a request, and gives the body of a successful answer.
+    /// Sends a request and returns the response body. Fails unless the status is 2xx.
     pub(crate) async fn send(&mut self, method: Method, path: &str, body: Bytes) -> anyhow::Result<Bytes> {
         let request = Request::builder().method(method).uri(path).header(HOST, "localhost").body(Full::new(body))?;
         self.sender.ready().await?;
-        let answer = self.sender.send_request(request).await?;
-        let status = answer.status();
-        let body = answer.into_body().collect().await?.to_bytes();
+        let response = self.sender.send_request(request).await?;
+        let status = response.status();
+        let body = response.into_body().collect().await?.to_bytes();
         anyhow::ensure!(status.is_success(), "{path}: {status}: {}", String::from_utf8_lossy(&body));
         Ok(body)
     }

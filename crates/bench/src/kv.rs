@@ -1,7 +1,7 @@
-//! `kv`: writes and reads on three control nodes, beside etcd. Without etcd the floor of a write is a synced
-//! append on the same disk, and that of a read the API's `/livez` over as many connections.
+//! `kv`: measures writes and reads on three control nodes, compared with etcd. Without etcd, the baseline for a write
+//! is a synced append to the same disk, and the baseline for a read is `/livez` over the same number of connections.
 //!
-//! The clients of every store are spread over its nodes in the same way: the first one is at the leader.
+//! Clients are distributed over the nodes in the same way for every store, starting with the leader.
 
 mod client;
 mod etcd;
@@ -19,12 +19,10 @@ use std::time::{Duration, Instant};
 use store::Store;
 use tokio::task::JoinSet;
 
-/// Nodes of every store.
+/// The number of nodes in each store.
 const NODES: usize = 3;
-/// Bytes of a value.
 const VALUE: usize = 256;
 
-/// The key of this number.
 fn key(number: u32) -> String {
     format!("bench/{number:06}")
 }
@@ -85,11 +83,11 @@ async fn rates(args: &Kv, pace: Pace, stores: &[Store], peers: &[Other]) -> anyh
     Ok(cases)
 }
 
-/// The clients of one store, each with a connection and a key of its own.
+/// The clients of one store, each with its own connection and key.
 struct Side(Vec<Client>);
 
 impl Side {
-    /// Connects so many clients, and writes their keys.
+    /// Connects `count` clients and writes their keys.
     async fn open(targets: &[Target], count: u32) -> anyhow::Result<Self> {
         let mut clients = Vec::new();
         for (number, target) in (0..count).zip(targets.iter().cycle()) {
@@ -100,7 +98,7 @@ impl Side {
         Ok(Self(clients))
     }
 
-    /// Has the first `count` clients repeat the request for `time`.
+    /// Makes the first `count` clients repeat the request for `time`.
     async fn round(&mut self, request: Request, count: u32, time: Duration) -> anyhow::Result<Figures> {
         let start = Instant::now();
         let mut running = JoinSet::new();
@@ -116,8 +114,8 @@ impl Side {
             });
         }
         let mut all = Vec::new();
-        while let Some(ended) = running.join_next().await {
-            let (client, latencies) = ended??;
+        while let Some(joined) = running.join_next().await {
+            let (client, latencies) = joined??;
             self.0.push(client);
             all.extend(latencies);
         }
@@ -127,7 +125,7 @@ impl Side {
     }
 }
 
-/// What the disk can do at most.
+/// Measures sequential synced appends, which bound the write rate of the disk.
 fn sync(folder: &Path, time: Duration) -> anyhow::Result<Figures> {
     let mut file = std::fs::File::create(folder.join("floor"))?;
     let start = Instant::now();

@@ -1,7 +1,8 @@
-//! `longshore-bench`: puts load on a built `longshore` and prints its figures beside a floor or another program.
+//! `longshore-bench`: generates load on a `longshore` binary and compares the results with a baseline or another
+//! system.
 //!
-//! It starts all nodes itself, as child processes, and removes them at its end. Both sides of a comparison take turns in
-//! every round, so a machine that slows down slows both.
+//! It starts all nodes as child processes and removes them on exit. The sides of a comparison alternate in every round,
+//! so that a slowdown of the machine affects both.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod apply;
@@ -30,19 +31,20 @@ use clap::Parser as _;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
-/// The allocator of `longshore` too: the load generator must not be the slower side.
+/// The same allocator as in `longshore`, so that the load generator is not the bottleneck.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let mut terminated = signal(SignalKind::terminate())?;
-    // In a task, on the runtime's own threads: wake-ups of the main thread cost more, which would make the floors slower.
+    // Run in a task on the runtime's worker threads. Waking the main thread costs more and would slow down the
+    // baselines.
     let mut running = JoinSet::new();
     running.spawn(run(Args::parse()));
     // Dropping the task drops the child processes, which kills them.
     tokio::select! {
-        result = running.join_next() => result.context("one task was spawned")??,
+        result = running.join_next() => result.context("the benchmark task is missing")??,
         _ = terminated.recv() => anyhow::bail!("stopped by SIGTERM"),
         _ = tokio::signal::ctrl_c() => anyhow::bail!("stopped by SIGINT"),
     }
@@ -52,7 +54,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
     if let Command::OtherEnd(end) = &args.command {
         return bare::other_end(end).await;
     }
-    let builds = args.builds().context("no program to measure")?;
+    let builds = args.builds().context("no binary to measure")?;
     let pace = args.pace();
     let cases = match &args.command {
         Command::Rpc(args) => rpc::rpc(args, pace, &builds).await?,

@@ -1,4 +1,4 @@
-//! A node as a child process: of longshore, or of a store beside it. Killed when dropped.
+//! A node of Longshore or of another system, run as a child process and killed on drop.
 
 use anyhow::Context as _;
 use std::ffi::OsString;
@@ -10,23 +10,22 @@ use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::process::{Child, Command};
 
-/// Ticks of `/proc/PID/stat` in a second, on every Linux that longshore runs on.
+/// The clock tick rate of `/proc/PID/stat`, which is the same on every Linux platform that Longshore supports.
 const TICKS: f64 = 100.0;
 
-/// One node.
 pub(crate) struct Node {
-    /// The program, or its name in the search path.
+    /// The path of the executable, or a name to look up on the PATH.
     pub(crate) program: PathBuf,
     pub(crate) arguments: Vec<OsString>,
-    /// Where its output goes.
+    /// The file that receives stdout and stderr.
     pub(crate) log: PathBuf,
-    /// Where it serves clients.
+    /// The address on which the node serves clients.
     pub(crate) address: SocketAddr,
     pub(crate) child: Option<Child>,
 }
 
 impl Node {
-    /// Starts it, or starts it again.
+    /// Starts or restarts the process.
     pub(crate) fn start(&mut self) -> anyhow::Result<()> {
         let log = File::options().create(true).append(true).open(&self.log)?;
         let mut command = Command::new(&self.program);
@@ -37,33 +36,33 @@ impl Node {
         Ok(())
     }
 
-    /// Kills it with SIGKILL, and waits for its end.
+    /// Kills the process with SIGKILL and waits for it to exit.
     pub(crate) async fn kill(&mut self) -> anyhow::Result<()> {
-        Ok(self.child.take().context("this node does not run")?.kill().await?)
+        Ok(self.child.take().context("the node is not running")?.kill().await?)
     }
 
-    /// Fails with its log if it has ended.
+    /// Returns an error that includes the log if the process has exited.
     pub(crate) fn check(&mut self) -> anyhow::Result<()> {
-        if let Some(status) = self.child.as_mut().context("this node does not run")?.try_wait()? {
+        if let Some(status) = self.child.as_mut().context("the node is not running")?.try_wait()? {
             let log = std::fs::read_to_string(&self.log)?;
-            anyhow::bail!("{} ended ({status}):\n{log}", self.program.display());
+            anyhow::bail!("{} exited ({status}):\n{log}", self.program.display());
         }
         Ok(())
     }
 
-    /// Resident memory in KiB.
+    /// Returns the resident set size.
     pub(crate) fn memory(&self) -> anyhow::Result<f64> {
         let text = self.kernel_file("smaps_rollup")?;
         let line = text.lines().find_map(|line| line.strip_prefix("Rss:")).context("smaps_rollup has no Rss")?;
         kib(line)
     }
 
-    /// Memory of this process and of all that it has started, in KiB. What several processes share counts once.
+    /// Returns the memory of the process and all its descendants. Shared pages are counted once.
     pub(crate) fn family_memory(&self) -> anyhow::Result<f64> {
         let mut family = vec![self.pid()?];
         let mut sum = 0.0;
         while let Some(pid) = family.pop() {
-            // One that has just ended has neither children nor memory.
+            // A process that has just exited counts as having no children and no memory.
             for thread in std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten() {
                 let children = std::fs::read_to_string(thread.path().join("children")).unwrap_or_default();
                 family.extend(children.split_whitespace().filter_map(|child| child.parse::<u32>().ok()));
@@ -74,17 +73,18 @@ impl Node {
         Ok(sum)
     }
 
-    /// Processor time used so far.
+    /// Returns the user and system CPU time used so far.
     pub(crate) fn processor_time(&self) -> anyhow::Result<Duration> {
         let text = self.kernel_file("stat")?;
-        // The name is in brackets and may hold anything; user and system time are the 12th and 13th field after it.
-        let (_, fields) = text.rsplit_once(") ").context("stat has no name")?;
+        // The process name is in parentheses and may contain any character. User and system time are the 12th and 13th
+        // fields after it.
+        let (_, fields) = text.rsplit_once(") ").context("stat has no process name")?;
         let ticks = fields.split(' ').skip(11).take(2).map(str::parse::<u64>).sum::<Result<u64, _>>()?;
         Ok(Duration::from_secs_f64(ticks as f64 / TICKS))
     }
 
     fn pid(&self) -> anyhow::Result<u32> {
-        self.child.as_ref().and_then(Child::id).context("this node does not run")
+        self.child.as_ref().and_then(Child::id).context("the node is not running")
     }
 
     fn kernel_file(&self, name: &str) -> anyhow::Result<String> {
@@ -93,16 +93,16 @@ impl Node {
     }
 }
 
-/// A number as the kernel writes it: `  1234 kB`.
+/// Parses a size in the format of `/proc`, such as `  1234 kB`.
 pub(crate) fn kib(text: &str) -> anyhow::Result<f64> {
     Ok(text.trim().trim_end_matches(" kB").parse()?)
 }
 
-/// A free address on this machine. The port is below those that the system gives to clients: while a killed node is away,
-/// one of ten thousand workers that dial could get its port, and be connected to itself.
+/// Returns a free loopback address. The port is below the ephemeral range: otherwise, while a killed node is down, one
+/// of thousands of dialing workers could be assigned its port and connect to itself.
 pub(crate) fn free_address() -> anyhow::Result<SocketAddr> {
     const PORTS: u16 = 20_000;
-    /// Benchmarks that run at the same time begin at different ports.
+    /// Makes concurrent benchmark processes start at different ports.
     const APART: u32 = 97;
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let first = std::process::id().wrapping_mul(APART) % u32::from(PORTS);

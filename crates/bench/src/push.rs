@@ -1,4 +1,5 @@
-//! `push`: an archive on its way from a control node to a worker, until its task runs, beside a bare copy of as many bytes.
+//! `push`: measures the transfer of an archive from a control node to a worker, until its task is running, compared
+//! with a bare copy of the same size.
 
 mod line;
 
@@ -48,7 +49,7 @@ pub(crate) async fn push(args: &Push, pace: Pace, builds: &[Build]) -> anyhow::R
     Ok(cases)
 }
 
-/// Deploys an app of so many MiB.
+/// Deploys an app whose archive contains `size` MiB of random data.
 async fn deploy(cluster: &Cluster, size: u32) -> anyhow::Result<()> {
     let app = cluster.folder().join("bulk");
     fs::create_dir(&app)?;
@@ -58,12 +59,14 @@ async fn deploy(cluster: &Cluster, size: u32) -> anyhow::Result<()> {
     let mut random = vec![0; 1 << 20];
     File::open("/dev/urandom")?.read_exact(&mut random)?;
     let mut file = File::create(app.join("bulk"))?;
-    (0..size).try_for_each(|_| file.write_all(&random))?;
+    for _ in 0..size {
+        file.write_all(&random)?;
+    }
     cluster.run(&["app", "deploy", "bulk"]).await?;
     Ok(fs::remove_dir_all(&app)?)
 }
 
-/// Starts the app at a new worker, which lacks the archive; the time until its task runs.
+/// Starts the app on a new worker that does not have the archive yet, and returns the time until its task is running.
 async fn push_once(cluster: &mut Cluster, transport: Transport, round: u32) -> anyhow::Result<Duration> {
     let worker = format!("worker-{round}");
     cluster.add_worker(&worker, transport, None).await?;
@@ -72,7 +75,7 @@ async fn push_once(cluster: &mut Cluster, transport: Transport, round: u32) -> a
     let runs = |task: &Task| task.instance == worker && task.state == TaskState::Running;
     cluster.wait(tasks::LIST, |tasks| tasks.iter().any(runs)).await?;
     let time = start.elapsed();
-    // A killed worker would leave its task behind.
+    // Stop the task first, because it would outlive a killed worker.
     cluster.run(&["flow", "stop", &worker, "--wait"]).await?;
     cluster.remove_worker().await?;
     Ok(time)

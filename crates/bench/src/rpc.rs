@@ -1,4 +1,5 @@
-//! `rpc`: client → control node → worker and back, each over the same transport, beside a bare relay.
+//! `rpc`: measures round trips client → control node → worker, with the same transport on both hops, compared with a
+//! bare relay.
 
 use crate::args::{Build, Pace, Rpc};
 use crate::bare::Bare;

@@ -12,9 +12,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use ulid::Ulid;
 
-/// Release that the benchmarks tell their peers.
+/// The release that the benchmarks announce in handshakes.
 pub(crate) const RELEASE: &str = env!("CARGO_PKG_VERSION");
-/// Deadline of one request.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
 
 /// Opens a session as a client.
@@ -25,7 +24,7 @@ pub(crate) async fn open(transport: Transport, address: SocketAddr, keyring: &Ke
     Ok(Session::start(proven, SessionOptions::default(), Arc::new(RefuseAll)))
 }
 
-/// Keeps `in_flight` requests to a worker's class `echo` on their way for `time`.
+/// Keeps `in_flight` `echo` requests to a worker outstanding for `time`.
 pub(crate) async fn round(
     session: &Session,
     worker: NodeId,
@@ -40,15 +39,15 @@ pub(crate) async fn round(
 
 async fn ask_until(session: &Session, worker: NodeId, end: Instant) -> anyhow::Result<Vec<Duration>> {
     let body = Bytes::from_static(&[b'x'; MESSAGE]);
-    // Every request has an id of its own: a repeated one would get the first one's outcome.
+    // Each request needs its own id, because a repeated id would return the first request's outcome.
     let mut id = u128::from(Ulid::generate());
     let mut latencies = Vec::new();
     let mut begin = Instant::now();
     while begin < end {
         id += 1;
         let head = Head { class: class::ECHO, worker: Some(worker), id: RequestId::from_u128(id) };
-        let answer = session.request(head, body.clone(), DEADLINE).await?;
-        anyhow::ensure!(answer == body, "the worker answered something else");
+        let response = session.request(head, body.clone(), DEADLINE).await?;
+        anyhow::ensure!(response == body, "the worker's echo response differs from the request");
         let now = Instant::now();
         latencies.push(now - begin);
         begin = now;

@@ -1,7 +1,7 @@
-//! Simulated workers: each finds its owner, attaches, reports, sends heartbeats and answers questions, and looks for its next
-//! owner when its session ends. They run no tasks.
+//! Simulated workers. Each finds its owner, attaches, reports, sends heartbeats and responds to requests. When its
+//! session closes, it finds its next owner. Simulated workers run no tasks.
 //!
-//! They are in this process, but each has an address, a TLS state and a session of its own.
+//! They all run in this process, but each has its own source address, TLS state and session.
 
 mod jobs;
 
@@ -24,24 +24,24 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use ulid::Ulid;
 
-/// Time for the answer to an attach or a report, as in a worker.
+/// The same timeout for an attach, heartbeat or report as in a real worker.
 const ANSWER: Duration = Duration::from_secs(10);
-/// Pause before a report, as in a worker.
+/// The same delay before a report as in a real worker.
 const GATHER: Duration = Duration::from_millis(50);
-/// Redirects that one attempt follows, as in a worker.
+/// The same limit on redirects per attempt as in a real worker.
 const MAX_REDIRECTS: u32 = 4;
-/// The first worker's address. Each has its own, since a control node limits the handshakes of one address.
+/// Each worker has its own source address, because a control node rate-limits handshakes per address.
 const FIRST: Ipv4Addr = Ipv4Addr::new(127, 16, 0, 1);
 
-/// All workers.
+/// A set of simulated workers.
 pub(crate) struct Fleet {
     shared: Arc<Shared>,
-    /// Aborted when dropped.
+    /// Aborted on drop.
     workers: JoinSet<()>,
 }
 
 struct Shared {
-    /// The control nodes in their order.
+    /// The endpoint of each control node, by index.
     endpoints: Vec<Endpoint>,
     keyring: Keyring,
     /// How many workers are attached to each control node.
@@ -50,14 +50,14 @@ struct Shared {
     failed: AtomicU32,
     connections: AtomicU32,
     last_error: Mutex<String>,
-    /// How many questions each worker has carried out.
+    /// How many requests each worker has executed.
     carried_out: Mutex<HashMap<NodeId, u32>>,
 }
 
 impl Fleet {
-    /// Workers for the control nodes at these addresses.
+    /// Creates an empty fleet for the control nodes at these addresses.
     pub(crate) fn new(transport: Transport, addresses: Vec<SocketAddr>, keyring: Keyring) -> anyhow::Result<Self> {
-        // Every worker is an open file.
+        // Each worker needs a file descriptor.
         let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
         setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
         let shared = Shared {
@@ -78,7 +78,7 @@ impl Fleet {
         self.start_labelled(number, Labels::default())
     }
 
-    /// The same, with labels.
+    /// Starts one worker with labels.
     pub(crate) fn start_labelled(&mut self, number: u32, labels: Labels) -> anyhow::Result<()> {
         let source = Ipv4Addr::from(u32::from(FIRST) + number);
         let node = NodeId::from(Ulid::generate());
@@ -96,44 +96,44 @@ impl Fleet {
         Ok(())
     }
 
-    /// How many are attached now.
+    /// Returns the number of attached workers.
     pub(crate) fn attached(&self) -> u32 {
         self.shared.attached.iter().map(|workers| workers.load(Relaxed)).sum()
     }
 
-    /// How many are attached to each control node.
+    /// Returns the number of workers attached to each control node.
     pub(crate) fn spread(&self) -> Vec<u32> {
         self.shared.attached.iter().map(|workers| workers.load(Relaxed)).collect()
     }
 
-    /// How many sessions have ended so far.
+    /// Returns the number of sessions that have closed so far.
     pub(crate) fn lost(&self) -> u32 {
         self.shared.lost.load(Relaxed)
     }
 
-    /// How many attempts to attach have failed so far.
+    /// Returns the number of failed attach attempts so far.
     pub(crate) fn failed(&self) -> u32 {
         self.shared.failed.load(Relaxed)
     }
 
-    /// How many connections were opened so far. Each costs a handshake.
+    /// Returns the number of connections opened so far. Each costs a handshake.
     pub(crate) fn connections(&self) -> u32 {
         self.shared.connections.load(Relaxed)
     }
 
-    /// Why the last attempt failed.
+    /// Returns the error of the last failed attempt.
     pub(crate) fn last_error(&self) -> String {
         self.shared.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// How many questions each worker has carried out since the last call.
+    /// Returns how many requests each worker has executed since the last call.
     pub(crate) fn take_carried_out(&self) -> HashMap<NodeId, u32> {
         std::mem::take(&mut *self.shared.carried_out.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 impl Shared {
-    /// Which control node has one of these addresses.
+    /// Returns the index of the control node that has one of these addresses.
     fn node_at(&self, addresses: &[ClusterUri]) -> Option<usize> {
         let has = |endpoint: &Endpoint| addresses.iter().any(|uri| uri.port == Some(endpoint.address.port()));
         self.endpoints.iter().position(has)
@@ -157,29 +157,34 @@ struct Worker {
 
 impl Worker {
     async fn run(self) {
-        let (mut pauses, mut last, mut successor) = (Backoff::default(), None, None);
+        let mut backoff = Backoff::default();
+        let mut last = None;
+        let mut successor = None;
         loop {
-            // What a busy control node asks for.
+            // The retry delay that a busy control node has requested.
             let mut wait = Duration::ZERO;
             if let Some((owner, session)) = self.find_owner(last.take(), successor.take(), &mut wait).await {
                 last = Some(owner);
-                pauses.reset();
+                backoff.reset();
                 let attached = &self.shared.attached[owner];
                 attached.fetch_add(1, Relaxed);
                 tokio::select! {
                     _ = session.closed() => (),
-                    () = self.jobs.moved() => (last, successor) = (None, None),
+                    () = self.jobs.moved() => {
+                        last = None;
+                        successor = None;
+                    }
                     () = self.serve(&session, &mut successor) => (),
                 }
                 attached.fetch_sub(1, Relaxed);
                 self.shared.lost.fetch_add(1, Relaxed);
                 wait = Duration::ZERO;
             }
-            tokio::time::sleep(wait + pauses.next()).await;
+            tokio::time::sleep(wait + backoff.next()).await;
         }
     }
 
-    /// Asks one control node after the other, until one leads to the owner. The last owner and its successor come first.
+    /// Tries the control nodes in turn until an attach succeeds, starting with the last owner and its successor.
     async fn find_owner(
         &self,
         last: Option<usize>,
@@ -187,7 +192,7 @@ impl Worker {
         wait: &mut Duration,
     ) -> Option<(usize, Session)> {
         let count = self.shared.endpoints.len();
-        let mut nodes: Vec<usize> = (0..count).map(|turn| (self.number + turn) % count).collect();
+        let mut nodes: Vec<usize> = (0..count).map(|offset| (self.number + offset) % count).collect();
         nodes.sort_by_key(|node| (last != Some(*node), successor != Some(*node)));
         for node in nodes {
             match self.attach(node, wait).await {
@@ -203,9 +208,9 @@ impl Worker {
         for _ in 0..=MAX_REDIRECTS {
             let link = dial(&self.shared.endpoints[node], &self.dial).await?;
             self.shared.connections.fetch_add(1, Relaxed);
-            let proven = client_handshake(link, &self.identity, &self.shared.keyring).await;
-            let proven = proven.inspect_err(|error| *wait = error.retry_after().unwrap_or_default())?;
-            let session = Session::start(proven, SessionOptions::default(), Arc::<Jobs>::clone(&self.jobs));
+            let authenticated = client_handshake(link, &self.identity, &self.shared.keyring).await;
+            let authenticated = authenticated.inspect_err(|error| *wait = error.retry_after().unwrap_or_default())?;
+            let session = Session::start(authenticated, SessionOptions::default(), Arc::<Jobs>::clone(&self.jobs));
             let reply = session.request(class::ATTACH, encode(&self.introduction()), ANSWER).await.context("attach")?;
             match decode(&reply)? {
                 AttachReply::Accepted(_) => return Ok((node, session)),
@@ -215,7 +220,7 @@ impl Worker {
                 }
                 AttachReply::Elsewhere { name, .. } => {
                     let owner = (0..self.shared.endpoints.len()).find(|index| control_name(*index) == name);
-                    node = owner.with_context(|| format!("no control node is called {name}"))?;
+                    node = owner.with_context(|| format!("no control node is named {name}"))?;
                 }
             }
         }
@@ -238,10 +243,11 @@ impl Worker {
         }
     }
 
-    /// Sends heartbeats, and a report when the owner needs one, as it does at first. Runs until it is dropped.
+    /// Sends heartbeats, and a report whenever the owner requests one, as it does after the attach. Runs until it is
+    /// dropped.
     async fn serve(&self, session: &Session, successor: &mut Option<usize>) {
         session.expect_heartbeats(HEARTBEAT);
-        // What fails is followed by the session's end or by the next heartbeat.
+        // Errors are ignored: either the session closes, or the next heartbeat retries.
         drop(session.notify(class::PACE, encode(&(HEARTBEAT.as_millis() as u64))).await);
         loop {
             let next = tokio::time::Instant::now() + HEARTBEAT;

@@ -1,5 +1,5 @@
-//! `sizes`: what a task's restart writes to the Raft log, and what a worker downloads of a new program. Both are read from the
-//! control node's metrics.
+//! `sizes`: measures the bytes that a task restart writes to the Raft log, and the bytes that a worker downloads for a
+//! new binary. Both are read from the control node's metrics.
 
 use crate::args::{Build, Pace};
 use crate::cluster::Cluster;
@@ -13,13 +13,13 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-/// Paused tasks beside the one that restarts.
+/// The number of paused tasks that run alongside the restarted task.
 const BESIDE: usize = 100;
 const LOG_BYTES: &str = "longshore_raft_log_bytes";
 const BULK_SENT: &str = "longshore_session_bytes_total{direction=\"sent\",kind=\"bulk\"}";
 
 pub(crate) async fn sizes(pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
-    let [build] = builds else { anyhow::bail!("this benchmark measures one build; leave out --against") };
+    let [build] = builds else { anyhow::bail!("this benchmark measures one build; omit --against") };
     let mut cluster = Cluster::start(build, None, 1, &[Transport::Wss]).await?;
     cluster.add_fleet(1, Transport::Wss).await?;
     let program = if pace.quick { Path::new("/bin/sh") } else { &build.program };
@@ -34,7 +34,7 @@ async fn restart(cluster: &mut Cluster, pace: Pace) -> anyhow::Result<Case> {
     fs::set_permissions(app.join("run.sh"), Permissions::from_mode(0o755))?;
     cluster.run(&["app", "deploy", "idle"]).await?;
     cluster.run(&["flow", "start", "idle", "--name", "restarted", "--wait"]).await?;
-    let task = cluster.api(0)?.call(tasks::LIST, []).await?.pop().context("the flow has a task")?.task;
+    let task = cluster.api(0)?.call(tasks::LIST, []).await?.pop().context("the flow has no task")?.task;
     let alone = restart_bytes(cluster, &task, pace).await?;
     let count = if pace.quick { 2 } else { BESIDE };
     for number in 0..count {
@@ -42,16 +42,18 @@ async fn restart(cluster: &mut Cluster, pace: Pace) -> anyhow::Result<Case> {
         cluster.api(0)?.call(instances::START, ["idle", "main"]).body(&flow).await?;
     }
     cluster.wait(tasks::LIST, |tasks| count_of(tasks, TaskState::Paused) == count).await?;
-    let beside = restart_bytes(cluster, &task, pace).await?;
-    // A killed worker would leave its task behind.
+    let with_others = restart_bytes(cluster, &task, pace).await?;
+    // Stop the task, because it would outlive a killed worker.
     cluster.run(&["flow", "stop", "restarted", "--wait"]).await?;
     let name = format!("log written for one `task restart` beside {count} tasks");
     let mut case = Case::new(name, "bytes", Main::Rate, &[Other::Floor("alone")]);
-    beside.into_iter().zip(alone).for_each(|(beside, alone)| case.add(vec![beside, alone]));
+    for (with_others, alone) in with_others.into_iter().zip(alone) {
+        case.add(vec![with_others, alone]);
+    }
     Ok(case)
 }
 
-/// One figure for each round.
+/// Returns the growth of the Raft log for one restart in each round.
 async fn restart_bytes(cluster: &mut Cluster, task: &str, pace: Pace) -> anyhow::Result<Vec<Figures>> {
     let mut rounds = Vec::new();
     for _ in 0..pace.rounds {
@@ -67,7 +69,7 @@ fn count_of(tasks: &[Task], state: TaskState) -> usize {
     tasks.iter().filter(|task| task.state == state).count()
 }
 
-/// `file send` takes the same way as `node upgrade`, and leaves the worker's own program alone.
+/// `file send` uses the same transfer path as `node upgrade`, but does not replace the worker's binary.
 async fn download(cluster: &Cluster, program: &Path) -> anyhow::Result<Case> {
     let before = metric(cluster, BULK_SENT).await?;
     cluster.run(&["file", "send", &program.to_string_lossy(), "--all"]).await?;

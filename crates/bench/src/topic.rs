@@ -1,6 +1,7 @@
-//! `topic`: appends and delivery on three control nodes over HTTP, beside NATS JetStream with three replicas.
+//! `topic`: measures appends and delivery on three control nodes over HTTP, compared with NATS JetStream with three
+//! replicas.
 //!
-//! Each client has its own connection. Clients are spread over the nodes, beginning at the leader.
+//! Each client has its own connection. Clients are distributed over the nodes, starting with the leader.
 
 mod client;
 mod growth;
@@ -21,9 +22,9 @@ const NODES: usize = 3;
 const TOPIC: &str = "bench";
 const VALUE: &[u8] = &[b'x'; 256];
 const BATCH: usize = 100;
-/// Records that both stores retain, so that a long run stays within the quota.
+/// Both stores retain only this many records, so that a long run stays within the quota.
 const RETAINED: i64 = 200_000;
-/// Limit for one round of deliveries.
+/// The timeout for one round of deliveries.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) async fn topic(args: &Topic, pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
@@ -31,18 +32,23 @@ pub(crate) async fn topic(args: &Topic, pace: Pace, builds: &[Build]) -> anyhow:
         return growth::growth(args, records, pace, &builds[0]).await;
     }
     let count = args.clients.iter().copied().fold(args.followers, u32::max) as usize;
-    let (mut clusters, mut peers, mut sides, mut names) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut clusters = Vec::new();
+    let mut peers = Vec::new();
+    let mut sides = Vec::new();
+    let mut names = Vec::new();
     for build in builds {
         let cluster = start(args, build, RETAINED).await?;
         sides.push(Client::spread(&cluster, count).await?);
         names.push(Other::Peer(build.name.clone()));
         clusters.push(cluster);
     }
-    for sync in [Durability::Always, Durability::Default].into_iter().filter(|_| args.peer.is_some()) {
-        let nats = Nats::start(args.data.as_deref(), sync).await?;
-        sides.push(nats.clients(count).await?);
-        names.push(Other::Peer(sync.name().to_owned()));
-        peers.push(nats);
+    if args.peer.is_some() {
+        for durability in [Durability::Always, Durability::Default] {
+            let nats = Nats::start(args.data.as_deref(), durability).await?;
+            sides.push(nats.clients(count).await?);
+            names.push(Other::Peer(durability.name().to_owned()));
+            peers.push(nats);
+        }
     }
     let mut cases = Vec::new();
     for (clients, batch) in args.clients.iter().map(|clients| (*clients as usize, 1)).chain([(1, BATCH)]) {
@@ -73,7 +79,7 @@ async fn start(args: &Topic, build: &Build, retained: i64) -> anyhow::Result<Clu
     Ok(cluster)
 }
 
-/// The sides take turns in every round.
+/// Runs all rounds of a case. The sides alternate within each round.
 async fn measure<S, F>(mut case: Case, pace: Pace, sides: &[S], run: impl Fn(&S) -> F) -> anyhow::Result<Case>
 where
     F: Future<Output = anyhow::Result<Figures>>,
@@ -88,9 +94,10 @@ where
     Ok(case)
 }
 
-/// Each client waits for the acknowledgement before its next append.
+/// Measures appends. Each client waits for the acknowledgement before its next append.
 async fn append(clients: Vec<Client>, batch: usize, time: Duration) -> anyhow::Result<Figures> {
-    let (start, mut running) = (Instant::now(), JoinSet::new());
+    let start = Instant::now();
+    let mut running = JoinSet::new();
     for client in clients {
         running.spawn(async move {
             let mut latencies = Vec::new();
@@ -107,7 +114,7 @@ async fn append(clients: Vec<Client>, batch: usize, time: Duration) -> anyhow::R
     Ok(Figures::of(latencies.concat(), elapsed))
 }
 
-/// From the first append until every follower has the last record.
+/// Measures delivery, from the first append until every follower has received the last record.
 async fn deliver(clients: Vec<Client>, batch: usize, appends: usize) -> anyhow::Result<Figures> {
     let mut followers = JoinSet::new();
     for client in &clients {

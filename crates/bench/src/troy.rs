@@ -1,4 +1,5 @@
-//! `troy`: a flow whose events pass a topic on three control nodes, beside the same flow without the topic.
+//! `troy`: measures a flow whose events pass through a topic on three control nodes, compared with the same flow
+//! without the topic.
 
 use crate::args::{Build, Pace};
 use crate::cluster::{Cluster, temporary_folder};
@@ -12,13 +13,13 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
-/// They fit the default quota of topics even if none is consumed.
+/// This many events fit within the default topic quota even if none is consumed.
 const EVENTS: u32 = 500_000;
 const QUICK_EVENTS: u32 = 20_000;
 const DEADLINE: Duration = Duration::from_secs(300);
 
-/// A file, a key for each event, the script of `cargo bench -p longshore-flow`, and JSON lines to `/dev/null`. The first
-/// and the last event go to the stopwatch instead.
+/// Reads a file, assigns a key to each event, runs the script of `cargo bench -p longshore-flow`, and writes JSON lines
+/// to `/dev/null`. The first and the last event go to the stopwatch instead.
 const FLOW: &str = r#"
   define connector input from file
   with codec = "json", preprocessors = ["separate"], config = {"path": "INPUT", "mode": "read"} end;
@@ -57,13 +58,15 @@ const ROUTED: &str = r#"
 "#;
 
 pub(crate) async fn troy(pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
-    let [build] = builds else { anyhow::bail!("this benchmark measures one build; leave out --against") };
+    let [build] = builds else { anyhow::bail!("this benchmark measures one build; omit --against") };
     let events = if pace.quick { QUICK_EVENTS } else { EVENTS };
-    let (stopwatch, public) = (TcpListener::bind("127.0.0.1:0").await?, temporary_folder(None)?);
-    let (input, app) = (public.path().join("events"), public.path().join("speed"));
+    let stopwatch = TcpListener::bind("127.0.0.1:0").await?;
+    let shared_dir = temporary_folder(None)?;
+    let input = shared_dir.path().join("events");
+    let app = shared_dir.path().join("speed");
     fs::write(&input, (0..=events).map(event).collect::<String>())?;
-    // A task may run as a user of its own.
-    fs::set_permissions(&public, Permissions::from_mode(0o755))?;
+    // The task may run as another Unix user.
+    fs::set_permissions(&shared_dir, Permissions::from_mode(0o755))?;
     let flow = FLOW.replace("LAST", &events.to_string()).replace("STOPWATCH", &stopwatch.local_addr()?.to_string());
     let flow = flow.replace("INPUT", &input.to_string_lossy());
     fs::create_dir(&app)?;
@@ -79,12 +82,13 @@ pub(crate) async fn troy(pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Cas
         cluster.run(&["topic", "create", "routed", "--partitions=64", "--keep=consumed"]).await?;
         let mut figures = Vec::new();
         for (flow, on) in [("main", "--on=partitions:routed"), ("local", "--on=all")] {
-            let (name, flow) = (format!("{flow}{round}"), format!("speed/{flow}"));
+            let name = format!("{flow}{round}");
+            let flow = format!("speed/{flow}");
             let start = ["flow", "start", &flow, "--name", &name, on];
             let (_, time) = tokio::try_join!(cluster.run(&start), measure(&stopwatch))?;
             figures.push(Figures::value(f64::from(events) / time.as_secs_f64()));
             cluster.run(&["flow", "stop", &name, "--wait"]).await?;
-            // The flow may have connected again before its end.
+            // Discard any connections that the flow opened before it stopped.
             while timeout(Duration::ZERO, stopwatch.accept()).await.is_ok() {}
         }
         case.add(figures);
@@ -94,11 +98,12 @@ pub(crate) async fn troy(pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Cas
 }
 
 fn event(id: u32) -> String {
-    let (site, celsius) = (id % 100, id % 40);
+    let site = id % 100;
+    let celsius = id % 40;
     format!(r#"{{"id":{id},"site":"site-{site}","sensor":"hall","celsius":{celsius},"tags":["eu","indoor"]}}"#) + "\n"
 }
 
-/// The time between the first event and the last.
+/// Returns the time between the first and the last event.
 async fn measure(stopwatch: &TcpListener) -> anyhow::Result<Duration> {
     let marks = async {
         let (mut stream, _) = stopwatch.accept().await?;
@@ -107,5 +112,5 @@ async fn measure(stopwatch: &TcpListener) -> anyhow::Result<Duration> {
         stream.read_u8().await?;
         Ok(start.elapsed())
     };
-    timeout(DEADLINE, marks).await.context("the flow has not processed its events")?
+    timeout(DEADLINE, marks).await.context("timed out waiting for the flow to process its events")?
 }

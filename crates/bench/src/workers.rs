@@ -1,6 +1,6 @@
-//! `workers`: many idle workers on one control node, and their return after it was killed.
+//! `workers`: measures many idle workers on one control node, and their reconnection after the node is killed.
 //!
-//! The workers are simulated; the control node is whole.
+//! The workers are simulated; the control node is real.
 
 use crate::args::{Build, Pace, Workers};
 use crate::cluster::Cluster;
@@ -10,12 +10,11 @@ use longshore_wire::Role;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// Time for all workers to be attached.
+/// How long to wait for all workers to attach.
 const ATTACH: Duration = Duration::from_secs(180);
-/// Pause between two looks.
 const POLL: Duration = Duration::from_millis(20);
 
-/// What is measured; the figures of [`measure`] have the same order.
+/// The name and unit of each case, in the order of the values that [`measure`] returns.
 const CASES: [(&str, &str); 7] = [
     ("first arrival: until all workers are attached", "s"),
     ("memory of the control node per idle worker", "KiB"),
@@ -42,52 +41,56 @@ pub(crate) async fn workers(args: &Workers, pace: Pace, builds: &[Build]) -> any
 }
 
 async fn measure(args: &Workers, pace: Pace, build: &Build) -> anyhow::Result<[f64; 7]> {
-    let (count, idle, settle) = match pace.quick {
-        true => (5, pace.time, pace.time),
-        false => (args.count, args.idle, args.settle),
-    };
+    let count = if pace.quick { 5 } else { args.count };
+    let idle = if pace.quick { pace.time } else { args.idle };
+    let settle = if pace.quick { pace.time } else { args.settle };
     let mut cluster = Cluster::start(build, None, 1, &[args.transport]).await?;
     sleep(settle / 5).await;
-    let empty = cluster.control[0].memory()?;
+    let baseline_kib = cluster.control[0].memory()?;
     let address = cluster.address(0, args.transport)?;
     let mut fleet = Fleet::new(args.transport, vec![address], cluster.keyring(Role::Worker)?)?;
     let start = Instant::now();
-    (0..count).try_for_each(|number| fleet.start(number))?;
+    for number in 0..count {
+        fleet.start(number)?;
+    }
     until_attached(&fleet, count, 0).await?;
-    let arrival = start.elapsed();
+    let attach_time = start.elapsed();
 
     sleep(settle).await;
-    let (processor, lost) = (cluster.control[0].processor_time()?, fleet.lost());
+    let cpu_before_idle = cluster.control[0].processor_time()?;
+    let lost_before_idle = fleet.lost();
     sleep(idle).await;
-    let busy = cluster.control[0].processor_time()?.saturating_sub(processor);
-    let lost = fleet.lost() - lost;
-    let memory = (cluster.control[0].memory()? - empty) / f64::from(count);
+    let idle_cpu = cluster.control[0].processor_time()?.saturating_sub(cpu_before_idle);
+    let lost_while_idle = fleet.lost() - lost_before_idle;
+    let kib_per_worker = (cluster.control[0].memory()? - baseline_kib) / f64::from(count);
 
-    let (before, failed) = (fleet.lost(), fleet.failed());
+    let lost_before_kill = fleet.lost();
+    let failed_before_kill = fleet.failed();
     cluster.control[0].kill().await?;
     let start = Instant::now();
     cluster.control[0].start()?;
-    until_attached(&fleet, count, before + count).await?;
-    let back = start.elapsed();
-    let processor = cluster.control[0].processor_time()?;
-    let failed = fleet.failed() - failed;
+    until_attached(&fleet, count, lost_before_kill + count).await?;
+    let reattach_time = start.elapsed();
+    let reattach_cpu = cluster.control[0].processor_time()?;
+    let failed_attempts = fleet.failed() - failed_before_kill;
     cluster.wait_ready(count).await?;
     Ok([
-        arrival.as_secs_f64(),
-        memory,
-        busy.as_secs_f64() / idle.as_secs_f64() * 100.0,
-        f64::from(lost),
-        back.as_secs_f64(),
-        processor.as_secs_f64(),
-        f64::from(failed),
+        attach_time.as_secs_f64(),
+        kib_per_worker,
+        idle_cpu.as_secs_f64() / idle.as_secs_f64() * 100.0,
+        f64::from(lost_while_idle),
+        reattach_time.as_secs_f64(),
+        reattach_cpu.as_secs_f64(),
+        f64::from(failed_attempts),
     ])
 }
 
-/// Waits until so many workers are attached, and so many sessions have ended.
+/// Waits until `count` workers are attached and at least the given number of sessions have closed.
 async fn until_attached(fleet: &Fleet, count: u32, ended: u32) -> anyhow::Result<()> {
     let start = Instant::now();
     while fleet.attached() < count || fleet.lost() < ended {
-        let (attached, error) = (fleet.attached(), fleet.last_error());
+        let attached = fleet.attached();
+        let error = fleet.last_error();
         anyhow::ensure!(start.elapsed() < ATTACH, "{attached} of {count} workers attached in {ATTACH:?}: {error}");
         sleep(POLL).await;
     }

@@ -1,18 +1,18 @@
-//! Every benchmark runs with `--quick`, and reports both sides; the figures mean nothing.
+//! Smoke tests: every benchmark runs with `--quick` and reports both sides. The measured values are not meaningful.
 
 use serde_json::Value;
 use std::process::{Command, Output};
 
 fn bench(arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_longshore-bench"));
-    command.args(["--quick", "-o", "json"]).args(arguments).output().expect("the built program starts")
+    command.args(["--quick", "-o", "json"]).args(arguments).output().expect("failed to start longshore-bench")
 }
 
-/// The cases of a benchmark. Each has figures of ours, and a ratio to the other side.
+/// Runs a benchmark and returns its cases, checking that each has a result and that any ratio is positive.
 fn cases(arguments: &[&str]) -> Vec<Value> {
     let output = bench(arguments);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let cases: Vec<Value> = serde_json::from_slice(&output.stdout).expect("it prints JSON");
+    let cases: Vec<Value> = serde_json::from_slice(&output.stdout).expect("the output is not valid JSON");
     for case in &cases {
         assert!(case["ours"]["rate"].is_number() && case["ratio"].as_f64().is_none_or(|ratio| ratio > 0.0), "{case}");
     }
@@ -20,7 +20,7 @@ fn cases(arguments: &[&str]) -> Vec<Value> {
 }
 
 #[test]
-fn requests_are_measured_beside_a_relay() {
+fn rpc_is_compared_with_a_bare_relay() {
     let cases = cases(&["rpc", "--transports", "tcp,wss", "--in-flight", "1,8"]);
     assert_eq!(cases.len(), 4);
     assert!(cases.iter().all(|case| case["floor"]["name"] == "bare relay"), "{cases:?}");
@@ -28,27 +28,27 @@ fn requests_are_measured_beside_a_relay() {
 }
 
 #[test]
-fn a_push_is_measured_beside_a_copy() {
+fn push_is_compared_with_a_bare_copy() {
     let cases = cases(&["push", "--transports", "wss"]);
     assert_eq!((cases.len(), &cases[0]["floor"]["name"]), (1, &"bare copy".into()));
 }
 
 #[test]
-fn all_workers_return_to_a_killed_control_node() {
+fn workers_lose_no_idle_sessions_and_reattach_after_a_restart() {
     let cases = cases(&["workers"]);
     let lost = cases.iter().find(|case| case["case"].as_str().is_some_and(|name| name.starts_with("sessions lost")));
-    assert_eq!(lost.expect("a case of that name")["ours"]["rate"], 0.0);
+    assert_eq!(lost.expect("the case is missing")["ours"]["rate"], 0.0);
 }
 
 #[test]
-fn the_store_is_measured_beside_its_floor_or_another_build() {
+fn kv_is_compared_with_a_baseline_or_another_build() {
     let alone = cases(&["kv", "--clients", "1,4"]);
     assert_eq!(alone.len(), 6);
     assert!(alone.iter().all(|case| case["floor"]["name"].is_string()), "{alone:?}");
     let longshore = std::path::Path::new(env!("CARGO_BIN_EXE_longshore-bench")).with_file_name("longshore");
-    let longshore = longshore.to_str().expect("the path is text");
-    let beside = cases(&["kv", "--over", "http", "--clients", "2", "--operations", "put", "--against", longshore]);
-    assert_eq!((beside.len(), &beside[0]["peer"]["name"]), (1, &longshore.into()));
+    let longshore = longshore.to_str().expect("the path is not valid UTF-8");
+    let compared = cases(&["kv", "--over", "http", "--clients", "2", "--operations", "put", "--against", longshore]);
+    assert_eq!((compared.len(), &compared[0]["peer"]["name"]), (1, &longshore.into()));
 }
 
 #[test]
@@ -58,48 +58,48 @@ fn topics_are_measured_with_followers_and_at_two_sizes() {
 }
 
 #[test]
-fn an_apply_without_changes_is_measured_beside_a_list() {
+fn apply_without_changes_is_compared_with_flow_list() {
     assert_eq!(cases(&["apply"])[0]["floor"]["name"], "flow list");
 }
 
 #[test]
-fn the_costs_of_a_worker_are_measured() {
+fn edge_reports_worker_memory_and_failover_time() {
     if !longshore_testkit::has_root() || !longshore_testkit::has_programs(&["ip"]) {
         return;
     }
     let cases = cases(&["edge"]);
     let figure = |index: usize| cases[index]["ours"]["rate"].as_f64().expect("a number");
     assert_eq!(cases.len(), 6);
-    assert!(figure(2) > figure(1), "tasks need memory: {cases:?}");
-    assert!(figure(5) >= 10.0, "a lease of 6 s is waited out for 10 s: {cases:?}");
+    assert!(figure(2) > figure(1), "a worker with tasks must use more memory than an idle one: {cases:?}");
+    assert!(figure(5) >= 10.0, "failover with a 6 s lease must take at least 10 s: {cases:?}");
 }
 
 #[test]
-fn a_restart_is_measured_in_the_log_and_a_program_on_the_line() {
+fn sizes_reports_restart_log_bytes_and_a_compressed_download() {
     let cases = cases(&["sizes"]);
     assert!(cases[0]["ours"]["rate"].as_f64() > Some(0.0) && cases[0]["floor"]["name"] == "alone", "{cases:?}");
-    assert!(cases[1]["ratio"].as_f64().is_some_and(|ratio| ratio < 0.7), "it is compressed: {cases:?}");
+    assert!(cases[1]["ratio"].as_f64().is_some_and(|ratio| ratio < 0.7), "the download must be compressed: {cases:?}");
 }
 
 #[test]
-fn a_program_that_is_missing_is_named() {
+fn missing_binary_error_suggests_building_it() {
     let output = bench(&["rpc", "--longshore", "/nonexistent"]);
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && said.contains("cargo build --release"), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && stderr.contains("cargo build --release"), "{stderr}");
 }
 
 #[test]
-fn a_question_to_all_is_answered_truly_while_the_leader_is_killed() {
+fn fanout_outcomes_are_correct_when_the_leader_is_killed() {
     let cases = cases(&["fanout"]);
     let figure = |name: &str| {
         let case = cases.iter().find(|case| case["case"].as_str().is_some_and(|case| case.starts_with(name)));
-        case.expect("a case of that name")["ours"]["rate"].clone()
+        case.expect("the case is missing")["ours"]["rate"].clone()
     };
     assert_eq!((figure("answers `not done`"), figure("answers that are missing")), (0.0.into(), 0.0.into()));
 }
 
 #[test]
-fn the_dashboards_first_screen_is_measured_in_a_browser() {
+fn dashboard_load_is_measured_in_a_browser() {
     if longshore_testkit::has_programs(&["chromium", "chromedriver"]) {
         let cases = cases(&["dashboard"]);
         assert_eq!(cases.iter().filter(|case| case["ours"]["rate"].as_f64() > Some(0.0)).count(), 3, "{cases:?}");

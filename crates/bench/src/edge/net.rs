@@ -1,4 +1,4 @@
-//! Three hosts in network namespaces, on one bridge. None has a route out, or an interface that leaves them.
+//! Three hosts in network namespaces, connected by one bridge. They have no route or interface to the outside.
 
 use super::WORKERS;
 use anyhow::Context as _;
@@ -13,7 +13,7 @@ use std::process::Command;
 pub(super) const SERVER: &str = "server";
 const HOSTS: [&str; 3] = [SERVER, WORKERS[0], WORKERS[1]];
 
-/// The hosts. When dropped, their processes are killed, and they are removed.
+/// The network of hosts. On drop, their processes are killed and the namespaces are removed.
 pub(super) struct Net(String);
 
 impl Net {
@@ -22,9 +22,10 @@ impl Net {
         let server = net.namespace(SERVER);
         for host in HOSTS {
             let own = net.namespace(host);
-            ip(&format!("netns add {own}")).context("cannot make a network namespace (that needs root and `ip`)")?;
+            ip(&format!("netns add {own}")).context("cannot create a network namespace (requires root and `ip`)")?;
             if host == SERVER {
-                // An unplugged port must take no packets. So the bridge borrows no port's address, and ports answer no ARP.
+                // A disconnected port must not accept packets, so the bridge has its own MAC address and the ports do
+                // not respond to ARP.
                 ip(&format!("-n {own} link add eth0 address 02:00:00:00:00:01 type bridge"))?;
             } else {
                 ip(&format!("-n {own} link add eth0 type veth peer name {host} netns {server}"))?;
@@ -42,41 +43,42 @@ impl Net {
     }
 
     pub(super) fn address(host: &str) -> Ipv4Addr {
-        let number = (1..).zip(HOSTS).find_map(|(number, each)| (each == host).then_some(number));
-        Ipv4Addr::new(10, 215, 0, number.expect("it is one of the hosts"))
+        let number = (1..).zip(HOSTS).find_map(|(number, candidate)| (candidate == host).then_some(number));
+        Ipv4Addr::new(10, 215, 0, number.expect("the host is listed in HOSTS"))
     }
 
-    /// Connects a worker to the bridge, or drops all its packets in silence.
+    /// Connects a worker to the bridge, or disconnects it so that its packets are silently dropped.
     pub(super) fn plug(&self, worker: &str, is_plugged: bool) -> anyhow::Result<()> {
         let master = if is_plugged { "master eth0" } else { "nomaster" };
         ip(&format!("-n {} link set {worker} {master}", self.namespace(SERVER))).map(drop)
     }
 
-    /// A connection from the server's host to one of its own ports.
+    /// Opens a connection from the server's host to one of its own ports.
     pub(super) fn connect(&self, port: u16) -> anyhow::Result<TcpStream> {
         let namespace = File::open(format!("/run/netns/{}", self.namespace(SERVER)))?;
-        // Only this thread enters the namespace; the socket stays there.
+        // Only the spawned thread enters the namespace. The socket stays in it after the thread exits.
         let connecting = std::thread::spawn(move || {
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
             TcpStream::connect(SocketAddr::from((Self::address(SERVER), port)))
         });
-        Ok(connecting.join().ok().context("the connecting thread has panicked")??)
+        Ok(connecting.join().ok().context("the connecting thread panicked")??)
     }
 
-    /// Bytes of the IP packets that a host has sent and received. ARP stays on the local network.
+    /// Returns the bytes of IP packets that a host has sent and received. ARP is excluded, as it stays on the local
+    /// network.
     pub(super) fn ip_bytes(&self, host: &str) -> anyhow::Result<u64> {
         let table = ip(&format!("netns exec {} cat /proc/net/netstat", self.namespace(host)))?;
         let mut rows = table.lines().filter_map(|line| line.strip_prefix("IpExt: ")).map(str::split_whitespace);
-        let (names, counts) = rows.next().zip(rows.next()).context("the kernel shows no IpExt")?;
+        let (names, counts) = rows.next().zip(rows.next()).context("/proc/net/netstat has no IpExt rows")?;
         let octets = names.zip(counts).filter(|(name, _)| ["InOctets", "OutOctets"].contains(name));
         Ok(octets.map(|(_, count)| count.parse::<u64>()).sum::<Result<u64, _>>()?)
     }
 
-    /// Anonymous memory of a host's processes, the tasks apart. What several of them share counts once.
+    /// Returns the anonymous memory of a host's processes, excluding the tasks. Shared pages are counted once.
     pub(super) fn anonymous_mib(&self, host: &str) -> anyhow::Result<f64> {
         let mut kib = 0.0;
         for pid in self.pids(host)? {
-            // One that has just ended has no memory.
+            // A process that has just exited counts as using no memory.
             let read = |name| fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
             if let Some(line) = read("smaps_rollup").lines().find_map(|line| line.strip_prefix("Pss_Anon:"))
                 && read("comm").trim() != "sleep"
@@ -84,20 +86,20 @@ impl Net {
                 kib += crate::node::kib(line)?;
             }
         }
-        anyhow::ensure!(kib > 0.0, "the kernel shows no Pss_Anon for the processes of {host}");
+        anyhow::ensure!(kib > 0.0, "the kernel reports no Pss_Anon for the processes of {host}");
         Ok(kib / 1024.0)
     }
 
-    /// Kills all that was started on these hosts: tasks outlive their workers.
+    /// Kills every process on these hosts, because tasks outlive their workers.
     pub(super) fn end_processes(&self) {
-        // A process may have started another before it was killed.
+        // Repeat, because a process may have spawned another before it was killed.
         for _ in 0..10 {
             let pids: Vec<i32> = HOSTS.iter().flat_map(|host| self.pids(host).unwrap_or_default()).collect();
             if pids.is_empty() {
                 return;
             }
             for pid in pids.into_iter().filter_map(Pid::from_raw) {
-                // It may have ended meanwhile.
+                // The process may already have exited.
                 let _ = kill_process(pid, Signal::KILL);
             }
         }

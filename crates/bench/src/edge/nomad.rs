@@ -1,7 +1,7 @@
 //! Nomad with its default timers, without TLS, and with the driver `raw_exec`.
 //!
-//! By default Nomad calls the metadata addresses of clouds, Consul, Vault and an update service. All of that is turned off, and
-//! it runs only where there is no route out.
+//! By default Nomad contacts cloud metadata addresses, Consul, Vault and an update service. All of that is disabled,
+//! and Nomad runs only in namespaces without a route to the outside.
 
 use super::net::{Net, SERVER};
 use super::{DEADLINE, Placement, Scheduler, TASKS, WORKERS};
@@ -18,7 +18,7 @@ use tempfile::TempDir;
 const API: u16 = 4646;
 const POLL: Duration = Duration::from_millis(100);
 
-/// A server and two clients.
+/// A Nomad cluster of one server and two clients.
 pub(super) struct Nomad<'a> {
     net: &'a Net,
     nodes: Vec<Node>,
@@ -26,7 +26,7 @@ pub(super) struct Nomad<'a> {
     _folder: TempDir,
 }
 
-/// Looks for the program without starting it, so that a run does not fail half way.
+/// Checks that `nomad` is on the PATH without running it, so that the benchmark does not fail halfway.
 pub(super) fn check_installed() -> anyhow::Result<()> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let is_there = std::env::split_paths(&path).any(|folder| folder.join("nomad").is_file());
@@ -36,7 +36,8 @@ pub(super) fn check_installed() -> anyhow::Result<()> {
 
 impl<'a> Nomad<'a> {
     pub(super) fn launch(net: &'a Net, marks: &Path) -> anyhow::Result<Self> {
-        let (folder, mut nodes) = (temporary_folder(None)?, Vec::new());
+        let folder = temporary_folder(None)?;
+        let mut nodes = Vec::new();
         for host in [SERVER].into_iter().chain(WORKERS) {
             let file = folder.path().join(format!("{host}.hcl"));
             std::fs::write(&file, config(host, &folder.path().join(host)))?;
@@ -59,19 +60,22 @@ impl<'a> Nomad<'a> {
         stream.set_nonblocking(true)?;
         let mut connection = Connection::over(tokio::net::TcpStream::from_std(stream)?).await?;
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let answer = tokio::time::timeout(DEADLINE, connection.send(method, path, body.into())).await;
-        Ok(serde_json::from_slice(&answer.context("nomad does not answer")??)?)
+        let response = tokio::time::timeout(DEADLINE, connection.send(method, path, body.into())).await;
+        Ok(serde_json::from_slice(&response.context("the request to nomad timed out")??)?)
     }
 
-    /// Polls a list until it is as wanted.
+    /// Polls a list endpoint until its response satisfies the predicate.
     async fn wait(&mut self, path: &str, wanted: impl Fn(&[Value]) -> bool) -> anyhow::Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             let result = self.call(Method::GET, path, &Value::Null).await;
             if result.as_ref().ok().and_then(Value::as_array).is_some_and(|list| wanted(list)) {
                 return Ok(());
             }
-            anyhow::ensure!(begun.elapsed() < DEADLINE, "nomad's {path} is not as wanted: {result:?}");
+            anyhow::ensure!(
+                started.elapsed() < DEADLINE,
+                "timed out polling nomad's {path}; last response: {result:?}"
+            );
             self.nodes.iter_mut().try_for_each(Node::check)?;
             tokio::time::sleep(POLL).await;
         }
@@ -109,7 +113,9 @@ impl Scheduler for Nomad<'_> {
 }
 
 fn config(host: &str, data: &Path) -> String {
-    let (own, server, data) = (Net::address(host), Net::address(SERVER), data.display());
+    let bind_address = Net::address(host);
+    let server = Net::address(SERVER);
+    let data = data.display();
     let role = match host {
         SERVER => "server {\n enabled = true\n bootstrap_expect = 1\n}".to_owned(),
         _ => format!(
@@ -133,7 +139,7 @@ plugin "raw_exec" {{
     format!(
         r#"name = "{host}"
 data_dir = "{data}"
-bind_addr = "{own}"
+bind_addr = "{bind_address}"
 log_level = "WARN"
 disable_update_check = true
 consul {{

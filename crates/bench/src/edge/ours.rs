@@ -1,4 +1,4 @@
-//! Longshore over WSS. Its second worker is metered.
+//! Longshore as the scheduler under test, over WSS. The second worker is metered.
 
 use super::net::{Net, SERVER};
 use super::{Placement, Scheduler, TASKS, WORKERS};
@@ -31,7 +31,7 @@ pub(super) async fn start(build: &Build, net: &Net, marks: &Path) -> anyhow::Res
     Ok(cluster)
 }
 
-/// A job is one instance for each task on a worker, named `JOB-NUMBER`.
+/// A job consists of instances named `JOB-NUMBER`, one for each task that it runs on a worker.
 impl Scheduler for Cluster {
     async fn start(&mut self, job: &str, placement: Placement) -> anyhow::Result<()> {
         let (count, on, selector, lease_ms) = match placement {

@@ -1,7 +1,8 @@
-//! `fanout --peer salt`: real workers run a program and get a file, beside as many minions of Salt.
+//! `fanout --peer salt`: measures running a command on real workers and sending them a file, compared with the same
+//! number of Salt minions.
 //!
-//! Both run as they are installed, with one control node and one master. All minions are on this machine, so each has a directory of
-//! its own.
+//! Both systems use their default settings, with one control node or one master. All minions run on this machine, so
+//! each has its own directory.
 
 use super::said;
 use crate::args::{Build, Fanout, Pace};
@@ -21,18 +22,14 @@ use tempfile::TempDir;
 use tokio::process::Command;
 use tokio::time::sleep;
 
-/// Workers, unless the arguments say how many.
 const WORKERS: u32 = 50;
-/// Bytes of the file.
 const FILE: u64 = 10 * 1024 * 1024;
-/// Time for all minions to start.
+/// How long to wait for all minions to start.
 const START: Duration = Duration::from_secs(600);
-/// Pause between two looks.
 const POLL: Duration = Duration::from_secs(2);
-/// KiB in a MiB.
 const MIB: f64 = 1024.0;
 
-/// What is measured; the figures of [`ours`] and [`theirs`] have the same order.
+/// The name and unit of each case, in the order of the values that [`ours`] and [`theirs`] return.
 const CASES: [(&str, &str); 4] = [
     ("`/bin/true` on all", "s"),
     ("a file of 10 MiB to all", "s"),
@@ -42,7 +39,7 @@ const CASES: [(&str, &str); 4] = [
 
 pub(super) async fn beside_salt(args: &Fanout, pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
     let count = args.count.unwrap_or(WORKERS);
-    let build = builds.first().context("there is a build to measure")?;
+    let build = builds.first().context("no build to measure")?;
     let mut cluster = Cluster::start(build, None, 1, &[args.transport]).await?;
     cluster.add_fleet(count, args.transport).await?;
     let salt = Salt::start(count).await?;
@@ -52,7 +49,7 @@ pub(super) async fn beside_salt(args: &Fanout, pace: Pace, builds: &[Build]) -> 
         .map(|(case, unit)| Case::new(name(case), unit, Main::Rate, &[Other::Peer("salt".to_owned())]))
         .collect();
     for round in 0..pace.rounds {
-        // A new file in each round: Salt does not send one that the minions have.
+        // Use a new file in each round, because Salt skips a file that the minions already have.
         let file = salt.files().join(format!("file-{round}"));
         std::io::copy(&mut File::open("/dev/urandom")?.take(FILE), &mut File::create(&file)?)?;
         let figures = [ours(&cluster, &file).await?, theirs(&salt, &file).await?];
@@ -65,32 +62,32 @@ pub(super) async fn beside_salt(args: &Fanout, pace: Pace, builds: &[Build]) -> 
 
 async fn ours(cluster: &Cluster, file: &Path) -> anyhow::Result<[f64; 4]> {
     let run = timed(&mut cluster.command(0, &["exec", "--all", "--", "/bin/true"])).await?.0;
-    let file = file.to_str().context("the path is text")?;
+    let file = file.to_str().context("the path is not valid UTF-8")?;
     let sent = timed(&mut cluster.command(0, &["file", "send", file, "--all"])).await?.0;
     Ok([run, sent, memory(cluster.workers())?, memory(&cluster.control)?])
 }
 
 async fn theirs(salt: &Salt, file: &Path) -> anyhow::Result<[f64; 4]> {
     let (run, codes) = salt.all(&["cmd.retcode", "/bin/true"]).await?;
-    anyhow::ensure!(codes.values().all(|code| code == 0), "not all minions have run it: {codes:?}");
-    let name = file.file_name().and_then(|name| name.to_str()).context("the file has a name")?;
+    anyhow::ensure!(codes.values().all(|code| code == 0), "the command failed on some minions: {codes:?}");
+    let name = file.file_name().and_then(|name| name.to_str()).context("the path has no file name")?;
     let (sent, paths) = salt.all(&["cp.cache_file", &format!("salt://{name}")]).await?;
     for path in paths.values() {
-        let path = path.as_str().with_context(|| format!("a minion has not got the file: {path}"))?;
-        anyhow::ensure!(std::fs::metadata(path)?.len() == FILE, "{path} is not complete");
+        let path = path.as_str().with_context(|| format!("a minion did not receive the file: {path}"))?;
+        anyhow::ensure!(std::fs::metadata(path)?.len() == FILE, "{path} is incomplete");
     }
     Ok([run, sent, memory(&salt.minions)?, memory(std::slice::from_ref(&salt.master))?])
 }
 
-/// Memory of these nodes in MiB.
+/// Returns the total memory of these nodes and their child processes.
 fn memory(nodes: &[Node]) -> anyhow::Result<f64> {
     Ok(nodes.iter().map(Node::family_memory).sum::<anyhow::Result<f64>>()? / MIB)
 }
 
-/// Runs a command that must succeed; the seconds that it took, and what it has printed.
+/// Runs a command that must succeed, and returns its duration in seconds and its standard output.
 async fn timed(command: &mut Command) -> anyhow::Result<(f64, Vec<u8>)> {
     let start = Instant::now();
-    let output = command.output().await.context("are Salt's programs in PATH? (pip install salt)")?;
+    let output = command.output().await.context("are Salt's executables on the PATH? (pip install salt)")?;
     let time = start.elapsed().as_secs_f64();
     anyhow::ensure!(output.status.success(), "{command:?} failed: {}", said(&output));
     Ok((time, output.stdout))
@@ -100,72 +97,73 @@ async fn timed(command: &mut Command) -> anyhow::Result<(f64, Vec<u8>)> {
 struct Salt {
     master: Node,
     minions: Vec<Node>,
-    // The last field: the processes must have ended before their directory is removed.
+    // Declared last, so that the processes are killed before their directory is removed.
     folder: TempDir,
 }
 
 impl Salt {
-    /// Starts them, and waits until all minions answer.
+    /// Starts a master and `count` minions, and waits until all minions respond.
     async fn start(count: u32) -> anyhow::Result<Self> {
         let folder = temporary_folder(None)?;
         let path = folder.path();
         std::fs::create_dir(path.join("files"))?;
-        let (publish, answers) = (free_address()?, free_address()?);
+        let publish = free_address()?;
+        let returns = free_address()?;
         let files = path.join("files");
         let config = format!(
             "interface: {}\npublish_port: {}\nret_port: {}\nauto_accept: true\nfile_roots: {{base: [{}]}}\n",
             publish.ip(),
             publish.port(),
-            answers.port(),
+            returns.port(),
             files.display()
         );
-        let mut master = node(path, "master", &config, answers)?;
+        let mut master = node(path, "master", &config, returns)?;
         master.start()?;
         let mut minions = Vec::new();
         for number in 1..=count {
             let name = format!("minion-{number}");
-            let config = format!("id: {name}\nmaster: {}\nmaster_port: {}\n", answers.ip(), answers.port());
-            let mut minion = node(path, &name, &config, answers)?;
+            let config = format!("id: {name}\nmaster: {}\nmaster_port: {}\n", returns.ip(), returns.port());
+            let mut minion = node(path, &name, &config, returns)?;
             minion.start()?;
             minions.push(minion);
         }
         let mut salt = Self { master, minions, folder };
         let start = Instant::now();
         loop {
-            let answered = salt.all(&["test.ping"]).await;
-            match answered {
+            let ping = salt.all(&["test.ping"]).await;
+            match ping {
                 Ok(_) => return Ok(salt),
-                Err(error) => anyhow::ensure!(start.elapsed() < START, "not all minions answer: {error:#}"),
+                Err(error) => anyhow::ensure!(start.elapsed() < START, "not all minions responded: {error:#}"),
             }
             salt.minions.iter_mut().chain([&mut salt.master]).try_for_each(Node::check)?;
             sleep(POLL).await;
         }
     }
 
-    /// What the master gives to its minions.
+    /// The directory that the master serves to its minions.
     fn files(&self) -> PathBuf {
         self.folder.path().join("files")
     }
 
-    /// Runs a function on all minions; the seconds that it took, and the answer of each.
+    /// Runs a function on all minions, and returns the duration in seconds and the result from each minion.
     async fn all(&self, function: &[&str]) -> anyhow::Result<(f64, Map<String, Value>)> {
         let mut command = Command::new("salt");
         command.arg("--config-dir").arg(self.folder.path().join("master"));
-        // The time after which it gives up minions that say nothing: it is never reached.
+        // The timeout for unresponsive minions is long enough that it never expires.
         command.args(["--out", "json", "--timeout", "60", "*"]).args(function);
         let (time, output) = timed(command.stdin(Stdio::null()).kill_on_drop(true)).await?;
-        // It prints an object for each minion, as they answer.
-        let mut answers = Map::new();
-        for answer in serde_json::Deserializer::from_slice(&output).into_iter::<Map<String, Value>>() {
-            answers.extend(answer?);
+        // Salt prints one JSON object per minion as the results arrive.
+        let mut results = Map::new();
+        for result in serde_json::Deserializer::from_slice(&output).into_iter::<Map<String, Value>>() {
+            results.extend(result?);
         }
-        anyhow::ensure!(answers.len() == self.minions.len(), "only {} minions have answered", answers.len());
-        Ok((time, answers))
+        anyhow::ensure!(results.len() == self.minions.len(), "only {} minions responded", results.len());
+        Ok((time, results))
     }
 }
 
-/// A master or minion with a directory of its own. It starts processes that outlive it, so it gets a process namespace, which ends
-/// with all of them.
+/// Configures a master or minion in its own directory. Salt spawns processes that outlive their parent, so each node
+/// runs in a PID namespace, whose processes are all killed together.
 fn node(folder: &Path, name: &str, config: &str, address: SocketAddr) -> anyhow::Result<Node> {
     let (program, file) = if name == "master" { ("salt-master", "master") } else { ("salt-minion", "minion") };
     let own = folder.join(name);

@@ -1,4 +1,4 @@
-//! One client of a store, with a connection and a key of its own.
+//! A key-value client with its own connection and key.
 
 use super::{VALUE, etcd, key};
 use crate::session::{self, DEADLINE};
@@ -12,35 +12,33 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::time::timeout;
 
-/// A request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Request {
     Put,
     Get,
     GetLocal,
-    /// Only over HTTP.
+    /// Supported only over HTTP.
     Livez,
 }
 
-/// What a store's clients speak.
+/// The protocol that a store's clients use.
 #[derive(Clone)]
 pub(super) enum Protocol {
-    /// With this token.
+    /// The HTTP API, with this bearer token.
     Http(Arc<str>),
     Session(Arc<Keyring>),
     Etcd,
 }
 
-/// Where clients connect, and how.
+/// The address and protocol of one node.
 #[derive(Clone)]
 pub(super) struct Target {
     pub(super) protocol: Protocol,
     pub(super) address: SocketAddr,
 }
 
-/// A client.
 pub(super) struct Client {
-    /// Its number; it has the key of this number.
+    /// The client's number, which determines its key.
     pub(super) number: u32,
     connection: Connected,
 }
@@ -68,7 +66,7 @@ impl Client {
         Ok(Self { number, connection: timeout(DEADLINE, connecting).await?? })
     }
 
-    /// Sends a request for its key, and checks the answer.
+    /// Sends a request for this client's key and validates the response.
     pub(super) async fn run(&mut self, request: Request) -> anyhow::Result<()> {
         let key = key(self.number);
         let read = timeout(DEADLINE, async {
@@ -84,7 +82,7 @@ impl Client {
     }
 }
 
-/// The length of the answer.
+/// Returns the length of the response body.
 async fn over_http(client: &api::Client, request: Request, key: &str) -> anyhow::Result<usize> {
     let get = |consistency| client.call(kv::GET, [key]).query(&ReadQuery { consistency }).send();
     let body = match request {
@@ -98,7 +96,7 @@ async fn over_http(client: &api::Client, request: Request, key: &str) -> anyhow:
     Ok(body?.len())
 }
 
-/// The length of the value.
+/// Returns the length of the value that was read, or 0 for a write.
 async fn over_session(session: &Session, request: Request, key: String) -> anyhow::Result<usize> {
     let request = match request {
         Request::Put => KvRequest::put(key, [b'x'; VALUE]),
@@ -107,10 +105,10 @@ async fn over_session(session: &Session, request: Request, key: String) -> anyho
         Request::Livez => anyhow::bail!("sessions have no /livez"),
     };
     let request = encode(&ClientKv { write: None, request });
-    let answer: KvAnswer = decode(&session.request(class::KV, request, DEADLINE).await?)?;
-    match answer.reply {
+    let response: KvAnswer = decode(&session.request(class::KV, request, DEADLINE).await?)?;
+    match response.reply {
         KvReply::Written { .. } => Ok(0),
         KvReply::Entry(entry) => Ok(entry.map_or(0, |entry| entry.value.len())),
-        _ => anyhow::bail!("the store answered something else"),
+        _ => anyhow::bail!("unexpected response from the store"),
     }
 }

@@ -1,4 +1,4 @@
-//! etcd: three nodes of the installed program, and its gRPC calls.
+//! Runs a three-node cluster of the installed etcd, with a minimal gRPC client.
 
 use super::VALUE;
 use super::client::Request;
@@ -14,10 +14,10 @@ use std::path::Path;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-/// Bytes before a gRPC message: compressed or not, and the length.
+/// The length of the prefix of a gRPC message: a compression flag and the message length.
 const HEAD: usize = 5;
 
-/// Three nodes that know each other; none runs yet.
+/// Configures the nodes of one cluster without starting them.
 pub(super) fn nodes(folder: &Path) -> anyhow::Result<Vec<Node>> {
     let mut places = Vec::new();
     for number in 1..=super::NODES {
@@ -26,7 +26,8 @@ pub(super) fn nodes(folder: &Path) -> anyhow::Result<Vec<Node>> {
     let cluster: Vec<String> = places.iter().map(|(name, _, peers)| format!("{name}=http://{peers}")).collect();
     let cluster = cluster.join(",");
     let nodes = places.into_iter().map(|(name, address, peers)| {
-        let (clients, peers) = (format!("http://{address}"), format!("http://{peers}"));
+        let clients = format!("http://{address}");
+        let peers = format!("http://{peers}");
         let data = folder.join(&name);
         let arguments = [
             ("--name", name.as_str()),
@@ -45,18 +46,18 @@ pub(super) fn nodes(folder: &Path) -> anyhow::Result<Vec<Node>> {
     Ok(nodes.collect())
 }
 
-/// Whether the node at this address leads.
+/// Whether the node at this address is the leader.
 pub(super) async fn leads(address: SocketAddr) -> anyhow::Result<bool> {
     let status = Connection::open(address).await?.send(Method::POST, "/v3/maintenance/status", "{}".into()).await?;
     let status: Value = serde_json::from_slice(&status)?;
     Ok(!status["leader"].is_null() && status["leader"] == status["header"]["member_id"])
 }
 
-/// A client.
+/// A gRPC client for etcd's KV service.
 pub(super) struct Client {
     address: SocketAddr,
     sender: SendRequest<Bytes>,
-    /// Drives the connection; ends when this is dropped.
+    /// The task that drives the connection. It is aborted on drop.
     _driver: JoinSet<()>,
 }
 
@@ -66,21 +67,21 @@ impl Client {
         stream.set_nodelay(true)?;
         let (sender, connection) = handshake(stream).await?;
         let mut driver = JoinSet::new();
-        // Its errors come out of the calls too.
+        // Connection errors are also reported to the pending call.
         driver.spawn(async move { drop(connection.await) });
         Ok(Self { address, sender, _driver: driver })
     }
 
-    /// The length of the answer.
+    /// Sends a request and returns the length of the response message.
     pub(super) async fn run(&mut self, request: Request, key: &str) -> anyhow::Result<usize> {
-        // The fields 1 (key), 2 (value) and 7 (serializable) of the messages.
+        // Encode the protobuf fields 1 (key), 2 (value) and 7 (serializable) by hand.
         let mut message = BytesMut::new();
         message.put_u8(1 << 3 | 2);
         message.put_u8(key.len() as u8);
         message.extend_from_slice(key.as_bytes());
         let method = match request {
             Request::Put => {
-                // The length in groups of seven bits, the lowest first.
+                // The length is a varint: groups of seven bits, least significant first.
                 message.extend_from_slice(&[2 << 3 | 2, VALUE as u8 | 0x80, (VALUE >> 7) as u8]);
                 message.put_bytes(b'x', VALUE);
                 "Put"
@@ -90,7 +91,7 @@ impl Client {
                 message.extend_from_slice(&[7 << 3, 1]);
                 "Range"
             }
-            Request::Livez => anyhow::bail!("etcd is not asked for /livez"),
+            Request::Livez => anyhow::bail!("/livez is not supported for etcd"),
         };
         self.call(method, &message).await
     }
@@ -105,16 +106,16 @@ impl Client {
         framed.put_u32(message.len() as u32);
         framed.extend_from_slice(message);
         let mut sender = self.sender.clone().ready().await?;
-        let (answer, mut body) = sender.send_request(request, false)?;
+        let (response, mut body) = sender.send_request(request, false)?;
         body.send_data(framed.freeze(), true)?;
-        let mut answer = answer.await?.into_body();
+        let mut response = response.await?.into_body();
         let mut length = 0;
-        while let Some(data) = answer.data().await {
-            let part = data?.len();
-            answer.flow_control().release_capacity(part)?;
-            length += part;
+        while let Some(data) = response.data().await {
+            let chunk_length = data?.len();
+            response.flow_control().release_capacity(chunk_length)?;
+            length += chunk_length;
         }
-        // A call that failed has no message.
-        length.checked_sub(HEAD).with_context(|| format!("etcd refused the call {method}"))
+        // The response to a failed call contains no message.
+        length.checked_sub(HEAD).with_context(|| format!("etcd rejected the {method} call"))
     }
 }

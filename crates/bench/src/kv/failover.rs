@@ -1,4 +1,4 @@
-//! `kv --kill-leader`: how long no write is acknowledged after the leader was killed.
+//! `kv --kill-leader`: measures how long no write is acknowledged after the leader is killed.
 
 use super::NODES;
 use super::client::{Client, Request, Target};
@@ -10,11 +10,10 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// How long writes are watched after the leader was killed.
+/// How long writes are observed after the leader is killed.
 const WATCH: Duration = Duration::from_secs(10);
-/// A client gives up an answer, and its connection, after this.
+/// After this time a client abandons its request and reconnects.
 const ATTEMPT: Duration = Duration::from_millis(100);
-/// Pause before it tries again.
 const PAUSE: Duration = Duration::from_millis(5);
 
 pub(super) async fn failover(pace: Pace, mut stores: Vec<Store>, peers: &[Other]) -> anyhow::Result<Vec<Case>> {
@@ -29,12 +28,12 @@ pub(super) async fn failover(pace: Pace, mut stores: Vec<Store>, peers: &[Other]
     Ok(vec![case])
 }
 
-/// Kills the leader, and starts it again.
+/// Kills and restarts the leader, and returns the longest gap between acknowledged writes.
 async fn outage(store: &mut Store) -> anyhow::Result<Duration> {
     let leader = store.leader().await?;
     let acknowledged = Arc::new(Mutex::new(Vec::new()));
     let mut writers = JoinSet::new();
-    // Two clients on each node that survives.
+    // Run two clients on each surviving node.
     for target in store.targets().await?.into_iter().skip(1).cycle().take(2 * (NODES - 1)) {
         writers.spawn(write(target, Arc::clone(&acknowledged)));
     }
@@ -52,7 +51,7 @@ async fn outage(store: &mut Store) -> anyhow::Result<Duration> {
     Ok(times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default())
 }
 
-/// Writes again and again, and notes when a write was acknowledged.
+/// Writes in a loop and records the time of each acknowledgement.
 async fn write(target: Target, acknowledged: Arc<Mutex<Vec<Instant>>>) {
     let mut client = None;
     loop {

@@ -1,4 +1,4 @@
-//! `kv --keys`: what a store full of keys costs.
+//! `kv --keys`: measures the memory usage and restart time of a store with many keys.
 
 use super::NODES;
 use super::client::{Client, Request};
@@ -7,13 +7,14 @@ use crate::figures::{Case, Figures, Main, Other};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// Clients that write the keys.
+/// The number of clients that write the keys.
 const CLIENTS: u32 = 128;
-/// Time for memory to settle after the last write.
+/// How long to wait for memory usage to settle after the last write.
 const SETTLE: Duration = Duration::from_secs(5);
 
 pub(super) async fn keys(count: u32, stores: Vec<Store>, peers: &[Other]) -> anyhow::Result<Vec<Case>> {
-    let (mut memory, mut restart) = (Vec::new(), Vec::new());
+    let mut memory = Vec::new();
+    let mut restart = Vec::new();
     for mut store in stores {
         fill(&store, count).await?;
         tokio::time::sleep(SETTLE).await;
@@ -23,7 +24,9 @@ pub(super) async fn keys(count: u32, stores: Vec<Store>, peers: &[Other]) -> any
             node.kill().await?;
         }
         let start = Instant::now();
-        store.nodes().iter_mut().try_for_each(|node| node.start())?;
+        for node in store.nodes() {
+            node.start()?;
+        }
         store.until_ready(Request::Get, count - 1).await?;
         restart.push(Figures::value(start.elapsed().as_secs_f64()));
     }

@@ -1,4 +1,4 @@
-//! A running store of three nodes: longshore or a peer.
+//! A running three-node key-value store: Longshore, or a system to compare with.
 
 use super::client::{Client, Protocol, Request, Target};
 use super::{NODES, etcd};
@@ -13,29 +13,28 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
-/// Time for a store to start, or to elect a leader.
+/// How long to wait for a store to start or to elect a leader.
 const START: Duration = Duration::from_secs(60);
-/// Time for one attempt meanwhile.
+/// The timeout of each probe while waiting.
 const ATTEMPT: Duration = Duration::from_secs(2);
-/// Pause between two attempts.
 const POLL: Duration = Duration::from_millis(20);
 
-/// A store; its nodes are killed when it is dropped.
+/// A running store. Its nodes are killed on drop.
 pub(super) struct Store {
     pub(super) name: String,
-    /// Where clients connect, and how: one for each node.
+    /// The client address and protocol of each node.
     targets: Vec<Target>,
     nodes: Nodes,
 }
 
 enum Nodes {
     Longshore(Box<Cluster>),
-    // The nodes must have ended before their directory is removed.
+    // The nodes come before the directory, so that they are killed before it is removed.
     Peer(Peer, Vec<Node>, #[expect(dead_code, reason = "removed when dropped")] TempDir),
 }
 
 impl Store {
-    /// Starts longshore.
+    /// Starts a Longshore cluster.
     pub(super) async fn longshore(build: &Build, data: Option<&Path>, over: Over) -> anyhow::Result<Self> {
         let cluster = Cluster::start(build, data, NODES, &[Transport::Tcp]).await?;
         let keyring = Arc::new(cluster.keyring(Role::Client)?);
@@ -52,7 +51,7 @@ impl Store {
         Ok(Self { name: build.name.clone(), targets, nodes: Nodes::Longshore(Box::new(cluster)) })
     }
 
-    /// Starts a peer.
+    /// Starts a store to compare with.
     pub(super) async fn peer(peer: Peer, data: Option<&Path>) -> anyhow::Result<Self> {
         let folder = temporary_folder(data)?;
         let (name, protocol, mut nodes) = match peer {
@@ -67,7 +66,6 @@ impl Store {
         Ok(store)
     }
 
-    /// The processes.
     pub(super) fn nodes(&mut self) -> &mut [Node] {
         match &mut self.nodes {
             Nodes::Longshore(cluster) => &mut cluster.control,
@@ -75,25 +73,25 @@ impl Store {
         }
     }
 
-    /// Where clients connect, the leader first.
+    /// Returns the target of each node, starting with the leader.
     pub(super) async fn targets(&self) -> anyhow::Result<Vec<Target>> {
         let mut targets = self.targets.clone();
         targets.rotate_left(self.leader().await?);
         Ok(targets)
     }
 
-    /// The HTTP APIs of longshore's nodes.
+    /// Returns the HTTP API of each Longshore node, or nothing for another store.
     pub(super) fn apis(&self) -> Vec<Target> {
         let Nodes::Longshore(cluster) = &self.nodes else { return Vec::new() };
         (0..NODES).map(|node| cluster_api(cluster, node)).collect()
     }
 
-    /// Waits until every node has carried out this request for this key.
+    /// Waits until this request for this key has succeeded on every node.
     pub(super) async fn until_ready(&mut self, request: Request, key: u32) -> anyhow::Result<()> {
         let start = Instant::now();
         for target in self.targets.clone() {
             let attempt = || async { Client::open(&target, key).await?.run(request).await };
-            while let Err(error) = timeout(ATTEMPT, attempt()).await.unwrap_or_else(|late| Err(late.into())) {
+            while let Err(error) = timeout(ATTEMPT, attempt()).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                 self.nodes().iter_mut().try_for_each(Node::check)?;
                 anyhow::ensure!(start.elapsed() < START, "{} did not start within {START:?}: {error}", self.name);
                 sleep(POLL).await;
@@ -102,12 +100,12 @@ impl Store {
         Ok(())
     }
 
-    /// The node that leads.
+    /// Waits until there is a leader, and returns its index.
     pub(super) async fn leader(&self) -> anyhow::Result<usize> {
         let start = Instant::now();
         while start.elapsed() < START {
             for node in 0..NODES {
-                if timeout(ATTEMPT, self.leads(node)).await.is_ok_and(|leads| leads.unwrap_or(false)) {
+                if timeout(ATTEMPT, self.leads(node)).await.is_ok_and(|result| result.unwrap_or(false)) {
                     return Ok(node);
                 }
             }

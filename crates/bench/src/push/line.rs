@@ -1,7 +1,7 @@
-//! `push --line`: requests to a worker while an archive comes to it over a line of 100 Mbit/s.
+//! `push --line`: measures requests to a worker while it downloads an archive over a 100 Mbit/s link.
 //!
-//! Control node and worker are in network namespaces of their own, with a shaped pair of interfaces between them. This
-//! process reaches the control node over another pair, which is not shaped.
+//! The control node and the worker run in separate network namespaces, connected by a rate-limited veth pair. This
+//! process reaches the control node over a second pair without a rate limit.
 //!
 //! ```text
 //! here 10.214.0.1 ── 10.214.0.2 control 10.214.0.5 ══ 100 Mbit/s ══ 10.214.0.6 worker
@@ -17,11 +17,10 @@ use longshore_api::tasks::{self, TaskState};
 use longshore_wire::{Role, Transport};
 use std::process::Command;
 
-/// MiB that the line carries in a second.
 const LINE: f64 = 12.0;
 const CONTROL: &str = "longshore-bench-control";
 const WORKER: &str = "longshore-bench-worker";
-/// Sets the line up. A packet waits at most 20 ms in its queue.
+/// Creates the namespaces and the link. A packet waits at most 20 ms in the link's queue.
 const SET_UP: &str = "set -e
 ip netns add longshore-bench-control
 ip netns add longshore-bench-worker
@@ -40,22 +39,22 @@ ip -n longshore-bench-worker link set lsb3 up
 tc -n longshore-bench-control qdisc add dev lsb2 root tbf rate 100mbit burst 32kbit latency 20ms
 tc -n longshore-bench-worker qdisc add dev lsb3 root tbf rate 100mbit burst 32kbit latency 20ms";
 
-/// The line; removed when dropped.
+/// The rate-limited link, which is removed on drop.
 struct Line;
 
 impl Line {
     fn set_up() -> anyhow::Result<Self> {
         let line = Self;
         let output = Command::new("sh").args(["-c", SET_UP]).output()?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        anyhow::ensure!(output.status.success(), "cannot set up a line (that needs root, `ip` and `tc`): {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        anyhow::ensure!(output.status.success(), "cannot set up the link (requires root, `ip` and `tc`): {stderr}");
         Ok(line)
     }
 }
 
 impl Drop for Line {
     fn drop(&mut self) {
-        // The interfaces go with the namespaces.
+        // Deleting the namespaces also deletes their interfaces.
         for namespace in [CONTROL, WORKER] {
             drop(Command::new("ip").args(["netns", "del", namespace]).output());
         }
@@ -63,8 +62,8 @@ impl Drop for Line {
 }
 
 pub(super) async fn requests_during_a_push(transport: Transport, pace: Pace, builds: &[Build]) -> anyhow::Result<Case> {
-    let build = builds.first().context("there is a build to measure")?;
-    let _line = Line::set_up()?;
+    let build = builds.first().context("no build to measure")?;
+    let _link = Line::set_up()?;
     let place = Place {
         namespace: Some(CONTROL.to_owned()),
         api: "10.214.0.2:8138".parse()?,
@@ -72,7 +71,7 @@ pub(super) async fn requests_during_a_push(transport: Transport, pace: Pace, bui
     };
     let mut cluster = Cluster::start_at(build, None, vec![place]).await?;
     let worker = cluster.add_worker("worker", transport, Some(WORKER)).await?;
-    // It lasts for all rounds, and a little longer.
+    // Size the archive so that the transfer lasts slightly longer than all rounds.
     let seconds = pace.time.as_secs_f64() * f64::from(pace.rounds);
     deploy(&cluster, (seconds * LINE * 1.2) as u32 + 12).await?;
     let client = session::open(Transport::Tcp, "10.214.0.2:8140".parse()?, &cluster.keyring(Role::Client)?).await?;
@@ -89,7 +88,7 @@ pub(super) async fn requests_during_a_push(transport: Transport, pace: Pace, bui
     let tasks = cluster.api(0)?.call(tasks::LIST, []).await?;
     anyhow::ensure!(
         tasks.iter().all(|task| task.state != TaskState::Running),
-        "the push ended before the measurement did"
+        "the push finished before the measurement was complete"
     );
     Ok(case)
 }

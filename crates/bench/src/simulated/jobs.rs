@@ -1,7 +1,7 @@
-//! What a simulated worker answers, over all its sessions.
+//! The request handler of a simulated worker, shared by all its sessions.
 //!
-//! The answer to a question is the question. If it is a number, the answer takes so many milliseconds. A worker keeps its answers:
-//! a control node that has lost one with a session asks for it over the next one.
+//! The response echoes the request. If the request is a number, the response is delayed by that many milliseconds. The
+//! worker stores its responses, so that a control node can fetch one again over a new session.
 
 use super::Shared;
 use bytes::Bytes;
@@ -15,12 +15,12 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-/// The questions of one worker, and its answers.
+/// The requests that one worker has received, and their responses.
 pub(super) struct Jobs {
     shared: Arc<Shared>,
     node: NodeId,
     boot: RequestId,
-    /// When each answer is ready. `None`: a control node was told that the question has never arrived.
+    /// Each response and the time at which it is ready. `None` marks a request that was reported as never received.
     table: Mutex<HashMap<RequestId, Option<(Instant, Part)>>>,
     moved: Notify,
 }
@@ -30,27 +30,29 @@ impl Jobs {
         Self { shared, node, boot, table: Mutex::default(), moved: Notify::new() }
     }
 
-    /// Waits until a control node says that another one owns this worker.
+    /// Waits for a notification that the worker has a new owner.
     pub(super) async fn moved(&self) {
         self.moved.notified().await;
     }
 
-    /// Carries out a question, unless it was carried out before.
+    /// Executes a request unless it was already executed, and returns its response.
     fn begin(&self, job: RequestId, ask: Ask) -> Result<(Instant, Part), Failure> {
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
-        let answer = table.entry(job).or_insert_with(|| {
+        let response = table.entry(job).or_insert_with(|| {
             *self.shared.carried_out.lock().unwrap_or_else(PoisonError::into_inner).entry(self.node).or_default() += 1;
             let millis = std::str::from_utf8(&ask.body).ok().and_then(|text| text.parse().ok()).unwrap_or_default();
             Some((Instant::now() + Duration::from_millis(millis), Part::Last(ask.body)))
         });
-        answer.clone().ok_or_else(|| Failure::new(Code::Conflict, "this question was reported as never asked"))
+        response
+            .clone()
+            .ok_or_else(|| Failure::new(Code::Conflict, "this request was already reported as never received"))
     }
 
-    /// The answer to a question that was asked before.
+    /// Looks up the response to an earlier request.
     fn find(&self, more: More) -> (Instant, Part) {
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         match table.get(&more.job) {
-            Some(Some(answer)) => answer.clone(),
+            Some(Some(response)) => response.clone(),
             None if more.boot == Some(self.boot) => {
                 table.insert(more.job, None);
                 (Instant::now(), Part::NeverAsked)
@@ -62,19 +64,19 @@ impl Jobs {
 
 impl Service for Jobs {
     fn request(&self, _: &Session, request: Request) {
-        let answer = match request.class.as_str() {
-            class::ASK => read(&request.body).and_then(|ask| self.begin(request.id, ask)),
-            class::MORE => read(&request.body).map(|more| self.find(more)),
-            class::FETCH => Err(Failure::new(Code::NotFound, "a simulated worker takes no archives")),
-            // Orders are answered without being carried out.
+        let response = match request.class.as_str() {
+            class::ASK => read(&request.body).and_then(|body| self.begin(request.id, body)),
+            class::MORE => read(&request.body).map(|poll| self.find(poll)),
+            class::FETCH => Err(Failure::new(Code::NotFound, "a simulated worker does not download archives")),
+            // Commands are acknowledged but not executed.
             _ => return request.reply(Ok(Bytes::new())),
         };
-        match answer {
+        match response {
             Ok((ready, part)) if ready > Instant::now() => request.spawn(async move {
                 sleep_until(ready).await;
                 Ok(encode(&part).into())
             }),
-            answer => request.reply(answer.map(|(_, part)| encode(&part).into())),
+            response => request.reply(response.map(|(_, part)| encode(&part).into())),
         }
     }
 

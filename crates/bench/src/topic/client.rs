@@ -1,4 +1,4 @@
-//! One producer or follower, on each store's own client library.
+//! A producer or follower that uses each store's own client library.
 
 use super::{NODES, TOPIC, VALUE, nats};
 use crate::cluster::Cluster;
@@ -17,9 +17,10 @@ pub(super) fn api(cluster: &Cluster, node: usize) -> anyhow::Result<longshore_ap
 }
 
 impl Client {
-    /// Connected clients, the first one at the leader.
+    /// Connects `count` clients, distributed over the nodes starting with the leader.
     pub(super) async fn spread(cluster: &Cluster, count: usize) -> anyhow::Result<Vec<Self>> {
-        let (leader, mut clients) = (cluster.leader().await?, Vec::new());
+        let leader = cluster.leader().await?;
+        let mut clients = Vec::new();
         for number in 0..count {
             let client = Self::Longshore(api(cluster, (leader + number) % NODES)?);
             client.append(1).await?;
@@ -39,7 +40,7 @@ impl Client {
         Ok(())
     }
 
-    /// Subscribes at the end. The returned future receives this many records.
+    /// Subscribes at the end of the topic. The returned future completes after receiving `records` records.
     pub(super) async fn follow(&self, records: usize) -> anyhow::Result<BoxFuture<'static, anyhow::Result<()>>> {
         let api = match self {
             Self::Nats(context) => return nats::follow(context, records).await,

@@ -1,4 +1,4 @@
-//! `topic --stored N`: a topic that retains 10 N records, beside one that retains N.
+//! `topic --stored N`: compares a topic that retains 10 × N records with one that retains N.
 
 use super::client::{self, Client};
 use super::{BATCH, TOPIC, VALUE, append, measure, start};
@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 const CLIENTS: usize = 16;
 
 pub(super) async fn growth(args: &Topic, records: u32, pace: Pace, build: &Build) -> anyhow::Result<Vec<Case>> {
-    let (mut clusters, mut sides) = (Vec::new(), Vec::new());
+    let mut clusters = Vec::new();
+    let mut sides = Vec::new();
     for stored in [records * 10, records] {
         let cluster = start(args, build, stored.into()).await?;
         let api = client::api(&cluster, cluster.leader().await?)?;
@@ -37,7 +38,7 @@ pub(super) async fn growth(args: &Topic, records: u32, pace: Pace, build: &Build
     Ok(vec![appends, reads, overhead])
 }
 
-/// Mean resident bytes of a node.
+/// Returns the mean resident set size of the control nodes.
 fn memory(cluster: &Cluster) -> anyhow::Result<f64> {
     let sum = cluster.control.iter().map(|node| node.memory()).sum::<anyhow::Result<f64>>()?;
     Ok(sum * 1024.0 / cluster.control.len() as f64)
@@ -46,7 +47,8 @@ fn memory(cluster: &Cluster) -> anyhow::Result<f64> {
 async fn tail(api: longshore_api::Client, time: Duration) -> anyhow::Result<Figures> {
     let end = api.call(topics::SHOW, [TOPIC]).await?.offsets[0].end;
     let query = RecordsQuery { from: Some((end - BATCH as u64).to_string()), ..RecordsQuery::default() };
-    let (start, mut latencies) = (Instant::now(), Vec::new());
+    let start = Instant::now();
+    let mut latencies = Vec::new();
     while start.elapsed() < time {
         let begin = Instant::now();
         let body = api.call(topics::READ, [TOPIC]).query(&query).send().await?.bytes().await?;

@@ -33,7 +33,7 @@ impl Durability {
 }
 
 pub(super) struct Nats {
-    /// The stream's leader is first. They must end before the directory is removed.
+    /// The stream's leader is first. Declared before the directory, so that the nodes are killed before it is removed.
     nodes: Vec<Node>,
     _directory: TempDir,
 }
@@ -46,8 +46,10 @@ impl Nats {
         let sync = if sync == Durability::Always { "sync_interval: always" } else { "" };
         let mut nodes = Vec::new();
         for (number, peer) in peers.iter().enumerate() {
-            let (store, address) = (directory.path().join(number.to_string()), free_address()?);
-            let (file, log) = (store.with_extension("conf"), store.with_extension("log"));
+            let store = directory.path().join(number.to_string());
+            let address = free_address()?;
+            let file = store.with_extension("conf");
+            let log = store.with_extension("log");
             let config = format!(
                 "server_name: \"{number}\"\nlisten: \"{address}\"\njetstream {{\nstore_dir: {store:?}\n{sync}\n}}\n\
                  cluster {{\nname: bench\nlisten: \"{peer}\"\nroutes: {routes:?}\n}}\n"
@@ -85,7 +87,7 @@ async fn connect(node: &Node) -> anyhow::Result<Context> {
     Ok(jetstream::new(async_nats::connect(node.address.to_string()).await?))
 }
 
-/// Returns the number of the stream's leader.
+/// Creates the stream and returns the index of its leader.
 async fn create_stream(node: &Node) -> anyhow::Result<usize> {
     let config =
         stream::Config { name: TOPIC.to_owned(), num_replicas: NODES, max_messages: RETAINED, ..Default::default() };
@@ -94,7 +96,7 @@ async fn create_stream(node: &Node) -> anyhow::Result<usize> {
     Ok(leader.context("the stream has no leader")?.parse()?)
 }
 
-/// A batch is pipelined.
+/// Publishes a batch in a pipeline, and then waits for all acknowledgements.
 pub(super) async fn append(context: &Context, batch: usize) -> anyhow::Result<()> {
     let mut acknowledgements = Vec::new();
     for _ in 0..batch {
@@ -106,7 +108,7 @@ pub(super) async fn append(context: &Context, batch: usize) -> anyhow::Result<()
     Ok(())
 }
 
-/// An ordered push consumer is the cheapest kind: in memory, not replicated, without acknowledgements.
+/// Uses an ordered push consumer, which is the cheapest kind: in memory, not replicated, and without acknowledgements.
 pub(super) async fn follow(
     context: &Context,
     records: usize,
