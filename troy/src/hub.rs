@@ -292,7 +292,8 @@ impl Hub {
         });
     }
 
-    /// The back-pressure on the output of the last connector in `path`. The earlier entries are its upstream connectors.
+    /// The back-pressure on the output of the last connector in `path`.
+    /// The earlier entries are its upstream connectors.
     fn pressure(&self, path: &[usize], vnode: Option<VnodeId>) -> Pressure {
         let WiredConnector { out, err, .. } = &self.connectors[path[path.len() - 1]];
         self.pressure_at(&out.links, path, vnode).max(self.pressure_at(&err.links, path, vnode))

@@ -12,7 +12,8 @@ pub(crate) fn say(message: impl Display) {
     let _ = std::io::stderr().write_all(line.as_bytes());
 }
 
-/// Rejects a setting that would be ignored. In an archive this only warns, because an earlier release may have packed it.
+/// Rejects a setting that would be ignored.
+/// In an archive this only warns, because an earlier release may have packed it.
 pub(crate) fn no_effect(setting: impl Display) -> anyhow::Result<()> {
     anyhow::ensure!(IS_PACKED.load(Ordering::Relaxed), "{setting} has no effect; remove it");
     say(format_args!("warning: {setting} has no effect"));

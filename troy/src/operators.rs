@@ -38,7 +38,8 @@ pub(crate) enum Drain {
 }
 
 pub(crate) trait Operator {
-    /// Processes one event. On error, an operator may return the event by pushing it last to `out`, with the `err` port.
+    /// Processes one event.
+    /// On error, an operator may return the event by pushing it last to `out`, with the `err` port.
     fn on_event(&mut self, port: &Port, event: Box<Event>, out: &mut Emitted) -> Result<()>;
 
     /// Called periodically, so that timeouts can fire without events.

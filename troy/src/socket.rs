@@ -167,7 +167,8 @@ impl AppSocket {
         self.send(call).await?.bytes().await.map(drop).map_err(SocketError)
     }
 
-    /// Retries only a request that has certainly not reached the worker. Other retries follow each connector's own settings.
+    /// Retries only a request that has certainly not reached the worker.
+    /// Other retries follow each connector's own settings.
     async fn send<Q, B, R>(&self, call: impl Fn() -> Call<Q, B, R>) -> Result<Response<R>, SocketError> {
         let start = Instant::now();
         loop {

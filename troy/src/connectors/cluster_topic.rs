@@ -66,8 +66,9 @@ impl Connector for ClusterTopic {
 pub(crate) fn topic_of(settings: &Settings) -> Result<String> {
     let Config { topic, .. } = settings.config()?;
     let is_plain = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit();
+    let is_allowed = |letter: char| is_plain(letter) || "-_.".contains(letter);
     ensure!(
-        topic.len() <= 64 && topic.starts_with(is_plain) && topic.chars().all(|it| is_plain(it) || "-_.".contains(it)),
+        topic.len() <= 64 && topic.starts_with(is_plain) && topic.chars().all(is_allowed),
         "topic {topic:?}: the name must have 1 to 64 characters of a-z 0-9 - _ . and start with a letter or digit"
     );
     Ok(topic)

@@ -1,4 +1,4 @@
-//! `exit`: its first event stops the process.
+//! `exit`: stops the process when it receives its first event.
 
 use super::{Connector, Settings};
 use crate::hub::{Context, Delivery, Phase};

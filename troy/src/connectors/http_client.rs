@@ -147,7 +147,7 @@ impl HttpClient {
                     return Ok(answer);
                 }
                 Ok(answer) => anyhow!("the server responded with {}", answer.status()),
-                // The rest of a URL may hold a secret.
+                // Report only the origin, because the rest of the URL may contain a secret.
                 Err(error) => error.without_url().into(),
             };
             let error = error.context(origin.ascii_serialization());

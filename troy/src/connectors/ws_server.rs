@@ -16,7 +16,8 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 use tokio_tungstenite::accept_async_with_config;
 
-/// The total time for which a connection is still read during a stop, because the peer considers written data delivered.
+/// The total time for which a connection is still read during a stop, because the peer considers
+/// written data delivered.
 const LAST_READS: Duration = Duration::from_millis(500);
 
 pub(super) struct WsServer {

@@ -71,7 +71,8 @@ impl<'a> Stop<'a> {
         self.kill_at.update(|at| at.or(Some(Instant::now() + SHORT_GRACE)));
     }
 
-    /// Polls the worker for the time until SIGKILL. A node drain or an expiring lease may leave less than the stop timeout.
+    /// Polls the worker for the time until SIGKILL.
+    /// A node drain or an expiring lease may leave less than the stop timeout.
     pub(super) async fn follow_kill(&self, worker: Option<&AppSocket>) -> Infallible {
         let Some(worker) = worker else { return pending().await };
         self.hub.until(|| self.hub.phase() >= Phase::Draining).await;
@@ -83,7 +84,8 @@ impl<'a> Stop<'a> {
         }
     }
 
-    /// Aborts the drain `limit` after the stop started, or sooner if it stalls. Returns after the connectors' close time.
+    /// Aborts the drain `limit` after the stop started, or sooner if it stalls.
+    /// Returns after the connectors' close time.
     pub(super) async fn deadline(&self, limit: Duration) {
         let hub = self.hub;
         hub.until(|| hub.phase() >= Phase::Draining).await;
@@ -101,7 +103,8 @@ impl<'a> Stop<'a> {
             }
             let limit = self.kill_at.get().map_or(limit, |at| limit.min(at - start));
             close = CLOSE.min(limit / 10);
-            // Flush before aborting: a stuck sink must not withhold batches and windows from healthy sinks such as a `wal`.
+            // Flush before aborting: a stuck sink must not withhold batches and windows from
+            // healthy sinks such as a `wal`.
             if !has_flushed && (advanced.elapsed() + close >= stall || start.elapsed() + 3 * close >= limit) {
                 has_flushed = true;
                 hub.drain(if hub.has_exited.get() { Drain::Discard } else { Drain::Flush });

@@ -32,7 +32,7 @@ impl Limits {
             "msgpack" => Self::Plain(check_msgpack),
             "tremor" => Self::Plain(binary::check_tremor),
             "yaml" => Self::Plain(yaml::check),
-            // The other formats are flat.
+            // The other formats cannot nest, so they need no check.
             _ => Self::Plain(|_| Ok(())),
         })
     }

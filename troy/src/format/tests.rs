@@ -128,8 +128,12 @@ fn octet_counting_recovers_at_the_next_line() {
 }
 
 fn codec(name: &str, config: serde_json::Value) -> Format {
-    Format::new(&Named::Configured { name: name.into(), config: Some(config).filter(|it| !it.is_null()) }, &[], &[])
-        .unwrap()
+    Format::new(
+        &Named::Configured { name: name.into(), config: Some(config).filter(|config| !config.is_null()) },
+        &[],
+        &[],
+    )
+    .unwrap()
 }
 
 fn avro_container(schema: &serde_json::Value, value: &[u8]) -> Vec<u8> {
@@ -165,7 +169,8 @@ async fn yaml_avro_and_tremor_enforce_depth_and_size_limits() {
         ("avro", avro_container(&json!({"type": "array", "items": "null"}), b"\xfe\xff\xff\x7f\0"), "expands"),
     ] {
         let format = codec(name, if name == "avro" { json!({"schema": list}) } else { json!(null) });
-        let said = format.decoder().unwrap().decode(message, Value::object(), 0).await.err().map(|it| it.to_string());
+        let said =
+            format.decoder().unwrap().decode(message, Value::object(), 0).await.err().map(|error| error.to_string());
         assert!(
             said.as_ref().map_or(error.is_empty(), |said| !error.is_empty() && said.contains(error)),
             "{name}, {error}: {said:?}"
@@ -187,7 +192,7 @@ async fn limit_checks_accept_valid_messages_and_never_panic_on_mutated_ones() {
     let schema =
         json!({"type": "map", "values": ["long", "string", {"type": "map", "values": ["long", "string", "boolean"]}]});
     let avro = ["none", "deflate", "snappy", "zstd", "bzip2", "xz"]
-        .map(|it| codec("avro", json!({"schema": schema, "compression": it})));
+        .map(|compression| codec("avro", json!({"schema": schema, "compression": compression})));
     for format in ["tremor", "binflux", "yaml"].map(|name| codec(name, json!(null))).into_iter().chain(avro) {
         let mut bytes = Vec::new();
         format.encoder().unwrap().encode(&point, &NULL, &mut bytes).await.unwrap();

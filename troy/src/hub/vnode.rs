@@ -49,8 +49,8 @@ impl Drop for Vnode<'_> {
 }
 
 impl Hub {
-    /// Runs `work` on a pipeline, or on a vnode's copy of it, which is created on first use. Returns `None` if the vnode
-    /// has moved to another task.
+    /// Runs `work` on a pipeline, or on a vnode's copy of it, which is created on first use. Returns `None` if the
+    /// vnode has moved to another task.
     pub(super) fn with_pipeline<T>(
         &self,
         index: usize,

@@ -55,7 +55,7 @@ impl Window {
             (None, Some(interval), None) => Progress::Time { interval, end: None },
             (None, None, Some(state)) if definition.script.is_some() => Progress::State(state.clone()),
             _ => {
-                let rule = "a window requires exactly one of: a numeric `size`, a numeric `interval`, or `state` with a script";
+                let rule = "a window requires exactly one of: numeric `size`, numeric `interval`, `state` with script";
                 return Err(error_at(&definition, rule));
             }
         };

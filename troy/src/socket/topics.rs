@@ -17,7 +17,8 @@ pub(crate) struct Offset {
     pub(crate) offset: u64,
 }
 
-/// An endless stream of records, gaps and progress reports. It decodes lines itself, which is faster than [`Response::next`].
+/// An endless stream of records, gaps and progress reports.
+/// It decodes lines itself, which is faster than [`Response::next`].
 pub(crate) struct RecordStream {
     response: Response<Lines<RecordLine>>,
     buffer: BytesMut,
@@ -43,7 +44,8 @@ impl AppSocket {
         Ok(self.execute(call).await?)
     }
 
-    /// Returns a group's next offset in each partition. Creates the group if it is new, so that the topic retains records for it.
+    /// Returns a group's next offset in each partition.
+    /// Creates the group if it is new, so that the topic retains records for it.
     pub(crate) async fn join_group(&self, topic: &str, group: &str) -> Result<BTreeMap<u32, u64>> {
         self.commit(topic, group, &[]).await?;
         let stored = self.fetch(|| self.client.call(topics::SHOW, [topic])).await?.offsets;

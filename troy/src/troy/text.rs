@@ -25,7 +25,10 @@ pub(super) fn read(file: &Path) -> io::Result<Text> {
     let text = longshore_input::decode(&bytes)?;
     let line_end = if text.contains('\n') { "\r\n" } else { "\r" };
     let text = text.replace(line_end, "\n");
-    let lines = text.split('\n').map(|line| Some(line.trim_end()).filter(|it| it.ends_with("\"\"\"")).unwrap_or(line));
+    let lines = text.split('\n').map(|line| {
+        let trimmed = line.trim_end();
+        if trimmed.ends_with("\"\"\"") { trimmed } else { line }
+    });
     let clean = lines.collect::<Vec<_>>().join("\n");
     Ok(Text { differs: clean.as_bytes() != bytes, clean })
 }

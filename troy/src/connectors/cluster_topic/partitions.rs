@@ -130,7 +130,9 @@ impl<'a> Partitions<'a> {
         }
         if !offsets.is_empty() {
             self.socket.commit(self.topic, &self.group, &offsets).await.context("cannot commit offsets")?;
-            self.held.borrow().values().for_each(|held| held.due.set(None));
+            for held in self.held.borrow().values() {
+                held.due.set(None);
+            }
         }
         Ok(())
     }

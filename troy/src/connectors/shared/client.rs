@@ -41,7 +41,7 @@ pub(crate) struct StreamClient {
     read_size: usize,
 }
 
-/// The messages that the peer may not have read.
+/// The messages that the peer may not have read, retained for resending after a reset.
 struct Unconfirmed<'a> {
     context: Context<'a>,
     chunks: VecDeque<Chunk>,

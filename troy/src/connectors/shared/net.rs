@@ -107,7 +107,8 @@ pub(crate) struct Listen<'a> {
 }
 
 impl Listen<'_> {
-    /// Accepts connections until the flow stops, and then waits for them to close. An error affects only its connection.
+    /// Accepts connections until the flow stops, and then waits for them to close.
+    /// An error affects only its connection.
     pub(crate) async fn serve(
         &self,
         context: Context<'_>,
@@ -146,7 +147,8 @@ impl Listen<'_> {
     }
 }
 
-/// Marks the connector as ready, and serves connections. `accept` owns the listener, and is dropped when the flow stops.
+/// Marks the connector as ready, and serves connections.
+/// `accept` owns the listener, and is dropped when the flow stops.
 pub(crate) async fn accept_all<T>(
     context: Context<'_>,
     accept: impl AsyncFn() -> std::io::Result<T>,

@@ -92,7 +92,8 @@ impl<K: Eq + Hash> Connection<'_, K> {
         Ok(())
     }
 
-    /// Runs both directions of the connection. `read` must own the outlet, and `write` must return when the queue closes.
+    /// Runs both directions of the connection.
+    /// `read` must own the outlet, and `write` must return when the queue closes.
     pub(crate) async fn run(
         self,
         read: impl Future<Output = Result<()>>,

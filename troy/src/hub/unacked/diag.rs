@@ -77,7 +77,8 @@ impl Query {
         let short = |at: usize| u16::from_ne_bytes([reply[at], reply[at + 1]]);
         let word = |at: usize| u32::from_ne_bytes([reply[at], reply[at + 1], reply[at + 2], reply[at + 3]]);
         match short(4) {
-            // `inet_diag_msg`. For a closed connection the kernel describes the listener on its port, so check the inode.
+            // `inet_diag_msg`.
+            // For a closed connection the kernel describes the listener on its port, so check the inode.
             SOCK_DIAG_BY_FAMILY if self.is_tcp() && word(HEADER + 68) == self.inode => Ok(word(HEADER + 60).into()),
             // `unix_diag_msg`, followed by the one requested attribute.
             SOCK_DIAG_BY_FAMILY if !self.is_tcp() && short(HEADER + 18) == UNIX_DIAG_RQLEN => {

@@ -93,7 +93,8 @@ impl Gauge {
                 // Check for a close first, because the reader may read the remaining bytes and then close.
                 let mut polled = [PollFd::new(&fd, PollFlags::empty())];
                 let is_closed = poll(&mut polled, Some(&Timespec::default())).is_ok_and(|ready| ready > 0);
-                (ioctl_fionread(fd).ok(), is_closed.then(|| Errno::PIPE.into()))
+                let error = if is_closed { Some(Errno::PIPE.into()) } else { None };
+                (ioctl_fionread(fd).ok(), error)
             }
             Kind::Broken => reset(),
             Kind::Other => (Some(0), None),
