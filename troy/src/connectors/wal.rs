@@ -132,7 +132,7 @@ impl Buffer<'_> {
             let part = stored..payloads.len().min(stored + step);
             match self.store.call(move |store| store.append(&all[part]).map(|()| store.end)).await {
                 Ok(end) => {
-                    stored = stored + step;
+                    stored += step;
                     step = payloads.len().min(2 * step);
                     if self.context.hub.phase() < Phase::Draining {
                         self.has_unread.set(self.context.busy());

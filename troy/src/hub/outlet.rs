@@ -156,7 +156,7 @@ impl<'a> Outlet<'a> {
             let Ok(length) = timeout(wait, reader.read(&mut buffer)).await else { break };
             let length = length?;
             wait = wait.saturating_sub(start.elapsed());
-            bytes = bytes + length;
+            bytes += length;
             self.feed(&mut decoder, &buffer[..length]).await;
             if length == 0 {
                 break;

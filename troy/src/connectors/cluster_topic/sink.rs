@@ -127,7 +127,7 @@ impl Batch {
             }
             retry.succeeded();
             lines = lines.slice(length..);
-            count = count * 2;
+            count *= 2;
         }
         Ok(())
     }

@@ -35,7 +35,7 @@ impl Position {
     pub(super) fn advance(&mut self, bytes: &[u8]) {
         let mut crc = crc32fast::Hasher::new_with_initial(self.crc);
         crc.update(bytes);
-        self.offset = self.offset + bytes.len() as u64;
+        self.offset += bytes.len() as u64;
         self.crc = crc.finalize();
     }
 }
