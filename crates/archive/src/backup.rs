@@ -73,7 +73,8 @@ impl ArchiveDir {
         atomic_file::sync(&self.0)
     }
 
-    /// Removes every archive that is not in `needed`, and then the directory if it is empty. Unrelated files are left alone.
+    /// Removes every archive that is not in `needed`, and then the directory if it is empty. Unrelated files are left
+    /// alone.
     ///
     /// # Errors
     /// Fails if an archive cannot be removed.

@@ -1,6 +1,7 @@
 //! The reader that feeds the `tar` crate: it hashes the archive, enforces the size limit, and detects truncation.
 //!
-//! The `tar` crate treats EOF as the end of the archive. This reader makes EOF before the end-of-archive marker an error.
+//! The `tar` crate treats EOF as the end of the archive. This reader makes EOF before the end-of-archive marker an
+//! error.
 
 use crate::{ArchiveError, Hashing};
 use longshore_wire::Digest;
@@ -27,8 +28,8 @@ impl<R: Read> Input<R> {
         result.map_err(|error| self.failure.take().unwrap_or(error))
     }
 
-    /// Reads everything after the first zero block of the end-of-archive marker, which must be a second block and then only
-    /// zeros. Returns the digest and the size of the archive.
+    /// Reads everything after the first zero block of the end-of-archive marker, which must be a second block and then
+    /// only zeros. Returns the digest and the size of the archive.
     pub(crate) fn finish(mut self) -> Result<(Digest, u64), ArchiveError> {
         let mark = self.reader.count();
         let mut buffer = [0; BLOCK];

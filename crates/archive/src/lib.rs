@@ -1,8 +1,8 @@
 //! Application archives: pack, verify, unpack safely.
 //!
-//! An archive is a plain tar file: `app.json` (the manifest), then every file in manifest order, then the end-of-archive
-//! marker, and nothing else. Packing is reproducible: the same directory yields the same bytes on every machine. Format 2
-//! adds symbolic links and GNU long names, and is used only by archives that need them.
+//! An archive is a plain tar file: `app.json` (the manifest), then every file in manifest order, then the
+//! end-of-archive marker, and nothing else. Packing is reproducible: the same directory yields the same bytes on every
+//! machine. Format 2 adds symbolic links and GNU long names, and is used only by archives that need them.
 //!
 //! This crate defines the format and its limits, and treats every archive as untrusted: the manifest, headers and sizes
 //! are verified against the content, [`Limits`] bound memory use, and nothing is written outside the target directory.

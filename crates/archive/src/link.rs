@@ -1,7 +1,7 @@
 //! Validates and resolves the symbolic links in an archive.
 //!
-//! A target consists of leading `..` components, which must not climb above the archive's root, followed by plain names.
-//! The parent directories of a link are never links themselves, so no chain of links can escape the archive.
+//! A target consists of leading `..` components, which must not climb above the archive's root, followed by plain
+//! names. The parent directories of a link are never links themselves, so no chain of links can escape the archive.
 
 use crate::path;
 use longshore_wire::app::FileEntry;

@@ -41,8 +41,8 @@ pub struct PackReport {
 
 /// Runs the app's build command, if it has one, and packs the directory `dir` into `out`.
 ///
-/// The archive contains the paths listed in `include`, or by default all files, including hidden ones. It excludes `.git`
-/// at any depth, and packing's own output at the top level: `app.json`, `NAME.tar`, and names that start with
+/// The archive contains the paths listed in `include`, or by default all files, including hidden ones. It excludes
+/// `.git` at any depth, and packing's own output at the top level: `app.json`, `NAME.tar`, and names that start with
 /// [`UNFINISHED`]. A Troy app also gets the libraries that it uses. The output depends only on file names, contents and
 /// executable bits.
 ///

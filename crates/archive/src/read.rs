@@ -130,7 +130,8 @@ struct LongNames {
 }
 
 impl LongNames {
-    /// Consumes the entry if it is a long-name header within the size limit and the first of its kind. Returns whether it did.
+    /// Consumes the entry if it is a long-name header within the size limit and the first of its kind. Returns whether
+    /// it did.
     fn take_from(&mut self, entry: &mut Entry<'_, impl Read>) -> Result<bool, ArchiveError> {
         let slot = match entry.header().entry_type() {
             EntryType::GNULongName => &mut self.path,

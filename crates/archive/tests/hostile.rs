@@ -117,8 +117,8 @@ fn tree(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Asserts that `unpack` and `inspect` both reject `bytes` and leave the disk unchanged. The expected digest is correct,
-/// so the error must come from the validation under test.
+/// Asserts that `unpack` and `inspect` both reject `bytes` and leave the disk unchanged. The expected digest is
+/// correct, so the error must come from the validation under test.
 fn assert_rejected_with_limits(bytes: &[u8], limits: &Limits) -> ArchiveError {
     let outer = tempfile::tempdir().unwrap();
     let parent = outer.path().join("apps");
@@ -177,7 +177,7 @@ fn rejects_file_hash_mismatch() {
 #[test]
 fn rejects_file_size_mismatch() {
     let bytes =
-        Tar::default().file("app.json", &manifest(&valid_files())).file("data/a.txt", b"longer than 9 ch").end();
+        Tar::default().file("app.json", &manifest(&valid_files())).file("data/a.txt", b"16 bytes of data").end();
     assert_rejected!(bytes, ArchiveError::SizeMismatch { expected: 9, actual: 16, .. });
 }
 
@@ -436,8 +436,8 @@ fn invalid_target_directory_name_is_rejected() {
     assert!(tree(outer.path()).is_empty());
 }
 
-/// Flipping any byte of a valid archive is detected. If the byte is in an unused field (uid, mtime), the archive's digest
-/// still differs.
+/// Flipping any byte of a valid archive is detected. If the byte is in an unused field (uid, mtime), the archive's
+/// digest still differs.
 #[test]
 fn any_flipped_byte_is_detected() {
     let original = valid_tar().end();

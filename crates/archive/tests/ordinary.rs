@@ -1,4 +1,5 @@
-//! Realistic project directories (links, long names, empty directories, files from Windows), and repair after unpacking.
+//! Realistic project directories (links, long names, empty directories, files from Windows), and repair after
+//! unpacking.
 #![allow(clippy::unwrap_used)]
 
 use longshore_archive::{ArchiveError, Limits, PackOptions, PackReport, inspect, pack, remove, repair, unpack, verify};

@@ -36,8 +36,8 @@ pub struct Manifest {
 }
 
 impl Manifest {
-    /// The feature level that the cluster needs to store this app, and a worker to run it. The destructuring is exhaustive,
-    /// so a new field does not compile until it is handled here.
+    /// The feature level that the cluster needs to store this app, and a worker to run it. The destructuring is
+    /// exhaustive, so a new field does not compile until it is handled here.
     pub fn level(&self) -> u32 {
         let Self { format, name: _, sha256: _, runtime, flows, requests, files } = self;
         let entries =
@@ -123,7 +123,8 @@ pub fn is_template(text: &str) -> bool {
     text.contains("{{")
 }
 
-/// Validates the name of an app, flow, request or instance: 1 to 64 of `a-z 0-9 - _ .`, starting with a letter or digit.
+/// Validates the name of an app, flow, request or instance: 1 to 64 of `a-z 0-9 - _ .`, starting with a letter or
+/// digit.
 ///
 /// # Errors
 /// Returns a user-facing message that starts with `kind`, such as "app".

@@ -5,8 +5,8 @@
 //! ```
 //!
 //! The caller fetches the next part only when it has capacity, so neither side buffers more than one part. The worker
-//! retains a part until the next one is requested, so a reply lost with its session can be fetched again without running
-//! the job twice.
+//! retains a part until the next one is requested, so a reply lost with its session can be fetched again without
+//! running the job twice.
 
 use crate::file::FileContent;
 use crate::{Digest, Failure, RequestId, TaskId};
@@ -21,13 +21,15 @@ pub mod service {
     pub const ECHO: &str = "echo";
     /// Describes the machine: empty → [`NodeInfo`](crate::info::NodeInfo) as JSON.
     pub const NODE: &str = "node";
-    /// The result of an earlier request: [`OutcomeQuery`](super::OutcomeQuery) → [`Part`](super::Part), `More` while it runs.
+    /// The result of an earlier request: [`OutcomeQuery`](super::OutcomeQuery) → [`Part`](super::Part), `More` while it
+    /// runs.
     pub const OUTCOME: &str = "outcome";
     /// Sends a request to an app: [`AppRequest`](super::AppRequest) → the app's response.
     pub const APP: &str = "app";
     /// Runs a command: [`ExecRequest`](super::ExecRequest) → many [`ExecOutput`](super::ExecOutput).
     pub const EXEC: &str = "exec";
-    /// [`EXEC`] with standard input. The separate name makes older workers reject it instead of running without the input.
+    /// [`EXEC`] with standard input. The separate name makes older workers reject it instead of running without the
+    /// input.
     pub const EXEC_WITH_INPUT: &str = "exec_with_input";
     /// Writes a file: [`FileWrite`](crate::file::FileWrite) → many [`FileProgress`](crate::file::FileProgress).
     pub const FILE: &str = "file";
@@ -36,7 +38,8 @@ pub mod service {
     /// Replaces the worker's binary: [`UpgradeStep`](crate::upgrade::UpgradeStep) → many
     /// [`UpgradeState`](crate::upgrade::UpgradeState).
     pub const UPGRADE: &str = "upgrade";
-    /// Manages apps' data directories: [`DataRequest`](crate::data::DataRequest) → `Vec` of [`DataCopy`](crate::data::DataCopy).
+    /// Manages apps' data directories: [`DataRequest`](crate::data::DataRequest) → `Vec` of
+    /// [`DataCopy`](crate::data::DataCopy).
     pub const DATA: &str = "data";
 }
 
@@ -69,7 +72,8 @@ pub struct More {
     pub number: u32,
     /// Maximum size of the part.
     pub part: u32,
-    /// The boot id of the worker process that the job was sent to. Only that process can confirm that it never received it.
+    /// The boot id of the worker process that the job was sent to. Only that process can confirm that it never received
+    /// it.
     pub boot: Option<RequestId>,
 }
 
@@ -113,7 +117,8 @@ pub struct AppRequest {
     pub name: String,
     /// The command line that handles the request, relative to the unpacked archive; empty if a running task handles it.
     pub entry: Vec<String>,
-    /// Whether the manifest declares this request. If so, the worker also waits for a task that has never polled for requests.
+    /// Whether the manifest declares this request. If so, the worker also waits for a task that has never polled for
+    /// requests.
     #[serde(default)]
     pub declared: bool,
     /// See [`DataSpec::app_removed`](crate::data::DataSpec::app_removed).

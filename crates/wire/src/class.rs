@@ -11,16 +11,18 @@
 //! | control node → an addressed worker | `ask`, `more`, `stop`, `logs` | | `forward`, `file.read` |
 //! | control node → control node | `leaving`, `superseded`, `credential_use`, `node_summaries`, `upgrade`, `secret_key.*`, `raft.*` | | `tunnel`, `blob.*`, `file.get`, `raft.snapshot` |
 //!
-//! A request addressed to a worker is forwarded until it reaches that worker, whose handlers respond. Such a request can
-//! therefore never act as a command from the owner. The Raft group handles all classes that start with [`RAFT`].
+//! A request addressed to a worker is forwarded until it reaches that worker, whose handlers respond. Such a request
+//! can therefore never act as a command from the owner. The Raft group handles all classes that start with [`RAFT`].
 //!
 //! Requests are documented below as payload → reply.
 
 /// A worker attaches to its owner. [`Attach`](crate::worker::Attach) → [`AttachReply`](crate::worker::AttachReply).
 pub const ATTACH: &str = "attach";
-/// A worker reports its state and tasks. [`Report`](crate::worker::Report) → [`ReportReply`](crate::worker::ReportReply).
+/// A worker reports its state and tasks. [`Report`](crate::worker::Report) →
+/// [`ReportReply`](crate::worker::ReportReply).
 pub const REPORT: &str = "report";
-/// An incremental report. [`ReportChanges`](crate::heartbeat::ReportChanges) → [`ReportReply`](crate::worker::ReportReply).
+/// An incremental report. [`ReportChanges`](crate::heartbeat::ReportChanges) →
+/// [`ReportReply`](crate::worker::ReportReply).
 pub const CHANGES: &str = "changes";
 /// A worker signals liveness and renews its leases. [`Heartbeat`](crate::heartbeat::Heartbeat) →
 /// [`HeartbeatReply`](crate::heartbeat::HeartbeatReply).
@@ -54,17 +56,19 @@ pub const MEMBERS: &str = "members";
 /// A worker's operator-assigned labels, sent in each new session and after each change. [`Labels`](crate::Labels).
 pub const LABELS: &str = "labels";
 
-/// A worker registers the secret that it generated after [`NEW_SECRET`]. [`OwnSecret`](crate::credential::OwnSecret) → empty.
+/// A worker registers the secret that it generated after [`NEW_SECRET`]. [`OwnSecret`](crate::credential::OwnSecret) →
+/// empty.
 pub const OWN_SECRET: &str = "own_secret";
-/// A machine with a join token requests a credential. [`JoinWorker`](crate::credential::JoinWorker) → a [`TICKET`], or empty.
+/// A machine with a join token requests a credential. [`JoinWorker`](crate::credential::JoinWorker) → a [`TICKET`], or
+/// empty.
 pub const JOIN: &str = "join";
 
 /// A command from the owner. [`OwnerOrder`](crate::worker::OwnerOrder) → empty.
 pub const ORDER: &str = "order";
 /// The worker has a new owner. [`Moved`](crate::worker::Moved).
 pub const MOVED: &str = "moved";
-/// The owner is partitioned from the other control nodes. The worker looks for another owner at these addresses (`Vec` of
-/// [`ClusterUri`](crate::ClusterUri)), and keeps this session open meanwhile. An empty list means that the owner has
+/// The owner is partitioned from the other control nodes. The worker looks for another owner at these addresses (`Vec`
+/// of [`ClusterUri`](crate::ClusterUri)), and keeps this session open meanwhile. An empty list means that the owner has
 /// recovered, and the worker stays.
 pub const CUT_OFF: &str = "cut_off";
 /// The worker's credential is being rotated, and the worker still uses the old secret.
@@ -113,7 +117,8 @@ pub const SUPERSEDED: &str = "superseded";
 /// Queries the credentials in use at a control node. [`CredentialUseRequest`](crate::peer::CredentialUseRequest) →
 /// [`CredentialReport`](crate::peer::CredentialReport).
 pub const CREDENTIAL_USE: &str = "credential_use";
-/// Queries the machine summaries of a control node's workers. Empty → `Vec` of [`NodeSummary`](crate::info::NodeSummary).
+/// Queries the machine summaries of a control node's workers. Empty → `Vec` of
+/// [`NodeSummary`](crate::info::NodeSummary).
 pub const NODE_SUMMARIES: &str = "node_summaries";
 /// Replaces the control node's binary. [`UpgradeStep`](crate::upgrade::UpgradeStep) →
 /// [`UpgradeState`](crate::upgrade::UpgradeState).
@@ -124,8 +129,8 @@ pub const SECRET_KEY_PUT: &str = "secret_key.put";
 pub const SECRET_KEY_GET: &str = "secret_key.get";
 /// Stores an archive. Its [`Digest`](crate::Digest), then the content. The receiver finishes once it has stored it.
 pub const BLOB_PUT: &str = "blob.put";
-/// Extends the retention of the archive with this [`Digest`](crate::Digest), which is still being deployed. The receiver
-/// then finishes the stream.
+/// Extends the retention of the archive with this [`Digest`](crate::Digest), which is still being deployed. The
+/// receiver then finishes the stream.
 pub const BLOB_KEEP: &str = "blob.keep";
 /// Fetches an archive by its [`Digest`](crate::Digest).
 pub const BLOB_GET: &str = "blob.get";

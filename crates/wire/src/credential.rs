@@ -1,4 +1,5 @@
-//! Credentials and join tokens. Control nodes store only verifiers, which can check a secret but cannot stand in for it.
+//! Credentials and join tokens. Control nodes store only verifiers, which can check a secret but cannot stand in for
+//! it.
 
 use crate::Role;
 use serde::{Deserialize, Serialize};
@@ -80,7 +81,8 @@ impl fmt::Debug for Verifier {
 /// A recognizable prefix, so that secret scanners can detect a leaked join token.
 const PREFIX: &str = "lsj_";
 
-/// A join token: everything that a new machine needs besides a cluster address. The text form is `lsj_CLUSTER:NAME:SECRET`.
+/// A join token: everything that a new machine needs besides a cluster address. The text form is
+/// `lsj_CLUSTER:NAME:SECRET`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
     /// Name of the cluster.

@@ -32,8 +32,8 @@ pub struct DataSpec {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {
     pub app: String,
-    /// The removal applies to data last used at a lower revision. 0 if the cluster recorded no revision, in which case it
-    /// applies to all unused data.
+    /// The removal applies to data last used at a lower revision. 0 if the cluster recorded no revision, in which case
+    /// it applies to all unused data.
     pub revision: u64,
     /// The action that the worker must take on that data now.
     pub action: RemovalAction,

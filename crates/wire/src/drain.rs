@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 /// The committed progress of a worker's drain.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainStatus {
-    /// Whether the exit of all the worker's tasks is committed, so that they can move without waiting for a lease to expire.
+    /// Whether the exit of all the worker's tasks is committed, so that they can move without waiting for a lease to
+    /// expire.
     pub committed: bool,
     /// The instances whose tasks cannot be placed elsewhere. Empty until `committed`.
     pub stranded: Vec<Stranded>,

@@ -4,7 +4,8 @@
 //! kind 1 │ id 4 │ length 4 │ payload
 //! ```
 //!
-//! The id identifies a request or stream, and is 0 for other frames. Ids increase; the dialer's are odd, the acceptor's even.
+//! The id identifies a request or stream, and is 0 for other frames. Ids increase; the dialer's are odd, the acceptor's
+//! even.
 
 use crate::{ClusterUri, Failure, NodeId, RequestId};
 use serde::{Deserialize, Serialize};

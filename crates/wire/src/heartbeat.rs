@@ -20,7 +20,8 @@ pub type Grant = (TaskId, u64, LeaseLength);
 /// A worker's liveness signal, optionally with a request for leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
-    /// Requests leases. The value is the [`Leases::number`] of the last list received in this session, or 0 for the empty list.
+    /// Requests leases. The value is the [`Leases::number`] of the last list received in this session, or 0 for the
+    /// empty list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leases: Option<u64>,
 }

@@ -9,7 +9,8 @@ use std::marker::PhantomData;
 use std::str::FromStr;
 use ulid::Ulid;
 
-/// The number of slots in the ring. It must never change for a cluster, because a worker's slot is computed, not stored.
+/// The number of slots in the ring. It must never change for a cluster, because a worker's slot is computed, not
+/// stored.
 pub const SLOTS: u16 = 1024;
 
 /// An error from parsing an id.
@@ -153,11 +154,13 @@ number_id! {
     ShortId(u32)
 }
 number_id! {
-    /// Increases each time a node registers with a new boot id, which distinguishes a restarted node from its previous process.
+    /// Increases each time a node registers with a new boot id, which distinguishes a restarted node from its previous
+    /// process.
     Generation(u64)
 }
 number_id! {
-    /// Increases with every change of a slot's owner. A worker rejects commands with a lower epoch than the highest it has seen.
+    /// Increases with every change of a slot's owner. A worker rejects commands with a lower epoch than the highest it
+    /// has seen.
     Epoch(u64)
 }
 number_id! {

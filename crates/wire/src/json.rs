@@ -1,5 +1,5 @@
-//! Lossless handling of user JSON in requests and replies. A `serde_json::Value` would round long numbers and turn `4.20`
-//! into `4.2`.
+//! Lossless handling of user JSON in requests and replies. A `serde_json::Value` would round long numbers and turn
+//! `4.20` into `4.2`.
 
 use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;

@@ -11,7 +11,8 @@ use std::str::FromStr;
 /// Maximum total length of a node's labels. Control nodes store the labels of every worker.
 pub const MAX_TEXT: usize = 1024;
 
-/// The labels of one node. Stored as a string with sorted items and keys, because maps would use twenty times the memory.
+/// The labels of one node. Stored as a string with sorted items and keys, because maps would use twenty times the
+/// memory.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Labels(Box<str>);
 
@@ -75,8 +76,8 @@ impl Labels {
         })
     }
 
-    /// Returns a copy without the `removed` items, and with the items of `set` added or overwritten. An overwritten item
-    /// retains its other keys.
+    /// Returns a copy without the `removed` items, and with the items of `set` added or overwritten. An overwritten
+    /// item retains its other keys.
     ///
     /// # Errors
     /// Returns [`LabelError::TooLong`] if the result exceeds the limit.

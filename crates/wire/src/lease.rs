@@ -12,7 +12,8 @@ use std::time::Duration;
 pub struct LeaseLength(u64);
 
 impl LeaseLength {
-    /// The margin between SIGKILL and a start on another worker is a third of the length, and must suffice on a busy machine.
+    /// The margin between SIGKILL and a start on another worker is a third of the length, and must suffice on a busy
+    /// machine.
     pub const MIN: Self = Self(5000);
     /// Also the maximum. If the outstanding leases are unknown, as after a restore, the leader assumes this length.
     pub const DEFAULT: Self = Self(LEASE_TERM_MS);

@@ -1,4 +1,5 @@
-//! Feature levels: a single scale for the Raft commands that control nodes can apply and the tasks that workers can run.
+//! Feature levels: a single scale for the Raft commands that control nodes can apply and the tasks that workers can
+//! run.
 //!
 //! A released level never changes. CONTRIBUTING.md says when a change needs a new one.
 

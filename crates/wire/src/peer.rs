@@ -100,8 +100,8 @@ pub struct Join {
 /// Requests a [`ReadIndex`] from the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AskReadIndex {
-    /// Milliseconds since the start of the newest read whose index the sender has applied; `None` before the first read. The
-    /// leader reassigns the workers of a node that has stopped applying.
+    /// Milliseconds since the start of the newest read whose index the sender has applied; `None` before the first
+    /// read. The leader reassigns the workers of a node that has stopped applying.
     pub last_read_age_ms: Option<u64>,
 }
 
@@ -114,8 +114,9 @@ pub struct ReadIndex {
 
 /// Opens a resumable stream that transfers a Raft snapshot.
 ///
-/// The receiver first sends the number of bytes that it already has, as 8 big-endian bytes. The sender then sends chunks
-/// from that offset, each a 4-byte length, a 4-byte CRC-32 and the data. The receiver ends with an encoded response.
+/// The receiver first sends the number of bytes that it already has, as 8 big-endian bytes. The sender then sends
+/// chunks from that offset, each a 4-byte length, a 4-byte CRC-32 and the data. The receiver ends with an encoded
+/// response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotStream {
     /// Encoded vote and metadata.

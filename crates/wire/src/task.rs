@@ -43,7 +43,8 @@ impl NodeState {
         Self::NotConnected,
     ];
 
-    /// Deserializes an unknown state from a later release as `Standby`, so the worker retains its tasks but gets no new ones.
+    /// Deserializes an unknown state from a later release as `Standby`, so the worker retains its tasks but gets no new
+    /// ones.
     pub(crate) fn or_standby<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Ok(if_known(deserializer)?.unwrap_or(Self::Standby))
     }
@@ -131,8 +132,8 @@ impl TaskState {
         matches!(self, Self::Complete | Self::Stopped | Self::Failed)
     }
 
-    /// Deserializes an unknown state from a later release as `Unknown`. Dropping the task from the report would imply that
-    /// it has exited.
+    /// Deserializes an unknown state from a later release as `Unknown`. Dropping the task from the report would imply
+    /// that it has exited.
     fn or_unknown<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Ok(if_known(deserializer)?.unwrap_or(Self::Unknown))
     }

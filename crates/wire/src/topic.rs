@@ -1,5 +1,5 @@
-//! Topics: partitioned, append-only logs of records. [`Keep`], [`Append`], [`Commit`] and [`OffsetRange`] are also stored
-//! on disk.
+//! Topics: partitioned, append-only logs of records. [`Keep`], [`Append`], [`Commit`] and [`OffsetRange`] are also
+//! stored on disk.
 
 use crate::kv::Consistency;
 use serde::{Deserialize, Serialize};

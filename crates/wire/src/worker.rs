@@ -24,7 +24,8 @@ pub struct Attach {
     pub level: u32,
     /// The runtimes that the worker offers.
     pub runtimes: Vec<String>,
-    /// The lowest owner epoch that the worker accepts: the highest it has obeyed, plus one while its owner is partitioned.
+    /// The lowest owner epoch that the worker accepts: the highest it has obeyed, plus one while its owner is
+    /// partitioned.
     pub epoch: Epoch,
     /// The addresses at which the worker can be dialed; empty if it has no listening port.
     pub published: Vec<ClusterUri>,
@@ -41,7 +42,8 @@ pub struct Attach {
 pub enum AttachReply {
     /// This control node owns the worker.
     Accepted(Accepted),
-    /// Another control node owns the worker. The worker dials it, or opens a [tunnel](crate::class::TUNNEL) if it is unreachable.
+    /// Another control node owns the worker. The worker dials it, or opens a [tunnel](crate::class::TUNNEL) if it is
+    /// unreachable.
     Elsewhere {
         owner: NodeId,
         /// The owner's name.
@@ -105,8 +107,8 @@ pub struct Drain {
 /// The reply to [`crate::class::LEASE`]: the exclusive tasks that the worker may run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// Each task with the revision of its assignment. The tasks may run for [`LEASE_TERM_MS`], counted from when the request
-    /// was sent. The owner reads the state only after it has received the request.
+    /// Each task with the revision of its assignment. The tasks may run for [`LEASE_TERM_MS`], counted from when the
+    /// request was sent. The owner reads the state only after it has received the request.
     pub tasks: Vec<(TaskId, u64)>,
     /// A committed log index, for [`WriteId::since`] of the next write.
     pub index: u64,
@@ -166,7 +168,8 @@ pub struct OwnerOrder {
     /// The owner's epoch.
     pub epoch: Epoch,
     pub order: Order,
-    /// With [`Order::Start`]: the task's [`SecretValue`](crate::secret::SecretValue)s as a list, sealed with the session key.
+    /// With [`Order::Start`]: the task's [`SecretValue`](crate::secret::SecretValue)s as a list, sealed with the
+    /// session key.
     #[serde(default, with = "serde_bytes", skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<u8>,
 }

@@ -48,7 +48,8 @@ pub fn verify(folder: &Path, limits: &Limits, known: Option<Fingerprint>) -> Res
     Ok(fingerprint)
 }
 
-/// Replaces the corrupt files of an unpacked archive. The directory stays in place, since processes may be running in it.
+/// Replaces the corrupt files of an unpacked archive. The directory stays in place, since processes may be running in
+/// it.
 ///
 /// # Errors
 /// Fails in the same cases as [`unpack`](super::unpack).

@@ -76,8 +76,8 @@ impl Selection {
         Ok(())
     }
 
-    /// Returns the entry for a link. A target that archives do not allow is rewritten as a relative path to the same file,
-    /// if that file is inside the app.
+    /// Returns the entry for a link. A target that archives do not allow is rewritten as a relative path to the same
+    /// file, if that file is inside the app.
     fn link(&self, archive_path: &str) -> Result<FileEntry, ArchiveError> {
         let path = self.root.join(archive_path);
         let original_target = fs::read_link(&path).map_err(|source| ArchiveError::io(path.display(), source))?;
