@@ -22,7 +22,6 @@ pub(crate) mod topic;
 pub(crate) mod webhook;
 
 pub(crate) use longshore_input::size as bytes;
-pub(crate) use parse_selector as selector;
 
 use crate::output::Format;
 use clap::{Args as ClapArgs, Parser, Subcommand};

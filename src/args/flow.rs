@@ -5,8 +5,6 @@ use clap::{Args, Subcommand};
 use longshore_wire::lease::LeaseLength;
 use std::time::Duration;
 
-pub(crate) use parse_lease as lease;
-
 /// `longshore flow`
 #[derive(Debug, Subcommand)]
 pub(crate) enum Flow {

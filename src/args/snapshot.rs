@@ -29,7 +29,7 @@ pub(crate) struct Restore {
     /// Path of the snapshot file
     pub(crate) file: PathBuf,
     /// The control node's new data directory (`node.data_dir`; on a node with both roles, its subdirectory `control`)
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     pub(crate) data: PathBuf,
 }
 
@@ -38,7 +38,7 @@ pub(crate) struct Restore {
 pub(crate) struct Recover {
     /// Data directory of the stopped control node (`node.data_dir`; on a node with both roles, its subdirectory
     /// `control`)
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     pub(crate) data: PathBuf,
     /// Perform the recovery, discarding writes that only the lost nodes had stored. Without this flag, nothing is
     /// changed

@@ -184,7 +184,7 @@ impl File {
             on: raw.on.map_or_else(|| Ok(Spanned::new(at..at, PlacementSpec::ALL)), |value| self.check(value, on))?,
             selector: raw.selector.map_or_else(|| Ok(default("")), |text| self.check(text, |text| selector(&text)))?,
             when_lost: raw.when_lost.map(|text| self.check(text, when_lost)).transpose()?,
-            lease: raw.lease.map(|text| self.check(text, |text| args::flow::lease(&text))).transpose()?,
+            lease: raw.lease.map(|text| self.check(text, |text| args::flow::parse_lease(&text))).transpose()?,
             args: raw.args,
         })
     }
@@ -233,7 +233,7 @@ fn selector(text: &str) -> Result<String, String> {
     if text.trim().is_empty() {
         return Err("the selector is empty; omit it to select all workers".to_owned());
     }
-    let text = args::selector(text)?;
+    let text = args::parse_selector(text)?;
     Selector::parse_for_flow(&text).map(|_| text).map_err(|failure| failure.message)
 }
 
