@@ -1,7 +1,8 @@
 //! The worker's data directory: its lock, its layout, and atomic file replacement.
 //!
 //! ```text
-//! worker.lock  node-id  cluster.json  secrets  tickets  cache/<digest>/…  downloads/<digest>  arriving/<id>  trash/  s/<short>/app.sock  s/<short>.guard
+//! worker.lock  node-id  cluster.json  secrets  tickets  cache/<digest>/…  downloads/<digest>  arriving/<id>
+//! trash/  s/<short>/app.sock  s/<short>.guard
 //! tasks/<task>/task.json  run.json  guard.json  stopped.json  log/<position>  config/  data/<app>/  data-<app>.json
 //! aside/<instance>-<id>/data/<app>/  reserve/  known-keys/
 //! ```
@@ -113,7 +114,8 @@ impl DataFolder {
     }
 }
 
-/// Locks the directory. Retries briefly, because a forked child holds a copy of its parent's lock until it calls `exec`.
+/// Locks the directory. Retries briefly, because a forked child holds a copy of its parent's lock until it calls
+/// `exec`.
 fn lock(root: &Path) -> Result<File, StartError> {
     let path = root.join("worker.lock");
     let failed = |source| StartError::Folder { path: path.clone(), source };

@@ -99,7 +99,8 @@ impl Downloader {
     /// Appends the missing bytes to `file`, waiting for a session if there is none. The caller verifies the content.
     ///
     /// # Errors
-    /// [`Code::NoSpace`] before any transfer starts, or the error that prevents the control nodes from serving the content.
+    /// [`Code::NoSpace`] before any transfer starts, or the error that prevents the control nodes from serving the
+    /// content.
     pub(crate) async fn complete(&self, source: Source, file: &File) -> Result<(), Failure> {
         self.reserve(file, source.size().unwrap_or(0)).await?;
         let mut attempts = 0;

@@ -2,8 +2,8 @@
 //!
 //! An epoch is written to disk before any command with that epoch is executed, so that a restarted worker still rejects
 //! a replaced owner. The epoch is reset only if the worker joins a cluster with a different name, or if the file is
-//! corrupt. The next owner then supplies all values again. It accepts the worker only after a read index has proven that
-//! it is the current owner.
+//! corrupt. The next owner then supplies all values again. It accepts the worker only after a read index has proven
+//! that it is the current owner.
 
 use crate::data_folder::identity::set_aside;
 use crate::data_folder::replace;

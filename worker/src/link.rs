@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! resolve ─▶ dial ─▶ handshake ─▶ attach ─┬─ Accepted ──▶ serve the owner ─┬─ moved ───▶ attach to the new owner first
-//!    ▲                                    │                                └─ cut off ─▶ stay until a new owner accepts
+//!    ▲                                    │                                └─ cut off ─▶ stay while seeking a new one
 //!    │                                    ├─ Elsewhere ─▶ dial the owner, else tunnel to it
 //!    └───────── backoff with jitter ──────┴─ Wait
 //! ```
@@ -89,7 +89,8 @@ impl Link {
                 }
                 Err(error) => error,
             };
-            // Add jitter to the requested delay, so that workers that were disconnected together do not reconnect together.
+            // Add jitter to the requested delay, so that workers that were disconnected together do not reconnect
+            // together.
             let pause = error.retry_after.unwrap_or_default() + self.backoff.next();
             self.disconnected(error.message);
             redirect = error.redirect;
@@ -104,8 +105,8 @@ impl Link {
         }
     }
 
-    /// Attaches to the owner, either by dialing or over an inbound connection from a control node, which may also arrive
-    /// while dialing. The addresses of a redirect are tried first.
+    /// Attaches to the owner, either by dialing or over an inbound connection from a control node, which may also
+    /// arrive while dialing. The addresses of a redirect are tried first.
     async fn find_owner(
         &mut self,
         accepted: Option<Connection>,
@@ -179,8 +180,8 @@ impl Link {
         reporting.drop_guard()
     }
 
-    /// Waits for a session that replaces this one: with a new owner, or authenticated with a new secret, because the old
-    /// secret may expire soon. If the owner is cut off, the worker keeps this session until a successor accepts it.
+    /// Waits for a session that replaces this one: with a new owner, or authenticated with a new secret, because the
+    /// old secret may expire soon. If the owner is cut off, the worker keeps this session until a successor accepts it.
     async fn replacement(
         &mut self,
         present: &Attached,
@@ -216,7 +217,8 @@ impl Link {
             }
             let told = directions.borrow().clone();
             let result = match &told {
-                // Reconnect from scratch, because a session that carries a tunnel was also authenticated with the old secret.
+                // Reconnect from scratch, because a session that carries a tunnel was also authenticated with the old
+                // secret.
                 _ if new_secret => self.connector.connect(Wanted::Owner, None).await,
                 Directions::Stay => continue,
                 Directions::Moved(owner) => self.connector.move_to(owner, connection).await,

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(crate) struct LogIndex(Arc<AtomicU64>);
 
 impl LogIndex {
-    /// Records the index from a response. The latest value wins, not the highest, because a restored cluster starts at a
-    /// lower index.
+    /// Records the index from a response. The latest value wins, not the highest, because a restored cluster starts at
+    /// a lower index.
     pub(crate) fn note(&self, index: u64) {
         self.0.store(index, Ordering::Relaxed);
     }

@@ -100,8 +100,8 @@ fn pool(path: &Path) -> Option<PathBuf> {
     Some(path.ancestors().skip(1).find(|folder| folder.join("worker.lock").is_file())?.join(FOLDER))
 }
 
-/// Calls `claim` on one spare after another until it succeeds. Leaves `min_for_worker` spares untouched if `path` is one
-/// of the worker's own files, and `min_for_tasks` otherwise.
+/// Calls `claim` on one spare after another until it succeeds. Leaves `min_for_worker` spares untouched if `path` is
+/// one of the worker's own files, and `min_for_tasks` otherwise.
 fn take(path: &Path, [min_for_worker, min_for_tasks]: [usize; 2], claim: impl Fn(&Path) -> io::Result<()>) -> bool {
     let Some(pool) = pool(path) else { return false };
     let keep = if pool.parent() == path.parent() { min_for_worker } else { min_for_tasks };

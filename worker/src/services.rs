@@ -106,7 +106,7 @@ impl Services {
     /// Handles a request that is addressed to this worker by id.
     pub(crate) fn answer(&self, request: Request) {
         let found = match request.class.as_str() {
-            class::ASK => decode(&request.body).map_err(unreadable).and_then(|ask| self.begin(request.id, ask)).map(Ok),
+            class::ASK => decode(&request.body).map_err(unreadable).and_then(|job| self.begin(request.id, job)).map(Ok),
             class::MORE => decode(&request.body)
                 .map_err(unreadable)
                 .map(|More { job, number, part, boot }| self.0.jobs.find(job, boot).map(|job| (job, number, part))),

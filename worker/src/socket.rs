@@ -5,8 +5,8 @@
 //! ```
 //!
 //! Each task has its own socket, which only its app's Unix user can open, so there is no authentication. A task can
-//! access only its app's keys, because the owner adds the app's prefix to every key. The worker also has a socket of its
-//! own, for the user that runs it.
+//! access only its app's keys, because the owner adds the app's prefix to every key. The worker also has a socket of
+//! its own, for the user that runs it.
 
 mod events;
 mod folder;

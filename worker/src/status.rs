@@ -1,12 +1,13 @@
-//! The worker's lifecycle state: ready, standby or stopping. The owner sets it, tasks can watch it, and reports carry it.
+//! The worker's lifecycle state: ready, standby or stopping. The owner sets it, tasks can watch it, and reports carry
+//! it.
 
 use longshore_wire::task::{NodeState, WantedState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// How long tasks are given to learn that they will be stopped. Only then do the reports say `stopping`, which makes the
-/// owner stop the tasks.
+/// How long tasks are given to learn that they will be stopped. Only then do the reports say `stopping`, which makes
+/// the owner stop the tasks.
 const NOTICE: Duration = Duration::from_secs(1);
 
 /// A snapshot of the worker's state.

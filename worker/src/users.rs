@@ -48,8 +48,8 @@ impl Identity {
         Self { uid: id, gid: id, groups: Vec::new() }
     }
 
-    /// Looks up an existing user of the machine, and adds the app's group, which grants access to the app's files, data and
-    /// socket. Blocking.
+    /// Looks up an existing user of the machine, and adds the app's group, which grants access to the app's files, data
+    /// and socket. Blocking.
     pub(crate) fn named(name: &str, User(app): User) -> io::Result<Self> {
         // `id` also finds users of a directory service, which may hang, hence the timeout.
         let ask = |option| {
@@ -83,8 +83,8 @@ pub(crate) struct Answering {
 }
 
 impl Users {
-    /// Detects whether this worker can run processes as other users. If so, makes the data directory traversable, but not
-    /// listable, by them. Blocking.
+    /// Detects whether this worker can run processes as other users. If so, makes the data directory traversable, but
+    /// not listable, by them. Blocking.
     pub(crate) fn open(folder: DataFolder) -> io::Result<Self> {
         let ids = if rustix::process::geteuid().is_root() { available() } else { None };
         if ids.is_some() {
@@ -139,8 +139,8 @@ impl Users {
         self.answering().contains_key(app)
     }
 
-    /// Calls `action` with the app's user, unless one of its request processes is running. None can start during the call.
-    /// Blocking.
+    /// Calls `action` with the app's user, unless one of its request processes is running. None can start during the
+    /// call. Blocking.
     pub(crate) fn unless_answering(&self, app: &str, end: impl FnOnce(User) -> io::Result<()>) -> io::Result<()> {
         let answering = self.answering();
         if answering.contains_key(app) {
@@ -157,8 +157,8 @@ impl Users {
         Ok(self.known()?.into_iter().find_map(|(name, user)| (name == app).then_some(user)))
     }
 
-    /// Picks a uid that no app of this worker has. It is random, so that another worker on the same machine is unlikely to
-    /// pick it too.
+    /// Picks a uid that no app of this worker has. It is random, so that another worker on the same machine is unlikely
+    /// to pick it too.
     fn unused(&self, ids: &Range<u32>) -> io::Result<User> {
         let known = self.known()?;
         loop {
@@ -206,8 +206,8 @@ impl Drop for Answering {
     }
 }
 
-/// Transfers the files that an app's tasks wrote while running as root to the app's user. Descends only into directories
-/// owned by root, and changes each one after its contents, so the app cannot redirect the walk.
+/// Transfers the files that an app's tasks wrote while running as root to the app's user. Descends only into
+/// directories owned by root, and changes each one after its contents, so the app cannot redirect the walk.
 fn take_from_root(path: &Path, user: User) -> io::Result<()> {
     let found = path.symlink_metadata()?;
     if found.uid() != 0 {

@@ -88,26 +88,18 @@ impl Worker {
         let boot = RequestId::from(Ulid::generate());
         let on_stop = options.on_stop;
         let backoff = options.backoff.clone();
-        let services = Services::new(ServiceOptions {
+        let handler_options = ServiceOptions {
             options: &options,
             folder: &folder,
             boot,
             tasks: supervisor.clone(),
-            archives: Arc::clone(&archives),
+            archives,
             downloader,
             mailbox: sockets.mailbox(),
             session: session.clone(),
             background: background.clone(),
-        });
-        let dispatch = Dispatch {
-            fence: Arc::clone(&fence),
-            tasks: supervisor.clone(),
-            archives,
-            services,
-            labels,
-            secrets: Arc::clone(&secrets),
-            background: background.clone(),
         };
+        let dispatch = build_dispatcher(handler_options, Arc::clone(&fence), labels, Arc::clone(&secrets));
         let connector = Arc::new(Connector {
             introduction: introduction(&options, boot, &supervisor, listeners.addresses.clone()),
             identity: identity(node, &options, &fence),
@@ -122,7 +114,8 @@ impl Worker {
             dispatch: Arc::new(dispatch),
         });
         let accepted = listeners.serve(&connector, &session, &background);
-        background.spawn("link", Link { connector, accepted, backoff, current, background: background.clone() }.run());
+        let link = Link { connector, accepted, backoff, current, background: background.clone() };
+        background.spawn("link", link.run());
         Ok(Self { _stop_on_drop, node, supervisor, reporter, status, session, background, on_stop, socket })
     }
 
@@ -158,14 +151,14 @@ impl Worker {
         (!needs.tasks.is_empty()).then_some(needs.shortest)
     }
 
-    /// Keeps the tasks running when the worker stops, regardless of [`Options::on_stop`], so that another worker process
-    /// can adopt them.
+    /// Keeps the tasks running when the worker stops, regardless of [`Options::on_stop`], so that another worker
+    /// process can adopt them.
     pub const fn keep_tasks(&mut self) {
         self.on_stop = OnStop::KeepTasks;
     }
 
-    /// Shuts down within `time_limit`: stops the tasks if [`Options::on_stop`] says so, sends a final report, closes the
-    /// session, and waits for the background loops.
+    /// Shuts down within `time_limit`: stops the tasks if [`Options::on_stop`] says so, sends a final report, closes
+    /// the session, and waits for the background loops.
     pub async fn stop(&self, deadline: Duration) {
         let end = Instant::now() + deadline;
         let last_report = LAST_REPORT.min(deadline / 2);
@@ -248,6 +241,19 @@ async fn start_downloads(
     let downloader = Downloader::new(folder.downloads(), session, options.download_rate);
     let archives = Archives::start(folder.archives(), downloader.clone(), background).await;
     Ok((downloader, archives.map_err(|source| StartError::Folder { path: folder.archives(), source })?))
+}
+
+/// Creates the request handlers, and the dispatcher that routes incoming traffic to them.
+fn build_dispatcher(
+    options: ServiceOptions<'_>,
+    fence: Arc<Fence>,
+    labels: Arc<NodeLabels>,
+    secrets: Arc<Secrets>,
+) -> Dispatch {
+    let tasks = options.tasks.clone();
+    let archives = Arc::clone(&options.archives);
+    let background = options.background.clone();
+    Dispatch { fence, tasks, archives, services: Services::new(options), labels, secrets, background }
 }
 
 /// Builds the metadata that this worker sends in attach requests.

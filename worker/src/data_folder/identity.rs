@@ -1,5 +1,5 @@
-//! The files that identify this worker to the cluster. Each is stored twice, so that a corrupt file can be repaired from
-//! its backup copy.
+//! The files that identify this worker to the cluster. Each is stored twice, so that a corrupt file can be repaired
+//! from its backup copy.
 
 use super::{DataFolder, replace};
 use crate::error::StartError;

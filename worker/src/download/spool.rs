@@ -119,8 +119,8 @@ impl Partial {
         self.path().and_then(open).map_err(disk)
     }
 
-    /// Returns a reader over the complete download, for a caller that writes `needed` bytes to the same disk. If there is
-    /// not enough space for both, the download is discarded and its space is freed as it is read.
+    /// Returns a reader over the complete download, for a caller that writes `needed` bytes to the same disk. If there
+    /// is not enough space for both, the download is discarded and its space is freed as it is read.
     pub(crate) fn reader(&self, needed: u64) -> Result<impl Read + use<>, Failure> {
         let file = self.open()?;
         let size = file.metadata().map_err(disk)?.len();

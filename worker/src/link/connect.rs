@@ -75,8 +75,8 @@ pub(crate) struct Connector {
 }
 
 impl Connector {
-    /// Finds the owner through the configured URIs. Endpoints that match the hint are dialed first; the hint never adds an
-    /// address. If the hinted owner is down, the cost is one refused connection or the dial race's stagger delay.
+    /// Finds the owner through the configured URIs. Endpoints that match the hint are dialed first; the hint never adds
+    /// an address. If the hinted owner is down, the cost is one refused connection or the dial race's stagger delay.
     pub(super) async fn connect(&self, wanted: Wanted, likely: Option<&Likely>) -> Result<Attached, ConnectError> {
         if self.uris.is_empty() {
             let text = "cluster.discovery is empty; waiting for a control node to dial this worker (run `longshore node connect URI` on a control node)";
@@ -98,8 +98,8 @@ impl Connector {
             .map_err(|errors| ConnectError::all(errors, no_endpoint))
     }
 
-    /// Dials the addresses of a redirect, and falls back to the configured URIs if none responds. Any control node will do,
-    /// because it redirects to the owner.
+    /// Dials the addresses of a redirect, and falls back to the configured URIs if none responds. Any control node will
+    /// do, because it redirects to the owner.
     pub(super) async fn follow(&self, redirect: &Redirect, wanted: Wanted) -> Result<Attached, ConnectError> {
         let (endpoints, mut errors) = self.safe_endpoints(&redirect.addresses, redirect.carrier).await;
         match self.attach_through(endpoints, &self.short_dial(), wanted).await {
@@ -169,8 +169,9 @@ impl Connector {
         }
     }
 
-    /// Re-attaches over the same session whenever the available runtimes change, because only an attach carries them. If
-    /// they have changed since the worker started, this re-attaches immediately: the change may have raced the first attach.
+    /// Re-attaches over the same session whenever the available runtimes change, because only an attach carries them.
+    /// If they have changed since the worker started, this re-attaches immediately: the change may have raced the first
+    /// attach.
     pub(super) async fn announce_runtimes(self: Arc<Self>, session: Session) {
         let mut runtimes = self.introduction.runtimes.clone();
         while runtimes.changed().await.is_ok() {
@@ -316,8 +317,8 @@ impl Connector {
         DialOptions { connect_timeout: OWNER_CONNECT.min(self.dial.connect_timeout), ..self.dial.clone() }
     }
 
-    /// Resolves addresses received from the cluster. Returns the endpoints that this worker may dial, and any resolution
-    /// errors.
+    /// Resolves addresses received from the cluster. Returns the endpoints that this worker may dial, and any
+    /// resolution errors.
     async fn safe_endpoints(&self, addresses: &[ClusterUri], present: Carrier) -> (Vec<Endpoint>, Vec<ConnectError>) {
         let (mut endpoints, mut errors) = (Vec::new(), Vec::new());
         for uri in addresses {

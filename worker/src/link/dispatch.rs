@@ -55,8 +55,8 @@ impl Service for ControlService {
                 }
                 Err(error) => request.reply(Err(Failure::new(Code::Unsupported, error.to_string()))),
             },
-            // A request addressed to this worker by id is for the handlers, and may come from a client. All other requests
-            // come from the owner.
+            // A request addressed to this worker by id is for the handlers, and may come from a client. All other
+            // requests come from the owner.
             _ if request.worker.is_some() => self.dispatch.services.answer(request),
             class::ORDER => match decode::<OwnerOrder>(&request.body) {
                 Ok(OwnerOrder { epoch, order, secrets }) => {

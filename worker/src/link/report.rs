@@ -87,7 +87,8 @@ impl Reporter {
         self.send_after(session, None).await.map(drop)
     }
 
-    /// Sends the changes since `base`, or a full report without one. Returns the next base if the owner supports changes.
+    /// Sends the changes since `base`, or a full report without one. Returns the next base if the owner supports
+    /// changes.
     async fn send_after(&self, session: &Session, base: Option<Base>) -> Result<Option<Base>, Failure> {
         let report = self.report();
         let (class, body) = match base {

@@ -119,8 +119,8 @@ impl Secrets {
         next.is_some()
     }
 
-    /// Records that the cluster would accept a secret only after `node admit`. The other secrets are tried once, because
-    /// the cluster may know one of them. The return value is as for [`Secrets::refused`].
+    /// Records that the cluster would accept a secret only after `node admit`. The other secrets are tried once,
+    /// because the cluster may know one of them. The return value is as for [`Secrets::refused`].
     pub(super) fn not_admitted(&self, number: u32) -> bool {
         if self.known().waiting == Some(number) {
             return false;
@@ -156,8 +156,8 @@ impl Secrets {
         }
     }
 
-    /// Generates a secret at the owner's request, and switches to it once the cluster has registered it. On failure, the
-    /// owner repeats its request.
+    /// Generates a secret at the owner's request, and switches to it once the cluster has registered it. On failure,
+    /// the owner repeats its request.
     pub(super) async fn renew(self: Arc<Self>, session: Session, used: UsedSecret, asked: NewSecret) {
         let Ok(_renewal_guard) = self.making.try_lock() else { return };
         // A restored cluster may assign the number of the secret in use a second time.

@@ -31,8 +31,8 @@ pub(super) struct Place {
 }
 
 impl Folders {
-    /// Resolves the location of a file. A relative path starts at the first allowed directory. If `path` is a directory,
-    /// the file is `name` inside it. Blocking.
+    /// Resolves the location of a file. A relative path starts at the first allowed directory. If `path` is a
+    /// directory, the file is `name` inside it. Blocking.
     ///
     /// # Errors
     /// [`Code::Forbidden`] outside the allowed directories, [`Code::NotFound`] if a directory does not exist,

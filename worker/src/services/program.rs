@@ -51,8 +51,8 @@ pub(super) struct Pipe<'a, R> {
 }
 
 impl<R: AsyncRead + Unpin> Pipe<'_, R> {
-    /// Appends the next bytes to `buffer`, up to a total length of `max_len`. Returns the number of bytes read, or 0 at the
-    /// end of the output.
+    /// Appends the next bytes to `buffer`, up to a total length of `max_len`. Returns the number of bytes read, or 0 at
+    /// the end of the output.
     pub(super) async fn read(&mut self, buffer: &mut Vec<u8>, most: usize) -> usize {
         let start = buffer.len();
         buffer.resize(most, 0);

@@ -21,8 +21,9 @@ pub(crate) struct SocketFolder {
 }
 
 impl SocketFolder {
-    /// Chooses `s` in the data directory. If socket paths would be too long there, chooses a per-worker directory in `/run`
-    /// or in the temporary directory. The choice is stable across restarts, because running tasks know their socket's path.
+    /// Chooses `s` in the data directory. If socket paths would be too long there, chooses a per-worker directory in
+    /// `/run` or in the temporary directory. The choice is stable across restarts, because running tasks know their
+    /// socket's path.
     pub(crate) fn choose(data: &Path) -> io::Result<Self> {
         let near = data.join("s");
         if fits(&near) {
@@ -41,8 +42,8 @@ impl SocketFolder {
         Err(refused)
     }
 
-    /// The path of a task's socket. The socket has its own directory so that a container can mount that: the socket file
-    /// itself is recreated whenever the worker restarts.
+    /// The path of a task's socket. The socket has its own directory so that a container can mount that: the socket
+    /// file itself is recreated whenever the worker restarts.
     pub(crate) fn path_of(&self, task: &TaskId) -> PathBuf {
         self.folder_of(task).join("app.sock")
     }

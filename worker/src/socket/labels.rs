@@ -1,5 +1,5 @@
-//! The worker's labels, for `/v1/self` and templates. Labels set by operators are persisted, so that tasks also see them
-//! when the worker starts offline.
+//! The worker's labels, for `/v1/self` and templates. Labels set by operators are persisted, so that tasks also see
+//! them when the worker starts offline.
 
 use crate::background::Background;
 use crate::data_folder::replace;
@@ -45,7 +45,8 @@ impl NodeLabels {
         self.set.send_if_modified(|current| std::mem::replace(current, labels) != *current);
     }
 
-    /// Writes every change to the file, retrying on errors. Holds `self`, and with it the sender, so the loop never exits.
+    /// Writes every change to the file, retrying on errors. Holds `self`, and with it the sender, so the loop never
+    /// exits.
     async fn store(self: Arc<Self>, file: PathBuf, mut changes: watch::Receiver<Labels>) {
         while changes.changed().await.is_ok() {
             loop {

@@ -61,8 +61,8 @@ impl TaskStore {
         let write = match id {
             Some(id) => id,
             None => {
-                // Wait for a session first, because it provides a recent log index. With an old index, the cluster could not
-                // tell whether this request is a retry.
+                // Wait for a session first, because it provides a recent log index. With an old index, the cluster
+                // could not tell whether this request is a retry.
                 self.uplink.session(Instant::now() + DEADLINE).await?;
                 WriteId { id: RequestId::from(Ulid::generate()), since: self.uplink.index.last() }
             }

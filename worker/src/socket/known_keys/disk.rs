@@ -13,8 +13,8 @@ use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// sled reclaims space lazily. The database is rebuilt when its files exceed this size plus [`GROWTH`] times the size of
-/// the content.
+/// sled reclaims space lazily. The database is rebuilt when its files exceed this size plus [`GROWTH`] times the size
+/// of the content.
 const SPARE_BYTES: u64 = 16 << 20;
 const GROWTH: u64 = 8;
 /// A write is attempted only if the free disk space is at least this much plus twice the size of the write.
@@ -99,8 +99,8 @@ impl Disk {
         self.with_files(WRITE_TIMEOUT, move |files| files.write(&records))
     }
 
-    /// Runs `work` on a dedicated thread. sled panics on some kinds of corruption, and after a failed write it may hang,
-    /// even while closing.
+    /// Runs `work` on a dedicated thread. sled panics on some kinds of corruption, and after a failed write it may
+    /// hang, even while closing.
     fn with_files<T: Send + 'static>(
         &mut self,
         timeout: Duration,

@@ -47,7 +47,8 @@ impl Files {
         self.sync()
     }
 
-    /// Syncs sled's log and the blob files that hold large pages, which its `flush` does not do. Returns their total size.
+    /// Syncs sled's log and the blob files that hold large pages, which its `flush` does not do. Returns their total
+    /// size.
     fn sync(&mut self) -> io::Result<u64> {
         let blobs = self.path.join("blobs");
         let log = File::open(self.path.join("db"))?;

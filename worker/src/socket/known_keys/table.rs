@@ -97,8 +97,8 @@ impl Table {
         slot.record.as_ref().map(|record| (record.entry.clone(), record.confirmed))
     }
 
-    /// Starts tracking a key, and returns the stamp for its read. Call this before sending the read, so that a concurrent
-    /// write is noticed.
+    /// Starts tracking a key, and returns the stamp for its read. Call this before sending the read, so that a
+    /// concurrent write is noticed.
     pub(super) fn expect(&mut self, id: &Id) -> Stamp {
         if self.slots.len() >= MAX_SLOTS {
             self.slots.retain(|_, slot| slot.record.is_some());
@@ -207,8 +207,8 @@ impl Table {
             Some(revision) => revision > slot.revision && !slot.is_undated,
             None => false,
         };
-        // If the order is unclear, the next linearizable reply wins, even with a lower revision, because the cluster may
-        // have been restored.
+        // If the order is unclear, the next linearizable reply wins, even with a lower revision, because the cluster
+        // may have been restored.
         slot.revision = if is_newer { seen.revision.unwrap_or(slot.revision) } else { 0 };
         slot.is_undated = !is_newer || seen.revision.is_none();
         slot.changed = now;
