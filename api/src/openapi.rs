@@ -18,9 +18,9 @@ routes! {
 }
 
 const DESCRIPTION: &str = "Tags show where an operation is served: on a control node (`control`), a task's socket \
-    (`app-socket`) or the worker's own socket (`worker-socket`). Unix sockets need no token. A token with a selector may \
-    call only operations with the tag `site`. The schema of a stream describes one line, or the data of one event. \
-    Later releases add fields and enum values.";
+    (`app-socket`) or the worker's own socket (`worker-socket`). Unix sockets need no token. A token with a selector \
+    may call only operations with the tag `site`. The schema of a stream describes one line, or the data of one \
+    event. Later releases add fields and enum values.";
 
 /// Returns the OpenAPI document as JSON.
 pub fn document() -> &'static str {

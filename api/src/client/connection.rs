@@ -100,7 +100,7 @@ pub(super) async fn exchange(client: &Client, request: &mut Request, start: Inst
     headers.insert(HOST, client.pool.addresses[index].authority().try_into().map_err(Error::usage)?);
     headers.insert(USER_AGENT, HeaderValue::from_static(concat!("longshore/", env!("CARGO_PKG_VERSION"))));
     if let Some(token) = &client.token {
-        headers.insert(AUTHORIZATION, token.clone());
+        headers.append(AUTHORIZATION, token.clone());
     }
 
     let if_lost = if request.method().is_safe() { Outcome::NotDone } else { Outcome::Unknown };

@@ -68,13 +68,13 @@ impl Args {
             None => std::env::current_exe()?.with_file_name("longshore"),
         };
         let build = |path: &PathBuf| {
-            let binary = path.canonicalize().with_context(|| {
+            let canonical = path.canonicalize().with_context(|| {
                 format!(
                     "{} does not exist: run `cargo build --release`, or specify a binary with --longshore",
                     path.display()
                 )
             })?;
-            Ok(Build { name: binary.display().to_string(), program: binary })
+            Ok(Build { name: canonical.display().to_string(), program: canonical })
         };
         std::iter::once(&ours).chain(&self.against).map(build).collect()
     }

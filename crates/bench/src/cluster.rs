@@ -113,8 +113,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts a worker that dials the first control node over this transport, and waits until it is ready. `--where NAME`
-    /// selects it.
+    /// Starts a worker that dials the first control node over this transport, and waits until it is ready.
+    /// `--where NAME` selects the worker.
     pub(crate) async fn add_worker(
         &mut self,
         name: &str,
