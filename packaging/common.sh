@@ -1,7 +1,7 @@
-# What the scripts beside this file share. They set `here` to this folder.
+# Functions shared by the packaging scripts, which must set `here` to this directory.
 # shellcheck shell=sh disable=SC2154,SC2034
 
-# The oldest glibc that the release files run on: that of Debian 10 and RHEL 8.
+# The oldest glibc that release artifacts support: that of Debian 10 and RHEL 8.
 GLIBC=2.28
 
 fail() {
@@ -11,11 +11,11 @@ fail() {
 
 need() {
     for tool; do
-        command -v "$tool" >/dev/null || fail "$tool is missing; docs/install.md lists what the release files need"
+        command -v "$tool" >/dev/null || fail "$tool is missing; docs/install.md lists the tools needed to build a release"
     done
 }
 
-# Debian's name for the architecture of a binary.
+# Prints Debian's name for the architecture of a binary.
 architecture() {
     case $(LC_ALL=C readelf -h "$1" | sed -n 's/^ *Machine: *//p') in
         *X86-64) echo amd64 ;;
@@ -24,23 +24,23 @@ architecture() {
     esac
 }
 
-# The oldest glibc that runs all of these binaries.
+# Prints the oldest glibc version that can run all of the given binaries.
 glibc() {
     readelf -W --version-info "$@" | grep -o 'GLIBC_2\.[0-9]*' | sort -V | tail -n 1 | cut -d_ -f2
 }
 
-# The Debian packages of the other libraries that they use.
+# Prints the Debian packages of the shared libraries, other than glibc, that the given binaries need.
 libraries() {
     readelf -W --dynamic "$@" | sed -n 's/.*(NEEDED).*\[\(.*\)\.so.*/\1/p' | sort -u | while read -r library; do
         case $library in
             ld-linux* | libc | libdl | libm | libpthread | librt | libutil) ;;
             libgcc_s) echo libgcc-s1 ;;
-            *) fail "no package is known for the library $library" ;;
+            *) fail "no known Debian package provides the library $library" ;;
         esac
     done
 }
 
-# Runs a longshore that works on this machine: $NATIVE_LONGSHORE, or else $program.
+# Runs a longshore binary that is native to this machine: $NATIVE_LONGSHORE, or else $program.
 native() {
     "${NATIVE_LONGSHORE:-$program}" "$@"
 }
@@ -50,18 +50,19 @@ version() {
     echo "$line" | cut -d' ' -f2
 }
 
-# Installs $program and $runtime below the prefix $1.
+# Installs $program and $runtime under the prefix $1.
 install_binaries() {
     install -D "$program" "$1/bin/longshore"
     install "$runtime" "$1/bin/longshore-flow"
     for binary in "$1/bin/longshore" "$1/bin/longshore-flow"; do
-        # Those of the dist profile are stripped already, and `strip` knows only this machine's architecture.
+        # Binaries from the dist profile are already stripped, and `strip` supports only the host's architecture.
         if readelf -W --sections "$binary" | grep -q '\.symtab'; then strip "$binary"; fi
     done
     install -D -m 644 -t "$1/share/doc/longshore" "$here"/../LICENSE-*
 }
 
-# Installs man pages, completions and documents below the prefix $1. zsh looks in another folder, $2, for each prefix.
+# Installs man pages, completions and documentation under the prefix $1. $2 is zsh's completion directory, which depends
+# on the prefix.
 install_documents() {
     native man "$1/share/man/man1"
     gzip -9n "$1"/share/man/man1/*.1
@@ -73,7 +74,7 @@ install_documents() {
     install -D -m 644 -t "$1/share/longshore/prometheus" "$here/prometheus/alerts.yml"
 }
 
-# Reads the arguments PROGRAM and FOLDER, and makes the empty folder $tree.
+# Parses the arguments BINARY and OUTPUT_DIR, and creates the empty staging directory $tree.
 begin() {
     program=${1:-$here/../target/release/longshore}
     runtime=$(dirname "$program")/longshore-flow

@@ -1,4 +1,4 @@
-"""HTTP to the worker, over the task's Unix socket."""
+"""An HTTP client for the task's app socket."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Problem(Exception):
         self.status, self.outcome = status, outcome
 
 
-# What a request raises while the worker restarts or the cluster is unreachable.
+# The exceptions that a request raises while the worker is restarting or the cluster is unreachable.
 FAILURES = (Problem, OSError, http.client.HTTPException, json.JSONDecodeError)
 
 
@@ -41,7 +41,7 @@ def request(
 
 
 def pages(topic: str, query: str) -> Iterator[tuple[list[dict[str, Any]], int]]:
-    """Follows one partition. Yields batches of records, which are empty while it is idle, each with the next offset."""
+    """Follows one partition. Yields each batch of records with the next offset. Batches are empty while idle."""
     with request("GET", f"/v1/topics/{topic}/records?{query}&follow=true&progress=true") as response:
         page, is_first = [], True
         for item in (json.loads(line) for line in response if line.strip()):

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A chat server. It appends messages to a topic, and serves reads from this worker's copy."""
+"""A chat server. It appends messages to a topic, and serves reads from this worker's replica."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from replica import DEFAULT_CHANNEL, TOPIC, Replica
 MAX_BODY = 16 * 1024
 MAX_PAGE = 1000
 SEND_TIMEOUT = 4
-# Seconds between SIGTERM and exit, in which a load balancer sees /ready fail.
+# Seconds between SIGTERM and exit, so that a load balancer can see /ready fail.
 DRAIN_TIME = 2
 FILES = {
     "/": ("index.html", "text/html"),
@@ -79,8 +79,8 @@ class Handler(BaseHTTPRequestHandler):
         if size <= MAX_BODY:
             return self.rfile.read(size)
         # Closing with unread data would reset the connection before the client sees the error.
-        while size and (piece := self.rfile.read(min(size, MAX_BODY))):
-            size -= len(piece)
+        while size and (chunk := self.rfile.read(min(size, MAX_BODY))):
+            size -= len(chunk)
         raise Problem(413, f"a message has at most {MAX_BODY} bytes")
 
     def channel(self) -> str:
@@ -101,7 +101,7 @@ class Handler(BaseHTTPRequestHandler):
         self.reply({"stale": stale, "messages": [json.loads(message) for _, message in rows]})
 
     def post_message(self) -> None:
-        # Browsers do not let other sites send this content type.
+        # This prevents CSRF: browsers do not allow other origins to send this content type.
         if self.headers.get_content_type() != "application/json":
             raise Problem(415, "send Content-Type: application/json")
         sent = json.loads(self.body)
@@ -120,9 +120,9 @@ class Handler(BaseHTTPRequestHandler):
         self.reply({"ok": True, "seq": stored["offset"] + 1})
 
     def stream(self) -> None:
-        """Nothing is queued for a slow client: it only has a position in the copy."""
+        """Streams server-sent events. Nothing is queued for a slow client; it only has a position in the replica."""
         channel, after, started = self.channel(), self.after(), time.monotonic()
-        # Behind a load balancer, a separate request might join on another server.
+        # Join here, because behind a load balancer a separate request might reach another server.
         if self.query.get("join") == "true":
             replica.join(channel)
         rows = replica.messages(channel, after, MAX_PAGE)
@@ -168,14 +168,14 @@ class Handler(BaseHTTPRequestHandler):
 
 
 class Server(ThreadingTCPServer):
-    """Unlike HTTPServer it does no DNS lookup at the start, which would hang while the line is down."""
+    """Unlike HTTPServer, does no DNS lookup at startup, which would hang while the network is down."""
 
     allow_reuse_address = daemon_threads = True
     request_queue_size = 128
 
 
 def listen(host: str, first_port: int) -> Server:
-    """Takes the next free port, since workers may share a machine. A restart prefers the port of the last run."""
+    """Listens on the first free port, since workers may share a machine. Prefers the port of the previous run."""
     ports = range(first_port, min(first_port + 100, 65536))
     note = DATA / "port"
     last = note.read_text() if note.exists() else ""
@@ -194,7 +194,7 @@ def listen(host: str, first_port: int) -> Server:
 
 
 def repeat(action: Callable[[], None]) -> None:
-    """Logs each new failure once."""
+    """Runs `action` in a loop. Consecutive identical failures are logged only once."""
     last = ""
     while True:
         try:

@@ -1,4 +1,4 @@
-"""This worker's copy of the topic, in SQLite. A message's sequence number is its offset plus one."""
+"""This worker's replica of the topic, in SQLite. A message's sequence number is its offset plus one."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from app_socket import Problem, pages, request
 
 TOPIC = "chat"
 DEFAULT_CHANNEL = "general"
-# Seconds for which a successful probe proves the copy current.
+# How many seconds the replica counts as up to date after a successful probe.
 FRESH_FOR = 4.5
 SCHEMA = f"""
 BEGIN;
@@ -26,7 +26,7 @@ COMMIT;
 
 
 def row_of(record: dict[str, Any]) -> tuple[int, str, str]:
-    """A record that the chat did not write, such as one from `longshore topic append`, is shown as plain text."""
+    """Converts a record to a row. Other records, such as from `longshore topic append`, are shown as plain text."""
     try:
         sent = json.loads(record["value"])
         name, text = str(sent["name"]), str(sent["text"])
@@ -53,7 +53,7 @@ class Replica:
         return time.monotonic() < self.fresh_until
 
     def is_beyond_end(self, seq: int, seen_at: float) -> bool:
-        """Whether a client's position is from a deleted topic. Only a later probe rules out that this copy lags."""
+        """Whether a client's position is from a deleted topic. Only a probe after `seen_at` rules out replica lag."""
         with self.changed:
             return self.fresh_until - FRESH_FOR > seen_at and 0 <= self.position < seq
 
@@ -73,14 +73,14 @@ class Replica:
             return [channel for (channel,) in self.db.execute("SELECT channel FROM joined ORDER BY 1")]
 
     def messages(self, channel: str, after: int | None, limit: int) -> list[tuple[int, str]]:
-        """The messages after a sequence number, or the newest ones."""
+        """Returns the messages after a sequence number, or the latest ones if `after` is None."""
         order = "DESC" if after is None else "ASC"
         query = f"SELECT seq, json FROM messages WHERE channel = ? AND seq > ? ORDER BY seq {order} LIMIT ?"
         with self.changed:
             return sorted(self.db.execute(query, (channel, after or 0, limit))) if channel in self.channels() else []
 
     def resume_offset(self) -> int | None:
-        """Discards the copy unless the topic has its last message: the topic may have been restored or recreated."""
+        """Discards the replica unless its last message is in the topic, which may have been restored or recreated."""
         with self.changed:
             last = self.db.execute("SELECT * FROM messages ORDER BY seq DESC LIMIT 1").fetchone()
         if last and last[0] <= json.load(request("GET", f"/v1/topics/{TOPIC}"))["offsets"][0]["end"]:
@@ -105,7 +105,7 @@ class Replica:
             self.position = -1
 
     def probe(self) -> None:
-        """Asks a quorum for the end of the topic. The copy is fresh once it has got there."""
+        """Reads the topic's end offset from a quorum. The replica is fresh once it has caught up to that offset."""
         started = time.monotonic()
         partition, *others = json.load(request("GET", f"/v1/topics/{TOPIC}", timeout=FRESH_FOR))["offsets"]
         if others:

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs in the container. Counts its starts in the data folder, and writes the count to a key every second.
+# Runs in the container. Counts its starts in the data directory, and writes the count to a key every second.
 call() { curl --silent --show-error --fail --max-time 8 --output /dev/null --unix-socket "$LONGSHORE_SOCKET" "$@"; }
 trap 'echo goodbye; exit 0' TERM
 

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Makes a small image out of this machine's own programs, so that it needs no registry.
+# Builds a small image from this machine's executables, so that no registry is needed.
 # With a Dockerfile this would be: docker build -t NAME . && docker save -o image.tar NAME
 set -eu
 [ ! -e image.tar ] || exit 0

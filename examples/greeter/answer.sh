@@ -1,3 +1,3 @@
 #!/bin/sh
-# Answers `longshore request NODE greeter NAME`: the name is the input, the answer the output.
+# Handles `longshore request NODE greeter NAME`: reads the name from stdin and writes the response to stdout.
 echo "hello $(cat), this is $LONGSHORE_NODE"

@@ -1,20 +1,20 @@
 #!/bin/sh
-# Every second: writes the key of this node, reads the key that all share, prints a line.
+# Every second, writes this node's key, reads the shared key, and prints a line.
 set -u
 
 kv=http://app/v1/kv
 newline='
 '
 
-# The reply's body goes to $body, its status to $status; 000 when there is no reply.
+# Stores the response body in $body and the HTTP status in $status, which is 000 if there is no response.
 call() {
     reply=$(curl --silent --max-time 8 --unix-socket "$LONGSHORE_SOCKET" --write-out '\n%{http_code}' "$@")
     status=${reply##*"$newline"}
-    # On one line, whatever was stored.
+    # Replace newlines, so that any stored value prints as one line.
     body=$(printf '%s' "${reply%"$newline"*}" | tr '\n' ' ')
 }
 
-# Arguments are JSON; a text without quotes and backslashes inside needs no JSON parser.
+# The arguments are JSON. A string without quotes or backslashes can be extracted without a JSON parser.
 greeting=$(printf '%s\n' "$LONGSHORE_ARGS" | sed -n 's/.*"greeting" *: *"\([^"\\]*\)".*/\1/p')
 greeting=${greeting:-hello}
 
@@ -31,10 +31,10 @@ while true; do
     case "$written $status" in
         "200 200") echo "$greeting from $LONGSHORE_NODE: shared is '$body'" ;;
         "200 404") echo "$greeting from $LONGSHORE_NODE: nothing is shared yet" ;;
-        # Cut off from the cluster, the task goes on and says so.
+        # If the cluster is unreachable, the task reports that and keeps running.
         *) echo "$greeting from $LONGSHORE_NODE: the cluster does not answer (write $written, read $status)" ;;
     esac
-    # In the background, so that a signal does not wait for the end of the pause.
+    # Sleep in the background, so that a signal is handled immediately.
     sleep 1 &
     wait $!
 done

@@ -22,12 +22,12 @@ BATCH_WORDS = 100
 MAX_LINE = 16_000
 WORD = re.compile(r"\w{1,200}")
 
-# Pairs of a partition and its fencing number.
+# The partitions that this task holds, each with its fencing number.
 held: set[tuple[int, int]] = set()
 
 
 def split(records: list[Json]) -> tuple[int, list[Json]]:
-    """Returns how many lines it took, and the append of their words. A word always goes to the same partition."""
+    """Returns the number of lines consumed and the operation that appends their words, partitioned by word."""
     words: Counter[str] = Counter()
     taken = 0
     while taken < len(records) and len(words) < 10 * BATCH_WORDS:
@@ -42,7 +42,7 @@ def split(records: list[Json]) -> tuple[int, list[Json]]:
 
 
 def count(records: list[Json]) -> tuple[int, list[Json]]:
-    """Returns how many records it took, and the writes of the new totals."""
+    """Returns the number of records consumed and the operations that write the new totals."""
     totals: Counter[str] = Counter()
     taken = 0
     while taken < len(records) and len(totals) < BATCH_WORDS:
@@ -57,7 +57,7 @@ TOPIC, STEP = {"split": ("lines", split), "count": ("words", count)}[os.environ[
 
 
 def consume(partition: int, fence: int) -> None:
-    """Processes a partition from the group's offset on, until it moves to another task."""
+    """Processes a partition from the group's offset until the partition moves to another task."""
     for records, _ in pages(TOPIC, f"partition={partition}&group={os.environ['LONGSHORE_INSTANCE']}"):
         if (partition, fence) not in held:
             return
@@ -97,7 +97,7 @@ def follow_partitions() -> None:
 
 
 def crash(failure: threading.ExceptHookArgs) -> None:
-    """A dead thread would stall its partition in a task that looks healthy."""
+    """Exits the process, because a dead thread would stall its partition while the task appears healthy."""
     print(f"failed: {failure.exc_value!r}", flush=True)
     os._exit(1)
 

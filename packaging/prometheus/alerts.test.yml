@@ -1,5 +1,5 @@
 # promtool test rules alerts.test.yml
-# Each fault begins at minute 10. Its alert is silent one minute before it is due, and then fires once.
+# Each failure starts at minute 10. Its alert must not fire one minute before it is due, and must then fire once.
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 tests:
@@ -33,7 +33,7 @@ tests:
         eval_time: 11m
         exp_alerts:
           - exp_labels: { severity: critical, job: longshore, instance: c1 }
-            exp_annotations: { summary: "Control node c1 refuses writes because its disk is nearly full." }
+            exp_annotations: { summary: "Control node c1 rejects writes because its disk is nearly full." }
   - interval: 1m
     input_series:
       - { series: 'longshore_tls_certificate_not_after_seconds{job="longshore",instance="c1"}', values: 1210170x70 }

@@ -1,5 +1,5 @@
 # Alert rules for Prometheus. They expect all control nodes in the scrape job `longshore`.
-# Every control node reports the whole cluster, so `max without (instance)` makes one alert of their series.
+# Every control node reports the whole cluster, so `max without (instance)` merges their series into one alert.
 groups:
   - name: longshore
     rules:
@@ -20,7 +20,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "Control node {{ $labels.instance }} refuses writes because its disk is nearly full."
+          summary: "Control node {{ $labels.instance }} rejects writes because its disk is nearly full."
       - alert: LongshoreCertificateExpiring
         expr: longshore_tls_certificate_not_after_seconds - time() < 14 * 86400
         labels: { severity: warning }

@@ -1,7 +1,7 @@
-// The chat page: follows one channel, and resumes after the last message that it has shown.
+// The chat page. It follows one channel, and resumes after the last displayed message when it reconnects.
 
 const MAX_SHOWN = 1000;
-// The server sends its status every second, so a silent connection is a dead one.
+// The server sends its status every second, so a connection that is silent for this long is dead.
 const SILENCE_MS = 4000;
 
 /** @param {string} id */
@@ -38,7 +38,7 @@ async function follow() {
   const source = new EventSource(`live?${query}&after=${lastSeq}&join=true`);
   await new Promise((failed) => {
     let timer = setTimeout(failed, SILENCE_MS);
-    const heard = () => {
+    const resetTimer = () => {
       clearTimeout(timer);
       timer = setTimeout(failed, SILENCE_MS);
     };
@@ -46,7 +46,7 @@ async function follow() {
     source.addEventListener("message", (event) => {
       lastSeq = event.lastEventId;
       show(JSON.parse(event.data));
-      heard();
+      resetTimer();
     });
     source.addEventListener("reset", () => {
       lastSeq = "0";
@@ -55,7 +55,7 @@ async function follow() {
     source.addEventListener("status", (event) => {
       const { node, ready } = JSON.parse(event.data);
       showStatus(ready ? node : `${node} is out of sync`, ready);
-      heard();
+      resetTimer();
     });
   });
   source.close();
@@ -63,7 +63,7 @@ async function follow() {
   setTimeout(follow, 500);
 }
 
-/** Keeps the text in its field until the cluster has stored it. @param {Event} event */
+/** Sends a message, and clears the input only after the cluster has stored it. @param {Event} event */
 async function send(event) {
   event.preventDefault();
   const text = input("text");

@@ -1,4 +1,4 @@
-//! Writes a key, says that it is ready, and answers requests until it is stopped.
+//! Writes a key, reports readiness, and handles requests until it is stopped.
 
 use serde_json::Value;
 use std::io::{Read, Write};
@@ -13,7 +13,7 @@ fn main() -> Result<()> {
     let args: Value = serde_json::from_str(&env::var("LONGSHORE_ARGS")?)?;
     let greeting = args["greeting"].as_str().ok_or("the argument greeting must be a text")?;
     while let Err(error) = serve(&node, greeting) {
-        // A task runs on while its worker restarts or is cut off.
+        // A task keeps running while its worker restarts or is disconnected from the cluster.
         eprintln!("trying again: {error}");
         thread::sleep(Duration::from_secs(1));
     }
@@ -25,7 +25,7 @@ fn serve(node: &str, greeting: &str) -> Result<()> {
     call("POST", "/v1/ready", "")?;
     println!("{greeting} from {node}");
     loop {
-        // Empty after 30 s without a request.
+        // The body is empty if no request arrives within 30 s.
         let text = call("GET", "/v1/requests", "")?;
         if !text.is_empty() {
             let request: Value = serde_json::from_str(&text)?;
@@ -35,15 +35,15 @@ fn serve(node: &str, greeting: &str) -> Result<()> {
     }
 }
 
-/// One request over the task's Unix socket. With HTTP/1.0 the body of the answer is all that follows its head.
+/// Sends one request over the task's app socket. With HTTP/1.0, everything after the headers is the response body.
 fn call(method: &str, path: &str, body: &str) -> Result<String> {
     let mut socket = UnixStream::connect(env::var("LONGSHORE_SOCKET")?)?;
     socket.set_read_timeout(Some(Duration::from_secs(60)))?;
     let request = format!("{method} {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     socket.write_all(request.as_bytes())?;
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer)?;
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or("the worker did not answer")?;
+    let mut response = String::new();
+    socket.read_to_string(&mut response)?;
+    let (head, body) = response.split_once("\r\n\r\n").ok_or("the worker did not answer")?;
     match head.split(' ').nth(1) {
         Some("200" | "204") => Ok(body.to_owned()),
         _ => Err(format!("{method} {path}: {body}").into()),

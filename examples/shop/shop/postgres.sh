@@ -1,12 +1,12 @@
 #!/bin/sh
-# Creates the database at the first start, and runs PostgreSQL.
+# Creates the database on the first start, and runs PostgreSQL.
 set -eu
-# Debian keeps the server's programs off the PATH.
+# Debian does not put the server's executables on the PATH.
 for bin in /usr/lib/postgresql/*/bin; do PATH=$bin:$PATH; done
 cd "$LONGSHORE_DATA"
 
 if [ ! -d db ]; then
-    # Renamed only when it is complete, since the power may fail meanwhile.
+    # Rename the directory only when it is complete, in case of a power failure.
     rm -rf new
     initdb --auth=peer --encoding=UTF8 --no-locale --no-instructions new
     echo 'CREATE TABLE sales (at timestamptz NOT NULL DEFAULT now(), item text NOT NULL)' |
@@ -14,6 +14,6 @@ if [ ! -d db ]; then
     mv new db
 fi
 
-# No process of an earlier run is left, but after a reboot another one may have its pid.
+# No process from an earlier run remains, but after a reboot an unrelated process may have the recorded pid.
 rm -f db/postmaster.pid
 exec postgres -D db -c listen_addresses= -c unix_socket_directories="$PGHOST"

@@ -14,7 +14,7 @@ MAX_ITEM = 200
 
 
 def sql(statement: str, item: str = "") -> str:
-    """Runs a statement, in which :'item' is the quoted item. psql saves the example a driver."""
+    """Runs a statement, in which :'item' is the quoted item. Using psql avoids a dependency on a driver."""
     command = ["psql", "-XqtA", "-v", "ON_ERROR_STOP=1", "-v", f"item={item}", "postgres"]
     return subprocess.run(command, input=statement, stdout=subprocess.PIPE, text=True, check=True, timeout=10).stdout
 
@@ -23,7 +23,7 @@ class Till(BaseHTTPRequestHandler):
     timeout = 10
 
     def do_GET(self) -> None:
-        # Not the database: it has its own check, and restarting the till would not mend it.
+        # Do not check the database: it has its own health check, and restarting the till would not fix it.
         if self.path == "/health":
             self.reply(HTTPStatus.OK, {})
         elif self.path == "/":
@@ -61,7 +61,7 @@ class Till(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
-        """Health checks would fill the log."""
+        """Disables the access log, which health checks would flood."""
 
 
 host, port = os.environ["LISTEN"].rsplit(":", 1)
