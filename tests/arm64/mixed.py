@@ -50,7 +50,7 @@ def upgrade(cluster, binary, subdir):
 def is_upgraded_without_restarting_its_task(cluster):
     before = cluster.report("before", "w2")
     mismatched = cluster.run(f"node upgrade '{X86 / 'longshore'}' '{ARM / 'longshore-flow'}'")
-    assert mismatched.returncode == 1 and "differ in their release" in mismatched.stderr, mismatched.stderr
+    assert mismatched.returncode == 1 and "are from different releases" in mismatched.stderr, mismatched.stderr
     upgrade(cluster, "longshore", "program")
     for node in cluster.nodes.values():
         cmdline = Path(f"/proc/{node.process.pid}/cmdline")
