@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// A node's release string, which includes the build id, is limited to 64 bytes.
-const MAX_BUILD: usize = 40;
+const MAX_BUILD_ID_LEN: usize = 40;
 
 fn main() {
     println!("cargo::rerun-if-env-changed=LONGSHORE_BUILD");
@@ -12,8 +12,8 @@ fn main() {
     let build = from_env.or_else(git_commit).unwrap_or_else(|| "unknown".to_owned());
     let has_valid_chars = build.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-".contains(&byte));
     assert!(
-        has_valid_chars && build.len() <= MAX_BUILD,
-        "LONGSHORE_BUILD must be at most {MAX_BUILD} characters: letters, digits, . and -"
+        has_valid_chars && build.len() <= MAX_BUILD_ID_LEN,
+        "LONGSHORE_BUILD must be at most {MAX_BUILD_ID_LEN} characters: letters, digits, . and -"
     );
     println!("cargo::rustc-env=LONGSHORE_BUILD={build}");
 }

@@ -21,7 +21,7 @@ pub(crate) mod token;
 pub(crate) mod topic;
 pub(crate) mod webhook;
 
-pub(crate) use longshore_input::size as bytes;
+pub(crate) use longshore_input::parse_size as bytes;
 
 use crate::output::Format;
 use clap::{Args as ClapArgs, Parser, Subcommand};
@@ -78,7 +78,7 @@ impl Globals {
 
 /// The consistency option of read commands.
 #[derive(Debug, Clone, Copy, ClapArgs)]
-pub(crate) struct Reading {
+pub(crate) struct ReadOptions {
     /// Read this control node's local state. Works without quorum, but the result may be stale
     #[arg(long)]
     pub(crate) local: bool,
@@ -117,7 +117,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Node(node::Node),
     /// Drain the worker on this machine, for example before a shutdown
-    Drain(node::DrainHere),
+    Drain(node::DrainLocal),
     /// Manage node credentials: create, rotate, revoke
     #[command(subcommand)]
     Credential(credential::Credential),
@@ -185,7 +185,7 @@ pub(crate) enum Command {
 
 impl Command {
     /// The log level used when `LONGSHORE_LOG` is unset: a node logs its activity, other commands only problems.
-    pub(crate) const fn log_level(&self) -> &'static str {
+    pub(crate) const fn default_log_level(&self) -> &'static str {
         match self {
             Self::Run(_) => "info",
             // Nodes that start and stop at the same time always log harmless warnings about each other.
@@ -196,13 +196,13 @@ impl Command {
 }
 
 /// Upper limit for duration arguments, low enough that adding durations cannot overflow.
-const LONGEST: Duration = Duration::from_secs(100 * 366 * 24 * 3600);
+const MAX_DURATION: Duration = Duration::from_secs(100 * 366 * 24 * 3600);
 
 /// Parses a positive duration with a unit, such as `500ms` or `1m 30s`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    match longshore_input::duration(text) {
+    match longshore_input::parse_duration(text) {
         Ok(duration) if duration.is_zero() => Err("the duration must be more than 0".to_owned()),
-        Ok(duration) if duration > LONGEST => Err("the duration must be at most 100 years".to_owned()),
+        Ok(duration) if duration > MAX_DURATION => Err("the duration must be at most 100 years".to_owned()),
         other => other,
     }
 }
@@ -215,7 +215,7 @@ pub(crate) fn parse_selector(text: &str) -> Result<String, String> {
             "the selector is empty (is a shell variable unset?); use role=worker to select all workers".to_owned()
         );
     }
-    Selector::parse(&longshore_migrate::selector::accept_list(text))
+    Selector::parse(&longshore_migrate::selector::translate_if_old_list(text))
         .map(|selector| selector.to_string())
         .map_err(|failure| failure.message)
 }

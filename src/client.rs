@@ -4,7 +4,7 @@ pub(crate) mod contexts;
 mod find;
 
 use crate::args::Globals;
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::output::{self, Progress};
 use anyhow::Context as _;
 use longshore_api::Client;
@@ -15,8 +15,8 @@ use std::path::Path;
 const DEFAULT_ADDRESS: &str = "http://127.0.0.1:8138";
 
 /// Returns a client for the control node that the global options select, with the token and timeout set.
-pub(crate) async fn control(globals: &Globals) -> anyhow::Result<Client> {
-    let (client, saved_token) = target(globals).await?;
+pub(crate) async fn control_client(globals: &Globals) -> anyhow::Result<Client> {
+    let (client, saved_token) = resolve_target(globals).await?;
     let client = client.with_timeout(globals.timeout);
     let token = match &globals.token_file {
         Some(path) => {
@@ -42,52 +42,54 @@ pub(crate) fn read_token(path: &Path) -> anyhow::Result<String> {
 }
 
 /// Selects the API address. Returns a client for it, and the saved token if a context is used.
-async fn target(globals: &Globals) -> anyhow::Result<(Client, Option<String>)> {
-    let given = globals.api.as_deref().filter(|text| !text.is_empty());
-    match (&globals.context, given) {
-        (Some(name), given) => return saved(name, given),
+async fn resolve_target(globals: &Globals) -> anyhow::Result<(Client, Option<String>)> {
+    let api_address = globals.api.as_deref().filter(|text| !text.is_empty());
+    match (&globals.context, api_address) {
+        (Some(name), api_address) => return load_context(name, api_address),
         (None, Some(address)) => return Ok((Client::new(address)?, None)),
         (None, None) => (),
     }
     if let Some(name) = contexts::current()? {
         if let Some(dev) = find::dev_node().await? {
-            output::say(&format!("using the running `longshore dev`; for the context '{name}', add --context {name}"));
+            output::message(&format!(
+                "using the running `longshore dev`; for the context '{name}', add --context {name}"
+            ));
             return Ok((Client::new(&dev)?, None));
         }
         // Name the context, because the same command targets `longshore dev` whenever that is running.
         if std::io::stderr().is_terminal() {
-            output::say(&format!("context: {name}"));
+            output::message(&format!("context: {name}"));
         }
-        return saved(&name, None);
+        return load_context(&name, None);
     }
     let mut address = find::local_node().await?;
     if address.is_none() && globals.token_file.is_none() && std::env::var_os("LONGSHORE_TOKEN").is_none() {
-        address = find::starting_node(&Client::new(DEFAULT_ADDRESS)?, globals.timeout).await?;
+        address = find::wait_for_starting_node(&Client::new(DEFAULT_ADDRESS)?, globals.timeout).await?;
     }
     if address.is_none() {
-        crate::error::SEARCHED.get_or_init(find::places);
+        crate::error::SEARCHED_DIRS.get_or_init(find::searched_dirs);
     }
     Ok((Client::new(address.as_deref().unwrap_or(DEFAULT_ADDRESS))?, None))
 }
 
 /// Returns the client and token of a saved context. With `only`, the client uses just that address of the context.
-fn saved(name: &str, only: Option<&str>) -> anyhow::Result<(Client, Option<String>)> {
+fn load_context(name: &str, api_address: Option<&str>) -> anyhow::Result<(Client, Option<String>)> {
     let mut context = contexts::load(name)?;
-    if let Some(address) = only {
-        let only = Client::new(address)?.addresses();
+    if let Some(address) = api_address {
+        let addresses = Client::new(address)?.addresses();
         // The two options disagree, and following either one could send the command to the wrong cluster.
-        if !context.client()?.addresses().contains(&only[0]) {
-            let why = format!("{address} (--api or LONGSHORE_API) is not an address of the context '{name}'");
-            return Err(Failed::usage(format!("{why}; use only one of the two")).into());
+        if !context.client()?.addresses().contains(&addresses[0]) {
+            let reason = format!("{address} (--api or LONGSHORE_API) is not an address of the context '{name}'");
+            return Err(CliError::usage(format!("{reason}; use only one of the two")).into());
         }
-        context.api = only;
+        context.api = addresses;
     }
-    crate::error::CONTEXT.get_or_init(|| name.to_owned());
+    crate::error::ACTIVE_CONTEXT.get_or_init(|| name.to_owned());
     Ok((context.client()?, Some(context.token)))
 }
 
 /// Returns a client for the local worker's socket.
-pub(crate) async fn worker(globals: &Globals, socket: Option<&Path>) -> anyhow::Result<Client> {
+pub(crate) async fn worker_client(globals: &Globals, socket: Option<&Path>) -> anyhow::Result<Client> {
     let socket = match socket {
         Some(socket) => socket.to_owned(),
         None => find::local_worker().await?,
@@ -96,6 +98,6 @@ pub(crate) async fn worker(globals: &Globals, socket: Option<&Path>) -> anyhow::
 }
 
 /// Wraps a file in an async reader that updates `progress` as it is read.
-pub(crate) fn reader(file: std::fs::File, mut progress: Progress) -> impl tokio::io::AsyncRead + Send {
+pub(crate) fn progress_reader(file: std::fs::File, mut progress: Progress) -> impl tokio::io::AsyncRead + Send {
     tokio_util::io::InspectReader::new(tokio::fs::File::from_std(file), move |bytes| progress.add(bytes.len() as u64))
 }

@@ -30,7 +30,7 @@ pub(crate) use fleet::{data, exec, request};
 pub(crate) use flow::flow;
 pub(crate) use forward::forward;
 pub(crate) use kv::kv;
-pub(crate) use node::{drain_here, node};
+pub(crate) use node::{drain_local, node};
 pub(crate) use outcome::outcome;
 pub(crate) use remote::Remote;
 use remote::advise_local;

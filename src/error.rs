@@ -8,10 +8,10 @@ use std::fmt;
 use std::sync::OnceLock;
 
 /// The directories that were searched for a local control node. Set only if no address was given and none was found.
-pub(crate) static SEARCHED: OnceLock<String> = OnceLock::new();
+pub(crate) static SEARCHED_DIRS: OnceLock<String> = OnceLock::new();
 
 /// The name of the context in use.
-pub(crate) static CONTEXT: OnceLock<String> = OnceLock::new();
+pub(crate) static ACTIVE_CONTEXT: OnceLock<String> = OnceLock::new();
 
 /// The exit codes of a failed command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,7 +64,7 @@ impl From<api::Code> for Exit {
 
 /// A command error with its exit code.
 #[derive(Debug, Clone)]
-pub(crate) struct Failed {
+pub(crate) struct CliError {
     exit: u8,
     /// `None` if the failure has already been reported, so that nothing more is printed.
     message: Option<String>,
@@ -74,14 +74,14 @@ pub(crate) struct Failed {
     is_truncated: bool,
 }
 
-impl Failed {
+impl CliError {
     /// Creates an error with a message for the operator.
     pub(crate) fn new(exit: Exit, message: impl Into<String>) -> Self {
         Self { exit: exit as u8, message: Some(message.into()), outcome: None, is_truncated: false }
     }
 
     /// Extracts a command error from `error`, converting an API error if necessary.
-    pub(crate) fn of(error: &anyhow::Error) -> Option<Self> {
+    pub(crate) fn from_anyhow(error: &anyhow::Error) -> Option<Self> {
         error.downcast_ref().cloned().or_else(|| error.downcast_ref::<api::Error>().cloned().map(Self::from))
     }
 
@@ -91,7 +91,7 @@ impl Failed {
     }
 
     /// Returns the exit code for the process.
-    pub(crate) fn exit(&self) -> u8 {
+    pub(crate) fn exit_code(&self) -> u8 {
         // A truncated response is temporary, but scripts expect exit code 1 for it.
         if self.is_truncated { Exit::Failed as u8 } else { self.exit }
     }
@@ -121,27 +121,27 @@ impl Failed {
     }
 }
 
-impl fmt::Display for Failed {
+impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.message.as_deref().unwrap_or_default())
     }
 }
 
-impl std::error::Error for Failed {}
+impl std::error::Error for CliError {}
 
-impl From<Failure> for Failed {
+impl From<Failure> for CliError {
     fn from(failure: Failure) -> Self {
-        let doubt = match failure.outcome {
+        let outcome_note = match failure.outcome {
             Outcome::Unknown => " (it may have been carried out)",
             Outcome::Done => " (it was carried out)",
             Outcome::NotDone => "",
         };
-        let failed = Self::new(failure.code.into(), format!("{}{doubt}", failure.message));
-        Self { outcome: Some(failure.outcome), ..failed }
+        let error = Self::new(failure.code.into(), format!("{}{outcome_note}", failure.message));
+        Self { outcome: Some(failure.outcome), ..error }
     }
 }
 
-impl From<api::Error> for Failed {
+impl From<api::Error> for CliError {
     fn from(error: api::Error) -> Self {
         let outcome = match error.outcome() {
             _ if error.kind() != ErrorKind::Api => None,
@@ -169,11 +169,11 @@ pub(crate) fn explain(error: &api::Error) -> String {
         ErrorKind::Transport if error.is_not_http() => {
             format!("{}; {tls_hint}", error.clone().with_message("the response is not HTTP"))
         }
-        ErrorKind::Connect if let Some(name) = CONTEXT.get() => {
+        ErrorKind::Connect if let Some(name) = ACTIVE_CONTEXT.get() => {
             format!("{error}; no control node of the context '{name}' can be reached")
         }
-        ErrorKind::Connect if let Some(places) = SEARCHED.get() => {
-            format!("no control node found on this machine: none in {places}, and {error}; {hint}")
+        ErrorKind::Connect if let Some(dirs) = SEARCHED_DIRS.get() => {
+            format!("no control node found on this machine: none in {dirs}, and {error}; {hint}")
         }
         ErrorKind::Connect => format!("{error}; {hint}"),
         ErrorKind::Timeout => error.clone().with_message(format!("{} (see --timeout)", error.message())).to_string(),
@@ -187,9 +187,9 @@ mod tests {
 
     #[test]
     fn unknown_outcome_is_mentioned_in_the_message() {
-        assert_eq!(Failed::from(Failure::new(Code::NotFound, "no such key")).to_string(), "no such key");
-        let failed = Failed::from(Failure::unknown(Code::Timeout, "late"));
-        assert!(failed.to_string().contains("may have been carried out"));
-        assert_eq!(failed.exit, 5);
+        assert_eq!(CliError::from(Failure::new(Code::NotFound, "no such key")).to_string(), "no such key");
+        let error = CliError::from(Failure::unknown(Code::Timeout, "late"));
+        assert!(error.to_string().contains("may have been carried out"));
+        assert_eq!(error.exit, 5);
     }
 }

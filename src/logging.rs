@@ -1,29 +1,30 @@
 //! Logging to standard error. `LONGSHORE_LOG` sets the level and `LONGSHORE_LOG_FORMAT` the format (`text` or `json`).
 
-use crate::error::Failed;
+use crate::error::CliError;
 use std::io::IsTerminal as _;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 
-const LEVELS: &str = "LONGSHORE_LOG";
-const FORMAT: &str = "LONGSHORE_LOG_FORMAT";
+const LOG_LEVEL_ENV: &str = "LONGSHORE_LOG";
+const LOG_FORMAT_ENV: &str = "LONGSHORE_LOG_FORMAT";
 /// Silences libraries whose messages do not help an operator. For example, openraft logs an error for each message to
 /// an unreachable node, hundreds per second. `LONGSHORE_LOG=openraft=debug` overrides this.
-const QUIET: &str = "openraft=off,hickory_net=error,hickory_proto=error,hickory_resolver=error,tungstenite=error";
+const NOISY_CRATES_FILTER: &str =
+    "openraft=off,hickory_net=error,hickory_proto=error,hickory_resolver=error,tungstenite=error";
 
 /// Initializes logging. The default level applies when `LONGSHORE_LOG` is unset or empty.
-pub(crate) fn start(default: &str) -> anyhow::Result<()> {
-    let levels = std::env::var(LEVELS).ok().filter(|text| !text.is_empty());
-    let levels = levels.as_deref().unwrap_or(default);
-    let filter = EnvFilter::try_new(format!("{QUIET},{levels}")).map_err(|error| {
-        Failed::usage(format!("{LEVELS}='{levels}': {error}; expected a level such as info or warn"))
+pub(crate) fn init(default_level: &str) -> anyhow::Result<()> {
+    let levels = std::env::var(LOG_LEVEL_ENV).ok().filter(|text| !text.is_empty());
+    let levels = levels.as_deref().unwrap_or(default_level);
+    let filter = EnvFilter::try_new(format!("{NOISY_CRATES_FILTER},{levels}")).map_err(|error| {
+        CliError::usage(format!("{LOG_LEVEL_ENV}='{levels}': {error}; expected a level such as info or warn"))
     })?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    match std::env::var(FORMAT).as_deref() {
+    match std::env::var(LOG_FORMAT_ENV).as_deref() {
         Ok("json") => builder.json().flatten_event(true).init(),
-        Ok("text" | "") | Err(_) => builder.fmt_fields(EscapedFields).with_ansi(colours()).with_target(false).init(),
-        Ok(other) => return Err(Failed::usage(format!("{FORMAT}='{other}': expected text or json")).into()),
+        Ok("text" | "") | Err(_) => builder.fmt_fields(EscapedFields).with_ansi(use_color()).with_target(false).init(),
+        Ok(other) => return Err(CliError::usage(format!("{LOG_FORMAT_ENV}='{other}': expected text or json")).into()),
     }
     Ok(())
 }
@@ -47,6 +48,6 @@ impl<'a> FormatFields<'a> for EscapedFields {
 }
 
 /// Whether to color the output: only on a terminal, and not if `NO_COLOR` is set (<https://no-color.org>).
-fn colours() -> bool {
+fn use_color() -> bool {
     std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }

@@ -18,13 +18,13 @@ mod running;
 use args::{Args, Command};
 use clap::Parser as _;
 use commands::Remote;
-use error::{Exit, Failed};
+use error::{CliError, Exit};
 use longshore_api::dashboard::NewLink;
 use std::process::ExitCode;
 use std::time::Duration;
 
 /// How long to wait for blocking tasks on exit, so that a blocked read of standard input cannot hang the process.
-const LINGER: Duration = Duration::from_millis(200);
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// jemalloc suits this workload, in which many small allocations are made on one thread and freed on another.
 #[global_allocator]
@@ -35,15 +35,15 @@ fn main() -> ExitCode {
         return code;
     }
     let args = Args::parse();
-    let result = logging::start(args.command.log_level()).and_then(|()| {
+    let result = logging::init(args.command.default_log_level()).and_then(|()| {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
         let result = runtime.block_on(dispatch(args));
-        runtime.shutdown_timeout(LINGER);
+        runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
         result
     });
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => report(&error),
+        Err(error) => report_error(&error),
     }
 }
 
@@ -63,7 +63,7 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
         Command::Events(args) => commands::events::run(&remote().await?, &args).await,
         Command::Cluster(args) => commands::cluster(&remote().await?, &args).await,
         Command::Node(args) => commands::node(&remote().await?, args).await,
-        Command::Drain(args) => commands::drain_here(&globals, &args).await,
+        Command::Drain(args) => commands::drain_local(&globals, &args).await,
         Command::Credential(args) => commands::credential(&remote().await?, args).await,
         Command::Token(args) => commands::token(&remote().await?, args).await,
         Command::Context(args) => local::context(args, globals.format()),
@@ -75,7 +75,7 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
         Command::Task(args) => commands::task(&remote().await?, args).await,
         Command::Data(args) => commands::data(&remote().await?, args).await,
         Command::Exec(args) => {
-            args.check().map_err(Failed::usage)?;
+            args.validate().map_err(CliError::usage)?;
             commands::exec(&remote().await?, &args).await
         }
         Command::Request(args) => commands::request(&remote().await?, &args).await,
@@ -94,10 +94,10 @@ async fn dispatch(args: Args) -> anyhow::Result<()> {
 }
 
 /// Prints the error with its causes, and returns the exit code.
-fn report(error: &anyhow::Error) -> ExitCode {
-    let failed = Failed::of(error);
+fn report_error(error: &anyhow::Error) -> ExitCode {
+    let failed = CliError::from_anyhow(error);
     let failed = failed.as_ref();
-    if failed.is_none_or(Failed::has_message) {
+    if failed.is_none_or(CliError::has_message) {
         let mut chain =
             error.chain().map(|cause| cause.downcast_ref().map_or_else(|| cause.to_string(), error::explain));
         let mut text = chain.next().unwrap_or_default();
@@ -107,7 +107,7 @@ fn report(error: &anyhow::Error) -> ExitCode {
                 text = format!("{text}: {cause}");
             }
         }
-        output::say(&format!("longshore: {text}"));
+        output::message(&format!("longshore: {text}"));
     }
-    ExitCode::from(failed.map_or(Exit::Failed as u8, Failed::exit))
+    ExitCode::from(failed.map_or(Exit::Failed as u8, CliError::exit_code))
 }

@@ -16,14 +16,14 @@ pub(crate) use lines::PartialLines;
 pub(crate) use progress::Progress;
 pub(crate) use stdio::Stdio;
 pub(crate) use table::{Table, cell};
-pub(crate) use units::{age, clock, duration, size, time};
+pub(crate) use units::{format_age, format_duration, format_size, format_time_of_day, format_timestamp};
 
 use serde::Serialize;
 use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Whether a write to standard output has failed with a broken pipe.
-static CLOSED: AtomicBool = AtomicBool::new(false);
+static STDOUT_CLOSED: AtomicBool = AtomicBool::new(false);
 
 /// How results are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub(crate) enum Format {
 /// Prints bytes: unchanged to a file or pipe, without control characters to a terminal.
 pub(crate) fn raw(bytes: &[u8]) -> anyhow::Result<()> {
     if io::stdout().is_terminal() {
-        styled(plain_lines(&String::from_utf8_lossy(bytes)).as_bytes())
+        styled(sanitize_multiline(&String::from_utf8_lossy(bytes)).as_bytes())
     } else {
         styled(bytes)
     }
@@ -47,13 +47,13 @@ pub(crate) fn raw(bytes: &[u8]) -> anyhow::Result<()> {
 
 /// Whether the reader has closed standard output. A command that only follows a stream should then exit.
 pub(crate) fn is_closed() -> bool {
-    CLOSED.load(Ordering::Relaxed)
+    STDOUT_CLOSED.load(Ordering::Relaxed)
 }
 
-/// Prints bytes unfiltered, including colour codes. For a terminal, untrusted text must first pass through [`plain`].
+/// Prints bytes unfiltered, including colour codes. For a terminal, untrusted text must first pass through [`sanitize`].
 pub(crate) fn styled(bytes: &[u8]) -> anyhow::Result<()> {
     let mut stdout = io::stdout().lock();
-    check(stdout.write_all(bytes).and_then(|()| stdout.flush()))
+    ignore_broken_pipe(stdout.write_all(bytes).and_then(|()| stdout.flush()))
 }
 
 /// Prints a line to standard output.
@@ -62,9 +62,9 @@ pub(crate) fn line(text: &str) -> anyhow::Result<()> {
 }
 
 /// Like [`raw`], but writes to standard error, for example to relay that of a remote command.
-pub(crate) fn raw_error(bytes: &[u8]) {
+pub(crate) fn raw_stderr(bytes: &[u8]) {
     if io::stderr().is_terminal() {
-        let sanitized = plain_lines(&String::from_utf8_lossy(bytes));
+        let sanitized = sanitize_multiline(&String::from_utf8_lossy(bytes));
         drop(io::stderr().lock().write_all(sanitized.as_bytes()));
     } else {
         drop(io::stderr().lock().write_all(bytes));
@@ -73,54 +73,56 @@ pub(crate) fn raw_error(bytes: &[u8]) {
 
 /// Prints a value as indented JSON.
 pub(crate) fn json(value: &impl Serialize) -> anyhow::Result<()> {
-    safe_json(&serde_json::to_string_pretty(value)?)
+    print_escaped_json(&serde_json::to_string_pretty(value)?)
 }
 
 /// Prints a value as JSON on a single line.
 pub(crate) fn json_line(value: &impl Serialize) -> anyhow::Result<()> {
-    safe_json(&serde_json::to_string(value)?)
+    print_escaped_json(&serde_json::to_string(value)?)
 }
 
-fn safe_json(text: &str) -> anyhow::Result<()> {
+fn print_escaped_json(text: &str) -> anyhow::Result<()> {
     // JSON allows these control characters unescaped, but some terminals interpret them.
     let mut safe = String::with_capacity(text.len());
-    for letter in text.chars() {
-        match letter {
-            '\u{7f}'.. if steers(letter) => safe.push_str(&format!("\\u{:04x}", u32::from(letter))),
-            _ => safe.push(letter),
+    for character in text.chars() {
+        match character {
+            '\u{7f}'.. if is_terminal_control(character) => safe.push_str(&format!("\\u{:04x}", u32::from(character))),
+            _ => safe.push(character),
         }
     }
     line(&safe)
 }
 
 /// Prints a message for the operator to standard error. Write errors are ignored.
-pub(crate) fn say(text: &str) {
-    drop(writeln!(io::stderr().lock(), "{}", plain_lines(text)));
+pub(crate) fn message(text: &str) {
+    drop(writeln!(io::stderr().lock(), "{}", sanitize_multiline(text)));
 }
 
 /// Returns the name by which this binary was invoked, so that printed commands work when they are copied.
-pub(crate) fn program() -> String {
+pub(crate) fn binary_name() -> String {
     std::env::args().next().unwrap_or_else(|| "longshore".to_owned())
 }
 
 /// Makes untrusted text safe for a terminal by replacing control and bidirectional formatting characters with spaces.
-pub(crate) fn plain(text: &str) -> String {
-    text.replace(steers, " ")
+pub(crate) fn sanitize(text: &str) -> String {
+    text.replace(is_terminal_control, " ")
 }
 
-/// Like [`plain`], but preserves newlines and tabs.
-pub(crate) fn plain_lines(text: &str) -> String {
-    text.replace("\r\n", "\n").replace(|letter| steers(letter) && !matches!(letter, '\n' | '\t'), " ")
+/// Like [`sanitize`], but preserves newlines and tabs.
+pub(crate) fn sanitize_multiline(text: &str) -> String {
+    text.replace("\r\n", "\n")
+        .replace(|character| is_terminal_control(character) && !matches!(character, '\n' | '\t'), " ")
 }
 
-fn steers(letter: char) -> bool {
-    letter.is_control() || matches!(letter, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+fn is_terminal_control(character: char) -> bool {
+    character.is_control()
+        || matches!(character, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-fn check(result: io::Result<()>) -> anyhow::Result<()> {
+fn ignore_broken_pipe(result: io::Result<()>) -> anyhow::Result<()> {
     match result {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => {
-            CLOSED.store(true, Ordering::Relaxed);
+            STDOUT_CLOSED.store(true, Ordering::Relaxed);
             Ok(())
         }
         Err(error) => Err(anyhow::Error::from(error).context("cannot write to standard output")),

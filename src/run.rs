@@ -14,86 +14,87 @@ mod systemd;
 mod upgrade;
 
 pub(crate) use options::{
-    RELEASE, check_certificates, control_options, dial_options, load, make_folder, resolver, worker_options,
+    RELEASE, check_certificates, control_options, create_private_dir, dial_options, load, resolver_options,
+    worker_options,
 };
 pub(crate) use signals::Signals;
 
-use crate::args::local::{Run, UpgradePart};
-use crate::error::{Exit, Failed};
-use longshore_config::Parting;
-use longshore_upgrade::{Programs, Upgrades};
+use crate::args::local::{Run, UpgradePhase};
+use crate::error::{CliError, Exit};
+use longshore_config::ControlOnStop;
+use longshore_upgrade::{BinaryStore, Upgrader};
 use longshore_wire::Role;
-use roles::{End, Roles};
+use roles::{ExitReason, Roles};
 use std::time::Duration;
 
 /// Timeout for a graceful shutdown: ten seconds for tasks to exit, plus a margin for everything else.
-pub(crate) const STOP_DEADLINE: Duration = Duration::from_secs(15);
+pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// An upgraded binary that is still running this long after connecting is not in a crash loop.
-const STABLE: Duration = Duration::from_secs(30);
+const STABLE_AFTER_CONNECT: Duration = Duration::from_secs(30);
 /// After this much uptime, an upgraded binary counts as stable even if it has never connected, so that power cuts at
 /// an offline site do not count as crashes.
-const STABLE_OFFLINE: Duration = Duration::from_mins(15);
+const STABLE_AFTER_OFFLINE: Duration = Duration::from_mins(15);
 
 pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
-    upgrade::forget_children();
-    let config = upgrade::hand_over_or_load(args)?;
-    let programs = Programs::new(&config.node.data_dir);
+    upgrade::reap_children();
+    let config = upgrade::exec_upgraded_or_load_config(args)?;
+    let binaries = BinaryStore::new(&config.node.data_dir);
     match args.upgrade {
-        Some(UpgradePart::Try) => return upgrade::try_new(&programs, &config, None).await,
-        Some(UpgradePart::TryBriefly) => {
-            return upgrade::try_new(&programs, &config, Some(args.upgrade_lease.unwrap_or_default())).await;
+        Some(UpgradePhase::Try) => return upgrade::supervise_trial(&binaries, &config, None).await,
+        Some(UpgradePhase::TryBriefly) => {
+            return upgrade::supervise_trial(&binaries, &config, Some(args.upgrade_lease.unwrap_or_default())).await;
         }
-        Some(UpgradePart::Prove | UpgradePart::Run) => installed::link_runtime(&config.node.data_dir, args.upgrade),
+        Some(UpgradePhase::Prove | UpgradePhase::Run) => installed::link_runtime(&config.node.data_dir, args.upgrade),
         None => {}
     }
     let upgrades = if config.node.upgrade {
-        Upgrades::new(programs.clone())
+        Upgrader::new(binaries.clone())
     } else {
-        Upgrades::refused("its configuration disables upgrades (node.upgrade = false)")
+        Upgrader::disabled("its configuration disables upgrades (node.upgrade = false)")
     };
     // Workers keep the limit, because their tasks would inherit it and some programs still use select(2).
     if config.has_role(Role::Control) {
-        descriptors::provide_descriptors();
+        descriptors::raise_open_file_limit();
     }
     let mut signals = Signals::new()?;
     let starting = Roles::start(&config, args, &upgrades);
     let mut roles = tokio::select! {
         roles = starting => roles?,
-        signal = signals.wanted() => return Err(Failed::new(Exit::Failed, format!("received {signal} while starting")).into()),
+        signal = signals.wait_for_shutdown() => return Err(CliError::new(Exit::Failed, format!("received {signal} while starting")).into()),
     };
-    systemd::tell(systemd::READY);
-    let end = tokio::select! {
+    systemd::notify(systemd::READY);
+    let exit_reason = tokio::select! {
         biased;
-        signal = signals.wanted() => {
+        signal = signals.wait_for_shutdown() => {
             tracing::info!(signal, "stopping; send a second signal to exit immediately");
             None
         }
         end = roles.stopped() => Some(end),
-        () = replaced(args.upgrade, &roles, &upgrades, &programs) => Some(End::Replaced),
+        () = wait_for_replacement(args.upgrade, &roles, &upgrades, &binaries) => Some(ExitReason::Replaced),
     };
-    let lease = roles.sustained_lease();
-    if !matches!(end, Some(End::Fault(_))) {
-        programs.forget_starts();
+    let lease = roles.shortest_dependent_lease();
+    if !matches!(exit_reason, Some(ExitReason::Failed(_))) {
+        binaries.reset_start_count();
     }
-    if let Some(End::Replaced) = end {
+    if let Some(ExitReason::Replaced) = exit_reason {
         roles.keep_tasks();
     } else {
-        systemd::tell(systemd::STOPPING);
+        systemd::notify(systemd::STOPPING);
     }
     // A node leaves the cluster only on a signal, never after an error.
-    let parting = if end.is_none() { config.control.on_stop } else { Parting::Stay };
+    let on_stop = if exit_reason.is_none() { config.control.on_stop } else { ControlOnStop::Stay };
     tokio::select! {
-        () = roles.stop(STOP_DEADLINE, parting) => {}
-        signal = signals.wanted_again() => {
+        () = roles.stop(SHUTDOWN_TIMEOUT, on_stop) => {}
+        signal = signals.wait_for_second_signal() => {
             tracing::warn!(signal, "exiting immediately; tasks may still be running");
-            end_now();
+            force_exit();
         }
     }
-    match end {
-        Some(End::Fault(error)) => Err(Failed::new(Exit::Failed, error).into()),
-        Some(End::Replaced) if args.upgrade != Some(UpgradePart::Prove) => Err(upgrade::begin(lease)),
-        Some(End::Left | End::Replaced) | None => {
+    match exit_reason {
+        Some(ExitReason::Failed(error)) => Err(CliError::new(Exit::Failed, error).into()),
+        Some(ExitReason::Replaced) if args.upgrade != Some(UpgradePhase::Prove) => Err(upgrade::exec_supervisor(lease)),
+        Some(ExitReason::Left | ExitReason::Replaced) | None => {
             tracing::info!("stopped");
             Ok(())
         }
@@ -101,26 +102,26 @@ pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
 }
 
 /// Resolves when this binary should be replaced: an upgrade was requested, or this process's trial is over.
-async fn replaced(part: Option<UpgradePart>, roles: &Roles, upgrades: &Upgrades, programs: &Programs) {
-    match part {
-        Some(UpgradePart::Prove) => upgrade::prove(roles.connected()).await,
+async fn wait_for_replacement(phase: Option<UpgradePhase>, roles: &Roles, upgrades: &Upgrader, binaries: &BinaryStore) {
+    match phase {
+        Some(UpgradePhase::Prove) => upgrade::report_to_supervisor(roles.connected()).await,
         _ => tokio::select! {
-            () = upgrades.wanted() => {}
-            () = stable(roles) => {
-                programs.forget_starts();
-                upgrades.wanted().await;
+            () = upgrades.restart_requested() => {}
+            () = wait_until_stable(roles) => {
+                binaries.reset_start_count();
+                upgrades.restart_requested().await;
             }
         },
     }
 }
 
-async fn stable(roles: &Roles) {
-    if tokio::time::timeout(STABLE_OFFLINE, roles.connected()).await.is_ok() {
-        tokio::time::sleep(STABLE).await;
+async fn wait_until_stable(roles: &Roles) {
+    if tokio::time::timeout(STABLE_AFTER_OFFLINE, roles.connected()).await.is_ok() {
+        tokio::time::sleep(STABLE_AFTER_CONNECT).await;
     }
 }
 
 /// Exits immediately, without a graceful shutdown.
-pub(crate) fn end_now() -> ! {
+pub(crate) fn force_exit() -> ! {
     std::process::exit(Exit::Failed as i32)
 }

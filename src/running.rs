@@ -20,71 +20,71 @@ use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 /// The registry for nodes that can write to it: those that run as root, and services with `RuntimeDirectory=longshore`.
-const SYSTEM: &str = "/run/longshore";
+const SYSTEM_RUNTIME_DIR: &str = "/run/longshore";
 /// The registry for all other nodes, in the user's home directory. `XDG_RUNTIME_DIR` is not used, because it is unset
 /// in containers, in cron jobs and after `su`.
-const USER: &str = ".longshore";
+const USER_DIR_NAME: &str = ".longshore";
 
 /// The subdirectory of each registry that contains the symlinks of workers.
-const WORKERS: &str = "workers";
+const WORKERS_SUBDIR: &str = "workers";
 
 /// The subdirectory of the user's registry in which `longshore dev` creates a second symlink. That symlink takes
 /// precedence over the user's current context.
-const DEV: &str = "dev";
+const DEV_SUBDIR: &str = "dev";
 
 /// Returns `~/.longshore`, or `None` if `HOME` is not set.
-pub(crate) fn user_folder() -> Option<PathBuf> {
-    std::env::var_os("HOME").filter(|home| !home.is_empty()).map(|home| Path::new(&home).join(USER))
+pub(crate) fn user_dir() -> Option<PathBuf> {
+    std::env::var_os("HOME").filter(|home| !home.is_empty()).map(|home| Path::new(&home).join(USER_DIR_NAME))
 }
 
 /// Returns the registry directories, in the order in which a node tries them.
-pub(crate) fn folders() -> Vec<PathBuf> {
-    [PathBuf::from(SYSTEM)].into_iter().chain(user_folder()).collect()
+pub(crate) fn registry_dirs() -> Vec<PathBuf> {
+    [PathBuf::from(SYSTEM_RUNTIME_DIR)].into_iter().chain(user_dir()).collect()
 }
 
 /// Returns the API sockets of the control nodes that were started on this machine. Some may no longer be running.
-pub(crate) fn sockets() -> Vec<PathBuf> {
-    folders().iter().flat_map(|folder| links(folder)).collect()
+pub(crate) fn control_sockets() -> Vec<PathBuf> {
+    registry_dirs().iter().flat_map(|dir| list_links(dir)).collect()
 }
 
 /// Returns the API sockets of this user's `longshore dev` clusters. Some may no longer be running.
 pub(crate) fn dev_sockets() -> Vec<PathBuf> {
-    user_folder().map(|folder| links(&folder.join(DEV))).unwrap_or_default()
+    user_dir().map(|dir| list_links(&dir.join(DEV_SUBDIR))).unwrap_or_default()
 }
 
 /// Registers a control node as part of `longshore dev`. Returns false if this fails and a saved context could receive
 /// the commands that are meant for the dev cluster.
 pub(crate) fn announce_dev(node: NodeId, socket: &Path) -> bool {
-    user_folder().is_none_or(|folder| link(&folder.join(DEV), node, socket).is_ok() || !folder.exists())
+    user_dir().is_none_or(|dir| create_link(&dir.join(DEV_SUBDIR), node, socket).is_ok() || !dir.exists())
 }
 
 /// Returns the sockets of the workers that were started on this machine. Some may no longer be running.
-pub(crate) fn workers() -> Vec<PathBuf> {
-    folders().iter().flat_map(|folder| links(&folder.join(WORKERS))).collect()
+pub(crate) fn worker_sockets() -> Vec<PathBuf> {
+    registry_dirs().iter().flat_map(|dir| list_links(&dir.join(WORKERS_SUBDIR))).collect()
 }
 
 /// Registers a worker's socket, so that `longshore drain` can find it.
 pub(crate) fn announce_worker(worker: &Worker) {
     let Some(socket) = worker.socket() else { return };
-    let linked = |folder: &PathBuf| link(&folder.join(WORKERS), worker.node_id(), socket).is_ok();
-    if !folders().iter().any(linked) {
+    let try_link = |dir: &PathBuf| create_link(&dir.join(WORKERS_SUBDIR), worker.node_id(), socket).is_ok();
+    if !registry_dirs().iter().any(try_link) {
         tracing::info!(socket = %socket.display(), "`longshore drain` needs --socket for this worker, because neither /run/longshore nor ~/.longshore is writable");
     }
 }
 
 /// Registers a control node's API socket, so that local commands can find it. Returns false on failure, in which case
 /// commands need `--api`.
-pub(crate) fn announce(control: &ControlNode) -> bool {
+pub(crate) fn announce_control(control: &ControlNode) -> bool {
     let socket = control.api_addresses().iter().find_map(|address| match address {
         ApiListen::Unix(path) => Some(path),
         ApiListen::Tcp(_) => None,
     });
     let Some(socket) = socket else { return false };
-    for folder in folders() {
-        match link(&folder, control.node_id(), socket) {
+    for dir in registry_dirs() {
+        match create_link(&dir, control.node_id(), socket) {
             Ok(()) => return true,
             Err(error) => {
-                tracing::debug!(folder = %folder.display(), %error, "cannot create a symlink to the API socket")
+                tracing::debug!(folder = %dir.display(), %error, "cannot create a symlink to the API socket")
             }
         }
     }
@@ -93,10 +93,10 @@ pub(crate) fn announce(control: &ControlNode) -> bool {
     false
 }
 
-fn link(folder: &Path, node: NodeId, socket: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    let link = folder.join(node.to_string());
-    for old in links(folder) {
+fn create_link(dir: &Path, node: NodeId, socket: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    let link = dir.join(node.to_string());
+    for old in list_links(dir) {
         let is_dangling = fs::metadata(&old).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
         if old == link || is_dangling {
             // Another starting node may have removed it already.
@@ -106,8 +106,8 @@ fn link(folder: &Path, node: NodeId, socket: &Path) -> io::Result<()> {
     symlink(std::path::absolute(socket)?, link)
 }
 
-fn links(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn list_links(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let entries = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_symlink()));
     let mut links: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     links.sort();
@@ -121,15 +121,15 @@ mod tests {
     #[test]
     fn creating_a_link_removes_dangling_links() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = dir.path().join("a/run");
+        let directory = dir.path().join("a/run");
         let socket = dir.path().join("api.sock");
         fs::write(&socket, "").unwrap();
         let node = NodeId::from_u128;
-        link(&folder, node(1), &dir.path().join("gone")).unwrap();
-        link(&folder, node(2), &socket).unwrap();
+        create_link(&directory, node(1), &dir.path().join("gone")).unwrap();
+        create_link(&directory, node(2), &socket).unwrap();
         // The same node restarts.
-        link(&folder, node(2), &socket).unwrap();
-        assert_eq!(links(&folder), [folder.join(node(2).to_string())]);
-        assert_eq!(fs::read_link(&links(&folder)[0]).unwrap(), socket);
+        create_link(&directory, node(2), &socket).unwrap();
+        assert_eq!(list_links(&directory), [directory.join(node(2).to_string())]);
+        assert_eq!(fs::read_link(&list_links(&directory)[0]).unwrap(), socket);
     }
 }

@@ -5,34 +5,41 @@ use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 /// Must match the version in Cargo.toml.
-const CRATE: &str = "tremor-script-0.13.0-rc.33";
+const TREMOR_SCRIPT_CRATE: &str = "tremor-script-0.13.0-rc.33";
 /// Overrides the library directory, for builds with vendored sources.
-const VARIABLE: &str = "TREMOR_SCRIPT_LIB";
+const LIBRARY_DIR_ENV: &str = "TREMOR_SCRIPT_LIB";
 
 fn main() -> io::Result<()> {
-    println!("cargo::rerun-if-env-changed={VARIABLE}");
-    let missing =
-        || io::Error::other(format!("cannot find {CRATE}; set {VARIABLE} to the directory lib/ of that crate"));
-    let library = env::var_os(VARIABLE).map(PathBuf::from).or_else(unpacked).ok_or_else(missing)?;
+    println!("cargo::rerun-if-env-changed={LIBRARY_DIR_ENV}");
+    let not_found = || {
+        io::Error::other(format!(
+            "cannot find {TREMOR_SCRIPT_CRATE}; set {LIBRARY_DIR_ENV} to the directory lib/ of that crate"
+        ))
+    };
+    let library =
+        env::var_os(LIBRARY_DIR_ENV).map(PathBuf::from).or_else(find_in_cargo_registry).ok_or_else(not_found)?;
     let mut files = Vec::new();
-    collect(&library, Path::new(""), &mut files)?;
+    collect_files(&library, Path::new(""), &mut files)?;
     files.sort();
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
     fs::write(out.join("library.rs"), format!("&{files:?}"))
 }
 
-fn unpacked() -> Option<PathBuf> {
+fn find_in_cargo_registry() -> Option<PathBuf> {
     let home = env::var_os("CARGO_HOME").map(PathBuf::from).or_else(|| Some(env::home_dir()?.join(".cargo")))?;
     let registries = fs::read_dir(home.join("registry/src")).ok()?;
-    registries.flatten().map(|registry| registry.path().join(CRATE).join("lib")).find(|path| path.is_dir())
+    registries
+        .flatten()
+        .map(|registry| registry.path().join(TREMOR_SCRIPT_CRATE).join("lib"))
+        .find(|path| path.is_dir())
 }
 
-fn collect(library: &Path, folder: &Path, files: &mut Vec<(PathBuf, String)>) -> io::Result<()> {
-    for entry in fs::read_dir(library.join(folder))? {
+fn collect_files(library: &Path, dir: &Path, files: &mut Vec<(PathBuf, String)>) -> io::Result<()> {
+    for entry in fs::read_dir(library.join(dir))? {
         let entry = entry?;
-        let name = folder.join(entry.file_name());
+        let name = dir.join(entry.file_name());
         if entry.path().is_dir() {
-            collect(library, &name, files)?;
+            collect_files(library, &name, files)?;
         } else {
             files.push((name, fs::read_to_string(entry.path())?));
         }

@@ -29,10 +29,10 @@ use tokio::time::{Instant, sleep};
 /// Long enough for a leader election and a retry.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay between attempts of a write.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long a cached log index is used for new request ids. At its highest write rate, a cluster retains the outcomes
 /// of writes for about 5 s.
-const INDEX_AGE: Duration = Duration::from_secs(1);
+const MAX_INDEX_AGE: Duration = Duration::from_secs(1);
 
 /// A client for the API or an app socket. Clones share a connection pool. Requires a Tokio runtime.
 #[derive(Debug, Clone)]
@@ -41,7 +41,7 @@ pub struct Client {
     token: Option<HeaderValue>,
     timeout: Duration,
     /// A recent log index and the time at which it was received.
-    index: Arc<Mutex<Option<(u64, Instant)>>>,
+    recent_index: Arc<Mutex<Option<(u64, Instant)>>>,
 }
 
 /// Identifies one write across all attempts and control nodes. It can be persisted, to retry after a restart.
@@ -68,7 +68,11 @@ impl Client {
     pub fn with_failover(addresses: impl IntoIterator<Item: AsRef<str>>) -> Result<Self, Error> {
         let addresses = addresses.into_iter().map(|text| Address::parse(text.as_ref()));
         let addresses = addresses.collect::<Result<Vec<_>, _>>()?;
-        if addresses.is_empty() { Err(Error::usage("no API address was given")) } else { Ok(Self::at(addresses)) }
+        if addresses.is_empty() {
+            Err(Error::usage("no API address was given"))
+        } else {
+            Ok(Self::from_addresses(addresses))
+        }
     }
 
     /// Returns the configured addresses in canonical form.
@@ -78,15 +82,15 @@ impl Client {
 
     /// Creates a client for a Unix socket, such as a task's `$LONGSHORE_SOCKET`.
     pub fn unix(path: impl Into<std::path::PathBuf>) -> Self {
-        Self::at(vec![Address::Unix(path.into())])
+        Self::from_addresses(vec![Address::Unix(path.into())])
     }
 
-    fn at(addresses: Vec<Address>) -> Self {
+    fn from_addresses(addresses: Vec<Address>) -> Self {
         Self {
             pool: Arc::new(Pool::new(addresses, None)),
             token: None,
             timeout: DEFAULT_TIMEOUT,
-            index: Arc::default(),
+            recent_index: Arc::default(),
         }
     }
 
@@ -111,7 +115,7 @@ impl Client {
     /// # Errors
     /// Fails if `pem` contains no valid certificate.
     pub fn with_ca(&self, pem: &[u8]) -> Result<Self, Error> {
-        let tls = address::trust_pem(pem).map_err(Error::usage)?;
+        let tls = address::tls_config_from_pem(pem).map_err(Error::usage)?;
         Ok(Self { pool: Arc::new(Pool::new(self.pool.addresses.clone(), Some(tls))), ..self.clone() })
     }
 
@@ -142,11 +146,11 @@ impl Client {
     /// # Errors
     /// Fails if the cluster's log index cannot be read.
     pub async fn request_id(&self) -> Result<RequestId, Error> {
-        self.new_id(Instant::now()).await
+        self.new_request_id(Instant::now()).await
     }
 
-    async fn new_id(&self, start: Instant) -> Result<RequestId, Error> {
-        let recent = lock(&self.index).filter(|(_, received_at)| received_at.elapsed() < INDEX_AGE);
+    async fn new_request_id(&self, start: Instant) -> Result<RequestId, Error> {
+        let recent = lock(&self.recent_index).filter(|(_, received_at)| received_at.elapsed() < MAX_INDEX_AGE);
         let since = match recent {
             Some((index, _)) => index,
             None => {
@@ -156,28 +160,28 @@ impl Client {
                 read.query = "limit=1&prefix=%F4%8F%BF%BF".to_owned();
                 let mut response = self.read(&mut read, start).await?;
                 response.buffer().await?;
-                self.note_index(&response)
+                self.record_index(&response)
                     .ok_or_else(|| Error::protocol("the API response has no X-Longshore-Index header"))?
             }
         };
         Ok(RequestId { id: ulid::Ulid::generate().to_string(), since })
     }
 
-    fn note_index(&self, response: &Incoming) -> Option<u64> {
+    fn record_index(&self, response: &Incoming) -> Option<u64> {
         let index = response.header(header::INDEX)?.parse().ok()?;
-        *lock(&self.index) = Some((index, Instant::now()));
+        *lock(&self.recent_index) = Some((index, Instant::now()));
         Some(index)
     }
 
     /// Sends a read. Fails over to another node if the connection breaks or the node has no quorum.
     async fn read(&self, request: &mut Request, start: Instant) -> Result<Incoming, Error> {
         for _ in 1..self.pool.addresses.len() {
-            match connection::exchange(self, request, start).await {
+            match connection::send_once(self, request, start).await {
                 Err(error) if error.kind == ErrorKind::Transport || error.code == Code::NoQuorum => (),
                 result => return result,
             }
         }
-        connection::exchange(self, request, start).await
+        connection::send_once(self, request, start).await
     }
 
     /// Sends a request. A deduplicated write is retried until the timeout, always with the same id.
@@ -187,17 +191,17 @@ impl Client {
             return self.read(&mut request, start).await;
         }
         if !request.dedup {
-            return connection::exchange(self, &mut request, start).await;
+            return connection::send_once(self, &mut request, start).await;
         }
         if !request.headers.contains_key(header::REQUEST_ID) {
-            request.set_id(&self.new_id(start).await?)?;
+            request.set_id(&self.new_request_id(start).await?)?;
         }
         let mut outcome = Outcome::NotDone;
         loop {
             let attempt = async {
-                let mut response = connection::exchange(self, &mut request, start).await?;
+                let mut response = connection::send_once(self, &mut request, start).await?;
                 response.buffer().await?;
-                self.note_index(&response);
+                self.record_index(&response);
                 Ok(response)
             };
             let error: Error = match attempt.await {
@@ -208,11 +212,11 @@ impl Client {
             if error.outcome != Outcome::NotDone && outcome != Outcome::Done {
                 outcome = error.outcome;
             }
-            let is_down = error.kind == ErrorKind::Connect && outcome == Outcome::NotDone;
-            if is_down || !error.is_temporary() || start.elapsed() + PAUSE >= self.timeout {
+            let never_reached_server = error.kind == ErrorKind::Connect && outcome == Outcome::NotDone;
+            if never_reached_server || !error.is_temporary() || start.elapsed() + RETRY_DELAY >= self.timeout {
                 return Err(error.with_outcome(outcome));
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 }

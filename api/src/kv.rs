@@ -19,11 +19,14 @@ pub const LEASE: &str = "x-longshore-lease";
 /// last confirmed it.
 pub const STALE: &str = "x-longshore-stale";
 
-const FENCE: (&str, &str) =
+const PARTITION_HEADER: (&str, &str) =
     (crate::socket::PARTITION, "App socket: write only while the task holds this partition, `P` or `P:FENCE`.");
-const CONDITIONS: Headers =
-    &[("if-match", "Only if the key has this revision."), ("if-none-match", "`*`: only if the key is absent."), FENCE];
-const METADATA: Headers = &[
+const CONDITION_HEADERS: Headers = &[
+    ("if-match", "Only if the key has this revision."),
+    ("if-none-match", "`*`: only if the key is absent."),
+    PARTITION_HEADER,
+];
+const METADATA_HEADERS: Headers = &[
     (REVISION, "The revision of the key's last write."),
     (CREATED_REVISION, "The revision that created the key."),
     (LEASE, "The key's lease, if it has one."),
@@ -34,13 +37,13 @@ routes! {
     /// Lists keys with their values.
     LIST: GET "/v1/kv", Read, (KeysQuery, ()) -> Json<KeyList>, app_socket();
     /// Returns a key's value.
-    GET: GET "/v1/kv/{*key}", Read, (ReadQuery, ()) -> Raw, reply_headers(METADATA), app_socket();
+    GET: GET "/v1/kv/{*key}", Read, (ReadQuery, ()) -> Raw, reply_headers(METADATA_HEADERS), app_socket();
     /// Sets a key.
-    PUT: PUT "/v1/kv/{*key}", Operate, (PutQuery, Raw) -> Json<KeyWritten>, headers(CONDITIONS), dedup(), app_socket();
+    PUT: PUT "/v1/kv/{*key}", Operate, (PutQuery, Raw) -> Json<KeyWritten>, headers(CONDITION_HEADERS), dedup(), app_socket();
     /// Deletes a key.
-    DELETE: DELETE "/v1/kv/{*key}", Operate, (Empty, ()) -> Json<KeyDeleted>, headers(CONDITIONS), dedup(), app_socket();
+    DELETE: DELETE "/v1/kv/{*key}", Operate, (Empty, ()) -> Json<KeyDeleted>, headers(CONDITION_HEADERS), dedup(), app_socket();
     /// Runs a transaction.
-    TXN: POST "/v1/kv/txn", Operate, ((), Json<Txn>) -> Json<TxnResponse>, headers(&[FENCE]), dedup(), app_socket();
+    TXN: POST "/v1/kv/txn", Operate, ((), Json<Txn>) -> Json<TxnResponse>, headers(&[PARTITION_HEADER]), dedup(), app_socket();
 }
 
 requests! {

@@ -53,7 +53,7 @@ pub use error::{Code, Error, ErrorKind, Outcome, Problem, ProblemReason};
 pub use route::{Access, Events, Json, Lines, Raw, Route, Upload};
 
 /// All routes, grouped by module.
-const SUBJECTS: &[&[route::Spec]] = &[
+const ROUTES_BY_MODULE: &[&[route::Spec]] = &[
     admissions::ROUTES,
     apps::ROUTES,
     cluster::ROUTES,
@@ -83,7 +83,7 @@ const SUBJECTS: &[&[route::Spec]] = &[
 
 /// Returns every route of the API, the app socket and the worker's socket.
 pub fn routes() -> impl Iterator<Item = &'static route::Spec> {
-    SUBJECTS.iter().copied().flatten()
+    ROUTES_BY_MODULE.iter().copied().flatten()
 }
 
 /// Requests omit default values, because an older server rejects unknown fields.

@@ -40,7 +40,7 @@ fn build(schemas: &mut Schemas) -> String {
         };
         paths.add_path_operation(spec.path.replace('*', ""), vec![method], operation(spec, schemas));
     }
-    let problem = Content::new(Some(route::named::<Problem>(schemas)));
+    let problem = Content::new(Some(route::named_schema::<Problem>(schemas)));
     let components = ComponentsBuilder::new()
         .schemas_from_iter(schemas.iter().cloned())
         .response(
@@ -88,41 +88,41 @@ fn operation(spec: &Spec, schemas: &mut Schemas) -> Operation {
 }
 
 fn parameters(spec: &Spec, schemas: &mut Schemas) -> Vec<Parameter> {
-    let new = |name: &str, place, is_required, schema: RefOr<Schema>| {
+    let parameter = |name: &str, location, is_required, schema: RefOr<Schema>| {
         let required = if is_required { Required::True } else { Required::False };
-        ParameterBuilder::new().name(name).parameter_in(place).required(required).schema(Some(schema))
+        ParameterBuilder::new().name(name).parameter_in(location).required(required).schema(Some(schema))
     };
-    let text = |pattern| ObjectBuilder::new().schema_type(Type::String).pattern::<&str>(pattern).into();
-    let header = |name, pattern, doc| new(name, ParameterIn::Header, false, text(pattern)).description(Some(doc));
+    let string_schema = |pattern| ObjectBuilder::new().schema_type(Type::String).pattern::<&str>(pattern).into();
+    let header =
+        |name, pattern, doc| parameter(name, ParameterIn::Header, false, string_schema(pattern)).description(Some(doc));
 
     let names = spec.path.split('/').filter(|segment| segment.starts_with('{'));
-    let mut all: Vec<_> =
-        names.map(|name| new(name.trim_matches(['{', '*', '}']), ParameterIn::Path, true, text(None))).collect();
+    let mut parameters: Vec<_> = names
+        .map(|name| parameter(name.trim_matches(['{', '*', '}']), ParameterIn::Path, true, string_schema(None)))
+        .collect();
     if let RefOr::T(Schema::Object(Object { properties, required, .. })) = (spec.query)(schemas) {
-        all.extend(
-            properties
-                .into_iter()
-                .map(|(name, schema)| new(&name, ParameterIn::Query, required.contains(&name), not_null(schema))),
-        );
+        parameters.extend(properties.into_iter().map(|(name, schema)| {
+            parameter(&name, ParameterIn::Query, required.contains(&name), without_null(schema))
+        }));
     }
-    all.extend(spec.headers.iter().map(|(name, doc)| header(name, None, *doc)));
+    parameters.extend(spec.headers.iter().map(|(name, doc)| header(name, None, *doc)));
     if spec.takes_request_id() {
-        all.push(header(
+        parameters.push(header(
             header::REQUEST_ID,
             Some("^[0-7][0-9A-HJKMNP-TV-Z]{25}$"),
             "A random ULID. A retry with the same id receives the original response.",
         ));
-        all.push(header(
+        parameters.push(header(
             header::SINCE,
             Some("^[0-9]+$"),
             "Sent with the request id: an X-Longshore-Index value from before the first attempt.",
         ));
     }
-    all.into_iter().map(ParameterBuilder::build).collect()
+    parameters.into_iter().map(ParameterBuilder::build).collect()
 }
 
 /// Removes `null` from the schema of a query parameter, because an unset parameter is omitted.
-fn not_null(mut schema: RefOr<Schema>) -> RefOr<Schema> {
+fn without_null(mut schema: RefOr<Schema>) -> RefOr<Schema> {
     use utoipa::openapi::schema::SchemaType;
     match &mut schema {
         RefOr::T(Schema::Object(object)) => {
@@ -148,7 +148,7 @@ fn response(spec: &Spec, status: u16, schemas: &mut Schemas) -> Response {
 
 fn contents(
     content: route::Content,
-    other: Option<&'static str>,
+    extra_media_type: Option<&'static str>,
     schemas: &mut Schemas,
 ) -> impl Iterator<Item = (&'static str, Content)> {
     let binary = || {
@@ -157,10 +157,10 @@ fn contents(
             .format(Some(SchemaFormat::KnownFormat(KnownFormat::Binary)))
             .into()
     };
-    let usual = content.map(|(media, describe)| {
+    let primary = content.map(|(media, describe)| {
         (media, Content::new(Some(describe.map_or_else(binary, |describe| describe(schemas)))))
     });
-    usual.into_iter().chain(other.map(|media| (media, Content::default())))
+    primary.into_iter().chain(extra_media_type.map(|media| (media, Content::default())))
 }
 
 #[cfg(test)]

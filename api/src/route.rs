@@ -116,9 +116,9 @@ pub(crate) type Headers = &'static [(&'static str, &'static str)];
 /// The named schemas of an OpenAPI document.
 pub(crate) type Schemas = Vec<(String, RefOr<Schema>)>;
 /// Returns a type's schema, and registers the schemas that it refers to.
-pub(crate) type Describe = fn(&mut Schemas) -> RefOr<Schema>;
+pub(crate) type SchemaFn = fn(&mut Schemas) -> RefOr<Schema>;
 /// The media type of a body, and its schema if it holds JSON.
-pub(crate) type Content = Option<(&'static str, Option<Describe>)>;
+pub(crate) type Content = Option<(&'static str, Option<SchemaFn>)>;
 
 /// The declaration of a route, without its types.
 #[derive(Debug, Clone, Copy)]
@@ -139,7 +139,7 @@ pub struct Spec {
     pub dedup: bool,
     pub(crate) name: &'static str,
     pub(crate) doc: &'static str,
-    pub(crate) query: Describe,
+    pub(crate) query: SchemaFn,
     pub(crate) body: Content,
     pub(crate) response: Content,
     pub(crate) also_status: Option<u16>,
@@ -175,7 +175,7 @@ impl Spec {
             dedup: false,
             name,
             doc,
-            query: inline::<Q>,
+            query: inline_schema::<Q>,
             body: B::CONTENT,
             response: R::CONTENT,
             also_status: None,
@@ -248,24 +248,24 @@ impl Format for Upload {
 }
 
 impl<T: ToSchema> Format for Json<T> {
-    const CONTENT: Content = Some(("application/json", Some(named::<T>)));
+    const CONTENT: Content = Some(("application/json", Some(named_schema::<T>)));
 }
 
 impl<T: ToSchema> Format for Lines<T> {
-    const CONTENT: Content = Some(("application/x-ndjson", Some(named::<T>)));
+    const CONTENT: Content = Some(("application/x-ndjson", Some(named_schema::<T>)));
 }
 
 impl<T: ToSchema> Format for Events<T> {
-    const CONTENT: Content = Some(("text/event-stream", Some(named::<T>)));
+    const CONTENT: Content = Some(("text/event-stream", Some(named_schema::<T>)));
 }
 
-fn inline<T: ToSchema>(schemas: &mut Schemas) -> RefOr<Schema> {
+fn inline_schema<T: ToSchema>(schemas: &mut Schemas) -> RefOr<Schema> {
     T::schemas(schemas);
     T::schema()
 }
 
-pub(crate) fn named<T: ToSchema>(schemas: &mut Schemas) -> RefOr<Schema> {
-    let schema = inline::<T>(schemas);
+pub(crate) fn named_schema<T: ToSchema>(schemas: &mut Schemas) -> RefOr<Schema> {
+    let schema = inline_schema::<T>(schemas);
     register(std::any::type_name::<T>(), schema, schemas)
 }
 

@@ -201,24 +201,24 @@ responses! {
 
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "keep: expected a string or a whole number")]
-enum Scalar {
+enum TextOrNumber {
     Text(String),
     Number(u64),
 }
 
-impl From<Scalar> for String {
-    fn from(scalar: Scalar) -> Self {
+impl From<TextOrNumber> for String {
+    fn from(scalar: TextOrNumber) -> Self {
         match scalar {
-            Scalar::Text(text) => text,
-            Scalar::Number(number) => number.to_string(),
+            TextOrNumber::Text(text) => text,
+            TextOrNumber::Number(number) => number.to_string(),
         }
     }
 }
 
 fn text_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
-    Ok(Option::<Scalar>::deserialize(deserializer)?.map(String::from))
+    Ok(Option::<TextOrNumber>::deserialize(deserializer)?.map(String::from))
 }
 
 fn required_text_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
-    Scalar::deserialize(deserializer).map(String::from)
+    TextOrNumber::deserialize(deserializer).map(String::from)
 }

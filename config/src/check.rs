@@ -9,32 +9,32 @@ use std::path::Path;
 const MAX_VOTERS: u32 = 9;
 
 /// Fills in derived defaults and validates the configuration. `path` is the main configuration file.
-pub(crate) fn check(path: &Path, config: &mut Config) -> Result<(), ConfigError> {
-    let check = Check { path };
-    check.required(config)?;
-    fill(config, path.parent().unwrap_or_else(|| Path::new("")));
-    check.names(config)?;
-    check.tls(config)?;
-    check.fits(config)
+pub(crate) fn complete_and_validate(path: &Path, config: &mut Config) -> Result<(), ConfigError> {
+    let validator = Validator { path };
+    validator.check_required(config)?;
+    fill_defaults(config, path.parent().unwrap_or_else(|| Path::new("")));
+    validator.check_names(config)?;
+    validator.check_tls(config)?;
+    validator.check_constraints(config)
 }
 
 /// Fills in the defaults that depend on other keys, and resolves relative paths against `dir`.
-fn fill(config: &mut Config, folder: &Path) {
+fn fill_defaults(config: &mut Config, dir: &Path) {
     let Config { node, auth, api, tls, snapshots, listen, .. } = config;
-    let control = node.roles.contains(&Role::Control);
-    let main = if control { Role::Control } else { Role::Worker };
+    let is_control = node.roles.contains(&Role::Control);
+    let primary_role = if is_control { Role::Control } else { Role::Worker };
     if auth.credential.is_empty() {
-        main.name().clone_into(&mut auth.credential);
+        primary_role.name().clone_into(&mut auth.credential);
     }
     if auth.worker_credential.is_empty() {
-        let both = node.roles.len() > 1;
-        auth.worker_credential = if both { Role::Worker.name().to_owned() } else { auth.credential.clone() };
+        let has_both_roles = node.roles.len() > 1;
+        auth.worker_credential = if has_both_roles { Role::Worker.name().to_owned() } else { auth.credential.clone() };
     }
     if api.socket.as_os_str().is_empty() {
         api.socket = node.data_dir.join("api.sock");
     }
-    if listen.is_empty() && control {
-        listen.push(Listen::standard());
+    if listen.is_empty() && is_control {
+        listen.push(Listen::default_for_control());
     }
     for listener in listen.iter_mut() {
         listener.fill_advertise(&node.name);
@@ -48,19 +48,19 @@ fn fill(config: &mut Config, folder: &Path) {
         &mut tls.key_password_file,
         &mut tls.ca_file,
         &mut tls.pin_file,
-        &mut snapshots.folder,
+        &mut snapshots.dir,
     ];
     // `join` leaves an absolute path unchanged.
     for path in required.into_iter().chain(optional.into_iter().flatten()) {
-        *path = folder.join(&*path);
+        *path = dir.join(&*path);
     }
 }
 
-struct Check<'a> {
+struct Validator<'a> {
     path: &'a Path,
 }
 
-impl Check<'_> {
+impl Validator<'_> {
     fn missing(&self, key: &'static str, reason: &'static str, example: &'static str) -> ConfigError {
         ConfigError::Missing { path: self.path.to_owned(), key, reason, example }
     }
@@ -70,14 +70,14 @@ impl Check<'_> {
     }
 
     /// Fails with the first rule that is violated. A rule is a key, whether it is violated, and a message.
-    fn conflicts<const N: usize>(&self, rules: [(&'static str, bool, &str); N]) -> Result<(), ConfigError> {
+    fn check_rules<const N: usize>(&self, rules: [(&'static str, bool, &str); N]) -> Result<(), ConfigError> {
         match rules.into_iter().find(|(_, violated, _)| *violated) {
             Some((key, _, message)) => Err(self.conflict(key, message)),
             None => Ok(()),
         }
     }
 
-    fn required(&self, config: &Config) -> Result<(), ConfigError> {
+    fn check_required(&self, config: &Config) -> Result<(), ConfigError> {
         let Config { node, cluster, auth, .. } = config;
         let rules = [
             (
@@ -117,7 +117,7 @@ impl Check<'_> {
         }
     }
 
-    fn names(&self, config: &Config) -> Result<(), ConfigError> {
+    fn check_names(&self, config: &Config) -> Result<(), ConfigError> {
         let names = [
             ("node.name", &config.node.name),
             ("cluster.name", &config.cluster.name),
@@ -125,9 +125,9 @@ impl Check<'_> {
             ("auth.worker_credential", &config.auth.worker_credential),
         ];
         let runtimes = config.worker.runtimes.iter().map(|runtime| ("worker.runtimes", runtime));
-        let fine = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         for (key, name) in names.into_iter().chain(runtimes) {
-            if !(1..=64).contains(&name.len()) || !name.bytes().all(fine) || name.starts_with('-') {
+            if !(1..=64).contains(&name.len()) || !name.bytes().all(is_allowed) || name.starts_with('-') {
                 let message = format!("'{name}' must be 1 to 64 letters, digits, - _ or ., and must not start with -");
                 return Err(self.conflict(key, message));
             }
@@ -135,7 +135,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    fn tls(&self, config: &Config) -> Result<(), ConfigError> {
+    fn check_tls(&self, config: &Config) -> Result<(), ConfigError> {
         let tls = &config.tls;
         match (&tls.cert_file, &tls.key_file) {
             (Some(_), None) => {
@@ -168,18 +168,18 @@ impl Check<'_> {
         }
     }
 
-    fn fits(&self, config: &Config) -> Result<(), ConfigError> {
+    fn check_constraints(&self, config: &Config) -> Result<(), ConfigError> {
         let Config { node, control, limits, snapshots, timers, listen, .. } = config;
         let is_duplicate = |(index, listener): (usize, &Listen)| {
             listen.iter().take(index).any(|earlier| earlier.bind == listener.bind)
         };
         let voters_message =
             format!("must be odd and at most {MAX_VOTERS}; an even number of voters adds no fault tolerance");
-        if let Some(folder) = config.worker.files.iter().find(|folder| !folder.is_absolute()) {
-            let message = format!("'{}' must be an absolute path, for example \"/srv/data\"", folder.display());
+        if let Some(dir) = config.worker.files.iter().find(|dir| !dir.is_absolute()) {
+            let message = format!("'{}' must be an absolute path, for example \"/srv/data\"", dir.display());
             return Err(self.conflict("worker.files", message));
         }
-        self.conflicts([
+        self.check_rules([
             (
                 "node.roles",
                 node.roles.iter().any(|role| ![Role::Control, Role::Worker].contains(role)),

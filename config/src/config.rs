@@ -39,7 +39,7 @@ impl Config {
     }
 
     /// Renders all effective values as TOML, with secrets redacted.
-    pub fn show(&self) -> String {
+    pub fn to_redacted_toml(&self) -> String {
         toml::to_string(self).expect("the configuration is representable in TOML")
     }
 }
@@ -106,7 +106,7 @@ pub struct Auth {
 
 impl Auth {
     /// The secret file of the worker role.
-    pub fn worker_secret(&self) -> &PathBuf {
+    pub fn worker_secret_path(&self) -> &PathBuf {
         self.worker_secret_file.as_ref().unwrap_or(&self.secret_file)
     }
 }
@@ -187,7 +187,7 @@ pub struct Control {
     /// The number of voters in a new cluster. Must be odd.
     pub voters: u32,
     /// Whether the node leaves the cluster when it receives a stop signal.
-    pub on_stop: Parting,
+    pub on_stop: ControlOnStop,
     /// Caps the feature level that this node advertises. Used for a binary on trial, and by tests that need an old
     /// node.
     pub feature_level: Option<u32>,
@@ -195,14 +195,14 @@ pub struct Control {
 
 impl Default for Control {
     fn default() -> Self {
-        Self { voters: 3, on_stop: Parting::default(), feature_level: None }
+        Self { voters: 3, on_stop: ControlOnStop::default(), feature_level: None }
     }
 }
 
 /// What a control node does with its membership when it receives a stop signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Parting {
+pub enum ControlOnStop {
     /// The node stays a member and returns with the same id.
     #[default]
     Stay,
@@ -221,7 +221,7 @@ pub struct Worker {
     #[serde(deserialize_with = "list")]
     pub users: Vec<String>,
     /// What happens to tasks when the worker's process stops.
-    pub on_stop: OnStop,
+    pub on_stop: WorkerOnStop,
     /// The commands that `longshore exec` may run on this worker, or `any` to allow all.
     #[serde(deserialize_with = "list")]
     pub exec: Vec<String>,
@@ -243,7 +243,7 @@ impl Default for Worker {
         Self {
             runtimes: ["exec", "troy", "docker"].map(str::to_owned).into(),
             users: Vec::new(),
-            on_stop: OnStop::default(),
+            on_stop: WorkerOnStop::default(),
             exec: Vec::new(),
             forward: Vec::new(),
             files: Vec::new(),
@@ -256,7 +256,7 @@ impl Default for Worker {
 /// What happens to tasks when the worker's process stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum OnStop {
+pub enum WorkerOnStop {
     /// Tasks keep running, and the next worker process reattaches to them.
     #[default]
     Keep,
@@ -269,7 +269,8 @@ pub enum OnStop {
 #[serde(default, deny_unknown_fields)]
 pub struct Snapshots {
     /// The directory to save them in. If unset, no snapshots are saved.
-    pub folder: Option<PathBuf>,
+    #[serde(rename = "folder")]
+    pub dir: Option<PathBuf>,
     /// The interval between snapshots.
     #[serde(with = "duration")]
     pub every: Duration,
@@ -279,7 +280,7 @@ pub struct Snapshots {
 
 impl Default for Snapshots {
     fn default() -> Self {
-        Self { folder: None, every: Duration::from_secs(3600), keep: 24 }
+        Self { dir: None, every: Duration::from_secs(3600), keep: 24 }
     }
 }
 

@@ -18,9 +18,10 @@ mod proxy;
 mod values;
 
 pub use config::{
-    Api, ApiTls, Auth, Cluster, Config, Control, Dns, Limits, Node, OnStop, Parting, Snapshots, Timers, Tls, Worker,
+    Api, ApiTls, Auth, Cluster, Config, Control, ControlOnStop, Dns, Limits, Node, Snapshots, Timers, Tls, Worker,
+    WorkerOnStop,
 };
 pub use error::ConfigError;
 pub use listen::Listen;
-pub use load::{data_dir, load, load_known};
+pub use load::{load, load_ignoring_unknown, read_data_dir};
 pub use proxy::{Proxy, ProxyUrl};

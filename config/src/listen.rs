@@ -48,7 +48,7 @@ impl TryFrom<RawListen> for Listen {
             advertise: None,
         };
         if let Some(text) = entry.advertise {
-            listen.advertise = Some(listen.reading(&text)?);
+            listen.advertise = Some(listen.parse_advertise(&text)?);
         }
         Ok(listen)
     }
@@ -63,7 +63,7 @@ impl From<Listen> for RawListen {
 
 impl Listen {
     /// The listener of a control node that has none configured.
-    pub(crate) fn standard() -> Self {
+    pub(crate) fn default_for_control() -> Self {
         let transport = Transport::Tls;
         let bind = SocketAddr::from(([0, 0, 0, 0], transport.default_port()));
         Self { transport, bind, path: DEFAULT_WS_PATH.to_owned(), advertise: None }
@@ -79,9 +79,9 @@ impl Listen {
     }
 
     /// Parses `host`, `host:port` or a full URI. Omitted parts default to those of the listener.
-    fn reading(&self, text: &str) -> Result<ClusterUri, String> {
-        let whole = if text.contains("://") { text.to_owned() } else { format!("longshore://{text}") };
-        let uri: ClusterUri = whole.parse().map_err(|error| format!("listen.advertise: {error}"))?;
+    fn parse_advertise(&self, text: &str) -> Result<ClusterUri, String> {
+        let full_uri = if text.contains("://") { text.to_owned() } else { format!("longshore://{text}") };
+        let uri: ClusterUri = full_uri.parse().map_err(|error| format!("listen.advertise: {error}"))?;
         if uri.ip().is_some_and(|ip| ip.is_unspecified()) {
             return Err(format!(
                 "listen.advertise: no node can dial {}; specify an address that other nodes can reach",

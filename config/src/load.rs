@@ -2,7 +2,7 @@
 
 mod unknown;
 
-use crate::check::check;
+use crate::check::complete_and_validate;
 use crate::{Config, ConfigError};
 use ::config::{Config as Layers, File, FileFormat};
 use longshore_wire::Role;
@@ -29,15 +29,18 @@ pub fn load(path: &Path, environment: impl Iterator<Item = (String, String)>) ->
 ///
 /// # Errors
 /// The first error other than an unknown key.
-pub fn load_known(path: &Path, environment: impl Iterator<Item = (String, String)>) -> Result<Config, ConfigError> {
+pub fn load_ignoring_unknown(
+    path: &Path,
+    environment: impl Iterator<Item = (String, String)>,
+) -> Result<Config, ConfigError> {
     let mut files = read_files(path)?;
     for (file, text) in &mut files {
         while let Err(error) = toml::from_str::<Config>(text)
             && unknown::is_unknown_key(&error)
-            && let Some(rest) = error.span().and_then(|span| unknown::remove_key(text, span.start))
+            && let Some(cleaned) = error.span().and_then(|span| unknown::remove_key(text, span.start))
         {
             tracing::warn!(file = %file.display(), error = error.message(), "ignoring an unknown configuration key");
-            *text = rest;
+            *text = cleaned;
         }
     }
     merge(path, files, environment)
@@ -45,7 +48,7 @@ pub fn load_known(path: &Path, environment: impl Iterator<Item = (String, String
 
 /// Reads only `node.data_dir`. The installed binary needs it to find an upgraded binary, and must not reject keys that
 /// only the upgraded one knows.
-pub fn data_dir(path: &Path, mut environment: impl Iterator<Item = (String, String)>) -> Option<PathBuf> {
+pub fn read_data_dir(path: &Path, mut environment: impl Iterator<Item = (String, String)>) -> Option<PathBuf> {
     let mut dir = Config::default().node.data_dir;
     for (_, text) in read_files(path).ok()? {
         let table: toml::Table = text.parse().ok()?;
@@ -62,9 +65,9 @@ pub fn data_dir(path: &Path, mut environment: impl Iterator<Item = (String, Stri
 /// Reads all configuration files, in the order in which they apply.
 fn read_files(path: &Path) -> Result<Vec<(PathBuf, String)>, ConfigError> {
     let conf_d = path.with_file_name("conf.d");
-    let mut files = [vec![path.to_owned()], drop_ins(&conf_d)?].concat();
+    let mut files = [vec![path.to_owned()], list_drop_ins(&conf_d)?].concat();
     for release in RELEASE_DIRS {
-        files.extend(drop_ins(&conf_d.join(release))?);
+        files.extend(list_drop_ins(&conf_d.join(release))?);
     }
     let read = |path: PathBuf| match longshore_input::read_text(&path) {
         Ok(text) => Ok((path, text)),
@@ -81,7 +84,7 @@ fn merge(
     let mut layers = Layers::builder();
     for (file, text) in files {
         // Parse each file separately first, because only then do errors have a line number.
-        toml::from_str::<Config>(&text).map_err(|error| wrong(&file, &text, &error))?;
+        toml::from_str::<Config>(&text).map_err(|error| file_error(&file, &text, &error))?;
         layers = layers.add_source(File::from_str(&text, FileFormat::Toml));
     }
     let environment: HashMap<String, String> = environment.collect();
@@ -94,40 +97,40 @@ fn merge(
     config.node.roles.sort();
     config.node.roles.dedup();
     if config.node.roles == [Role::Worker] {
-        take_proxy(&environment, &mut config)?;
+        apply_proxy_variables(&environment, &mut config)?;
     }
-    check(path, &mut config)?;
+    complete_and_validate(path, &mut config)?;
     Ok(config)
 }
 
 /// Lists the TOML files in a drop-in directory, sorted. A missing directory counts as empty.
-fn drop_ins(folder: &Path) -> Result<Vec<PathBuf>, ConfigError> {
-    let unreadable = |source| ConfigError::Read { path: folder.to_owned(), source };
-    if !folder.is_dir() {
+fn list_drop_ins(dir: &Path) -> Result<Vec<PathBuf>, ConfigError> {
+    let read_error = |source| ConfigError::Read { path: dir.to_owned(), source };
+    if !dir.is_dir() {
         return Ok(Vec::new());
     }
-    let mut found = Vec::new();
-    for entry in fs::read_dir(folder).map_err(unreadable)? {
-        let path = entry.map_err(unreadable)?.path();
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(dir).map_err(read_error)? {
+        let path = entry.map_err(read_error)?.path();
         let hidden = path.file_name().is_none_or(|name| name.as_encoded_bytes().starts_with(b"."));
         if !hidden && path.extension().is_some_and(|extension| extension == "toml") {
-            found.push(path);
+            paths.push(path);
         }
     }
-    found.sort();
-    Ok(found)
+    paths.sort();
+    Ok(paths)
 }
 
 /// Uses only the message and the line number, because the parser's full text quotes the line, which may hold a
 /// password.
-fn wrong(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError {
+fn file_error(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError {
     let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
     let message = error.message().trim().replace('\n', ", ");
     ConfigError::File { path: path.to_owned(), line: 1 + before.matches('\n').count(), message }
 }
 
 /// Maps each environment variable to its key, such as `LONGSHORE_NODE__NAME` to `node.name`.
-fn variables() -> BTreeMap<String, String> {
+fn keys_by_variable() -> BTreeMap<String, String> {
     let defaults = serde_json::to_value(Config::default()).expect("the configuration is representable in JSON");
     let mut variables = BTreeMap::new();
     for (section, value) in defaults.as_object().into_iter().flatten() {
@@ -147,22 +150,22 @@ fn variables() -> BTreeMap<String, String> {
 /// software may have set it. For example, Kubernetes sets `LONGSHORE_PORT` and others, without `__`, for a Service of
 /// that name.
 fn overrides(environment: &HashMap<String, String>) -> Vec<(String, &String)> {
-    let known = variables();
-    let mut found = Vec::new();
+    let known = keys_by_variable();
+    let mut values = Vec::new();
     for (name, value) in environment.iter().filter(|(name, _)| name.starts_with("LONGSHORE_")) {
         if let Some(key) = known.get(name) {
-            found.push((key.clone(), value));
-        } else if let Some(meant) = known.keys().find(|known| known.replace("__", "_") == *name) {
-            tracing::warn!("environment variable {name} is ignored; did you mean {meant}?");
+            values.push((key.clone(), value));
+        } else if let Some(suggestion) = known.keys().find(|known| known.replace("__", "_") == *name) {
+            tracing::warn!("environment variable {name} is ignored; did you mean {suggestion}?");
         } else if name.contains("__") {
             tracing::warn!("environment variable {name} is ignored: there is no such key");
         }
     }
-    found
+    values
 }
 
 /// Fills unset proxy keys from `HTTPS_PROXY` and `NO_PROXY`. As in curl, lower case wins and empty means unset.
-fn take_proxy(environment: &HashMap<String, String>, config: &mut Config) -> Result<(), ConfigError> {
+fn apply_proxy_variables(environment: &HashMap<String, String>, config: &mut Config) -> Result<(), ConfigError> {
     let get = |name: &str| {
         let values = [name.to_ascii_lowercase(), name.to_owned()].map(|name| environment.get(&name));
         values.into_iter().flatten().map(|value| value.trim()).find(|value| !value.is_empty())

@@ -33,11 +33,11 @@ impl FromStr for ProxyUrl {
 
     /// The error never quotes the input, which may contain the password.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const SHAPE: &str =
+        const FORMAT_HINT: &str =
             "write a proxy as http://user:password@host:port; other schemes are https, socks5 and socks5h";
-        let uri: Uri = text.parse().map_err(|_| SHAPE)?;
-        let known = matches!(uri.scheme_str(), Some("http" | "https" | "socks5" | "socks5h"));
-        if known && uri.path() == "/" && uri.query().is_none() { Ok(Self(uri)) } else { Err(SHAPE) }
+        let uri: Uri = text.parse().map_err(|_| FORMAT_HINT)?;
+        let is_supported = matches!(uri.scheme_str(), Some("http" | "https" | "socks5" | "socks5h"));
+        if is_supported && uri.path() == "/" && uri.query().is_none() { Ok(Self(uri)) } else { Err(FORMAT_HINT) }
     }
 }
 
@@ -46,7 +46,7 @@ impl fmt::Display for ProxyUrl {
         let authority = self.0.authority().map_or("", |authority| authority.as_str());
         write!(f, "{}://", self.0.scheme_str().unwrap_or_default())?;
         match authority.rsplit_once('@') {
-            Some((login, host)) => write!(f, "{}:REDACTED@{host}", login.split(':').next().unwrap_or_default()),
+            Some((userinfo, host)) => write!(f, "{}:REDACTED@{host}", userinfo.split(':').next().unwrap_or_default()),
             None => f.write_str(authority),
         }
     }

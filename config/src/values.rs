@@ -31,13 +31,14 @@ pub(crate) mod duration {
         }
 
         fn visit_str<E: Error>(self, text: &str) -> Result<Duration, E> {
-            let wrong = |_| E::custom(format!("'{text}' is not a duration with its unit, such as \"5s\" or \"250ms\""));
+            let parse_error =
+                |_| E::custom(format!("'{text}' is not a duration with its unit, such as \"5s\" or \"250ms\""));
             // Existing configurations must stay valid, so the stricter `longshore_input` parser is used only to
             // explain a rejection.
-            let duration = humantime::parse_duration(text).map_err(wrong)?;
+            let duration = humantime::parse_duration(text).map_err(parse_error)?;
             // No key has a use for a duration above 24 hours.
             if duration.is_zero() || duration > Duration::from_secs(24 * 3600) {
-                longshore_input::duration(text).map_err(|reason| E::custom(format!("'{text}': {reason}")))?;
+                longshore_input::parse_duration(text).map_err(|reason| E::custom(format!("'{text}': {reason}")))?;
                 return Err(E::custom(format!("'{text}' must be greater than 0 and at most 24h")));
             }
             Ok(duration)
@@ -75,11 +76,11 @@ impl<'de, T: DeserializeOwned> Visitor<'de> for ListVisitor<T> {
 
 /// Deserializes DNS servers, each `address:port` or just an address for port 53.
 pub(crate) fn name_servers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<SocketAddr>, D::Error> {
-    let server = |text: String| {
+    let parse_server = |text: String| {
         let address = text.parse().or_else(|_| text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, 53)));
         address.map_err(|_| D::Error::custom(format!("'{text}' is not a DNS server such as 127.0.0.1:53")))
     };
-    list::<String, D>(deserializer)?.into_iter().map(server).collect()
+    list::<String, D>(deserializer)?.into_iter().map(parse_server).collect()
 }
 
 /// Deserializes TCP ports from numbers, or from strings as in an environment variable.
@@ -114,7 +115,7 @@ pub(crate) fn rate<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<
     let bytes = match Rate::deserialize(deserializer)? {
         Rate::Number(bytes) => bytes,
         Rate::Text(text) => {
-            longshore_input::size(&text).map_err(|reason| D::Error::custom(format!("'{text}': {reason}")))?
+            longshore_input::parse_size(&text).map_err(|reason| D::Error::custom(format!("'{text}': {reason}")))?
         }
     };
     // A lower rate probably lacks its unit, and would prevent the worker from ever being upgraded.

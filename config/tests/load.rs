@@ -1,7 +1,7 @@
 //! Tests of loading the configuration from files and environment variables.
 #![allow(clippy::unwrap_used)]
 
-use longshore_config::{Config, ConfigError, OnStop, Parting, load};
+use longshore_config::{Config, ConfigError, ControlOnStop, WorkerOnStop, load};
 use longshore_wire::uri::TlsVerify;
 use longshore_wire::{Role, Transport};
 use std::fs;
@@ -34,7 +34,7 @@ secret_file = "/etc/longshore/control.secret"
 "#;
 
 /// Creates a directory whose `node.toml` has this content.
-fn folder(text: &str) -> TempDir {
+fn config_dir(text: &str) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("node.toml"), text).unwrap();
     dir
@@ -45,20 +45,20 @@ fn load_in(dir: &Path, variables: &[(&str, &str)]) -> Result<Config, ConfigError
     load(&dir.join("node.toml"), variables.into_iter())
 }
 
-fn loaded(text: &str) -> Result<Config, ConfigError> {
-    load_in(folder(text).path(), &[])
+fn load_text(text: &str) -> Result<Config, ConfigError> {
+    load_in(config_dir(text).path(), &[])
 }
 
 /// Returns the error message for this configuration, without the path of the temporary directory.
-fn complaint(text: &str) -> String {
-    let dir = folder(text);
+fn error_message(text: &str) -> String {
+    let dir = config_dir(text);
     let error = load_in(dir.path(), &[]).unwrap_err().to_string();
     error.replace(&format!("{}/", dir.path().display()), "")
 }
 
 #[test]
 fn explicit_values_and_defaults_are_loaded() {
-    let dir = folder(WORKER);
+    let dir = config_dir(WORKER);
     let config = load_in(dir.path(), &[("PATH", "/bin"), ("LONGSHORE_LOG", "debug")]).unwrap();
     assert_eq!(config.node.name, "edge-7");
     assert!(config.has_role(Role::Worker) && !config.has_role(Role::Control));
@@ -69,13 +69,13 @@ fn explicit_values_and_defaults_are_loaded() {
     assert_eq!(config.auth.credential, "worker");
     assert_eq!(config.tls.verify, TlsVerify::Binding);
     assert_eq!(config.timers.session_lost_after, Duration::from_secs(10));
-    assert_eq!((config.worker.on_stop, config.control.on_stop), (OnStop::Keep, Parting::Stay));
+    assert_eq!((config.worker.on_stop, config.control.on_stop), (WorkerOnStop::Keep, ControlOnStop::Stay));
     assert!(config.listen.is_empty() && config.proxy.url.is_none());
 }
 
 #[test]
 fn listeners_default_their_port_transport_and_advertised_address() {
-    let config = loaded(&format!(
+    let config = load_text(&format!(
         "{CONTROL}{}",
         r#"
 [[listen]]
@@ -91,13 +91,13 @@ advertise = "longshore://lb.example.com:443;transport=wss"
 "#
     ))
     .unwrap();
-    let shown: Vec<_> = config
+    let listeners: Vec<_> = config
         .listen
         .iter()
         .map(|listener| format!("{} {} {}", listener.transport, listener.bind, listener.advertise.as_ref().unwrap()))
         .collect();
     assert_eq!(
-        shown,
+        listeners,
         [
             "wss 0.0.0.0:443 longshore://control-1.example.com:443;transport=wss;path=/edge",
             "tls 10.0.0.5:8139 longshore://10.0.0.5:8139;transport=tls",
@@ -105,10 +105,10 @@ advertise = "longshore://lb.example.com:443;transport=wss"
             "ws 127.0.0.1:8180 longshore://lb.example.com:443;transport=wss",
         ]
     );
-    let standard = loaded(CONTROL).unwrap();
-    assert_eq!(standard.listen[0].bind.to_string(), "0.0.0.0:8139");
-    assert_eq!(standard.api.listen[0].to_string(), "127.0.0.1:8138");
-    assert_eq!(standard.api.socket, PathBuf::from("/srv/longshore/api.sock"));
+    let defaults = load_text(CONTROL).unwrap();
+    assert_eq!(defaults.listen[0].bind.to_string(), "0.0.0.0:8139");
+    assert_eq!(defaults.api.listen[0].to_string(), "127.0.0.1:8138");
+    assert_eq!(defaults.api.socket, PathBuf::from("/srv/longshore/api.sock"));
 }
 
 #[test]
@@ -122,8 +122,8 @@ fn unknown_keys_are_rejected_with_file_and_line() {
             "node.toml:4: unknown field `advertize`, expected `uri` or `advertise`",
         ),
     ] {
-        let found = complaint(text);
-        assert!(found.starts_with(expected), "{found}");
+        let message = error_message(text);
+        assert!(message.starts_with(expected), "{message}");
     }
 }
 
@@ -153,8 +153,8 @@ fn invalid_values_are_rejected_with_file_and_line() {
         ("[node]\nroles = [\"wroker\"]\n", "node.toml:2: unknown variant"),
         ("[node\n", "node.toml:1: "),
     ] {
-        let found = complaint(text);
-        assert!(found.starts_with(expected), "{found}");
+        let message = error_message(text);
+        assert!(message.starts_with(expected), "{message}");
     }
 }
 
@@ -171,7 +171,7 @@ fn missing_keys_come_with_an_example() {
         (&format!("{WORKER}[tls]\nverify = \"pin\"\n"), "tls.pin_file"),
     ] {
         let name = key.rsplit('.').next().unwrap();
-        match loaded(text).unwrap_err() {
+        match load_text(text).unwrap_err() {
             ConfigError::Missing { key: missing, example, .. } => {
                 assert!(missing == key && example.contains(name), "{missing}")
             }
@@ -182,7 +182,7 @@ fn missing_keys_come_with_an_example() {
 
 #[test]
 fn conflicting_and_invalid_values_name_their_key() {
-    for (more, expected) in [
+    for (extra, expected) in [
         ("[control]\nvoters = 4\n", "control.voters"),
         ("[timers]\nheartbeat = \"1s\"\n", "timers.heartbeat"),
         ("[timers]\nping_every = \"10s\"\n", "timers.ping_every"),
@@ -191,18 +191,18 @@ fn conflicting_and_invalid_values_name_their_key() {
             "listen.uri",
         ),
     ] {
-        match loaded(&format!("{CONTROL}{more}")).unwrap_err() {
+        match load_text(&format!("{CONTROL}{extra}")).unwrap_err() {
             ConfigError::Conflict { key, .. } => assert_eq!(key, expected),
             other => panic!("{other}"),
         }
     }
-    assert!(complaint(&WORKER.replace("edge-7", "edge 7")).contains("node.name: 'edge 7'"));
-    assert!(complaint(&WORKER.replace("[\"worker\"]", "[\"client\"]")).contains("node.roles"));
+    assert!(error_message(&WORKER.replace("edge-7", "edge 7")).contains("node.name: 'edge 7'"));
+    assert!(error_message(&WORKER.replace("[\"worker\"]", "[\"client\"]")).contains("node.roles"));
 }
 
 #[test]
 fn later_sources_replace_single_keys() {
-    let dir = folder(&format!("{WORKER}[timers]\nping_every = \"1s\"\nvoter_grace = \"3s\"\n"));
+    let dir = config_dir(&format!("{WORKER}[timers]\nping_every = \"1s\"\nvoter_grace = \"3s\"\n"));
     let drop_ins = dir.path().join("conf.d");
     fs::create_dir(&drop_ins).unwrap();
     fs::write(drop_ins.join("20-b.toml"), "[timers]\nping_every = \"3s\"\n[cluster]\ndiscovery = \"longshore://b\"\n")
@@ -231,7 +231,7 @@ fn later_sources_replace_single_keys() {
 
 #[test]
 fn environment_variables_set_keys() {
-    let dir = folder("");
+    let dir = config_dir("");
     let config = load_in(
         dir.path(),
         &[
@@ -255,7 +255,7 @@ fn environment_variables_set_keys() {
     assert_eq!(config.dns.nameservers[1].to_string(), "[::1]:53");
     assert_eq!((config.auth.credential.as_str(), config.auth.worker_credential.as_str()), ("control", "worker"));
 
-    let dir = folder(WORKER);
+    let dir = config_dir(WORKER);
     for (name, value, expected) in [
         ("LONGSHORE_CONTROL__VOTERS", "many", "control.voters"),
         ("LONGSHORE_TIMERS__HEARTBEAT", "5", "'5' is not a duration"),
@@ -269,7 +269,7 @@ fn environment_variables_set_keys() {
 /// Kubernetes sets such variables for each Service.
 #[test]
 fn a_variable_that_sets_no_key_is_ignored() {
-    let others = [
+    let unrelated = [
         ("LONGSHORE_PORT", "tcp://10.96.0.17:8143"),
         ("LONGSHORE_PORT_8138_TCP", "tcp://10.96.0.17:8138"),
         ("LONGSHORE_API_SERVICE_PORT_WSS", "8143"),
@@ -277,25 +277,26 @@ fn a_variable_that_sets_no_key_is_ignored() {
         ("LONGSHORE_NODE__NAEM", "x"),
         ("LONGSHORE_NODE_NAME", "x"),
     ];
-    assert_eq!(load_in(folder(WORKER).path(), &others).unwrap().node.name, "edge-7");
+    assert_eq!(load_in(config_dir(WORKER).path(), &unrelated).unwrap().node.name, "edge-7");
 }
 
 #[test]
 fn the_proxy_password_is_never_shown() {
-    let dir = folder(&format!("{WORKER}[proxy]\nurl = \"http://me:s3cr%3At@proxy:3128\"\n"));
+    let dir = config_dir(&format!("{WORKER}[proxy]\nurl = \"http://me:s3cr%3At@proxy:3128\"\n"));
     let config = load_in(dir.path(), &[]).unwrap();
     assert_eq!(config.proxy.url.as_ref().unwrap().with_password(), "http://me:s3cr%3At@proxy:3128/");
-    let told = format!("{} {config:?}", config.show());
-    assert!(told.contains("http://me:REDACTED@proxy:3128") && !told.contains("s3cr"), "{told}");
-    for wrong in ["http://me:s3cret@pro xy:1", "me:s3cret@proxy", "ftp://me:s3cret@proxy"] {
-        let error = complaint(&format!("{WORKER}[proxy]\nurl = \"{wrong}\"\n"));
+    let output = format!("{} {config:?}", config.to_redacted_toml());
+    assert!(output.contains("http://me:REDACTED@proxy:3128") && !output.contains("s3cr"), "{output}");
+    for invalid_url in ["http://me:s3cret@pro xy:1", "me:s3cret@proxy", "ftp://me:s3cret@proxy"] {
+        let error = error_message(&format!("{WORKER}[proxy]\nurl = \"{invalid_url}\"\n"));
         assert!(
             error.starts_with("node.toml:13: ") && error.contains("socks5h") && !error.contains("s3cret"),
             "{error}"
         );
-        let dir = folder(WORKER);
+        let dir = config_dir(WORKER);
         for name in ["LONGSHORE_PROXY__URL", "HTTPS_PROXY"] {
-            let error = load_in(dir.path(), &[(name, wrong)]).map_or_else(|error| error.to_string(), |_| String::new());
+            let error =
+                load_in(dir.path(), &[(name, invalid_url)]).map_or_else(|error| error.to_string(), |_| String::new());
             assert!(!error.contains("s3cret"), "{error}");
         }
     }
@@ -303,28 +304,30 @@ fn the_proxy_password_is_never_shown() {
 
 #[test]
 fn a_worker_takes_its_proxy_from_the_environment() {
-    let proxy = |text: &str, variables: &[(&str, &str)]| load_in(folder(text).path(), variables).unwrap().proxy;
+    let load_proxy =
+        |text: &str, variables: &[(&str, &str)]| load_in(config_dir(text).path(), variables).unwrap().proxy;
     let variables = [("HTTPS_PROXY", "http://upper:1"), ("https_proxy", "lower:2"), ("NO_PROXY", "a,  b.c")];
-    let found = proxy(WORKER, &variables);
-    assert_eq!((found.url.unwrap().to_string().as_str(), found.no_proxy.len()), ("http://lower:2", 2));
-    assert!(proxy(WORKER, &[("HTTPS_PROXY", " ")]).url.is_none(), "empty is unset");
-    assert!(proxy(CONTROL, &variables).url.is_none(), "control nodes ignore the proxy variables");
-    let named = format!("{WORKER}[proxy]\nurl = \"socks5h://own\"\nno_proxy = [\"10.0.0.0/8\"]\n");
-    let found = proxy(&named, &variables);
+    let from_env = load_proxy(WORKER, &variables);
+    assert_eq!((from_env.url.unwrap().to_string().as_str(), from_env.no_proxy.len()), ("http://lower:2", 2));
+    assert!(load_proxy(WORKER, &[("HTTPS_PROXY", " ")]).url.is_none(), "empty is unset");
+    assert!(load_proxy(CONTROL, &variables).url.is_none(), "control nodes ignore the proxy variables");
+    let with_proxy = format!("{WORKER}[proxy]\nurl = \"socks5h://own\"\nno_proxy = [\"10.0.0.0/8\"]\n");
+    let from_file = load_proxy(&with_proxy, &variables);
     assert_eq!(
-        (found.url.unwrap().to_string().as_str(), found.no_proxy),
+        (from_file.url.unwrap().to_string().as_str(), from_file.no_proxy),
         ("socks5h://own", vec!["10.0.0.0/8".to_owned()])
     );
 }
 
 #[test]
 fn rendered_config_round_trips() {
-    let more = "[[listen]]\nuri = \"longshore://0.0.0.0:443;transport=wss;path=/x\"\n[timers]\nheartbeat = \"90ms\"\n";
+    let extra = "[[listen]]\nuri = \"longshore://0.0.0.0:443;transport=wss;path=/x\"\n[timers]\nheartbeat = \"90ms\"\n";
     let proxy = "[proxy]\nurl = \"https://proxy\"\nno_proxy = [\"a\", \"10.0.0.0/8\"]\n";
-    for text in [WORKER.to_owned(), format!("{CONTROL}{more}"), format!("{WORKER}{proxy}")] {
-        let config = loaded(&text).unwrap();
-        let again = loaded(&config.show()).unwrap_or_else(|error| panic!("{error}\n{}", config.show()));
-        assert_eq!(again, config);
+    for text in [WORKER.to_owned(), format!("{CONTROL}{extra}"), format!("{WORKER}{proxy}")] {
+        let config = load_text(&text).unwrap();
+        let reloaded = load_text(&config.to_redacted_toml())
+            .unwrap_or_else(|error| panic!("{error}\n{}", config.to_redacted_toml()));
+        assert_eq!(reloaded, config);
     }
 }
 
@@ -337,7 +340,7 @@ fn missing_file_is_a_read_error() {
 #[test]
 fn keys_of_a_later_release_do_not_prevent_fallback() {
     let later = "new_key = 1\n[[listen]]\nuri = 'longshore://127.0.0.1:1'\nnew_key = 2\n[new_section]\na = 3\n";
-    let dir = folder(&format!("{CONTROL}{later}"));
+    let dir = config_dir(&format!("{CONTROL}{later}"));
     let path = dir.path().join("node.toml");
     for (release, text) in [("0.2", "node.data_dir = 'data'"), ("99.0", "node.data_dir = 'not read'")] {
         let drop_ins = dir.path().join("conf.d").join(release);
@@ -345,14 +348,14 @@ fn keys_of_a_later_release_do_not_prevent_fallback() {
         fs::write(drop_ins.join("a.toml"), text).unwrap();
     }
     assert!(load_in(dir.path(), &[]).is_err());
-    assert_eq!(longshore_config::data_dir(&path, std::iter::empty()), Some(dir.path().join("data")));
-    let known = longshore_config::load_known(&path, std::iter::empty()).unwrap();
-    assert_eq!((known.node.name.as_str(), &known.node.data_dir), ("control-1", &dir.path().join("data")));
+    assert_eq!(longshore_config::read_data_dir(&path, std::iter::empty()), Some(dir.path().join("data")));
+    let config = longshore_config::load_ignoring_unknown(&path, std::iter::empty()).unwrap();
+    assert_eq!((config.node.name.as_str(), &config.node.data_dir), ("control-1", &dir.path().join("data")));
 }
 
 #[test]
 fn a_file_saved_on_windows_gives_the_same_configuration() {
-    let dir = folder(WORKER);
+    let dir = config_dir(WORKER);
     let clean = load_in(dir.path(), &[]).unwrap();
     let saved = format!("\u{feff}{}", WORKER.replace('\n', " \r\n"));
     for bytes in [saved.as_bytes().to_vec(), saved.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
@@ -365,7 +368,7 @@ fn a_file_saved_on_windows_gives_the_same_configuration() {
 fn variables_that_look_like_numbers_stay_text() {
     for text in ["007", "4.20", "1e3", "89310410106543789301"] {
         let variables = [("LONGSHORE_NODE__NAME", text), ("LONGSHORE_NODE__LABELS", text)];
-        let node = load_in(folder(WORKER).path(), &variables).unwrap().node;
+        let node = load_in(config_dir(WORKER).path(), &variables).unwrap().node;
         assert_eq!([node.name, node.labels.to_string()], [text, text]);
     }
 }

@@ -17,12 +17,12 @@ mod credentials;
 mod dashboard;
 mod events;
 mod health;
+mod idempotency;
 mod instances;
 mod leases;
 mod logs;
 mod metrics;
 mod nodes;
-mod once;
 mod read;
 mod requests;
 mod secrets;
@@ -38,25 +38,25 @@ mod watch;
 mod webhooks;
 
 pub(crate) use dashboard::Dashboard;
-pub(crate) use events::Readers;
-pub(crate) use metrics::{ApiMetrics, RequestCounts};
+pub(crate) use events::EventReaders;
+pub(crate) use metrics::{ApiMetrics, RequestMetrics};
 pub use serve::ApiError;
 pub(crate) use serve::ApiListener;
-pub(crate) use watch::LargeEvent;
+pub(crate) use watch::LargeEventCache;
 
 use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;
 use crate::peers::Peers;
+use crate::resources::blobs::{Blobs, Replication};
+use crate::resources::files::Files;
+use crate::resources::kv::Kv;
+use crate::resources::snapshot_schedule::Schedule;
+use crate::resources::topics::Topics;
+use crate::resources::upgrade::ControlUpgrader;
 use crate::secret_keys::SecretKeys;
-use crate::services::blobs::{Blobs, Replication};
-use crate::services::files::Files;
-use crate::services::kv::Kv;
-use crate::services::snapshot_schedule::Schedule;
-use crate::services::topics::Topics;
-use crate::services::upgrade::ControlPrograms;
-use crate::sessions::{CredentialUsage, WorkerDialler};
+use crate::sessions::{CredentialUsage, WorkerDialer};
 use crate::workers::{FanOut, Logs, Proxies, WorkerRouter};
-use access::Rule;
+use access::AccessRule;
 use axum::Router;
 use axum::extract::Request;
 use axum::response::IntoResponse as _;
@@ -69,8 +69,8 @@ use std::sync::Arc;
 /// State shared by all handlers.
 #[derive(Debug)]
 pub(crate) struct Context {
-    pub(crate) me: NodeId,
-    pub(crate) cluster: String,
+    pub(crate) node_id: NodeId,
+    pub(crate) cluster_name: String,
     pub(crate) group: Group,
     pub(crate) peers: Peers,
     pub(crate) proxies: Proxies,
@@ -83,16 +83,16 @@ pub(crate) struct Context {
     pub(crate) replication: Arc<Replication>,
     pub(crate) files: Files,
     pub(crate) secret_keys: SecretKeys,
-    pub(crate) programs: ControlPrograms,
-    pub(crate) dialler: WorkerDialler,
+    pub(crate) binaries: ControlUpgrader,
+    pub(crate) dialer: WorkerDialer,
     pub(crate) credentials: CredentialUsage,
     pub(crate) dashboard: Dashboard,
-    pub(crate) request_counts: RequestCounts,
-    pub(crate) readers: Readers,
-    pub(crate) large_event: LargeEvent,
+    pub(crate) request_metrics: RequestMetrics,
+    pub(crate) event_readers: EventReaders,
+    pub(crate) large_event_cache: LargeEventCache,
     /// The registry that holds the metrics of all modules.
     pub(crate) metrics: Registry,
-    pub(crate) schedule: Schedule,
+    pub(crate) snapshot_schedule: Schedule,
     pub(crate) lifecycle: Lifecycle,
 }
 
@@ -100,7 +100,7 @@ type Api = axum::extract::State<Arc<Context>>;
 type Routes = longshore_http::Routes<Arc<Context>>;
 
 /// Builds the router for a listener whose requests are authorized as `guard` specifies.
-pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
+pub(crate) fn router(context: Arc<Context>, auth_mode: access::AuthMode) -> Router {
     let routes = Routes::new(Arc::clone(&context))
         .with_openapi()
         .merge(longshore_http::kv::routes(context.kv.clone()))
@@ -127,26 +127,30 @@ pub(crate) fn router(context: Arc<Context>, guard: access::Guard) -> Router {
         .with(watch::routes)
         .with(webhooks::routes);
     // Requests that match no route are authorized too, before they get their error.
-    let refuse = |problem: fn() -> Problem| {
+    let error_handler = |problem: fn() -> Problem| {
         let context = Arc::clone(&context);
         move |request: Request| async move {
             let access = if request.method().is_safe() { Access::Read } else { Access::Operate };
-            access::enter((&context, guard, Rule { access, site: true }), request, |_| async {
-                problem().into_response()
-            })
+            access::authorize_and_run(
+                (&context, auth_mode, AccessRule { access, allows_site_tokens: true }),
+                request,
+                |_| async { problem().into_response() },
+            )
             .await
         }
     };
-    let no_path = refuse(|| Failure::new(Code::NotFound, "there is no such path in the API").into());
-    let no_method = refuse(Problem::method_not_allowed);
+    let not_found = error_handler(|| Failure::new(Code::NotFound, "there is no such path in the API").into());
+    let method_not_allowed = error_handler(Problem::method_not_allowed);
     let router = routes.finish(move |endpoint, request| {
         let context = Arc::clone(&context);
         async move {
-            access::enter((&context, guard, Rule::of(endpoint.spec)), request, |request| async {
-                once::serve(&context, endpoint, request).await.into_response()
-            })
+            access::authorize_and_run(
+                (&context, auth_mode, AccessRule::for_route(endpoint.spec)),
+                request,
+                |request| async { idempotency::serve(&context, endpoint, request).await.into_response() },
+            )
             .await
         }
     });
-    router.merge(dashboard::files()).fallback(no_path).method_not_allowed_fallback(no_method)
+    router.merge(dashboard::files()).fallback(not_found).method_not_allowed_fallback(method_not_allowed)
 }

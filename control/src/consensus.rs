@@ -44,11 +44,11 @@ mod snapshot_transfer;
 mod start;
 mod status;
 
-pub(crate) use engine::Limits;
-pub(crate) use follow::note_members;
-pub(crate) use freshness::FRESH;
+pub(crate) use engine::CompactionLimits;
+pub(crate) use follow::persist_members;
+pub(crate) use freshness::MAX_STATE_AGE;
 pub(crate) use group::Group;
-pub(crate) use join::keep_registered;
+pub(crate) use join::maintain_registration;
 pub use start::GroupError;
 pub(crate) use start::GroupOptions;
 pub(crate) use status::GroupStatus;

@@ -41,35 +41,35 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Interval between reconciliation passes. It bounds the delay in noticing a failure.
-const EVERY: Duration = Duration::from_millis(250);
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(250);
 /// A longer gap between two passes means that this process was suspended or was waiting for a quorum.
-const HALTED: Duration = Duration::from_secs(1);
+const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 /// Maximum number of a plan's commands in one proposal. Each command lists up to 1,000 workers, and the size of a
 /// proposal is limited.
-const AT_ONCE: usize = 8;
+const MAX_COMMANDS_PER_PROPOSAL: usize = 8;
 
 /// The context of a leader loop. Each loop has its own clone, which tracks leadership independently.
 #[derive(Debug, Clone)]
-pub(crate) struct Leader {
+pub(crate) struct LeaderContext {
     group: Group,
     peers: Peers,
     timers: Arc<Timers>,
-    leading: Option<Leading>,
-    last_turn: Instant,
+    tenure: Option<Tenure>,
+    last_checked_at: Instant,
 }
 
 /// An uninterrupted period in which this node is the leader and its state is up to date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Leading {
+struct Tenure {
     term: u64,
     /// The start of the period. Timeouts count from here, because before it other nodes could not report to this leader
     /// and leases could not be renewed.
     since: Instant,
 }
 
-impl Leader {
+impl LeaderContext {
     pub(crate) fn new(group: Group, peers: Peers, timers: Timers) -> Self {
-        Self { group, peers, timers: Arc::new(timers), leading: None, last_turn: Instant::now() }
+        Self { group, peers, timers: Arc::new(timers), tenure: None, last_checked_at: Instant::now() }
     }
 
     /// Spawns all leader loops.
@@ -87,33 +87,34 @@ impl Leader {
     }
 
     /// Waits until the next reconciliation pass is due and this node is the leader.
-    async fn next_turn(&mut self) -> Leading {
+    async fn next_pass(&mut self) -> Tenure {
         loop {
-            sleep(EVERY).await;
-            if let Some(leading) = self.leads().await {
-                return leading;
+            sleep(RECONCILE_INTERVAL).await;
+            if let Some(tenure) = self.check_leadership().await {
+                return tenure;
             }
         }
     }
 
     /// Returns the current tenure, or `None` if this node is not the leader or its state is not up to date yet.
-    async fn leads(&mut self) -> Option<Leading> {
-        let now = *self.group.leadership().borrow();
-        let halted = self.last_turn.elapsed() > HALTED;
-        self.leading = self.leading.filter(|leading| now.is_leader && leading.term == now.term && !halted);
-        if now.is_leader && self.leading.is_none() {
+    async fn check_leadership(&mut self) -> Option<Tenure> {
+        let leadership = *self.group.leadership().borrow();
+        let was_stalled = self.last_checked_at.elapsed() > STALL_THRESHOLD;
+        self.tenure =
+            self.tenure.filter(|tenure| leadership.is_leader && tenure.term == leadership.term && !was_stalled);
+        if leadership.is_leader && self.tenure.is_none() {
             let since = Instant::now();
             match self.group.read_index().await {
-                Ok(()) => self.leading = Some(Leading { term: now.term, since }),
+                Ok(()) => self.tenure = Some(Tenure { term: leadership.term, since }),
                 Err(failure) => tracing::debug!(%failure, "new leader has not caught up yet"),
             }
         }
-        self.last_turn = Instant::now();
-        self.leading
+        self.last_checked_at = Instant::now();
+        self.tenure
     }
 }
 
-impl Leading {
+impl Tenure {
     /// Commits commands in this term, or not at all.
     async fn propose(self, group: &Group, commands: Vec<Command>) -> Result<Vec<Outcome>, Failure> {
         group.propose_as_leader(self.term, commands).await
@@ -121,7 +122,7 @@ impl Leading {
 
     /// Commits the commands of a plan in chunks. A command that is not applied reappears in the next plan.
     async fn propose_plan(self, group: &Group, commands: &[Command]) {
-        for chunk in commands.chunks(AT_ONCE) {
+        for chunk in commands.chunks(MAX_COMMANDS_PER_PROPOSAL) {
             match self.propose(group, chunk.to_vec()).await {
                 Ok(outcomes) => {
                     for failure in outcomes.into_iter().filter_map(Result::err) {

@@ -25,8 +25,8 @@ mod metrics;
 mod node;
 mod options;
 mod peers;
+mod resources;
 mod secret_keys;
-mod services;
 mod sessions;
 mod webhooks;
 mod workers;
@@ -37,4 +37,4 @@ pub use lifecycle::StopReason;
 /// `FEATURE_LEVEL` is the highest feature level that this binary supports.
 pub use longshore_state::{Batch, LEVEL as FEATURE_LEVEL, PlacementSpec, Selector};
 pub use node::{ControlNode, StartError};
-pub use options::{ApiListen, Bootstrap, Listen, Options, Scheduled, Timers};
+pub use options::{ApiListen, Bootstrap, Listen, Options, SnapshotOptions, Timers};

@@ -17,9 +17,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// Backoff after the first panic of a restartable task. It doubles with each further panic.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const INITIAL_RESTART_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum restart backoff. The backoff is reset once a task has run for longer than this.
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The reason why a control node stopped.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub enum StopReason {
     /// The node has permanently left the cluster.
     Left,
     /// An essential component exited or panicked. `component` is its name, and `detail` describes the cause.
-    Fault { component: String, detail: String },
+    Failed { component: String, detail: String },
 }
 
 impl fmt::Display for StopReason {
@@ -37,7 +37,7 @@ impl fmt::Display for StopReason {
         match self {
             Self::Requested => f.write_str("stopped on request"),
             Self::Left => f.write_str("left the cluster"),
-            Self::Fault { component, detail } => write!(f, "the {component} has failed: {detail}"),
+            Self::Failed { component, detail } => write!(f, "the {component} has failed: {detail}"),
         }
     }
 }
@@ -48,19 +48,23 @@ pub(crate) type LeaveRequest = oneshot::Sender<Result<(), Failure>>;
 /// Spawns and supervises background tasks. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Lifecycle {
-    leaving: mpsc::Sender<LeaveRequest>,
+    leave_tx: mpsc::Sender<LeaveRequest>,
     tracker: TaskTracker,
     stop: CancellationToken,
-    ended: Arc<watch::Sender<Option<StopReason>>>,
+    stop_reason: Arc<watch::Sender<Option<StopReason>>>,
 }
 
 impl Lifecycle {
     /// Also returns the receiver for requests to leave the cluster, which buffers one request.
     pub(crate) fn new() -> (Self, mpsc::Receiver<LeaveRequest>) {
-        let (ended, _) = watch::channel(None);
-        let (leaving, requests) = mpsc::channel(1);
-        let lifecycle =
-            Self { leaving, tracker: TaskTracker::new(), stop: CancellationToken::new(), ended: Arc::new(ended) };
+        let (stop_reason, _) = watch::channel(None);
+        let (leave_tx, requests) = mpsc::channel(1);
+        let lifecycle = Self {
+            leave_tx,
+            tracker: TaskTracker::new(),
+            stop: CancellationToken::new(),
+            stop_reason: Arc::new(stop_reason),
+        };
         (lifecycle, requests)
     }
 
@@ -80,7 +84,7 @@ impl Lifecycle {
     /// Spawns a loop that must run as long as the node does. It must return by itself soon after the
     /// [stop token](Self::stop_token) is cancelled.
     pub(crate) fn spawn_graceful(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
-        let guard = EndGuard { name, lifecycle: self.clone() };
+        let guard = ExitGuard { name, lifecycle: self.clone() };
         self.tracker.spawn(async move {
             let _guard = guard;
             future.await;
@@ -89,13 +93,13 @@ impl Lifecycle {
 
     /// Spawns a finite task, such as one connection. It is dropped on shutdown, and a panic in it does not stop the
     /// node.
-    pub(crate) fn spawn_work(&self, future: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn_task(&self, future: impl Future<Output = ()> + Send + 'static) {
         self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(Box::pin(future)));
     }
 
     /// Reports that a component has failed, so the node must stop. Only the first report is recorded.
     pub(crate) fn fail(&self, component: &str, detail: impl Into<String>) {
-        self.end(StopReason::Fault { component: component.to_owned(), detail: detail.into() });
+        self.request_stop(StopReason::Failed { component: component.to_owned(), detail: detail.into() });
     }
 
     /// Makes the node leave its cluster permanently and then stop. Dropping the future does not cancel the request.
@@ -105,7 +109,7 @@ impl Lifecycle {
     pub(crate) async fn leave(&self) -> Result<(), Failure> {
         let stopping = || Failure::unknown(Code::Unavailable, "this control node is stopping");
         let (request, result) = oneshot::channel();
-        match self.leaving.try_send(request) {
+        match self.leave_tx.try_send(request) {
             Ok(()) => result.await.unwrap_or_else(|_| Err(stopping())),
             Err(mpsc::error::TrySendError::Full(_)) => {
                 Err(Failure::new(Code::Busy, "this control node is already leaving the cluster"))
@@ -115,23 +119,23 @@ impl Lifecycle {
     }
 
     /// Signals that the node must stop, which resolves [`Self::stopped`]. Only the first reason is recorded.
-    pub(crate) fn end(&self, reason: StopReason) {
-        self.ended.send_if_modified(|ended| {
-            if ended.is_some() {
+    pub(crate) fn request_stop(&self, reason: StopReason) {
+        self.stop_reason.send_if_modified(|stop_reason| {
+            if stop_reason.is_some() {
                 return false;
             }
-            if let StopReason::Fault { component, detail } = &reason {
+            if let StopReason::Failed { component, detail } = &reason {
                 tracing::error!(component, detail, "a control node component has failed");
             }
-            *ended = Some(reason);
+            *stop_reason = Some(reason);
             true
         });
     }
 
     /// Resolves when the node has stopped or must stop.
     pub(crate) async fn stopped(&self) -> StopReason {
-        let mut ended = self.ended.subscribe();
-        let reason = ended.wait_for(Option::is_some).await.map(|reason| reason.clone());
+        let mut stop_reason = self.stop_reason.subscribe();
+        let reason = stop_reason.wait_for(Option::is_some).await.map(|reason| reason.clone());
         reason.ok().flatten().unwrap_or(StopReason::Requested)
     }
 
@@ -140,18 +144,18 @@ impl Lifecycle {
         self.stop.cancel();
         self.tracker.close();
         let all_finished = tokio::time::timeout(timeout, self.tracker.wait()).await.is_ok();
-        self.end(StopReason::Requested);
+        self.request_stop(StopReason::Requested);
         all_finished
     }
 }
 
 /// Fails the node if the task that holds it panics, or exits before shutdown.
-struct EndGuard {
+struct ExitGuard {
     name: &'static str,
     lifecycle: Lifecycle,
 }
 
-impl Drop for EndGuard {
+impl Drop for ExitGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.lifecycle.fail(self.name, "it panicked; see standard error for the message");
@@ -165,21 +169,21 @@ impl Drop for EndGuard {
 /// each backoff. This is for tasks that serve one peer, which must not stop the whole node.
 pub(crate) async fn restart_on_panic<F: Future<Output = ()>>(
     mut work: impl FnMut() -> F,
-    mut panicked: impl FnMut(Duration),
+    mut on_panic: impl FnMut(Duration),
 ) {
-    let mut pause = FIRST_PAUSE;
+    let mut backoff = INITIAL_RESTART_BACKOFF;
     loop {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         // Shared state stays consistent after a panic: no lock is held while code that may panic is called.
         if AssertUnwindSafe(work()).catch_unwind().await.is_ok() {
             return;
         }
-        if begun.elapsed() > LONGEST_PAUSE {
-            pause = FIRST_PAUSE;
+        if started_at.elapsed() > MAX_RESTART_BACKOFF {
+            backoff = INITIAL_RESTART_BACKOFF;
         }
-        panicked(pause);
-        sleep(pause).await;
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        on_panic(backoff);
+        sleep(backoff).await;
+        backoff = (backoff * 2).min(MAX_RESTART_BACKOFF);
     }
 }
 
@@ -191,7 +195,7 @@ mod tests {
     async fn exited_loop_is_reported_by_name() {
         let (lifecycle, _) = Lifecycle::new();
         lifecycle.spawn("ring loop", async {});
-        let StopReason::Fault { component, .. } = lifecycle.stopped().await else {
+        let StopReason::Failed { component, .. } = lifecycle.stopped().await else {
             panic!("an exit must be reported as a failure")
         };
         assert_eq!(component, "ring loop");

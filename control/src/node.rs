@@ -9,23 +9,23 @@
 //!
 //! If a component exits unexpectedly, the node must stop, and [`ControlNode::stopped`] reports the component.
 
+mod components;
 mod leave;
-mod parts;
 mod restored;
 
-use self::parts::{FirstParts, Sockets, peer_session};
-use self::restored::Restored;
+use self::components::{CoreComponents, Sockets, peer_session_options};
+use self::restored::RestoredNode;
 use crate::api::{ApiError, ApiListener};
-use crate::consensus::{Group, GroupError, GroupOptions, Limits};
+use crate::consensus::{CompactionLimits, Group, GroupError, GroupOptions};
 use crate::lifecycle::{Lifecycle, StopReason};
 use crate::options::{ApiListen, Bootstrap, Options};
 use crate::peers::{Peers, PeersOptions};
-use crate::services::blobs::Blobs;
-use crate::services::snapshot_schedule::Schedule;
-use crate::workers::Drain;
+use crate::resources::blobs::Blobs;
+use crate::resources::snapshot_schedule::Schedule;
+use crate::workers::WorkerHandover;
 use longshore_discovery::Discovery;
 use longshore_state::LEVEL;
-use longshore_storage::{DataFolder, DiskSpace, FolderError};
+use longshore_storage::{DataDir, DataDirError, DiskSpace};
 use longshore_transport::{Identity, Keyring, ListenError, Secret, make_verifier};
 use longshore_wire::credential::{DEFAULT_ITERATIONS, Verifier};
 use longshore_wire::lease::LeaseLength;
@@ -38,17 +38,17 @@ use std::time::Duration;
 use ulid::Ulid;
 
 /// Minimum timeout for each of the last two shutdown steps (peers, Raft group), so that a log sync is not interrupted.
-const LAST_STEPS: Duration = Duration::from_secs(1);
+const MIN_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often a starting node checks whether it has caught up with the Raft group.
-const POLL: Duration = Duration::from_millis(100);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An error that prevents a control node from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The data directory cannot be used.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Dir(#[from] DataDirError),
     /// The archive directory cannot be opened.
     #[error("cannot open the archive directory: {0}")]
     Blobs(std::io::Error),
@@ -67,17 +67,17 @@ pub enum StartError {
          joined, run `longshore node remove {old_id}`",
         quarantine_dir.display()
     )]
-    SetAside { old_id: NodeId, quarantine_dir: PathBuf, error: GroupError },
+    Quarantined { old_id: NodeId, quarantine_dir: PathBuf, error: GroupError },
     /// The log or snapshot is corrupt, and no other control node is known to recover from.
     #[error(
         "{error}; this node knows of no other control node, so its data is left unchanged: restore a saved snapshot \
          into a new directory with `longshore snapshot restore`, or, if there are other control nodes, empty this \
          directory so that it joins as a new node"
     )]
-    Alone { error: GroupError },
+    CorruptWithoutPeers { error: GroupError },
     /// The log or snapshot is corrupt (`error`), and quarantining it failed (`cause`).
     #[error("{error}; failed to quarantine the corrupt files: {cause}; check the disk, then start the node again")]
-    NotAside { error: GroupError, cause: std::io::Error },
+    QuarantineFailed { error: GroupError, cause: std::io::Error },
     /// The secret is not valid text. This cannot happen if it was read from a file.
     #[error("the control secret cannot be used: {0}")]
     Secret(#[from] longshore_transport::SecretError),
@@ -85,9 +85,9 @@ pub enum StartError {
 
 /// A running control node.
 pub struct ControlNode {
-    folder: DataFolder,
+    dir: DataDir,
     lifecycle: Lifecycle,
-    drain: Drain,
+    drain: WorkerHandover,
     api: Vec<ApiListen>,
     listening: Vec<(Transport, SocketAddr)>,
 }
@@ -99,14 +99,14 @@ impl ControlNode {
     /// # Errors
     /// See [`StartError`]. Nothing is left running after an error.
     pub async fn start(options: Options) -> Result<Self, StartError> {
-        let folder = DataFolder::open(&options.data_dir)?;
+        let dir = DataDir::open(&options.data_dir)?;
         let (lifecycle, leave_requests) = Lifecycle::new();
-        let disk = DiskSpace::new(folder.path(), options.disk_low, lifecycle.stop_token().clone());
-        let blobs = Blobs::open(folder.path(), disk.clone()).map_err(StartError::Blobs)?;
+        let disk = DiskSpace::new(dir.path(), options.min_free_disk_bytes, lifecycle.stop_token().clone());
+        let blobs = Blobs::open(dir.path(), disk.clone()).map_err(StartError::Blobs)?;
         let sockets = Sockets::bind(options.listen, &options.api, options.api_tls).await?;
-        let identity = Identity::new(folder.node(), Role::Control, options.cluster.clone(), options.release.clone());
-        let me = Join {
-            node: folder.node(),
+        let identity = Identity::new(dir.node(), Role::Control, options.cluster.clone(), options.release.clone());
+        let registration = Join {
+            node: dir.node(),
             name: options.node_name,
             boot: RequestId::from(Ulid::generate()),
             addresses: sockets.addresses.clone(),
@@ -121,33 +121,33 @@ impl ControlNode {
             discovery: discovery.clone(),
             uris: options.discovery,
             dial: options.dial.clone(),
-            session: peer_session(&options.timers.session),
+            session: peer_session_options(&options.timers.session),
         });
         let group = Group::start(GroupOptions {
-            folder: folder.path().to_owned(),
-            me: me.clone(),
+            dir: dir.path().to_owned(),
+            me: registration.clone(),
             cluster: options.cluster.clone(),
             bootstrap: options.bootstrap.is_some(),
             heartbeat: options.timers.heartbeat,
             election: (options.timers.election_min, options.timers.election_max),
             peers: peers.clone(),
-            limits: Limits::default(),
+            limits: CompactionLimits::default(),
             disk: disk.clone(),
         });
         let group = match group.await {
             Ok(group) => group,
             Err(error) => {
-                peers.stop(LAST_STEPS).await;
-                return Err(damaged(&folder, error));
+                peers.stop(MIN_STOP_TIMEOUT).await;
+                return Err(handle_group_error(&dir, error));
             }
         };
-        let accept_secret = Restored::new(&folder, &options.credential, &own_secret).accept_secret(group.clone());
-        lifecycle.spawn_work(accept_secret);
+        let accept_secret = RestoredNode::new(&dir, &options.credential, &own_secret).accept_secret(group.clone());
+        lifecycle.spawn_task(accept_secret);
         let own_verifier = own_verifier(&group, options.bootstrap.as_ref(), own_secret, options.credential).await;
         let schedule = Schedule::new(options.snapshots, options.cluster.clone());
-        let first = FirstParts {
-            folder: folder.path().to_owned(),
-            me,
+        let core = CoreComponents {
+            dir: dir.path().to_owned(),
+            registration,
             identity,
             cluster: options.cluster,
             max_sessions: options.max_sessions,
@@ -166,8 +166,8 @@ impl ControlNode {
         };
         let api = sockets.api.iter().map(ApiListener::address).collect();
         let listening = sockets.listening.clone();
-        let drain = first.start_others(sockets, leave_requests).await?;
-        Ok(Self { folder, lifecycle, drain, api, listening })
+        let drain = core.start_remaining(sockets, leave_requests).await?;
+        Ok(Self { dir, lifecycle, drain, api, listening })
     }
 
     /// Returns the addresses on which the API listens.
@@ -182,13 +182,13 @@ impl ControlNode {
 
     /// Returns the node's persistent id.
     pub fn node_id(&self) -> NodeId {
-        self.folder.node()
+        self.dir.node()
     }
 
     /// Resolves when the node has caught up with the Raft group: it has applied everything that was committed recently.
-    pub async fn connected(&self) {
+    pub async fn wait_until_caught_up(&self) {
         while !self.drain.group.is_fresh() {
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
         }
     }
 
@@ -216,16 +216,16 @@ impl ControlNode {
 
     /// Shuts the node down gracefully, within about `timeout`. Calling it again has no effect.
     pub async fn stop(&self, timeout: Duration) {
-        let Drain { group, peers, .. } = &self.drain;
+        let WorkerHandover { group, peers, .. } = &self.drain;
         self.drain.run(timeout / 3).await;
         group.transfer_leadership(timeout / 4).await;
         if !self.lifecycle.stop(timeout).await {
             tracing::warn!(?timeout, "some control node components did not stop in time");
         }
-        peers.stop(LAST_STEPS.max(timeout / 4)).await;
-        group.stop(LAST_STEPS.max(timeout / 4)).await;
-        if group.is_damaged() {
-            longshore_storage::after_damage(&self.folder);
+        peers.stop(MIN_STOP_TIMEOUT.max(timeout / 4)).await;
+        group.stop(MIN_STOP_TIMEOUT.max(timeout / 4)).await;
+        if group.is_corrupt() {
+            longshore_storage::quarantine_after_corruption(&self.dir);
         }
     }
 }
@@ -238,14 +238,14 @@ impl std::fmt::Debug for ControlNode {
 
 /// Converts a start error of the Raft group. If the data is corrupt, quarantines it where that is safe, so that the
 /// next start joins as a new node.
-fn damaged(folder: &DataFolder, error: GroupError) -> StartError {
-    if !error.is_damage() {
+fn handle_group_error(dir: &DataDir, error: GroupError) -> StartError {
+    if !error.is_corruption() {
         return error.into();
     }
-    match longshore_storage::set_aside(folder) {
-        Ok(Some(quarantine_dir)) => StartError::SetAside { old_id: folder.node(), quarantine_dir, error },
-        Ok(None) => StartError::Alone { error },
-        Err(cause) => StartError::NotAside { error, cause },
+    match longshore_storage::quarantine_data(dir) {
+        Ok(Some(quarantine_dir)) => StartError::Quarantined { old_id: dir.node(), quarantine_dir, error },
+        Ok(None) => StartError::CorruptWithoutPeers { error },
+        Err(cause) => StartError::QuarantineFailed { error, cause },
     }
 }
 
@@ -260,22 +260,22 @@ async fn own_verifier(
     if group.state().cluster().is_some() {
         return None;
     }
-    let given =
+    let configured =
         bootstrap.and_then(|bootstrap| bootstrap.verifiers.iter().find(|verifier| verifier.credential == credential));
-    if let Some(verifier) = given {
+    if let Some(verifier) = configured {
         return Some(Arc::new(verifier.clone()));
     }
     let mut changed = group.changed();
     let name = credential.clone();
     let joined = async { while group.state().credential(&name).is_none() && changed.changed().await.is_ok() {} };
-    let making =
+    let derivation =
         tokio::task::spawn_blocking(move || make_verifier(&secret, &credential, Role::Control, DEFAULT_ITERATIONS));
     // On a slow CPU the node may become a voter before the keys are derived, and it must be listening by then.
-    let made = tokio::select! {
-        made = making => made,
+    let derived = tokio::select! {
+        derived = derivation => derived,
         () = joined => return None,
     };
-    match made {
+    match derived {
         Ok(verifier) => Some(Arc::new(verifier)),
         Err(error) => {
             tracing::error!(

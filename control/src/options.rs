@@ -4,7 +4,7 @@
 
 use longshore_discovery::ResolverOptions;
 use longshore_transport::{DialOptions, ListenOptions, Secret, ServerTls, SessionOptions};
-use longshore_upgrade::Upgrades;
+use longshore_upgrade::Upgrader;
 use longshore_wire::credential::Verifier;
 use longshore_wire::{ClusterUri, Transport};
 use std::net::SocketAddr;
@@ -49,11 +49,11 @@ pub struct Options {
     pub feature_level: Option<u32>,
     /// If the data directory's disk has fewer free bytes than this, the node rejects writes and gives up leadership. 0
     /// disables the check.
-    pub disk_low: u64,
+    pub min_free_disk_bytes: u64,
     /// The schedule for periodic snapshots, if any.
-    pub snapshots: Option<Scheduled>,
+    pub snapshots: Option<SnapshotOptions>,
     /// Receives and stores new binaries for upgrades.
-    pub upgrades: Upgrades,
+    pub upgrades: Upgrader,
 }
 
 /// The initial settings of a new cluster.
@@ -78,7 +78,7 @@ pub struct Listen {
 
 /// Returns the address to advertise if none is configured. Returns `None` for a wildcard address, which cannot be
 /// dialed.
-pub(crate) fn advertised(transport: Transport, local: SocketAddr, path: String) -> Option<ClusterUri> {
+pub(crate) fn default_advertise_uri(transport: Transport, local: SocketAddr, path: String) -> Option<ClusterUri> {
     if local.ip().is_unspecified() {
         tracing::warn!(
             %local,
@@ -142,10 +142,10 @@ impl Default for Timers {
 
 /// The schedule for saving periodic snapshots.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Scheduled {
+pub struct SnapshotOptions {
     /// The directory for the snapshots. It is created if it does not exist.
-    pub folder: PathBuf,
-    pub every: Duration,
+    pub dir: PathBuf,
+    pub interval: Duration,
     /// The number of snapshots to retain.
     pub keep: usize,
 }

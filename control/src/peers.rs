@@ -18,17 +18,17 @@ mod survey;
 mod table;
 
 pub(crate) use presence::Presence;
-pub(crate) use survey::{Answer, OwnAddresses};
+pub(crate) use survey::{OwnAddresses, ProbeResult};
 
-use self::secret_reload::Revoked;
-use self::table::Table;
+use self::secret_reload::Revocation;
+use self::table::SessionTable;
 use crate::lifecycle::restart_on_panic;
 use crate::metrics::write_gauges;
 use bytes::Bytes;
 use longshore_discovery::Discovery;
 use longshore_transport::{
-    AuthenticatedLink, DialOptions, Ending, Head, Identity, Keyring, RefuseAll, Service, Session, SessionOptions,
-    Stream,
+    AuthenticatedLink, CloseInfo, DialOptions, Head, Identity, Keyring, RejectAll, Session, SessionHandler,
+    SessionOptions, Stream,
 };
 use longshore_wire::{ClusterUri, Code, Endpoint, Failure, NodeId, class};
 use prometheus_client::collector::Collector;
@@ -44,9 +44,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// When this node stops, it asks the other control nodes to wait this long before they redial.
-const STOPPING: Duration = Duration::from_secs(1);
+const STOP_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Timeout for another control node to acknowledge that this node is about to stop.
-const LEAVING: Duration = Duration::from_secs(1);
+const LEAVING_ACK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Options for [`Peers::start`].
 pub(crate) struct PeersOptions {
@@ -69,20 +69,20 @@ pub(crate) struct Peers(Arc<Shared>);
 
 struct Shared {
     options: PeersOptions,
-    table: Table,
+    table: SessionTable,
     known: watch::Sender<BTreeMap<NodeId, Vec<ClusterUri>>>,
     /// Control nodes with which no session is allowed, each with the reason.
     banned: watch::Sender<BTreeMap<NodeId, &'static str>>,
     /// Handles the classes that start with `raft.`. `None` until startup completes, and after shutdown.
-    raft: Mutex<Option<Arc<dyn Service>>>,
+    raft_handler: Mutex<Option<Arc<dyn SessionHandler>>>,
     /// Handles all other classes.
-    others: Mutex<Option<Arc<dyn Service>>>,
+    default_handler: Mutex<Option<Arc<dyn SessionHandler>>>,
     /// The node that last responded at each endpoint, and when.
-    answered: Mutex<HashMap<Endpoint, (NodeId, Instant)>>,
+    endpoint_nodes: Mutex<HashMap<Endpoint, (NodeId, Instant)>>,
     /// Discovered endpoints with a dial in progress.
-    dialling: Mutex<HashSet<Endpoint>>,
+    dials_in_progress: Mutex<HashSet<Endpoint>>,
     /// Set while this node's credential is revoked.
-    revoked: Mutex<Option<Revoked>>,
+    revoked: Mutex<Option<Revocation>>,
     tracker: TaskTracker,
     stop: CancellationToken,
 }
@@ -100,19 +100,19 @@ impl Peers {
         let me = options.me.node;
         let peers = Self(Arc::new(Shared {
             options,
-            table: Table::new(me),
+            table: SessionTable::new(me),
             known: watch::Sender::new(BTreeMap::new()),
             banned: watch::Sender::new(BTreeMap::new()),
-            raft: Mutex::default(),
-            others: Mutex::default(),
-            answered: Mutex::default(),
-            dialling: Mutex::default(),
+            raft_handler: Mutex::default(),
+            default_handler: Mutex::default(),
+            endpoint_nodes: Mutex::default(),
+            dials_in_progress: Mutex::default(),
             revoked: Mutex::default(),
             tracker: TaskTracker::new(),
             stop: CancellationToken::new(),
         }));
-        peers.spawn_loop("dialing", dial::keep_known);
-        peers.spawn_loop("discovery", dial::discover_when_alone);
+        peers.spawn_loop("dialing", dial::dial_known_nodes);
+        peers.spawn_loop("discovery", dial::discover_when_isolated);
         peers.spawn_loop("secret", secret_reload::run);
         peers
     }
@@ -123,7 +123,7 @@ impl Peers {
         F: Future<Output = ()> + Send + 'static,
     {
         let peers = self.clone();
-        let running = keep_running(name, move || run(peers.clone()));
+        let running = run_supervised(name, move || run(peers.clone()));
         self.0.tracker.spawn(self.0.stop.clone().run_until_cancelled_owned(running));
     }
 
@@ -138,29 +138,29 @@ impl Peers {
     }
 
     /// Sets the handler for the classes that start with `raft.`. Until then, they are rejected as `Unavailable`.
-    pub(crate) fn serve_raft(&self, service: Arc<dyn Service>) {
-        *lock(&self.0.raft) = Some(service);
+    pub(crate) fn set_raft_handler(&self, service: Arc<dyn SessionHandler>) {
+        *lock(&self.0.raft_handler) = Some(service);
     }
 
     /// Sets the handler for all classes that neither the Raft group nor this module handles.
-    pub(crate) fn serve_others(&self, service: Arc<dyn Service>) {
-        *lock(&self.0.others) = Some(service);
+    pub(crate) fn set_default_handler(&self, service: Arc<dyn SessionHandler>) {
+        *lock(&self.0.default_handler) = Some(service);
     }
 
     /// Starts a session with an authenticated control node, and serves it until it closes.
     pub(crate) fn adopt(&self, link: AuthenticatedLink) {
-        if let Some(reason) = self.why_banned(link.peer.node) {
-            self.decline(link, reason);
+        if let Some(reason) = self.ban_reason(link.peer.node) {
+            self.reject(link, reason);
         } else if self.0.stop.is_cancelled() {
-            self.decline(link, stopping());
+            self.reject(link, stopping());
         } else {
             serve::start(self, link);
         }
     }
 
     /// Closes the link of an authenticated control node, and sends it the reason.
-    fn decline(&self, link: AuthenticatedLink, reason: Failure) {
-        Session::start(link, self.0.options.session.clone(), Arc::new(RefuseAll)).close(reason);
+    fn reject(&self, link: AuthenticatedLink, reason: Failure) {
+        Session::start(link, self.0.options.session.clone(), Arc::new(RejectAll)).close(reason);
     }
 
     /// The session in use with `node`, if there is one.
@@ -181,13 +181,13 @@ impl Peers {
             changed
         });
         for session in self.sessions() {
-            if let Some(reason) = self.why_banned(session.peer().node) {
+            if let Some(reason) = self.ban_reason(session.peer().node) {
                 session.close(reason);
             }
         }
     }
 
-    fn why_banned(&self, node: NodeId) -> Option<Failure> {
+    fn ban_reason(&self, node: NodeId) -> Option<Failure> {
         self.0.banned.borrow().get(&node).map(|reason| Failure::new(Code::Unauthenticated, *reason))
     }
 
@@ -218,11 +218,11 @@ impl Peers {
 
     /// Announces to the other control nodes that this one is about to stop, so that its workers get another owner.
     pub(crate) async fn announce_leaving(&self) {
-        self.0.table.note_leaving(self.me().node);
+        self.0.table.mark_leaving(self.me().node);
         let mut requests = JoinSet::new();
         for node in self.connected() {
             let peers = self.clone();
-            requests.spawn(async move { peers.request(node, class::LEAVING, Bytes::new(), LEAVING).await });
+            requests.spawn(async move { peers.request(node, class::LEAVING, Bytes::new(), LEAVING_ACK_TIMEOUT).await });
         }
         while requests.join_next().await.is_some() {}
     }
@@ -276,13 +276,17 @@ impl Peers {
     pub(crate) async fn stop(&self, grace_period: Duration) {
         self.0.stop.cancel();
         for session in self.sessions() {
-            session.close(Ending { reason: stopping(), retry_after: Some(STOPPING), go_to: Vec::new() });
+            session.close(CloseInfo {
+                reason: stopping(),
+                retry_after: Some(STOP_RETRY_AFTER),
+                redirect_to: Vec::new(),
+            });
         }
         self.0.tracker.close();
         let _ = tokio::time::timeout(grace_period, self.0.tracker.wait()).await;
         // Break the reference cycles: both handlers hold a `Peers`.
-        *lock(&self.0.raft) = None;
-        *lock(&self.0.others) = None;
+        *lock(&self.0.raft_handler) = None;
+        *lock(&self.0.default_handler) = None;
     }
 }
 
@@ -293,7 +297,7 @@ impl fmt::Debug for Peers {
 }
 
 /// Runs a loop and restarts it after a panic, so that no other control node can stop it for good.
-async fn keep_running<F: Future<Output = ()>>(name: &str, run: impl FnMut() -> F) {
+async fn run_supervised<F: Future<Output = ()>>(name: &str, run: impl FnMut() -> F) {
     restart_on_panic(run, |delay| {
         tracing::error!(
             name,

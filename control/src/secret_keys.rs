@@ -22,9 +22,9 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 /// Timeout for another control node to store or send a key.
-const REQUEST: Duration = Duration::from_secs(4);
+const PEER_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Interval between attempts to fetch a missing key, which may have been loaded on another node in the meantime.
-const RETRY: Duration = Duration::from_secs(2);
+const FETCH_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// This node's secret keys. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -32,30 +32,39 @@ pub(crate) struct SecretKeys(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    me: NodeId,
+    node_id: NodeId,
     group: Group,
     peers: Peers,
-    folder: PathBuf,
+    dir: PathBuf,
     /// The keys that are synced to this node's disk, by id.
     synced: RwLock<BTreeMap<u64, SecretKey>>,
     /// Held while the key file is being written.
-    writing: Arc<Mutex<()>>,
+    write_lock: Arc<Mutex<()>>,
     /// Becomes the cluster's key if it needs a new one. All attempts use the same candidate, so that failed ones do not
     /// fill the key file.
-    spare: SecretKey,
+    candidate_key: SecretKey,
     /// Limits the warning about a failed fetch to one, because a full disk makes every retry fail.
     has_warned: AtomicBool,
 }
 
 impl SecretKeys {
     /// Reads the key file, blocking. If that fails, logs an error and continues without keys.
-    pub(crate) fn open(me: NodeId, group: Group, peers: Peers, folder: PathBuf) -> Self {
-        let keys = SecretKey::read_all(&folder)
+    pub(crate) fn open(node_id: NodeId, group: Group, peers: Peers, dir: PathBuf) -> Self {
+        let keys = SecretKey::read_all(&dir)
             .inspect_err(|error| tracing::error!(%error, "cannot read secret.key in the data directory"));
         let synced = RwLock::new(keys.into_iter().flatten().map(|key| (key.id(), key)).collect());
-        let writing = Arc::default();
-        let spare = SecretKey(rand::random());
-        Self(Arc::new(Inner { me, group, peers, folder, synced, writing, spare, has_warned: AtomicBool::new(false) }))
+        let write_lock = Arc::default();
+        let candidate_key = SecretKey(rand::random());
+        Self(Arc::new(Inner {
+            node_id,
+            group,
+            peers,
+            dir,
+            synced,
+            write_lock,
+            candidate_key,
+            has_warned: AtomicBool::new(false),
+        }))
     }
 
     /// Returns the key with this id, if this node has it.
@@ -76,21 +85,21 @@ impl SecretKeys {
     /// # Errors
     /// [`Code::NoQuorum`], or [`Code::Unsupported`] if the feature level is too low.
     pub(crate) async fn seal(&self, plain: &[u8]) -> Result<Sealed, Failure> {
-        let Inner { group, spare, .. } = &*self.0;
+        let Inner { group, candidate_key, .. } = &*self.0;
         group.read_index().await?;
         self.check_level()?;
         let current = group.state().secrets().key();
-        let creation = Command::Secret(SecretCommand::UseKey { key: spare.id(), replaces: current });
-        let key = match self.find(current).await? {
+        let create_key = Command::Secret(SecretCommand::UseKey { key: candidate_key.id(), replaces: current });
+        let key = match self.get_or_fetch(current).await? {
             Some(key) => key,
             None => {
-                self.replicate(spare).await?;
+                self.replicate(candidate_key).await?;
                 // Whether or not the key was committed, the caller's own write was not, so report "not done".
-                group.propose_one(creation).await.map_err(|failure| Failure::new(failure.code, failure.message))?;
+                group.propose_one(create_key).await.map_err(|failure| Failure::new(failure.code, failure.message))?;
                 group.read_index().await?;
-                let lost =
+                let not_received =
                     || Failure::new(Code::Unavailable, "the new secret key has not reached this node; try again");
-                self.find(group.state().secrets().key()).await?.ok_or_else(lost)?
+                self.get_or_fetch(group.state().secrets().key()).await?.ok_or_else(not_received)?
             }
         };
         self.replicate(&key).await?;
@@ -117,18 +126,18 @@ impl SecretKeys {
         self.store(key.clone()).await?;
         let voters = self.0.group.status().voters;
         let needed = voters.len() / 2 + 1;
-        let mut holders = usize::from(voters.contains(&self.0.me));
-        let others = voters.into_iter().filter(|voter| *voter != self.0.me);
-        let mut sending: FuturesUnordered<_> = others.map(|peer| self.send(peer, key)).collect();
+        let mut holders = usize::from(voters.contains(&self.0.node_id));
+        let others = voters.into_iter().filter(|voter| *voter != self.0.node_id);
+        let mut pending_sends: FuturesUnordered<_> = others.map(|peer| self.send(peer, key)).collect();
         let mut reason = String::new();
         while holders < needed {
-            match sending.next().await {
+            match pending_sends.next().await {
                 Some(Ok(())) => holders += 1,
                 Some(Err(failure)) => reason = format!(" ({})", failure.message),
                 None => {
-                    let why =
+                    let message =
                         format!("the secret key is stored on only {holders} of the required {needed} control nodes");
-                    return Err(Failure::new(Code::NoQuorum, why + &reason));
+                    return Err(Failure::new(Code::NoQuorum, message + &reason));
                 }
             }
         }
@@ -137,8 +146,8 @@ impl SecretKeys {
 
     /// Fetches the keys that the state refers to and this node lacks from the connected control nodes.
     pub(crate) async fn fetch_missing(&self) {
-        for id in self.missing() {
-            if let Err(failure) = self.find(Some(id)).await
+        for id in self.missing_ids() {
+            if let Err(failure) = self.get_or_fetch(Some(id)).await
                 && !self.0.has_warned.swap(true, Ordering::Relaxed)
             {
                 tracing::warn!(%failure, "failed to fetch a secret key; retrying");
@@ -151,10 +160,10 @@ impl SecretKeys {
         let mut changed = self.0.group.changed();
         loop {
             self.fetch_missing().await;
-            if self.missing().is_empty() {
-                let _ = timeout(RETRY, changed.changed()).await;
+            if self.missing_ids().is_empty() {
+                let _ = timeout(FETCH_RETRY_INTERVAL, changed.changed()).await;
             } else {
-                sleep(RETRY).await;
+                sleep(FETCH_RETRY_INTERVAL).await;
             }
         }
     }
@@ -164,8 +173,8 @@ impl SecretKeys {
     /// # Errors
     /// Fails if the key is not encrypted with this session's key, or cannot be written to disk.
     pub(crate) async fn serve_put(&self, session: &SessionKey, sealed: &[u8]) -> Result<(), Failure> {
-        let wrong = || Failure::new(Code::Invalid, "the secret key was not encrypted with this session's key");
-        self.store(unseal_key(session, sealed).ok_or_else(wrong)?).await
+        let invalid = || Failure::new(Code::Invalid, "the secret key was not encrypted with this session's key");
+        self.store(unseal_key(session, sealed).ok_or_else(invalid)?).await
     }
 
     /// Handles [`class::SECRET_KEY_GET`].
@@ -178,19 +187,19 @@ impl SecretKeys {
         Ok(session.seal(&key.0))
     }
 
-    fn missing(&self) -> Vec<u64> {
+    fn missing_ids(&self) -> Vec<u64> {
         self.0.group.state().secrets().keys().iter().copied().filter(|id| self.get(*id).is_none()).collect()
     }
 
     /// Returns this node's copy of a key, after fetching it from another node if necessary.
-    async fn find(&self, id: Option<u64>) -> Result<Option<SecretKey>, Failure> {
+    async fn get_or_fetch(&self, id: Option<u64>) -> Result<Option<SecretKey>, Failure> {
         let Some(id) = id else { return Ok(None) };
         if self.get(id).is_none() {
-            let asked = self.0.peers.sessions().into_iter().map(|session| async move {
-                let sealed = session.request(class::SECRET_KEY_GET, encode(&id), REQUEST).await.ok()?;
+            let requests = self.0.peers.sessions().into_iter().map(|session| async move {
+                let sealed = session.request(class::SECRET_KEY_GET, encode(&id), PEER_REQUEST_TIMEOUT).await.ok()?;
                 unseal_key(&session.peer().key, &sealed).filter(|key| key.id() == id)
             });
-            if let Some(key) = join_all(asked).await.into_iter().flatten().next() {
+            if let Some(key) = join_all(requests).await.into_iter().flatten().next() {
                 self.store(key).await?;
             }
         }
@@ -198,25 +207,25 @@ impl SecretKeys {
     }
 
     async fn send(&self, peer: NodeId, key: &SecretKey) -> Result<(), Failure> {
-        let away = || Failure::new(Code::Unavailable, format!("control node {peer} is not connected"));
-        let session = self.0.peers.session(peer).ok_or_else(away)?;
-        session.request(class::SECRET_KEY_PUT, session.peer().key.seal(&key.0), REQUEST).await.map(drop)
+        let not_connected = || Failure::new(Code::Unavailable, format!("control node {peer} is not connected"));
+        let session = self.0.peers.session(peer).ok_or_else(not_connected)?;
+        session.request(class::SECRET_KEY_PUT, session.peer().key.seal(&key.0), PEER_REQUEST_TIMEOUT).await.map(drop)
     }
 
     async fn store(&self, key: SecretKey) -> Result<(), Failure> {
         // Move the lock guard into the blocking task, which keeps running if the caller is cancelled.
-        let lock = Arc::clone(&self.0.writing).lock_owned().await;
+        let lock = Arc::clone(&self.0.write_lock).lock_owned().await;
         let this = self.clone();
-        let storing = tokio::task::spawn_blocking(move || {
+        let task = tokio::task::spawn_blocking(move || {
             if this.get(key.id()).is_none() {
-                key.store(&this.0.folder)?;
+                key.store(&this.0.dir)?;
                 tracing::info!(id = format!("{:016x}", key.id()), "stored a secret key");
                 this.0.synced.write().unwrap_or_else(PoisonError::into_inner).insert(key.id(), key);
             }
             drop(lock);
             Ok(())
         });
-        let stored = storing.await.unwrap_or_else(|error| Err(std::io::Error::other(error)));
+        let stored = task.await.unwrap_or_else(|error| Err(std::io::Error::other(error)));
         stored.map_err(|error| Failure::new(Code::Unavailable, format!("cannot write secret.key: {error}")))
     }
 }

@@ -26,10 +26,10 @@ mod streams;
 mod worker;
 
 pub(crate) use accept::{Acceptor, listen};
-pub(crate) use client::ClientService;
-pub(crate) use control::ControlService;
-pub(crate) use credentials::{CredentialUsage, StillUsed, UsageReport, find_credential};
-pub(crate) use dial_worker::WorkerDialler;
+pub(crate) use client::ClientHandler;
+pub(crate) use control::ControlHandler;
+pub(crate) use credentials::{CredentialUsage, InUsePolicy, UsageReport, find_credential};
+pub(crate) use dial_worker::WorkerDialer;
 pub(crate) use live_sessions::LiveSessions;
 pub(crate) use streams::WorkerStreams;
 pub(crate) use worker::WorkerContext;

@@ -7,6 +7,6 @@ mod post;
 mod text;
 mod url;
 
-pub(crate) use batch::{Batch, MAX_BYTES, Message, wants};
-pub(crate) use post::{Undelivered, post};
+pub(crate) use batch::{Batch, MAX_BATCH_BYTES, Message, matches_kinds};
+pub(crate) use post::{DeliveryError, post};
 pub(crate) use url::Url;

@@ -13,7 +13,7 @@ use tracing::{debug, info, warn};
 
 /// Maximum number of URIs with a cached resolution. A node resolves only the URIs of its configuration and its peers;
 /// the limit bounds memory if a caller generates URIs.
-const MAX_KNOWN: usize = 1024;
+const MAX_CACHED_URIS: usize = 1024;
 
 /// Why resolution produced no endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -49,15 +49,15 @@ pub enum DiscoveryError {
 pub struct Discovery {
     resolver: Arc<dyn Resolve>,
     proxy_resolves: bool,
-    known: Arc<Mutex<HashMap<ClusterUri, Known>>>,
+    cache: Arc<Mutex<HashMap<ClusterUri, CacheEntry>>>,
 }
 
 /// The last successful resolution of a URI.
-struct Known {
-    found: Resolution,
-    at: Instant,
+struct CacheEntry {
+    resolution: Resolution,
+    resolved_at: Instant,
     /// Whether the current DNS outage has already been logged.
-    reported: bool,
+    outage_logged: bool,
 }
 
 impl Discovery {
@@ -69,7 +69,7 @@ impl Discovery {
 
     /// Creates a `Discovery` that queries a custom resolver.
     pub fn with_resolver(resolver: Arc<dyn Resolve>) -> Self {
-        Self { resolver, proxy_resolves: false, known: Arc::default() }
+        Self { resolver, proxy_resolves: false, cache: Arc::default() }
     }
 
     /// Resolves `uri` with fresh DNS queries. While DNS is not responding, returns the last good resolution, marked
@@ -82,16 +82,16 @@ impl Discovery {
     /// [`DiscoveryError::NotFound`] if DNS responds without an address, or [`DiscoveryError::Unreachable`] if DNS does
     /// not respond and no earlier resolution is cached.
     pub async fn resolve(&self, uri: &ClusterUri) -> Result<Resolution, DiscoveryError> {
-        match self.ask(uri).await {
+        match self.resolve_via_dns(uri).await {
             Err(error) if self.proxy_resolves && uri.ip().is_none() => {
                 debug!(%uri, %error, "the proxy will resolve the name");
-                Ok(Resolution::left_to_proxy(uri, error.to_string()))
+                Ok(Resolution::deferred_to_proxy(uri, error.to_string()))
             }
             result => result,
         }
     }
 
-    async fn ask(&self, uri: &ClusterUri) -> Result<Resolution, DiscoveryError> {
+    async fn resolve_via_dns(&self, uri: &ClusterUri) -> Result<Resolution, DiscoveryError> {
         let has_cached = self.lock().contains_key(uri);
         let (resolution, failure) = walk(&*self.resolver, uri, has_cached).await;
         if let Some(reason) = failure {
@@ -101,7 +101,7 @@ impl Discovery {
             let tried = resolution.steps.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
             return Err(DiscoveryError::NotFound { uri: uri.clone(), tried, steps: resolution.steps });
         }
-        self.remember(uri, &resolution);
+        self.store_in_cache(uri, &resolution);
         Ok(resolution)
     }
 
@@ -135,21 +135,23 @@ impl Discovery {
         }
     }
 
-    fn remember(&self, uri: &ClusterUri, current: &Resolution) {
+    fn store_in_cache(&self, uri: &ClusterUri, current: &Resolution) {
         let mut entries = self.lock();
-        if entries.len() >= MAX_KNOWN && !entries.contains_key(uri) {
+        if entries.len() >= MAX_CACHED_URIS && !entries.contains_key(uri) {
             return;
         }
-        let previous =
-            entries.insert(uri.clone(), Known { found: current.clone(), at: Instant::now(), reported: false });
+        let previous = entries.insert(
+            uri.clone(),
+            CacheEntry { resolution: current.clone(), resolved_at: Instant::now(), outage_logged: false },
+        );
         drop(entries);
         let has_plaintext =
             |result: &Resolution| result.endpoints.iter().any(|endpoint| !endpoint.transport.is_encrypted());
-        let had_plaintext = previous.as_ref().is_some_and(|entry| has_plaintext(&entry.found));
+        let had_plaintext = previous.as_ref().is_some_and(|entry| has_plaintext(&entry.resolution));
         if uri.transport.is_none() && has_plaintext(current) && !had_plaintext {
             warn!(%uri, "the DNS zone offers plaintext transports (LS+D2T or LS+D2W); remove its records to forbid them");
         }
-        if previous.is_some_and(|entry| entry.reported) {
+        if previous.is_some_and(|entry| entry.outage_logged) {
             info!(%uri, "DNS answers again");
         }
     }
@@ -162,15 +164,15 @@ impl Discovery {
         mut partial: Resolution,
     ) -> Result<Resolution, DiscoveryError> {
         if let Some(entry) = self.lock().get_mut(uri) {
-            let age_s = entry.at.elapsed().as_secs();
+            let age_s = entry.resolved_at.elapsed().as_secs();
             // Warn once per outage: a disconnected worker resolves every few seconds.
-            if entry.reported {
+            if entry.outage_logged {
                 debug!(%uri, reason, age_s, "DNS still does not answer");
             } else {
-                entry.reported = true;
+                entry.outage_logged = true;
                 warn!(%uri, reason, age_s, "DNS does not answer; using the last known addresses");
             }
-            partial.append(Resolution { steps: Vec::new(), ..entry.found.clone() });
+            partial.append(Resolution { steps: Vec::new(), ..entry.resolution.clone() });
         }
         if partial.endpoints.is_empty() {
             return Err(DiscoveryError::Unreachable {
@@ -183,9 +185,9 @@ impl Discovery {
         Ok(partial)
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<ClusterUri, Known>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<ClusterUri, CacheEntry>> {
         // The cache is consistent even if the lock is poisoned, because nothing panics in the middle of an update.
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -57,13 +57,13 @@ pub(crate) struct NameServers(pub(crate) ResolverOptions);
 
 impl Resolve for NameServers {
     fn lookup<'a>(&'a self, name: &'a str, kind: RecordType) -> Lookup<'a> {
-        Box::pin(self.ask(name, kind))
+        Box::pin(self.query(name, kind))
     }
 }
 
 impl NameServers {
     /// Queries the servers in turn until one answers.
-    async fn ask(&self, name: &str, kind: RecordType) -> Result<Answer, String> {
+    async fn query(&self, name: &str, kind: RecordType) -> Result<Answer, String> {
         let Ok(mut name) = Name::from_ascii(name) else {
             return Ok(Answer { missing: "this is not a valid DNS name", ..Answer::default() });
         };
@@ -74,7 +74,7 @@ impl NameServers {
         let mut failures = Vec::new();
         for server in servers {
             let address = address(&server);
-            match tokio::time::timeout(server_timeout, ask_one(server, name.clone(), kind)).await {
+            match tokio::time::timeout(server_timeout, query_server(server, name.clone(), kind)).await {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(error)) => failures.push(format!("{address}: {error}")),
                 Err(_) => failures.push(format!("{address}: no answer within {server_timeout:?}")),
@@ -109,7 +109,7 @@ fn address(server: &NameServerConfig) -> SocketAddr {
 
 /// Queries a single server. A hickory resolver with several servers would give up when the first responds with REFUSED,
 /// although the next might answer.
-async fn ask_one(server: NameServerConfig, mut name: Name, kind: RecordType) -> Result<Answer, NetError> {
+async fn query_server(server: NameServerConfig, mut name: Name, kind: RecordType) -> Result<Answer, NetError> {
     let config = ResolverConfig::from_parts(None, Vec::new(), vec![server]);
     let resolver = Resolver::builder_with_config(config, TokioRuntimeProvider::default()).build()?;
     let mut answer = lookup(&resolver, &name, kind).await?;
@@ -119,7 +119,7 @@ async fn ask_one(server: NameServerConfig, mut name: Name, kind: RecordType) -> 
         let Some(RData::CNAME(target)) = alias.records.first() else { break };
         name = target.0.clone();
         let mut aliases = answer.aliases;
-        aliases.push(host(&name));
+        aliases.push(to_hostname(&name));
         answer = Answer { aliases, ..lookup(&resolver, &name, kind).await? };
     }
     Ok(answer)
@@ -136,7 +136,7 @@ async fn lookup(resolver: &TokioResolver, name: &Name, kind: RecordType) -> Resu
         result => result?,
     };
     let records = response.answers();
-    let alias = |data: &RData| if let RData::CNAME(target) = data { Some(host(&target.0)) } else { None };
+    let alias = |data: &RData| if let RData::CNAME(target) = data { Some(to_hostname(&target.0)) } else { None };
     Ok(Answer {
         records: records.iter().map(|record| &record.data).filter(|data| data.record_type() == kind).cloned().collect(),
         missing: "no such record",
@@ -146,6 +146,6 @@ async fn lookup(resolver: &TokioResolver, name: &Name, kind: RecordType) -> Resu
 }
 
 /// Formats a name as TLS and users expect it: lowercase, without the trailing dot.
-pub(crate) fn host(name: &Name) -> String {
+pub(crate) fn to_hostname(name: &Name) -> String {
     name.to_ascii().to_ascii_lowercase().trim_end_matches('.').to_owned()
 }

@@ -22,4 +22,4 @@ mod walk;
 pub use discovery::{Discovery, DiscoveryError};
 pub use dns::{Answer, Lookup, Resolve, ResolverOptions};
 pub use hickory_resolver::proto::rr;
-pub use resolution::{Outcome, Resolution, Step, UsedRecord};
+pub use resolution::{AnnotatedRecord, Outcome, Resolution, Step};

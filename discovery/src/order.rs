@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 /// The next lookup that a NAPTR record calls for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Next {
+pub(crate) enum NextLookup {
     /// Flag `s`: SRV records of this transport.
     Srv(Transport),
     /// Flag `a`: addresses, on the transport's default port.
@@ -18,13 +18,13 @@ pub(crate) enum Next {
 }
 
 /// Sorts NAPTR records by order, then preference (RFC 3403 §4.1). Ties are broken randomly.
-pub(crate) fn naptr(records: &mut [NAPTR], rng: &mut impl Rng) {
+pub(crate) fn sort_naptr(records: &mut [NAPTR], rng: &mut impl Rng) {
     records.shuffle(rng);
     records.sort_by_key(|record| (record.order, record.preference));
 }
 
 /// Returns the next lookup for a NAPTR record, or the reason for skipping the record.
-pub(crate) fn next(record: &NAPTR) -> Result<Next, &'static str> {
+pub(crate) fn next_lookup(record: &NAPTR) -> Result<NextLookup, &'static str> {
     // Longshore's service names, and NkCLUSTER's equivalents.
     let transport = match record.services.to_ascii_uppercase().as_slice() {
         b"LSS+D2W" | b"NKS+D2W" => Some(Transport::Wss),
@@ -42,9 +42,9 @@ pub(crate) fn next(record: &NAPTR) -> Result<Next, &'static str> {
         return Err("skipped: the record has no target");
     }
     match (record.flags.to_ascii_lowercase().as_slice(), transport) {
-        (b"", _) => Ok(Next::Naptr),
-        (b"s", Some(transport)) => Ok(Next::Srv(transport)),
-        (b"a", Some(transport)) => Ok(Next::Addresses(transport)),
+        (b"", _) => Ok(NextLookup::Naptr),
+        (b"s", Some(transport)) => Ok(NextLookup::Srv(transport)),
+        (b"a", Some(transport)) => Ok(NextLookup::Addresses(transport)),
         (b"s" | b"a", None) => Err("skipped: the record has no service"),
         _ => Err("skipped: only the flags s and a, or none, are supported"),
     }
@@ -52,7 +52,7 @@ pub(crate) fn next(record: &NAPTR) -> Result<Next, &'static str> {
 
 /// Sorts SRV records by priority, and randomly within a priority, so that a record's chance of being first is
 /// proportional to its weight (RFC 2782).
-pub(crate) fn srv(records: &mut [SRV], rng: &mut impl Rng) {
+pub(crate) fn sort_srv(records: &mut [SRV], rng: &mut impl Rng) {
     // Among exponential waiting times with rates w1, w2, …, the one with rate w1 is the shortest with probability
     // w1 / sum. The RFC requires a very small chance for weight 0.
     let mut wait = |weight: u16| -rng.random::<f64>().ln() / f64::from(weight).max(0.01);
@@ -61,7 +61,7 @@ pub(crate) fn srv(records: &mut [SRV], rng: &mut impl Rng) {
 }
 
 /// Returns the reason for skipping an SRV record, if there is one.
-pub(crate) fn srv_unusable(record: &SRV) -> Option<&'static str> {
+pub(crate) fn srv_skip_reason(record: &SRV) -> Option<&'static str> {
     if record.target.is_root() {
         Some("skipped: target . means that the service is not available")
     } else if record.port == 0 {
@@ -73,7 +73,7 @@ pub(crate) fn srv_unusable(record: &SRV) -> Option<&'static str> {
 
 /// Shuffles the addresses and interleaves the families, IPv6 first (RFC 8305 §4), so that a family without a route
 /// delays dialing only once.
-pub(crate) fn addresses(mut ips: Vec<IpAddr>, rng: &mut impl Rng) -> Vec<IpAddr> {
+pub(crate) fn interleave_addresses(mut ips: Vec<IpAddr>, rng: &mut impl Rng) -> Vec<IpAddr> {
     ips.shuffle(rng);
     let (ipv6, ipv4): (Vec<IpAddr>, Vec<IpAddr>) = ips.into_iter().partition(IpAddr::is_ipv6);
     let ipv6 = ipv6.into_iter().enumerate().map(|(rank, ip)| (rank, 0, ip));
@@ -85,7 +85,7 @@ pub(crate) fn addresses(mut ips: Vec<IpAddr>, rng: &mut impl Rng) -> Vec<IpAddr>
 
 /// Returns the reason for never dialing an address, if there is one. A zone must not be able to point nodes at
 /// themselves or at a whole network.
-pub(crate) fn address_unusable(ip: IpAddr) -> Option<&'static str> {
+pub(crate) fn address_skip_reason(ip: IpAddr) -> Option<&'static str> {
     let broadcast = ip == IpAddr::from([255, 255, 255, 255]);
     (ip.is_unspecified() || ip.is_multicast() || broadcast).then_some("skipped: not a unicast address")
 }
@@ -108,12 +108,12 @@ mod tests {
     }
 
     /// Counts how often each target sorts first in 6,000 draws.
-    fn first_of(zone: &[(u16, u16, &str)]) -> BTreeMap<String, u32> {
+    fn count_first_places(zone: &[(u16, u16, &str)]) -> BTreeMap<String, u32> {
         let mut firsts = BTreeMap::new();
         let mut rng = StdRng::seed_from_u64(7);
         for _ in 0..6000 {
             let mut records: Vec<SRV> = zone.iter().map(|(p, w, target)| SRV::new(*p, *w, 1, name(target))).collect();
-            srv(&mut records, &mut rng);
+            sort_srv(&mut records, &mut rng);
             *firsts.entry(records[0].target.to_string()).or_insert(0) += 1;
         }
         firsts
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn srv_priority_is_strict_and_weight_is_proportional() {
-        let first = first_of(&[(20, 60000, "backup"), (10, 30, "big"), (10, 10, "small"), (10, 0, "zero")]);
+        let first = count_first_places(&[(20, 60000, "backup"), (10, 30, "big"), (10, 10, "small"), (10, 0, "zero")]);
         assert!((4300..4700).contains(&first["big"]), "{first:?}");
         assert!((1300..1700).contains(&first["small"]), "{first:?}");
         assert!(first.get("zero").is_none_or(|times| *times < 20) && !first.contains_key("backup"), "{first:?}");
@@ -129,36 +129,36 @@ mod tests {
 
     #[test]
     fn srv_records_that_all_have_weight_0_share_equally() {
-        let first = first_of(&[(5, 0, "a"), (5, 0, "b"), (5, 0, "c")]);
+        let first = count_first_places(&[(5, 0, "a"), (5, 0, "b"), (5, 0, "c")]);
         assert!(first.len() == 3 && first.values().all(|times| (1800..2200).contains(times)), "{first:?}");
     }
 
     #[test]
     fn naptr_flags_and_services_select_the_next_lookup() {
         for (flags, services, expected) in [
-            ("s", "LSS+D2W", Some(Next::Srv(Transport::Wss))),
-            ("S", "nks+d2w", Some(Next::Srv(Transport::Wss))),
-            ("s", "LSS+D2T", Some(Next::Srv(Transport::Tls))),
-            ("s", "NKS+D2T", Some(Next::Srv(Transport::Tls))),
-            ("s", "LS+D2W", Some(Next::Srv(Transport::Ws))),
-            ("s", "NK+D2W", Some(Next::Srv(Transport::Ws))),
-            ("s", "LS+D2T", Some(Next::Srv(Transport::Tcp))),
-            ("s", "NK+D2T", Some(Next::Srv(Transport::Tcp))),
-            ("s", "LSS+D2Q", Some(Next::Srv(Transport::Quic))),
-            ("A", "LSS+D2W", Some(Next::Addresses(Transport::Wss))),
-            ("", "LSS+D2W", Some(Next::Naptr)),
-            ("", "", Some(Next::Naptr)),
+            ("s", "LSS+D2W", Some(NextLookup::Srv(Transport::Wss))),
+            ("S", "nks+d2w", Some(NextLookup::Srv(Transport::Wss))),
+            ("s", "LSS+D2T", Some(NextLookup::Srv(Transport::Tls))),
+            ("s", "NKS+D2T", Some(NextLookup::Srv(Transport::Tls))),
+            ("s", "LS+D2W", Some(NextLookup::Srv(Transport::Ws))),
+            ("s", "NK+D2W", Some(NextLookup::Srv(Transport::Ws))),
+            ("s", "LS+D2T", Some(NextLookup::Srv(Transport::Tcp))),
+            ("s", "NK+D2T", Some(NextLookup::Srv(Transport::Tcp))),
+            ("s", "LSS+D2Q", Some(NextLookup::Srv(Transport::Quic))),
+            ("A", "LSS+D2W", Some(NextLookup::Addresses(Transport::Wss))),
+            ("", "LSS+D2W", Some(NextLookup::Naptr)),
+            ("", "", Some(NextLookup::Naptr)),
             ("s", "", None),
             ("u", "LSS+D2W", None),
             ("p", "LSS+D2W", None),
             ("s", "SIP+D2U", None),
             ("s", "LSS+D2U", None),
         ] {
-            assert_eq!(next(&rule(1, 1, flags, services)).ok(), expected, "{flags} {services}");
+            assert_eq!(next_lookup(&rule(1, 1, flags, services)).ok(), expected, "{flags} {services}");
         }
         let mut rewriting = rule(1, 1, "s", "LSS+D2W");
         rewriting.regexp = Box::from(*b"!.*!x!");
-        assert!(next(&rewriting).unwrap_err().contains("rewriting"));
+        assert!(next_lookup(&rewriting).unwrap_err().contains("rewriting"));
     }
 
     #[test]
@@ -168,7 +168,7 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(5);
         for _ in 0..50 {
             let mut records = zone.clone();
-            naptr(&mut records, &mut rng);
+            sort_naptr(&mut records, &mut rng);
             let services: Vec<u8> = records.iter().flat_map(|record| record.services.iter().copied()).collect();
             assert!(services.ends_with(b"ba"), "{services:?}");
             seen.insert(services);
@@ -183,7 +183,7 @@ mod tests {
         let mut orders = BTreeSet::new();
         let mut rng = StdRng::seed_from_u64(3);
         for _ in 0..200 {
-            let mixed = addresses(all.to_vec(), &mut rng);
+            let mixed = interleave_addresses(all.to_vec(), &mut rng);
             let is_ipv6: Vec<bool> = mixed.iter().map(IpAddr::is_ipv6).collect();
             assert_eq!(is_ipv6, [true, false, true, false, false]);
             orders.insert(mixed);

@@ -22,7 +22,7 @@ pub struct Resolution {
 
 impl Resolution {
     /// Creates a resolution with a single unresolved endpoint, for a proxy to resolve.
-    pub(crate) fn left_to_proxy(uri: &ClusterUri, reason: String) -> Self {
+    pub(crate) fn deferred_to_proxy(uri: &ClusterUri, reason: String) -> Self {
         let transport = uri.transport.unwrap_or(Transport::Tls);
         let port = uri.port.unwrap_or_else(|| transport.default_port());
         let endpoint = Endpoint {
@@ -34,7 +34,7 @@ impl Resolution {
         };
         let trails = vec![vec!["the proxy resolves the name".to_owned()]];
         let step = Step {
-            question: uri.to_string(),
+            query: uri.to_string(),
             outcome: Outcome::Failed(reason),
             aliases: Vec::new(),
             ttl: None,
@@ -64,7 +64,7 @@ impl Resolution {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
     /// The query, for example `SRV _longshore._tls.cluster.test`.
-    pub question: String,
+    pub query: String,
     pub outcome: Outcome,
     /// The aliases (CNAME) of the name, in order.
     pub aliases: Vec<String>,
@@ -78,7 +78,7 @@ pub struct Step {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// The records found, in the order in which they are used.
-    Records(Vec<UsedRecord>),
+    Records(Vec<AnnotatedRecord>),
     /// There are no records, for the given reason.
     Missing(String),
     /// No server responded, for the given reason.
@@ -87,7 +87,7 @@ pub enum Outcome {
 
 /// A DNS record, and how the resolution used it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct UsedRecord {
+pub struct AnnotatedRecord {
     /// The record's data in zone file syntax.
     pub record: String,
     /// What the record is used for, or why it is skipped.
@@ -97,7 +97,7 @@ pub struct UsedRecord {
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: ", self.question)?;
+        write!(f, "{}: ", self.query)?;
         match &self.outcome {
             Outcome::Records(records) => {
                 let descriptions = records.iter().map(|entry| {

@@ -1,7 +1,7 @@
 //! Arguments of `longshore app`.
 
-use super::Reading;
-use super::flow::Waves;
+use super::ReadOptions;
+use super::flow::RolloutOptions;
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 
@@ -27,16 +27,16 @@ pub(crate) enum App {
         #[arg(long)]
         upgrade: bool,
         #[command(flatten)]
-        waves: Waves,
+        waves: RolloutOptions,
     },
     /// List all apps
-    List(Reading),
+    List(ReadOptions),
     /// Show an app and all its versions
     Show {
         #[command(flatten)]
         app: AppName,
         #[command(flatten)]
-        reading: Reading,
+        read_options: ReadOptions,
     },
     /// Remove an app that no instance uses; workers retain its data for 7 days
     Remove {

@@ -1,6 +1,6 @@
 //! Arguments of `longshore apply`.
 
-use super::flow::Waves;
+use super::flow::RolloutOptions;
 use clap::Args;
 use std::path::PathBuf;
 
@@ -17,5 +17,5 @@ pub(crate) struct Apply {
     #[arg(long)]
     pub(crate) prune: bool,
     #[command(flatten)]
-    pub(crate) waves: Waves,
+    pub(crate) waves: RolloutOptions,
 }

@@ -24,20 +24,20 @@ pub(crate) enum Cluster {
     Quota {
         /// The new quota, for example 512MiB or 2GiB; `default` is 1GiB
         #[arg(value_parser = parse_quota)]
-        size: Option<Setting<u64>>,
+        size: Option<LimitArg<u64>>,
     },
     /// Show or set the maximum write rate of the key-value store
     #[command(alias = "brake")]
     WriteLimit {
         /// Total writes per second across all operators and apps; `off` disables the limit
         #[arg(value_parser = parse_write_limit)]
-        writes: Option<Setting<u32>>,
+        writes: Option<LimitArg<u32>>,
     },
     /// Show or set the maximum number of workers per credential
     WorkerLimit {
         /// Maximum number of workers; `default` is 16384
         #[arg(value_parser = parse_worker_limit)]
-        workers: Option<Setting<u32>>,
+        workers: Option<LimitArg<u32>>,
     },
 }
 
@@ -65,29 +65,30 @@ pub(crate) struct Events {
 
 /// A limit given on the command line. `None` stands for `default` or `off`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Setting<T>(pub(crate) Option<T>);
+pub(crate) struct LimitArg<T>(pub(crate) Option<T>);
 
-fn parse_quota(text: &str) -> Result<Setting<u64>, String> {
+fn parse_quota(text: &str) -> Result<LimitArg<u64>, String> {
     if text == "default" {
-        return Ok(Setting(None));
+        return Ok(LimitArg(None));
     }
-    super::bytes(text).map(|bytes| Setting(Some(bytes))).map_err(|error| format!("{error}, or default"))
+    super::bytes(text).map(|bytes| LimitArg(Some(bytes))).map_err(|error| format!("{error}, or default"))
 }
 
-fn parse_write_limit(text: &str) -> Result<Setting<u32>, String> {
+fn parse_write_limit(text: &str) -> Result<LimitArg<u32>, String> {
     match text {
-        "off" => Ok(Setting(None)),
-        number => {
-            number.parse().map(|writes| Setting(Some(writes))).map_err(|_| "expected a whole number, or off".to_owned())
-        }
+        "off" => Ok(LimitArg(None)),
+        number => number
+            .parse()
+            .map(|writes| LimitArg(Some(writes)))
+            .map_err(|_| "expected a whole number, or off".to_owned()),
     }
 }
 
-fn parse_worker_limit(text: &str) -> Result<Setting<u32>, String> {
+fn parse_worker_limit(text: &str) -> Result<LimitArg<u32>, String> {
     match text {
-        "default" => Ok(Setting(None)),
+        "default" => Ok(LimitArg(None)),
         number => {
-            let parsed = number.parse().map(|workers| Setting(Some(workers)));
+            let parsed = number.parse().map(|workers| LimitArg(Some(workers)));
             parsed.map_err(|_| "expected a whole number, or default".to_owned())
         }
     }
@@ -99,13 +100,13 @@ mod tests {
 
     #[test]
     fn parses_quota_and_write_limit() {
-        assert_eq!(parse_quota("512MiB"), Ok(Setting(Some(512 << 20))));
-        assert_eq!(parse_quota("1.5 GB"), Ok(Setting(Some(1_500_000_000))));
-        assert_eq!(parse_quota("default"), Ok(Setting(None)));
+        assert_eq!(parse_quota("512MiB"), Ok(LimitArg(Some(512 << 20))));
+        assert_eq!(parse_quota("1.5 GB"), Ok(LimitArg(Some(1_500_000_000))));
+        assert_eq!(parse_quota("default"), Ok(LimitArg(None)));
         for invalid in ["", "7", "MiB", "1Mb", "-1MiB", "99999999999GiB"] {
             assert!(parse_quota(invalid).is_err(), "{invalid}");
         }
-        assert_eq!((parse_write_limit("50"), parse_write_limit("off")), (Ok(Setting(Some(50))), Ok(Setting(None))));
+        assert_eq!((parse_write_limit("50"), parse_write_limit("off")), (Ok(LimitArg(Some(50))), Ok(LimitArg(None))));
         assert!(parse_write_limit("fast").is_err());
     }
 }

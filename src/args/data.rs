@@ -1,6 +1,6 @@
 //! Arguments of `longshore data`.
 
-use super::fleet::Picked;
+use super::fleet::WorkerSelection;
 use clap::{Args, Subcommand};
 
 /// `longshore data`
@@ -13,21 +13,21 @@ pub(crate) enum Data {
         selector: Option<String>,
     },
     /// Immediately delete an instance's data on workers, including set-aside copies, and release its pins on them
-    Remove(Change),
+    Remove(DataTarget),
     /// Restore an instance's data that `app remove` set aside
-    Restore(Change),
+    Restore(DataTarget),
 }
 
 /// `longshore data remove` and `longshore data restore`
 #[derive(Debug, Args)]
-pub(crate) struct Change {
+pub(crate) struct DataTarget {
     /// Name of the instance, as shown by `longshore data list`
     pub(crate) instance: String,
     /// Names, node ids or short ids of workers
     #[arg(value_name = "NODE", required_unless_present_any = ["selector", "all"], conflicts_with_all = ["selector", "all"])]
     pub(crate) nodes: Vec<String>,
     #[command(flatten)]
-    pub(crate) picked: Picked,
+    pub(crate) selection: WorkerSelection,
     /// Name of the app, if several apps have had an instance with this name
     #[arg(long)]
     pub(crate) app: Option<String>,

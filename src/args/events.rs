@@ -1,6 +1,6 @@
 //! Arguments of `longshore events`.
 
-use super::Reading;
+use super::ReadOptions;
 use longshore_api::events::parse_since;
 
 #[derive(Debug, clap::Args)]
@@ -21,5 +21,5 @@ pub(crate) struct Events {
     #[arg(short, long)]
     pub(crate) follow: bool,
     #[command(flatten)]
-    pub(crate) reading: Reading,
+    pub(crate) read_options: ReadOptions,
 }

@@ -1,7 +1,7 @@
 //! Arguments of `longshore file` and `longshore forward`.
 
 use super::bytes;
-use super::fleet::Picked;
+use super::fleet::WorkerSelection;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
@@ -36,7 +36,7 @@ pub(crate) struct SendFile {
     #[arg(long, value_name = "USER[:GROUP]", value_parser = parse_file_owner)]
     pub(crate) owner: Option<String>,
     #[command(flatten)]
-    pub(crate) picked: Picked,
+    pub(crate) selection: WorkerSelection,
     /// Maximum bytes per second for each worker, for example 512KiB
     #[arg(long, value_name = "SIZE", value_parser = bytes)]
     pub(crate) limit_rate: Option<u64>,

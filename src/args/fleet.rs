@@ -4,7 +4,7 @@ use clap::Args;
 
 /// Options that select the target workers of a command.
 #[derive(Debug, Args)]
-pub(crate) struct Picked {
+pub(crate) struct WorkerSelection {
     /// Select the workers that match this selector, for example `dc=eu && !gpu`
     #[arg(long = "where", value_parser = super::parse_selector, value_name = "SELECTOR", conflicts_with = "all")]
     pub(crate) selector: Option<String>,
@@ -16,7 +16,7 @@ pub(crate) struct Picked {
     pub(crate) batch: Option<String>,
 }
 
-impl Picked {
+impl WorkerSelection {
     /// Returns the selector, if any. `--all` yields the empty selector, which matches all workers.
     pub(crate) fn selector(&self) -> Option<&str> {
         if self.all { Some("") } else { self.selector.as_deref() }
@@ -36,7 +36,7 @@ pub(crate) struct Exec {
     #[arg(value_name = "NODE")]
     pub(crate) nodes: Vec<String>,
     #[command(flatten)]
-    pub(crate) picked: Picked,
+    pub(crate) selection: WorkerSelection,
     /// Read standard input until EOF and pass it to the command on each worker
     #[arg(short = 'i', long)]
     pub(crate) stdin: bool,
@@ -47,11 +47,11 @@ pub(crate) struct Exec {
 
 impl Exec {
     /// Checks that a command is given and that the workers are selected in exactly one way.
-    pub(crate) fn check(&self) -> Result<(), &'static str> {
+    pub(crate) fn validate(&self) -> Result<(), &'static str> {
         if self.command.is_empty() {
             return Err("put `--` before the command, for example: longshore exec --all -- uptime");
         }
-        if self.nodes.is_empty() == self.picked.selector().is_none() {
+        if self.nodes.is_empty() == self.selection.selector().is_none() {
             return Err("select workers in exactly one way: by name, with --where SELECTOR, or with --all");
         }
         Ok(())
@@ -76,7 +76,7 @@ pub(crate) struct Request {
     #[arg(value_name = "BODY", allow_hyphen_values = true)]
     pub(crate) third: Option<String>,
     #[command(flatten)]
-    pub(crate) picked: Picked,
+    pub(crate) selection: WorkerSelection,
     /// Send the request to this running task, for example counter-2
     #[arg(long, conflicts_with_all = ["selector", "all"])]
     pub(crate) task: Option<String>,
@@ -84,7 +84,7 @@ pub(crate) struct Request {
 
 /// The positional arguments of `longshore request`, assigned to their meanings.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Question<'a> {
+pub(crate) struct ParsedRequest<'a> {
     pub(crate) node: Option<&'a str>,
     pub(crate) app: &'a str,
     pub(crate) body: Option<&'a str>,
@@ -95,16 +95,16 @@ impl Request {
     ///
     /// # Errors
     /// Returns a usage message if an argument is missing or superfluous.
-    pub(crate) fn question(&self) -> Result<Question<'_>, String> {
+    pub(crate) fn parse_positionals(&self) -> Result<ParsedRequest<'_>, String> {
         let first = self.first.as_str();
         let second = self.second.as_deref();
         let third = self.third.as_deref();
-        if self.picked.selector().is_none() && self.task.is_none() {
+        if self.selection.selector().is_none() && self.task.is_none() {
             let app = second.ok_or("missing app name; usage: longshore request NODE APP[/NAME] [BODY]")?;
-            return Ok(Question { node: Some(first), app, body: third });
+            return Ok(ParsedRequest { node: Some(first), app, body: third });
         }
         match third {
-            None => Ok(Question { node: None, app: first, body: second }),
+            None => Ok(ParsedRequest { node: None, app: first, body: second }),
             Some(_) => Err("a node cannot be combined with --where, --all or --task".to_owned()),
         }
     }
@@ -130,7 +130,7 @@ mod tests {
             [&["exec", "--", "ls"][..], &["exec", "a"], &["exec", "a", "--all", "--", "ls"], &["exec", "--all"]]
         {
             let command = Args::parse_from([&["longshore"][..], invalid].concat()).command;
-            assert!(matches!(command, Command::Exec(exec) if exec.check().is_err()), "{invalid:?}");
+            assert!(matches!(command, Command::Exec(exec) if exec.validate().is_err()), "{invalid:?}");
         }
     }
 
@@ -141,7 +141,7 @@ mod tests {
             else {
                 panic!("request")
             };
-            let parsed = request.question().ok()?;
+            let parsed = request.parse_positionals().ok()?;
             Some([parsed.node, Some(parsed.app), parsed.body].map(|arg| arg.map(str::to_owned)))
         };
         let expected = |args: [Option<&str>; 3]| Some(args.map(|arg| arg.map(str::to_owned)));

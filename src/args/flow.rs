@@ -1,6 +1,6 @@
 //! Arguments of `longshore flow`.
 
-use super::Reading;
+use super::ReadOptions;
 use clap::{Args, Subcommand};
 use longshore_wire::lease::LeaseLength;
 use std::time::Duration;
@@ -11,33 +11,33 @@ pub(crate) enum Flow {
     /// Start a flow of an app on workers
     Start(Start),
     /// List all instances (started flows)
-    List(Reading),
+    List(ReadOptions),
     /// Show an instance and its tasks
     Show {
         #[command(flatten)]
-        instance: Instance,
+        instance: InstanceArg,
         #[command(flatten)]
-        reading: Reading,
+        read_options: ReadOptions,
     },
     /// Stop an instance and all its tasks
-    Stop(Change),
+    Stop(StateChange),
     /// Pause all tasks of an instance; their memory is preserved
-    Pause(Change),
+    Pause(StateChange),
     /// Resume a paused instance
-    Resume(Change),
+    Resume(StateChange),
     /// Run a scheduled instance now, outside its schedule
     Run(Run),
     /// After a restore, start the tasks that no worker has reported. First make sure that they are not running anywhere
-    Release(Change),
+    Release(StateChange),
     /// Upgrade an instance to another version of its app, in waves. The rollout continues in the cluster after Ctrl-C
     Upgrade {
         #[command(flatten)]
-        instance: Instance,
+        instance: InstanceArg,
         /// App version to upgrade to [default: the newest]
         #[arg(long, value_name = "VERSION")]
         to: Option<u32>,
         #[command(flatten)]
-        waves: Waves,
+        waves: RolloutOptions,
     },
     /// Change the arguments, count or selector of an instance, in waves
     Update(Update),
@@ -45,9 +45,9 @@ pub(crate) enum Flow {
     #[command(mut_arg("auto_rollback", |flag| flag.hide(true)))]
     Rollback {
         #[command(flatten)]
-        instance: Instance,
+        instance: InstanceArg,
         #[command(flatten)]
-        waves: Waves,
+        waves: RolloutOptions,
     },
 }
 
@@ -96,7 +96,7 @@ pub(crate) struct Start {
 /// Parses the value of `--lease`.
 pub(crate) fn parse_lease(text: &str) -> Result<LeaseLength, String> {
     // Text that is not a duration gets the same error as a duration that is out of range.
-    let millis = longshore_input::duration(text).map_or(0, |length| length.as_millis());
+    let millis = longshore_input::parse_duration(text).map_or(0, |length| length.as_millis());
     LeaseLength::try_from(u64::try_from(millis).unwrap_or(u64::MAX)).map_err(|error| error + "; for example, use 6s")
 }
 
@@ -104,7 +104,7 @@ pub(crate) fn parse_lease(text: &str) -> Result<LeaseLength, String> {
 #[derive(Debug, Args)]
 pub(crate) struct Run {
     #[command(flatten)]
-    pub(crate) instance: Instance,
+    pub(crate) instance: InstanceArg,
     /// Run only the task on this worker (name or id)
     #[arg(long)]
     pub(crate) node: Option<String>,
@@ -118,7 +118,7 @@ pub(crate) struct Run {
 #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
 pub(crate) struct Update {
     #[command(flatten)]
-    pub(crate) instance: Instance,
+    pub(crate) instance: InstanceArg,
     /// Set an argument; can be repeated. Other arguments keep their values
     #[arg(long = "arg", value_name = "KEY=VALUE", value_parser = super::parse_key_value, group = "change")]
     pub(crate) args: Vec<(String, String)>,
@@ -141,13 +141,13 @@ pub(crate) struct Update {
     #[arg(long)]
     pub(crate) dry_run: bool,
     #[command(flatten)]
-    pub(crate) waves: Waves,
+    pub(crate) waves: RolloutOptions,
 }
 
 /// Options that control a rollout.
 #[derive(Debug, Default, Args)]
 #[group(id = "rollout")]
-pub(crate) struct Waves {
+pub(crate) struct RolloutOptions {
     /// Tasks per wave, for example 5 or 25% [default: 10%; for a rollback, as in the last upgrade]
     #[arg(long, value_name = "N")]
     pub(crate) batch: Option<String>,
@@ -170,9 +170,9 @@ pub(crate) struct Waves {
 
 /// `longshore flow stop`, `pause`, `resume` and `release`
 #[derive(Debug, Args)]
-pub(crate) struct Change {
+pub(crate) struct StateChange {
     #[command(flatten)]
-    pub(crate) instance: Instance,
+    pub(crate) instance: InstanceArg,
     /// Wait until all tasks have reached the new state (up to --timeout)
     #[arg(long)]
     pub(crate) wait: bool,
@@ -180,7 +180,7 @@ pub(crate) struct Change {
 
 /// The positional instance name.
 #[derive(Debug, Args)]
-pub(crate) struct Instance {
+pub(crate) struct InstanceArg {
     /// Name of the instance
     pub(crate) instance: String,
 }

@@ -1,6 +1,6 @@
 //! Arguments of `longshore kv`.
 
-use super::Reading;
+use super::ReadOptions;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,7 +13,7 @@ pub(crate) enum Kv {
         /// Key to read
         key: String,
         #[command(flatten)]
-        reading: Reading,
+        read_options: ReadOptions,
     },
     /// Set the value of a key
     Put(Put),
@@ -131,5 +131,5 @@ pub(crate) struct List {
     #[arg(long, value_name = "KEY")]
     pub(crate) after: Option<String>,
     #[command(flatten)]
-    pub(crate) reading: Reading,
+    pub(crate) read_options: ReadOptions,
 }

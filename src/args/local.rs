@@ -75,10 +75,10 @@ pub(crate) struct Run {
     /// if an address in cluster.discovery does not respond, because it may belong to a cluster; `force` skips this
     /// check
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "safe")]
-    pub(crate) bootstrap: Option<Bootstrap>,
+    pub(crate) bootstrap: Option<BootstrapMode>,
     /// The upgrade phase of this process. Binaries pass it to each other during an upgrade
     #[arg(long, hide = true, require_equals = true)]
-    pub(crate) upgrade: Option<UpgradePart>,
+    pub(crate) upgrade: Option<UpgradePhase>,
     /// The shortest lease that the trial must not outlast, if it differs from the default
     #[arg(long, hide = true, require_equals = true, value_parser = super::flow::parse_lease)]
     pub(crate) upgrade_lease: Option<longshore_wire::lease::LeaseLength>,
@@ -86,7 +86,7 @@ pub(crate) struct Run {
 
 /// The phase of a process in a binary upgrade. Binaries of all releases exchange these values, so they must not change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum UpgradePart {
+pub(crate) enum UpgradePhase {
     /// Start the new binary as a child process and supervise its trial.
     Try,
     /// Like `Try`, with a deadline short enough for the old binary to renew the leases of exclusive tasks.
@@ -99,7 +99,7 @@ pub(crate) enum UpgradePart {
 
 /// The conditions under which `--bootstrap` creates a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Bootstrap {
+pub(crate) enum BootstrapMode {
     /// Create a cluster only if no other cluster can exist.
     #[value(hide = true)]
     Safe,

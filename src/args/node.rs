@@ -1,7 +1,7 @@
 //! Arguments of `longshore node` and `longshore drain`.
 
-use super::fleet::Picked;
-use super::{Reading, parse_duration};
+use super::fleet::WorkerSelection;
+use super::{ReadOptions, parse_duration};
 use clap::{Args, Subcommand};
 use longshore_control::Batch;
 use longshore_wire::ClusterUri;
@@ -17,7 +17,7 @@ pub(crate) enum Node {
         #[arg(long = "where", value_parser = super::parse_selector, value_name = "SELECTOR")]
         selector: Option<String>,
         #[command(flatten)]
-        reading: Reading,
+        read_options: ReadOptions,
         /// Output format; `wide` is a table with more columns, `ansible` is an Ansible inventory [default: table]
         // Overrides the global `-o`; see `Globals::output`.
         #[arg(id = "output", short = 'o', long = "output", value_name = "FORMAT")]
@@ -29,7 +29,7 @@ pub(crate) enum Node {
         #[command(flatten)]
         node: NodeName,
         #[command(flatten)]
-        reading: Reading,
+        read_options: ReadOptions,
     },
     /// Show the machine details and current resource usage of workers
     Info(Info),
@@ -100,7 +100,7 @@ pub(crate) struct Info {
     #[arg(value_name = "NODE", required_unless_present_any = ["selector", "all"], conflicts_with_all = ["selector", "all"])]
     pub(crate) nodes: Vec<String>,
     #[command(flatten)]
-    pub(crate) picked: Picked,
+    pub(crate) selection: WorkerSelection,
 }
 
 /// `longshore node upgrade`
@@ -165,7 +165,7 @@ pub(crate) struct Label {
 
 /// `longshore drain`
 #[derive(Debug, Args)]
-pub(crate) struct DrainHere {
+pub(crate) struct DrainLocal {
     /// How long to wait for tasks to exit before killing them [default: each task's stop timeout]
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     pub(crate) deadline: Option<Duration>,
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn batch_is_a_count_or_a_percentage() {
-        let size = |text: &str| text.parse::<Batch>().map(|batch| batch.of(45)).ok();
+        let size = |text: &str| text.parse::<Batch>().map(|batch| batch.size_for(45)).ok();
         assert_eq!(["10", "10%", "1%", "100%"].map(size), [10, 5, 1, 45].map(Some));
         assert_eq!(["0", "0%", "101%", "-1", "many", ""].map(size), [None; 6]);
     }

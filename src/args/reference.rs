@@ -18,7 +18,7 @@ const EXIT_CODES: [(Exit, &str); 7] = [
 #[test]
 fn command_reference_is_up_to_date() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/commands.md");
-    let expected = page();
+    let expected = render_page();
     if std::env::var_os("WRITE_COMMANDS").is_some() {
         return std::fs::write(path, expected).unwrap();
     }
@@ -27,35 +27,35 @@ fn command_reference_is_up_to_date() {
     assert!(committed == expected, "docs/commands.md is outdated; run `just commands`. First difference: {first:?}");
 }
 
-fn page() -> String {
+fn render_page() -> String {
     let mut root = Args::command();
     root.build();
     let mut page = "# Commands\n\n<!-- Generated from the help texts by `just commands`. -->\n\n\
         Results go to standard output, messages to standard error. See also the [global options](#global-options) and \
         [exit codes](#exit-codes).\n\n| command | |\n|---|---|\n"
         .to_owned();
-    for command in visible(&root) {
-        page += &format!("| [`{0}`](#longshore-{0}) | {1} |\n", command.get_name(), text(command.get_about()));
+    for command in visible_subcommands(&root) {
+        page += &format!("| [`{0}`](#longshore-{0}) | {1} |\n", command.get_name(), to_markdown(command.get_about()));
     }
     page += "\n## Global options\n";
-    page += &table(root.get_arguments().filter(|argument| argument.is_global_set()));
+    page += &render_table(root.get_arguments().filter(|argument| argument.is_global_set()));
     page += "\n## Exit codes\n\n| code | meaning |\n|---|---|\n| 0 | success |\n";
     page.extend(EXIT_CODES.map(|(exit, meaning)| format!("| {} | {meaning} |\n", exit as u8)));
     page += "\n[`exec`](fleet.md#longshore-exec) exits with the highest exit code of its commands. A write that failed with 5 or 6 may have taken \
         effect; if so, the error message mentions it.\n";
-    for command in visible(&root) {
-        section(command, 2, &mut page);
+    for command in visible_subcommands(&root) {
+        write_section(command, 2, &mut page);
     }
     page
 }
 
-fn visible(parent: &Command) -> impl Iterator<Item = &Command> {
+fn visible_subcommands(parent: &Command) -> impl Iterator<Item = &Command> {
     parent.get_subcommands().filter(|command| !command.is_hide_set() && command.get_name() != "help")
 }
 
-fn section(command: &Command, depth: usize, page: &mut String) {
+fn write_section(command: &Command, depth: usize, page: &mut String) {
     let name = command.get_bin_name().unwrap();
-    let about = text(command.get_long_about().or(command.get_about()));
+    let about = to_markdown(command.get_long_about().or(command.get_about()));
     *page += &format!("\n{} `{name}`\n\n{}.\n", "#".repeat(depth), about.trim_end_matches('.'));
     let aliases: Vec<&str> = command.get_visible_aliases().collect();
     if !aliases.is_empty() {
@@ -65,26 +65,28 @@ fn section(command: &Command, depth: usize, page: &mut String) {
     if command.get_arguments().any(|argument| is_own(&argument)) {
         let usage = command.clone().render_usage().to_string();
         let lines: Vec<&str> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
-        *page += &format!("\n```text\n{}\n```\n{}", lines.join("\n"), table(command.get_arguments().filter(is_own)));
+        *page +=
+            &format!("\n```text\n{}\n```\n{}", lines.join("\n"), render_table(command.get_arguments().filter(is_own)));
     }
     if let Some(after_help) = command.get_after_help() {
         *page += &format!("\n```text\n{after_help}\n```\n");
     }
-    for subcommand in visible(command) {
-        section(subcommand, depth + 1, page);
+    for subcommand in visible_subcommands(command) {
+        write_section(subcommand, depth + 1, page);
     }
 }
 
-fn table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
-    format!("\n| argument | |\n|---|---|\n{}", arguments.map(row).collect::<String>())
+fn render_table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
+    format!("\n| argument | |\n|---|---|\n{}", arguments.map(render_row).collect::<String>())
 }
 
-fn row(argument: &Arg) -> String {
-    let mut parts = vec![text(argument.get_long_help().or(argument.get_help())).trim_end_matches('.').to_owned()];
+fn render_row(argument: &Arg) -> String {
+    let mut parts =
+        vec![to_markdown(argument.get_long_help().or(argument.get_help())).trim_end_matches('.').to_owned()];
     if argument.get_action().takes_values() {
         let values = argument.get_possible_values().into_iter().filter(|value| !value.is_hide_set());
         let values = values.map(|value| match value.get_help() {
-            Some(help) => format!("`{}` ({})", value.get_name(), text(Some(help))),
+            Some(help) => format!("`{}` ({})", value.get_name(), to_markdown(Some(help))),
             None => format!("`{}`", value.get_name()),
         });
         let values = values.collect::<Vec<_>>().join(", ");
@@ -103,7 +105,7 @@ fn row(argument: &Arg) -> String {
 }
 
 /// Converts a help text to a single line of Markdown.
-fn text(help: Option<&StyledStr>) -> String {
+fn to_markdown(help: Option<&StyledStr>) -> String {
     let mut out = String::new();
     let mut is_code = false;
     for character in help.map(ToString::to_string).unwrap_or_default().chars() {

@@ -1,6 +1,6 @@
 //! Arguments of `longshore secret`.
 
-use super::Reading;
+use super::ReadOptions;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
@@ -20,7 +20,7 @@ pub(crate) enum Secret {
         /// List only the secrets of this app
         app: Option<String>,
         #[command(flatten)]
-        reading: Reading,
+        read_options: ReadOptions,
     },
     /// Remove a secret's value
     Remove(Target),

@@ -1,6 +1,6 @@
 //! Arguments of `longshore task`.
 
-use super::Reading;
+use super::ReadOptions;
 use clap::{Args, Subcommand};
 
 /// `longshore task`
@@ -15,14 +15,14 @@ pub(crate) enum Task {
         #[arg(long)]
         node: Option<String>,
         #[command(flatten)]
-        reading: Reading,
+        read_options: ReadOptions,
     },
     /// Show details of a task
     Show {
         /// Name of the task, for example counter-2
         task: String,
         #[command(flatten)]
-        reading: Reading,
+        read_options: ReadOptions,
     },
     /// Restart a running task, or start a task that has exited
     Restart {

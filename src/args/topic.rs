@@ -1,6 +1,6 @@
 //! Arguments of `longshore topic`.
 
-use super::Reading;
+use super::ReadOptions;
 use clap::{Args, Subcommand};
 use std::ffi::OsString;
 
@@ -22,7 +22,7 @@ pub(crate) enum Topic {
     /// List all topics
     List {
         #[command(flatten)]
-        reading: Reading,
+        read_options: ReadOptions,
     },
     /// Show a topic's offsets, its size and the lag of each consumer group
     Show {
@@ -30,7 +30,7 @@ pub(crate) enum Topic {
         #[arg(value_parser = parse_topic_name)]
         topic: String,
         #[command(flatten)]
-        reading: Reading,
+        read_options: ReadOptions,
     },
     /// Change a topic's retention; records outside the new retention are deleted
     Update {
@@ -64,7 +64,7 @@ pub(crate) enum Topic {
     /// Show or set the total size quota of all topics
     Quota {
         /// The new quota, such as 2GiB
-        #[arg(value_parser = longshore_input::size)]
+        #[arg(value_parser = longshore_input::parse_size)]
         size: Option<u64>,
     },
 }
@@ -105,7 +105,7 @@ pub(crate) struct Read {
     #[arg(short, long)]
     pub(crate) follow: bool,
     #[command(flatten)]
-    pub(crate) reading: Reading,
+    pub(crate) read_options: ReadOptions,
 }
 
 /// `longshore topic commit`

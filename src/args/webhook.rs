@@ -1,6 +1,6 @@
 //! Arguments of `longshore webhook`.
 
-use super::Reading;
+use super::ReadOptions;
 use clap::Subcommand;
 
 /// `longshore webhook`
@@ -18,7 +18,7 @@ pub(crate) enum Webhook {
         kinds: Vec<String>,
     },
     /// List webhooks and their delivery status
-    List(Reading),
+    List(ReadOptions),
     /// Send a test message to a webhook
     Test {
         /// Name of the webhook

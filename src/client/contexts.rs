@@ -3,7 +3,7 @@
 //! Each change replaces one file atomically, so concurrent commands need no lock. Error messages never quote a context
 //! file, because it contains a token.
 
-use crate::error::{Exit, Failed};
+use crate::error::{CliError, Exit};
 use crate::output::OutputFile;
 use crate::running;
 use anyhow::Context as _;
@@ -15,7 +15,7 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-const CURRENT: &str = "current";
+const CURRENT_CONTEXT_FILE: &str = "current";
 
 /// The addresses and credentials for one cluster.
 #[derive(Serialize, Deserialize)]
@@ -40,8 +40,8 @@ impl Context {
 /// Returns the name of the current context, if one is selected.
 pub(crate) fn current() -> anyhow::Result<Option<String>> {
     // A system service may have no home directory, or one that it cannot read.
-    let Ok(dir) = folder() else { return Ok(None) };
-    let path = dir.join(CURRENT);
+    let Ok(dir) = contexts_dir() else { return Ok(None) };
+    let path = dir.join(CURRENT_CONTEXT_FILE);
     if !path.exists() {
         return Ok(None);
     }
@@ -50,28 +50,31 @@ pub(crate) fn current() -> anyhow::Result<Option<String>> {
 }
 
 pub(crate) fn set_current(name: Option<&str>) -> anyhow::Result<()> {
-    let path = folder()?.join(CURRENT);
+    let path = contexts_dir()?.join(CURRENT_CONTEXT_FILE);
     match name {
-        Some(name) => write(&path, &format!("{name}\n")),
-        None => found(fs::remove_file(&path)).map(drop).with_context(|| format!("cannot remove {}", path.display())),
+        Some(name) => write_private_file(&path, &format!("{name}\n")),
+        None => ignore_not_found(fs::remove_file(&path))
+            .map(drop)
+            .with_context(|| format!("cannot remove {}", path.display())),
     }
 }
 
 /// Returns the names of all saved contexts, sorted.
 pub(crate) fn names() -> anyhow::Result<Vec<String>> {
-    let folder = folder()?;
-    let entries = found(fs::read_dir(&folder)).with_context(|| format!("cannot read {}", folder.display()))?;
-    let name = |entry: fs::DirEntry| Some(entry.file_name().to_str()?.strip_suffix(".toml")?.to_owned());
-    let mut names: Vec<String> = entries.into_iter().flatten().flatten().filter_map(name).collect();
+    let dir = contexts_dir()?;
+    let entries = ignore_not_found(fs::read_dir(&dir)).with_context(|| format!("cannot read {}", dir.display()))?;
+    let context_name = |entry: fs::DirEntry| Some(entry.file_name().to_str()?.strip_suffix(".toml")?.to_owned());
+    let mut names: Vec<String> = entries.into_iter().flatten().flatten().filter_map(context_name).collect();
     names.retain(|name| check_name("context", name).is_ok());
     names.sort();
     Ok(names)
 }
 
 pub(crate) fn load(name: &str) -> anyhow::Result<Context> {
-    let path = path(name)?;
-    let text = found(longshore_input::read_text(&path)).with_context(|| format!("cannot read {}", path.display()))?;
-    let text = text.ok_or_else(|| missing(name))?;
+    let path = context_path(name)?;
+    let text = ignore_not_found(longshore_input::read_text(&path))
+        .with_context(|| format!("cannot read {}", path.display()))?;
+    let text = text.ok_or_else(|| not_found_error(name))?;
     toml::from_str(&text).map_err(|error| {
         let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
         let path = path.display();
@@ -83,38 +86,39 @@ pub(crate) fn load(name: &str) -> anyhow::Result<Context> {
 }
 
 pub(crate) fn save(name: &str, context: &Context) -> anyhow::Result<()> {
-    write(&path(name)?, &toml::to_string_pretty(context)?)
+    write_private_file(&context_path(name)?, &toml::to_string_pretty(context)?)
 }
 
 pub(crate) fn remove(name: &str) -> anyhow::Result<()> {
-    let path = path(name)?;
-    let removed = found(fs::remove_file(&path)).with_context(|| format!("cannot remove {}", path.display()))?;
+    let path = context_path(name)?;
+    let removed =
+        ignore_not_found(fs::remove_file(&path)).with_context(|| format!("cannot remove {}", path.display()))?;
     if current()?.as_deref() == Some(name) {
         set_current(None)?;
     }
-    Ok(removed.ok_or_else(|| missing(name))?)
+    Ok(removed.ok_or_else(|| not_found_error(name))?)
 }
 
-fn folder() -> anyhow::Result<PathBuf> {
-    Ok(running::user_folder().context("contexts are saved in ~/.longshore, but HOME is not set")?.join("contexts"))
+fn contexts_dir() -> anyhow::Result<PathBuf> {
+    Ok(running::user_dir().context("contexts are saved in ~/.longshore, but HOME is not set")?.join("contexts"))
 }
 
-fn path(name: &str) -> anyhow::Result<PathBuf> {
-    check_name("context", name).map_err(Failed::usage)?;
-    Ok(folder()?.join(format!("{name}.toml")))
+fn context_path(name: &str) -> anyhow::Result<PathBuf> {
+    check_name("context", name).map_err(CliError::usage)?;
+    Ok(contexts_dir()?.join(format!("{name}.toml")))
 }
 
-fn write(path: &Path, text: &str) -> anyhow::Result<()> {
-    let folder = folder()?;
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(&folder);
-    made.with_context(|| format!("cannot create {}", folder.display()))?;
+fn write_private_file(path: &Path, text: &str) -> anyhow::Result<()> {
+    let dir = contexts_dir()?;
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
+    created.with_context(|| format!("cannot create {}", dir.display()))?;
     let mut file = OutputFile::create(path)?;
     file.file().write_all(text.as_bytes()).with_context(|| format!("cannot write {}", path.display()))?;
     file.commit(0o600)
 }
 
 /// Maps a `NotFound` error to `None`.
-fn found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -122,6 +126,6 @@ fn found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-fn missing(name: &str) -> Failed {
-    Failed::new(Exit::NotFound, format!("there is no context '{name}'; see `longshore context list`"))
+fn not_found_error(name: &str) -> CliError {
+    CliError::new(Exit::NotFound, format!("there is no context '{name}'; see `longshore context list`"))
 }

@@ -4,11 +4,11 @@ mod new;
 
 use super::{Remote, flow};
 use crate::args::app::{App, AppName, Deploy, Pack};
-use crate::args::{Globals, Reading};
-use crate::client::reader;
-use crate::error::Failed;
+use crate::args::{Globals, ReadOptions};
+use crate::client::progress_reader;
+use crate::error::CliError;
 use crate::legacy;
-use crate::output::{self, Format, OutputFile, Progress, Table, cell, size};
+use crate::output::{self, Format, OutputFile, Progress, Table, cell, format_size};
 use anyhow::Context as _;
 use longshore_api::apps::{self, AppRemoved, Deployed, RemoveAppQuery};
 use longshore_api::{Client, Code, Error};
@@ -31,18 +31,22 @@ pub(crate) async fn app(globals: &Globals, args: App) -> anyhow::Result<()> {
             let remote = remote().await?;
             let deployed = deploy(&remote.api, &source).await?;
             remote.print(&deployed, |Deployed { app, version, sha256, .. }| {
-                output::line(&output::plain(&format!("{app} version {version} ({sha256})")))
+                output::line(&output::sanitize(&format!("{app} version {version} ({sha256})")))
             })?;
             if upgrade { flow::upgrade_all(&remote.api, &deployed, &waves).await } else { Ok(()) }
         }
         App::List(reading) => list(&remote().await?, reading).await,
-        App::Show { app: AppName { app }, reading } => show(&remote().await?, &app, reading).await,
+        App::Show { app: AppName { app }, read_options: reading } => show(&remote().await?, &app, reading).await,
         App::Remove { app: AppName { app }, purge } => {
             let remote = remote().await?;
             let removed = remote.api.call(apps::REMOVE, [&app]).query(&RemoveAppQuery { purge }).await?;
             flow::warn(removed.data_warning.as_deref());
             remote.print(&removed, |removed| {
-                output::say(&format!("removed app {}; {}", output::plain(&app), after_removal(removed)));
+                output::message(&format!(
+                    "removed app {}; {}",
+                    output::sanitize(&app),
+                    describe_data_retention(removed)
+                ));
                 Ok(())
             })
         }
@@ -50,12 +54,12 @@ pub(crate) async fn app(globals: &Globals, args: App) -> anyhow::Result<()> {
 }
 
 /// Describes what happens to the data of a removed app.
-fn after_removal(removed: &AppRemoved) -> String {
+fn describe_data_retention(removed: &AppRemoved) -> String {
     let undo = "`longshore data restore` restores it";
     match (removed.workers_pending, removed.retention_days) {
         (Some(0), _) => "its data is deleted".to_owned(),
-        (Some(left), _) => format!(
-            "its data is being deleted; the remaining workers ({left}) delete it within a minute, or when they connect"
+        (Some(pending), _) => format!(
+            "its data is being deleted; the remaining workers ({pending}) delete it within a minute, or when they connect"
         ),
         (None, Some(days)) => format!("its data is set aside for {days} days: {undo}, and --purge deletes it now"),
         _ if removed.data.is_none() => {
@@ -78,15 +82,15 @@ fn pack(args: Pack) -> anyhow::Result<()> {
         packed.rewind().and_then(|()| std::io::copy(&mut packed, out.file())).context("cannot write the archive")?;
         (report, out)
     };
-    let own = format!("{}.tar", report.manifest.name);
-    let name = args.file.unwrap_or_else(|| own.clone());
-    let output_dir = out.temporary().with_file_name("").canonicalize()?;
+    let default_name = format!("{}.tar", report.manifest.name);
+    let name = args.file.unwrap_or_else(|| default_name.clone());
+    let output_dir = out.temp_path().with_file_name("").canonicalize()?;
     let source_dir = args.dir.canonicalize()?;
-    let is_default_file = output_dir == source_dir && Path::new(&name).file_name() == Some(own.as_ref());
+    let is_default_file = output_dir == source_dir && Path::new(&name).file_name() == Some(default_name.as_ref());
     if output_dir.starts_with(&source_dir) && !is_default_file {
         let reason =
             "is inside the directory that is packed, so the next archive would contain it; choose another path";
-        return Err(Failed::usage(format!("{name} {reason}")).into());
+        return Err(CliError::usage(format!("{name} {reason}")).into());
     }
     let mode = out.existing_mode().unwrap_or(0o644);
     let is_stdout = out.is_stdout();
@@ -96,7 +100,7 @@ fn pack(args: Pack) -> anyhow::Result<()> {
     }
     let app = &report.manifest.name;
     let files = report.manifest.files.len();
-    output::line(&format!("{name}: {app}, {files} files, {}, sha256 {}", size(report.size), report.digest))
+    output::line(&format!("{name}: {app}, {files} files, {}, sha256 {}", format_size(report.size), report.digest))
 }
 
 pub(super) fn pack_into(dir: &Path, name: Option<String>, out: &mut File) -> anyhow::Result<PackReport> {
@@ -104,13 +108,13 @@ pub(super) fn pack_into(dir: &Path, name: Option<String>, out: &mut File) -> any
     let report = longshore_archive::pack(dir, &PackOptions { name }, &mut out)?;
     out.flush().context("cannot write the archive")?;
     for warning in &report.warnings {
-        output::say(&format!("warning: {}", output::plain(warning)));
+        output::message(&format!("warning: {}", output::sanitize(warning)));
     }
     Ok(report)
 }
 
 #[derive(Serialize)]
-struct Inspected {
+struct InspectOutput {
     sha256: Digest,
     size: u64,
     manifest: Manifest,
@@ -118,22 +122,24 @@ struct Inspected {
 
 fn inspect(path: &Path, format: Format) -> anyhow::Result<()> {
     let file = File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
-    let found = longshore_archive::inspect(std::io::BufReader::new(file), &Limits::default())
+    let archive = longshore_archive::inspect(std::io::BufReader::new(file), &Limits::default())
         .with_context(|| format!("{} is not a valid archive", path.display()))?;
     match format {
-        Format::Json => output::json(&Inspected { sha256: found.digest, size: found.size, manifest: found.manifest }),
-        _ => print_manifest(&found.manifest, found.digest, found.size),
+        Format::Json => {
+            output::json(&InspectOutput { sha256: archive.digest, size: archive.size, manifest: archive.manifest })
+        }
+        _ => print_manifest(&archive.manifest, archive.digest, archive.size),
     }
 }
 
 fn print_manifest(manifest: &Manifest, digest: Digest, bytes: u64) -> anyhow::Result<()> {
     output::line(&format!("app      {} (runtime {})", manifest.name, manifest.runtime))?;
     output::line(&format!("sha256   {digest}"))?;
-    output::line(&format!("size     {}\n", size(bytes)))?;
+    output::line(&format!("size     {}\n", format_size(bytes)))?;
     let mut flows = Table::new(&["FLOW", "ENTRY", "ARGUMENTS"], false);
     for (name, flow) in &manifest.flows {
-        let args = flow.args.iter().map(|(name, default)| argument(name, default));
-        flows.row(vec![name.clone(), flow.settings.entry.join(" "), args.collect::<Vec<_>>().join(", ")]);
+        let args = flow.args.iter().map(|(name, default)| format_argument(name, default));
+        flows.add_row(vec![name.clone(), flow.settings.entry.join(" "), args.collect::<Vec<_>>().join(", ")]);
     }
     flows.print()?;
     output::line("")?;
@@ -141,7 +147,7 @@ fn print_manifest(manifest: &Manifest, digest: Digest, bytes: u64) -> anyhow::Re
         let mut requests = Table::new(&["REQUEST", "ENTRY"], false);
         for (name, request) in &manifest.requests {
             let entry = if request.entry.is_empty() { "(a running task)".to_owned() } else { request.entry.join(" ") };
-            requests.row(vec![name.clone(), entry]);
+            requests.add_row(vec![name.clone(), entry]);
         }
         requests.print()?;
         output::line("")?;
@@ -153,16 +159,16 @@ fn print_manifest(manifest: &Manifest, digest: Digest, bytes: u64) -> anyhow::Re
             None if file.executable => format!("{}*", file.path),
             None => file.path.clone(),
         };
-        files.row(vec![name, size(file.size), file.sha256.to_string()]);
+        files.add_row(vec![name, format_size(file.size), file.sha256.to_string()]);
     }
     files.print()
 }
 
 /// Uploads an archive, or a directory after packing it.
 pub(crate) async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Deployed> {
-    let shown = args.path.display();
-    let is_folder = std::fs::metadata(&args.path).with_context(|| format!("cannot read {shown}"))?.is_dir();
-    let archive = if is_folder {
+    let display_path = args.path.display();
+    let is_dir = std::fs::metadata(&args.path).with_context(|| format!("cannot read {display_path}"))?.is_dir();
+    let archive = if is_dir {
         let dir = args.path.clone();
         let name = args.name.clone();
         let packing = tokio::task::spawn_blocking(move || {
@@ -173,74 +179,85 @@ pub(crate) async fn deploy(client: &Client, args: &Deploy) -> anyhow::Result<Dep
         });
         packing.await??
     } else if args.name.is_some() {
-        return Err(Failed::usage("--name works only with a directory; an archive already has a name").into());
+        return Err(CliError::usage("--name works only with a directory; an archive already has a name").into());
     } else {
-        File::open(&args.path).with_context(|| format!("cannot read {shown}"))?
+        File::open(&args.path).with_context(|| format!("cannot read {display_path}"))?
     };
     upload(client, archive, &args.path).await
 }
 
 /// Uploads an archive. `source` is the path that the user gave, and appears only in messages.
 pub(super) async fn upload(client: &Client, mut archive: File, source: &Path) -> anyhow::Result<Deployed> {
-    let shown = source.display();
-    longshore_archive::sniff(&archive).with_context(|| format!("cannot deploy {shown}"))?;
+    let display_path = source.display();
+    longshore_archive::sniff(&archive).with_context(|| format!("cannot deploy {display_path}"))?;
     archive.rewind()?;
     let has_links =
         longshore_archive::peek(&archive, &Limits::default()).is_ok_and(|manifest| manifest.format == LINKS_FORMAT);
     archive.rewind()?;
     let bytes = archive.metadata()?.len();
-    let progress = Progress::new(format!("deploying {shown}"), bytes);
-    let call = client.call(apps::DEPLOY, []).upload(reader(archive, progress), bytes);
+    let progress = Progress::new(format!("deploying {display_path}"), bytes);
+    let call = client.call(apps::DEPLOY, []).upload(progress_reader(archive, progress), bytes);
     let result = call.await;
     // A cluster that still has 0.1.0 control nodes is below the feature level of this archive format.
     let is_too_old = |error: &Error| error.code() == Code::Unsupported || legacy::is_manifest_rejected(error);
     if has_links && result.as_ref().is_err_and(is_too_old) {
-        output::say("the app has symbolic links or long paths, which release 0.1.0 cannot unpack");
+        output::message("the app has symbolic links or long paths, which release 0.1.0 cannot unpack");
     }
     Ok(result?)
 }
 
-async fn list(remote: &Remote, reading: Reading) -> anyhow::Result<()> {
+async fn list(remote: &Remote, reading: ReadOptions) -> anyhow::Result<()> {
     let apps = remote.fetch(remote.api.call(apps::LIST, []).query(&reading.into()), reading).await?;
     remote.print(&apps, |apps| {
         let mut table = Table::new(&["APP", "VERSION", "FLOWS", "SIZE", "(SHA256)"], remote.wide());
         for app in apps {
-            table.row(vec![cell(&app.app), cell(&app.version), cell(&app.flows), size(app.size), cell(&app.sha256)]);
+            table.add_row(vec![
+                cell(&app.app),
+                cell(&app.version),
+                cell(&app.flows),
+                format_size(app.size),
+                cell(&app.sha256),
+            ]);
         }
         table.print()
     })
 }
 
-async fn show(remote: &Remote, app: &str, reading: Reading) -> anyhow::Result<()> {
+async fn show(remote: &Remote, app: &str, reading: ReadOptions) -> anyhow::Result<()> {
     let app = remote.fetch(remote.api.call(apps::SHOW, [app]).query(&reading.into()), reading).await?;
     remote.print(&app, |app| {
         let version = &app.version.to_string();
         for (name, text) in
             [("app", &app.app), ("version", version), ("runtime", &app.runtime), ("sha256", &app.sha256)]
         {
-            output::line(&format!("{name:<8} {}", output::plain(text)))?;
+            output::line(&format!("{name:<8} {}", output::sanitize(text)))?;
         }
         output::line("")?;
         let mut flows = Table::new(&["FLOW", "ENTRY", "ARGUMENTS", "RESTART"], remote.wide());
         for (name, flow) in &app.flows {
-            let args = flow.args.iter().map(|(name, default)| argument(name, default));
+            let args = flow.args.iter().map(|(name, default)| format_argument(name, default));
             let entry = flow.entry.iter().map(cell).collect::<Vec<_>>().join(" ");
-            flows.row(vec![name.clone(), entry, args.collect::<Vec<_>>().join(", "), cell(&flow.restart)]);
+            flows.add_row(vec![name.clone(), entry, args.collect::<Vec<_>>().join(", "), cell(&flow.restart)]);
         }
         flows.print()?;
         output::line("")?;
         if !app.requests.is_empty() {
-            output::line(&format!("requests {}\n", output::plain(&cell(&app.requests.keys().collect::<Vec<_>>()))))?;
+            output::line(&format!("requests {}\n", output::sanitize(&cell(&app.requests.keys().collect::<Vec<_>>()))))?;
         }
         let mut versions = Table::new(&["VERSION", "INSTALLED", "SIZE", "SHA256"], remote.wide());
-        for each in &app.versions {
-            versions.row(vec![cell(&each.version), output::time(each.installed), size(each.size), cell(&each.sha256)]);
+        for installed in &app.versions {
+            versions.add_row(vec![
+                cell(&installed.version),
+                output::format_timestamp(installed.installed),
+                format_size(installed.size),
+                cell(&installed.sha256),
+            ]);
         }
         versions.print()
     })
 }
 
 /// Formats a flow argument with its default value.
-fn argument(name: &str, default: &Value) -> String {
+fn format_argument(name: &str, default: &Value) -> String {
     if default.is_null() { format!("{name} (required)") } else { format!("{name}={default}") }
 }

@@ -11,42 +11,42 @@ mod file;
 mod plan;
 
 pub(crate) use apps::Apps;
-pub(crate) use file::File;
+pub(crate) use file::ApplyFile;
 
 use super::Remote;
 use super::flow::{rollout, wait, warn};
 use crate::args::Globals;
 use crate::args::apply::Apply;
-use crate::args::flow::Waves;
-use crate::error::{Exit, Failed};
+use crate::args::flow::RolloutOptions;
+use crate::error::{CliError, Exit};
 use crate::output;
 use longshore_api::instances::{self, Instance, InstanceState};
 use longshore_api::topics::{self, Retention};
 use longshore_api::{Client, Empty, cluster};
 use longshore_control::Batch;
-use longshore_wire::level::{SERVICES, SHORT_LEASES};
+use longshore_wire::level::{SHORT_LEASES, TASK_CONFIG};
 use plan::{FlowStep, Plan, TopicStep};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// How long to wait for a new cluster to raise its feature level.
-const LEVEL_WAIT: Duration = Duration::from_secs(5);
+const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn run(globals: &Globals, args: Apply) -> anyhow::Result<()> {
-    if let Some(Err(why)) = args.waves.batch.as_deref().map(str::parse::<Batch>) {
-        return Err(Failed::usage(format!("--batch: {why}")).into());
+    if let Some(Err(reason)) = args.waves.batch.as_deref().map(str::parse::<Batch>) {
+        return Err(CliError::usage(format!("--batch: {reason}")).into());
     }
     if args.waves.deadline.is_some_and(|deadline| deadline < Duration::from_secs(1)) {
-        return Err(Failed::usage("the deadline must be at least 1 s").into());
+        return Err(CliError::usage("the deadline must be at least 1 s").into());
     }
     let (file, apps) = load(args.file.clone()).await?;
     apply(&Remote::new(globals).await?, &file, apps, &args).await
 }
 
 /// Reads an apply file, packs its apps, and validates its flows against their manifests.
-pub(crate) async fn load(path: PathBuf) -> anyhow::Result<(File, Apps)> {
+pub(crate) async fn load(path: PathBuf) -> anyhow::Result<(ApplyFile, Apps)> {
     let load = move || {
-        let file = File::read(&path)?;
+        let file = ApplyFile::read(&path)?;
         let apps = Apps::pack(&file)?;
         Ok((file, apps))
     };
@@ -54,28 +54,30 @@ pub(crate) async fn load(path: PathBuf) -> anyhow::Result<(File, Apps)> {
 }
 
 /// Prints the planned changes, and applies them unless this is a dry run.
-pub(crate) async fn apply(remote: &Remote, file: &File, mut apps: Apps, args: &Apply) -> anyhow::Result<()> {
+pub(crate) async fn apply(remote: &Remote, file: &ApplyFile, mut apps: Apps, args: &Apply) -> anyhow::Result<()> {
     let client = &remote.api;
     if args.prune && file.name.is_none() {
-        return Err(file.wrong(0, "--prune needs a `name` at the top, which marks the instances of this file").into());
+        return Err(file
+            .error_at(0, "--prune needs a `name` at the top, which marks the instances of this file")
+            .into());
     }
     let has_lease = file.flows.values().any(|flow| flow.lease.is_some());
-    check_level(client, if has_lease { SHORT_LEASES } else { SERVICES }).await?;
+    check_feature_level(client, if has_lease { SHORT_LEASES } else { TASK_CONFIG }).await?;
     apps.find_versions(client).await?;
-    let plan = Plan::make(client, file, &apps, args).await?;
+    let plan = Plan::build(client, file, &apps, args).await?;
     remote.print(&plan.report, plan::print)?;
     for warning in &plan.warnings {
         warn(Some(warning));
     }
     if args.dry_run {
-        output::say("dry run: nothing was changed");
+        output::message("dry run: nothing was changed");
         return Ok(());
     }
     let versions = apps.deploy(client, &plan.deploy).await?;
     for step in plan.topics {
         match step {
             TopicStep::Create(name, topic) => client.call(topics::CREATE, [&name]).body(&topic).await?,
-            TopicStep::Keep(name, keep) => {
+            TopicStep::SetRetention(name, keep) => {
                 client.call(topics::SET_RETENTION, [&name]).body(&Retention { keep }).await?
             }
         };
@@ -83,21 +85,21 @@ pub(crate) async fn apply(remote: &Remote, file: &File, mut apps: Apps, args: &A
     // Prune before starting anything: a renamed instance may need the same port as the one that it replaces.
     let mut stopped = Vec::new();
     for name in &plan.prune {
-        let answer = client.call(instances::STOP, [name]).body(&Empty {}).await?;
-        warn(answer.data_warning.as_deref());
-        stopped.push((answer.instance, None));
+        let response = client.call(instances::STOP, [name]).body(&Empty {}).await?;
+        warn(response.data_warning.as_deref());
+        stopped.push((response.instance, None));
     }
-    settle(client, stopped, &args.waves).await?;
+    wait_for_instances(client, stopped, &args.waves).await?;
     let mut watched = Vec::new();
     for step in plan.flows {
         watched.push(match step {
-            FlowStep::Keep(instance) => {
-                let since = rollout::running(&instance).map(|rollout| rollout.id);
+            FlowStep::Unchanged(instance) => {
+                let since = rollout::active_rollout(&instance).map(|rollout| rollout.id);
                 (*instance, since)
             }
             FlowStep::Start { archive, flow, mut request } => {
                 request.version = versions.get(&archive).copied();
-                (client.call(instances::START, [&apps.name(archive), &flow]).body(&request).await?, None)
+                (client.call(instances::START, [&apps.app_name(archive), &flow]).body(&request).await?, None)
             }
             FlowStep::Update { archive, name, mut request } => {
                 request.version = request.version.or(versions.get(&archive).copied());
@@ -105,23 +107,23 @@ pub(crate) async fn apply(remote: &Remote, file: &File, mut apps: Apps, args: &A
             }
         });
     }
-    settle(client, watched, &args.waves).await
+    wait_for_instances(client, watched, &args.waves).await
 }
 
 /// Checks the cluster's feature level up front, so that no request is rejected for it after changes have been made.
-async fn check_level(client: &Client, needed: u32) -> anyhow::Result<()> {
+async fn check_feature_level(client: &Client, required: u32) -> anyhow::Result<()> {
     let start = Instant::now();
     loop {
         let status = client.call(cluster::STATUS, []).await?;
-        if status.feature_level >= needed {
+        if status.feature_level >= required {
             return Ok(());
         }
-        if status.level_held || start.elapsed() > LEVEL_WAIT {
+        if status.level_held || start.elapsed() > FEATURE_LEVEL_TIMEOUT {
             let level = status.feature_level;
-            let why = format!(
-                "this file needs feature level {needed}, and the cluster has {level}; see `longshore cluster level`"
+            let reason = format!(
+                "this file needs feature level {required}, and the cluster has {level}; see `longshore cluster level`"
             );
-            return Err(Failed::new(Exit::Failed, why).into());
+            return Err(CliError::new(Exit::Failed, reason).into());
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -129,7 +131,11 @@ async fn check_level(client: &Client, needed: u32) -> anyhow::Result<()> {
 
 /// Waits for every instance, even after one has failed. If an instance comes with a revision, first follows the rollout
 /// that started from that revision.
-async fn settle(client: &Client, watched: Vec<(Instance, Option<u64>)>, waves: &Waves) -> anyhow::Result<()> {
+async fn wait_for_instances(
+    client: &Client,
+    watched: Vec<(Instance, Option<u64>)>,
+    waves: &RolloutOptions,
+) -> anyhow::Result<()> {
     if waves.detach {
         return Ok(());
     }
@@ -137,7 +143,7 @@ async fn settle(client: &Client, watched: Vec<(Instance, Option<u64>)>, waves: &
     let mut deadline = Instant::now() + timeout;
     let mut failures = Vec::new();
     for (instance, since) in watched {
-        let name = output::plain(&instance.instance);
+        let name = output::sanitize(&instance.instance);
         let result = async {
             let mut instance = instance;
             if let Some(since) = since
@@ -146,28 +152,28 @@ async fn settle(client: &Client, watched: Vec<(Instance, Option<u64>)>, waves: &
                 instance = rollout::follow(client, instance, since).await?;
                 deadline = Instant::now() + timeout;
             }
-            wait::settled_where_connected(client, instance, deadline).await
+            wait::until_settled_on_connected_workers(client, instance, deadline).await
         };
         match result.await {
-            Ok(instance) => say_missing(&instance),
-            Err(error) => match Failed::of(&error) {
-                Some(failure) if failure.exit() != Exit::Unreachable as u8 => failures.push((name, failure)),
+            Ok(instance) => warn_if_incomplete(&instance),
+            Err(error) => match CliError::from_anyhow(&error) {
+                Some(failure) if failure.exit_code() != Exit::Unreachable as u8 => failures.push((name, failure)),
                 _ => return Err(error),
             },
         }
     }
     // The lowest exit code wins, so a failure takes precedence over a timeout.
-    let Some(code) = failures.iter().map(|(_, failed)| failed.exit()).min() else { return Ok(()) };
-    for (name, failed) in failures {
-        let text = failed.to_string();
+    let Some(code) = failures.iter().map(|(_, failure)| failure.exit_code()).min() else { return Ok(()) };
+    for (name, failure) in failures {
+        let text = failure.to_string();
         let prefix = if text.starts_with(&name) { String::new() } else { format!("{name}: ") };
-        output::say(&format!("longshore: {prefix}{text}"));
+        output::message(&format!("longshore: {prefix}{text}"));
     }
-    Err(Failed::with_code(code).into())
+    Err(CliError::with_code(code).into())
 }
 
 /// Warns about the parts of an instance that are not running and were not waited for.
-fn say_missing(instance: &Instance) {
+fn warn_if_incomplete(instance: &Instance) {
     let name = &instance.instance;
     let offline = instance.tasks.iter().filter(|task| wait::is_offline(task) && !task.state.is_final()).count();
     if offline > 0 {

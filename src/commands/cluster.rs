@@ -4,8 +4,8 @@ mod events;
 mod level;
 
 use super::Remote;
-use crate::args::cluster::{Cluster, Setting};
-use crate::error::{Exit, Failed};
+use crate::args::cluster::{Cluster, LimitArg};
+use crate::error::{CliError, Exit};
 use crate::output::{self, Table, cell};
 use longshore_api::cluster::{self, ClusterStatus, Member, MemberRole, SetLimits, SetVoters};
 use std::time::Duration;
@@ -29,22 +29,22 @@ pub(crate) async fn cluster(remote: &Remote, args: &Cluster) -> anyhow::Result<(
     status.level_held = level::is_held(remote, &status).await;
     match args {
         Cluster::Status => remote.print(&status, |status| {
-            summary(status)?;
+            print_summary(status)?;
             output::line("")?;
-            members(remote, &status.members)
+            print_members(remote, &status.members)
         })?,
-        _ => remote.print(&status.members, |list| members(remote, list))?,
+        _ => remote.print(&status.members, |list| print_members(remote, list))?,
     }
     if !status.quorum {
-        let why = "no quorum: a majority of the voters cannot be reached. This is the local view of the queried control node; workers and their tasks keep running";
-        return Err(Failed::new(Exit::Unreachable, why).into());
+        let message = "no quorum: a majority of the voters cannot be reached. This is the local view of the queried control node; workers and their tasks keep running";
+        return Err(CliError::new(Exit::Unreachable, message).into());
     }
     Ok(())
 }
 
 /// Prints the number of voters, after setting it if a count is given.
-async fn voters(remote: &Remote, wanted: Option<u32>) -> anyhow::Result<()> {
-    let voters = match wanted {
+async fn voters(remote: &Remote, new_value: Option<u32>) -> anyhow::Result<()> {
+    let voters = match new_value {
         None => remote.api.call(cluster::VOTERS, []).await?,
         Some(voters) => remote.api.call(cluster::SET_VOTERS, []).body(&SetVoters { voters }).await?,
     };
@@ -54,21 +54,21 @@ async fn voters(remote: &Remote, wanted: Option<u32>) -> anyhow::Result<()> {
 }
 
 async fn leave(remote: &Remote) -> anyhow::Result<()> {
-    let left = remote.api.call(cluster::LEAVE, []).await?;
-    remote.print(&left, |left| {
-        output::line(&format!("control node {} has left the cluster and is shutting down", cell(&left.id)))
+    let departed = remote.api.call(cluster::LEAVE, []).await?;
+    remote.print(&departed, |departed| {
+        output::line(&format!("control node {} has left the cluster and is shutting down", cell(&departed.id)))
     })
 }
 
 /// Prints the cluster's limits, after setting `field` if a new value is given.
 async fn limits<T>(
     remote: &Remote,
-    wanted: Option<Setting<T>>,
+    new_value: Option<LimitArg<T>>,
     field: fn(&mut SetLimits) -> &mut Option<Option<T>>,
 ) -> anyhow::Result<()> {
-    let mut limits = match wanted {
+    let mut limits = match new_value {
         None => remote.api.call(cluster::LIMITS, []).await?,
-        Some(Setting(value)) => {
+        Some(LimitArg(value)) => {
             let mut change = SetLimits::default();
             *field(&mut change) = Some(value);
             remote.api.call(cluster::SET_LIMITS, []).body(&change).await?
@@ -78,13 +78,17 @@ async fn limits<T>(
     limits.brake = limits.write_limit;
     remote.print(&limits, |limits| {
         let writes = limits.write_limit.map_or_else(|| "off".to_owned(), |writes| format!("{writes} writes/s"));
-        output::line(&format!("quota        {} ({} used)", output::size(limits.quota), output::size(limits.used)))?;
+        output::line(&format!(
+            "quota        {} ({} used)",
+            output::format_size(limits.quota),
+            output::format_size(limits.used)
+        ))?;
         output::line(&format!("write limit  {writes}"))?;
         output::line(&format!("worker limit {} for each credential", cell(&limits.worker_limit)))
     })
 }
 
-fn summary(status: &ClusterStatus) -> anyhow::Result<()> {
+fn print_summary(status: &ClusterStatus) -> anyhow::Result<()> {
     let leader = status.leader_name.as_deref().or(status.leader.as_deref());
     let leader = leader.unwrap_or("none: a majority of the voters cannot be reached").to_owned();
     let voters: Vec<&Member> = status.members.iter().filter(|member| member.role == Some(MemberRole::Voter)).collect();
@@ -111,12 +115,12 @@ fn summary(status: &ClusterStatus) -> anyhow::Result<()> {
         ),
         ("level", level::describe(status)),
     ] {
-        output::line(&format!("{name:<8} {}", output::plain(&text)))?;
+        output::line(&format!("{name:<8} {}", output::sanitize(&text)))?;
     }
     Ok(())
 }
 
-fn members(remote: &Remote, list: &[Member]) -> anyhow::Result<()> {
+fn print_members(remote: &Remote, list: &[Member]) -> anyhow::Result<()> {
     let names = [
         "NAME",
         "SHORT ID",
@@ -134,16 +138,16 @@ fn members(remote: &Remote, list: &[Member]) -> anyhow::Result<()> {
     for member in list {
         let health = member.health.as_ref();
         let full = if health.is_some_and(|health| health.disk_short) { " (full)" } else { "" };
-        table.row(vec![
+        table.add_row(vec![
             cell(&member.name),
             cell(&member.short_id),
             cell(&member.role),
-            alive(member),
+            format_liveness(member),
             cell(&member.lag),
-            cell(&health.and_then(|health| health.disk_free).map(output::size)) + full,
-            cell(&health.and_then(|health| health.snapshot_age_ms).map(old)),
+            cell(&health.and_then(|health| health.disk_free).map(output::format_size)) + full,
+            cell(&health.and_then(|health| health.snapshot_age_ms).map(format_snapshot_age)),
             cell(&member.address),
-            cell(&health.map(|health| output::size(health.log_bytes))),
+            cell(&health.map(|health| output::format_size(health.log_bytes))),
             cell(&member.id),
             cell(&member.generation),
         ]);
@@ -153,12 +157,12 @@ fn members(remote: &Remote, list: &[Member]) -> anyhow::Result<()> {
 
 /// Formats the ALIVE column. The cluster marks a node as down only after a delay, and never without a quorum, so a
 /// failed probe is shown separately.
-fn alive(member: &Member) -> String {
+fn format_liveness(member: &Member) -> String {
     if member.alive && member.answers == Some(false) { "no response".to_owned() } else { yes_no(member.alive) }
 }
 
-fn old(millis: u64) -> String {
-    output::duration(Duration::from_secs(millis / 1000)) + " old"
+fn format_snapshot_age(millis: u64) -> String {
+    output::format_duration(Duration::from_secs(millis / 1000)) + " old"
 }
 
 fn yes_no(value: bool) -> String {

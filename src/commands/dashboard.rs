@@ -1,7 +1,7 @@
 //! `longshore dashboard`: prints a single-use sign-in link for the dashboard.
 
 use super::Remote;
-use crate::error::{Exit, Failed};
+use crate::error::{CliError, Exit};
 use crate::output;
 use longshore_api::Code;
 use longshore_api::dashboard::{CREATE_LINK, NewLink};
@@ -9,7 +9,7 @@ use longshore_api::dashboard::{CREATE_LINK, NewLink};
 pub(crate) async fn dashboard(remote: &Remote, request: &NewLink) -> anyhow::Result<()> {
     let mut link = match remote.api.call(CREATE_LINK, []).body(request).await {
         Err(error) if error.code() == Code::NotFound => {
-            return Err(Failed::new(Exit::Failed, "this control node has no dashboard; upgrade it to 0.3").into());
+            return Err(CliError::new(Exit::Failed, "this control node has no dashboard; upgrade it to 0.3").into());
         }
         link => link?,
     };
@@ -19,10 +19,10 @@ pub(crate) async fn dashboard(remote: &Remote, request: &NewLink) -> anyhow::Res
         link.url = Some(link.at(&address));
     }
     let Some(url) = &link.url else {
-        return Err(Failed::new(Exit::Failed, "this control node has no TCP address; set api.listen").into());
+        return Err(CliError::new(Exit::Failed, "this control node has no TCP address; set api.listen").into());
     };
     remote.print(&link, |_| {
-        output::say(&format!("This link works once, until {}:", output::time(link.expires)));
+        output::message(&format!("This link works once, until {}:", output::format_timestamp(link.expires)));
         output::line(url)
     })
 }

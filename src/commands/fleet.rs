@@ -17,13 +17,13 @@ pub(crate) use exec::exec;
 pub(crate) use info::info;
 pub(crate) use request::request;
 pub(crate) use send::send;
-pub(crate) use summary::some;
+pub(crate) use summary::abbreviate_names;
 pub(crate) use upgrade::upgrade;
 
 use super::Remote;
-use crate::args::fleet::Picked;
-use crate::client::reader;
-use crate::error::{Exit, Failed};
+use crate::args::fleet::WorkerSelection;
+use crate::client::progress_reader;
+use crate::error::{CliError, Exit};
 use crate::output::{self, Progress};
 use longshore_api::files::{self, UploadedFile};
 use longshore_api::nodes::{self, Node, NodeQuery};
@@ -39,9 +39,9 @@ use tokio::signal::ctrl_c;
 use tokio::time::timeout;
 
 /// How much longer than the workers' timeout the control node may take to respond.
-const MARGIN: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 /// The timeout for looking up the names of the workers that have not responded.
-const LAST_QUESTION: Duration = Duration::from_secs(3);
+const STRAGGLER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The fields that all fan-out requests share.
 #[derive(Clone, Default)]
@@ -53,102 +53,102 @@ struct Targets {
 }
 
 impl Targets {
-    fn new(remote: &Remote, picked: &Picked, nodes: &[String]) -> Self {
+    fn new(remote: &Remote, selection: &WorkerSelection, nodes: &[String]) -> Self {
         Self {
-            selector: picked.selector().map(str::to_owned),
+            selector: selection.selector().map(str::to_owned),
             nodes: nodes.to_vec(),
-            batch: picked.batch.clone().map(Batch::Text),
+            batch: selection.batch.clone().map(Batch::Text),
             timeout: Some(remote.api.timeout().into()),
         }
     }
 }
 
 /// The stream of per-worker responses to a fan-out request.
-struct Answers<'a, T> {
+struct ResponseStream<'a, T> {
     remote: &'a Remote,
     response: Response<Lines<T>>,
     /// The number of workers that the request targets.
     total: usize,
-    idle: Duration,
+    idle_timeout: Duration,
 }
 
-impl<'a, T: DeserializeOwned> Answers<'a, T> {
+impl<'a, T: DeserializeOwned> ResponseStream<'a, T> {
     async fn open<Q, B>(remote: &'a Remote, call: Call<Q, B, Lines<T>>) -> anyhow::Result<Self> {
         let response = call.send().await?;
         let total = response.header(WORKERS).and_then(|total| total.parse().ok()).unwrap_or_default();
-        Ok(Self { remote, response, total, idle: remote.api.timeout() + MARGIN })
+        Ok(Self { remote, response, total, idle_timeout: remote.api.timeout() + RESPONSE_TIMEOUT_MARGIN })
     }
 
     /// Returns the next line, or `None` at the end of the stream.
-    async fn next(&mut self) -> Result<Option<T>, Failed> {
-        match timeout(self.idle, self.response.next()).await {
+    async fn next(&mut self) -> Result<Option<T>, CliError> {
+        match timeout(self.idle_timeout, self.response.next()).await {
             Ok(Err(error)) if error.kind() == ErrorKind::Transport => {
-                Err(Failed::new(Exit::Unreachable, "the control node has stopped or is no longer reachable"))
+                Err(CliError::new(Exit::Unreachable, "the control node has stopped or is no longer reachable"))
             }
             Ok(line) => Ok(line?),
-            Err(_) => Err(Failed::new(Exit::TimedOut, "timed out waiting for data from the control node")),
+            Err(_) => Err(CliError::new(Exit::TimedOut, "timed out waiting for data from the control node")),
         }
     }
 
     /// Passes each line to `each` until all workers have responded, Ctrl-C is pressed, or the connection is lost. Then
     /// prints the summary, and fails unless the request succeeded everywhere.
-    async fn print(
+    async fn for_each_line(
         mut self,
         targets: &Targets,
-        mut each: impl FnMut(T, &mut Summary) -> anyhow::Result<()>,
+        mut on_line: impl FnMut(T, &mut Summary) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         // A failed write to standard output must not cancel the request halfway.
-        let mut printed = Ok(());
+        let mut print_result = Ok(());
         let mut summary = Summary::new(self.total);
         let mut interrupted = std::pin::pin!(ctrl_c());
-        let why = loop {
+        let stop_reason = loop {
             tokio::select! {
                 biased;
                 _ = &mut interrupted => break Some("stopped by Ctrl-C".to_owned()),
                 line = self.next() => match line {
-                    Ok(Some(line)) => printed = printed.and(each(line, &mut summary)),
+                    Ok(Some(line)) => print_result = print_result.and(on_line(line, &mut summary)),
                     Ok(None) => break None,
                     Err(error) => break Some(error.to_string()),
                 },
             }
         };
         // The callback may own a progress bar, which must be cleared before the summary is printed.
-        drop(each);
+        drop(on_line);
         // Closing the connection cancels the request on the workers.
         drop(self.response);
-        let left = match &why {
-            Some(_) => stragglers(self.remote, targets, &summary).await,
+        let pending = match &stop_reason {
+            Some(_) => find_stragglers(self.remote, targets, &summary).await,
             None => Vec::new(),
         };
-        printed.and(summary.finish(why.as_deref(), &left))
+        print_result.and(summary.finish(stop_reason.as_deref(), &pending))
     }
 }
 
 /// Tracks the total number of bytes of a file that the nodes have received.
-struct Received {
+struct TransferProgress {
     /// The file size in bytes.
     size: u64,
-    of: HashMap<String, u64>,
-    sum: u64,
+    bytes_by_node: HashMap<String, u64>,
+    total_bytes: u64,
 }
 
-impl Received {
+impl TransferProgress {
     fn new(size: u64) -> Self {
-        Self { size, of: HashMap::new(), sum: 0 }
+        Self { size, bytes_by_node: HashMap::new(), total_bytes: 0 }
     }
 
     /// Records a node's progress, and returns the new total. The total decreases if a node restarts its download. A
     /// node with a final outcome counts as the full size.
-    fn add(&mut self, result: &NodeResult, received: Option<u64>) -> u64 {
-        let now = if result.outcome.is_some() { self.size } else { received.unwrap_or_default() };
-        self.sum += now;
-        self.sum -= self.of.insert(result.node.clone(), now).unwrap_or_default();
-        self.sum
+    fn update(&mut self, result: &NodeResult, received: Option<u64>) -> u64 {
+        let bytes = if result.outcome.is_some() { self.size } else { received.unwrap_or_default() };
+        self.total_bytes += bytes;
+        self.total_bytes -= self.bytes_by_node.insert(result.node.clone(), bytes).unwrap_or_default();
+        self.total_bytes
     }
 }
 
 /// Returns the names of the targeted workers that have not responded, or nothing if the nodes cannot be listed.
-async fn stragglers(remote: &Remote, targets: &Targets, summary: &Summary) -> Vec<String> {
+async fn find_stragglers(remote: &Remote, targets: &Targets, summary: &Summary) -> Vec<String> {
     let selector = targets.selector.clone();
     let named = &targets.nodes;
     if selector.is_none() && named.is_empty() {
@@ -156,30 +156,30 @@ async fn stragglers(remote: &Remote, targets: &Targets, summary: &Summary) -> Ve
         return Vec::new();
     }
     let query = NodeQuery { selector, consistency: Consistency::Local, ..NodeQuery::default() };
-    let nodes = timeout(LAST_QUESTION, remote.api.call(nodes::LIST, []).query(&query)).await;
+    let nodes = timeout(STRAGGLER_LOOKUP_TIMEOUT, remote.api.call(nodes::LIST, []).query(&query)).await;
     let Ok(Ok(nodes)) = nodes else { return Vec::new() };
-    let was_asked = |node: &&Node| {
+    let is_straggler = |node: &&Node| {
         let names = [&node.name, &node.id, &node.short_id.to_string()];
         let is_named = named.is_empty() || named.iter().any(|named| names.contains(&named));
-        is_named && node.is_worker() && !summary.has(&node.id)
+        is_named && node.is_worker() && !summary.has_responded(&node.id)
     };
-    nodes.iter().filter(was_asked).map(|node| output::plain(&node.name)).collect()
+    nodes.iter().filter(is_straggler).map(|node| output::sanitize(&node.name)).collect()
 }
 
 /// Uploads a file to the control node, with a progress bar.
 async fn upload(remote: &Remote, file: File, size: u64, name: impl Display) -> anyhow::Result<UploadedFile> {
-    let content = reader(file, Progress::new(format!("uploading {name}"), size));
+    let content = progress_reader(file, Progress::new(format!("uploading {name}"), size));
     Ok(remote.api.call(files::UPLOAD, []).upload(content, size).await?)
 }
 
 /// Returns the node's name, or else its id, sanitized for printing.
-fn name(result: &NodeResult) -> String {
-    output::plain(result.node_name.as_ref().unwrap_or(&result.node))
+fn node_label(result: &NodeResult) -> String {
+    output::sanitize(result.node_name.as_ref().unwrap_or(&result.node))
 }
 
 /// Sanitizes a worker's output, and prefixes each line with the worker's name.
-fn labelled(name: &str, text: &str) -> String {
-    output::plain_lines(text).lines().map(|line| format!("{name} | {line}\n")).collect()
+fn prefix_lines(name: &str, text: &str) -> String {
+    output::sanitize_multiline(text).lines().map(|line| format!("{name} | {line}\n")).collect()
 }
 
 #[cfg(test)]
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn lines_are_prefixed_and_sanitized() {
-        assert_eq!(labelled("w1", "a\tb\n\u{1b}[2Jc"), "w1 | a\tb\nw1 |  [2Jc\n");
-        assert_eq!(labelled("w1", ""), "");
+        assert_eq!(prefix_lines("w1", "a\tb\n\u{1b}[2Jc"), "w1 | a\tb\nw1 |  [2Jc\n");
+        assert_eq!(prefix_lines("w1", ""), "");
     }
 }

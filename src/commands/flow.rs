@@ -10,24 +10,24 @@ mod warnings;
 pub(super) use rollout::upgrade_all;
 
 use super::{Remote, task};
-use crate::args::flow::{Change, Flow, Instance as InstanceName, Start};
+use crate::args::flow::{Flow, InstanceArg as InstanceName, Start, StateChange};
 use crate::legacy::has_no_eligible_worker;
 use crate::output::{self, Table, cell};
 use longshore_api::instances::{self, Instance, InstanceQuery, Placement, RolloutState, StartFlow, WhenLost};
 use longshore_api::{Client, Empty, Json, Route};
 use longshore_wire::lease::LeaseLength;
-use rollout::{Roll, roll};
+use rollout::{RolloutKind, run_rollout};
 use serde::Serialize;
 use warnings::{missing_topics, warnings};
 
 pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
     match args {
-        Flow::Start(args) if args.dry_run => remote.print(&start(&remote.api, &args).await?, plan),
+        Flow::Start(args) if args.dry_run => remote.print(&start(&remote.api, &args).await?, print_dry_run),
         Flow::Start(args) => {
             let mut instance = start(&remote.api, &args).await?;
-            say_lease(&instance);
+            print_lease_note(&instance);
             for (heading, warning) in warnings(&instance) {
-                output::say(&format!("{heading}: {warning}"));
+                output::message(&format!("{heading}: {warning}"));
             }
             // The instance has already started, so a failed lookup must not fail the command.
             for topic in missing_topics(&remote.api, &instance).await.unwrap_or_default() {
@@ -36,21 +36,21 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
                 )));
             }
             if has_no_eligible_worker(&instance)
-                && let Some(pending) = pending(&instance)
+                && let Some(pending) = describe_pending(&instance)
             {
-                output::say(&format!("pending: {pending}"));
+                output::message(&format!("pending: {pending}"));
             }
             if args.wait {
-                instance = wait::settled(&remote.api, instance).await?;
+                instance = wait::until_settled(&remote.api, instance).await?;
             }
-            remote.print(&instance, |instance| said(instance, "started"))
+            remote.print(&instance, |instance| print_action(instance, "started"))
         }
         Flow::List(reading) => {
             let query = InstanceQuery { consistency: reading.into(), ..InstanceQuery::default() };
             let instances = remote.fetch(remote.api.call(instances::LIST, []).query(&query), reading).await?;
             remote.print(&instances, |instances| list(remote, instances))
         }
-        Flow::Show { instance: InstanceName { instance }, reading } => {
+        Flow::Show { instance: InstanceName { instance }, read_options: reading } => {
             let call = remote.api.call(instances::SHOW, [&instance]).query(&reading.into());
             let instance = remote.fetch(call, reading).await?;
             remote.print(&instance, |instance| show(remote, instance))
@@ -61,95 +61,102 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
         Flow::Release(args) => change(remote, args, instances::RELEASE, ["starting", "started"]).await,
         Flow::Resume(args) => change(remote, args, instances::RESUME, ["resuming", "resumed"]).await,
         Flow::Upgrade { instance: InstanceName { instance }, to, waves } => {
-            remote.print(&roll(&remote.api, &instance, Roll::Upgrade(to), &waves).await?, |_| Ok(()))
+            remote.print(&run_rollout(&remote.api, &instance, RolloutKind::Upgrade(to), &waves).await?, |_| Ok(()))
         }
         Flow::Update(args) => rollout::update(remote, &args).await,
         Flow::Rollback { instance: InstanceName { instance }, waves } => {
-            remote.print(&roll(&remote.api, &instance, Roll::Back, &waves).await?, |_| Ok(()))
+            remote.print(&run_rollout(&remote.api, &instance, RolloutKind::Rollback, &waves).await?, |_| Ok(()))
         }
     }
 }
 
 /// Formats a value from the API as sanitized text.
-fn text(value: &impl Serialize) -> String {
-    output::plain(&cell(value))
+fn display_text(value: &impl Serialize) -> String {
+    output::sanitize(&cell(value))
 }
 
 /// Prints the warning of a response, if it has one.
 pub(super) fn warn(warning: Option<&str>) {
     if let Some(warning) = warning {
-        output::say(&format!("warning: {}", output::plain(warning)));
+        output::message(&format!("warning: {}", output::sanitize(warning)));
     }
 }
 
-async fn stop(remote: &Remote, args: Change) -> anyhow::Result<()> {
+async fn stop(remote: &Remote, args: StateChange) -> anyhow::Result<()> {
     let mut stopped = remote.api.call(instances::STOP, [&args.instance.instance]).body(&Empty {}).await?;
     warn(stopped.data_warning.as_deref());
     if args.wait {
-        stopped.instance = wait::settled(&remote.api, stopped.instance).await?;
+        stopped.instance = wait::until_settled(&remote.api, stopped.instance).await?;
     }
-    remote.print(&stopped, |stopped| said(&stopped.instance, if args.wait { "stopped" } else { "stopping" }))
+    remote.print(&stopped, |stopped| print_action(&stopped.instance, if args.wait { "stopped" } else { "stopping" }))
 }
 
 async fn change(
     remote: &Remote,
-    args: Change,
+    args: StateChange,
     route: Route<1, (), Json<Empty>, Json<Instance>>,
-    [doing, done]: [&str; 2],
+    [progressive, past_tense]: [&str; 2],
 ) -> anyhow::Result<()> {
     let mut instance = remote.api.call(route, [&args.instance.instance]).body(&Empty {}).await?;
     if args.wait {
-        instance = wait::settled(&remote.api, instance).await?;
+        instance = wait::until_settled(&remote.api, instance).await?;
     }
-    remote.print(&instance, |instance| said(instance, if args.wait { done } else { doing }))
+    remote.print(&instance, |instance| print_action(instance, if args.wait { past_tense } else { progressive }))
 }
 
 /// Stops an instance, and waits until its tasks have exited.
 pub(crate) async fn stop_and_wait(client: &Client, instance: &str) -> anyhow::Result<()> {
-    wait::settled(client, client.call(instances::STOP, [instance]).body(&Empty {}).await?.instance).await.map(drop)
+    wait::until_settled(client, client.call(instances::STOP, [instance]).body(&Empty {}).await?.instance)
+        .await
+        .map(drop)
 }
 
-fn say_lease(instance: &Instance) {
+fn print_lease_note(instance: &Instance) {
     if instance.when_lost == WhenLost::Replace {
-        let lease = lease(instance).unwrap_or_default();
-        output::say(&format!(
+        let lease = lease_length(instance).unwrap_or_default();
+        output::message(&format!(
             "note: a task is stopped after {lease} without a majority of the control nodes, so that another worker can take over; use `--when-lost wait` to keep it running",
         ));
     }
 }
 
-fn lease(instance: &Instance) -> Option<LeaseLength> {
+fn lease_length(instance: &Instance) -> Option<LeaseLength> {
     instance.lease_ms?.try_into().ok()
 }
 
 /// Describes how many tasks or partitions are unassigned, and why.
-fn pending(instance: &Instance) -> Option<String> {
+fn describe_pending(instance: &Instance) -> Option<String> {
     let unit = if instance.is_partitioned() { "partition" } else { "task" };
     let count = instance.pending;
-    let reason = output::plain(instance.reason.as_ref()?);
+    let reason = output::sanitize(instance.reason.as_ref()?);
     Some(format!("{count} {unit}{}: {reason}", if count == 1 { "" } else { "s" }))
 }
 
 /// Prints the placement that a dry run has computed.
-fn plan(instance: &Instance) -> anyhow::Result<()> {
+fn print_dry_run(instance: &Instance) -> anyhow::Result<()> {
     let mut table = Table::new(&["TASK", "NODE", "VERSION", "(PARTITIONS)"], instance.is_partitioned());
     for task in instance.tasks.iter().filter(|task| task.assigned) {
-        table.row(vec![cell(&task.task), cell(&task.node_name), cell(&task.version), task::partitions(task)]);
+        table.add_row(vec![
+            cell(&task.task),
+            cell(&task.node_name),
+            cell(&task.version),
+            task::format_partitions(task),
+        ]);
     }
     table.print()?;
-    if let Some(pending) = pending(instance) {
+    if let Some(pending) = describe_pending(instance) {
         output::line(&format!("pending: {pending}"))?;
     }
     for (heading, warning) in warnings(instance) {
         output::line(&format!("{heading}: {warning}"))?;
     }
-    say_lease(instance);
-    output::say("dry run: nothing was started");
+    print_lease_note(instance);
+    output::message("dry run: nothing was started");
     Ok(())
 }
 
-fn said(instance: &Instance, what: &str) -> anyhow::Result<()> {
-    output::say(&format!("{what} instance {} (version {})", text(&instance.instance), instance.version));
+fn print_action(instance: &Instance, action: &str) -> anyhow::Result<()> {
+    output::message(&format!("{action} instance {} (version {})", display_text(&instance.instance), instance.version));
     Ok(())
 }
 
@@ -162,7 +169,7 @@ pub(crate) async fn start(client: &Client, args: &Start) -> anyhow::Result<Insta
         args: arguments::resolve(client, (app, args.app_version), flow, &args.args).await?,
         on: Some(Placement::Text(args.on.clone())),
         selector: args.selector.clone(),
-        when_lost: args.when_lost.as_deref().map(when_lost),
+        when_lost: args.when_lost.as_deref().map(parse_when_lost),
         owner: None,
         lease_ms: args.lease.map(LeaseLength::term_ms),
         paused: args.paused,
@@ -171,7 +178,7 @@ pub(crate) async fn start(client: &Client, args: &Start) -> anyhow::Result<Insta
     Ok(client.call(instances::START, [app, flow]).body(&request).await?)
 }
 
-fn when_lost(text: &str) -> WhenLost {
+fn parse_when_lost(text: &str) -> WhenLost {
     if text == "wait" { WhenLost::Wait } else { WhenLost::Replace }
 }
 
@@ -179,22 +186,22 @@ fn list(remote: &Remote, instances: &[Instance]) -> anyhow::Result<()> {
     let names = ["INSTANCE", "APP", "VERSION", "FLOW", "ON", "WHERE", "WANTED", "TASKS"];
     let mut table = Table::new(&names, remote.wide());
     for instance in instances {
-        table.row(vec![
+        table.add_row(vec![
             cell(&instance.instance),
             cell(&instance.app),
-            version(instance),
+            format_version(instance),
             cell(&instance.flow),
             cell(&instance.on),
             cell(&instance.selector),
             cell(&instance.wanted),
-            task::summary(instance),
+            task::summarize(instance),
         ]);
     }
     table.print()
 }
 
 /// Formats the version, with the state of a running or failed rollout.
-fn version(instance: &Instance) -> String {
+fn format_version(instance: &Instance) -> String {
     let version = instance.version;
     match instance.upgrade.as_ref().map(|upgrade| (upgrade.state, upgrade.to)) {
         Some((RolloutState::Running, to)) if to == version => format!("{version} (updating)"),
@@ -207,34 +214,34 @@ fn version(instance: &Instance) -> String {
 
 fn show(remote: &Remote, instance: &Instance) -> anyhow::Result<()> {
     let rows = [
-        ("instance", text(&instance.instance)),
-        ("app", text(&instance.app)),
-        ("version", text(&instance.version)),
-        ("flow", text(&instance.flow)),
-        ("on", text(&instance.on)),
-        ("where", text(&instance.selector)),
-        ("when_lost", text(&instance.when_lost)),
-        ("data", text(&instance.data)),
-        ("args", text(&instance.args)),
-        ("wanted", text(&instance.wanted)),
-        ("tasks", task::summary(instance)),
+        ("instance", display_text(&instance.instance)),
+        ("app", display_text(&instance.app)),
+        ("version", display_text(&instance.version)),
+        ("flow", display_text(&instance.flow)),
+        ("on", display_text(&instance.on)),
+        ("where", display_text(&instance.selector)),
+        ("when_lost", display_text(&instance.when_lost)),
+        ("data", display_text(&instance.data)),
+        ("args", display_text(&instance.args)),
+        ("wanted", display_text(&instance.wanted)),
+        ("tasks", task::summarize(instance)),
     ];
-    let owner = instance.owner.as_ref().map(|owner| ("owner", text(owner)));
-    let undone = instance.upgrade.as_ref().and_then(|upgrade| upgrade.undoes.as_ref());
-    let undone = undone.map(|failed| ("failed", rollout::failure(instance, failed)));
-    let upgrade = instance.upgrade.as_ref().map(|upgrade| ("upgrade", rollout::progress(instance, upgrade)));
-    let upgrade = owner.into_iter().chain(undone).chain(upgrade);
-    let pending = pending(instance).map(|why| ("pending", why));
-    let lease = lease(instance).map(|length| ("lease", length.to_string()));
+    let owner = instance.owner.as_ref().map(|owner| ("owner", display_text(owner)));
+    let rolled_back = instance.upgrade.as_ref().and_then(|upgrade| upgrade.undoes.as_ref());
+    let rolled_back = rolled_back.map(|failed| ("failed", rollout::describe_failure(instance, failed)));
+    let upgrade = instance.upgrade.as_ref().map(|upgrade| ("upgrade", rollout::describe_progress(instance, upgrade)));
+    let rollout_rows = owner.into_iter().chain(rolled_back).chain(upgrade);
+    let pending = describe_pending(instance).map(|reason| ("pending", reason));
+    let lease = lease_length(instance).map(|length| ("lease", length.to_string()));
     let rows = rows.into_iter().chain(lease).chain(schedule::rows(instance));
-    for (name, value) in rows.chain(upgrade).chain(pending).chain(warnings(instance)) {
+    for (name, value) in rows.chain(rollout_rows).chain(pending).chain(warnings(instance)) {
         output::line(&format!("{name:<9}  {value}"))?;
     }
     output::line("")?;
     if instance.specifications.len() > 1 {
-        specifications::table(instance)?;
+        specifications::print_table(instance)?;
         output::line("")?;
     }
-    task::table(remote, &instance.tasks)?;
-    schedule::table(instance)
+    task::print_table(remote, &instance.tasks)?;
+    schedule::print_runs(instance)
 }

@@ -4,15 +4,15 @@ mod lease;
 mod watch;
 
 use super::{Remote, advise_local};
-use crate::args::Reading;
+use crate::args::ReadOptions;
 use crate::args::kv::{Cas, Delete, Kv, List, Put};
-use crate::error::{Exit, Failed};
+use crate::error::{CliError, Exit};
 use crate::output::{self, Format, Table, cell};
 use anyhow::Context as _;
 use longshore_api::kv::{
     self, Compare, Encoding, Entry, KeyWritten, KeysQuery, PutQuery, Txn, TxnOp, TxnResponse, TxnResult,
 };
-use longshore_wire::kv::MAX_VALUE;
+use longshore_wire::kv::MAX_VALUE_BYTES;
 use std::io::{IsTerminal as _, Read as _};
 use std::path::PathBuf;
 
@@ -20,13 +20,13 @@ pub(crate) async fn kv(remote: &Remote, args: Kv) -> anyhow::Result<()> {
     if let Kv::Get { key, .. } = &args
         && key == "watch"
     {
-        return Err(Failed::usage(
+        return Err(CliError::usage(
             "only `kv list` and `kv txn` can read the key 'watch': its API path is reserved for watches",
         )
         .into());
     }
     match args {
-        Kv::Get { key, reading } => get(remote, &key, reading).await,
+        Kv::Get { key, read_options: reading } => get(remote, &key, reading).await,
         Kv::Put(Put { key, value, lease }) => {
             let put = remote.api.call(kv::PUT, [&key]).query(&PutQuery { lease });
             print_written(remote, &put.bytes(read_value(value).await?).await?)
@@ -46,11 +46,11 @@ async fn delete(remote: &Remote, Delete { key, revision }: Delete) -> anyhow::Re
         call = call.header("if-match", &revision.to_string());
     }
     remote.print(&call.await?, |deleted| {
-        let key = output::plain(&key);
+        let key = output::sanitize(&key);
         if deleted.existed {
-            output::say(&format!("deleted '{key}' (revision {})", deleted.revision));
+            output::message(&format!("deleted '{key}' (revision {})", deleted.revision));
         } else {
-            output::say(&format!("there was no key '{key}'; nothing was changed"));
+            output::message(&format!("there was no key '{key}'; nothing was changed"));
         }
         Ok(())
     })
@@ -80,11 +80,11 @@ async fn cas(remote: &Remote, Cas { key, value, revision, expect }: Cas) -> anyh
 /// Runs a transaction. The response is printed even if a condition was false, because the `else` branch has run then.
 async fn txn(remote: &Remote, json: Vec<u8>) -> anyhow::Result<()> {
     if json.trim_ascii().is_empty() {
-        return Err(Failed::usage("the input is empty; a transaction is a JSON object").into());
+        return Err(CliError::usage("the input is empty; a transaction is a JSON object").into());
     }
     let response = remote.api.call(kv::TXN, []).encoded(json).await?;
     remote.print(&response, |response| {
-        output::say(&format!("revision {}", response.revision));
+        output::message(&format!("revision {}", response.revision));
         response.results.iter().try_for_each(output::json_line)
     })?;
     check_conditions(&response)
@@ -92,17 +92,17 @@ async fn txn(remote: &Remote, json: Vec<u8>) -> anyhow::Result<()> {
 
 fn check_conditions(response: &TxnResponse) -> anyhow::Result<()> {
     match &response.unmet {
-        Some(unmet) => Err(Failed::new(Exit::Conflict, output::plain(unmet)).into()),
+        Some(unmet) => Err(CliError::new(Exit::Conflict, output::sanitize(unmet)).into()),
         None => Ok(()),
     }
 }
 
-async fn get(remote: &Remote, key: &str, reading: Reading) -> anyhow::Result<()> {
+async fn get(remote: &Remote, key: &str, reading: ReadOptions) -> anyhow::Result<()> {
     let call = remote.api.call(kv::GET, [key]).query(&reading.into());
     let response = call.send().await.map_err(|error| advise_local(error.into()))?;
-    let number = |name| response.header(name).and_then(|text| text.parse::<u64>().ok());
-    let revisions = number(kv::REVISION).zip(number(kv::CREATED_REVISION));
-    let lease = number(kv::LEASE);
+    let numeric_header = |name| response.header(name).and_then(|text| text.parse::<u64>().ok());
+    let revisions = numeric_header(kv::REVISION).zip(numeric_header(kv::CREATED_REVISION));
+    let lease = numeric_header(kv::LEASE);
     let value = response.bytes().await?;
     if remote.format != Format::Json {
         output::raw(&value)?;
@@ -116,64 +116,65 @@ async fn get(remote: &Remote, key: &str, reading: Reading) -> anyhow::Result<()>
 
 fn print_written(remote: &Remote, written: &KeyWritten) -> anyhow::Result<()> {
     remote.print(written, |written| {
-        output::say(&format!("set '{}' (revision {})", output::plain(&written.key), written.revision));
+        output::message(&format!("set '{}' (revision {})", output::sanitize(&written.key), written.revision));
         Ok(())
     })
 }
 
-async fn list(remote: &Remote, List { prefix, limit, after, reading }: List) -> anyhow::Result<()> {
+async fn list(remote: &Remote, List { prefix, limit, after, read_options: reading }: List) -> anyhow::Result<()> {
     let query = KeysQuery { prefix, after, limit, consistency: reading.into() };
-    let found = remote.fetch(remote.api.call(kv::LIST, []).query(&query), reading).await?;
-    remote.print(&found, |found| {
+    let page = remote.fetch(remote.api.call(kv::LIST, []).query(&query), reading).await?;
+    remote.print(&page, |page| {
         let mut table = Table::new(&["KEY", "REVISION", "VALUE"], remote.wide());
-        for entry in &found.entries {
-            let value: String = cell(&entry.value).chars().take(MAX_CELL).collect();
-            table.row(vec![cell(&entry.key), cell(&entry.revision), value]);
+        for entry in &page.entries {
+            let value: String = cell(&entry.value).chars().take(MAX_VALUE_CELL_CHARS).collect();
+            table.add_row(vec![cell(&entry.key), cell(&entry.revision), value]);
         }
         table.print()?;
-        if found.more {
-            output::say("there are more keys; continue with --after LAST_KEY");
+        if page.more {
+            output::message("there are more keys; continue with --after LAST_KEY");
         }
         Ok(())
     })
 }
 
 /// The maximum number of characters of a value that `kv list` shows in its table.
-const MAX_CELL: usize = 60;
+const MAX_VALUE_CELL_CHARS: usize = 60;
 
 /// The maximum size of a transaction that is read from standard input. The API's own limit is lower.
-const MAX_FILE: u64 = 16 * 1024 * 1024;
+const MAX_TXN_INPUT_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Returns the argument's bytes, or reads standard input if the argument is `-`.
 async fn read_value(value: String) -> anyhow::Result<Vec<u8>> {
     if value != "-" {
         return Ok(value.into_bytes());
     }
-    let reading = tokio::task::spawn_blocking(|| {
+    let read_task = tokio::task::spawn_blocking(|| {
         let mut bytes = Vec::new();
         // Read one byte past the limit to detect oversized input.
-        std::io::stdin().lock().take(MAX_VALUE as u64 + 1).read_to_end(&mut bytes).map(|_| bytes)
+        std::io::stdin().lock().take(MAX_VALUE_BYTES as u64 + 1).read_to_end(&mut bytes).map(|_| bytes)
     });
-    let bytes = reading.await?.context("cannot read standard input")?;
-    if bytes.len() > MAX_VALUE {
-        return Err(
-            Failed::usage(format!("standard input exceeds the maximum size of a value ({MAX_VALUE} bytes)")).into()
-        );
+    let bytes = read_task.await?.context("cannot read standard input")?;
+    if bytes.len() > MAX_VALUE_BYTES {
+        return Err(CliError::usage(format!(
+            "standard input exceeds the maximum size of a value ({MAX_VALUE_BYTES} bytes)"
+        ))
+        .into());
     }
     Ok(bytes)
 }
 
 /// Reads a text file as UTF-8, or standard input for `-`.
 async fn read_file(file: PathBuf) -> anyhow::Result<Vec<u8>> {
-    let shown = file.display().to_string();
+    let display_path = file.display().to_string();
     let read_task = tokio::task::spawn_blocking(move || {
         if file.as_os_str() == "-" {
             let mut bytes = Vec::new();
-            std::io::stdin().lock().take(MAX_FILE).read_to_end(&mut bytes).map(|_| bytes)
+            std::io::stdin().lock().take(MAX_TXN_INPUT_BYTES).read_to_end(&mut bytes).map(|_| bytes)
         } else {
             std::fs::read(&file)
         }
     });
     let text = read_task.await?.and_then(|bytes| longshore_input::decode(&bytes).map(String::into_bytes));
-    text.with_context(|| format!("cannot read {shown}"))
+    text.with_context(|| format!("cannot read {display_path}"))
 }

@@ -6,7 +6,7 @@ mod drain;
 mod inventory;
 mod machines;
 
-pub(crate) use drain::drain_here;
+pub(crate) use drain::drain_local;
 
 use super::{Remote, fleet};
 use crate::args::node::{self as args, NodeName};
@@ -17,7 +17,7 @@ use serde_json::Value;
 
 pub(crate) async fn node(remote: &Remote, args: args::Node) -> anyhow::Result<()> {
     match args {
-        args::Node::List { selector, reading, format } => {
+        args::Node::List { selector, read_options: reading, format } => {
             let unfiltered = NodeQuery { consistency: reading.into(), ..NodeQuery::default() };
             let fetch = |query: &NodeQuery| remote.fetch(remote.api.call(nodes::LIST, []).query(query), reading);
             let machines = remote.format != Format::Table;
@@ -25,7 +25,7 @@ pub(crate) async fn node(remote: &Remote, args: args::Node) -> anyhow::Result<()
             if let Some(selector) = &selector
                 && nodes.is_empty()
             {
-                output::say(&format!("no node matches `{}`", output::plain(selector)));
+                output::message(&format!("no node matches `{}`", output::sanitize(selector)));
             }
             if format.as_deref() == Some("ansible") {
                 let all = if selector.is_some() { &fetch(&unfiltered).await? } else { &nodes };
@@ -33,17 +33,17 @@ pub(crate) async fn node(remote: &Remote, args: args::Node) -> anyhow::Result<()
             }
             remote.print(&nodes, |nodes| list(remote, nodes))?;
             if remote.format != Format::Json {
-                admit::mention_waiting(remote).await;
+                admit::print_waiting_note(remote).await;
             }
             Ok(())
         }
-        args::Node::Show { node: NodeName { node }, reading } => {
+        args::Node::Show { node: NodeName { node }, read_options: reading } => {
             let node = remote.fetch(remote.api.call(nodes::SHOW, [&node]).query(&reading.into()), reading).await?;
-            remote.print(&node, |node| details(&machines::flattened(node)))
+            remote.print(&node, |node| print_fields(&machines::flatten(node)))
         }
-        args::Node::Info(args) => fleet::info(remote, &args.picked, &args.nodes).await,
+        args::Node::Info(args) => fleet::info(remote, &args.selection, &args.nodes).await,
         args::Node::Upgrade(args) => fleet::upgrade(remote, &args).await,
-        args::Node::Waiting => admit::waiting(remote).await,
+        args::Node::Waiting => admit::list_waiting(remote).await,
         args::Node::Admit(args) => admit::admit(remote, &args).await,
         args::Node::Label(args) => change::label(remote, args).await,
         args::Node::Ready(targets) => change::set_state(remote, &targets, WantedState::Ready).await,
@@ -60,11 +60,11 @@ pub(crate) async fn node(remote: &Remote, args: args::Node) -> anyhow::Result<()
         args::Node::Remove { node: NodeName { node }, force } => {
             let removed = remote.api.call(nodes::REMOVE, [&node]).query(&RemoveNodeQuery { force }).await?;
             remote.print(&removed, |removed| {
-                output::say(&format!("removed node {}", output::plain(&node)));
-                let left = removed.may_still_run.join(", ");
-                if !left.is_empty() {
-                    output::say(&format!(
-                        "its tasks may still run there, until that machine shuts down or reconnects: {left}"
+                output::message(&format!("removed node {}", output::sanitize(&node)));
+                let tasks = removed.may_still_run.join(", ");
+                if !tasks.is_empty() {
+                    output::message(&format!(
+                        "its tasks may still run there, until that machine shuts down or reconnects: {tasks}"
                     ));
                 }
                 Ok(())
@@ -76,17 +76,17 @@ pub(crate) async fn node(remote: &Remote, args: args::Node) -> anyhow::Result<()
 fn list(remote: &Remote, nodes: &[Node]) -> anyhow::Result<()> {
     let names = ["NAME", "SHORT ID", "ROLES", "STATE", "LAST SEEN", "OWNER", "TRANSPORT", "TASKS", "LABELS"];
     let wide = ["(SYSTEM)", "(CPUS)", "(LOAD)", "(MEMORY)", "(DISK)", "(ADDRESS)", "(RTT MS)", "(VERSION)"];
-    let inner = ["(ID)", "(GENERATION)", "(EPOCH)", "(BUILD)"];
-    let mut table = Table::new(&[&names[..], &wide[..], &inner[..]].concat(), remote.wide());
+    let internal = ["(ID)", "(GENERATION)", "(EPOCH)", "(BUILD)"];
+    let mut table = Table::new(&[&names[..], &wide[..], &internal[..]].concat(), remote.wide());
     for (control, node) in machines::rows(nodes) {
-        let both = || control.into_iter().chain([node]);
+        let roles = || control.into_iter().chain([node]);
         let machine = node.machine.as_ref();
-        table.row(vec![
+        table.add_row(vec![
             cell(&node.name),
-            cell(&both().map(|node| node.short_id).collect::<Vec<_>>()),
-            cell(&both().flat_map(|node| &node.roles).collect::<Vec<_>>()),
-            state(node),
-            last_seen(node),
+            cell(&roles().map(|node| node.short_id).collect::<Vec<_>>()),
+            cell(&roles().flat_map(|node| &node.roles).collect::<Vec<_>>()),
+            format_state(node),
+            format_last_seen(node),
             cell(&node.owner_name.as_ref().or(node.owner.as_ref())),
             cell(&node.transport),
             cell(&node.tasks),
@@ -94,8 +94,8 @@ fn list(remote: &Remote, nodes: &[Node]) -> anyhow::Result<()> {
             cell(&machine.map(|machine| &machine.system)),
             cell(&machine.map(|machine| machine.cpus)),
             cell(&machine.map(|machine| machine.load)),
-            cell(&machine.map(|machine| percent(machine.memory_used))),
-            cell(&machine.map(|machine| percent(machine.disk_used))),
+            cell(&machine.map(|machine| format_percent(machine.memory_used))),
+            cell(&machine.map(|machine| format_percent(machine.disk_used))),
             cell(&node.address),
             cell(&node.rtt_ms),
             cell(&node.version),
@@ -109,7 +109,7 @@ fn list(remote: &Remote, nodes: &[Node]) -> anyhow::Result<()> {
 }
 
 /// Formats the node's state, the desired state if it differs, and whether another node has the same id or name.
-fn state(node: &Node) -> String {
+fn format_state(node: &Node) -> String {
     let wanted = match (node.wanted, node.state) {
         (None | Some(WantedState::Ready), _)
         | (Some(WantedState::Standby), NodeState::Standby)
@@ -125,36 +125,36 @@ fn state(node: &Node) -> String {
     format!("{}{wanted}{reason}{clone}{same_name}", node.state)
 }
 
-fn percent(fraction: f64) -> String {
+fn format_percent(fraction: f64) -> String {
     format!("{:.0} %", fraction * 100.0)
 }
 
 /// Formats the time since the last contact with a node, or `now` if it is connected.
-fn last_seen(node: &Node) -> String {
+fn format_last_seen(node: &Node) -> String {
     match node.last_seen {
-        Some(seen) if node.state == NodeState::NotConnected => format!("{} ago", output::age(seen)),
+        Some(seen) if node.state == NodeState::NotConnected => format!("{} ago", output::format_age(seen)),
         Some(_) => "now".to_owned(),
         None => "-".to_owned(),
     }
 }
 
 /// Prints the non-empty fields of a record, one per line.
-pub(super) fn details(record: &impl Serialize) -> anyhow::Result<()> {
+pub(super) fn print_fields(record: &impl Serialize) -> anyhow::Result<()> {
     let Value::Object(fields) = serde_json::to_value(record)? else { return output::json(record) };
     let fields = fields.iter().filter(|(_, value)| cell(value) != "-");
     let width = fields.clone().map(|(name, _)| name.len()).max().unwrap_or_default();
     for (name, value) in fields {
         let text = match value {
-            Value::Number(millis) if TIMES.contains(&name.as_str()) => {
-                output::time(millis.as_u64().unwrap_or_default())
+            Value::Number(millis) if TIMESTAMP_FIELDS.contains(&name.as_str()) => {
+                output::format_timestamp(millis.as_u64().unwrap_or_default())
             }
             Value::Array(items) if items.iter().any(Value::is_object) => value.to_string(),
             other => cell(other),
         };
-        output::line(&format!("{name:<width$}  {}", output::plain(&text)))?;
+        output::line(&format!("{name:<width$}  {}", output::sanitize(&text)))?;
     }
     Ok(())
 }
 
 /// The fields that hold a timestamp in Unix milliseconds.
-const TIMES: [&str; 7] = ["since", "last_seen", "started", "installed", "created", "revoked", "last_used"];
+const TIMESTAMP_FIELDS: [&str; 7] = ["since", "last_seen", "started", "installed", "created", "revoked", "last_used"];

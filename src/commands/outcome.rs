@@ -8,15 +8,15 @@ use longshore_wire::json::ExactJson;
 
 pub(crate) async fn outcome(remote: &Remote, args: &Outcome) -> anyhow::Result<()> {
     let query = OutcomeQuery { boot: args.boot.clone() };
-    let answer = remote.api.call(requests::OUTCOME, [&args.node, &args.id]).query(&query).await?;
-    match (&answer.reply, &answer.reply_base64) {
+    let response = remote.api.call(requests::OUTCOME, [&args.node, &args.id]).query(&query).await?;
+    match (&response.reply, &response.reply_base64) {
         // Parse the JSON again, so that the embedded reply is indented too.
-        _ if remote.format == Format::Json => return output::json(&ExactJson::parse(&serde_json::to_vec(&answer)?)?),
+        _ if remote.format == Format::Json => return output::json(&ExactJson::parse(&serde_json::to_vec(&response)?)?),
         (Some(reply), _) => return output::json(&ExactJson::parse(reply.get().as_bytes())?),
         (_, Some(base64)) => return output::json(base64),
         (None, None) => {}
     }
-    let (outcome, meaning) = match answer.outcome {
+    let (outcome, meaning) = match response.outcome {
         RequestState::Done => ("done", "it has no reply"),
         RequestState::Running => ("running", "the worker is still working on it"),
         RequestState::NotDone => ("not done", "it never reached the worker, and will be rejected if it still arrives"),
@@ -24,6 +24,6 @@ pub(crate) async fn outcome(remote: &Remote, args: &Outcome) -> anyhow::Result<(
             ("unknown", "the worker has no record of it; it may have restarted or evicted the result")
         }
     };
-    let detail = answer.error.as_ref().map_or(meaning, |error| &error.detail);
-    output::line(&output::plain(&format!("{outcome}: {detail}")))
+    let detail = response.error.as_ref().map_or(meaning, |error| &error.detail);
+    output::line(&output::sanitize(&format!("{outcome}: {detail}")))
 }

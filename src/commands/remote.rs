@@ -1,8 +1,8 @@
 //! The state and helpers shared by all commands that call the API.
 
-use crate::args::{Globals, Reading};
+use crate::args::{Globals, ReadOptions};
 use crate::client;
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::output::{self, Format};
 use longshore_api::{Consistency, ReadQuery};
 
@@ -15,20 +15,20 @@ pub(crate) struct Remote {
 impl Remote {
     /// Builds the client that the global options select.
     pub(crate) async fn new(globals: &Globals) -> anyhow::Result<Self> {
-        Ok(Self { api: client::control(globals).await?, format: globals.format() })
+        Ok(Self { api: client::control_client(globals).await?, format: globals.format() })
     }
 
     /// Awaits a read request. Notes that a `--local` result may be stale, and suggests `--local` if there is no quorum.
     pub(crate) async fn fetch<T>(
         &self,
         call: impl IntoFuture<Output = Result<T, longshore_api::Error>>,
-        reading: Reading,
+        reading: ReadOptions,
     ) -> anyhow::Result<T> {
-        let answer = call.await.map_err(|error| advise_local(error.into()))?;
+        let response = call.await.map_err(|error| advise_local(error.into()))?;
         if reading.local {
-            output::say("this control node's local state, which may be stale:");
+            output::message("this control node's local state, which may be stale:");
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Whether tables show all their columns.
@@ -40,27 +40,27 @@ impl Remote {
     pub(crate) fn print<T: serde::Serialize>(
         &self,
         value: &T,
-        table: impl FnOnce(&T) -> anyhow::Result<()>,
+        print_text: impl FnOnce(&T) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        if self.format == Format::Json { output::json(value) } else { table(value) }
+        if self.format == Format::Json { output::json(value) } else { print_text(value) }
     }
 }
 
-impl From<Reading> for Consistency {
-    fn from(reading: Reading) -> Self {
+impl From<ReadOptions> for Consistency {
+    fn from(reading: ReadOptions) -> Self {
         if reading.local { Self::Local } else { Self::Linearizable }
     }
 }
 
-impl From<Reading> for ReadQuery {
-    fn from(reading: Reading) -> Self {
+impl From<ReadOptions> for ReadQuery {
+    fn from(reading: ReadOptions) -> Self {
         Self { consistency: reading.into() }
     }
 }
 
 /// Adds a hint about `--local` if the API responded with a temporary error, such as a lost quorum.
 pub(super) fn advise_local(error: anyhow::Error) -> anyhow::Error {
-    match Failed::of(&error) {
+    match CliError::from_anyhow(&error) {
         Some(failure) if failure.is_temporary() && failure.outcome().is_some() => {
             failure.with_advice("--local reads this control node's local state").into()
         }
@@ -76,9 +76,9 @@ mod tests {
 
     #[test]
     fn no_quorum_error_suggests_local() {
-        let advised = |error: Failed| advise_local(error.into()).to_string();
-        let no_quorum = Failed::from(Failure::new(Code::NoQuorum, "no leader"));
+        let advised = |error: CliError| advise_local(error.into()).to_string();
+        let no_quorum = CliError::from(Failure::new(Code::NoQuorum, "no leader"));
         assert_eq!(advised(no_quorum), "no leader; --local reads this control node's local state");
-        assert_eq!(advised(Failed::new(Exit::Unreachable, "no response")), "no response");
+        assert_eq!(advised(CliError::new(Exit::Unreachable, "no response")), "no response");
     }
 }

@@ -3,12 +3,12 @@
 use super::Remote;
 use super::flow::warn;
 use crate::args::secret::{Key, Secret as Args, Target};
-use crate::error::Failed;
-use crate::output::{self, OutputFile, Table, cell, plain};
+use crate::error::CliError;
+use crate::output::{self, OutputFile, Table, cell, sanitize};
 use anyhow::Context as _;
 use longshore_api::apps;
 use longshore_api::secrets::{self, Secret, SecretScope, SecretStored, SecretsQuery};
-use longshore_wire::secret::{MAX_VALUE, check_value};
+use longshore_wire::secret::{MAX_SECRET_BYTES, check_value};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -17,37 +17,41 @@ use std::io::{self, IsTerminal as _, Read, Write as _};
 use std::path::Path;
 
 /// The maximum number of bytes read. It exceeds the size of the longest value in UTF-16 with CRLF line endings.
-const MAX_INPUT: u64 = 4 * MAX_VALUE as u64 + 16;
+const MAX_INPUT_BYTES: u64 = 4 * MAX_SECRET_BYTES as u64 + 16;
 
 pub(crate) async fn secret(remote: &Remote, args: Args) -> anyhow::Result<()> {
     match args {
         Args::Put { value, .. } if !value.is_empty() => {
-            Err(Failed::usage("pass the value on standard input: other users can read arguments").into())
+            Err(CliError::usage("pass the value on standard input: other users can read arguments").into())
         }
         Args::Put { target, .. } => {
-            let (path, scope) = parse(&target)?;
+            let (path, scope) = parse_target(&target)?;
             let value = read_value().await?;
             if !value.contains('\n') && longshore_input::trim(&value) != value {
-                output::say("the value begins or ends with whitespace, which is preserved");
+                output::message("the value begins or ends with whitespace, which is preserved");
             }
             remote.print(&remote.api.call(secrets::PUT, path).query(&scope).bytes(value).await?, print_stored)?;
-            warn(undeclared(remote, path).await.as_deref());
+            warn(undeclared_warning(remote, path).await.as_deref());
             Ok(())
         }
-        Args::List { app, reading } => {
+        Args::List { app, read_options: reading } => {
             let query = SecretsQuery { app, consistency: reading.into(), ..SecretsQuery::default() };
             let all = remote.fetch(remote.api.call(secrets::LIST, []).query(&query), reading).await?;
             remote.print(&all, |all| list(remote, all))
         }
         Args::Remove(target) => {
-            let (path, scope) = parse(&target)?;
+            let (path, scope) = parse_target(&target)?;
             let removed = remote.api.call(secrets::REMOVE, path).query(&scope).await?;
-            let what = label(&removed.app, &removed.name, removed.selector.as_deref());
-            remote.print(&removed, |_| output::line(&format!("removed secret {what}")))
+            let secret_label = format_label(&removed.app, &removed.name, removed.selector.as_deref());
+            remote.print(&removed, |_| output::line(&format!("removed secret {secret_label}")))
         }
         Args::Key(Key::Save { file }) => save_key(remote, &file).await,
         Args::Key(Key::Load { file }) => {
-            let bytes = if file == Path::new("-") { read(io::stdin()) } else { File::open(&file).and_then(read) };
+            let bytes = if file == Path::new("-") {
+                read_limited(io::stdin())
+            } else {
+                File::open(&file).and_then(read_limited)
+            };
             let bytes = bytes.with_context(|| format!("cannot read {}", file.display()))?;
             remote.print(&remote.api.call(secrets::LOAD_KEY, []).bytes(bytes).await?, |loaded| {
                 output::line(&match loaded.key_missing {
@@ -65,7 +69,7 @@ pub(crate) async fn secret(remote: &Remote, args: Args) -> anyhow::Result<()> {
 
 /// Returns a warning if the app does not declare the secret, which suggests a typo. The value is already stored, so a
 /// failed lookup is ignored.
-async fn undeclared(remote: &Remote, [app, name]: [&str; 2]) -> Option<String> {
+async fn undeclared_warning(remote: &Remote, [app, name]: [&str; 2]) -> Option<String> {
     let newest = remote.api.call(apps::SHOW, [app]).await.ok()?;
     let declared: BTreeSet<&str> = newest.flows.values().flat_map(|flow| &flow.secrets).map(String::as_str).collect();
     if declared.contains(name) {
@@ -75,25 +79,25 @@ async fn undeclared(remote: &Remote, [app, name]: [&str; 2]) -> Option<String> {
     Some(format!("version {} of the app '{app}' declares no secret '{name}'; it declares {names}", newest.version))
 }
 
-fn parse(target: &Target) -> Result<([&str; 2], SecretScope), Failed> {
+fn parse_target(target: &Target) -> Result<([&str; 2], SecretScope), CliError> {
     let (app, name) = target.secret.split_once('/').unwrap_or_default();
     if app.is_empty() {
-        return Err(Failed::usage("name the secret as APP/NAME, for example shop/db"));
+        return Err(CliError::usage("name the secret as APP/NAME, for example shop/db"));
     }
-    longshore_wire::secret::check_name(name).map_err(Failed::usage)?;
+    longshore_wire::secret::check_name(name).map_err(CliError::usage)?;
     Ok(([app, name], SecretScope { selector: target.selector.clone() }))
 }
 
 async fn read_value() -> anyhow::Result<String> {
-    let bytes = if io::stdin().is_terminal() { prompt().await } else { read(io::stdin()) };
-    Ok(normalize(&bytes.context("cannot read the value from standard input")?).map_err(Failed::usage)?)
+    let bytes = if io::stdin().is_terminal() { prompt().await } else { read_limited(io::stdin()) };
+    Ok(normalize(&bytes.context("cannot read the value from standard input")?).map_err(CliError::usage)?)
 }
 
 /// Reads a secret value from a file, normalized as for `secret put`.
 pub(crate) fn read_file(path: &Path) -> anyhow::Result<String> {
     // The error omits the path, because the user may have passed the value itself by mistake.
-    let bytes = File::open(path).and_then(read).context("cannot read the secret's file")?;
-    Ok(normalize(&bytes).map_err(Failed::usage)?)
+    let bytes = File::open(path).and_then(read_limited).context("cannot read the secret's file")?;
+    Ok(normalize(&bytes).map_err(CliError::usage)?)
 }
 
 /// Strips the byte order mark and line endings that editors and `echo` add. A multi-line value keeps its final newline,
@@ -108,70 +112,72 @@ fn normalize(bytes: &[u8]) -> Result<String, &'static str> {
     Ok(value.unwrap_or_default().to_owned())
 }
 
-fn read(input: impl Read) -> io::Result<Vec<u8>> {
+fn read_limited(input: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    input.take(MAX_INPUT).read_to_end(&mut bytes)?;
+    input.take(MAX_INPUT_BYTES).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
 /// Reads a line without echo.
 async fn prompt() -> io::Result<Vec<u8>> {
-    let before = tcgetattr(io::stdin())?;
-    let mut silent = before.clone();
-    silent.local_modes.remove(LocalModes::ECHO);
+    let original = tcgetattr(io::stdin())?;
+    let mut no_echo = original.clone();
+    no_echo.local_modes.remove(LocalModes::ECHO);
     let mut interrupted = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::interrupt())?;
-    tcsetattr(io::stdin(), OptionalActions::Now, &silent)?;
-    output::say("type the value and press Enter; it is not shown. For several lines, redirect a file:");
-    let (sender, typed) = tokio::sync::oneshot::channel();
+    tcsetattr(io::stdin(), OptionalActions::Now, &no_echo)?;
+    output::message("type the value and press Enter; it is not shown. For several lines, redirect a file:");
+    let (sender, receiver) = tokio::sync::oneshot::channel();
     // Use a plain thread: after Ctrl-C, the runtime would wait for a blocking task.
     std::thread::spawn(move || sender.send(io::stdin().lines().next().unwrap_or(Ok(String::new()))));
     let line = tokio::select! {
-        line = typed => line.map_err(io::Error::other).flatten(),
+        line = receiver => line.map_err(io::Error::other).flatten(),
         _ = interrupted.recv() => Err(io::ErrorKind::Interrupted.into()),
     };
     // Flushing discards any further pasted lines, which the shell would otherwise run.
-    tcsetattr(io::stdin(), OptionalActions::Flush, &before)?;
+    tcsetattr(io::stdin(), OptionalActions::Flush, &original)?;
     line.map(String::into_bytes)
 }
 
 fn print_stored(stored: &SecretStored) -> anyhow::Result<()> {
     let Secret { app, name, selector, .. } = &stored.secret;
-    let what = label(app, name, selector.as_deref());
+    let secret_label = format_label(app, name, selector.as_deref());
     output::line(&if stored.changed {
-        format!("stored secret {what}")
+        format!("stored secret {secret_label}")
     } else {
-        format!("secret {what} is unchanged")
+        format!("secret {secret_label} is unchanged")
     })?;
     if !stored.rollouts.is_empty() {
-        output::line(&format!("rolling out to {}; see `longshore flow show`", plain(&stored.rollouts.join(", "))))?;
+        output::line(&format!("rolling out to {}; see `longshore flow show`", sanitize(&stored.rollouts.join(", "))))?;
     }
     if stored.workers == Some(0) {
-        output::say("no worker matches yet: only labels from `longshore node label` or a join token count");
+        output::message("no worker matches yet: only labels from `longshore node label` or a join token count");
     }
     if stored.new_key {
-        output::say("snapshots do not contain the key of this secret; back it up once: longshore secret key save FILE");
+        output::message(
+            "snapshots do not contain the key of this secret; back it up once: longshore secret key save FILE",
+        );
     }
     Ok(())
 }
 
-fn label(app: &str, name: &str, selector: Option<&str>) -> String {
-    plain(&format!("{app}/{name}{}", selector.map(|selector| format!(" for {selector}")).unwrap_or_default()))
+fn format_label(app: &str, name: &str, selector: Option<&str>) -> String {
+    sanitize(&format!("{app}/{name}{}", selector.map(|selector| format!(" for {selector}")).unwrap_or_default()))
 }
 
 fn list(remote: &Remote, all: &[Secret]) -> anyhow::Result<()> {
     let mut table = Table::new(&["SECRET", "WHERE", "UPDATED", "STATE", "(VERSION)"], remote.wide());
     for secret in all {
-        table.row(vec![
-            label(&secret.app, &secret.name, None),
+        table.add_row(vec![
+            format_label(&secret.app, &secret.name, None),
             cell(&secret.selector),
-            output::time(secret.updated),
+            output::format_timestamp(secret.updated),
             if secret.key_missing { "key missing" } else { "ok" }.to_owned(),
             cell(&secret.version),
         ]);
     }
     table.print()?;
     if all.iter().any(|secret| secret.key_missing) {
-        output::say("run `longshore secret key load FILE`, or put the secrets whose key is missing again");
+        output::message("run `longshore secret key load FILE`, or put the secrets whose key is missing again");
     }
     Ok(())
 }
@@ -179,9 +185,11 @@ fn list(remote: &Remote, all: &[Secret]) -> anyhow::Result<()> {
 async fn save_key(remote: &Remote, file: &Path) -> anyhow::Result<()> {
     let mut out = OutputFile::create(file)?;
     let mut response = remote.api.call(secrets::SAVE_KEY, []).send().await?;
-    let late = "the download was interrupted: no data within --timeout";
-    while let Some(piece) = tokio::time::timeout(remote.api.timeout(), response.chunk()).await.context(late)?? {
-        out.file().write_all(&piece).with_context(|| format!("cannot write {}", file.display()))?;
+    let timeout_message = "the download was interrupted: no data within --timeout";
+    while let Some(chunk) =
+        tokio::time::timeout(remote.api.timeout(), response.chunk()).await.context(timeout_message)??
+    {
+        out.file().write_all(&chunk).with_context(|| format!("cannot write {}", file.display()))?;
     }
     let is_stdout = out.is_stdout();
     out.commit(0o600)?;
@@ -203,8 +211,8 @@ mod tests {
             assert_eq!(normalize(saved.as_bytes()).unwrap(), "pw 1 ");
         }
         assert_eq!(normalize(b"-----BEGIN\r\nabc\r\n").unwrap(), "-----BEGIN\nabc\n");
-        for wrong in [&b""[..], b"\n", b"a\0b", b"\xff", &[b'x'; MAX_VALUE + 1]] {
-            assert!(normalize(wrong).is_err());
+        for invalid in [&b""[..], b"\n", b"a\0b", b"\xff", &[b'x'; MAX_SECRET_BYTES + 1]] {
+            assert!(normalize(invalid).is_err());
         }
     }
 }

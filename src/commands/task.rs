@@ -12,14 +12,14 @@ use std::collections::BTreeMap;
 
 pub(crate) async fn task(remote: &Remote, args: Args) -> anyhow::Result<()> {
     match args {
-        Args::List { instance, node, reading } => {
+        Args::List { instance, node, read_options: reading } => {
             let query = TaskQuery { instance, node, consistency: reading.into(), ..TaskQuery::default() };
             let tasks = remote.fetch(remote.api.call(tasks::LIST, []).query(&query), reading).await?;
-            remote.print(&tasks, |tasks| table(remote, tasks))
+            remote.print(&tasks, |tasks| print_table(remote, tasks))
         }
-        Args::Show { task, reading } => {
+        Args::Show { task, read_options: reading } => {
             let task = remote.fetch(remote.api.call(tasks::SHOW, [&task]).query(&reading.into()), reading).await?;
-            remote.print(&task, node::details)
+            remote.print(&task, node::print_fields)
         }
         Args::Restart { task } => change(remote, &task, tasks::RESTART, "restarting").await,
         Args::Stop { task } => change(remote, &task, tasks::STOP, "stopping").await,
@@ -31,17 +31,17 @@ async fn change(
     remote: &Remote,
     task: &str,
     route: Route<1, (), (), Json<TaskChanged>>,
-    doing: &str,
+    progressive: &str,
 ) -> anyhow::Result<()> {
     let changed = remote.api.call(route, [task]).await?;
     remote.print(&changed, |_| {
-        output::say(&format!("{doing} task {}", output::plain(task)));
+        output::message(&format!("{progressive} task {}", output::sanitize(task)));
         Ok(())
     })
 }
 
 /// Formats a task's partitions as ranges: `0-3,9 (5 in all)`.
-pub(super) fn partitions(task: &Task) -> String {
+pub(super) fn format_partitions(task: &Task) -> String {
     let numbers = &task.partitions;
     let ranges = numbers.chunk_by(|a, b| a + 1 == *b).map(|range| match range {
         [first, .., last] => format!("{first}-{last}"),
@@ -56,23 +56,24 @@ pub(super) fn partitions(task: &Task) -> String {
 
 /// Prints a table of tasks. The REASON column appears if any task has one, because it explains why a task is not
 /// running.
-pub(super) fn table(remote: &Remote, tasks: &[Task]) -> anyhow::Result<()> {
+pub(super) fn print_table(remote: &Remote, tasks: &[Task]) -> anyhow::Result<()> {
     let reason = if tasks.iter().any(|task| !reasons(task).is_empty()) { "REASON" } else { "(REASON)" };
-    let held = if tasks.iter().all(|task| task.partitions.is_empty()) { "(PARTITIONS)" } else { "PARTITIONS" };
+    let partitions_column =
+        if tasks.iter().all(|task| task.partitions.is_empty()) { "(PARTITIONS)" } else { "PARTITIONS" };
     let health = if tasks.iter().any(|task| task.health.is_some()) { "HEALTH" } else { "(HEALTH)" };
-    let names = ["TASK", "NODE", "STATE", health, "RESTARTS", "EXIT", "AGE", "VERSION", held, reason];
+    let names = ["TASK", "NODE", "STATE", health, "RESTARTS", "EXIT", "AGE", "VERSION", partitions_column, reason];
     let mut table = Table::new(&names, remote.wide());
     for task in tasks {
-        table.row(vec![
+        table.add_row(vec![
             cell(&task.task),
             cell(task.node_name.as_ref().unwrap_or(&task.node)),
-            state(task),
+            format_state(task),
             cell(&task.health),
             cell(&task.restarts),
             cell(&task.exit_code),
-            cell(&task.since.map(output::age)),
+            cell(&task.since.map(output::format_age)),
             cell(&task.version),
-            partitions(task),
+            format_partitions(task),
             cell(&reasons(task).join("; ")),
         ]);
     }
@@ -84,31 +85,33 @@ fn reasons(task: &Task) -> Vec<&str> {
 }
 
 /// Formats a task's state. For the state `unknown`, adds the time at which it began.
-fn state(task: &Task) -> String {
+fn format_state(task: &Task) -> String {
     match task.since {
-        Some(since) if task.state == TaskState::Unknown => format!("unknown since {}", output::clock(since)),
+        Some(since) if task.state == TaskState::Unknown => {
+            format!("unknown since {}", output::format_time_of_day(since))
+        }
         _ => cell(&task.state),
     }
 }
 
 /// Summarizes the task states of an instance: `3/5 running, 1 lost, 1 pending`.
-pub(super) fn summary(instance: &Instance) -> String {
+pub(super) fn summarize(instance: &Instance) -> String {
     let tasks = &instance.tasks;
     let mut others: BTreeMap<String, usize> = BTreeMap::new();
     for task in tasks.iter().filter(|task| task.state != TaskState::Running) {
         *others.entry(cell(&task.state)).or_default() += 1;
     }
     let running = tasks.len() - others.values().sum::<usize>();
-    let mut all = tasks.len();
+    let mut total = tasks.len();
     *others.entry("complete".to_owned()).or_default() += instance.completed;
-    all += instance.completed;
+    total += instance.completed;
     if instance.is_partitioned() {
         others.insert("partitions without a worker".to_owned(), instance.pending);
     } else {
         others.insert("without a worker".to_owned(), instance.pending);
-        all += instance.pending;
+        total += instance.pending;
     }
     others.retain(|_, count| *count > 0);
     let others: String = others.iter().map(|(state, count)| format!(", {count} {state}")).collect();
-    format!("{running}/{all} running{others}")
+    format!("{running}/{total} running{others}")
 }

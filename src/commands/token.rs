@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 /// The default lifetime of a join token. It is short because the token ends up in shell histories.
-const JOIN_EXPIRES: Duration = Duration::from_secs(24 * 3600);
+const DEFAULT_JOIN_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 
 pub(crate) async fn token(remote: &Remote, args: Token) -> anyhow::Result<()> {
     match args {
@@ -23,11 +23,11 @@ pub(crate) async fn token(remote: &Remote, args: Token) -> anyhow::Result<()> {
                     remote.wide(),
                 );
                 for token in all {
-                    table.row(vec![
+                    table.add_row(vec![
                         cell(&token.name),
                         cell(&token.scope),
-                        output::time(token.created),
-                        cell(&token.expires.map(output::time)),
+                        output::format_timestamp(token.created),
+                        cell(&token.expires.map(output::format_timestamp)),
                         if token.expired { "yes" } else { "no" }.to_owned(),
                         cell(&token.used.zip(token.uses).map(|(used, uses)| format!("{used} of {uses}"))),
                         cell(&token.labels),
@@ -38,14 +38,14 @@ pub(crate) async fn token(remote: &Remote, args: Token) -> anyhow::Result<()> {
             })
         }
         Token::Revoke { name } => {
-            let answer = remote.api.call(tokens::REVOKE, [&name]).await?;
-            remote.print(&answer, |_| output::line(&format!("revoked token '{name}'")))
+            let response = remote.api.call(tokens::REVOKE, [&name]).await?;
+            remote.print(&response, |_| output::line(&format!("revoked token '{name}'")))
         }
     }
 }
 
 #[derive(Serialize)]
-struct Created {
+struct CreateOutput {
     #[serde(flatten)]
     token: TokenCreated,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -60,42 +60,43 @@ async fn create(remote: &Remote, args: &Create) -> anyhow::Result<()> {
         Scope::Admin => tokens::Scope::Admin,
         Scope::Join => tokens::Scope::Join,
     };
-    let expires = args.expires.or((args.scope == Scope::Join).then_some(JOIN_EXPIRES));
+    let expires = args.expires.or((args.scope == Scope::Join).then_some(DEFAULT_JOIN_TOKEN_TTL));
     let expires = expires.map(|expires| u64::try_from(expires.as_millis()).unwrap_or(u64::MAX));
     let labels = (!args.labels.is_empty()).then(|| args.labels.join(", "));
     let selector = args.selector.clone();
-    let new = NewToken { name: args.name.clone(), scope, expires_in_ms: expires, uses: args.uses, labels, selector };
-    let made = remote.api.call(tokens::CREATE, []).body(&new).await?;
-    let command = (args.scope == Scope::Join).then(|| join_command(&made));
+    let request =
+        NewToken { name: args.name.clone(), scope, expires_in_ms: expires, uses: args.uses, labels, selector };
+    let created = remote.api.call(tokens::CREATE, []).body(&request).await?;
+    let command = (args.scope == Scope::Join).then(|| join_command(&created));
     if remote.format == Format::Json {
-        return output::json(&Created { token: made, command });
+        return output::json(&CreateOutput { token: created, command });
     }
     if let Some(command) = command {
-        output::say(&format!(
+        output::message(&format!(
             "created join token '{}'; uses: {}. Run this command as root on each new machine. It is shown only once:",
             args.name,
-            cell(&made.info.uses)
+            cell(&created.info.uses)
         ));
-        if made.uris.iter().flatten().any(|uri| is_loopback(uri)) {
-            output::say(
+        if created.uris.iter().flatten().any(|uri| is_loopback(uri)) {
+            output::message(
                 "The command contains a loopback address. On other machines, replace it with an address that they can reach.",
             );
         }
         return output::line(&command);
     }
-    let limit = made.info.selector.as_ref().map(|selector| format!(" on the nodes that match `{selector}`"));
-    let limit = limit.unwrap_or_default();
-    output::say(&format!(
-        "created token '{}' with scope {scope}{limit}. It is shown only once; save it to a file:",
+    let restriction = created.info.selector.as_ref().map(|selector| format!(" on the nodes that match `{selector}`"));
+    let restriction = restriction.unwrap_or_default();
+    output::message(&format!(
+        "created token '{}' with scope {scope}{restriction}. It is shown only once; save it to a file:",
         args.name
     ));
-    output::line(&made.token)
+    output::line(&created.token)
 }
 
 /// Builds the command that joins a new machine to the cluster as a worker.
-fn join_command(made: &TokenCreated) -> String {
-    let uris: String = made.uris.iter().flatten().map(|uri| format!(" '{uri}'")).collect();
-    format!("longshore join{uris} --token {}", made.token)
+fn join_command(created: &TokenCreated) -> String {
+    let uris: String = created.uris.iter().flatten().map(|uri| format!(" '{uri}'")).collect();
+    format!("longshore join{uris} --token {}", created.token)
 }
 
 fn is_loopback(uri: &str) -> bool {

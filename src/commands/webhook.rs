@@ -2,23 +2,23 @@
 
 use super::Remote;
 use crate::args::webhook::Webhook as Args;
-use crate::error::{Exit, Failed};
-use crate::output::{self, Table, cell, plain};
+use crate::error::{CliError, Exit};
+use crate::output::{self, Table, cell, sanitize};
 use anyhow::Context as _;
 use longshore_api::webhooks::{self, NewWebhook, Webhook};
 use std::io::{self, IsTerminal as _, Read as _};
 
 /// The maximum number of bytes read from standard input. It exceeds the size of the longest URL in UTF-16.
-const MAX_INPUT: u64 = 12 * 1024;
+const MAX_INPUT_BYTES: u64 = 12 * 1024;
 
 pub(crate) async fn webhook(remote: &Remote, args: Args) -> anyhow::Result<()> {
     match args {
         Args::Add { name, url, kinds } => {
             let url = if url == "-" { read_url().context("cannot read the URL from standard input")? } else { url };
-            let new = NewWebhook { name, url: longshore_input::trim(&url).to_owned(), kinds };
-            remote.print(&remote.api.call(webhooks::ADD, []).body(&new).await?, |added| {
+            let request = NewWebhook { name, url: longshore_input::trim(&url).to_owned(), kinds };
+            remote.print(&remote.api.call(webhooks::ADD, []).body(&request).await?, |added| {
                 let name = &added.name;
-                output::say(&format!(
+                output::message(&format!(
                     "added webhook '{name}'; try it with `longshore webhook test {name}`. Its signing key is shown only once:"
                 ));
                 output::line(&added.secret)
@@ -29,15 +29,16 @@ pub(crate) async fn webhook(remote: &Remote, args: Args) -> anyhow::Result<()> {
             remote.print(&all, |all| list(remote, all))
         }
         Args::Test { name } => {
-            let tested = remote.api.call(webhooks::TEST, [&name]).await?;
-            remote.print(&tested, |tested| {
-                if !tested.delivered {
+            let result = remote.api.call(webhooks::TEST, [&name]).await?;
+            remote.print(&result, |result| {
+                if !result.delivered {
                     return Ok(());
                 }
-                output::line(&format!("delivered a test message to '{name}' (HTTP {})", cell(&tested.status)))
+                output::line(&format!("delivered a test message to '{name}' (HTTP {})", cell(&result.status)))
             })?;
-            let Some(error) = tested.error else { return Ok(()) };
-            Err(Failed::new(Exit::Failed, format!("the test of webhook '{name}' failed: {}", plain(&error))).into())
+            let Some(error) = result.error else { return Ok(()) };
+            Err(CliError::new(Exit::Failed, format!("the test of webhook '{name}' failed: {}", sanitize(&error)))
+                .into())
         }
         Args::Remove { name } => {
             let removed = remote.api.call(webhooks::REMOVE, [&name]).await?;
@@ -48,11 +49,11 @@ pub(crate) async fn webhook(remote: &Remote, args: Args) -> anyhow::Result<()> {
 
 fn read_url() -> io::Result<String> {
     if io::stdin().is_terminal() {
-        output::say("paste the URL and press Enter:");
+        output::message("paste the URL and press Enter:");
         return io::stdin().lines().next().unwrap_or(Ok(String::new()));
     }
     let mut bytes = Vec::new();
-    io::stdin().take(MAX_INPUT).read_to_end(&mut bytes)?;
+    io::stdin().take(MAX_INPUT_BYTES).read_to_end(&mut bytes)?;
     longshore_input::decode(&bytes)
 }
 
@@ -61,17 +62,17 @@ fn list(remote: &Remote, all: &[Webhook]) -> anyhow::Result<()> {
     let mut table = Table::new(&["NAME", "KINDS", "STATE", "PENDING", "LAST DELIVERED", gap, "ERROR"], remote.wide());
     for webhook in all {
         let state = match (webhook.failing_since, webhook.last_delivered) {
-            (Some(since), _) => format!("failing for {}", output::age(since)),
+            (Some(since), _) => format!("failing for {}", output::format_age(since)),
             (None, Some(_)) => "ok".to_owned(),
             (None, None) => "new".to_owned(),
         };
-        table.row(vec![
+        table.add_row(vec![
             cell(&webhook.name),
             if webhook.kinds.is_empty() { "all".to_owned() } else { cell(&webhook.kinds) },
             state,
             cell(&webhook.pending),
-            cell(&webhook.last_delivered.map(output::time)),
-            cell(&webhook.last_gap.map(output::time)),
+            cell(&webhook.last_delivered.map(output::format_timestamp)),
+            cell(&webhook.last_gap.map(output::format_timestamp)),
             cell(&webhook.error),
         ]);
     }

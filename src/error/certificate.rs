@@ -1,6 +1,6 @@
 //! Explains why the API's certificate was rejected, and what to do about it.
 
-use super::CONTEXT;
+use super::ACTIVE_CONTEXT;
 use longshore_api::{ConnectError, ConnectErrorKind as Kind};
 
 /// Builds the message for a connection failure that a certificate caused. Groups addresses that failed for the same
@@ -10,7 +10,7 @@ pub(super) fn explain(errors: &[ConnectError]) -> Option<String> {
     let mut groups: Vec<(Vec<&str>, String)> = Vec::new();
     for error in errors {
         let reason = reason(error);
-        match groups.iter_mut().find(|(_, known)| *known == reason) {
+        match groups.iter_mut().find(|(_, existing)| *existing == reason) {
             Some((addresses, _)) => addresses.push(&error.address),
             None => groups.push((vec![&error.address], reason)),
         }
@@ -40,12 +40,12 @@ fn unwrap_names(message: &str) -> String {
 fn advice(errors: &[ConnectError]) -> Option<String> {
     let has = |kind| errors.iter().any(|error| error.kind == kind);
     if has(Kind::UntrustedCertificate) || has(Kind::EmptyTrustStore) {
-        let how = match CONTEXT.get() {
+        let instructions = match ACTIVE_CONTEXT.get() {
             Some(name) => format!("save it with `longshore context add {name} --replace … --ca-file FILE`"),
             None => "set SSL_CERT_FILE=FILE, or save it with `longshore context add … --ca-file FILE`".to_owned(),
         };
         return Some(format!(
-            "get the certificate of its CA, or a copy of that control node's own (tls.cert_file, or else tls.crt in its data directory), and {how}"
+            "get the certificate of its CA, or a copy of that control node's own (tls.cert_file, or else tls.crt in its data directory), and {instructions}"
         ));
     }
     let advice = if has(Kind::CertificateNameMismatch) {

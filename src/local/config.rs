@@ -8,7 +8,7 @@ use serde::Serialize;
 use std::path::Path;
 
 #[derive(Serialize)]
-struct Checked<'a> {
+struct CheckResult<'a> {
     file: &'a Path,
     valid: bool,
 }
@@ -18,16 +18,20 @@ pub(crate) fn config(args: &Config, format: Format) -> anyhow::Result<()> {
         Config::Check(file) => check(file, format),
         Config::Show(file) => {
             let config = run::load(file)?;
-            if format == Format::Json { output::json(&config) } else { output::raw(config.show().as_bytes()) }
+            if format == Format::Json {
+                output::json(&config)
+            } else {
+                output::raw(config.to_redacted_toml().as_bytes())
+            }
         }
     }
 }
 
 /// Warns if the server certificate is a CA certificate. This is not an error, because workers that use channel
 /// binding or certificate pinning accept it.
-pub(super) fn warn_of_ca(shown: Option<&ServerTls>) {
-    if shown.is_some_and(ServerTls::is_ca) {
-        output::say(
+pub(super) fn warn_if_ca_certificate(server_tls: Option<&ServerTls>) {
+    if server_tls.is_some_and(ServerTls::is_ca) {
+        output::message(
             "warning: tls.cert_file is a CA certificate, which the CLI and nodes with tls.verify = \"ca\" or \"system\" reject. \
              Create a server certificate: add `-addext basicConstraints=critical,CA:FALSE` to `openssl req -x509`",
         );
@@ -36,12 +40,12 @@ pub(super) fn warn_of_ca(shown: Option<&ServerTls>) {
 
 fn check(file: &ConfigFile, format: Format) -> anyhow::Result<()> {
     let config = run::load(file)?;
-    warn_of_ca(run::check_certificates(&config)?.as_ref());
+    warn_if_ca_certificate(run::check_certificates(&config)?.as_ref());
     for secret in [Some(&config.auth.secret_file), config.auth.worker_secret_file.as_ref()].into_iter().flatten() {
         longshore_transport::Secret::from_file(secret)?;
     }
     if format == Format::Json {
-        return output::json(&Checked { file: &file.file, valid: true });
+        return output::json(&CheckResult { file: &file.file, valid: true });
     }
     let roles: Vec<&str> = config.node.roles.iter().map(|role| role.name()).collect();
     let path = file.file.display();

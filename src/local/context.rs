@@ -3,7 +3,7 @@
 use crate::args::context::{Add, Context as Args};
 use crate::client::contexts::{self, Context};
 use crate::client::read_token;
-use crate::error::{Exit, Failed};
+use crate::error::{CliError, Exit};
 use crate::output::{self, Format, Table, cell};
 use anyhow::Context as _;
 use longshore_api::Client;
@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::json;
 
 #[derive(Serialize)]
-struct Listed {
+struct ContextInfo {
     name: String,
     current: bool,
     api: Vec<String>,
@@ -36,7 +36,7 @@ pub(crate) fn context(args: Args, format: Format) -> anyhow::Result<()> {
             }
             contexts::set_current(name.as_deref())?;
             if std::env::var_os("LONGSHORE_API").is_some_and(|address| !address.is_empty()) {
-                output::say("warning: LONGSHORE_API is set and overrides the current context");
+                output::message("warning: LONGSHORE_API is set and overrides the current context");
             }
             let text = name.as_ref().map(|name| format!("the current context is '{name}'"));
             (json!({"current": name}), text.unwrap_or_else(|| "there is no current context".to_owned()))
@@ -52,27 +52,29 @@ pub(crate) fn context(args: Args, format: Format) -> anyhow::Result<()> {
 fn add(args: &Add) -> anyhow::Result<()> {
     if !args.replace && contexts::names()?.contains(&args.name) {
         let message = format!("context '{}' already exists; use --replace to overwrite it", args.name);
-        return Err(Failed::new(Exit::Conflict, message).into());
+        return Err(CliError::new(Exit::Conflict, message).into());
     }
     let token = read_token(&args.token_file)?;
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         let message = format!("{} must contain a token and nothing else", args.token_file.display());
-        return Err(Failed::usage(message).into());
+        return Err(CliError::usage(message).into());
     }
     let client = Client::with_failover(args.api.iter().map(|address| address.trim()))?.with_token(&token)?;
     let mut ca = None;
     for path in &args.ca_file {
         let pem = longshore_input::read_pem(path).with_context(|| format!("cannot read {}", path.display()))?;
-        client.with_ca(&pem).map_err(|_| Failed::usage(format!("{} has no valid PEM certificate", path.display())))?;
+        client
+            .with_ca(&pem)
+            .map_err(|_| CliError::usage(format!("{} has no valid PEM certificate", path.display())))?;
         ca.get_or_insert_with(String::new).push_str(&String::from_utf8_lossy(&pem));
     }
     contexts::save(&args.name, &Context { api: client.addresses(), token, ca })
 }
 
-fn describe(name: &str) -> anyhow::Result<Listed> {
+fn describe(name: &str) -> anyhow::Result<ContextInfo> {
     let Context { api, ca, .. } = contexts::load(name)?;
     let current = contexts::current()?;
-    Ok(Listed { name: name.to_owned(), current: current.as_deref() == Some(name), api, ca: ca.is_some() })
+    Ok(ContextInfo { name: name.to_owned(), current: current.as_deref() == Some(name), api, ca: ca.is_some() })
 }
 
 /// Lists all contexts. A corrupt context file fails the command, but the other contexts are still printed.
@@ -88,15 +90,15 @@ fn list(format: Format) -> anyhow::Result<()> {
     print(&loaded, format).and(result)
 }
 
-fn print(all: &[Listed], format: Format) -> anyhow::Result<()> {
+fn print(entries: &[ContextInfo], format: Format) -> anyhow::Result<()> {
     if format == Format::Json {
-        return output::json(&all);
+        return output::json(&entries);
     }
     let mut table = Table::new(&["NAME", "CURRENT", "TRUSTS", "API"], format == Format::Wide);
-    for Listed { name, current, api, ca } in all {
+    for ContextInfo { name, current, api, ca } in entries {
         let current = if *current { "yes" } else { "no" };
         let trusts = if *ca { "saved CA" } else { "system" };
-        table.row(vec![cell(name), current.to_owned(), trusts.to_owned(), cell(api)]);
+        table.add_row(vec![cell(name), current.to_owned(), trusts.to_owned(), cell(api)]);
     }
     table.print()
 }

@@ -9,82 +9,89 @@ mod topics;
 use crate::args::app::Deploy;
 use crate::args::flow::Start;
 use crate::args::local::Dev;
-use crate::commands::apply::{self, Apps, File};
+use crate::commands::apply::{self, ApplyFile, Apps};
 use crate::commands::{app, flow};
-use crate::error::{Exit, Failed};
+use crate::error::{CliError, Exit};
 use crate::output;
-use crate::run::{STOP_DEADLINE, Signals, end_now};
+use crate::run::{SHUTDOWN_TIMEOUT, Signals, force_exit};
 use longshore_api::Client;
 use longshore_api::dashboard::{CREATE_LINK, NewLink};
 use longshore_api::instances::{self, InstanceState};
 use longshore_api::nodes::{LIST, NodeState, NodeUpdate, UPDATE};
 use longshore_archive::{PackOptions, pack};
-use nodes::Nodes;
+use nodes::DevCluster;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// Interval between readiness checks while the cluster starts.
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) async fn dev(args: Dev, timeout: Duration) -> anyhow::Result<()> {
     // Validate before starting anything, because a wrong directory is the most common error.
-    let fleet = check(&args).await?;
+    let apply_file = validate_input(&args).await?;
     let mut signals = Signals::new()?;
     let nodes = tokio::select! {
-        nodes = Nodes::start(&args) => nodes?,
-        signal = signals.wanted() => return Err(Failed::new(Exit::Failed, format!("received {signal} while starting")).into()),
+        nodes = DevCluster::start(&args) => nodes?,
+        signal = signals.wait_for_shutdown() => return Err(CliError::new(Exit::Failed, format!("received {signal} while starting")).into()),
     };
     let result = tokio::select! {
-        result = live(&args, &nodes, fleet, timeout) => result,
-        reason = nodes.stopped() => Err(Failed::new(Exit::Failed, reason).into()),
-        _ = signals.wanted() => {
-            output::say("stopping; press Ctrl-C again to exit immediately");
+        result = run_workload(&args, &nodes, apply_file, timeout) => result,
+        reason = nodes.stopped() => Err(CliError::new(Exit::Failed, reason).into()),
+        _ = signals.wait_for_shutdown() => {
+            output::message("stopping; press Ctrl-C again to exit immediately");
             Ok(())
         }
     };
     tokio::select! {
-        () = nodes.stop(STOP_DEADLINE) => {}
-        _ = signals.wanted_again() => {
-            output::say("exiting immediately; the app's tasks may still be running");
-            end_now();
+        () = nodes.stop(SHUTDOWN_TIMEOUT) => {}
+        _ = signals.wait_for_second_signal() => {
+            output::message("exiting immediately; the app's tasks may still be running");
+            force_exit();
         }
     }
     result
 }
 
 /// Validates the app directory or `apply` file. Returns the loaded file and its apps in the latter case.
-async fn check(args: &Dev) -> anyhow::Result<Option<(File, Apps)>> {
+async fn validate_input(args: &Dev) -> anyhow::Result<Option<(ApplyFile, Apps)>> {
     let Some(path) = args.app_dir.clone() else { return Ok(None) };
-    let Some(file) = File::find(&path).filter(|file| file.is_file()) else {
+    let Some(file) = ApplyFile::find(&path).filter(|file| file.is_file()) else {
         tokio::task::spawn_blocking(move || pack(&path, &PackOptions::default(), &mut std::io::sink())).await??;
         return Ok(None);
     };
     if !args.args.is_empty() {
-        return Err(Failed::usage(format!("--arg requires an app directory; set `args` in {}", file.display())).into());
+        return Err(
+            CliError::usage(format!("--arg requires an app directory; set `args` in {}", file.display())).into()
+        );
     }
     apply::load(file).await.map(Some)
 }
 
 /// Waits for the cluster to become ready, starts the app or applies the file, and follows the task output.
-async fn live(args: &Dev, nodes: &Nodes, fleet: Option<(File, Apps)>, timeout: Duration) -> anyhow::Result<()> {
+async fn run_workload(
+    args: &Dev,
+    nodes: &DevCluster,
+    apply_file: Option<(ApplyFile, Apps)>,
+    timeout: Duration,
+) -> anyhow::Result<()> {
     let client = Client::new(nodes.api())?.with_timeout(timeout);
-    wait_up(&client, args, timeout).await?;
-    label(&client, args).await?;
+    wait_until_ready(&client, args, timeout).await?;
+    apply_labels(&client, args).await?;
     if !args.once {
         let link = client.call(CREATE_LINK, []).body(&NewLink::default()).await?;
-        output::say(&format!("Dashboard: {}\n", link.url.unwrap_or_default()));
+        output::message(&format!("Dashboard: {}\n", link.url.unwrap_or_default()));
     }
-    greet(args, nodes);
+    print_banner(args, nodes);
     let Some(dir) = &args.app_dir else { return std::future::pending().await };
     topics::wait_for_level(&client).await?;
-    let instances = match fleet {
+    let instances = match apply_file {
         Some((file, apps)) => fleet::launch(&client, args, file, apps).await?,
         None => vec![launch(&client, args, dir).await?],
     };
     follow::follow(&client, &instances, args).await
 }
 
-async fn label(client: &Client, args: &Dev) -> anyhow::Result<()> {
+async fn apply_labels(client: &Client, args: &Dev) -> anyhow::Result<()> {
     if args.labels.is_empty() {
         return Ok(());
     }
@@ -100,7 +107,7 @@ async fn label(client: &Client, args: &Dev) -> anyhow::Result<()> {
 }
 
 /// Waits until all nodes are ready.
-async fn wait_up(client: &Client, args: &Dev, timeout: Duration) -> anyhow::Result<()> {
+async fn wait_until_ready(client: &Client, args: &Dev, timeout: Duration) -> anyhow::Result<()> {
     let start = Instant::now();
     loop {
         let nodes = client.call(LIST, []).await;
@@ -119,14 +126,15 @@ async fn wait_up(client: &Client, args: &Dev, timeout: Duration) -> anyhow::Resu
                 Err(error) => error.to_string(),
             };
             let hint = "set LONGSHORE_LOG=info to see the nodes' logs";
-            let message = format!("the cluster is not ready after {}: {reason}; {hint}", output::duration(timeout));
-            return Err(Failed::new(Exit::TimedOut, message).into());
+            let message =
+                format!("the cluster is not ready after {}: {reason}; {hint}", output::format_duration(timeout));
+            return Err(CliError::new(Exit::TimedOut, message).into());
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn greet(args: &Dev, nodes: &Nodes) {
+fn print_banner(args: &Dev, nodes: &DevCluster) {
     let plural = |count: u8, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
     let controls = plural(args.control, "control node");
     let workers = plural(args.workers, "worker");
@@ -136,11 +144,11 @@ fn greet(args: &Dev, nodes: &Nodes) {
         None => "data deleted on exit".to_owned(),
     };
     let api = nodes.api();
-    output::say(&format!("Started {controls} and {workers} ({}; {data}; API at {api}).", args.transport));
+    output::message(&format!("Started {controls} and {workers} ({}; {data}; API at {api}).", args.transport));
     if !args.once {
         let address = if nodes.is_announced() { String::new() } else { format!("  export LONGSHORE_API={api}\n") };
-        output::say(&format!("In another terminal:\n\n{address}  {} node list\n", output::program()));
-        output::say("Press Ctrl-C to stop the cluster.\n");
+        output::message(&format!("In another terminal:\n\n{address}  {} node list\n", output::binary_name()));
+        output::message("Press Ctrl-C to stop the cluster.\n");
     }
 }
 
@@ -150,9 +158,10 @@ async fn launch(client: &Client, args: &Dev, dir: &Path) -> anyhow::Result<Strin
     let app = deployed.app;
     topics::create_declared(client, &app).await?;
     let flows = client.call(longshore_api::apps::SHOW, [&app]).await?.flows;
-    let declared = flows.values().flat_map(|flow| secrets::declared(&app, &flow.secrets, flow.registry_login.as_ref()));
+    let declared =
+        flows.values().flat_map(|flow| secrets::declared_secrets(&app, &flow.secrets, flow.registry_login.as_ref()));
     secrets::put(client, args, declared.collect()).await?;
-    output::say(&format!(
+    output::message(&format!(
         "Deployed app {app} version {} and started it on all workers. Task output:",
         deployed.version
     ));

@@ -2,7 +2,7 @@
 
 use super::explain;
 use crate::args::local::Discover;
-use crate::error::{Exit, Failed};
+use crate::error::{CliError, Exit};
 use crate::output::{self, Format, Table};
 use longshore_discovery::{Discovery, DiscoveryError, Resolution, ResolverOptions, Step};
 use longshore_wire::{Endpoint, Transport};
@@ -37,32 +37,32 @@ pub(crate) async fn discover(args: Discover, format: Format) -> anyhow::Result<(
     let options = ResolverOptions { nameservers: args.dns.into_iter().collect(), ..ResolverOptions::default() };
     match Discovery::new(options).resolve(&args.uri).await {
         Ok(resolution) => print(&resolution, format),
-        Err(error) => fail(&error, format),
+        Err(error) => report_failure(&error, format),
     }
 }
 
-fn print(found: &Resolution, format: Format) -> anyhow::Result<()> {
-    let advice = advice(found);
+fn print(resolution: &Resolution, format: Format) -> anyhow::Result<()> {
+    let advice = advice(resolution);
     if format == Format::Json {
-        let endpoints = found.endpoints.iter().zip(&found.trails).map(|(endpoint, records)| {
+        let endpoints = resolution.endpoints.iter().zip(&resolution.trails).map(|(endpoint, records)| {
             let Endpoint { transport, address, ref host, ref path, .. } = *endpoint;
             EndpointJson { transport, address, host, path, records }
         });
-        let ttl_s = found.steps.iter().filter_map(|step| step.ttl).min().map(|ttl| ttl.as_secs());
+        let ttl_s = resolution.steps.iter().filter_map(|step| step.ttl).min().map(|ttl| ttl.as_secs());
         return output::json(&Report {
             endpoints: endpoints.collect(),
-            steps: found.steps.iter().map(explain::json).collect(),
-            freshness: Some(Freshness { ttl_s, stale: found.stale }),
+            steps: resolution.steps.iter().map(explain::json).collect(),
+            freshness: Some(Freshness { ttl_s, stale: resolution.stale }),
             advice,
         });
     }
-    if !found.steps.is_empty() {
-        explain::table(&found.steps, format).print()?;
+    if !resolution.steps.is_empty() {
+        explain::table(&resolution.steps, format).print()?;
         output::line("")?;
     }
     let mut table = Table::new(&["ORDER", "ENDPOINT", "FOUND BY"], format == Format::Wide);
-    for (number, (endpoint, trail)) in found.endpoints.iter().zip(&found.trails).enumerate() {
-        table.row(vec![(number + 1).to_string(), endpoint.to_string(), because(trail)]);
+    for (number, (endpoint, trail)) in resolution.endpoints.iter().zip(&resolution.trails).enumerate() {
+        table.add_row(vec![(number + 1).to_string(), endpoint.to_string(), format_trail(trail)]);
     }
     table.print()?;
     output::line("")?;
@@ -70,11 +70,11 @@ fn print(found: &Resolution, format: Format) -> anyhow::Result<()> {
 }
 
 /// Summarizes the DNS records that led to an endpoint. Names are omitted, because the lookup table shows them.
-fn because(trail: &[String]) -> String {
+fn format_trail(trail: &[String]) -> String {
     if trail.is_empty() {
         return "the address in the URI".to_owned();
     }
-    let short = |record: &String| {
+    let abbreviate = |record: &String| {
         let mut words = record.split(' ');
         match (words.next(), words.next(), words.next()) {
             (Some(kind @ ("NAPTR" | "SRV")), Some(first), Some(second)) => format!("{kind} {first} {second}"),
@@ -82,14 +82,14 @@ fn because(trail: &[String]) -> String {
             (None, ..) => String::new(),
         }
     };
-    trail.iter().map(short).collect::<Vec<_>>().join(" > ")
+    trail.iter().map(abbreviate).collect::<Vec<_>>().join(" > ")
 }
 
 /// Returns a one-line summary with the suggested next step.
-fn advice(found: &Resolution) -> String {
-    let has_plaintext = found.endpoints.iter().any(|endpoint| !endpoint.transport.is_encrypted());
-    let count = found.endpoints.len();
-    if found.stale {
+fn advice(resolution: &Resolution) -> String {
+    let has_plaintext = resolution.endpoints.iter().any(|endpoint| !endpoint.transport.is_encrypted());
+    let count = resolution.endpoints.len();
+    if resolution.stale {
         return "Some name servers did not respond, so endpoints may be missing. Check them, or choose a name server with --dns IP.".to_owned();
     }
     let hint = if has_plaintext {
@@ -104,7 +104,7 @@ fn advice(found: &Resolution) -> String {
 }
 
 /// Prints the DNS lookups, then returns an error that explains why they yielded no address.
-fn fail(error: &DiscoveryError, format: Format) -> anyhow::Result<()> {
+fn report_failure(error: &DiscoveryError, format: Format) -> anyhow::Result<()> {
     let (steps, exit): (&[Step], Exit) = match error {
         DiscoveryError::NotFound { steps, .. } => (steps, Exit::NotFound),
         DiscoveryError::Unreachable { steps, .. } => (steps, Exit::Unreachable),
@@ -127,5 +127,5 @@ fn fail(error: &DiscoveryError, format: Format) -> anyhow::Result<()> {
         }
         other => other.to_string(),
     };
-    Err(Failed::new(exit, message).into())
+    Err(CliError::new(exit, message).into())
 }

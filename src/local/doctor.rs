@@ -8,7 +8,7 @@ mod json;
 
 use super::explain;
 use crate::args::local::ConfigFile;
-use crate::error::{Exit, Failed};
+use crate::error::{CliError, Exit};
 use crate::output::{self, Format, Table};
 use crate::run;
 use longshore_config::Config;
@@ -18,7 +18,7 @@ use longshore_transport::{
 };
 use longshore_wire::handshake::VERSION;
 use longshore_wire::{ClusterUri, Endpoint, NodeId, Role};
-use longshore_worker::{own_secrets, stored_node_id};
+use longshore_worker::{generated_secrets, stored_node_id};
 use std::time::Instant;
 use tokio::task::JoinSet;
 use ulid::Ulid;
@@ -35,25 +35,25 @@ struct EndpointReport {
     endpoint: Endpoint,
     /// The connection stages that were attempted, in order. Only the last one can have failed.
     stages: Vec<Stage>,
-    result: Result<(), Problem>,
+    result: Result<(), ProbeError>,
 }
 
 /// The reason that the node cannot join through an endpoint.
-enum Problem {
+enum ProbeError {
     Dial(DialError),
-    Proof {
+    Handshake {
         error: HandshakeError,
         /// Whether the handshake used TLS channel binding.
-        bound: bool,
+        channel_bound: bool,
     },
 }
 
-impl Problem {
+impl ProbeError {
     /// Returns the error message without the address, which is printed separately.
-    fn text(&self) -> String {
+    fn message(&self) -> String {
         match self {
             Self::Dial(error) => error.reason(),
-            Self::Proof { error, .. } => error.to_string(),
+            Self::Handshake { error, .. } => error.to_string(),
         }
     }
 }
@@ -61,14 +61,14 @@ impl Problem {
 pub(crate) async fn doctor(args: &ConfigFile, format: Format) -> anyhow::Result<()> {
     let config = run::load(args)?;
     match run::check_certificates(&config) {
-        Ok(server_tls) => super::config::warn_of_ca(server_tls.as_ref()),
+        Ok(server_tls) => super::config::warn_if_ca_certificate(server_tls.as_ref()),
         Err(error) => {
-            output::say(&format!(
+            output::message(&format!(
                 "certificates: {error}; a running node keeps using the old ones, but would fail to restart"
             ));
         }
     }
-    let discovery = Discovery::new(run::resolver(&config));
+    let discovery = Discovery::new(run::resolver_options(&config));
     let probe = Probe::new(&config)?;
     let mut reports = Vec::new();
     for uri in &config.cluster.discovery {
@@ -76,7 +76,7 @@ pub(crate) async fn doctor(args: &ConfigFile, format: Format) -> anyhow::Result<
     }
     let can_join = reports.iter().flat_map(UriReport::endpoints).any(|endpoint| endpoint.result.is_ok());
     let mut advice = advice::advice(&reports);
-    if !can_join && role(&config) == Role::Control {
+    if !can_join && probe_role(&config) == Role::Control {
         advice.push_str(" If this is the very first control node, start it with `longshore run --bootstrap`.");
     }
     match format {
@@ -84,7 +84,7 @@ pub(crate) async fn doctor(args: &ConfigFile, format: Format) -> anyhow::Result<
         _ => print(&reports, format, &advice)?,
     }
     // The advice already explains the failure, so the error has no message.
-    if can_join { Ok(()) } else { Err(Failed::with_code(Exit::Unreachable as u8).into()) }
+    if can_join { Ok(()) } else { Err(CliError::with_code(Exit::Unreachable as u8).into()) }
 }
 
 fn print(reports: &[UriReport], format: Format, advice: &str) -> anyhow::Result<()> {
@@ -96,11 +96,11 @@ fn print(reports: &[UriReport], format: Format, advice: &str) -> anyhow::Result<
             output::line("")?;
         }
         if let Err(error) = &report.result {
-            output::line(&format!("No endpoint: {}\n", output::plain(&short(error))))?;
+            output::line(&format!("No endpoint: {}\n", output::sanitize(&summarize_error(error))))?;
         }
         for endpoint in report.endpoints() {
             number += 1;
-            output::line(&format!("{number}. {}", output::plain(&endpoint.endpoint.to_string())))?;
+            output::line(&format!("{number}. {}", output::sanitize(&endpoint.endpoint.to_string())))?;
             endpoint.table(format).print_rows("   ")?;
             output::line("")?;
         }
@@ -109,7 +109,7 @@ fn print(reports: &[UriReport], format: Format, advice: &str) -> anyhow::Result<
 }
 
 /// Describes a discovery error without the DNS lookups, which are printed separately.
-fn short(error: &DiscoveryError) -> String {
+fn summarize_error(error: &DiscoveryError) -> String {
     match error {
         DiscoveryError::NotFound { .. } => "DNS has no address".to_owned(),
         DiscoveryError::Unreachable { reason, .. } => format!("DNS is not responding ({reason})"),
@@ -125,27 +125,32 @@ impl UriReport {
 
 impl EndpointReport {
     /// Returns the error message if the probe failed at `stage`.
-    fn failed(&self, stage: &Stage) -> Option<String> {
+    fn error_at(&self, stage: &Stage) -> Option<String> {
         if self.stages.last() != Some(stage) {
             return None;
         }
-        self.result.as_ref().err().map(Problem::text)
+        self.result.as_ref().err().map(ProbeError::message)
     }
 
     fn table(&self, format: Format) -> Table {
         let mut table = Table::new(&["", "", "", ""], format == Format::Wide);
         for stage in &self.stages {
-            let error = self.failed(stage);
+            let error = self.error_at(stage);
             let verdict = if error.is_some() { "FAILED" } else { "ok" };
             let detail = error.unwrap_or_else(|| stage.detail.clone());
-            table.row(vec![stage.name.to_owned(), verdict.to_owned(), explain::took(stage.took), detail]);
+            table.add_row(vec![
+                stage.name.to_owned(),
+                verdict.to_owned(),
+                explain::format_elapsed(stage.duration),
+                detail,
+            ]);
         }
         table
     }
 }
 
 /// Returns the role to probe with. A node with both roles joins as a control node.
-fn role(config: &Config) -> Role {
+fn probe_role(config: &Config) -> Role {
     if config.has_role(Role::Control) { Role::Control } else { Role::Worker }
 }
 
@@ -159,13 +164,14 @@ struct Probe {
 
 impl Probe {
     fn new(config: &Config) -> anyhow::Result<Self> {
-        let role = role(config);
+        let role = probe_role(config);
         let configured = Secret::from_file(&config.auth.secret_file)?;
         let mut secret = configured;
         let mut stored_id = None;
         if role == Role::Worker {
             // After a rotation, a worker authenticates with a secret that it generated itself.
-            if let Some(rotated) = own_secrets(&config.node.data_dir, &config.auth.credential).into_iter().next() {
+            if let Some(rotated) = generated_secrets(&config.node.data_dir, &config.auth.credential).into_iter().next()
+            {
                 secret = rotated;
             }
             // A worker's credential may be bound to its node id. A control node is probed with a random id instead,
@@ -198,12 +204,12 @@ impl Probe {
 
     /// Probes all endpoints concurrently, so that unreachable ones cost only one timeout in total.
     async fn check_endpoints(&self, endpoints: Vec<Endpoint>) -> Vec<EndpointReport> {
-        let mut checking = JoinSet::new();
+        let mut probes = JoinSet::new();
         for (number, endpoint) in endpoints.into_iter().enumerate() {
             let probe = self.clone();
-            checking.spawn(async move { (number, probe.check_endpoint(endpoint).await) });
+            probes.spawn(async move { (number, probe.check_endpoint(endpoint).await) });
         }
-        let mut reports = checking.join_all().await;
+        let mut reports = probes.join_all().await;
         reports.sort_by_key(|(number, _)| *number);
         reports.into_iter().map(|(_, report)| report).collect()
     }
@@ -211,7 +217,7 @@ impl Probe {
     async fn check_endpoint(&self, endpoint: Endpoint) -> EndpointReport {
         let report = self.try_endpoint(endpoint).await;
         match report.result {
-            Err(Problem::Proof { error: HandshakeError::SlowDerivation(_), .. }) => {
+            Err(ProbeError::Handshake { error: HandshakeError::SlowDerivation(_), .. }) => {
                 self.try_endpoint(report.endpoint).await
             }
             _ => report,
@@ -222,10 +228,10 @@ impl Probe {
         let (dialed, mut stages) = dial_traced(&endpoint, &self.dial).await;
         let link = match dialed {
             Ok(link) => link,
-            Err(error) => return EndpointReport { endpoint, stages, result: Err(Problem::Dial(error)) },
+            Err(error) => return EndpointReport { endpoint, stages, result: Err(ProbeError::Dial(error)) },
         };
         let started = Instant::now();
-        let bound = link.info.exporter.is_some() && !link.info.certified;
+        let bound = link.info.exporter.is_some() && !link.info.cert_verified;
         let handshake = client_handshake(link, &self.identity, &self.keyring).await;
         let (detail, result) = match handshake {
             Ok(authenticated) => {
@@ -233,9 +239,9 @@ impl Probe {
                 let detail = format!("control node {}, version {}, protocol {VERSION}", peer.node, peer.release);
                 (detail, Ok(()))
             }
-            Err(error) => (String::new(), Err(Problem::Proof { error, bound })),
+            Err(error) => (String::new(), Err(ProbeError::Handshake { error, channel_bound: bound })),
         };
-        stages.push(Stage { name: "proof", took: started.elapsed(), detail });
+        stages.push(Stage { name: "proof", duration: started.elapsed(), detail });
         EndpointReport { endpoint, stages, result }
     }
 }

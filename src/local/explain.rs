@@ -1,7 +1,7 @@
 //! Formats DNS lookups for `discover` and `doctor`: one line per record, with what the record is used for.
 
 use crate::output::{Format, Table};
-use longshore_discovery::{Outcome, Step, UsedRecord};
+use longshore_discovery::{AnnotatedRecord, Outcome, Step};
 use serde::Serialize;
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use std::time::Duration;
 pub(super) fn table(steps: &[Step], format: Format) -> Table {
     let mut table = Table::new(&["QUESTION", "ANSWER", "TTL", "USED FOR"], format == Format::Wide);
     for step in steps {
-        let mut question = step.question.clone();
+        let mut question = step.query.clone();
         let mut row = |answer: String, ttl: String, remark: String| {
-            table.row(vec![std::mem::take(&mut question), answer, ttl, remark]);
+            table.add_row(vec![std::mem::take(&mut question), answer, ttl, remark]);
         };
         for alias in &step.aliases {
             row(format!("alias of {alias}"), String::new(), String::new());
         }
-        let ttl = step.ttl.map(seconds).unwrap_or_default();
+        let ttl = step.ttl.map(format_ttl).unwrap_or_default();
         let note = step.note.unwrap_or_default();
         match &step.outcome {
             Outcome::Missing(reason) => row(format!("none: {reason}"), ttl, note.to_owned()),
@@ -67,10 +67,13 @@ pub(super) fn json(step: &Step) -> StepJson<'_> {
         Outcome::Missing(reason) => (&[][..], Some(NoRecords { answered: true, reason })),
         Outcome::Failed(reason) => (&[][..], Some(NoRecords { answered: false, reason })),
     };
-    let records =
-        records.iter().map(|UsedRecord { record, remark, skipped }| RecordJson { record, remark, skipped: *skipped });
+    let records = records.iter().map(|AnnotatedRecord { record, remark, skipped }| RecordJson {
+        record,
+        remark,
+        skipped: *skipped,
+    });
     StepJson {
-        question: &step.question,
+        question: &step.query,
         aliases: &step.aliases,
         records: records.collect(),
         nothing,
@@ -79,12 +82,12 @@ pub(super) fn json(step: &Step) -> StepJson<'_> {
     }
 }
 
-pub(super) fn seconds(ttl: Duration) -> String {
+pub(super) fn format_ttl(ttl: Duration) -> String {
     format!("{} s", ttl.as_secs())
 }
 
 /// Formats an elapsed time, for example `0.4 ms`, `12 ms` or `5.0 s`.
-pub(super) fn took(time: Duration) -> String {
+pub(super) fn format_elapsed(time: Duration) -> String {
     match time.as_secs_f64() {
         seconds if seconds < 0.01 => format!("{:.1} ms", seconds * 1e3),
         seconds if seconds < 1.0 => format!("{:.0} ms", seconds * 1e3),
@@ -98,7 +101,7 @@ mod tests {
 
     #[test]
     fn elapsed_times_are_formatted_compactly() {
-        let formatted = [400, 12_300, 250_000, 5_000_000].map(|micros| took(Duration::from_micros(micros)));
+        let formatted = [400, 12_300, 250_000, 5_000_000].map(|micros| format_elapsed(Duration::from_micros(micros)));
         assert_eq!(formatted, ["0.4 ms", "12 ms", "250 ms", "5.0 s"]);
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::args::local::Init;
 use crate::args::token::SYSTEM_CONFIG_DIR;
-use crate::error::{Exit, Failed};
+use crate::error::{CliError, Exit};
 use crate::output;
 use anyhow::Context as _;
 use longshore_transport::{Secret, make_verifier};
@@ -20,7 +20,7 @@ struct NewFile {
 }
 
 pub(crate) fn init(args: &Init) -> anyhow::Result<()> {
-    check_cluster(&args.cluster)?;
+    validate_cluster_name(&args.cluster)?;
     write_all(args)?;
     output::line(&next_steps(&args.dir))
 }
@@ -28,29 +28,29 @@ pub(crate) fn init(args: &Init) -> anyhow::Result<()> {
 /// Writes all files, or none if any of them already exists.
 fn write_all(args: &Init) -> anyhow::Result<()> {
     let dir = &args.dir;
-    let files = files(args)?;
+    let files = generate_files(args)?;
     let present: Vec<&str> = files.iter().map(|file| file.name).filter(|name| dir.join(name).exists()).collect();
     if !present.is_empty() {
         let (dir, present) = (dir.display(), present.join(", "));
         let message = format!("{dir} already contains {present}; nothing was changed. Choose another directory");
-        return Err(Failed::new(Exit::Conflict, message).into());
+        return Err(CliError::new(Exit::Conflict, message).into());
     }
     // Other users cannot list the directory, but apps must be able to traverse it to the worker's data directory.
     let result = DirBuilder::new().recursive(true).mode(0o711).create(dir);
     result.with_context(|| format!("cannot create the directory {}", dir.display()))?;
-    files.iter().try_for_each(|file| write(dir, file))
+    files.iter().try_for_each(|file| write_new_file(dir, file))
 }
 
 /// Validates the cluster name by the same rule as the configuration file.
-fn check_cluster(name: &str) -> anyhow::Result<()> {
+fn validate_cluster_name(name: &str) -> anyhow::Result<()> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     if (1..=64).contains(&name.len()) && name.bytes().all(is_allowed) {
         return Ok(());
     }
-    Err(Failed::usage(format!("--cluster '{name}' must be 1 to 64 letters, digits, - _ or .")).into())
+    Err(CliError::usage(format!("--cluster '{name}' must be 1 to 64 letters, digits, - _ or .")).into())
 }
 
-fn files(args: &Init) -> anyhow::Result<Vec<NewFile>> {
+fn generate_files(args: &Init) -> anyhow::Result<Vec<NewFile>> {
     let mut verifiers: Vec<Verifier> = Vec::new();
     let mut files = Vec::new();
     for (role, name) in
@@ -70,7 +70,7 @@ fn files(args: &Init) -> anyhow::Result<Vec<NewFile>> {
 }
 
 /// Writes a new file. Never overwrites one, even if it was created after the check in `write_all`.
-fn write(dir: &Path, file: &NewFile) -> anyhow::Result<()> {
+fn write_new_file(dir: &Path, file: &NewFile) -> anyhow::Result<()> {
     let path = dir.join(file.name);
     let result = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).and_then(|mut out| {
         out.write_all(file.content.as_bytes())?;
@@ -136,7 +136,7 @@ files = []                          # directories that `longshore file` may acce
 
 fn next_steps(dir: &Path) -> String {
     let dir = dir.display();
-    let binary = output::program();
+    let binary = output::binary_name();
     format!(
         "\
 Wrote control.toml, worker.toml, control.secret, worker.secret, client.secret and verifiers.json to {dir}

@@ -14,14 +14,14 @@ mod draft;
 use crate::args::Globals;
 use crate::args::local::ConfigFile;
 use crate::args::token::{Join, SYSTEM_CONFIG_DIR};
-use crate::error::{Exit, Failed};
-use crate::output::{self, Format, plain};
+use crate::error::{CliError, Exit};
+use crate::output::{self, Format, sanitize};
 use crate::run;
 use crate::running;
 use anyhow::Context as _;
 use draft::Draft;
 use longshore_config::Config;
-use longshore_transport::{Keyring, Secret, verifier_with};
+use longshore_transport::{Keyring, Secret, make_verifier_with_salt};
 use longshore_util::atomic_file::{self, PRIVATE_MODE};
 use longshore_wire::Role;
 use longshore_wire::credential::{JoinToken, MIN_ITERATIONS, Verifier};
@@ -36,24 +36,24 @@ use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 /// The systemd service that the package installs.
-const SERVICE: &str = "longshore-worker";
+const SERVICE_NAME: &str = "longshore-worker";
 /// File name of the worker's secret.
-const SECRET: &str = "worker.secret";
+const SECRET_FILE: &str = "worker.secret";
 /// File name of the secret while a join is in progress.
-const PENDING: &str = "worker.secret.new";
+const PENDING_SECRET_FILE: &str = "worker.secret.new";
 /// File name of the worker's secret if `init` wrote a shared `worker.secret`, which other nodes may be using.
-const OWN_SECRET: &str = "worker-own.secret";
+const OWN_SECRET_FILE: &str = "worker-own.secret";
 /// Interval between checks of whether the new worker has connected.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum input to read for a token. Real tokens are much shorter.
-const MAX_TOKEN: u64 = 4096;
+const MAX_TOKEN_BYTES: u64 = 4096;
 
 /// The result of configuring this machine as a worker.
-struct Joined {
+struct JoinOutcome {
     name: String,
     credential: String,
     /// Whether the configuration changed, so that a running worker must be restarted.
-    is_changed: bool,
+    config_changed: bool,
 }
 
 #[derive(Serialize)]
@@ -67,18 +67,18 @@ struct Report<'a> {
 }
 
 pub(crate) async fn join(globals: &Globals, args: Join) -> anyhow::Result<()> {
-    let until = Instant::now() + globals.timeout;
-    let token = token(&args.token)?;
+    let deadline = Instant::now() + globals.timeout;
+    let token = read_join_token(&args.token)?;
     let file = args.dir.join("worker.toml");
-    let late = |_| Failed::new(Exit::TimedOut, "the cluster did not respond in time; try again");
-    let Joined { name, credential, is_changed } =
-        timeout(globals.timeout, configure(&args, &token, &file)).await.map_err(late)??;
+    let timed_out = |_| CliError::new(Exit::TimedOut, "the cluster did not respond in time; try again");
+    let JoinOutcome { name, credential, config_changed: is_changed } =
+        timeout(globals.timeout, configure(&args, &token, &file)).await.map_err(timed_out)??;
 
-    let cluster = plain(&token.cluster);
-    let command = format!("{} run -c {}", output::program(), file.display());
+    let cluster = sanitize(&token.cluster);
+    let command = format!("{} run -c {}", output::binary_name(), file.display());
     let is_started = has_service(&args.dir);
     if is_started {
-        start(globals, &name, if is_changed { "restart" } else { "start" }, until).await?;
+        start_service(globals, &name, if is_changed { "restart" } else { "start" }, deadline).await?;
     }
     if globals.format() == Format::Json {
         return output::json(&Report { name, cluster, credential, config: &file, ready: is_started, command });
@@ -86,20 +86,20 @@ pub(crate) async fn join(globals: &Globals, args: Join) -> anyhow::Result<()> {
     if is_started {
         return output::line(&format!("{name} is a worker of cluster {cluster} and is ready"));
     }
-    output::say(&format!(
+    output::message(&format!(
         "{name} may join cluster {cluster}. No systemd service manages it on this machine, so start the worker with:"
     ));
     output::line(&command)
 }
 
 /// Obtains a credential unless the machine has a valid one, and writes the secret and the configuration.
-async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Result<Joined> {
+async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Result<JoinOutcome> {
     let existing = existing_config(args, token, file)?;
-    make_folder(&args.dir)?;
+    create_traversable_dir(&args.dir)?;
     let name = args.name.clone().unwrap_or_else(|| existing.clone().unwrap_or_default().node.name);
-    let pending = args.dir.join(PENDING);
+    let pending = args.dir.join(PENDING_SECRET_FILE);
     let secret = Secret::from_file(&pending).unwrap_or_else(|_| Secret::generate());
-    let verifier = verifier(&secret, &name);
+    let verifier = derive_verifier(&secret, &name);
     let text = match existing {
         Some(_) => longshore_input::read_text(file).with_context(|| format!("cannot read {}", file.display()))?,
         None => config_text(args, &name, token, &verifier.credential),
@@ -109,37 +109,38 @@ async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
     // The cluster accepts the shared secret from `init`, but a worker that has never run does not count as joined.
     let is_template = config.auth.credential == Role::Worker.name() && stored_node_id(&config.node.data_dir).is_none();
     if existing.is_some() && !is_template && cluster::is_member(&config).await? {
-        output::say(
+        output::message(
             "this machine has already joined and keeps its credential. The token was not used: if the worker lacks the token's labels, set them with `longshore node label`",
         );
         drop(fs::remove_file(&pending));
-        return Ok(Joined { name, credential: config.auth.credential, is_changed: draft.install(file)? });
+        return Ok(JoinOutcome { name, credential: config.auth.credential, config_changed: draft.install(file)? });
     }
 
     let line = format!("{}\n", secret.text());
-    write(&pending, &line)?;
-    let ticket = cluster::enrol(&config, token, &verifier).await?;
+    write_private_file(&pending, &line)?;
+    let ticket = cluster::enroll(&config, token, &verifier).await?;
     let credential = verifier.credential;
     let data = &config.node.data_dir;
     if !ticket.is_empty() {
-        make_folder(data)?;
+        create_traversable_dir(data)?;
         let stored = Tickets::open(data).put(Keyring::new(secret, credential.clone()).fingerprint(), &ticket);
         stored.with_context(|| format!("cannot write to {}", data.display()))?;
     }
-    let is_unknown = existing.is_none() && args.dir.join(SECRET).is_file();
-    let is_beside_shared = is_template || is_unknown || config.auth.secret_file.ends_with(OWN_SECRET);
-    let secret_file = if is_beside_shared { OWN_SECRET } else { SECRET };
-    write(&args.dir.join(secret_file), &line)?;
+    let has_unrelated_secret = existing.is_none() && args.dir.join(SECRET_FILE).is_file();
+    let preserve_shared_secret =
+        is_template || has_unrelated_secret || config.auth.secret_file.ends_with(OWN_SECRET_FILE);
+    let secret_file = if preserve_shared_secret { OWN_SECRET_FILE } else { SECRET_FILE };
+    write_private_file(&args.dir.join(secret_file), &line)?;
     draft.set("auth", "credential", &credential)?;
     draft.set("auth", "secret_file", secret_file)?;
     let is_changed = draft.install(file)?;
     drop(fs::remove_file(&pending));
     if let Some(node) = stored_node_id(data) {
-        output::say(&format!(
+        output::message(&format!(
             "this machine has a new credential. If `longshore node list` still shows it, run `longshore node remove {node}` so that it can rejoin"
         ));
     }
-    Ok(Joined { name, credential, is_changed })
+    Ok(JoinOutcome { name, credential, config_changed: is_changed })
 }
 
 /// Loads the configuration from a previous join of this cluster, if any. Fails if the existing configuration or data
@@ -162,21 +163,21 @@ fn existing_config(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
         file.display(),
         data.display()
     );
-    Err(Failed::new(Exit::Conflict, message).into())
+    Err(CliError::new(Exit::Conflict, message).into())
 }
 
 /// Derives the credential name and salt from the secret, so that a repeated join requests the same credential.
 ///
 /// The secret has 256 random bits, so more PBKDF2 iterations would not make it harder to guess, and would take seconds
 /// on a slow CPU.
-fn verifier(secret: &Secret, name: &str) -> Verifier {
+fn derive_verifier(secret: &Secret, name: &str) -> Verifier {
     let hash = Keyring::new(secret.clone(), String::new()).fingerprint();
     let credential = format!("worker-{name:.40}-{:.6}", hash.to_string());
-    verifier_with(secret, &credential, Role::Worker, hash.0[16..].to_vec(), MIN_ITERATIONS)
+    make_verifier_with_salt(secret, &credential, Role::Worker, hash.0[16..].to_vec(), MIN_ITERATIONS)
 }
 
 /// Creates a directory that other users cannot list, but that apps can traverse to reach their data.
-fn make_folder(path: &Path) -> anyhow::Result<()> {
+fn create_traversable_dir(path: &Path) -> anyhow::Result<()> {
     let result = DirBuilder::new().recursive(true).mode(0o711).create(path);
     result.with_context(|| {
         format!("cannot create the directory {}; run as root, or choose another one with --dir", path.display())
@@ -185,29 +186,29 @@ fn make_folder(path: &Path) -> anyhow::Result<()> {
 
 /// Formats a string or list as TOML, for which its JSON form is valid. A path that is not UTF-8 yields an empty string,
 /// which makes validation of the file fail.
-fn literal(value: impl Serialize) -> String {
+fn toml_literal(value: impl Serialize) -> String {
     serde_json::to_string(&value).unwrap_or_default()
 }
 
-fn exec(args: &Join) -> toml::Value {
+fn exec_setting(args: &Join) -> toml::Value {
     if args.exec == ["any"] { "any".into() } else { args.exec.clone().into() }
 }
 
-fn token(text: &str) -> anyhow::Result<JoinToken> {
+fn read_join_token(text: &str) -> anyhow::Result<JoinToken> {
     let mut text = text.to_owned();
     if text == "-" {
         let mut bytes = Vec::new();
-        let read = io::stdin().take(MAX_TOKEN).read_to_end(&mut bytes);
+        let read = io::stdin().take(MAX_TOKEN_BYTES).read_to_end(&mut bytes);
         text =
             read.and_then(|_| longshore_input::decode(&bytes)).context("cannot read the token from standard input")?;
     }
-    Ok(longshore_input::trim(&text).parse().map_err(Failed::usage)?)
+    Ok(longshore_input::trim(&text).parse().map_err(CliError::usage)?)
 }
 
 /// Returns the worker's data directory: the system location for a package installation, and otherwise a path relative
 /// to the configuration.
-fn data_dir(folder: &Path) -> &'static str {
-    if folder == Path::new(SYSTEM_CONFIG_DIR) { "/var/lib/longshore/worker" } else { "data" }
+fn data_dir(dir: &Path) -> &'static str {
+    if dir == Path::new(SYSTEM_CONFIG_DIR) { "/var/lib/longshore/worker" } else { "data" }
 }
 
 fn config_text(args: &Join, name: &str, token: &JoinToken, credential: &str) -> String {
@@ -232,58 +233,62 @@ exec = {exec}                           # executables that `longshore exec` may 
 forward = {forward}                        # ports that `longshore forward` may connect to, for example [22]
 files = {files}                          # directories that `longshore file` may access, for example ["/srv/data"]
 "#,
-        name = literal(name),
-        data_dir = literal(data_dir(&args.dir)),
-        labels = literal(args.labels.to_string()),
-        cluster = literal(&token.cluster),
-        uris = literal(&args.uris),
-        credential = literal(credential),
-        exec = literal(exec(args)),
-        forward = literal(&args.forward),
-        files = literal(&args.files),
+        name = toml_literal(name),
+        data_dir = toml_literal(data_dir(&args.dir)),
+        labels = toml_literal(args.labels.to_string()),
+        cluster = toml_literal(&token.cluster),
+        uris = toml_literal(&args.uris),
+        credential = toml_literal(credential),
+        exec = toml_literal(exec_setting(args)),
+        forward = toml_literal(&args.forward),
+        files = toml_literal(&args.files),
     )
 }
 
 /// Atomically writes a file that only the file owner can read.
-fn write(path: &Path, text: &str) -> anyhow::Result<()> {
+fn write_private_file(path: &Path, text: &str) -> anyhow::Result<()> {
     atomic_file::replace(path, &path.with_extension("unfinished"), PRIVATE_MODE, text.as_bytes())
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Whether systemd is running, the service is installed, and the service reads its configuration from this directory.
-fn has_service(folder: &Path) -> bool {
-    let has_unit = |folder: &&str| Path::new(folder).join(format!("{SERVICE}.service")).exists();
-    folder == Path::new(SYSTEM_CONFIG_DIR)
+fn has_service(dir: &Path) -> bool {
+    let has_unit = |dir: &&str| Path::new(dir).join(format!("{SERVICE_NAME}.service")).exists();
+    dir == Path::new(SYSTEM_CONFIG_DIR)
         && Path::new("/run/systemd/system").is_dir()
         && ["/etc/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"].iter().any(has_unit)
 }
 
 /// Enables and starts (or restarts) the systemd service, and waits until the worker has connected to the cluster.
-async fn start(globals: &Globals, name: &str, verb: &str, until: Instant) -> anyhow::Result<()> {
-    let advice = format!("see `journalctl -u {SERVICE}` for details");
+async fn start_service(globals: &Globals, name: &str, verb: &str, deadline: Instant) -> anyhow::Result<()> {
+    let advice = format!("see `journalctl -u {SERVICE_NAME}` for details");
     for verb in ["enable", verb] {
-        let done = Command::new("systemctl").args([verb, SERVICE]).output().await.context("cannot run systemctl")?;
-        if !done.status.success() {
-            let why = plain(String::from_utf8_lossy(&done.stderr).trim());
-            return Err(
-                Failed::new(Exit::Failed, format!("the service {SERVICE} did not start: {why}; {advice}")).into()
-            );
+        let result =
+            Command::new("systemctl").args([verb, SERVICE_NAME]).output().await.context("cannot run systemctl")?;
+        if !result.status.success() {
+            let stderr = sanitize(String::from_utf8_lossy(&result.stderr).trim());
+            return Err(CliError::new(
+                Exit::Failed,
+                format!("the service {SERVICE_NAME} did not start: {stderr}; {advice}"),
+            )
+            .into());
         }
     }
     while !is_connected(globals, name).await {
-        if Instant::now() > until {
-            let why = format!("the service {SERVICE} is running, but is not connected to the cluster yet; {advice}");
-            return Err(Failed::new(Exit::TimedOut, why).into());
+        if Instant::now() > deadline {
+            let message =
+                format!("the service {SERVICE_NAME} is running, but is not connected to the cluster yet; {advice}");
+            return Err(CliError::new(Exit::TimedOut, message).into());
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
 /// Whether a worker with this name is running on this machine and is connected to a control node.
 async fn is_connected(globals: &Globals, name: &str) -> bool {
-    for socket in running::workers() {
-        let Ok(client) = crate::client::worker(globals, Some(&socket)).await else { continue };
+    for socket in running::worker_sockets() {
+        let Ok(client) = crate::client::worker_client(globals, Some(&socket)).await else { continue };
         let worker = client.call(longshore_api::nodes::WORKER, []).await.unwrap_or_default();
         if worker.name == name && worker.connected {
             return true;
@@ -314,9 +319,9 @@ mod tests {
             proxy: None,
             dir: dir.path().to_owned(),
         };
-        let token = token("lsj_prod:site:secret\n").unwrap();
+        let token = read_join_token("lsj_prod:site:secret\n").unwrap();
         let file = dir.path().join("worker.toml");
-        write(&file, &config_text(&args, "edge-7", &token, "worker-edge-7-1f6c02")).unwrap();
+        write_private_file(&file, &config_text(&args, "edge-7", &token, "worker-edge-7-1f6c02")).unwrap();
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
         let config = longshore_config::load(&file, std::iter::empty()).unwrap();
         assert_eq!((config.cluster.discovery, config.node.labels), (args.uris.clone(), args.labels.clone()));

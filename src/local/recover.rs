@@ -1,16 +1,16 @@
 //! `longshore recover`: turns one stopped control node into the only member of the cluster.
 
-use super::snapshot::{counted, next_steps};
+use super::snapshot::{format_counts, print_next_steps};
 use crate::args::snapshot::Recover;
-use crate::error::{Exit, Failed};
+use crate::error::{CliError, Exit};
 use crate::output::{self, Format};
-use longshore_storage::{Counts, Founded, Remains, Review};
+use longshore_storage::{Counts, NewGroup, NodeDataSummary, RestoreReview};
 use longshore_wire::{ClusterId, NodeId};
 use serde::Serialize;
 use std::path::PathBuf;
 
 #[derive(Serialize)]
-struct RemainsJson {
+struct NodeStateJson {
     cluster: String,
     cluster_id: ClusterId,
     node: NodeId,
@@ -29,15 +29,15 @@ struct Voter {
 }
 
 #[derive(Serialize)]
-struct Recovered {
+struct RecoveryReport {
     #[serde(flatten)]
-    remains: RemainsJson,
-    founded: FoundedJson,
-    review: Review,
+    remains: NodeStateJson,
+    founded: RecoveredNodeJson,
+    review: RestoreReview,
 }
 
 #[derive(Serialize)]
-struct FoundedJson {
+struct RecoveredNodeJson {
     node: NodeId,
     index: u64,
     kept: Option<PathBuf>,
@@ -45,10 +45,10 @@ struct FoundedJson {
 
 pub(crate) async fn recover(args: &Recover, format: Format) -> anyhow::Result<()> {
     if !args.accept_lost_writes {
-        let copy = longshore_migrate::control_copy(&args.data)?;
+        let copy = longshore_migrate::converted_control_dir(&args.data)?;
         let remains = longshore_storage::inspect(copy.as_ref().map_or(&args.data, |copy| copy.path()))?;
         if format == Format::Json {
-            output::json(&describe(&remains))?
+            output::json(&to_json(&remains))?
         } else {
             print(&remains)?
         }
@@ -56,24 +56,24 @@ pub(crate) async fn recover(args: &Recover, format: Format) -> anyhow::Result<()
                    1. Run it on every remaining control node, and choose the one with the highest last term; if terms are \
                    equal, the one with the highest last index.\n\
                    2. On that node, run it again with --accept-lost-writes. Writes that only the lost nodes had stored are lost.";
-        return Err(Failed::new(Exit::Conflict, message).into());
+        return Err(CliError::new(Exit::Conflict, message).into());
     }
-    longshore_migrate::control_folder(&args.data)?;
+    longshore_migrate::migrate_control_dir(&args.data)?;
     let (remains, founded) = longshore_storage::recover(&args.data).await?;
     if format == Format::Json {
-        let Founded { node, index, kept, review } = founded;
-        return output::json(&Recovered {
-            remains: describe(&remains),
-            founded: FoundedJson { node, index, kept },
+        let NewGroup { node, index, backup_dir: kept, review } = founded;
+        return output::json(&RecoveryReport {
+            remains: to_json(&remains),
+            founded: RecoveredNodeJson { node, index, kept },
             review,
         });
     }
     print(&remains)?;
-    next_steps(&founded, &args.data, &remains.cluster)
+    print_next_steps(&founded, &args.data, &remains.cluster)
 }
 
-fn print(remains: &Remains) -> anyhow::Result<()> {
-    let known = match remains.committed {
+fn print(remains: &NodeDataSummary) -> anyhow::Result<()> {
+    let committed_summary = match remains.committed {
         Some(committed) if committed < remains.last_index => {
             format!("up to {committed}; the last {} may be committed too, and are kept", remains.last_index - committed)
         }
@@ -88,16 +88,16 @@ fn print(remains: &Remains) -> anyhow::Result<()> {
         ("cluster", format!("{} ({})", remains.cluster, remains.cluster_id)),
         ("node", remains.node.to_string()),
         ("last entry", format!("term {}, index {}", remains.last_term, remains.last_index)),
-        ("committed", known),
+        ("committed", committed_summary),
         ("voters", remains.voters.iter().map(voter).collect::<Vec<_>>().join(", ")),
-        ("contains", format!("{}; KV revision {}", counted(&remains.counts), remains.kv_revision)),
+        ("contains", format!("{}; KV revision {}", format_counts(&remains.counts), remains.kv_revision)),
     ];
-    rows.iter().try_for_each(|(name, text)| output::line(&format!("{name:<10} {}", output::plain(text))))
+    rows.iter().try_for_each(|(name, text)| output::line(&format!("{name:<10} {}", output::sanitize(text))))
 }
 
-fn describe(remains: &Remains) -> RemainsJson {
-    let Remains { cluster, cluster_id, node, last_term, last_index, committed, voters, kv_revision, counts } =
+fn to_json(remains: &NodeDataSummary) -> NodeStateJson {
+    let NodeDataSummary { cluster, cluster_id, node, last_term, last_index, committed, voters, kv_revision, counts } =
         remains.clone();
     let voters = voters.into_iter().map(|(id, name)| Voter { id, name }).collect();
-    RemainsJson { cluster, cluster_id, node, last_term, last_index, committed, voters, kv_revision, counts }
+    NodeStateJson { cluster, cluster_id, node, last_term, last_index, committed, voters, kv_revision, counts }
 }

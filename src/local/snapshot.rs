@@ -3,17 +3,17 @@
 mod archives;
 mod review;
 
-pub(super) use review::next_steps;
+pub(super) use review::print_next_steps;
 
 use crate::args::Globals;
 use crate::args::snapshot::{Restore, Snapshot};
 use crate::commands::Remote;
-use crate::output::{self, Format, OutputFile, size};
+use crate::output::{self, Format, OutputFile, format_size};
 use anyhow::{Context as _, ensure};
 use longshore_api::{Call, Client, Raw, snapshots};
 use longshore_archive::ArchiveDir;
 use longshore_storage::saved_snapshot::{self, Summary};
-use longshore_storage::{Counts, Review};
+use longshore_storage::{Counts, RestoreReview};
 use longshore_wire::{ClusterId, Digest, NodeId};
 use serde::Serialize;
 use std::fs::{self, File};
@@ -48,11 +48,11 @@ struct Archive {
 }
 
 #[derive(Serialize)]
-struct Restored<'a> {
+struct RestoreReport<'a> {
     snapshot: BackupJson,
     node: NodeId,
     data: &'a Path,
-    review: Review,
+    review: RestoreReview,
 }
 
 pub(crate) async fn snapshot(globals: &Globals, args: Snapshot) -> anyhow::Result<()> {
@@ -67,12 +67,12 @@ pub(crate) async fn snapshot(globals: &Globals, args: Snapshot) -> anyhow::Resul
 async fn save(remote: &Remote, file: &Path, no_archives: bool) -> anyhow::Result<()> {
     let mut out = OutputFile::create(file)?;
     download(&remote.api, remote.api.call(snapshots::SAVE, []), out.file()).await?;
-    let summary = saved_snapshot::verify(out.temporary()).context("the API sent an incomplete snapshot")?;
+    let summary = saved_snapshot::verify(out.temp_path()).context("the API sent an incomplete snapshot")?;
     let needed = digests(&summary);
     let is_stdout = out.is_stdout();
-    let dir = if no_archives { None } else { out.regular_path().map(ArchiveDir::beside) };
+    let dir = if no_archives { None } else { out.regular_path().map(ArchiveDir::for_snapshot) };
     if dir.is_none() && !no_archives && !needed.is_empty() {
-        output::say("app archives were skipped: they are saved only when the output is a regular file");
+        output::message("app archives were skipped: they are saved only when the output is a regular file");
     }
     let (missing, result) = match &dir {
         Some(dir) => archives::save(&remote.api, dir, &needed).await,
@@ -98,11 +98,11 @@ async fn download(client: &Client, call: Call<(), (), Raw>, out: &mut File) -> a
 }
 
 fn verify(file: &Path, format: Format) -> anyhow::Result<()> {
-    let copy = longshore_migrate::snapshot_copy(file)?;
+    let copy = longshore_migrate::converted_snapshot(file)?;
     let summary = saved_snapshot::verify(copy.as_ref().map_or(file, |copy| copy.path()))?;
     let summary = Summary { size: fs::metadata(file)?.len(), ..summary };
-    let dir = archives_of(file);
-    let missing = archives::missing(&dir, &digests(&summary));
+    let dir = archive_dir(file);
+    let missing = archives::find_missing(&dir, &digests(&summary));
     // Without an archive directory, this is a state-only backup and missing archives are not an error.
     let invalid: Vec<String> =
         if dir.0.exists() { missing.iter().map(Digest::to_string).collect() } else { Vec::new() };
@@ -113,18 +113,18 @@ fn verify(file: &Path, format: Format) -> anyhow::Result<()> {
 }
 
 async fn restore(args: &Restore, format: Format) -> anyhow::Result<()> {
-    let copy = longshore_migrate::snapshot_copy(&args.file)?;
+    let copy = longshore_migrate::converted_snapshot(&args.file)?;
     let (summary, founded) =
         saved_snapshot::restore(copy.as_ref().map_or(&args.file, |copy| copy.path()), &args.data).await?;
     let summary = Summary { size: fs::metadata(&args.file)?.len(), ..summary };
-    let missing = archives::restore(&archives_of(&args.file), &digests(&summary), &args.data)?;
+    let missing = archives::restore(&archive_dir(&args.file), &digests(&summary), &args.data)?;
     let backup = Backup { summary, missing };
     if format == Format::Json {
-        let snapshot = describe(&backup);
-        return output::json(&Restored { snapshot, node: founded.node, data: &args.data, review: founded.review });
+        let snapshot = to_json(&backup);
+        return output::json(&RestoreReport { snapshot, node: founded.node, data: &args.data, review: founded.review });
     }
     print(&backup, &args.file, format, "restored")?;
-    next_steps(&founded, &args.data, &backup.summary.cluster)?;
+    print_next_steps(&founded, &args.data, &backup.summary.cluster)?;
     if !backup.missing.is_empty() {
         output::line(
             "\nThese archives are missing or corrupt. Workers keep the copies that they have. For other workers, copy the files\n\
@@ -132,52 +132,52 @@ async fn restore(args: &Restore, format: Format) -> anyhow::Result<()> {
         )?;
     }
     let mut missing = backup.summary.archives.iter().filter(|(digest, _)| backup.missing.contains(digest));
-    missing.try_for_each(|(digest, bytes)| output::line(&format!("  {digest}  {}", size(*bytes))))
+    missing.try_for_each(|(digest, bytes)| output::line(&format!("  {digest}  {}", format_size(*bytes))))
 }
 
 /// Returns the archive directory of a snapshot file, following symlinks such as `latest.snap`.
-fn archives_of(file: &Path) -> ArchiveDir {
-    ArchiveDir::beside(file.canonicalize().as_deref().unwrap_or(file))
+fn archive_dir(file: &Path) -> ArchiveDir {
+    ArchiveDir::for_snapshot(file.canonicalize().as_deref().unwrap_or(file))
 }
 
 fn digests(summary: &Summary) -> Vec<Digest> {
     summary.archives.iter().map(|(digest, _)| *digest).collect()
 }
 
-fn print(backup: &Backup, file: &Path, format: Format, what: &str) -> anyhow::Result<()> {
+fn print(backup: &Backup, file: &Path, format: Format, status: &str) -> anyhow::Result<()> {
     if format == Format::Json {
-        return output::json(&describe(backup));
+        return output::json(&to_json(backup));
     }
-    output::line(&format!("{} {what}", file.display()))?;
+    output::line(&format!("{} {status}", file.display()))?;
     let summary = &backup.summary;
     let needed = summary.archives.len();
     let archives = match needed - backup.missing.len() {
         0 => format!("0 of {needed}"),
-        saved => format!("{saved} of {needed}, in {}", archives_of(file).0.display()),
+        saved => format!("{saved} of {needed}, in {}", archive_dir(file).0.display()),
     };
     let taken = match summary.taken_ms {
-        Some(taken) => format!("{}, {} ago", output::time(taken), output::age(taken)),
+        Some(taken) => format!("{}, {} ago", output::format_timestamp(taken), output::format_age(taken)),
         None => "unknown (this file is from a data directory)".to_owned(),
     };
     let rows = [
         ("cluster", format!("{} ({})", summary.cluster, summary.cluster_id)),
         ("state", format!("log index {}, term {}, KV revision {}", summary.index, summary.term, summary.kv_revision)),
         ("taken", taken),
-        ("size", size(summary.size)),
-        ("contains", counted(&summary.counts)),
+        ("size", format_size(summary.size)),
+        ("contains", format_counts(&summary.counts)),
         ("archives", archives),
     ];
-    rows.iter().try_for_each(|(name, text)| output::line(&format!("{name:<9} {}", output::plain(text))))
+    rows.iter().try_for_each(|(name, text)| output::line(&format!("{name:<9} {}", output::sanitize(text))))
 }
 
-pub(super) fn counted(counts: &Counts) -> String {
+pub(super) fn format_counts(counts: &Counts) -> String {
     let Counts { control_nodes, workers, credentials, apps, instances, tasks, keys } = counts;
     format!(
         "control nodes: {control_nodes}, workers: {workers}, credentials: {credentials}, apps: {apps}, flows: {instances}, tasks: {tasks}, keys: {keys}"
     )
 }
 
-fn describe(Backup { summary, missing }: &Backup) -> BackupJson {
+fn to_json(Backup { summary, missing }: &Backup) -> BackupJson {
     let Summary { cluster, cluster_id, index, term, kv_revision, taken_ms, size, counts, archives } = summary.clone();
     let archives = archives.into_iter().map(|(digest, size)| Archive { digest, size }).collect();
     let missing_archives = missing.clone();

@@ -4,7 +4,7 @@
 //! symbolic links. A device or a pipe is written to, never replaced.
 
 use anyhow::Context as _;
-use longshore_archive::UNFINISHED;
+use longshore_archive::TEMP_FILE_PREFIX;
 use longshore_util::atomic_file::parent_dir;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Seek as _, Write as _};
@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 
 /// The maximum number of symbolic links to follow, as in Linux.
-const MAX_LINKS: usize = 40;
+const MAX_SYMLINKS: usize = 40;
 
 /// An output file. Dropped without [`OutputFile::commit`], it leaves the destination untouched.
 pub(crate) struct OutputFile {
@@ -33,13 +33,13 @@ enum Destination {
 
 impl OutputFile {
     pub(crate) fn create(name: &Path) -> anyhow::Result<Self> {
-        let destination = Destination::of(name).with_context(|| format!("cannot write {}", name.display()))?;
-        let folder = match &destination {
+        let destination = Destination::resolve(name).with_context(|| format!("cannot write {}", name.display()))?;
+        let dir = match &destination {
             Destination::File(path, _) => parent_dir(path).to_owned(),
             Destination::Stream | Destination::Stdout => std::env::temp_dir(),
         };
-        let temporary = tempfile::Builder::new().prefix(UNFINISHED).tempfile_in(&folder);
-        let temporary = temporary.with_context(|| format!("cannot write to {}", folder.display()))?;
+        let temporary = tempfile::Builder::new().prefix(TEMP_FILE_PREFIX).tempfile_in(&dir);
+        let temporary = temporary.with_context(|| format!("cannot write to {}", dir.display()))?;
         Ok(Self { name: name.to_owned(), destination, temporary })
     }
 
@@ -49,7 +49,7 @@ impl OutputFile {
     }
 
     /// Returns the path of the temporary file.
-    pub(crate) fn temporary(&self) -> &Path {
+    pub(crate) fn temp_path(&self) -> &Path {
         self.temporary.path()
     }
 
@@ -76,11 +76,11 @@ impl OutputFile {
 
     /// Moves or copies the content to the destination. A regular file gets the permissions `mode`, and is synced.
     pub(crate) fn commit(self, mode: u32) -> anyhow::Result<()> {
-        let failed = format!("cannot write {}", self.name.display());
-        self.deliver(mode).context(failed)
+        let error_context = format!("cannot write {}", self.name.display());
+        self.write_destination(mode).context(error_context)
     }
 
-    fn deliver(mut self, mode: u32) -> io::Result<()> {
+    fn write_destination(mut self, mode: u32) -> io::Result<()> {
         let file = self.temporary.as_file_mut();
         file.rewind()?;
         match self.destination {
@@ -99,14 +99,14 @@ impl OutputFile {
                 file.sync_all()?;
                 self.temporary.persist(&path)?;
                 // A directory without read permission cannot be synced.
-                File::open(parent_dir(&path)).map_or(Ok(()), |folder| folder.sync_all())
+                File::open(parent_dir(&path)).map_or(Ok(()), |dir| dir.sync_all())
             }
         }
     }
 }
 
 impl Destination {
-    fn of(name: &Path) -> io::Result<Self> {
+    fn resolve(name: &Path) -> io::Result<Self> {
         let old = match fs::metadata(name) {
             Ok(old) if old.is_dir() => return Err(ErrorKind::IsADirectory.into()),
             Ok(old) if is_stdout(&old) => return Ok(Self::Stdout),
@@ -116,13 +116,13 @@ impl Destination {
             Err(error) => return Err(error),
         };
         let mut path = name.to_owned();
-        for _ in 0..MAX_LINKS {
+        for _ in 0..MAX_SYMLINKS {
             let Ok(target) = fs::read_link(&path) else { break };
-            let folder = parent_dir(&path).canonicalize()?;
-            if folder.starts_with("/proc") {
+            let dir = parent_dir(&path).canonicalize()?;
+            if dir.starts_with("/proc") {
                 return Ok(Self::Stream);
             }
-            path = folder.join(target);
+            path = dir.join(target);
         }
         Ok(Self::File(path, old))
     }
@@ -139,7 +139,7 @@ mod tests {
     use rustix::fs::{CWD, Mode, mkfifoat};
     use std::os::unix::fs::{FileTypeExt as _, symlink};
 
-    fn written(path: &Path, text: &str) -> OutputFile {
+    fn write_uncommitted(path: &Path, text: &str) -> OutputFile {
         let mut output = OutputFile::create(path).unwrap();
         output.file().write_all(text.as_bytes()).unwrap();
         output
@@ -150,10 +150,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let link = dir.path().join("link");
         symlink("target", &link).unwrap();
-        written(&link, "first").commit(0o640).unwrap();
-        assert_eq!(written(&link, "abandoned").existing_mode(), Some(0o640));
+        write_uncommitted(&link, "first").commit(0o640).unwrap();
+        assert_eq!(write_uncommitted(&link, "abandoned").existing_mode(), Some(0o640));
         assert_eq!(fs::read_to_string(dir.path().join("target")).unwrap(), "first");
-        written(&link, "second").commit(0o640).unwrap();
+        write_uncommitted(&link, "second").commit(0o640).unwrap();
         assert_eq!(fs::read_to_string(&link).unwrap(), "second");
         assert!(link.is_symlink());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
@@ -166,7 +166,7 @@ mod tests {
         mkfifoat(CWD, &pipe, Mode::RWXU).unwrap();
         let path = pipe.clone();
         let reader = std::thread::spawn(move || fs::read_to_string(path).unwrap());
-        written(&pipe, "through").commit(0o600).unwrap();
+        write_uncommitted(&pipe, "through").commit(0o600).unwrap();
         assert!(pipe.metadata().unwrap().file_type().is_fifo());
         assert_eq!(reader.join().unwrap(), "through");
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 /// The maximum total size of all incomplete lines. Beyond it, a line is printed in parts.
-const MAX_BYTES: usize = 64 * 1024 * 1024;
+const MAX_BUFFERED_BYTES: usize = 64 * 1024 * 1024;
 
 /// Buffers the incomplete line of each source.
 #[derive(Default)]
@@ -14,13 +14,13 @@ pub(crate) struct PartialLines<K> {
 
 impl<K: Ord + Clone> PartialLines<K> {
     /// Adds a chunk, and returns the lines that it completes.
-    pub(crate) fn push(&mut self, source: &K, piece: &[u8]) -> Vec<u8> {
-        let complete = match piece.iter().rposition(|byte| *byte == b'\n') {
-            _ if self.bytes + piece.len() > MAX_BYTES => piece.len(),
+    pub(crate) fn push(&mut self, source: &K, chunk: &[u8]) -> Vec<u8> {
+        let complete = match chunk.iter().rposition(|byte| *byte == b'\n') {
+            _ if self.bytes + chunk.len() > MAX_BUFFERED_BYTES => chunk.len(),
             Some(last) => last + 1,
             None => 0,
         };
-        let (complete, rest) = piece.split_at(complete);
+        let (complete, rest) = chunk.split_at(complete);
         let mut lines = if complete.is_empty() { Vec::new() } else { self.take(source) };
         lines.extend_from_slice(complete);
         if !rest.is_empty() {
@@ -38,7 +38,7 @@ impl<K: Ord + Clone> PartialLines<K> {
     }
 
     /// Returns all incomplete lines.
-    pub(crate) fn into_rest(self) -> impl Iterator<Item = (K, Vec<u8>)> {
+    pub(crate) fn into_incomplete(self) -> impl Iterator<Item = (K, Vec<u8>)> {
         self.lines.into_iter()
     }
 }
@@ -50,15 +50,15 @@ mod tests {
     #[test]
     fn interleaved_chunks_are_joined_by_source() {
         let mut lines = PartialLines::default();
-        let pieces = [(1, "a"), (2, "x"), (1, "b\nc\nd"), (2, ""), (2, "y\n")];
-        let seen = pieces.map(|(source, piece)| String::from_utf8(lines.push(&source, piece.as_bytes())).unwrap());
-        assert_eq!(seen, ["", "", "ab\nc\n", "", "xy\n"]);
-        assert_eq!(lines.into_rest().collect::<Vec<_>>(), [(1, b"d".to_vec())]);
+        let chunks = [(1, "a"), (2, "x"), (1, "b\nc\nd"), (2, ""), (2, "y\n")];
+        let completed = chunks.map(|(source, chunk)| String::from_utf8(lines.push(&source, chunk.as_bytes())).unwrap());
+        assert_eq!(completed, ["", "", "ab\nc\n", "", "xy\n"]);
+        assert_eq!(lines.into_incomplete().collect::<Vec<_>>(), [(1, b"d".to_vec())]);
     }
 
     #[test]
     fn incomplete_line_is_flushed_when_the_buffer_is_full() {
-        let mut lines = PartialLines { bytes: MAX_BYTES - 3, ..PartialLines::default() };
+        let mut lines = PartialLines { bytes: MAX_BUFFERED_BYTES - 3, ..PartialLines::default() };
         assert_eq!(lines.push(&1, b"ab"), b"");
         assert_eq!(lines.push(&1, b"cd"), b"abcd");
     }

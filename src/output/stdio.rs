@@ -19,8 +19,8 @@ impl Stdio {
 }
 
 impl AsyncRead for Stdio {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.input).poll_read(cx, into)
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.input).poll_read(cx, buf)
     }
 }
 
@@ -37,7 +37,7 @@ impl AsyncWrite for Stdio {
     /// runs.
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.output).poll_flush(cx))?;
-        let nothing = File::options().write(true).open("/dev/null")?;
-        Poll::Ready(rustix::stdio::dup2_stdout(nothing).map_err(io::Error::from))
+        let dev_null = File::options().write(true).open("/dev/null")?;
+        Poll::Ready(rustix::stdio::dup2_stdout(dev_null).map_err(io::Error::from))
     }
 }

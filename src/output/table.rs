@@ -1,20 +1,20 @@
 //! Tables with aligned columns. On a terminal, states are coloured.
 
-use super::{line, plain, styled};
+use super::{line, sanitize, styled};
 use clap::builder::styling::AnsiColor;
 use serde::Serialize;
 use serde_json::Value;
 use std::io::IsTerminal as _;
 
 /// The maximum column width in characters. A longer cell shifts the rest of its row.
-const MAX_WIDTH: usize = 128;
+const MAX_COLUMN_WIDTH: usize = 128;
 
 /// The columns that contain states, and are therefore coloured.
-const COLOURED: [&str; 3] = ["STATE", "ALIVE", "TASKS"];
+const STATE_COLUMNS: [&str; 3] = ["STATE", "ALIVE", "TASKS"];
 /// Words that indicate a failure.
-const RED: [&str; 4] = ["not_connected", "lost", "failed", "no"];
+const FAILURE_WORDS: [&str; 4] = ["not_connected", "lost", "failed", "no"];
 /// Words that indicate an uncertain, transitional or inactive state.
-const YELLOW: [&str; 11] = [
+const WARNING_WORDS: [&str; 11] = [
     "unknown",
     "pending",
     "fetching",
@@ -28,7 +28,7 @@ const YELLOW: [&str; 11] = [
     "without",
 ];
 /// Words that indicate a healthy state.
-const GREEN: [&str; 3] = ["ready", "running", "yes"];
+const HEALTHY_WORDS: [&str; 3] = ["ready", "running", "yes"];
 
 /// A table with a header row. Some columns are shown only with `-o wide`.
 pub(crate) struct Table {
@@ -53,37 +53,37 @@ impl Table {
     }
 
     /// Adds a row. It must have a cell for every column, including hidden ones.
-    pub(crate) fn row(&mut self, cells: Vec<String>) {
+    pub(crate) fn add_row(&mut self, cells: Vec<String>) {
         debug_assert_eq!(cells.len(), self.columns.len(), "a row must have one cell per column");
-        self.rows.push(cells.iter().map(|cell| plain(cell)).collect());
+        self.rows.push(cells.iter().map(|cell| sanitize(cell)).collect());
     }
 
     /// Prints the table. The header is printed even if there are no rows.
     pub(crate) fn print(&self) -> anyhow::Result<()> {
-        let heading: Vec<String> = self.columns.iter().map(|column| column.name.to_owned()).collect();
-        let widths: Vec<usize> = (0..self.columns.len()).map(|at| self.width(&heading, at)).collect();
+        let header: Vec<String> = self.columns.iter().map(|column| column.name.to_owned()).collect();
+        let widths: Vec<usize> = (0..self.columns.len()).map(|index| self.width(&header, index)).collect();
         let coloured = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-        line(&self.render(&heading, &widths, false))?;
+        line(&self.render(&header, &widths, false))?;
         self.rows.iter().try_for_each(|row| styled((self.render(row, &widths, coloured) + "\n").as_bytes()))
     }
 
     /// Prints the rows without the header, each prefixed with `indent`.
     pub(crate) fn print_rows(&self, indent: &str) -> anyhow::Result<()> {
-        let heading = vec![String::new(); self.columns.len()];
-        let widths: Vec<usize> = (0..self.columns.len()).map(|at| self.width(&heading, at)).collect();
+        let header = vec![String::new(); self.columns.len()];
+        let widths: Vec<usize> = (0..self.columns.len()).map(|index| self.width(&header, index)).collect();
         self.rows.iter().try_for_each(|row| line(&format!("{indent}{}", self.render(row, &widths, false))))
     }
 
-    fn width(&self, heading: &[String], at: usize) -> usize {
-        let cells = std::iter::once(&heading[at]).chain(self.rows.iter().map(|row| &row[at]));
-        cells.map(|cell| cell.chars().count()).max().unwrap_or_default().min(MAX_WIDTH)
+    fn width(&self, header: &[String], index: usize) -> usize {
+        let cells = std::iter::once(&header[index]).chain(self.rows.iter().map(|row| &row[index]));
+        cells.map(|cell| cell.chars().count()).max().unwrap_or_default().min(MAX_COLUMN_WIDTH)
     }
 
     fn render(&self, row: &[String], widths: &[usize], coloured: bool) -> String {
-        let shown = self.columns.iter().zip(row).zip(widths).filter(|((column, _), _)| self.wide || !column.wide);
-        let padded: Vec<String> = shown
-            .map(|((column, cell), width)| match colour(cell) {
-                Some(colour) if coloured && COLOURED.contains(&column.name) => {
+        let visible = self.columns.iter().zip(row).zip(widths).filter(|((column, _), _)| self.wide || !column.wide);
+        let padded: Vec<String> = visible
+            .map(|((column, cell), width)| match state_colour(cell) {
+                Some(colour) if coloured && STATE_COLUMNS.contains(&column.name) => {
                     let style = colour.on_default();
                     let padding = width.saturating_sub(cell.chars().count());
                     format!("{style}{cell}{style:#}{:padding$}", "")
@@ -96,9 +96,9 @@ impl Table {
 }
 
 /// Returns the colour for a state, which its most severe word determines.
-fn colour(cell: &str) -> Option<AnsiColor> {
+fn state_colour(cell: &str) -> Option<AnsiColor> {
     let has = |words: &[&str]| cell.split([' ', ',']).any(|word| words.contains(&word));
-    [(&RED[..], AnsiColor::Red), (&YELLOW, AnsiColor::Yellow), (&GREEN, AnsiColor::Green)]
+    [(&FAILURE_WORDS[..], AnsiColor::Red), (&WARNING_WORDS, AnsiColor::Yellow), (&HEALTHY_WORDS, AnsiColor::Green)]
         .into_iter()
         .find_map(|(words, colour)| has(words).then_some(colour))
 }
@@ -131,15 +131,16 @@ mod tests {
     #[test]
     fn unusual_text_is_rendered_without_panics_or_escape_sequences() {
         let mut table = Table::new(&["NAME", "MESSAGE", "AGE"], false);
-        for odd in ["", "x\n\u{1b}[2J\u{9b}2Jy", "\u{202e}txet", "宽字符 👩‍👩‍👧", &"é".repeat(70_000)] {
-            table.row(vec!["a".to_owned(), odd.to_owned(), "1s".to_owned()]);
+        for text in ["", "x\n\u{1b}[2J\u{9b}2Jy", "\u{202e}txet", "宽字符 👩‍👩‍👧", &"é".repeat(70_000)]
+        {
+            table.add_row(vec!["a".to_owned(), text.to_owned(), "1s".to_owned()]);
         }
-        let heading = vec![String::new(); 3];
-        let widths: Vec<usize> = (0..3).map(|at| table.width(&heading, at)).collect();
-        assert_eq!(widths, [1, MAX_WIDTH, 2]);
+        let header = vec![String::new(); 3];
+        let widths: Vec<usize> = (0..3).map(|index| table.width(&header, index)).collect();
+        assert_eq!(widths, [1, MAX_COLUMN_WIDTH, 2]);
         for row in &table.rows {
             let line = table.render(row, &widths, false);
-            assert!(!line.contains(|letter: char| letter.is_control() || letter == '\u{202e}'), "{line:?}");
+            assert!(!line.contains(|character: char| character.is_control() || character == '\u{202e}'), "{line:?}");
             assert!(line.starts_with("a  ") && line.ends_with("  1s"), "{line}");
         }
         assert!(table.render(&table.rows[0], &widths, false).len() < 200, "a long cell does not widen the others");
@@ -148,7 +149,7 @@ mod tests {
     #[test]
     fn wide_columns_are_hidden_by_default() {
         let mut table = Table::new(&["NAME", "(ID)", "AGE"], false);
-        table.row(vec!["a\u{1b}b".to_owned(), "7".to_owned(), cell(&Value::Null)]);
+        table.add_row(vec!["a\u{1b}b".to_owned(), "7".to_owned(), cell(&Value::Null)]);
         let widths = [4, 2, 3];
         assert_eq!(table.render(&table.rows[0], &widths, false), "a b   -");
     }
@@ -165,10 +166,10 @@ mod tests {
             ("unknown since 12:00:00 UTC", Some(AnsiColor::Yellow)),
             ("stopped", None),
         ] {
-            assert_eq!(colour(cell), expected, "{cell}");
+            assert_eq!(state_colour(cell), expected, "{cell}");
         }
         let mut table = Table::new(&["STATE", "AGE"], false);
-        table.row(vec!["ready".to_owned(), "1s".to_owned()]);
+        table.add_row(vec!["ready".to_owned(), "1s".to_owned()]);
         assert_eq!(table.render(&table.rows[0], &[6, 3], true), "\u{1b}[32mready\u{1b}[0m   1s");
     }
 }

@@ -7,35 +7,35 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Interval between checks for changed files. A check costs a few stat(2) calls.
-const CHECK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The certificates in use by the roles of this process.
 #[derive(Default, Clone)]
-pub(super) struct Certificates(Vec<Held>);
+pub(super) struct Certificates(Vec<WatchedTls>);
 
 #[derive(Clone)]
-enum Held {
-    Shown(ServerTls),
-    Trusted(ClientTls),
+enum WatchedTls {
+    Server(ServerTls),
+    Client(ClientTls),
 }
 
-impl Held {
-    const fn what(&self) -> &'static str {
+impl WatchedTls {
+    const fn description(&self) -> &'static str {
         match self {
-            Self::Shown(_) => "listener certificate",
-            Self::Trusted(_) => "trusted certificates",
+            Self::Server(_) => "listener certificate",
+            Self::Client(_) => "trusted certificates",
         }
     }
 
     fn reload(&self, reload: Reload) -> Result<bool, TlsError> {
         match self {
-            Self::Shown(tls) => tls.reload(reload),
-            Self::Trusted(tls) => tls.reload(reload),
+            Self::Server(tls) => tls.reload(reload),
+            Self::Client(tls) => tls.reload(reload),
         }
     }
 
-    fn refresh(&self, reload: Reload) {
-        let description = self.what();
+    fn reload_and_log(&self, reload: Reload) {
+        let description = self.description();
         match self.reload(reload) {
             Ok(true) => tracing::info!("{description}: reloaded; open sessions are not affected"),
             Ok(false) => {}
@@ -48,31 +48,31 @@ impl Held {
 
 impl Certificates {
     /// Watches the certificate that the listeners present.
-    pub(super) fn shown<'a>(&mut self, listeners: impl IntoIterator<Item = &'a ServerTls>) {
+    pub(super) fn watch_server<'a>(&mut self, listeners: impl IntoIterator<Item = &'a ServerTls>) {
         // All listeners of a node share one certificate.
-        self.0.extend(listeners.into_iter().next().cloned().map(Held::Shown));
+        self.0.extend(listeners.into_iter().next().cloned().map(WatchedTls::Server));
     }
 
     /// Watches the certificates used to verify dialed peers.
-    pub(super) fn trusted(&mut self, tls: &ClientTls) {
-        self.0.push(Held::Trusted(tls.clone()));
+    pub(super) fn watch_client(&mut self, tls: &ClientTls) {
+        self.0.push(WatchedTls::Client(tls.clone()));
     }
 
     /// Reloads certificates for the lifetime of the node. Returns only on failure, with the error message.
-    pub(super) async fn keep_fresh(&self) -> String {
+    pub(super) async fn run_reload_loop(&self) -> String {
         let mut hang_up = match signal(SignalKind::hangup()) {
             Ok(hang_up) => hang_up,
             Err(error) => return format!("cannot handle SIGHUP: {error}"),
         };
         loop {
-            let reload = match tokio::time::timeout(CHECK_EVERY, hang_up.recv()).await {
+            let reload = match tokio::time::timeout(POLL_INTERVAL, hang_up.recv()).await {
                 Ok(_) => Reload::Always,
                 Err(_) => Reload::IfChanged,
             };
             let watched = self.0.clone();
             let check = move || {
                 for tls in &watched {
-                    tls.refresh(reload);
+                    tls.reload_and_log(reload);
                 }
             };
             if let Err(error) = tokio::task::spawn_blocking(check).await {

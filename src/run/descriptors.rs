@@ -3,12 +3,12 @@
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Unauthenticated connections alone may use this many descriptors by default (`limits.pending`).
-const ENOUGH: u64 = 16_384;
+const MIN_RECOMMENDED_NOFILE: u64 = 16_384;
 
 /// Raises the open file limit for a control node, and warns if it is still too low.
-pub(super) fn provide_descriptors() {
+pub(super) fn raise_open_file_limit() {
     let previous = getrlimit(Resource::Nofile).current;
-    let Some(limit) = raise_descriptors() else {
+    let Some(limit) = raise_soft_limit() else {
         tracing::info!("the open file limit is unlimited");
         return;
     };
@@ -18,10 +18,10 @@ pub(super) fn provide_descriptors() {
         }
         None => tracing::info!(limit, "open file limit unchanged; each session needs one file descriptor"),
     }
-    if limit < ENOUGH {
+    if limit < MIN_RECOMMENDED_NOFILE {
         tracing::warn!(
             limit,
-            recommended = ENOUGH,
+            recommended = MIN_RECOMMENDED_NOFILE,
             "the open file limit is low: workers will be rejected once it is reached; raise the hard limit (LimitNOFILE= in the systemd unit, or ulimit -Hn)"
         );
     }
@@ -29,7 +29,7 @@ pub(super) fn provide_descriptors() {
 
 /// Raises the soft limit to the hard limit, which is safe in a process that does not use `select(2)`. Returns the new
 /// limit, or `None` if it is unlimited.
-fn raise_descriptors() -> Option<u64> {
+fn raise_soft_limit() -> Option<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current == maximum {
         return current;
@@ -52,7 +52,7 @@ mod tests {
         let before = getrlimit(Resource::Nofile);
         let lower = before.current.map_or(1024, |current| current / 2);
         setrlimit(Resource::Nofile, Rlimit { current: Some(lower), ..before }).unwrap();
-        assert_eq!(raise_descriptors(), before.maximum);
+        assert_eq!(raise_soft_limit(), before.maximum);
         assert_eq!(getrlimit(Resource::Nofile).current, before.maximum);
     }
 }

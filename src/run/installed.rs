@@ -3,8 +3,8 @@
 //! Release 0.1.0 does not pass its installation path to the upgraded binary. However, it is the parent process during
 //! the trial, so the new binary records the parent's path at that point.
 
-use crate::args::local::UpgradePart;
-use longshore_upgrade::Programs;
+use crate::args::local::UpgradePhase;
+use longshore_upgrade::BinaryStore;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -14,26 +14,26 @@ use std::os::unix::process::parent_id;
 use std::path::{Path, PathBuf};
 
 /// The file that stores the path of the installed binary. It is outside `program/`, where 0.1.0 deletes unknown files.
-const RECORD: &str = "installed-binary";
-const RUNTIME: &str = "longshore-flow";
+const INSTALLED_PATH_FILE: &str = "installed-binary";
+const RUNTIME_BINARY: &str = "longshore-flow";
 
 /// Creates a symlink to the runtime next to this binary, which is the first location that the worker searches.
-pub(super) fn link_runtime(data_dir: &Path, part: Option<UpgradePart>) {
-    if let Err(error) = link(data_dir, part)
+pub(super) fn link_runtime(data_dir: &Path, phase: Option<UpgradePhase>) {
+    if let Err(error) = link(data_dir, phase)
         && !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::AlreadyExists)
     {
-        tracing::warn!(%error, "cannot link {RUNTIME} next to the upgraded binary; only the PATH will be searched for it");
+        tracing::warn!(%error, "cannot link {RUNTIME_BINARY} next to the upgraded binary; only the PATH will be searched for it");
     }
 }
 
-fn link(data_dir: &Path, part: Option<UpgradePart>) -> io::Result<()> {
-    let binaries = Programs::new(data_dir);
-    let record = data_dir.join(RECORD);
+fn link(data_dir: &Path, phase: Option<UpgradePhase>) -> io::Result<()> {
+    let binaries = BinaryStore::new(data_dir);
+    let record = data_dir.join(INSTALLED_PATH_FILE);
     let current_exe = std::env::current_exe()?;
     if !binaries.contains(&current_exe) {
         return Ok(());
     }
-    if part == Some(UpgradePart::Prove) {
+    if phase == Some(UpgradePhase::Prove) {
         let parent = fs::read_link(format!("/proc/{}/exe", parent_id()))?;
         if !binaries.contains(&parent) {
             fs::write(&record, parent.as_os_str().as_bytes())?;
@@ -42,5 +42,5 @@ fn link(data_dir: &Path, part: Option<UpgradePart>) -> io::Result<()> {
     }
     let installed = PathBuf::from(OsString::from_vec(fs::read(record)?));
     // The symlink may dangle, so that a runtime that is installed later is found too.
-    symlink(installed.with_file_name(RUNTIME), current_exe.with_file_name(RUNTIME))
+    symlink(installed.with_file_name(RUNTIME_BINARY), current_exe.with_file_name(RUNTIME_BINARY))
 }

@@ -2,16 +2,16 @@
 
 use super::proxy::proxy;
 use crate::args::{self, local::ConfigFile};
-use crate::error::Failed;
+use crate::error::CliError;
 use anyhow::Context as _;
-use longshore_config::{ApiTls, Config, OnStop};
-use longshore_control::{ApiListen, Bootstrap, Listen, Scheduled};
+use longshore_config::{ApiTls, Config, WorkerOnStop};
+use longshore_control::{ApiListen, Bootstrap, Listen, SnapshotOptions};
 use longshore_discovery::ResolverOptions;
 use longshore_transport::{
     Admission, AdmissionLimits, Backoff, ClientTls, ClientTlsOptions, DialOptions, ListenOptions, Secret, ServerTls,
     SessionOptions, TlsError,
 };
-use longshore_upgrade::Upgrades;
+use longshore_upgrade::Upgrader;
 use longshore_wire::Role;
 use longshore_wire::credential::Verifier;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -38,72 +38,72 @@ pub(crate) fn load(args: &ConfigFile) -> anyhow::Result<Config> {
 pub(super) fn environment() -> impl Iterator<Item = (String, String)> {
     let variables =
         std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    longshore_migrate::environment(variables)
+    longshore_migrate::rename_old_variables(variables)
 }
 
 /// Returns the DNS resolver options.
-pub(crate) fn resolver(config: &Config) -> ResolverOptions {
-    let proxy_resolves = proxy(config).is_some_and(|proxy| proxy.resolves());
+pub(crate) fn resolver_options(config: &Config) -> ResolverOptions {
+    let proxy_resolves = proxy(config).is_some_and(|proxy| proxy.resolves_names());
     ResolverOptions { nameservers: config.dns.nameservers.clone(), timeout: config.dns.timeout, proxy_resolves }
 }
 
 /// Returns the options for dialing other nodes.
 pub(crate) fn dial_options(config: &Config) -> anyhow::Result<DialOptions> {
     let proxy = proxy(config);
-    let tls = ClientTls::new(trust(config))?;
+    let tls = ClientTls::new(client_tls_options(config))?;
     Ok(DialOptions { connect_timeout: config.timers.connect_timeout, proxy, ..DialOptions::new(tls) })
 }
 
-fn session(config: &Config) -> SessionOptions {
+fn session_options(config: &Config) -> SessionOptions {
     SessionOptions {
-        ping_every: config.timers.ping_every,
-        lost_after: config.timers.session_lost_after,
+        ping_interval: config.timers.ping_every,
+        liveness_timeout: config.timers.session_lost_after,
         ..SessionOptions::default()
     }
 }
 
 /// Creates and returns the data directory of a role. On a node with both roles, each role has a subdirectory, because
 /// each has its own identity.
-fn folder(config: &Config, role: Role) -> anyhow::Result<PathBuf> {
+fn role_data_dir(config: &Config, role: Role) -> anyhow::Result<PathBuf> {
     let data = &config.node.data_dir;
-    let folder = if config.node.roles.len() > 1 {
+    let dir = if config.node.roles.len() > 1 {
         if data.join("node-id").exists() {
             let message =
                 "belongs to a node with one role; move its contents into a subdirectory `control` or `worker`";
-            return Err(Failed::usage(format!("node.data_dir {} {message}", data.display())).into());
+            return Err(CliError::usage(format!("node.data_dir {} {message}", data.display())).into());
         }
         data.join(role.name())
     } else {
         data.clone()
     };
-    make_folder(&folder)?;
-    Ok(folder)
+    create_private_dir(&dir)?;
+    Ok(dir)
 }
 
 /// Creates a directory with mode 0700. Missing parents are created with mode 0711, because a worker's apps may run as
 /// other users and must be able to traverse them to reach their files.
-pub(crate) fn make_folder(folder: &Path) -> anyhow::Result<()> {
-    let create = |folder: &Path, mode| std::fs::DirBuilder::new().recursive(true).mode(mode).create(folder);
-    let result = folder.parent().map_or(Ok(()), |parent| create(parent, 0o711)).and_then(|()| create(folder, 0o700));
-    result.with_context(|| format!("cannot create the directory {} (node.data_dir)", folder.display()))
+pub(crate) fn create_private_dir(dir: &Path) -> anyhow::Result<()> {
+    let create = |dir: &Path, mode| std::fs::DirBuilder::new().recursive(true).mode(mode).create(dir);
+    let result = dir.parent().map_or(Ok(()), |parent| create(parent, 0o711)).and_then(|()| create(dir, 0o700));
+    result.with_context(|| format!("cannot create the directory {} (node.data_dir)", dir.display()))
 }
 
 /// Builds the options of the control role.
 pub(crate) fn control_options(
     config: &Config,
-    bootstrap: Option<args::local::Bootstrap>,
-    upgrades: Upgrades,
+    bootstrap: Option<args::local::BootstrapMode>,
+    upgrades: Upgrader,
 ) -> anyhow::Result<longshore_control::Options> {
-    let data_dir = folder(config, Role::Control)?;
+    let data_dir = role_data_dir(config, Role::Control)?;
     let mut api: Vec<ApiListen> = config.api.listen.iter().copied().map(ApiListen::Tcp).collect();
     api.push(ApiListen::Unix(config.api.socket.clone()));
     let timers = &config.timers;
     Ok(longshore_control::Options {
         node_name: config.node.name.clone(),
         cluster: config.cluster.name.clone(),
-        bootstrap: bootstrap.map(|mode| new_cluster(config, mode)).transpose()?,
+        bootstrap: bootstrap.map(|mode| bootstrap_options(config, mode)).transpose()?,
         discovery: config.cluster.discovery.clone(),
-        resolver: resolver(config),
+        resolver: resolver_options(config),
         secret: Secret::from_file(&config.auth.secret_file)?,
         credential: config.auth.credential.clone(),
         listen: listeners(config, &data_dir)?,
@@ -117,42 +117,42 @@ pub(crate) fn control_options(
             election_max: timers.election_max,
             voter_grace: timers.voter_grace,
             ephemeral_grace: timers.ephemeral_grace,
-            session: session(config),
+            session: session_options(config),
             ..longshore_control::Timers::default()
         },
         release: RELEASE.to_owned(),
         feature_level: config.control.feature_level,
-        disk_low: u64::from(config.limits.disk_low_mib) << 20,
-        snapshots: scheduled(config),
+        min_free_disk_bytes: u64::from(config.limits.disk_low_mib) << 20,
+        snapshots: snapshot_schedule(config),
         upgrades,
         data_dir,
     })
 }
 
 /// Returns the snapshot schedule, if a snapshot directory is configured.
-fn scheduled(config: &Config) -> Option<Scheduled> {
+fn snapshot_schedule(config: &Config) -> Option<SnapshotOptions> {
     let snapshots = &config.snapshots;
     let keep = usize::try_from(snapshots.keep).unwrap_or(usize::MAX);
-    snapshots.folder.clone().map(|folder| Scheduled { folder, every: snapshots.every, keep })
+    snapshots.dir.clone().map(|dir| SnapshotOptions { dir, interval: snapshots.every, keep })
 }
 
 /// Builds the initial credentials and voter count of a new cluster.
-fn new_cluster(config: &Config, how: args::local::Bootstrap) -> anyhow::Result<Bootstrap> {
+fn bootstrap_options(config: &Config, mode: args::local::BootstrapMode) -> anyhow::Result<Bootstrap> {
     let missing = "auth.verifiers_file is missing: --bootstrap reads the new cluster's credentials from it (`longshore init` writes one)";
-    let path = config.auth.verifiers_file.as_ref().ok_or_else(|| Failed::usage(missing))?;
+    let path = config.auth.verifiers_file.as_ref().ok_or_else(|| CliError::usage(missing))?;
     let text = longshore_input::read_text(path)
         .with_context(|| format!("cannot read auth.verifiers_file {}", path.display()))?;
     let verifiers: Vec<Verifier> = serde_json::from_str(&text)
         .with_context(|| format!("auth.verifiers_file {} is not a list of verifiers", path.display()))?;
-    Ok(Bootstrap { verifiers, voters: config.control.voters, force: how == args::local::Bootstrap::Force })
+    Ok(Bootstrap { verifiers, voters: config.control.voters, force: mode == args::local::BootstrapMode::Force })
 }
 
 /// Builds the limits on unauthenticated connections, which all listeners of the node share.
 fn admission(config: &Config) -> Admission {
-    let many = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
+    let to_usize = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
     Admission::new(AdmissionLimits {
-        pending: many(config.limits.pending),
-        active_per_address: many(config.limits.pending_per_address),
+        max_pending: to_usize(config.limits.pending),
+        max_active_per_address: to_usize(config.limits.pending_per_address),
         ..AdmissionLimits::default()
     })
 }
@@ -183,11 +183,11 @@ fn listeners(config: &Config, data_dir: &Path) -> anyhow::Result<Vec<Listen>> {
 /// one. Returns the server certificate, if any.
 pub(crate) fn check_certificates(config: &Config) -> Result<Option<ServerTls>, TlsError> {
     let tls = &config.tls;
-    ClientTls::new(trust(config))?;
+    ClientTls::new(client_tls_options(config))?;
     let data = &config.node.data_dir;
-    let folder = if config.node.roles.len() > 1 { data.join(Role::Control.name()) } else { data.clone() };
-    let self_signed_cert = folder.join("tls.crt");
-    let self_signed_key = folder.join("tls.key");
+    let dir = if config.node.roles.len() > 1 { data.join(Role::Control.name()) } else { data.clone() };
+    let self_signed_cert = dir.join("tls.crt");
+    let self_signed_key = dir.join("tls.key");
     match (&tls.cert_file, &tls.key_file) {
         (Some(cert), Some(key)) => ServerTls::with_password(cert, key, tls.key_password_file.as_deref()).map(Some),
         _ if self_signed_cert.exists() => ServerTls::from_files(self_signed_cert, self_signed_key).map(Some),
@@ -195,7 +195,7 @@ pub(crate) fn check_certificates(config: &Config) -> Result<Option<ServerTls>, T
     }
 }
 
-fn trust(config: &Config) -> ClientTlsOptions {
+fn client_tls_options(config: &Config) -> ClientTlsOptions {
     let tls = &config.tls;
     ClientTlsOptions { verify: tls.verify, ca_file: tls.ca_file.clone(), pin_file: tls.pin_file.clone() }
 }
@@ -222,13 +222,13 @@ fn worker_listeners(config: &Config, data_dir: &Path) -> anyhow::Result<Vec<long
 }
 
 /// Builds the options of the worker role.
-pub(crate) fn worker_options(config: &Config, upgrades: Upgrades) -> anyhow::Result<longshore_worker::Options> {
+pub(crate) fn worker_options(config: &Config, upgrades: Upgrader) -> anyhow::Result<longshore_worker::Options> {
     let mut discovery = config.cluster.discovery.clone();
-    let data_dir = folder(config, Role::Worker)?;
+    let data_dir = role_data_dir(config, Role::Worker)?;
     // On a node with both roles, the listeners belong to the control role.
-    let listens = !config.has_role(Role::Control);
-    let listen = if listens { worker_listeners(config, &data_dir)? } else { Vec::new() };
-    if discovery.is_empty() && !listens {
+    let is_worker_only = !config.has_role(Role::Control);
+    let listen = if is_worker_only { worker_listeners(config, &data_dir)? } else { Vec::new() };
+    if discovery.is_empty() && !is_worker_only {
         // On a node with both roles, the worker connects to the local control role.
         discovery.extend(config.listen.iter().filter_map(|listen| listen.advertise.clone()));
     }
@@ -240,8 +240,8 @@ pub(crate) fn worker_options(config: &Config, upgrades: Upgrades) -> anyhow::Res
         labels: config.node.labels.clone(),
         ephemeral: config.node.ephemeral,
         discovery,
-        resolver: resolver(config),
-        secret: Secret::from_file(config.auth.worker_secret())?,
+        resolver: resolver_options(config),
+        secret: Secret::from_file(config.auth.worker_secret_path())?,
         credential: config.auth.worker_credential.clone(),
         dial: dial_options(config)?,
         users: config.worker.users.clone(),
@@ -251,13 +251,13 @@ pub(crate) fn worker_options(config: &Config, upgrades: Upgrades) -> anyhow::Res
         metered: config.worker.metered,
         forward: config.worker.forward.clone(),
         files: config.worker.files.clone(),
-        session: session(config),
+        session: session_options(config),
         backoff: Backoff::new(config.timers.reconnect_min, config.timers.reconnect_max),
         release: RELEASE.to_owned(),
         upgrades,
         on_stop: match config.worker.on_stop {
-            OnStop::Keep => longshore_worker::OnStop::KeepTasks,
-            OnStop::Stop => longshore_worker::OnStop::StopTasks,
+            WorkerOnStop::Keep => longshore_worker::OnStop::KeepTasks,
+            WorkerOnStop::Stop => longshore_worker::OnStop::StopTasks,
         },
     })
 }

@@ -2,11 +2,11 @@
 
 use super::certificates::Certificates;
 use super::{control_options, worker_options};
-use crate::args::local::{Bootstrap, Run};
+use crate::args::local::{BootstrapMode, Run};
 use crate::running;
-use longshore_config::{ApiTls, Config, Parting};
+use longshore_config::{ApiTls, Config, ControlOnStop};
 use longshore_control::{ApiListen, ControlNode, StartError, StopReason};
-use longshore_upgrade::Upgrades;
+use longshore_upgrade::Upgrader;
 use longshore_wire::Role;
 use longshore_wire::lease::LeaseLength;
 use longshore_worker::Worker;
@@ -21,23 +21,23 @@ pub(super) struct Roles {
 }
 
 /// The reason that the roles stop, other than a signal.
-pub(super) enum End {
+pub(super) enum ExitReason {
     /// The control node has left the cluster on request.
     Left,
     /// A role has failed. The message names the role and the cause.
-    Fault(String),
+    Failed(String),
     /// Another binary is replacing this one.
     Replaced,
 }
 
 impl Roles {
     /// Starts the configured roles.
-    pub(super) async fn start(config: &Config, args: &Run, upgrades: &Upgrades) -> anyhow::Result<Self> {
-        longshore_migrate::data_folder(&config.node.data_dir)?;
+    pub(super) async fn start(config: &Config, args: &Run, upgrades: &Upgrader) -> anyhow::Result<Self> {
+        longshore_migrate::migrate_data_dir(&config.node.data_dir)?;
         let mut roles = Self { control: None, worker: None, certificates: Certificates::default() };
         if config.has_role(Role::Control) {
             let control = match roles.start_control(config, args.bootstrap, upgrades).await? {
-                Err(error @ StartError::SetAside { .. }) => {
+                Err(error @ StartError::Quarantined { .. }) => {
                     tracing::error!(%error, "this control node's data is corrupt");
                     roles.start_control(config, None, upgrades).await??
                 }
@@ -45,14 +45,14 @@ impl Roles {
             };
             tracing::info!(
                 node = %control.node_id(), name = config.node.name, cluster = config.cluster.name,
-                listen = listening(&control), api = api(&control, config.api.tls), "control node started"
+                listen = format_listen_addresses(&control), api = format_api_addresses(&control, config.api.tls), "control node started"
             );
-            running::announce(&control);
+            running::announce_control(&control);
             roles.control = Some(control);
         }
         if config.has_role(Role::Worker) {
             let options = worker_options(config, upgrades.clone())?;
-            roles.certificates.trusted(&options.dial.tls);
+            roles.certificates.watch_client(&options.dial.tls);
             match Worker::start(options).await {
                 Ok(worker) => {
                     let name = &config.node.name;
@@ -62,7 +62,7 @@ impl Roles {
                     roles.worker = Some(worker);
                 }
                 Err(error) => {
-                    roles.stop(super::STOP_DEADLINE, Parting::Stay).await;
+                    roles.stop(super::SHUTDOWN_TIMEOUT, ControlOnStop::Stay).await;
                     return Err(error.into());
                 }
             }
@@ -74,20 +74,20 @@ impl Roles {
     async fn start_control(
         &mut self,
         config: &Config,
-        bootstrap: Option<Bootstrap>,
-        upgrades: &Upgrades,
+        bootstrap: Option<BootstrapMode>,
+        upgrades: &Upgrader,
     ) -> anyhow::Result<Result<ControlNode, StartError>> {
         let options = control_options(config, bootstrap, upgrades.clone())?;
-        self.certificates.shown(options.listen.iter().filter_map(|listen| listen.options.tls.as_ref()));
-        self.certificates.shown(options.api_tls.as_ref());
-        self.certificates.trusted(&options.dial.tls);
+        self.certificates.watch_server(options.listen.iter().filter_map(|listen| listen.options.tls.as_ref()));
+        self.certificates.watch_server(options.api_tls.as_ref());
+        self.certificates.watch_client(&options.dial.tls);
         Ok(ControlNode::start(options).await)
     }
 
     /// Resolves when every role has connected to the cluster.
     pub(super) async fn connected(&self) {
         if let Some(control) = &self.control {
-            control.connected().await;
+            control.wait_until_caught_up().await;
         }
         if let Some(worker) = &self.worker {
             worker.connected().await;
@@ -95,8 +95,8 @@ impl Roles {
     }
 
     /// Returns the length of the shortest lease that would expire if this process stayed down.
-    pub(super) fn sustained_lease(&self) -> Option<LeaseLength> {
-        let worker = self.worker.as_ref().and_then(Worker::sustained_lease);
+    pub(super) fn shortest_dependent_lease(&self) -> Option<LeaseLength> {
+        let worker = self.worker.as_ref().and_then(Worker::shortest_lease);
         worker.into_iter().chain(self.control.as_ref().and_then(ControlNode::sustained_lease)).min()
     }
 
@@ -108,7 +108,7 @@ impl Roles {
     }
 
     /// Waits until a role stops for a reason other than a signal.
-    pub(super) async fn stopped(&self) -> End {
+    pub(super) async fn stopped(&self) -> ExitReason {
         let control = async {
             match &self.control {
                 Some(control) => control.stopped().await,
@@ -122,22 +122,22 @@ impl Roles {
             }
         };
         tokio::select! {
-            error = self.certificates.keep_fresh() => End::Fault(format!("certificates are no longer reloaded: {error}")),
+            error = self.certificates.run_reload_loop() => ExitReason::Failed(format!("certificates are no longer reloaded: {error}")),
             reason = control => match reason {
-                StopReason::Left => End::Left,
-                reason => End::Fault(format!("the control node has stopped: {reason}")),
+                StopReason::Left => ExitReason::Left,
+                reason => ExitReason::Failed(format!("the control node has stopped: {reason}")),
             },
-            () = worker => End::Fault("the worker has stopped; see its log for details".to_owned()),
+            () = worker => ExitReason::Failed("the worker has stopped; see its log for details".to_owned()),
         }
     }
 
     /// Stops the worker first, because it may still need the control node.
-    pub(super) async fn stop(&self, deadline: Duration, parting: Parting) {
+    pub(super) async fn stop(&self, deadline: Duration, on_stop: ControlOnStop) {
         if let Some(worker) = &self.worker {
             worker.stop(deadline).await;
         }
         let Some(control) = &self.control else { return };
-        if parting == Parting::Leave
+        if on_stop == ControlOnStop::Leave
             && let Err(failure) = control.leave().await
         {
             tracing::warn!(%failure, "this control node could not leave the cluster; stopping anyway, so it remains a member");
@@ -147,14 +147,14 @@ impl Roles {
 }
 
 /// Formats the listen addresses for the log.
-fn listening(control: &ControlNode) -> String {
+fn format_listen_addresses(control: &ControlNode) -> String {
     let addresses = control.listen_addresses();
     let urls: Vec<String> = addresses.iter().map(|(transport, address)| format!("{transport}://{address}")).collect();
     urls.join(" ")
 }
 
 /// Formats the API addresses as `--api` accepts them.
-fn api(control: &ControlNode, tls: ApiTls) -> String {
+fn format_api_addresses(control: &ControlNode, tls: ApiTls) -> String {
     let scheme = if tls == ApiTls::On { "https" } else { "http" };
     let address = |address: &ApiListen| match address {
         ApiListen::Tcp(address) => format!("{scheme}://{address}"),

@@ -5,7 +5,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// A second signal within this window is ignored. Terminals, `timeout` and other wrappers often deliver a signal twice,
 /// faster than a person would press Ctrl-C again.
-const DUPLICATE: Duration = Duration::from_millis(500);
+const DUPLICATE_SIGNAL_WINDOW: Duration = Duration::from_millis(500);
 
 /// The signals that the process handles.
 pub(crate) struct Signals {
@@ -25,18 +25,18 @@ impl Signals {
     }
 
     /// After the first shutdown signal, waits for a second one, which requests an immediate exit.
-    pub(crate) async fn wanted_again(&mut self) -> &'static str {
+    pub(crate) async fn wait_for_second_signal(&mut self) -> &'static str {
         let first = Instant::now();
         loop {
-            let signal = self.wanted().await;
-            if first.elapsed() > DUPLICATE {
+            let signal = self.wait_for_shutdown().await;
+            if first.elapsed() > DUPLICATE_SIGNAL_WINDOW {
                 return signal;
             }
         }
     }
 
     /// Waits for SIGTERM or SIGINT, and returns the signal's name.
-    pub(crate) async fn wanted(&mut self) -> &'static str {
+    pub(crate) async fn wait_for_shutdown(&mut self) -> &'static str {
         loop {
             tokio::select! {
                 _ = self.terminate.recv() => return "SIGTERM",

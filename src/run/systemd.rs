@@ -12,7 +12,7 @@ pub(super) const READY: &str = "READY=1";
 pub(super) const STOPPING: &str = "STOPPING=1";
 
 /// Sends a state to `NOTIFY_SOCKET`, which is set if systemd started this process.
-pub(super) fn tell(state: &str) {
+pub(super) fn notify(state: &str) {
     if let Some(socket) = std::env::var_os("NOTIFY_SOCKET")
         && let Err(error) = send(&socket, state)
     {

@@ -6,13 +6,13 @@
 //! for machines that are busy with other work. docs/reliability.md has the results.
 
 mod churn;
+mod departures;
 mod failover;
 mod forwarding;
 mod joining;
 mod memory;
-mod parting;
 mod pauses;
 mod snapshots;
-mod strangers;
 mod streams;
+mod unauthenticated;
 mod voters;

@@ -6,8 +6,8 @@ mod counter;
 mod request_ids;
 
 use crate::harness::apps;
-use crate::harness::cluster::{Cluster, Reach};
-use crate::harness::process::{PATIENCE, wait_for};
+use crate::harness::cluster::{Cluster, Reachability};
+use crate::harness::process::{WAIT_TIMEOUT, wait_for};
 use longshore_api::route::Spec;
 use longshore_api::{Access, Client, kv, openapi, routes, socket};
 use std::io::{Read as _, Write as _};
@@ -16,11 +16,11 @@ use std::path::{Path, PathBuf};
 
 #[test]
 fn the_api_matches_its_declaration_and_applies_retries_once() {
-    let mut cluster = Cluster::prepare(0, Reach::All);
+    let mut cluster = Cluster::prepare(0, Reachability::All);
     cluster.start_controls();
-    cluster.workers.push(cluster.worker("worker-1", "worker.secret", "").with("LONGSHORE_WORKER__EXEC", "any"));
+    cluster.workers.push(cluster.worker("worker-1", "worker.secret", "").with_env("LONGSHORE_WORKER__EXEC", "any"));
     cluster.workers[0].start(&[]);
-    cluster.wait_driven();
+    cluster.wait_workers_ready();
     let app_socket = start_task(&cluster);
     assert_served(&cluster.socket(0), |route| !matches!(route.access, Access::Task | Access::Worker));
     assert_served(&app_socket, |route| route.app_socket);
@@ -40,15 +40,15 @@ fn the_api_matches_its_declaration_and_applies_retries_once() {
 }
 
 fn client(socket: &Path) -> Client {
-    Client::unix(socket).with_timeout(PATIENCE)
+    Client::unix(socket).with_timeout(WAIT_TIMEOUT)
 }
 
 /// Returns the task's app socket.
 fn start_task(cluster: &Cluster) -> PathBuf {
-    let folder = cluster.dir.path().join("idle");
+    let dir = cluster.dir.path().join("idle");
     let cli = cluster.cli(0);
-    apps::write(&folder, "idle", "#!/bin/sh\necho \"<$LONGSHORE_SOCKET>\"\nexec sleep 600\n");
-    cli.text(&["app", "deploy", folder.to_str().unwrap()]);
+    apps::write(&dir, "idle", "#!/bin/sh\necho \"<$LONGSHORE_SOCKET>\"\nexec sleep 600\n");
+    cli.text(&["app", "deploy", dir.to_str().unwrap()]);
     cli.text(&["flow", "start", "idle"]);
     wait_for("the task's socket", || {
         let tasks = cli.try_json(&["task", "list"])?;
@@ -61,13 +61,13 @@ fn start_task(cluster: &Cluster) -> PathBuf {
 fn assert_served(socket: &Path, is_declared: fn(&Spec) -> bool) {
     for route in routes() {
         let mut stream = UnixStream::connect(socket).unwrap();
-        let mut answer = String::new();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        let mut response = String::new();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let path = route.path.replace(['{', '*', '}'], "");
         write!(stream, "OPTIONS {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
-        stream.read_to_string(&mut answer).unwrap();
-        let is_served = answer.lines().any(|line| line.starts_with("allow:") && line.contains(route.method.as_str()));
-        assert_eq!(is_served, is_declared(route), "{} {path} on {socket:?}: {answer}", route.method);
+        stream.read_to_string(&mut response).unwrap();
+        let is_served = response.lines().any(|line| line.starts_with("allow:") && line.contains(route.method.as_str()));
+        assert_eq!(is_served, is_declared(route), "{} {path} on {socket:?}: {response}", route.method);
     }
 }
 

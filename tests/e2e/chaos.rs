@@ -8,9 +8,9 @@
 mod faults;
 mod site;
 
-use crate::harness::dice::Dice;
 use crate::harness::process::Cli;
-use faults::{FAULTS, Fleet};
+use crate::harness::rng::SeededRng;
+use faults::{ChaosCluster, FAULTS};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
@@ -22,36 +22,38 @@ use std::time::{Duration, Instant};
 fn faults_lose_no_data_strand_no_worker_and_misreport_no_outcome() {
     let setting = |name: &str| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
     let seed = setting("LONGSHORE_CHAOS_SEED").unwrap_or(1);
-    let end = Instant::now() + Duration::from_mins(setting("LONGSHORE_CHAOS_MINUTES").unwrap_or(0));
-    let mut dice = Dice(seed);
-    let mut fleet = Fleet::start();
+    let deadline = Instant::now() + Duration::from_mins(setting("LONGSHORE_CHAOS_MINUTES").unwrap_or(0));
+    let mut rng = SeededRng(seed);
+    let mut fleet = ChaosCluster::start();
     let mut outcomes = Vec::new();
     for round in 1.. {
         let mut faults = FAULTS.to_vec();
         let mut probes = Vec::new();
         while !faults.is_empty() {
-            let fault = faults.remove(dice.below(faults.len()));
-            let site = dice.below(fleet.sites.len());
-            let probe = |when| Probe::start(&fleet.cli, &fleet.sites[site].worker.name, fleet.dir().join(when));
+            let fault = faults.remove(rng.below(faults.len()));
+            let site = rng.below(fleet.sites.len());
+            let probe =
+                |marker_name| Probe::start(&fleet.cli, &fleet.sites[site].worker.name, fleet.dir().join(marker_name));
             probes.push(probe(format!("ran-{round}-{fault:?}")));
             // Varies whether the fault comes before, during or after the command.
-            std::thread::sleep(Duration::from_millis(dice.next() % 1500));
+            std::thread::sleep(Duration::from_millis(rng.next() % 1500));
             println!("seed {seed}, round {round}: {fault:?} at w{site}");
-            fleet.inject(fault, site, &mut dice);
+            fleet.inject(fault, site, &mut rng);
         }
         outcomes.extend(probes.into_iter().map(Probe::finish));
         fleet.heal();
-        for (mark, outcome) in &outcomes {
-            assert!(outcome != "not_done" || !mark.exists(), "{mark:?} ran, and was reported as not done");
-            assert!(outcome != "done" || mark.exists(), "{mark:?} never ran, and was reported as done");
+        for (marker, outcome) in &outcomes {
+            assert!(outcome != "not_done" || !marker.exists(), "{marker:?} ran, and was reported as not done");
+            assert!(outcome != "done" || marker.exists(), "{marker:?} never ran, and was reported as done");
         }
         let lines = assert_no_line_is_lost(&fleet);
-        let [done, not_done] = ["done", "not_done"].map(|kind| outcomes.iter().filter(|(_, is)| is == kind).count());
+        let [done, not_done] =
+            ["done", "not_done"].map(|kind| outcomes.iter().filter(|(_, outcome)| outcome == kind).count());
         println!(
             "round {round}: {lines} lines retained; {} commands, {done} done, {not_done} not done",
             outcomes.len()
         );
-        if Instant::now() >= end {
+        if Instant::now() >= deadline {
             break;
         }
     }
@@ -60,15 +62,15 @@ fn faults_lose_no_data_strand_no_worker_and_misreport_no_outcome() {
 /// An `exec` command that creates a marker file when it runs.
 struct Probe {
     command: Child,
-    mark: PathBuf,
+    marker: PathBuf,
 }
 
 impl Probe {
-    fn start(cli: &Cli, worker: &str, mark: PathBuf) -> Self {
-        let script = format!(": > {}; sleep 1", mark.display());
+    fn start(cli: &Cli, worker: &str, marker: PathBuf) -> Self {
+        let script = format!(": > {}; sleep 1", marker.display());
         Self {
             command: cli.spawn(&["exec", worker, "-o", "json", "--timeout", "10s", "--", "sh", "-c", &script]),
-            mark,
+            marker,
         }
     }
 
@@ -76,18 +78,18 @@ impl Probe {
         let output = String::from_utf8(self.command.wait_with_output().unwrap().stdout).unwrap();
         let mut lines = output.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
         let outcome = lines.find_map(|line| line["outcome"].as_str().map(str::to_owned));
-        (self.mark, outcome.unwrap_or_default())
+        (self.marker, outcome.unwrap_or_default())
     }
 }
 
 /// Returns how many lines were appended so far.
-fn assert_no_line_is_lost(fleet: &Fleet) -> usize {
-    let appended = fleet.appended();
-    let mut kept = BTreeSet::new();
+fn assert_no_line_is_lost(fleet: &ChaosCluster) -> usize {
+    let appended = fleet.appended_lines();
+    let mut stored = BTreeSet::new();
     for site in &fleet.sites {
-        collect_lines(&fleet.dir().join(&site.worker.name), &mut kept);
+        collect_lines(&fleet.dir().join(&site.worker.name), &mut stored);
     }
-    let lost: Vec<_> = appended.iter().filter(|line| !kept.contains(*line)).collect();
+    let lost: Vec<_> = appended.iter().filter(|line| !stored.contains(*line)).collect();
     assert!(lost.is_empty(), "{} of {} lines are lost, first {}", lost.len(), appended.len(), lost[0]);
     appended.len()
 }

@@ -2,7 +2,7 @@
 
 mod contexts;
 mod conventions;
-mod cut_off;
 mod dev;
 mod guides;
 mod man;
+mod truncated_response;

@@ -6,14 +6,14 @@ mod sessions;
 mod views;
 
 use crate::harness::apps;
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::process::Cli;
 use std::fs;
 
 /// Starts three control nodes and two workers that allow any `exec` command. Both workers run version 1 of the app
 /// `shop`, which prints `greeting`.
-fn cluster(greeting: &str) -> Cluster {
-    let mut cluster = Cluster::prepare(0, Reach::All);
+fn start_cluster(greeting: &str) -> Cluster {
+    let mut cluster = Cluster::prepare(0, Reachability::All);
     cluster.start_controls();
     for name in ["worker-1", "worker-2"] {
         let sections = "name = \"test\"\ndiscovery = [\"longshore://cluster.test\"]\n[worker]\nexec = \"any\"";
@@ -21,7 +21,7 @@ fn cluster(greeting: &str) -> Cluster {
         worker.start(&[]);
         cluster.workers.push(worker);
     }
-    cluster.wait_driven();
+    cluster.wait_workers_ready();
     deploy(&cluster, "first", greeting);
     cluster.cli(0).text(&["flow", "start", "shop", "--wait"]);
     cluster

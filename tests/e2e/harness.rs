@@ -2,12 +2,11 @@
 
 pub(crate) mod apps;
 pub(crate) mod binaries;
+pub(crate) mod blackhole_proxy;
 pub(crate) mod browser;
-pub(crate) mod cable;
 pub(crate) mod capture;
 pub(crate) mod cluster;
 pub(crate) mod control_group;
-pub(crate) mod dice;
 pub(crate) mod dns;
 pub(crate) mod follower;
 pub(crate) mod http;
@@ -19,6 +18,7 @@ pub(crate) mod netns_cluster;
 pub(crate) mod netns_dns;
 pub(crate) mod process;
 pub(crate) mod raw_client;
+pub(crate) mod rng;
 pub(crate) mod scale;
 pub(crate) mod secrets;
 pub(crate) mod single;

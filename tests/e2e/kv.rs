@@ -1,6 +1,6 @@
 //! End-to-end tests of the key-value store.
 
+mod cached_reads;
 mod commands;
 mod counter_failover;
-mod last_known;
 pub(crate) mod linearizability;

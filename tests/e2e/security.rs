@@ -6,6 +6,6 @@ mod credentials;
 mod encrypted_keys;
 mod handshake_attacks;
 mod join_tokens;
-mod refused_nodes;
+mod rejected_nodes;
 mod secrets;
 mod site_tokens;

@@ -1,8 +1,8 @@
 //! Apps in Troy on a cluster.
 
+mod cached_reads;
 mod deployment;
-mod last_known;
+mod helpers;
 mod outage;
-mod scene;
 mod variables;
 mod vnodes;

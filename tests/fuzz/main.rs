@@ -9,12 +9,12 @@ mod targets;
 
 use std::path::Path;
 
-const CHANGES: u64 = 40;
+const MUTATIONS_PER_INPUT: u64 = 40;
 
 /// A deterministic random number generator (xorshift64*).
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, limit: usize) -> usize {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
@@ -24,7 +24,7 @@ impl Dice {
     }
 
     /// Returns a copy of `input` after a few random truncations, insertions, duplications or byte changes.
-    fn change(&mut self, input: &[u8]) -> Vec<u8> {
+    fn mutate(&mut self, input: &[u8]) -> Vec<u8> {
         let mut bytes = input.to_vec();
         for _ in 0..=self.below(3) {
             let at = self.below(bytes.len());
@@ -44,16 +44,17 @@ impl Dice {
 #[test]
 fn every_target_passes_on_its_corpus_and_mutations() {
     for (name, run) in targets::ALL {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("crates/fuzz/corpus").join(name);
-        let mut files: Vec<_> = std::fs::read_dir(&folder).unwrap().map(|file| file.unwrap().path()).collect();
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("crates/fuzz/corpus").join(name);
+        let mut files: Vec<_> = std::fs::read_dir(&dir).unwrap().map(|file| file.unwrap().path()).collect();
         files.sort();
         assert!(!files.is_empty(), "{name} has no corpus");
         let mut inputs = 0;
         for (number, file) in files.iter().enumerate() {
             let input = std::fs::read(file).unwrap();
-            let mut dice = Dice(u64::try_from(number).unwrap() + 1);
-            let changed = std::iter::repeat_with(|| dice.change(&input)).take(usize::try_from(CHANGES).unwrap());
-            for bytes in std::iter::once(input.clone()).chain(changed.collect::<Vec<_>>()) {
+            let mut rng = Rng(u64::try_from(number).unwrap() + 1);
+            let mutations =
+                std::iter::repeat_with(|| rng.mutate(&input)).take(usize::try_from(MUTATIONS_PER_INPUT).unwrap());
+            for bytes in std::iter::once(input.clone()).chain(mutations.collect::<Vec<_>>()) {
                 inputs += 1;
                 std::panic::catch_unwind(|| run(&bytes))
                     .unwrap_or_else(|_| panic!("target {name}, from {}: {bytes:02x?}", file.display()));
@@ -71,16 +72,16 @@ fn seeds_match_the_current_messages() {
         assert!(seeds.iter().any(|(target, seeds)| target == name && !seeds.is_empty()), "no seeds for {name}");
     }
     for (target, seeds) in seeds {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("crates/fuzz/corpus").join(target);
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("crates/fuzz/corpus").join(target);
         for (number, bytes) in seeds.iter().enumerate() {
-            let file = folder.join(format!("seed-{number:02}"));
+            let file = dir.join(format!("seed-{number:02}"));
             if std::env::var_os("WRITE_SEEDS").is_some() {
-                std::fs::create_dir_all(&folder).unwrap();
+                std::fs::create_dir_all(&dir).unwrap();
                 std::fs::write(&file, bytes).unwrap();
             }
-            let is = std::fs::read(&file).unwrap_or_default();
+            let on_disk = std::fs::read(&file).unwrap_or_default();
             assert!(
-                is == *bytes,
+                on_disk == *bytes,
                 "{} is out of date; run `WRITE_SEEDS=1 cargo test --test fuzz seeds`",
                 file.display()
             );
@@ -90,9 +91,9 @@ fn seeds_match_the_current_messages() {
 
 #[test]
 fn the_corpora_stay_small() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("crates/fuzz/corpus");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("crates/fuzz/corpus");
     let mut bytes = 0;
-    for target in std::fs::read_dir(&folder).unwrap() {
+    for target in std::fs::read_dir(&dir).unwrap() {
         let target = target.unwrap();
         assert!(targets::ALL.iter().any(|(name, _)| target.file_name() == *name), "{target:?} is not a fuzz target");
         bytes +=

@@ -1,11 +1,11 @@
 //! Seed inputs for the fuzzer, built from real messages.
 
-use longshore_wire::ask::Part;
 use longshore_wire::frame::{Goodbye, Head, Header, Kind};
 use longshore_wire::handshake::{Binding, Challenge, Hello, Membership, Message, Proof, Reject, RejectCode, VERSION};
+use longshore_wire::job::ResponsePart;
 use longshore_wire::kv::{KvRequest, WriteId};
 use longshore_wire::task::NodeState;
-use longshore_wire::worker::{Attach, AttachReply, Order, OwnerOrder, Report, TaskKv};
+use longshore_wire::worker::{Attach, AttachReply, OwnerCommand, Report, TaskKv, WorkerCommand};
 use longshore_wire::{Code, Epoch, Failure, Labels, NodeId, RequestId, Role, TaskId, encode};
 
 fn hello() -> Message {
@@ -32,7 +32,7 @@ fn challenge() -> Message {
         salt: vec![3; 16],
         iterations: 4096,
         release: "1.2.3".to_owned(),
-        membership: Membership::Founder,
+        membership: Membership::Bootstrapping,
     })
 }
 
@@ -67,19 +67,19 @@ fn failure() -> Failure {
 }
 
 /// Encodes a peer's session traffic: a ping, a request, a notification, two streams and a goodbye.
-fn conversation(odd: u32) -> Vec<u8> {
-    let goodbye = encode(&Goodbye { reason: failure(), retry_after_ms: Some(100), go_to: Vec::new() });
+fn session_traffic(first_id: u32) -> Vec<u8> {
+    let goodbye = encode(&Goodbye { reason: failure(), retry_after_ms: Some(100), redirect_to: Vec::new() });
     [
         frame(Kind::Ping, 0, &[1; 8]),
-        request(odd, b"body"),
-        frame(Kind::Cancel, odd, b""),
+        request(first_id, b"body"),
+        frame(Kind::Cancel, first_id, b""),
         frame(Kind::Notify, 0, &message(b"note")),
-        frame(Kind::Open, odd + 2, &message(b"body")),
-        frame(Kind::Data, odd + 2, &[5; 300]),
-        frame(Kind::Credit, odd + 2, &1000_u32.to_be_bytes()),
-        frame(Kind::Finish, odd + 2, b""),
-        frame(Kind::Open, odd + 4, &message(b"")),
-        frame(Kind::Reset, odd + 4, &encode(&failure())),
+        frame(Kind::Open, first_id + 2, &message(b"body")),
+        frame(Kind::Data, first_id + 2, &[5; 300]),
+        frame(Kind::Credit, first_id + 2, &1000_u32.to_be_bytes()),
+        frame(Kind::Finish, first_id + 2, b""),
+        frame(Kind::Open, first_id + 4, &message(b"")),
+        frame(Kind::Reset, first_id + 4, &encode(&failure())),
         frame(Kind::Goodbye, 0, &[&[0; 4], &goodbye[..]].concat()),
     ]
     .concat()
@@ -107,9 +107,9 @@ fn messages() -> Vec<Vec<u8>> {
         request: KvRequest::put("k", "v"),
     };
     let wait = AttachReply::Wait { retry_after_ms: 10, reason: "no leader".to_owned() };
-    let order = OwnerOrder {
+    let command = OwnerCommand {
         epoch: Epoch(1),
-        order: Order::Stop { task: TaskId("a-1".to_owned()), grace_ms: None },
+        command: WorkerCommand::Stop { task: TaskId("a-1".to_owned()), grace_ms: None },
         secrets: Vec::new(),
     };
     let kinds: [(u8, Vec<u8>); 13] = [
@@ -123,26 +123,26 @@ fn messages() -> Vec<Vec<u8>> {
         (5, encode(&attach)),
         (6, encode(&kv)),
         (7, encode(&wait)),
-        (8, encode(&order)),
-        (9, encode(&Part::Failed(failure()))),
+        (8, encode(&command)),
+        (9, encode(&ResponsePart::Failed(failure()))),
         (10, frame(Kind::Data, 3, b"")),
     ];
     kinds.into_iter().map(|(kind, body)| [&[kind][..], &body].concat()).collect()
 }
 
 fn websockets() -> Vec<Vec<u8>> {
-    let ask = "GET /longshore HTTP/1.1\r\nHost: c1\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+    let upgrade_request = "GET /longshore HTTP/1.1\r\nHost: c1\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n";
     let masked = [0x82, 0x84, 1, 2, 3, 4, 1, 2, 3, 4, 0x89, 0x80, 0, 0, 0, 0, 0x88, 0x80, 0, 0, 0, 0];
-    let wrong = "HTTP/1.1 503 Service Unavailable\r\nRetry-After: 5\r\nContent-Length: 0\r\n\r\n";
-    let open = "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+    let unavailable = "HTTP/1.1 503 Service Unavailable\r\nRetry-After: 5\r\nContent-Length: 0\r\n\r\n";
+    let accepted = "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
         Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n";
-    let elsewhere = ask.replace("/longshore", "/");
+    let wrong_path = upgrade_request.replace("/longshore", "/");
     vec![
-        [b"\0", ask.as_bytes(), &masked].concat(),
-        [b"\0", elsewhere.as_bytes()].concat(),
-        [b"\x01", wrong.as_bytes()].concat(),
-        [b"\x01", open.as_bytes()].concat(),
+        [b"\0", upgrade_request.as_bytes(), &masked].concat(),
+        [b"\0", wrong_path.as_bytes()].concat(),
+        [b"\x01", unavailable.as_bytes()].concat(),
+        [b"\x01", accepted.as_bytes()].concat(),
     ]
 }
 
@@ -172,7 +172,7 @@ pub(crate) fn seeds() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ("migration", vec![vec![0, 0, 0, 1, 0xc0]]),
         ("proxy", proxies()),
         ("selector", selectors.map(|text| text.as_bytes().to_vec()).to_vec()),
-        ("session", vec![[&[0][..], &conversation(2)].concat(), [&[1][..], &conversation(1)].concat()]),
+        ("session", vec![[&[0][..], &session_traffic(2)].concat(), [&[1][..], &session_traffic(1)].concat()]),
         ("uri", uris.map(|text| text.as_bytes().to_vec()).to_vec()),
         ("websocket", websockets()),
     ]

@@ -92,7 +92,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
 const MODULE_LAYERS: &[(&str, &str)] = &[
     (
         "control/src",
-        "lib node api sessions workers services leader webhooks secret_keys consensus peers lifecycle options clock metrics",
+        "lib node api sessions workers resources leader webhooks secret_keys consensus peers lifecycle options clock metrics",
     ),
     ("troy/src", "main commands engine connectors hub pipeline operators format troy socket event log legacy prelude"),
     ("src", "main local commands run client running args output logging legacy error"),
@@ -106,7 +106,7 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
     ),
     (
         "worker/src",
-        "lib worker link services tasks download socket status users fence data_folder reserve log_index background options error",
+        "lib worker link handlers tasks download socket status users fence data_dir reserve log_index background options error",
     ),
 ];
 /// (source directory, top-level module, the only module that may import it).

@@ -28,11 +28,7 @@ const BANNED_IN_PROSE: (&[&str], &str) = (&["folder", "folders", "subfolder", "s
 const STORED_NAMES: &[&str] = &["passage", "wish"];
 
 /// (file, term) pairs for text that must not change. This list may only shrink: an unused entry fails the test.
-const EXCEPTIONS: &[(&str, &str)] = &[
-    // Raft's apply produces these messages, and an old log must replay to the same bytes.
-    ("crates/state/src/nodes/registry.rs", "folders"),
-    ("crates/state/src/nodes/registry/limits.rs", "folder"),
-];
+const EXCEPTIONS: &[(&str, &str)] = &[];
 
 const EMPTY_COMMENT_ADVICE: &str = "a comment that adds information, or none";
 
@@ -197,7 +193,7 @@ fn banned_words_are_detected_in_identifiers_and_across_lines() {
 }
 
 #[test]
-fn folder_is_banned_only_in_prose() {
+fn dir_is_banned_only_in_prose() {
     assert_terms("a.md", "The **folder's** size. Folders.", &["folder", "folders"]);
     assert_terms("a.rs", "/// A folder.\nfail(\"no such folder\"); // Two folders.", &["folder", "folder", "folders"]);
     assert_terms("a.md", "Set `folder`.\n```toml\nfolder = \"/backups\"\n```\nA subfolder.", &["subfolder"]);

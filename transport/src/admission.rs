@@ -21,25 +21,25 @@ use tokio::time::Instant;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AdmissionLimits {
     /// Maximum total, including waiting connections. Each uses a file descriptor.
-    pub pending: usize,
+    pub max_pending: usize,
     /// Maximum number of concurrent handshakes.
-    pub active: usize,
+    pub max_active: usize,
     /// Maximum number of concurrent handshakes per address. An IPv6 /64 network counts as one address.
-    pub active_per_address: usize,
+    pub max_active_per_address: usize,
 }
 
 impl Default for AdmissionLimits {
     /// 1,024 active connections use about 30 MB with TLS. At a round-trip time of 100 ms, 64 per address admit 150
     /// nodes per second from behind one NAT or load balancer.
     fn default() -> Self {
-        Self { pending: 16_384, active: 1024, active_per_address: 64 }
+        Self { max_pending: 16_384, max_active: 1024, max_active_per_address: 64 }
     }
 }
 
 /// Subtracted from the queue key of an address without active connections, which moves it ahead of all others.
-const FIRST: i64 = i64::MAX / 2;
+const PRIORITY_OFFSET: i64 = i64::MAX / 2;
 /// Minimum interval between log lines about rejected connections.
-const LOG_EVERY: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Limits the unauthenticated connections of one or more listeners. Clones share the limits.
 #[derive(Debug, Clone)]
@@ -53,31 +53,31 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
-    addresses: HashMap<IpAddr, Address>,
+    addresses: HashMap<IpAddr, AddressState>,
     /// The addresses that have a waiting connection eligible to become active. Each appears once, lowest key first.
-    turns: BTreeMap<i64, IpAddr>,
+    ready_queue: BTreeMap<i64, IpAddr>,
     pending: usize,
     active: usize,
     /// The last number assigned as a connection id or a queue key.
-    last_number: i64,
-    refused: u64,
-    logged: Option<Instant>,
+    sequence: i64,
+    rejected: u64,
+    last_logged_at: Option<Instant>,
 }
 
 /// The unauthenticated connections of one address.
 #[derive(Debug, Default)]
-struct Address {
+struct AddressState {
     active: usize,
     /// Connections that failed authentication and are waiting for their delayed rejection.
-    resting: usize,
+    parked: usize,
     waiting: BTreeMap<i64, oneshot::Sender<()>>,
-    /// The key of this address in [`State::turns`], if it is queued.
-    queued: Option<i64>,
+    /// The key of this address in [`State::ready_queue`], if it is queued.
+    queue_key: Option<i64>,
 }
 
-impl Address {
+impl AddressState {
     fn total(&self) -> usize {
-        self.active + self.resting + self.waiting.len()
+        self.active + self.parked + self.waiting.len()
     }
 }
 
@@ -91,36 +91,36 @@ impl Admission {
     /// Creates an admission controller. A limit of 0 is raised to 1.
     pub fn new(limits: AdmissionLimits) -> Self {
         let limits = AdmissionLimits {
-            pending: limits.pending.max(1),
-            active: limits.active.max(1),
-            active_per_address: limits.active_per_address.max(1),
+            max_pending: limits.max_pending.max(1),
+            max_active: limits.max_active.max(1),
+            max_active_per_address: limits.max_active_per_address.max(1),
         };
         Self(Arc::new(Shared { limits, state: Mutex::default() }))
     }
 
     /// Registers a new connection from `address`. Returns `None` if the connection must be rejected.
-    pub(crate) fn enter(&self, address: IpAddr) -> Option<Ticket> {
-        let address = network(address);
+    pub(crate) fn try_admit(&self, address: IpAddr) -> Option<AdmissionPermit> {
+        let address = network_of(address);
         let mut state = self.0.state();
-        let free = self.0.limits.pending.saturating_sub(state.pending);
-        let open = state.addresses.get(&address).map_or(0, Address::total);
+        let free = self.0.limits.max_pending.saturating_sub(state.pending);
+        let open = state.addresses.get(&address).map_or(0, AddressState::total);
         if open >= free {
-            state.note_refusal(address);
+            state.record_rejection(address);
             return None;
         }
         state.pending += 1;
-        state.last_number += 1;
-        let id = state.last_number;
+        state.sequence += 1;
+        let id = state.sequence;
         let (sender, receiver) = oneshot::channel();
         state.addresses.entry(address).or_default().waiting.insert(id, sender);
-        state.queue(address, &self.0.limits);
-        state.grant(&self.0.limits);
-        Some(Ticket { shared: Arc::clone(&self.0), address, id, turn: Some(receiver), is_resting: false })
+        state.enqueue(address, &self.0.limits);
+        state.activate_waiting(&self.0.limits);
+        Some(AdmissionPermit { shared: Arc::clone(&self.0), address, id, activation: Some(receiver), is_parked: false })
     }
 
     /// Whether so many connections are unauthenticated that a QUIC client must first validate its address.
-    pub(crate) fn is_crowded(&self) -> bool {
-        self.0.state().pending >= self.0.limits.active.div_ceil(2)
+    pub(crate) fn is_under_load(&self) -> bool {
+        self.0.state().pending >= self.0.limits.max_active.div_ceil(2)
     }
 
     /// Returns the number of unauthenticated connections, and how many of them are active.
@@ -140,71 +140,71 @@ impl Shared {
 impl State {
     /// Queues the address if one of its waiting connections may become active. An address without active connections
     /// goes to the front, so that it does not wait behind an address that has hundreds.
-    fn queue(&mut self, address: IpAddr, limits: &AdmissionLimits) {
-        let Some(held) = self.addresses.get_mut(&address) else { return };
-        if held.queued.is_some() || held.waiting.is_empty() || held.active >= limits.active_per_address {
+    fn enqueue(&mut self, address: IpAddr, limits: &AdmissionLimits) {
+        let Some(entry) = self.addresses.get_mut(&address) else { return };
+        if entry.queue_key.is_some() || entry.waiting.is_empty() || entry.active >= limits.max_active_per_address {
             return;
         }
-        self.last_number += 1;
-        let key = if held.active == 0 { self.last_number - FIRST } else { self.last_number };
-        held.queued = Some(key);
-        self.turns.insert(key, address);
+        self.sequence += 1;
+        let key = if entry.active == 0 { self.sequence - PRIORITY_OFFSET } else { self.sequence };
+        entry.queue_key = Some(key);
+        self.ready_queue.insert(key, address);
     }
 
     /// Activates waiting connections until a limit is reached.
-    fn grant(&mut self, limits: &AdmissionLimits) {
-        while self.active < limits.active
-            && let Some((_, address)) = self.turns.pop_first()
+    fn activate_waiting(&mut self, limits: &AdmissionLimits) {
+        while self.active < limits.max_active
+            && let Some((_, address)) = self.ready_queue.pop_first()
         {
-            let Some(held) = self.addresses.get_mut(&address) else { continue };
-            held.queued = None;
+            let Some(entry) = self.addresses.get_mut(&address) else { continue };
+            entry.queue_key = None;
             // Newest first, so that a new client does not wait behind thousands of idle connections.
-            let Some((_, sender)) = held.waiting.pop_last() else { continue };
-            held.active += 1;
+            let Some((_, sender)) = entry.waiting.pop_last() else { continue };
+            entry.active += 1;
             self.active += 1;
             // If the connection's task has just exited, dropping its permit frees the capacity again.
             let _ = sender.send(());
-            self.queue(address, limits);
+            self.enqueue(address, limits);
         }
     }
 
     /// Moves a connection from active to parked, where it waits for its delayed rejection.
-    fn rest(&mut self, address: IpAddr, limits: &AdmissionLimits) {
-        let Some(held) = self.addresses.get_mut(&address) else { return };
-        held.active -= 1;
-        held.resting += 1;
+    fn park(&mut self, address: IpAddr, limits: &AdmissionLimits) {
+        let Some(entry) = self.addresses.get_mut(&address) else { return };
+        entry.active -= 1;
+        entry.parked += 1;
         self.active -= 1;
-        self.queue(address, limits);
-        self.grant(limits);
+        self.enqueue(address, limits);
+        self.activate_waiting(limits);
     }
 
-    fn leave(&mut self, address: IpAddr, id: i64, is_resting: bool, limits: &AdmissionLimits) {
-        let Some(held) = self.addresses.get_mut(&address) else { return };
+    fn release(&mut self, address: IpAddr, id: i64, is_parked: bool, limits: &AdmissionLimits) {
+        let Some(entry) = self.addresses.get_mut(&address) else { return };
         self.pending -= 1;
-        if is_resting {
-            held.resting -= 1;
-        } else if held.waiting.remove(&id).is_none() {
-            held.active -= 1;
+        if is_parked {
+            entry.parked -= 1;
+        } else if entry.waiting.remove(&id).is_none() {
+            entry.active -= 1;
             self.active -= 1;
         }
-        if held.waiting.is_empty() {
-            if let Some(key) = held.queued.take() {
-                self.turns.remove(&key);
+        if entry.waiting.is_empty() {
+            if let Some(key) = entry.queue_key.take() {
+                self.ready_queue.remove(&key);
             }
-            if held.total() == 0 {
+            if entry.total() == 0 {
                 self.addresses.remove(&address);
             }
         }
-        self.queue(address, limits);
-        self.grant(limits);
+        self.enqueue(address, limits);
+        self.activate_waiting(limits);
     }
 
-    fn note_refusal(&mut self, address: IpAddr) {
-        self.refused += 1;
-        if self.logged.is_none_or(|logged| logged.elapsed() >= LOG_EVERY) {
-            self.logged = Some(Instant::now());
+    fn record_rejection(&mut self, address: IpAddr) {
+        self.rejected += 1;
+        if self.last_logged_at.is_none_or(|last_logged_at| last_logged_at.elapsed() >= LOG_INTERVAL) {
+            self.last_logged_at = Some(Instant::now());
             tracing::warn!(
-                %address, rejected = self.refused, unauthenticated = self.pending,
+                %address, rejected = self.rejected, unauthenticated = self.pending,
                 "rejecting connections: too many unauthenticated connections from this address; \
                  if it is a load balancer or a NAT, raise limits.pending_per_address"
             );
@@ -214,45 +214,45 @@ impl State {
 
 /// Counts one connection against the limits until the permit is dropped.
 #[derive(Debug)]
-pub(crate) struct Ticket {
+pub(crate) struct AdmissionPermit {
     shared: Arc<Shared>,
     address: IpAddr,
     id: i64,
     /// Fires when the connection becomes active. `None` afterwards.
-    turn: Option<oneshot::Receiver<()>>,
-    is_resting: bool,
+    activation: Option<oneshot::Receiver<()>>,
+    is_parked: bool,
 }
 
-impl Ticket {
+impl AdmissionPermit {
     /// Waits until the connection is active. Cancel safe.
-    pub(crate) async fn turn(&mut self) {
-        if let Some(receiver) = &mut self.turn {
+    pub(crate) async fn wait_until_active(&mut self) {
+        if let Some(receiver) = &mut self.activation {
             // The sender is never dropped without sending.
             let _ = receiver.await;
-            self.turn = None;
+            self.activation = None;
         }
     }
 
     /// Lets another connection become active while this one waits for its rejection. It still counts as pending.
-    pub(crate) fn rest(&mut self) {
-        if !self.is_resting {
-            self.is_resting = true;
-            self.shared.state().rest(self.address, &self.shared.limits);
+    pub(crate) fn park(&mut self) {
+        if !self.is_parked {
+            self.is_parked = true;
+            self.shared.state().park(self.address, &self.shared.limits);
         }
     }
 }
 
-impl Drop for Ticket {
+impl Drop for AdmissionPermit {
     fn drop(&mut self) {
-        self.shared.state().leave(self.address, self.id, self.is_resting, &self.shared.limits);
+        self.shared.state().release(self.address, self.id, self.is_parked, &self.shared.limits);
     }
 }
 
 /// Returns the address that limits apply to. For IPv6 this is the /64 network, since a host can use all of it.
-pub(crate) fn network(address: IpAddr) -> IpAddr {
-    const HOST: u128 = (1 << 64) - 1;
+pub(crate) fn network_of(address: IpAddr) -> IpAddr {
+    const HOST_MASK: u128 = (1 << 64) - 1;
     match address.to_canonical() {
-        IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() & !HOST).into(),
+        IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() & !HOST_MASK).into(),
         v4 => v4,
     }
 }

@@ -8,21 +8,21 @@
 //! The client has the secret, and the server has only the verifier. The only IO in this module is reading the secret
 //! file. No type prints a secret in its `Debug` output.
 
-mod guesses;
 mod keyring;
 mod scram;
 mod secret;
 mod session_key;
+mod throttle;
 #[cfg(test)]
 mod vectors;
 mod verifier;
 
-pub use guesses::Guesses;
 pub use keyring::Keyring;
 pub use secret::{Secret, SecretError};
 pub use session_key::SessionKey;
-pub use verifier::{KnownCredential, KnownSecret, Verifiers, make_verifier, verifier_with};
+pub use throttle::ProofThrottle;
+pub use verifier::{KnownCredential, KnownSecret, Verifiers, make_verifier, make_verifier_with_salt};
 
-pub(crate) use guesses::{Guess, Guesser};
-pub(crate) use keyring::{Derived, Server};
-pub(crate) use scram::{Transcript, check_client, server_proof, session_key};
+pub(crate) use keyring::{DerivedKeys, Direction};
+pub(crate) use scram::{Transcript, server_proof, session_key, verify_client_proof};
+pub(crate) use throttle::{ProofPermit, ThrottleKey};

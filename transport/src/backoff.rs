@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 /// Default ceiling of the first delay.
-pub const BASE: Duration = Duration::from_millis(200);
+pub const DEFAULT_BASE_DELAY: Duration = Duration::from_millis(200);
 /// Default cap on the delay.
-pub const CAP: Duration = Duration::from_secs(10);
+pub const DEFAULT_MAX_DELAY: Duration = Duration::from_secs(10);
 
 /// Exponential backoff with full jitter.
 #[derive(Debug, Clone)]
@@ -20,7 +20,7 @@ pub struct Backoff {
 
 impl Default for Backoff {
     fn default() -> Self {
-        Self::new(BASE, CAP)
+        Self::new(DEFAULT_BASE_DELAY, DEFAULT_MAX_DELAY)
     }
 }
 
@@ -58,12 +58,15 @@ mod tests {
         let mut backoff = Backoff::default();
         let ceilings: Vec<_> = (0..8).map(|_| (backoff.ceiling().as_millis(), backoff.next()).0).collect();
         assert_eq!(ceilings, [200, 400, 800, 1600, 3200, 6400, 10_000, 10_000]);
-        let drawn: Vec<_> = (0..200).map(|_| backoff.next()).collect();
-        assert!(drawn.iter().all(|pause| *pause <= CAP));
-        assert!(drawn.iter().any(|pause| *pause < CAP / 4) && drawn.iter().any(|pause| *pause > CAP * 3 / 4));
+        let delays: Vec<_> = (0..200).map(|_| backoff.next()).collect();
+        assert!(delays.iter().all(|delay| *delay <= DEFAULT_MAX_DELAY));
+        assert!(
+            delays.iter().any(|delay| *delay < DEFAULT_MAX_DELAY / 4)
+                && delays.iter().any(|delay| *delay > DEFAULT_MAX_DELAY * 3 / 4)
+        );
         backoff.attempt = u32::MAX;
-        assert!(backoff.next() <= CAP);
+        assert!(backoff.next() <= DEFAULT_MAX_DELAY);
         backoff.reset();
-        assert_eq!(backoff.ceiling(), BASE);
+        assert_eq!(backoff.ceiling(), DEFAULT_BASE_DELAY);
     }
 }

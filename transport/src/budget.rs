@@ -17,7 +17,7 @@ const MIN_IDLE_FOR_SMALL_ALLOCATION: Duration = Duration::from_millis(250);
 /// How long an account must be idle before a larger allocation may evict it. Its peer may be in a large transfer.
 const MIN_IDLE_FOR_LARGE_ALLOCATION: Duration = Duration::from_secs(1);
 /// Minimum interval between log lines about an exhausted budget.
-const LOG_EVERY: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A memory limit for data held on behalf of peers. Clones share the limit.
 #[derive(Debug, Clone)]
@@ -36,16 +36,16 @@ struct State {
     used: usize,
     last_id: u64,
     accounts: HashMap<u64, Entry>,
-    logged: Option<Instant>,
+    last_logged_at: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct Entry {
-    owner: Arc<str>,
-    held: usize,
+    consumer: Arc<str>,
+    bytes_held: usize,
     /// When the account started waiting for its peer. `None` while this process is working on it.
-    waits: Option<Instant>,
-    closed: CancellationToken,
+    idle_since: Option<Instant>,
+    evicted: CancellationToken,
 }
 
 /// The memory charged for one connection. Dropping the account returns it to the budget.
@@ -53,7 +53,7 @@ struct Entry {
 pub struct Account {
     budget: Budget,
     id: u64,
-    closed: CancellationToken,
+    evicted: CancellationToken,
 }
 
 impl Budget {
@@ -73,18 +73,23 @@ impl Budget {
     }
 
     /// Opens an account with `bytes` charged to it, initially idle. Returns `None` if the budget is exhausted.
-    pub fn open(&self, owner: &str, bytes: usize) -> Option<Account> {
+    pub fn open(&self, consumer: &str, bytes: usize) -> Option<Account> {
         let mut state = self.state();
-        if !state.make_room(owner, bytes, &self.0) {
+        if !state.reclaim(consumer, bytes, &self.0) {
             return None;
         }
         state.last_id += 1;
         state.used += bytes;
         let id = state.last_id;
-        let closed = CancellationToken::new();
-        let entry = Entry { owner: owner.into(), held: bytes, waits: Some(Instant::now()), closed: closed.clone() };
+        let evicted = CancellationToken::new();
+        let entry = Entry {
+            consumer: consumer.into(),
+            bytes_held: bytes,
+            idle_since: Some(Instant::now()),
+            evicted: evicted.clone(),
+        };
         state.accounts.insert(id, entry);
-        Some(Account { budget: self.clone(), id, closed })
+        Some(Account { budget: self.clone(), id, evicted })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -96,58 +101,60 @@ impl Account {
     /// Sets the number of bytes charged to this account. Returns `false`, and leaves the account unchanged, if they do
     /// not fit or the account was evicted.
     #[must_use]
-    pub fn hold(&self, bytes: usize) -> bool {
+    pub fn try_resize(&self, bytes: usize) -> bool {
         let mut state = self.budget.state();
         let Some(entry) = state.accounts.get_mut(&self.id) else { return false };
-        let held = entry.held;
-        if bytes > held {
+        let bytes_held = entry.bytes_held;
+        if bytes > bytes_held {
             // Growth means that the peer is active. Clear the idle time so that the account cannot evict itself.
-            let idle_since = entry.waits.take();
-            let owner = Arc::clone(&entry.owner);
-            if !state.make_room(&owner, bytes - held, &self.budget.0) {
-                state.entry(self.id, |entry| entry.waits = idle_since);
+            let idle_since = entry.idle_since.take();
+            let consumer = Arc::clone(&entry.consumer);
+            if !state.reclaim(&consumer, bytes - bytes_held, &self.budget.0) {
+                state.update(self.id, |entry| entry.idle_since = idle_since);
                 return false;
             }
         }
-        state.used = state.used - held + bytes;
-        state.entry(self.id, |entry| entry.held = bytes);
+        state.used = state.used - bytes_held + bytes;
+        state.update(self.id, |entry| entry.bytes_held = bytes);
         true
     }
 
     /// Transfers the account to another consumer. Returns `false`, and changes nothing, if that would exceed the
     /// consumer's share or the account was evicted.
-    pub fn belongs_to(&self, owner: &str) -> bool {
+    pub fn try_transfer(&self, consumer: &str) -> bool {
         let mut state = self.budget.state();
-        let Some(Entry { held, .. }) = state.accounts.get(&self.id) else { return false };
-        let share = self.budget.0.limit / 2;
-        let fits = state.used <= share || state.held_by(owner) + held <= share;
+        let Some(Entry { bytes_held, .. }) = state.accounts.get(&self.id) else { return false };
+        let max_per_consumer = self.budget.0.limit / 2;
+        let fits = state.used <= max_per_consumer || state.used_by(consumer) + bytes_held <= max_per_consumer;
         if fits {
-            state.entry(self.id, |entry| entry.owner = owner.into());
+            state.update(self.id, |entry| entry.consumer = consumer.into());
         }
         fits
     }
 
     /// Marks the account as waiting for its peer, which makes it eligible for eviction. If it is already idle, the
     /// idle time keeps running.
-    pub fn waits(&self) {
-        self.budget.state().entry(self.id, |entry| entry.waits = entry.waits.or_else(|| Some(Instant::now())));
+    pub fn mark_idle(&self) {
+        self.budget
+            .state()
+            .update(self.id, |entry| entry.idle_since = entry.idle_since.or_else(|| Some(Instant::now())));
     }
 
     /// Exempts the account from idle eviction while this process works on it.
-    pub fn works(&self) {
-        self.budget.state().entry(self.id, |entry| entry.waits = None);
+    pub fn mark_active(&self) {
+        self.budget.state().update(self.id, |entry| entry.idle_since = None);
     }
 
     /// Returns how long the account has been waiting for its peer.
-    pub fn waited(&self) -> Duration {
+    pub fn idle_time(&self) -> Duration {
         let state = self.budget.state();
-        let idle_since = state.accounts.get(&self.id).and_then(|entry| entry.waits);
+        let idle_since = state.accounts.get(&self.id).and_then(|entry| entry.idle_since);
         idle_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Resolves when the account is evicted. The caller must then free the memory and drop the account.
-    pub async fn closed(&self) {
-        self.closed.cancelled().await;
+    pub async fn evicted(&self) {
+        self.evicted.cancelled().await;
     }
 }
 
@@ -155,39 +162,39 @@ impl Drop for Account {
     fn drop(&mut self) {
         let mut state = self.budget.state();
         if let Some(entry) = state.accounts.remove(&self.id) {
-            state.used -= entry.held;
+            state.used -= entry.bytes_held;
         }
     }
 }
 
 impl State {
-    fn entry(&mut self, id: u64, change: impl FnOnce(&mut Entry)) {
+    fn update(&mut self, id: u64, change: impl FnOnce(&mut Entry)) {
         if let Some(entry) = self.accounts.get_mut(&id) {
             change(entry);
         }
     }
 
-    fn held_by(&self, owner: &str) -> usize {
-        self.accounts.values().filter(|entry| *entry.owner == *owner).map(|entry| entry.held).sum()
+    fn used_by(&self, consumer: &str) -> usize {
+        self.accounts.values().filter(|entry| *entry.consumer == *consumer).map(|entry| entry.bytes_held).sum()
     }
 
     /// Evicts idle accounts until the consumer can allocate `additional` bytes. Returns `false` if too few are idle.
-    fn make_room(&mut self, owner: &str, more: usize, budget: &Shared) -> bool {
-        let share = budget.limit / 2;
+    fn reclaim(&mut self, consumer: &str, additional: usize, budget: &Shared) -> bool {
+        let max_per_consumer = budget.limit / 2;
         // No consumer can exceed its half while less than half is in use, so the common case skips the loop.
-        while self.used + more > share {
-            let exceeds_share = self.held_by(owner) + more > share;
-            if !exceeds_share && self.used + more <= budget.limit {
+        while self.used + additional > max_per_consumer {
+            let exceeds_share = self.used_by(consumer) + additional > max_per_consumer;
+            if !exceeds_share && self.used + additional <= budget.limit {
                 break;
             }
-            let min_idle = if more > SMALL_ALLOCATION_BYTES {
+            let min_idle = if additional > SMALL_ALLOCATION_BYTES {
                 MIN_IDLE_FOR_LARGE_ALLOCATION
             } else {
                 MIN_IDLE_FOR_SMALL_ALLOCATION
             };
-            let closed = self.close_longest(exceeds_share.then_some(owner), min_idle);
-            self.log(owner, closed, budget);
-            if !closed {
+            let evicted = self.evict_longest_idle(exceeds_share.then_some(consumer), min_idle);
+            self.log_exhausted(consumer, evicted, budget);
+            if !evicted {
                 return false;
             }
         }
@@ -196,27 +203,28 @@ impl State {
 
     /// Evicts the account that has been idle longest, provided that it has reached the minimum idle time. If a consumer
     /// is given, only its accounts are considered. Returns whether an account was evicted.
-    fn close_longest(&mut self, owner: Option<&str>, patience: Duration) -> bool {
-        let candidates = self.accounts.iter().filter(|(_, entry)| owner.is_none_or(|owner| *entry.owner == *owner));
-        let idle_accounts = candidates.filter_map(|(id, entry)| Some((entry.waits?, *id)));
+    fn evict_longest_idle(&mut self, consumer: Option<&str>, min_idle: Duration) -> bool {
+        let candidates =
+            self.accounts.iter().filter(|(_, entry)| consumer.is_none_or(|consumer| *entry.consumer == *consumer));
+        let idle_accounts = candidates.filter_map(|(id, entry)| Some((entry.idle_since?, *id)));
         let Some((idle_since, id)) = idle_accounts.min() else { return false };
-        if idle_since.elapsed() < patience {
+        if idle_since.elapsed() < min_idle {
             return false;
         }
         let Some(entry) = self.accounts.remove(&id) else { return false };
-        self.used -= entry.held;
-        entry.closed.cancel();
+        self.used -= entry.bytes_held;
+        entry.evicted.cancel();
         true
     }
 
-    fn log(&mut self, owner: &str, closed: bool, budget: &Shared) {
-        if self.logged.is_some_and(|logged| logged.elapsed() < LOG_EVERY) {
+    fn log_exhausted(&mut self, consumer: &str, evicted: bool, budget: &Shared) {
+        if self.last_logged_at.is_some_and(|last_logged_at| last_logged_at.elapsed() < LOG_INTERVAL) {
             return;
         }
-        self.logged = Some(Instant::now());
-        let action = if closed { "closing idle connections" } else { "rejecting new connections" };
+        self.last_logged_at = Some(Instant::now());
+        let action = if evicted { "closing idle connections" } else { "rejecting new connections" };
         tracing::warn!(
-            owner,
+            consumer,
             used = self.used,
             limit = budget.limit,
             "{}: memory budget exhausted; {action}",
@@ -229,33 +237,33 @@ impl State {
 mod tests {
     use super::*;
 
-    fn is_closed(account: &Account) -> bool {
-        account.closed.is_cancelled()
+    fn is_evicted(account: &Account) -> bool {
+        account.evicted.is_cancelled()
     }
 
     /// Backdates the account so that it is idle long enough for any eviction.
-    fn wait_long(account: &Account) {
+    fn make_idle(account: &Account) {
         let long_ago = Instant::now().checked_sub(MIN_IDLE_FOR_LARGE_ALLOCATION);
-        account.budget.state().entry(account.id, |entry| entry.waits = long_ago);
+        account.budget.state().update(account.id, |entry| entry.idle_since = long_ago);
     }
 
     #[test]
     fn the_longest_idle_account_is_evicted() {
         let budget = Budget::new("test", 100);
-        let open = |owner: &str| budget.open(owner, 10);
+        let open = |consumer: &str| budget.open(consumer, 10);
         let mut first: Vec<_> = (0..5).map(|_| open("a").unwrap()).collect();
-        first[0].works();
+        first[0].mark_active();
         assert!(open("a").is_none(), "no account has been idle long enough");
-        first[1..].iter().for_each(wait_long);
+        first[1..].iter().for_each(make_idle);
         // Consumer "a" has reached its half, so only its own accounts are evicted for it.
         let other = open("b").unwrap();
         let sixth = open("a").unwrap();
-        let closed: Vec<bool> = first.iter().map(is_closed).collect();
-        assert_eq!((closed, is_closed(&other)), (vec![false, true, false, false, false], false));
+        let evicted: Vec<bool> = first.iter().map(is_evicted).collect();
+        assert_eq!((evicted, is_evicted(&other)), (vec![false, true, false, false, false], false));
         assert_eq!(budget.used(), 60);
         first.push(sixth);
         // If none of its accounts is idle, "a" cannot allocate more, but other consumers can.
-        first.iter().for_each(Account::works);
+        first.iter().for_each(Account::mark_active);
         assert!(open("a").is_none() && open("b").is_some());
         drop((first, other));
         assert_eq!(budget.used(), 0);
@@ -266,30 +274,30 @@ mod tests {
         const MIB: usize = 1024 * 1024;
         let budget = Budget::new("test", 4 * MIB);
         let [one, two, three] = [(); 3].map(|()| budget.open("a", 0).unwrap());
-        assert!(one.hold(MIB) && two.hold(MIB));
-        one.waits();
-        two.waits();
-        assert!(!three.hold(MIB), "neither account has been idle long enough");
-        wait_long(&one);
-        assert!(three.hold(MIB));
-        assert_eq!((is_closed(&one), is_closed(&two), budget.used()), (true, false, 2 * MIB));
-        assert!(!one.hold(1), "the account was evicted");
-        assert!(two.hold(0) && three.hold(0));
+        assert!(one.try_resize(MIB) && two.try_resize(MIB));
+        one.mark_idle();
+        two.mark_idle();
+        assert!(!three.try_resize(MIB), "neither account has been idle long enough");
+        make_idle(&one);
+        assert!(three.try_resize(MIB));
+        assert_eq!((is_evicted(&one), is_evicted(&two), budget.used()), (true, false, 2 * MIB));
+        assert!(!one.try_resize(1), "the account was evicted");
+        assert!(two.try_resize(0) && three.try_resize(0));
         assert_eq!(budget.used(), 0);
     }
 
     #[test]
     fn an_authenticated_caller_is_not_evicted_by_anonymous_ones() {
         let budget = Budget::new("test", 100);
-        let known = budget.open("", 30).unwrap();
-        assert!(known.belongs_to("a"));
+        let authenticated = budget.open("", 30).unwrap();
+        assert!(authenticated.try_transfer("a"));
         for _ in 0..20 {
-            let stranger = budget.open("", 10).unwrap();
-            wait_long(&stranger);
+            let anonymous = budget.open("", 10).unwrap();
+            make_idle(&anonymous);
             // Leak the account, so that it stays charged until it is evicted.
-            std::mem::forget(stranger);
+            std::mem::forget(anonymous);
         }
-        assert!(!is_closed(&known));
-        assert!(!budget.open("", 21).unwrap().belongs_to("a"), "the consumer would exceed its half");
+        assert!(!is_evicted(&authenticated));
+        assert!(!budget.open("", 21).unwrap().try_transfer("a"), "the consumer would exceed its half");
     }
 }

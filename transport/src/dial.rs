@@ -78,36 +78,36 @@ struct Dial<'a> {
 impl Dial<'_> {
     async fn open(&mut self, proxy: Option<&Proxy>) -> Result<Link, DialError> {
         let is_quic = self.endpoint.transport == Transport::Quic;
-        match proxy.filter(|proxy| proxy.serves(self.endpoint)) {
+        match proxy.filter(|proxy| proxy.applies_to(self.endpoint)) {
             Some(proxy) if is_quic => {
                 Err(DialError::NoUdpProxy { endpoint: self.endpoint.clone(), proxy: proxy.to_string() })
             }
-            Some(proxy) => self.through(proxy).await,
+            Some(proxy) => self.dial_via_proxy(proxy).await,
             None if self.endpoint.is_unresolved() => Err(DialError::NoAddress { endpoint: self.endpoint.clone() }),
-            None if is_quic => self.quic().await,
+            None if is_quic => self.dial_quic().await,
             None => {
                 let address = self.endpoint.address;
-                self.enter("TCP");
-                let tcp = connect(address, self.source).await.map_err(|source| self.unconnected(source))?;
+                self.start_stage("TCP");
+                let tcp = connect(address, self.source).await.map_err(|source| self.connect_error(source))?;
                 self.upgrade(tcp, address).await
             }
         }
     }
 
-    fn enter(&mut self, stage: &'static str) {
+    fn start_stage(&mut self, stage: &'static str) {
         self.stage = stage;
-        trace::begin(stage);
+        trace::start_stage(stage);
     }
 
-    fn unconnected(&self, source: std::io::Error) -> DialError {
+    fn connect_error(&self, source: std::io::Error) -> DialError {
         DialError::Connect { endpoint: self.endpoint.clone(), source }
     }
 
-    async fn quic(&mut self) -> Result<Link, DialError> {
-        self.enter("QUIC; a firewall may drop UDP");
-        let connector = self.connector().map_err(|source| self.unset(source))?;
+    async fn dial_quic(&mut self) -> Result<Link, DialError> {
+        self.start_stage("QUIC; a firewall may drop UDP");
+        let connector = self.connector().map_err(|source| self.tls_settings_error(source))?;
         quic::dial(self.endpoint.address, connector).await.map_err(|error| match error {
-            quic::QuicError::Connect(source) => self.unconnected(source),
+            quic::QuicError::Connect(source) => self.connect_error(source),
             quic::QuicError::Tls(source) => DialError::Tls { endpoint: self.endpoint.clone(), source },
         })
     }
@@ -116,63 +116,63 @@ impl Dial<'_> {
         self.tls.connector(self.endpoint)
     }
 
-    fn unset(&self, source: TlsError) -> DialError {
+    fn tls_settings_error(&self, source: TlsError) -> DialError {
         DialError::TlsSettings { endpoint: self.endpoint.clone(), source: Box::new(source) }
     }
 
     /// Connects through a proxy. The link's remote address is that of the proxy.
-    async fn through(&mut self, proxy: &Proxy) -> Result<Link, DialError> {
+    async fn dial_via_proxy(&mut self, proxy: &Proxy) -> Result<Link, DialError> {
         let endpoint = self.endpoint;
-        let failed = |source| DialError::Proxy {
+        let proxy_error = |source| DialError::Proxy {
             endpoint: endpoint.clone(),
             proxy: proxy.to_string(),
             source: Box::new(source),
         };
-        self.enter("TCP to the proxy");
-        let (tcp, remote) = reach(proxy).await.map_err(failed)?;
-        if proxy.wants_tls() {
-            self.enter("TLS with the proxy");
-            let secured = proxy.secure(self.tls, tcp).await.map_err(failed)?;
-            self.enter("the proxy's answer");
-            let way = proxy.open(endpoint, secured).await.map_err(failed)?;
-            return self.upgrade(way, remote).await;
+        self.start_stage("TCP to the proxy");
+        let (tcp, remote) = connect_to_proxy(proxy).await.map_err(proxy_error)?;
+        if proxy.uses_tls() {
+            self.start_stage("TLS with the proxy");
+            let tls_stream = proxy.connect_tls(self.tls, tcp).await.map_err(proxy_error)?;
+            self.start_stage("the proxy's answer");
+            let tunnel = proxy.open_tunnel(endpoint, tls_stream).await.map_err(proxy_error)?;
+            return self.upgrade(tunnel, remote).await;
         }
-        self.enter("the proxy's answer");
-        trace::detail(|| proxy.to_string());
-        let way = proxy.open(endpoint, tcp).await.map_err(failed)?;
-        self.upgrade(way, remote).await
+        self.start_stage("the proxy's answer");
+        trace::set_detail(|| proxy.to_string());
+        let tunnel = proxy.open_tunnel(endpoint, tcp).await.map_err(proxy_error)?;
+        self.upgrade(tunnel, remote).await
     }
 
     /// Layers TLS and a WebSocket, as the transport requires, on a stream that is connected to the endpoint.
     async fn upgrade<S: Io>(&mut self, stream: S, remote: SocketAddr) -> Result<Link, DialError> {
         let endpoint = self.endpoint;
         let carrier = Carrier::from(endpoint.transport);
-        let mut info = LinkInfo { carrier, remote: Some(remote), exporter: None, certified: false };
+        let mut info = LinkInfo { carrier, remote: Some(remote), exporter: None, cert_verified: false };
         if !endpoint.transport.is_encrypted() {
-            return self.websocket(stream, info).await;
+            return self.open_websocket(stream, info).await;
         }
-        self.enter("TLS");
-        let connector = self.connector().map_err(|source| self.unset(source))?;
-        let secured =
+        self.start_stage("TLS");
+        let connector = self.connector().map_err(|source| self.tls_settings_error(source))?;
+        let tls_stream =
             connector.connect(stream).await.map_err(|source| DialError::Tls { endpoint: endpoint.clone(), source })?;
-        trace::detail(|| tls::describe(secured.stream.get_ref().1, self.tls.verify(endpoint)));
-        info.exporter = Some(secured.exporter);
-        info.certified = secured.certified;
-        self.websocket(secured.stream, info).await
+        trace::set_detail(|| tls::describe(tls_stream.stream.get_ref().1, self.tls.verify_mode(endpoint)));
+        info.exporter = Some(tls_stream.exporter);
+        info.cert_verified = tls_stream.cert_verified;
+        self.open_websocket(tls_stream.stream, info).await
     }
 
     /// Opens a WebSocket on the stream if the endpoint's transport uses one.
-    async fn websocket<S: Io>(&mut self, stream: S, info: LinkInfo) -> Result<Link, DialError> {
+    async fn open_websocket<S: Io>(&mut self, stream: S, info: LinkInfo) -> Result<Link, DialError> {
         if !self.endpoint.transport.is_websocket() {
             return Ok(Link::new(stream, info));
         }
-        self.enter("WebSocket");
-        let opened = ws::connect(self.endpoint, stream).await.map_err(|error| match error {
+        self.start_stage("WebSocket");
+        let ws_stream = ws::connect(self.endpoint, stream).await.map_err(|error| match error {
             ws::WsError::Status(status) => DialError::Status { endpoint: self.endpoint.clone(), status },
             ws::WsError::Other(message) => DialError::WebSocket { endpoint: self.endpoint.clone(), message },
         })?;
-        trace::detail(|| format!("HTTP 101 at {}", self.endpoint.path));
-        Ok(Link::new(opened, info))
+        trace::set_detail(|| format!("HTTP 101 at {}", self.endpoint.path));
+        Ok(Link::new(ws_stream, info))
     }
 }
 
@@ -190,15 +190,15 @@ async fn connect(address: SocketAddr, source: Option<IpAddr>) -> std::io::Result
 }
 
 /// Tries the proxy's addresses in order and returns the first connection that succeeds.
-async fn reach(proxy: &Proxy) -> Result<(TcpStream, SocketAddr), ProxyError> {
-    let mut failure = ProxyError::NoAddress;
-    for address in proxy.addresses().await? {
+async fn connect_to_proxy(proxy: &Proxy) -> Result<(TcpStream, SocketAddr), ProxyError> {
+    let mut last_error = ProxyError::NoAddress;
+    for address in proxy.resolve().await? {
         match connect(address, None).await {
             Ok(tcp) => return Ok((tcp, address)),
-            Err(source) => failure = ProxyError::Connect { address, source },
+            Err(source) => last_error = ProxyError::Connect { address, source },
         }
     }
-    Err(failure)
+    Err(last_error)
 }
 
 #[cfg(test)]
@@ -210,8 +210,8 @@ mod tests {
     async fn a_dial_uses_the_given_source_address() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let source: IpAddr = "127.9.8.7".parse().unwrap();
-        let dialled = connect(listener.local_addr().unwrap(), Some(source));
-        let (tcp, accepted) = tokio::join!(dialled, listener.accept());
+        let connecting = connect(listener.local_addr().unwrap(), Some(source));
+        let (tcp, accepted) = tokio::join!(connecting, listener.accept());
         assert_eq!((tcp.unwrap().local_addr().unwrap().ip(), accepted.unwrap().1.ip()), (source, source));
     }
 }

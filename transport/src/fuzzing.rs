@@ -6,7 +6,7 @@ use crate::ws;
 use longshore_wire::Endpoint;
 
 fn link(io: impl Io) -> Link {
-    Link::new(io, LinkInfo { carrier: Carrier::Ws, remote: None, exporter: None, certified: false })
+    Link::new(io, LinkInfo { carrier: Carrier::Ws, remote: None, exporter: None, cert_verified: false })
 }
 
 /// Accepts a WebSocket at `path`.
@@ -29,6 +29,6 @@ pub async fn open_websocket(endpoint: &Endpoint, io: impl Io) -> Result<Link, St
 ///
 /// # Errors
 /// Fails if the proxy rejects the request or sends an invalid response.
-pub async fn ask_proxy(proxy: &Proxy, endpoint: &Endpoint, io: impl Io) -> Result<Link, String> {
-    proxy.open(endpoint, io).await.map(link).map_err(|error| error.to_string())
+pub async fn open_proxy_tunnel(proxy: &Proxy, endpoint: &Endpoint, io: impl Io) -> Result<Link, String> {
+    proxy.open_tunnel(endpoint, io).await.map(link).map_err(|error| error.to_string())
 }

@@ -24,7 +24,7 @@ mod error;
 mod exchange;
 mod server;
 
-pub use client::{ask_membership, client_handshake};
+pub use client::{client_handshake, query_membership};
 pub use error::HandshakeError;
 pub use server::server_handshake;
 
@@ -37,9 +37,9 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 /// Timeout for the whole handshake, on either side. A client that dialed excludes its own key derivation from it.
-const DEADLINE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Text from a peer is truncated to this many characters before it is displayed or logged.
-const MAX_SHOWN: usize = 300;
+const MAX_PEER_TEXT_CHARS: usize = 300;
 
 /// The identity that this node presents in a handshake.
 #[derive(Debug, Clone)]
@@ -101,7 +101,7 @@ pub struct Peer {
     /// The name of the credential that the client authenticated with.
     pub credential: String,
     /// The sequence number of the secret that the client used. Always 0 on the client, which does not learn it.
-    pub secret: u32,
+    pub secret_number: u32,
     /// The session key, known only to the two sides.
     pub key: SessionKey,
     /// The peer's cluster id, if the peer knows it.
@@ -120,7 +120,7 @@ pub struct AuthenticatedLink {
     pub link: Link,
     pub peer: Peer,
     /// Whether this end was the client in the handshake.
-    pub client: bool,
+    pub is_client: bool,
 }
 
 impl AuthenticatedLink {
@@ -132,7 +132,7 @@ impl AuthenticatedLink {
             node: peer,
             role,
             credential: String::new(),
-            secret: 0,
+            secret_number: 0,
             // There is no shared key. With a random one, nothing can be sealed for the peer.
             key: SessionKey::new(rand::random()),
             cluster_id: None,
@@ -140,18 +140,18 @@ impl AuthenticatedLink {
             carrier: link.info.carrier,
             remote: None,
         };
-        Self { link, peer, client: role == Role::Control }
+        Self { link, peer, is_client: role == Role::Control }
     }
 }
 
 /// Returns the TLS exporter that the proofs cover, if the client requested channel binding.
-fn exporter(hello: &Hello, info: &LinkInfo) -> Option<[u8; 32]> {
+fn bound_exporter(hello: &Hello, info: &LinkInfo) -> Option<[u8; 32]> {
     if hello.binding == Binding::TlsExporter { info.exporter } else { None }
 }
 
 /// Makes text from a peer safe for a terminal or log line: removes control characters and truncates it.
-fn shown(text: &str) -> String {
-    text.chars().filter(|letter| !letter.is_control()).take(MAX_SHOWN).collect()
+fn sanitize(text: &str) -> String {
+    text.chars().filter(|character| !character.is_control()).take(MAX_PEER_TEXT_CHARS).collect()
 }
 
 #[cfg(test)]
@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn peer_text_is_stripped_of_control_characters_and_truncated() {
-        assert_eq!(shown("a\x1b[2Jb\nc"), "a[2Jbc");
-        assert_eq!(shown(&"x".repeat(5000)).len(), MAX_SHOWN);
+        assert_eq!(sanitize("a\x1b[2Jb\nc"), "a[2Jbc");
+        assert_eq!(sanitize(&"x".repeat(5000)).len(), MAX_PEER_TEXT_CHARS);
     }
 }

@@ -43,8 +43,8 @@ mod ws;
 
 pub use admission::{Admission, AdmissionLimits};
 pub use auth::{
-    Guesses, Keyring, KnownCredential, KnownSecret, Secret, SecretError, SessionKey, Verifiers, make_verifier,
-    verifier_with,
+    Keyring, KnownCredential, KnownSecret, ProofThrottle, Secret, SecretError, SessionKey, Verifiers, make_verifier,
+    make_verifier_with_salt,
 };
 pub use backoff::Backoff;
 pub use budget::{Account, Budget};
@@ -52,16 +52,17 @@ pub use descriptors::for_api as descriptors_for_api;
 pub use dial::{DialError, DialOptions, dial, dial_traced};
 pub use files::Reload;
 pub use handshake::{
-    AuthenticatedLink, HandshakeError, Identity, Peer, ask_membership, client_handshake, server_handshake,
+    AuthenticatedLink, HandshakeError, Identity, Peer, client_handshake, query_membership, server_handshake,
 };
 pub use link::{Carrier, Io, Link, LinkInfo};
-pub use listen::{ListenError, ListenOptions, Listener, Pending, UpgradeError};
+pub use listen::{ListenError, ListenOptions, Listener, PendingConnection, UpgradeError};
 pub use log_limit::LogLimit;
 pub use memory::memory_pair;
 pub use proxy::{Proxy, ProxyError};
-pub use race::{Dialled, Race};
+pub use race::{DialAttempt, DialRace};
 pub use session::{
-    Ending, Head, RefuseAll, Request, Service, Session, SessionOptions, Stream, Traffic, failure_of, join, splice,
+    CloseInfo, Head, RejectAll, Request, Session, SessionHandler, SessionOptions, Stream, Traffic, splice,
+    splice_local, stream_failure,
 };
 pub use tcp::set_options as set_tcp_options;
 pub use tls::{ClientTls, ClientTlsOptions, ServerTls, TlsError};

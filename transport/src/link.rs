@@ -1,6 +1,6 @@
 //! A byte stream to a peer over any carrier. The peer is not authenticated until the handshake completes.
 
-use crate::admission::Ticket;
+use crate::admission::AdmissionPermit;
 use std::fmt;
 use std::net::SocketAddr;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -72,7 +72,7 @@ pub struct LinkInfo {
     /// The TLS exporter (RFC 9266), if the carrier uses TLS. A man in the middle cannot make it equal at both ends.
     pub exporter: Option<[u8; 32]>,
     /// Whether the peer's certificate was verified against a CA or a pin. Always `false` on the accepting side.
-    pub certified: bool,
+    pub cert_verified: bool,
 }
 
 impl fmt::Debug for LinkInfo {
@@ -81,7 +81,7 @@ impl fmt::Debug for LinkInfo {
             .field("carrier", &self.carrier)
             .field("remote", &self.remote)
             .field("has_exporter", &self.exporter.is_some())
-            .field("cert_verified", &self.certified)
+            .field("cert_verified", &self.cert_verified)
             .finish()
     }
 }
@@ -91,20 +91,20 @@ pub struct Link {
     pub io: Box<dyn Io>,
     pub info: LinkInfo,
     /// The admission permit of an inbound link. Released once the peer is authenticated.
-    pub(crate) admission: Option<Ticket>,
+    pub(crate) admission: Option<AdmissionPermit>,
     /// Called when the session starts. QUIC uses it to enlarge the receive window.
-    pub(crate) on_session: Option<Box<dyn FnOnce() + Send>>,
+    pub(crate) on_session_start: Option<Box<dyn FnOnce() + Send>>,
 }
 
 impl Link {
     pub fn new(io: impl Io, info: LinkInfo) -> Self {
-        Self { io: Box::new(io), info, admission: None, on_session: None }
+        Self { io: Box::new(io), info, admission: None, on_session_start: None }
     }
 
     /// Creates a link over a stream of another session. The link needs its own handshake, because the outer session
     /// may have a different peer.
     pub fn tunnel(io: impl Io) -> Self {
-        Self::new(io, LinkInfo { carrier: Carrier::Tunnel, remote: None, exporter: None, certified: false })
+        Self::new(io, LinkInfo { carrier: Carrier::Tunnel, remote: None, exporter: None, cert_verified: false })
     }
 }
 

@@ -4,12 +4,12 @@
 //! Listener::accept ─▶ PendingConnection ─ waits for admission ─▶ TLS? ─▶ WebSocket? ─▶ Link
 //! ```
 //!
-//! [`Listener::accept`] never waits for data from a client. That happens in [`Pending::upgrade`], which callers run in
+//! [`Listener::accept`] never waits for data from a client. That happens in [`PendingConnection::upgrade`], which callers run in
 //! one task per connection. [`Admission`] limits the number of these connections.
 
-mod refusal;
+mod rejection;
 
-use crate::admission::{Admission, Ticket};
+use crate::admission::{Admission, AdmissionPermit};
 use crate::descriptors;
 use crate::link::{Carrier, Io, Link, LinkInfo};
 use crate::quic;
@@ -29,10 +29,10 @@ use tokio::time::{Instant, timeout_at};
 /// Timeout from accepting a connection until TLS and the WebSocket are established, including the wait for admission.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed accept, which gives the process time to free file descriptors or memory.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Length of the kernel's accept queue, capped by `net.core.somaxconn`. It is large because a whole fleet may connect
 /// at once, and clients fall back to TCP's slow retransmissions when the queue is full.
-const BACKLOG: u32 = 4096;
+const LISTEN_BACKLOG: u32 = 4096;
 
 /// Settings of a listener.
 #[derive(Debug, Clone)]
@@ -54,7 +54,7 @@ pub enum ListenError {
     #[error("cannot listen on {bind}: {source}")]
     Bind { bind: SocketAddr, source: io::Error },
     #[error("cannot listen on {bind} with {transport}: no certificate is configured")]
-    NoTls { bind: SocketAddr, transport: Transport },
+    NoCertificate { bind: SocketAddr, transport: Transport },
 }
 
 /// An error from upgrading an accepted connection to a link.
@@ -71,7 +71,7 @@ pub enum UpgradeError {
     #[error("{remote} was not admitted within {after:?}: too many unauthenticated connections from its address")]
     Busy { remote: SocketAddr, after: Duration },
     #[error("{remote} closed the connection while waiting for admission")]
-    Gone { remote: SocketAddr },
+    ClientClosed { remote: SocketAddr },
     #[error("TLS handshake with {remote} failed: {source}")]
     Tls { remote: SocketAddr, source: io::Error },
     #[error("QUIC handshake with {remote} failed: {source}")]
@@ -88,7 +88,7 @@ pub struct Listener {
     admission: Admission,
     /// The lowest file descriptor number that connections may not use.
     max_descriptor: Option<u64>,
-    upgrade: Arc<Upgrade>,
+    upgrader: Arc<Upgrader>,
 }
 
 #[derive(Debug)]
@@ -99,26 +99,26 @@ enum Socket {
 
 /// An accepted connection before any handshake.
 #[derive(Debug)]
-enum Accepted {
+enum RawConnection {
     Tcp(TcpStream),
-    Quic(Box<quic::Arriving>),
+    Quic(Box<quic::IncomingConnection>),
 }
 
 impl Socket {
     /// Accepts the next connection. Under load, QUIC clients must first validate their address.
-    async fn accept(&self, admission: &Admission) -> io::Result<(Accepted, SocketAddr)> {
+    async fn accept(&self, admission: &Admission) -> io::Result<(RawConnection, SocketAddr)> {
         match self {
-            Self::Tcp(tcp) => tcp.accept().await.map(|(tcp, remote)| (Accepted::Tcp(tcp), remote)),
+            Self::Tcp(tcp) => tcp.accept().await.map(|(tcp, remote)| (RawConnection::Tcp(tcp), remote)),
             Self::Quic(server) => {
-                let arriving = server.accept(|| admission.is_crowded()).await?;
-                let remote = arriving.remote();
-                Ok((Accepted::Quic(Box::new(arriving)), remote))
+                let incoming = server.accept(|| admission.is_under_load()).await?;
+                let remote = incoming.remote_addr();
+                Ok((RawConnection::Quic(Box::new(incoming)), remote))
             }
         }
     }
 }
 
-impl Accepted {
+impl RawConnection {
     /// Whether the client has closed the connection. Only detected for TCP.
     fn is_closed(&self) -> bool {
         match self {
@@ -141,7 +141,7 @@ impl Accepted {
 
 /// Establishes the layers (TLS, WebSocket or QUIC) that a listener's connections use.
 #[derive(Debug)]
-struct Upgrade {
+struct Upgrader {
     carrier: Carrier,
     tls: Option<ServerTls>,
     /// The URL path of the WebSocket, or `None` if the transport uses no WebSocket.
@@ -157,28 +157,34 @@ impl Listener {
     pub async fn bind(options: ListenOptions) -> Result<Self, ListenError> {
         let ListenOptions { transport, bind, path, tls, admission } = options;
         if transport.is_encrypted() && tls.is_none() {
-            return Err(ListenError::NoTls { bind, transport });
+            return Err(ListenError::NoCertificate { bind, transport });
         }
-        let failed = |source| ListenError::Bind { bind, source };
+        let bind_error = |source| ListenError::Bind { bind, source };
         let (socket, local) = match (transport, &tls) {
             (Transport::Quic, Some(tls)) => {
-                let server = quic::Server::bind(bind, tls).map_err(failed)?;
-                let local = server.local_addr().map_err(failed)?;
+                let server = quic::Server::bind(bind, tls).map_err(bind_error)?;
+                let local = server.local_addr().map_err(bind_error)?;
                 (Socket::Quic(server), local)
             }
             _ => {
-                let tcp = listen(bind).map_err(failed)?;
-                let local = tcp.local_addr().map_err(failed)?;
+                let tcp = listen(bind).map_err(bind_error)?;
+                let local = tcp.local_addr().map_err(bind_error)?;
                 (Socket::Tcp(tcp), local)
             }
         };
-        let upgrade = Upgrade {
+        let upgrader = Upgrader {
             carrier: Carrier::from(transport),
             tls: if transport.is_encrypted() { tls } else { None },
             path: transport.is_websocket().then_some(path),
             timeout: UPGRADE_TIMEOUT,
         };
-        Ok(Self { socket, local, admission, max_descriptor: descriptors::for_sessions(), upgrade: Arc::new(upgrade) })
+        Ok(Self {
+            socket,
+            local,
+            admission,
+            max_descriptor: descriptors::session_fd_limit(),
+            upgrader: Arc::new(upgrader),
+        })
     }
 
     /// Returns the bound address, including a port chosen by the operating system.
@@ -190,36 +196,42 @@ impl Listener {
     ///
     /// # Errors
     /// Fails only if the listening socket itself is unusable.
-    pub async fn accept(&self) -> io::Result<Pending> {
+    pub async fn accept(&self) -> io::Result<PendingConnection> {
         loop {
             match self.socket.accept(&self.admission).await {
-                Ok((accepted, remote)) => {
-                    if let Some(pending) = self.admit(accepted, remote) {
+                Ok((connection, remote)) => {
+                    if let Some(pending) = self.admit(connection, remote) {
                         return Ok(pending);
                     }
                 }
                 Err(error) if is_fatal(&error) => return Err(error),
                 Err(error) => {
                     tracing::warn!(local = %self.local, %error, "failed to accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
     }
 
-    fn admit(&self, accepted: Accepted, remote: SocketAddr) -> Option<Pending> {
-        if let Some(descriptor) = accepted.descriptor()
+    fn admit(&self, connection: RawConnection, remote: SocketAddr) -> Option<PendingConnection> {
+        if let Some(descriptor) = connection.descriptor()
             && let Some(max_descriptor) = self.max_descriptor
             && descriptor >= max_descriptor
         {
             tracing::warn!(%remote, "connection closed: too few file descriptors are left; raise the limit of this process (ulimit -n, LimitNOFILE)");
             return None;
         }
-        let Some(ticket) = self.admission.enter(remote.ip()) else {
-            self.upgrade.refuse(accepted);
+        let Some(permit) = self.admission.try_admit(remote.ip()) else {
+            self.upgrader.reject(connection);
             return None;
         };
-        Some(Pending { remote, accepted, ticket, since: Instant::now(), upgrade: Arc::clone(&self.upgrade) })
+        Some(PendingConnection {
+            remote,
+            connection,
+            permit,
+            accepted_at: Instant::now(),
+            upgrader: Arc::clone(&self.upgrader),
+        })
     }
 }
 
@@ -228,7 +240,7 @@ fn listen(bind: SocketAddr) -> io::Result<TcpListener> {
     let socket = if bind.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.set_reuseaddr(true)?;
     socket.bind(bind)?;
-    socket.listen(BACKLOG)
+    socket.listen(LISTEN_BACKLOG)
 }
 
 /// Whether an accept error is permanent. Other errors affect only one connection or are transient, such as EMFILE,
@@ -242,16 +254,16 @@ fn is_fatal(error: &io::Error) -> bool {
 
 /// An accepted connection that has not been upgraded to a link yet.
 #[derive(Debug)]
-pub struct Pending {
+pub struct PendingConnection {
     /// The client's address.
     pub remote: SocketAddr,
-    accepted: Accepted,
-    ticket: Ticket,
-    since: Instant,
-    upgrade: Arc<Upgrade>,
+    connection: RawConnection,
+    permit: AdmissionPermit,
+    accepted_at: Instant,
+    upgrader: Arc<Upgrader>,
 }
 
-impl Pending {
+impl PendingConnection {
     /// Waits for admission, then establishes TLS and the WebSocket if the listener uses them. Completes within 5 s of
     /// the accept.
     ///
@@ -259,45 +271,45 @@ impl Pending {
     /// Fails if a handshake fails or times out, the client disconnects, or the connection is not admitted in time.
     pub async fn upgrade(mut self) -> Result<Link, UpgradeError> {
         let remote = self.remote;
-        let timeout = self.upgrade.timeout;
+        let timeout = self.upgrader.timeout;
         // Later admission would leave too little time for the handshakes, so ask the client to retry instead.
-        let patience = timeout * 4 / 5;
-        if timeout_at(self.since + patience, self.ticket.turn()).await.is_err() {
-            self.upgrade.refuse(self.accepted);
-            return Err(UpgradeError::Busy { remote, after: patience });
+        let admission_timeout = timeout * 4 / 5;
+        if timeout_at(self.accepted_at + admission_timeout, self.permit.wait_until_active()).await.is_err() {
+            self.upgrader.reject(self.connection);
+            return Err(UpgradeError::Busy { remote, after: admission_timeout });
         }
         // After a long wait, many clients have disconnected. Handshakes for them would delay the remaining ones.
-        if self.accepted.is_closed() {
-            return Err(UpgradeError::Gone { remote });
+        if self.connection.is_closed() {
+            return Err(UpgradeError::ClientClosed { remote });
         }
-        let Self { accepted, ticket, upgrade, since, .. } = self;
+        let Self { connection, permit, upgrader, accepted_at, .. } = self;
         let mut stage = "TLS";
         // Boxed to keep the future of a waiting connection small.
-        let opened = timeout_at(since + timeout, Box::pin(upgrade.open(accepted, remote, &mut stage))).await;
-        let mut link = opened.map_err(|_| UpgradeError::Timeout { remote, stage, after: timeout })??;
-        link.admission = Some(ticket);
+        let result = timeout_at(accepted_at + timeout, Box::pin(upgrader.open(connection, remote, &mut stage))).await;
+        let mut link = result.map_err(|_| UpgradeError::Timeout { remote, stage, after: timeout })??;
+        link.admission = Some(permit);
         Ok(link)
     }
 }
 
-impl Upgrade {
+impl Upgrader {
     async fn open(
         &self,
-        accepted: Accepted,
+        connection: RawConnection,
         remote: SocketAddr,
         stage: &mut &'static str,
     ) -> Result<Link, UpgradeError> {
-        let tcp = match accepted {
-            Accepted::Tcp(tcp) => tcp,
-            Accepted::Quic(arriving) => {
+        let tcp = match connection {
+            RawConnection::Tcp(tcp) => tcp,
+            RawConnection::Quic(incoming) => {
                 *stage = "QUIC";
-                return arriving.open(stage).await.map_err(|source| UpgradeError::Quic { remote, source });
+                return incoming.open(stage).await.map_err(|source| UpgradeError::Quic { remote, source });
             }
         };
         // An error here also makes the first read fail, so it can be ignored.
         let _ = crate::tcp::set_options(&tcp);
-        let mut info = LinkInfo { carrier: self.carrier, remote: Some(remote), exporter: None, certified: false };
-        let opened = match &self.tls {
+        let mut info = LinkInfo { carrier: self.carrier, remote: Some(remote), exporter: None, cert_verified: false };
+        let result = match &self.tls {
             None => self.open_websocket(tcp, info, stage).await,
             Some(tls) => {
                 let (stream, exporter) =
@@ -306,15 +318,15 @@ impl Upgrade {
                 self.open_websocket(stream, info, stage).await
             }
         };
-        opened.map_err(|message| UpgradeError::WebSocket { remote, message })
+        result.map_err(|message| UpgradeError::WebSocket { remote, message })
     }
 
     /// Accepts a WebSocket on the stream if the listener uses one.
     async fn open_websocket(&self, stream: impl Io, info: LinkInfo, stage: &mut &'static str) -> Result<Link, String> {
         let Some(path) = &self.path else { return Ok(Link::new(stream, info)) };
         *stage = "the WebSocket handshake";
-        let opened = ws::accept(path, stream).await;
-        opened.map(|stream| Link::new(stream, info)).map_err(|error| error.to_string())
+        let result = ws::accept(path, stream).await;
+        result.map(|stream| Link::new(stream, info)).map_err(|error| error.to_string())
     }
 }
 

@@ -30,7 +30,7 @@ struct Inner {
     host: String,
     port: u16,
     /// The parsed proxy URL, including the username and password.
-    to: Intercept,
+    intercept: Intercept,
     rules: Matcher,
 }
 
@@ -51,23 +51,23 @@ impl Proxy {
     /// or `socks5h`. `no_proxy` lists exceptions in the format of the `NO_PROXY` environment variable. Returns `None`
     /// if `url` is not such a URL.
     pub fn new(url: &str, no_proxy: &str) -> Option<Self> {
-        let to = Matcher::builder().all(url).build().intercept(&Uri::from_static("https://any.example"))?;
-        let (scheme, default_port) = match to.uri().scheme_str()? {
+        let intercept = Matcher::builder().all(url).build().intercept(&Uri::from_static("https://any.example"))?;
+        let (scheme, default_port) = match intercept.uri().scheme_str()? {
             "http" => (Scheme::Http, 3128),
             "https" => (Scheme::Https, 443),
             "socks5" => (Scheme::Socks5, 1080),
             "socks5h" => (Scheme::Socks5h, 1080),
             _ => return None,
         };
-        let host = to.uri().host()?.trim_matches(['[', ']']).to_owned();
-        let port = to.uri().port_u16().unwrap_or(default_port);
+        let host = intercept.uri().host()?.trim_matches(['[', ']']).to_owned();
+        let port = intercept.uri().port_u16().unwrap_or(default_port);
         let rules = Matcher::builder().all(url).no(no_proxy).build();
-        Some(Self(Arc::new(Inner { scheme, host, port, to, rules })))
+        Some(Self(Arc::new(Inner { scheme, host, port, intercept, rules })))
     }
 
     /// Whether connections to `endpoint` use the proxy. `no_proxy` is matched against both the host name and its
     /// resolved address.
-    pub fn serves(&self, endpoint: &Endpoint) -> bool {
+    pub fn applies_to(&self, endpoint: &Endpoint) -> bool {
         let is_proxied = |authority: String| {
             let uri = format!("https://{authority}").parse::<Uri>();
             uri.is_ok_and(|uri| self.0.rules.intercept(&uri).is_some())
@@ -77,36 +77,38 @@ impl Proxy {
     }
 
     /// Whether the proxy resolves host names, which makes names usable that do not resolve locally.
-    pub fn resolves(&self) -> bool {
+    pub fn resolves_names(&self) -> bool {
         self.0.scheme != Scheme::Socks5
     }
 
-    pub(crate) fn wants_tls(&self) -> bool {
+    pub(crate) fn uses_tls(&self) -> bool {
         self.0.scheme == Scheme::Https
     }
 
     /// Resolves the proxy's host name with the system resolver, like any other program on this machine.
-    pub(crate) async fn addresses(&self) -> Result<Vec<SocketAddr>, ProxyError> {
-        let found = tokio::net::lookup_host((self.0.host.as_str(), self.0.port)).await;
-        found.map(Iterator::collect).map_err(ProxyError::Name)
+    pub(crate) async fn resolve(&self) -> Result<Vec<SocketAddr>, ProxyError> {
+        let addresses = tokio::net::lookup_host((self.0.host.as_str(), self.0.port)).await;
+        addresses.map(Iterator::collect).map_err(ProxyError::Resolve)
     }
 
     /// Opens TLS to the proxy itself. The certificate is verified against `tls.ca_file` if that is set, and otherwise
     /// against the system trust store.
-    pub(crate) async fn secure<S: Io>(&self, tls: &ClientTls, stream: S) -> Result<TlsStream<S>, ProxyError> {
+    pub(crate) async fn connect_tls<S: Io>(&self, tls: &ClientTls, stream: S) -> Result<TlsStream<S>, ProxyError> {
         let connector = tls.proxy_connector(&self.0.host).map_err(ProxyError::TlsSettings)?;
         Ok(connector.connect(stream).await.map_err(ProxyError::Tls)?.stream)
     }
 
     /// Requests a tunnel to `endpoint`. On success, the returned stream is connected to the endpoint.
-    pub(crate) async fn open<S: Io>(&self, endpoint: &Endpoint, mut stream: S) -> Result<S, ProxyError> {
-        if endpoint.is_unresolved() && !self.resolves() {
+    pub(crate) async fn open_tunnel<S: Io>(&self, endpoint: &Endpoint, mut stream: S) -> Result<S, ProxyError> {
+        if endpoint.is_unresolved() && !self.resolves_names() {
             return Err(ProxyError::Unresolved(endpoint.host.clone()));
         }
-        let target = Target::new(endpoint, self.resolves());
+        let target = Target::new(endpoint, self.resolves_names());
         match self.0.scheme {
-            Scheme::Http | Scheme::Https => http::connect(&mut stream, &target, self.0.to.basic_auth()).await?,
-            Scheme::Socks5 | Scheme::Socks5h => socks::connect(&mut stream, &target, self.0.to.raw_auth()).await?,
+            Scheme::Http | Scheme::Https => http::connect(&mut stream, &target, self.0.intercept.basic_auth()).await?,
+            Scheme::Socks5 | Scheme::Socks5h => {
+                socks::connect(&mut stream, &target, self.0.intercept.raw_auth()).await?
+            }
         }
         Ok(stream)
     }
@@ -114,8 +116,8 @@ impl Proxy {
 
 impl fmt::Display for Proxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Inner { to, host, port, .. } = &*self.0;
-        write!(f, "{}://{}", to.uri().scheme_str().unwrap_or_default(), Authority(host, *port))
+        let Inner { intercept, host, port, .. } = &*self.0;
+        write!(f, "{}://{}", intercept.uri().scheme_str().unwrap_or_default(), Authority(host, *port))
     }
 }
 

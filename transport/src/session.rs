@@ -24,9 +24,9 @@
 //! Control frames are all frames except stream data, including requests and replies. Short ones overtake large replies.
 
 mod call;
-mod ending;
+mod close_info;
+mod driver;
 mod keep_alive;
-mod keeper;
 mod memory;
 mod reader;
 mod request;
@@ -38,18 +38,18 @@ mod stream_state;
 mod traffic;
 mod writer;
 
-pub use ending::Ending;
+pub use close_info::CloseInfo;
 pub use longshore_wire::frame::Head;
 pub use request::Request;
-pub use splice::{join, splice};
-pub use stream::{Stream, failure_of};
+pub use splice::{splice, splice_local};
+pub use stream::{Stream, stream_failure};
 pub use traffic::Traffic;
 
 use crate::budget::Budget;
 use crate::handshake::{AuthenticatedLink, Peer};
 use bytes::Bytes;
 use longshore_wire::{Code, Failure};
-use shared::{Farewell, Shared};
+use shared::{CloseMode, Shared};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{AcqRel, Relaxed};
@@ -60,9 +60,9 @@ use tokio::time::Instant;
 #[derive(Debug, Clone)]
 pub struct SessionOptions {
     /// Interval between pings, which both sides send. See also [`Session::expect_heartbeats`].
-    pub ping_every: Duration,
+    pub ping_interval: Duration,
     /// The session closes if nothing is received for this long, or if queued data cannot be written for this long.
-    pub lost_after: Duration,
+    pub liveness_timeout: Duration,
     /// Maximum number of inbound requests in progress. Further ones are rejected as `busy`.
     pub max_requests: usize,
     /// Maximum number of open streams per side. Further ones are rejected as `busy`.
@@ -77,8 +77,8 @@ pub struct SessionOptions {
 impl Default for SessionOptions {
     fn default() -> Self {
         Self {
-            ping_every: Duration::from_secs(5),
-            lost_after: Duration::from_secs(10),
+            ping_interval: Duration::from_secs(5),
+            liveness_timeout: Duration::from_secs(10),
             max_requests: 1024,
             max_streams: 128,
             traffic: Arc::default(),
@@ -93,7 +93,7 @@ impl Default for SessionOptions {
 /// nothing while one runs. A handler that must preserve order across asynchronous work needs its own bounded channel. A
 /// panic closes the session. The handler is dropped only when its session has closed, so it must not hold a handle to
 /// that session.
-pub trait Service: Send + Sync + 'static {
+pub trait SessionHandler: Send + Sync + 'static {
     /// Handles a request. The handler must reply immediately, forward the request, or spawn a task for it.
     fn request(&self, _session: &Session, request: Request) {
         let failure = unsupported(&request.head());
@@ -113,9 +113,9 @@ pub trait Service: Send + Sync + 'static {
 
 /// A handler that rejects every request and stream as unsupported.
 #[derive(Debug)]
-pub struct RefuseAll;
+pub struct RejectAll;
 
-impl Service for RefuseAll {}
+impl SessionHandler for RejectAll {}
 
 fn unsupported(head: &Head<'_>) -> Failure {
     let message = format!("this node does not support '{}'; it may be running a different release", head.class);
@@ -145,14 +145,14 @@ impl Session {
     ///
     /// # Panics
     /// Panics if called outside a Tokio runtime.
-    pub fn start(proven: AuthenticatedLink, options: SessionOptions, service: Arc<dyn Service>) -> Self {
-        let AuthenticatedLink { link, peer, client } = proven;
-        if let Some(started) = link.on_session {
-            started();
+    pub fn start(authenticated: AuthenticatedLink, options: SessionOptions, handler: Arc<dyn SessionHandler>) -> Self {
+        let AuthenticatedLink { link, peer, is_client } = authenticated;
+        if let Some(on_start) = link.on_session_start {
+            on_start();
         }
-        let shared = Arc::new(Shared::new(peer, client, options));
+        let shared = Arc::new(Shared::new(peer, is_client, options));
         let session = Self::new(&shared);
-        keeper::start(shared, link.io, service);
+        driver::start(shared, link.io, handler);
         session
     }
 
@@ -196,69 +196,69 @@ impl Session {
     }
 
     /// Closes the session gracefully: flushes queued messages for up to 2 s and sends a goodbye. Unfinished streams are
-    /// aborted. Accepts a [`Failure`], or a [`Ending`] that tells the dialer when or where to reconnect.
-    pub fn close(&self, ending: impl Into<Ending>) {
-        self.0.end(ending.into(), Farewell::Say);
+    /// aborted. Accepts a [`Failure`], or a [`CloseInfo`] that tells the dialer when or where to reconnect.
+    pub fn close(&self, close_info: impl Into<CloseInfo>) {
+        self.0.close(close_info.into(), CloseMode::Graceful);
     }
 
     /// Closes the connection immediately, without a goodbye.
     pub fn abort(&self) {
         let reason = Failure::new(Code::Unavailable, "the session was aborted on this side");
-        self.0.end(reason.into(), Farewell::Cut);
+        self.0.close(reason.into(), CloseMode::Abort);
     }
 
     /// Resolves when the session has closed and its link is released.
-    pub async fn closed(&self) -> Ending {
+    pub async fn closed(&self) -> CloseInfo {
         self.0.closed().await
     }
 
     /// Returns why the session is closing or closed, or `None` while it is open.
-    pub fn ending(&self) -> Option<Ending> {
-        self.0.with(|state| state.ending.clone())
+    pub fn close_info(&self) -> Option<CloseInfo> {
+        self.0.with_state(|state| state.close_info.clone())
     }
 
     /// Whether the session is closing or closed. If so, nothing more can be sent.
     pub fn is_closed(&self) -> bool {
-        self.0.with(|state| state.ending.is_some())
+        self.0.with_state(|state| state.close_info.is_some())
     }
 
     /// Declares that a heartbeat request and its reply cross this session at the given interval, so that pings are
     /// needed only when it is otherwise idle. The liveness timeout scales with the interval.
-    pub fn expect_heartbeats(&self, every: Duration) {
-        self.0.with(|state| {
-            state.heartbeat = Some(keep_alive::allowed(every));
+    pub fn expect_heartbeats(&self, interval: Duration) {
+        self.0.with_state(|state| {
+            state.heartbeat = Some(keep_alive::clamp_heartbeat(interval));
             // Restart the idle timers, because the time so far was measured against a different timeout.
             state.last_received = Instant::now();
             if state.last_sent.is_some() {
                 state.last_sent = Some(state.last_received);
             }
         });
-        self.0.keep.notify_one();
+        self.0.driver_notify.notify_one();
     }
 
     /// Returns when data was last received from the peer.
-    pub fn last_heard(&self) -> Instant {
-        self.0.with(|state| state.last_received)
+    pub fn last_received_at(&self) -> Instant {
+        self.0.with_state(|state| state.last_received)
     }
 
     /// Returns the smoothed round-trip time of pings, or `None` before the first pong.
     pub fn rtt(&self) -> Option<Duration> {
-        self.0.with(|state| state.rtt)
+        self.0.with_state(|state| state.rtt)
     }
 
     /// Returns the number of outbound requests, including forwarded ones, that are waiting for a reply.
-    pub fn calls(&self) -> usize {
-        self.0.with(|state| state.calls.len())
+    pub fn pending_calls(&self) -> usize {
+        self.0.with_state(|state| state.calls.len())
     }
 
     /// Returns the number of inbound requests that have not been replied to yet.
-    pub fn served(&self) -> usize {
-        self.0.with(|state| state.served.len())
+    pub fn inbound_request_count(&self) -> usize {
+        self.0.with_state(|state| state.inbound_requests.len())
     }
 
     /// Returns the number of open streams, whichever side opened them.
-    pub fn streams(&self) -> usize {
-        self.0.with(|state| state.streams.len())
+    pub fn stream_count(&self) -> usize {
+        self.0.with_state(|state| state.streams.len())
     }
 }
 

@@ -6,7 +6,7 @@ use tokio::net::TcpStream;
 
 /// Maximum unsent bytes in the kernel. More would delay requests, which can overtake bulk data only in the session's
 /// own queues. 64 KiB take 5 ms at 100 Mbit/s. Unacknowledged bytes do not count, so high-latency paths are not slowed.
-pub(crate) const UNSENT: u32 = 64 * 1024;
+pub(crate) const MAX_UNSENT_BYTES: u32 = 64 * 1024;
 
 /// Disables Nagle's algorithm (RFC 896) and limits unsent data in the kernel to 64 KiB (`TCP_NOTSENT_LOWAT`).
 ///
@@ -15,7 +15,7 @@ pub(crate) const UNSENT: u32 = 64 * 1024;
 pub fn set_options(tcp: &TcpStream) -> io::Result<()> {
     // Small frames must not wait for earlier ones to be acknowledged.
     tcp.set_nodelay(true)?;
-    if let Err(error) = SockRef::from(tcp).set_tcp_notsent_lowat(UNSENT) {
+    if let Err(error) = SockRef::from(tcp).set_tcp_notsent_lowat(MAX_UNSENT_BYTES) {
         tracing::debug!(%error, "cannot set TCP_NOTSENT_LOWAT; requests may wait behind bulk data in the kernel");
     }
     Ok(())
@@ -31,7 +31,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let tcp = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         set_options(&tcp).unwrap();
-        assert_eq!(SockRef::from(&tcp).tcp_notsent_lowat().unwrap(), UNSENT);
+        assert_eq!(SockRef::from(&tcp).tcp_notsent_lowat().unwrap(), MAX_UNSENT_BYTES);
         assert!(tcp.nodelay().unwrap());
     }
 }

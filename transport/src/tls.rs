@@ -36,10 +36,10 @@ pub enum TlsError {
     NoPinFile,
     /// The system's trust store is empty or unreadable.
     #[error("tls_verify=system: the system's trust store cannot be used: {0}")]
-    System(String),
+    SystemTrustStore(String),
     /// The host is not a valid TLS server name.
     #[error("'{0}' is neither a DNS name nor an IP address, so it cannot be used as a TLS server name")]
-    Name(String),
+    InvalidServerName(String),
     /// rustls rejected the settings.
     #[error("invalid TLS settings: {0}")]
     Settings(#[from] rustls::Error),
@@ -48,8 +48,8 @@ pub enum TlsError {
 }
 
 impl TlsError {
-    fn file(path: &Path, why: impl std::fmt::Display) -> Self {
-        Self::File { path: path.to_owned(), message: why.to_string() }
+    fn file(path: &Path, reason: impl std::fmt::Display) -> Self {
+        Self::File { path: path.to_owned(), message: reason.to_string() }
     }
 }
 
@@ -61,11 +61,15 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 /// Reads all certificates from a PEM file. Fails if there are none.
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let pem = longshore_input::read_pem(path).map_err(|error| TlsError::file(path, error))?;
-    let read: Result<_, _> = CertificateDer::pem_slice_iter(&pem).collect();
-    let found: Vec<_> = read.map_err(|error| TlsError::file(path, error))?;
-    if found.is_empty() { Err(TlsError::file(path, "the file contains no PEM certificate")) } else { Ok(found) }
+    let parsed: Result<_, _> = CertificateDer::pem_slice_iter(&pem).collect();
+    let certificates: Vec<_> = parsed.map_err(|error| TlsError::file(path, error))?;
+    if certificates.is_empty() {
+        Err(TlsError::file(path, "the file contains no PEM certificate"))
+    } else {
+        Ok(certificates)
+    }
 }
 
 /// Returns the expiry time of a DER certificate, or `None` if it cannot be parsed.
@@ -91,11 +95,11 @@ mod tests {
         ServerTls::self_signed(&["c1".to_owned()], Some(dir.path())).unwrap();
         let cert = dir.path().join("tls.crt");
         let key = dir.path().join("tls.key");
-        let clean = certificates(&cert).unwrap().remove(0);
-        let saved = |path| format!("\u{feff}{}", std::fs::read_to_string(path).unwrap().replace('\n', " \t\r\n  "));
-        std::fs::write(&cert, saved(&cert).repeat(2)).unwrap();
-        std::fs::write(&key, saved(&key)).unwrap();
-        assert_eq!(certificates(&cert).unwrap(), [clean.clone(), clean]);
+        let original = read_certificates(&cert).unwrap().remove(0);
+        let mangled = |path| format!("\u{feff}{}", std::fs::read_to_string(path).unwrap().replace('\n', " \t\r\n  "));
+        std::fs::write(&cert, mangled(&cert).repeat(2)).unwrap();
+        std::fs::write(&key, mangled(&key)).unwrap();
+        assert_eq!(read_certificates(&cert).unwrap(), [original.clone(), original]);
         ServerTls::from_files(&cert, &key).unwrap();
     }
 }

@@ -10,45 +10,45 @@ use std::time::{Duration, Instant};
 pub struct Stage {
     /// The name of the stage, for example `TLS`.
     pub name: &'static str,
-    pub took: Duration,
+    pub duration: Duration,
     /// Details about the peer, such as its certificate. May be empty.
     pub detail: String,
 }
 
 /// The stages recorded so far, each with its start time.
-type Noted = Vec<(Instant, Stage)>;
+type StageLog = Vec<(Instant, Stage)>;
 
 tokio::task_local! {
-    static NOTED: RefCell<Noted>;
+    static STAGES: RefCell<StageLog>;
 }
 
 /// Runs `dial` and returns its result with the recorded stages. On failure, the last stage is the one that failed.
 pub(crate) async fn record<T>(dial: impl Future<Output = T>) -> (T, Vec<Stage>) {
     let traced = async {
         let result = dial.await;
-        (result, NOTED.with(RefCell::take))
+        (result, STAGES.with(RefCell::take))
     };
-    let (result, mut noted) = NOTED.scope(RefCell::default(), traced).await;
+    let (result, mut stages) = STAGES.scope(RefCell::default(), traced).await;
     let mut end = Instant::now();
-    for (began, stage) in noted.iter_mut().rev() {
-        stage.took = end.saturating_duration_since(*began);
-        end = *began;
+    for (started, stage) in stages.iter_mut().rev() {
+        stage.duration = end.saturating_duration_since(*started);
+        end = *started;
     }
-    (result, noted.into_iter().map(|(_, stage)| stage).collect())
+    (result, stages.into_iter().map(|(_, stage)| stage).collect())
 }
 
 /// Starts a stage, which ends the previous one.
-pub(crate) fn begin(name: &'static str) {
+pub(crate) fn start_stage(name: &'static str) {
     // The task-local is unset outside `record`.
-    let _ = NOTED.try_with(|noted| {
-        noted.borrow_mut().push((Instant::now(), Stage { name, took: Duration::ZERO, detail: String::new() }));
+    let _ = STAGES.try_with(|stages| {
+        stages.borrow_mut().push((Instant::now(), Stage { name, duration: Duration::ZERO, detail: String::new() }));
     });
 }
 
 /// Sets the details of the current stage. `text` is called only while recording.
-pub(crate) fn detail(text: impl FnOnce() -> String) {
-    let _ = NOTED.try_with(|noted| {
-        if let Some((_, stage)) = noted.borrow_mut().last_mut() {
+pub(crate) fn set_detail(text: impl FnOnce() -> String) {
+    let _ = STAGES.try_with(|stages| {
+        if let Some((_, stage)) = stages.borrow_mut().last_mut() {
             stage.detail = text();
         }
     });

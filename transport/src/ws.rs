@@ -4,9 +4,9 @@
 //! and a close frame is EOF. At most one message is buffered in each direction. WebSocket has no half-close: after a
 //! shutdown, the peer's bytes can be read only until its close frame arrives.
 
-mod opening;
+mod handshake;
 
-pub(crate) use opening::{WsError, accept, connect};
+pub(crate) use handshake::{WsError, accept, connect};
 
 use crate::link::Io;
 use bytes::{Buf as _, Bytes, BytesMut};
@@ -21,22 +21,22 @@ use tokio_tungstenite::tungstenite::error::ProtocolError;
 use tokio_tungstenite::tungstenite::protocol::{Message, WebSocketConfig};
 
 /// Maximum size of an outgoing message. It fits a full data frame of a session and the control frames before it.
-const MAX_SENT: usize = 128 * 1024;
+const MAX_OUTGOING_MESSAGE_BYTES: usize = 128 * 1024;
 /// Maximum size of an incoming message. Proxies may merge messages, but an unauthenticated peer must not use up memory.
-const MAX_TAKEN: usize = 256 * 1024;
+const MAX_INCOMING_MESSAGE_BYTES: usize = 256 * 1024;
 /// Writes of at least this size are treated as part of a bulk transfer.
-const BULK: usize = 16 * 1024;
+const BULK_WRITE_BYTES: usize = 16 * 1024;
 /// Size of tungstenite's read buffer, which every idle socket holds. A larger one does not speed up bulk transfers.
-const READ_SIZE: usize = 8 * 1024;
+const READ_BUFFER_BYTES: usize = 8 * 1024;
 
 /// Returns the tungstenite settings. Its write buffer is disabled because [`WsIo`] has its own.
 fn config() -> WebSocketConfig {
     WebSocketConfig::default()
-        .read_buffer_size(READ_SIZE)
+        .read_buffer_size(READ_BUFFER_BYTES)
         .write_buffer_size(0)
-        .max_write_buffer_size(2 * MAX_TAKEN)
-        .max_message_size(Some(MAX_TAKEN))
-        .max_frame_size(Some(MAX_TAKEN))
+        .max_write_buffer_size(2 * MAX_INCOMING_MESSAGE_BYTES)
+        .max_message_size(Some(MAX_INCOMING_MESSAGE_BYTES))
+        .max_frame_size(Some(MAX_INCOMING_MESSAGE_BYTES))
 }
 
 /// A byte stream over a WebSocket.
@@ -45,22 +45,29 @@ pub(crate) struct WsIo<S> {
     /// The unread part of the last message received.
     incoming: Bytes,
     /// An error that occurred after the last read had already returned data. The next read reports it.
-    failed: Option<io::Error>,
+    deferred_error: Option<io::Error>,
     /// Bytes that were written and have not been sent yet.
     outgoing: BytesMut,
-    ended: bool,
-    closed: bool,
+    close_received: bool,
+    close_sent: bool,
 }
 
 impl<S: Io> WsIo<S> {
     fn new(socket: WebSocketStream<S>) -> Self {
-        Self { socket, incoming: Bytes::new(), failed: None, outgoing: BytesMut::new(), ended: false, closed: false }
+        Self {
+            socket,
+            incoming: Bytes::new(),
+            deferred_error: None,
+            outgoing: BytesMut::new(),
+            close_received: false,
+            close_sent: false,
+        }
     }
 
     /// Waits for the next non-empty message, and returns `false` at EOF. Polls only the read side of the socket, so
     /// that it does not replace the waker of a writer in another task.
     fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
-        while !self.ended {
+        while !self.close_received {
             match ready!(Pin::new(&mut self.socket).poll_next(cx)) {
                 Some(Ok(Message::Binary(bytes))) if bytes.is_empty() => {}
                 Some(Ok(Message::Binary(bytes))) => {
@@ -70,16 +77,16 @@ impl<S: Io> WsIo<S> {
                 // tungstenite replies to pings automatically on the next poll.
                 Some(Ok(Message::Ping(_) | Message::Pong(_) | Message::Frame(_))) => {}
                 Some(Ok(Message::Text(_))) => {
-                    let why = "received a WebSocket text message; only binary messages are supported";
-                    return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, why)));
+                    let message = "received a WebSocket text message; only binary messages are supported";
+                    return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, message)));
                 }
                 Some(Ok(Message::Close(_))) => {
-                    self.ended = true;
+                    self.close_received = true;
                     // One more poll sends the close reply. Its result is irrelevant, because the peer is disconnecting.
                     let _ = Pin::new(&mut self.socket).poll_next(cx);
                 }
-                Some(Err(error)) => return Poll::Ready(Err(into_io(error))),
-                None => self.ended = true,
+                Some(Err(error)) => return Poll::Ready(Err(to_io_error(error))),
+                None => self.close_received = true,
             }
         }
         Poll::Ready(Ok(false))
@@ -87,9 +94,9 @@ impl<S: Io> WsIo<S> {
 
     /// Reserves buffer space for a write of `length` bytes. A bulk write reserves a whole message, which later messages
     /// reuse. The first small write releases that allocation, so that an idle connection does not hold it.
-    fn make_room(&mut self, length: usize) {
-        if length >= BULK {
-            self.outgoing.reserve(MAX_SENT - self.outgoing.len());
+    fn reserve_outgoing(&mut self, length: usize) {
+        if length >= BULK_WRITE_BYTES {
+            self.outgoing.reserve(MAX_OUTGOING_MESSAGE_BYTES - self.outgoing.len());
         } else if self.outgoing.is_empty() {
             self.outgoing = BytesMut::with_capacity(length);
         }
@@ -100,16 +107,16 @@ impl<S: Io> WsIo<S> {
         if self.outgoing.is_empty() {
             return Poll::Ready(Ok(()));
         }
-        ready!(Pin::new(&mut self.socket).poll_ready(cx)).map_err(into_io)?;
+        ready!(Pin::new(&mut self.socket).poll_ready(cx)).map_err(to_io_error)?;
         let message = Message::Binary(self.outgoing.split().freeze());
-        Poll::Ready(Pin::new(&mut self.socket).start_send(message).map_err(into_io))
+        Poll::Ready(Pin::new(&mut self.socket).start_send(message).map_err(to_io_error))
     }
 }
 
 impl<S: Io> AsyncRead for WsIo<S> {
     /// Reads from all messages that have arrived, so that the replies to several requests can share one message.
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if let Some(error) = self.failed.take() {
+        if let Some(error) = self.deferred_error.take() {
             return Poll::Ready(Err(error));
         }
         if self.incoming.is_empty() && !ready!(self.poll_message(cx))? {
@@ -125,7 +132,7 @@ impl<S: Io> AsyncRead for WsIo<S> {
             match self.poll_message(cx) {
                 Poll::Ready(Ok(true)) => {}
                 Poll::Ready(Err(error)) => {
-                    self.failed = Some(error);
+                    self.deferred_error = Some(error);
                     return Poll::Ready(Ok(()));
                 }
                 Poll::Ready(Ok(false)) | Poll::Pending => return Poll::Ready(Ok(())),
@@ -147,37 +154,37 @@ impl<S: Io> AsyncWrite for WsIo<S> {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        pieces: &[IoSlice<'_>],
+        slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.closed {
+        if self.close_sent {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        if self.outgoing.len() >= MAX_SENT {
+        if self.outgoing.len() >= MAX_OUTGOING_MESSAGE_BYTES {
             ready!(self.poll_send(cx))?;
         }
-        let room = MAX_SENT - self.outgoing.len();
-        self.make_room(pieces.iter().map(|piece| piece.len()).sum::<usize>().min(room));
-        let mut left = room;
-        for piece in pieces {
-            let count = piece.len().min(left);
-            self.outgoing.extend_from_slice(&piece[..count]);
-            left -= count;
+        let capacity = MAX_OUTGOING_MESSAGE_BYTES - self.outgoing.len();
+        self.reserve_outgoing(slices.iter().map(|slice| slice.len()).sum::<usize>().min(capacity));
+        let mut remaining = capacity;
+        for slice in slices {
+            let count = slice.len().min(remaining);
+            self.outgoing.extend_from_slice(&slice[..count]);
+            remaining -= count;
         }
-        Poll::Ready(Ok(room - left))
+        Poll::Ready(Ok(capacity - remaining))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        poll_quietly(cx, |cx| {
+        poll_without_spurious_wakeups(cx, |cx| {
             ready!(self.poll_send(cx))?;
-            Pin::new(&mut self.socket).poll_flush(cx).map_err(into_io)
+            Pin::new(&mut self.socket).poll_flush(cx).map_err(to_io_error)
         })
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.closed {
+        if !self.close_sent {
             ready!(self.poll_send(cx))?;
-            ready!(Pin::new(&mut self.socket).poll_close(cx)).map_err(into_io)?;
-            self.closed = true;
+            ready!(Pin::new(&mut self.socket).poll_close(cx)).map_err(to_io_error)?;
+            self.close_sent = true;
         }
         Pin::new(self.socket.get_mut()).poll_shutdown(cx)
     }
@@ -185,7 +192,10 @@ impl<S: Io> AsyncWrite for WsIo<S> {
 
 /// Registers the real waker only if the poll is pending, because tungstenite also wakes the last writer for every
 /// incoming message.
-fn poll_quietly<T>(cx: &mut Context<'_>, mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> Poll<T> {
+fn poll_without_spurious_wakeups<T>(
+    cx: &mut Context<'_>,
+    mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
+) -> Poll<T> {
     match poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Pending => poll(cx),
         ready => ready,
@@ -193,7 +203,7 @@ fn poll_quietly<T>(cx: &mut Context<'_>, mut poll: impl FnMut(&mut Context<'_>) 
 }
 
 /// Maps a WebSocket error to the IO error that a TCP stream would return.
-fn into_io(error: Error) -> io::Error {
+fn to_io_error(error: Error) -> io::Error {
     match error {
         Error::Io(error) => error,
         Error::ConnectionClosed | Error::AlreadyClosed | Error::Protocol(ProtocolError::SendAfterClosing) => {

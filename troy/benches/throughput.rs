@@ -13,9 +13,9 @@ use tremor_script::prelude::*;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Many short rounds, because the speed of a shared CPU varies within seconds.
-const EVENTS: u32 = 400_000;
+const EVENTS_PER_ROUND: u32 = 400_000;
 const ROUNDS: usize = 21;
-const BUFFER: usize = 64 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
 const SCRIPT: &str = r#"
     let event.fahrenheit = event.celsius * 1.8 + 32;
     let event.level = match event of case %{celsius > 30} => "hot" case _ => "normal" end;
@@ -24,17 +24,17 @@ const SCRIPT: &str = r#"
 
 fn main() -> Result<()> {
     match std::env::args().nth(1).as_deref() {
-        Some("bare") => bare(),
-        Some("--bench") => compare(tempfile::tempdir()?.path()),
+        Some("bare") => run_bare_loop(),
+        Some("--bench") => run_comparison(tempfile::tempdir()?.path()),
         // `cargo test --all-targets` starts benchmarks too.
         _ => Ok(()),
     }
 }
 
-fn bare() -> Result<()> {
+fn run_bare_loop() -> Result<()> {
     let script = tremor_script::Script::parse(SCRIPT, &tremor_script::registry())?;
-    let mut input = BufReader::with_capacity(BUFFER, stdin());
-    let mut output = BufWriter::with_capacity(BUFFER, stdout());
+    let mut input = BufReader::with_capacity(BUFFER_BYTES, stdin());
+    let mut output = BufWriter::with_capacity(BUFFER_BYTES, stdout());
     let mut line = Vec::new();
     let mut buffers = Default::default();
     let mut state = Value::null();
@@ -54,20 +54,24 @@ fn bare() -> Result<()> {
     Ok(output.flush()?)
 }
 
-fn compare(dir: &Path) -> Result<()> {
-    prepare(dir)?;
-    let own = std::env::current_exe()?;
-    let flow = Path::new(env!("CARGO_BIN_EXE_longshore-flow"));
-    let cases = [(own.as_path(), "bare", ""), (flow, "run", "main.troy"), (flow, "query", "query.trickle")];
+fn run_comparison(dir: &Path) -> Result<()> {
+    write_fixtures(dir)?;
+    let bench_binary = std::env::current_exe()?;
+    let flow_binary = Path::new(env!("CARGO_BIN_EXE_longshore-flow"));
+    let cases = [
+        (bench_binary.as_path(), "bare", ""),
+        (flow_binary, "run", "main.troy"),
+        (flow_binary, "query", "query.trickle"),
+    ];
     let mut rounds = [[0.0; 3]; ROUNDS];
     for round in &mut rounds {
-        for (rate, (program, name, file)) in round.iter_mut().zip(cases) {
+        for (rate, (binary, name, file)) in round.iter_mut().zip(cases) {
             let input = File::open(dir.join("in"))?;
             let output = File::create(dir.join(name))?;
-            let before = children_seconds()?;
+            let cpu_seconds_before = children_cpu_seconds()?;
             let status =
-                Command::new(program).args([name, file]).current_dir(dir).stdin(input).stdout(output).status()?;
-            *rate = f64::from(EVENTS) / (children_seconds()? - before);
+                Command::new(binary).args([name, file]).current_dir(dir).stdin(input).stdout(output).status()?;
+            *rate = f64::from(EVENTS_PER_ROUND) / (children_cpu_seconds()? - cpu_seconds_before);
             ensure!(
                 status.success() && fs::read(dir.join(name))? == fs::read(dir.join("bare"))?,
                 "{name}: wrong output"
@@ -82,7 +86,7 @@ fn compare(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn prepare(dir: &Path) -> Result<()> {
+fn write_fixtures(dir: &Path) -> Result<()> {
     let query = format!(
         "define script convert script {SCRIPT} end; create script convert;
          select event from in into convert; select event from convert into out;"
@@ -99,7 +103,7 @@ fn prepare(dir: &Path) -> Result<()> {
     fs::write(dir.join("query.trickle"), query)?;
     fs::write(dir.join("main.troy"), flow)?;
     let mut input = BufWriter::new(File::create(dir.join("in"))?);
-    for id in 0..EVENTS {
+    for id in 0..EVENTS_PER_ROUND {
         let site = id % 100;
         let celsius = id % 40;
         writeln!(
@@ -111,13 +115,13 @@ fn prepare(dir: &Path) -> Result<()> {
 }
 
 /// User and system time of all exited children: fields 16 and 17 in proc_pid_stat(5), which count 1/100 s.
-fn children_seconds() -> Result<f64> {
+fn children_cpu_seconds() -> Result<f64> {
     let stat = fs::read_to_string("/proc/self/stat")?;
     let fields = stat.rsplit_once(") ").context("/proc/self/stat has no name")?.1.split(' ');
     Ok(fields.skip(13).take(2).map(str::parse::<f64>).sum::<Result<f64, _>>()? / 100.0)
 }
 
-fn median(mut figures: [f64; ROUNDS]) -> f64 {
-    figures.sort_by(f64::total_cmp);
-    figures[ROUNDS / 2]
+fn median(mut samples: [f64; ROUNDS]) -> f64 {
+    samples.sort_by(f64::total_cmp);
+    samples[ROUNDS / 2]
 }

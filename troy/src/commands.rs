@@ -5,7 +5,7 @@ mod query;
 
 use crate::engine::Engine;
 use crate::socket::AppSocket;
-use crate::troy::{Args, Modules, Program, Source};
+use crate::troy::{Args, ModuleSearch, Program, Source};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::Parser;
 use std::env;
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 const MAIN_FILE: &str = "main.troy";
 /// Applies if the worker does not pass a stop timeout. Such a worker sends SIGKILL after this time.
-const OLD_STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const FALLBACK_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Run flows and pipelines written in Troy, the language of Tremor
 ///
@@ -33,10 +33,10 @@ pub(crate) enum Command {
         #[arg(long)]
         flow: Option<String>,
         /// Set a flow argument. VALUE is a string if the default is one; otherwise it is parsed as JSON if possible
-        #[arg(long = "arg", value_name = "NAME=VALUE", value_parser = argument)]
+        #[arg(long = "arg", value_name = "NAME=VALUE", value_parser = parse_argument)]
         args: Vec<(String, String)>,
         /// Maximum time to deliver in-flight events when the flow stops
-        #[arg(long, value_name = "DURATION", default_value = "90s", value_parser = longshore_input::duration)]
+        #[arg(long, value_name = "DURATION", default_value = "90s", value_parser = longshore_input::parse_duration)]
         stop_timeout: Duration,
     },
     /// Run one pipeline: read JSON lines from standard input, and write the events of all ports to standard output
@@ -63,46 +63,47 @@ impl Command {
     pub(crate) async fn run(self) -> Result<()> {
         match self {
             Self::Run { file, flow, args, stop_timeout } => {
-                local(&file, flow.as_deref(), &args)?.run(None, stop_timeout).await
+                build_local_engine(&file, flow.as_deref(), &args)?.run(None, stop_timeout).await
             }
-            Self::Query { file, clock } => query::query(&file, clock).await,
+            Self::Query { file, clock } => query::run_query(&file, clock).await,
             Self::Describe { file } => describe::describe(&file),
-            Self::Task => task().await,
+            Self::Task => run_task().await,
             Self::TryGrok => crate::troy::serve_trials(),
         }
     }
 }
 
-fn local(file: &Path, flow: Option<&str>, given: &[(String, String)]) -> Result<Engine> {
-    let program = Program::parse(&Source::open(file, Modules::Machine)?)?;
+fn build_local_engine(file: &Path, flow: Option<&str>, cli_args: &[(String, String)]) -> Result<Engine> {
+    let program = Program::parse(&Source::open(file, ModuleSearch::Machine)?)?;
     let deployed = program.deployed();
-    if flow.is_none() && given.is_empty() && !deployed.is_empty() {
+    if flow.is_none() && cli_args.is_empty() && !deployed.is_empty() {
         return Engine::build(&deployed);
     }
     let flow = flow.unwrap_or("main");
     let mut args = Args::new();
-    let defaults = if given.is_empty() { Args::new() } else { program.defaults(flow)? };
-    for (name, text) in given {
+    let defaults = if cli_args.is_empty() { Args::new() } else { program.defaults(flow)? };
+    for (name, text) in cli_args {
         let default = defaults.get(name).unwrap_or(&serde_json::Value::Null);
-        let value = longshore_input::argument(text, default).map_err(|reason| anyhow!("--arg {name}: {reason}"))?;
+        let value =
+            longshore_input::parse_argument(text, default).map_err(|reason| anyhow!("--arg {name}: {reason}"))?;
         ensure!(args.insert(name.clone(), value).is_none(), "--arg: the same name is given twice");
     }
-    Engine::build(&[program.flow(flow, &args)?])
+    Engine::build(&[program.instantiate(flow, &args)?])
 }
 
-async fn task() -> Result<()> {
-    crate::log::set_packed();
-    let variable = |name| env::var(name).with_context(|| format!("{name} is not set; without a worker, use `run`"));
-    let args = serde_json::from_str(&variable("LONGSHORE_ARGS")?).context("LONGSHORE_ARGS")?;
-    let program = Program::parse(&Source::open(Path::new(MAIN_FILE), Modules::Archive)?)?;
-    let flow = variable("LONGSHORE_FLOW")?;
-    let engine = Engine::build(&[program.flow(&flow, &with_variables(args, program.defaults(&flow)?)?)?])?;
+async fn run_task() -> Result<()> {
+    crate::log::set_running_archive();
+    let require_env = |name| env::var(name).with_context(|| format!("{name} is not set; without a worker, use `run`"));
+    let args = serde_json::from_str(&require_env("LONGSHORE_ARGS")?).context("LONGSHORE_ARGS")?;
+    let program = Program::parse(&Source::open(Path::new(MAIN_FILE), ModuleSearch::Archive)?)?;
+    let flow = require_env("LONGSHORE_FLOW")?;
+    let engine = Engine::build(&[program.instantiate(&flow, &with_env_args(args, program.defaults(&flow)?)?)?])?;
     let stop_timeout = env::var("LONGSHORE_STOP_TIMEOUT_MS").ok().and_then(|ms| ms.parse().ok());
-    engine.run(Some(&AppSocket::open()?), stop_timeout.map_or(OLD_STOP_TIMEOUT, Duration::from_millis)).await
+    engine.run(Some(&AppSocket::open()?), stop_timeout.map_or(FALLBACK_STOP_TIMEOUT, Duration::from_millis)).await
 }
 
 /// Adds the arguments that `env` in `app.toml` sets. The values may be secrets, so errors never include them.
-fn with_variables(mut args: Args, defaults: Args) -> Result<Args> {
+fn with_env_args(mut args: Args, defaults: Args) -> Result<Args> {
     for (name, default) in defaults {
         if let Ok(text) = env::var(&name)
             && !args.contains_key(&name)
@@ -111,7 +112,7 @@ fn with_variables(mut args: Args, defaults: Args) -> Result<Args> {
             let value = if default.is_null() {
                 text.into()
             } else {
-                longshore_input::argument(&text, &default).map_err(type_error)?
+                longshore_input::parse_argument(&text, &default).map_err(type_error)?
             };
             args.insert(name, value);
         }
@@ -119,7 +120,7 @@ fn with_variables(mut args: Args, defaults: Args) -> Result<Args> {
     Ok(args)
 }
 
-fn argument(text: &str) -> Result<(String, String), &'static str> {
+fn parse_argument(text: &str) -> Result<(String, String), &'static str> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok((name.to_owned(), value.to_owned()))
 }

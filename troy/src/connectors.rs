@@ -1,4 +1,4 @@
-//! The sources and sinks of a flow. To add one, implement [`Connector`] in a new module and list it in [`KINDS`].
+//! The sources and sinks of a flow. To add one, implement [`Connector`] in a new module and list it in [`CONNECTOR_KINDS`].
 
 mod cluster_kv;
 mod cluster_topic;
@@ -21,11 +21,11 @@ mod wal;
 mod ws_client;
 mod ws_server;
 
-pub(crate) use cluster_topic::topic_of;
+pub(crate) use cluster_topic::configured_topic;
 
-use crate::format::{Format, Named};
+use crate::format::{Format, NamedConfig};
 use crate::hub::{Context, Reconnect};
-use crate::log::no_effect;
+use crate::log::reject_unused_setting;
 use anyhow::{Context as _, Result};
 use futures_util::future::LocalBoxFuture;
 use serde::Deserialize;
@@ -34,14 +34,14 @@ use std::cell::Cell;
 
 trait Connector: Sized + 'static {
     /// Whether the connector's output events are replies to its input events.
-    const REPLIES: bool = false;
+    const EMITS_REPLIES: bool = false;
     /// Whether the connector supports the `reconnect` setting, through [`Context::retry`] or [`Context::open`].
-    const RECONNECTS: bool = false;
+    const SUPPORTS_RECONNECT: bool = false;
 
     /// Validates the settings. Must have no side effects, because `app pack` calls it too.
-    fn new(settings: &Settings) -> Result<Self>;
+    fn new(settings: &ConnectorSettings) -> Result<Self>;
 
-    fn inputs(&self) -> Inputs {
+    fn inputs(&self) -> InputPorts {
         &[&["in"]]
     }
 
@@ -50,7 +50,7 @@ trait Connector: Sized + 'static {
     async fn run(self, context: Context<'_>) -> Result<()>;
 }
 
-const KINDS: &[(&str, Prepare)] = &[
+const CONNECTOR_KINDS: &[(&str, PrepareFn)] = &[
     ("cluster_kv", prepare::<cluster_kv::ClusterKv>),
     ("cluster_topic", prepare::<cluster_topic::ClusterTopic>),
     ("crononome", prepare::<crononome::Crononome>),
@@ -75,38 +75,42 @@ const KINDS: &[(&str, Prepare)] = &[
 ];
 
 /// For each input queue of a connector, the names of the ports that feed it.
-type Inputs = &'static [&'static [&'static str]];
-type Prepare = fn(&Settings) -> Result<Prepared>;
-type Run = Box<dyn for<'a> FnOnce(Context<'a>) -> LocalBoxFuture<'a, Result<()>>>;
+type InputPorts = &'static [&'static [&'static str]];
+type PrepareFn = fn(&ConnectorSettings) -> Result<PreparedConnector>;
+type RunFn = Box<dyn for<'a> FnOnce(Context<'a>) -> LocalBoxFuture<'a, Result<()>>>;
 
 /// A type-erased connector that is ready to run.
-pub(crate) struct Prepared {
-    pub(crate) replies: bool,
-    pub(crate) inputs: Inputs,
-    pub(crate) run: Run,
+pub(crate) struct PreparedConnector {
+    pub(crate) emits_replies: bool,
+    pub(crate) inputs: InputPorts,
+    pub(crate) run: RunFn,
 }
 
-fn prepare<C: Connector>(settings: &Settings) -> Result<Prepared> {
+fn prepare<C: Connector>(settings: &ConnectorSettings) -> Result<PreparedConnector> {
     let connector = C::new(settings)?;
     let has_format = settings.has_read_format.get();
-    for (name, is_given, is_used) in [
+    for (name, is_set, is_used) in [
         ("config", !settings.config.is_empty(), settings.has_read_config.get()),
         ("codec", settings.codec.is_some(), has_format),
         ("preprocessors", !settings.preprocessors.is_empty(), has_format),
         ("postprocessors", !settings.postprocessors.is_empty(), has_format),
-        ("reconnect", matches!(settings.reconnect, Some(Reconnect::Retry(_))), C::RECONNECTS),
+        ("reconnect", matches!(settings.reconnect, Some(Reconnect::Retry(_))), C::SUPPORTS_RECONNECT),
     ] {
-        if is_given && !is_used {
-            no_effect(format!("`{name}` on this kind of connector"))?;
+        if is_set && !is_used {
+            reject_unused_setting(format!("`{name}` on this kind of connector"))?;
         }
     }
     let inputs = connector.inputs();
-    Ok(Prepared { replies: C::REPLIES, inputs, run: Box::new(|context| Box::pin(connector.run(context))) })
+    Ok(PreparedConnector {
+        emits_replies: C::EMITS_REPLIES,
+        inputs,
+        run: Box::new(|context| Box::pin(connector.run(context))),
+    })
 }
 
-pub(crate) fn find(kind: &str) -> Result<Prepare> {
-    KINDS.iter().find(|(name, _)| *name == kind).map(|(_, prepare)| *prepare).with_context(|| {
-        let known: Vec<&str> = KINDS.iter().map(|(name, _)| *name).collect();
+pub(crate) fn find_kind(kind: &str) -> Result<PrepareFn> {
+    CONNECTOR_KINDS.iter().find(|(name, _)| *name == kind).map(|(_, prepare)| *prepare).with_context(|| {
+        let known: Vec<&str> = CONNECTOR_KINDS.iter().map(|(name, _)| *name).collect();
         format!("Unknown connector type {kind}. Available types: {}", known.join(", "))
     })
 }
@@ -114,11 +118,11 @@ pub(crate) fn find(kind: &str) -> Result<Prepare> {
 /// The `with` clause of a connector definition.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct Settings {
+pub(crate) struct ConnectorSettings {
     config: serde_json::Map<String, serde_json::Value>,
-    codec: Option<Named>,
-    preprocessors: Vec<Named>,
-    postprocessors: Vec<Named>,
+    codec: Option<NamedConfig>,
+    preprocessors: Vec<NamedConfig>,
+    postprocessors: Vec<NamedConfig>,
     pub(crate) reconnect: Option<Reconnect>,
     pub(crate) metrics_interval_s: Option<u64>,
     #[serde(skip)]
@@ -127,7 +131,7 @@ pub(crate) struct Settings {
     has_read_format: Cell<bool>,
 }
 
-impl Settings {
+impl ConnectorSettings {
     fn config<T: DeserializeOwned>(&self) -> Result<T> {
         self.has_read_config.set(true);
         T::deserialize(&self.config).context("config")
@@ -137,7 +141,7 @@ impl Settings {
         self.format_with(self.codec.as_ref().context("a codec is required, for example `with codec = \"json\"`")?)
     }
 
-    fn format_with(&self, codec: &Named) -> Result<Format> {
+    fn format_with(&self, codec: &NamedConfig) -> Result<Format> {
         self.has_read_format.set(true);
         Format::new(codec, &self.preprocessors, &self.postprocessors)
     }

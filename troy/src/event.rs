@@ -30,15 +30,15 @@ impl Event {
 
     /// Value and metadata of this event, or of each event in a batch.
     pub(crate) fn elements(&self) -> impl Iterator<Item = (&Value<'_>, &Value<'_>)> {
-        let list = self.list();
+        let list = self.batch_elements();
         let single = if list.is_none() { Some(self.data.parts()) } else { None };
-        single.into_iter().chain(list.into_iter().flatten().filter_map(unwrap))
+        single.into_iter().chain(list.into_iter().flatten().filter_map(element_parts))
     }
 
     /// The watchers of each of [`Self::elements`], so that no client receives another's response. The iterator is
     /// infinite.
     pub(crate) fn watchers_by_element(&self) -> impl Iterator<Item = Watchers> {
-        let known = match self.list().zip(self.batch.as_deref()) {
+        let known = match self.batch_elements().zip(self.batch.as_deref()) {
             Some((list, watchers)) if list.len() == watchers.len() => watchers.as_slice(),
             Some(_) => &[],
             None => std::slice::from_ref(&self.watchers),
@@ -47,26 +47,26 @@ impl Event {
     }
 
     /// The elements of a batch. `None` if a script has changed the batch's structure; it then counts as one event.
-    fn list(&self) -> Option<&Vec<Value<'_>>> {
+    fn batch_elements(&self) -> Option<&Vec<Value<'_>>> {
         self.batch.as_ref()?;
-        self.data.parts().0.as_array().filter(|list| list.iter().all(|one| unwrap(one).is_some()))
+        self.data.parts().0.as_array().filter(|list| list.iter().all(|element| element_parts(element).is_some()))
     }
 
     /// The approximate memory usage in bytes.
     pub(crate) fn size(&self) -> usize {
         let (value, meta) = self.data.parts();
-        size_of::<Self>() + size(value) + size(meta)
+        size_of::<Self>() + value_size(value) + value_size(meta)
     }
 }
 
-fn unwrap<'a>(element: &'a Value<'a>) -> Option<(&'a Value<'a>, &'a Value<'a>)> {
+fn element_parts<'a>(element: &'a Value<'a>) -> Option<(&'a Value<'a>, &'a Value<'a>)> {
     let data = element.get("data")?;
     data.get("value").zip(data.get("meta"))
 }
 
 /// Inlined, so that only lists and records cost a call.
 #[inline(always)]
-fn size(value: &Value) -> usize {
+fn value_size(value: &Value) -> usize {
     let content = match value {
         Value::Static(_) => 0,
         Value::String(text) => text.len(),
@@ -78,11 +78,11 @@ fn size(value: &Value) -> usize {
 }
 
 fn size_of_items(items: &[Value]) -> usize {
-    items.iter().map(size).sum()
+    items.iter().map(value_size).sum()
 }
 
 fn size_of_fields(fields: &tremor_value::Object) -> usize {
-    fields.iter().map(|(key, value)| key.len() + size(value)).sum()
+    fields.iter().map(|(key, value)| key.len() + value_size(value)).sum()
 }
 
 /// Identifies a file, connection or request of one connector.

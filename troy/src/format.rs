@@ -31,23 +31,23 @@ pub(crate) const MAX_MESSAGE_BYTES: usize = 16 << 20;
 /// A codec or processor: `"json"`, or `{"name": "json", "config": {…}}`.
 #[derive(Clone, Deserialize)]
 #[serde(untagged, expecting = "a codec or processor must be a name, or a record with `name` and `config`")]
-pub(crate) enum Named {
+pub(crate) enum NamedConfig {
     Plain(String),
     Configured { name: String, config: Option<serde_json::Value> },
 }
 
-impl Named {
+impl NamedConfig {
     pub(crate) fn name(&self) -> &str {
         let (Self::Plain(name) | Self::Configured { name, .. }) = self;
         name
     }
 
-    fn given(&self) -> Option<&serde_json::Value> {
+    fn raw_config(&self) -> Option<&serde_json::Value> {
         if let Self::Configured { config, .. } = self { config.as_ref() } else { None }
     }
 
     /// Whether this preprocessor produces the same messages regardless of how its input is chunked.
-    fn splits(&self) -> bool {
+    fn is_framing(&self) -> bool {
         match self.name() {
             "separate" => self.config::<Separate>().is_ok_and(|separate| separate.buffered),
             name => name.ends_with("length-prefixed"),
@@ -64,11 +64,11 @@ impl Named {
             "confluent-schema-registry" => &["url"],
             _ => &[],
         };
-        self.given()?.as_object()?.keys().find(|key| !known.contains(&key.as_str()))
+        self.raw_config()?.as_object()?.keys().find(|key| !known.contains(&key.as_str()))
     }
 
     fn config<T: DeserializeOwned>(&self) -> Result<T> {
-        T::deserialize(self.given().unwrap_or(&serde_json::json!({}))).with_context(|| self.name().to_owned())
+        T::deserialize(self.raw_config().unwrap_or(&serde_json::json!({}))).with_context(|| self.name().to_owned())
     }
 }
 
@@ -76,19 +76,23 @@ impl Named {
 pub(crate) struct Format {
     codec: Box<dyn Codec>,
     limits: Rc<Limits>,
-    preprocessors: Vec<Named>,
-    postprocessors: Vec<Named>,
+    preprocessors: Vec<NamedConfig>,
+    postprocessors: Vec<NamedConfig>,
 }
 
 impl Format {
-    pub(crate) fn new(codec: &Named, preprocessors: &[Named], postprocessors: &[Named]) -> Result<Self> {
-        for named in preprocessors.iter().chain(postprocessors).chain([codec]) {
-            if let Some(key) = named.unused_key() {
-                crate::log::no_effect(format!("`{key}` of {}", named.name()))?;
+    pub(crate) fn new(
+        codec: &NamedConfig,
+        preprocessors: &[NamedConfig],
+        postprocessors: &[NamedConfig],
+    ) -> Result<Self> {
+        for named_config in preprocessors.iter().chain(postprocessors).chain([codec]) {
+            if let Some(key) = named_config.unused_key() {
+                crate::log::reject_unused_setting(format!("`{key}` of {}", named_config.name()))?;
             }
         }
-        let limits = Rc::new(Limits::new(codec.name(), codec.given())?);
-        let config = codec.given().map(|config| parse_json(config.to_string())).transpose()?;
+        let limits = Rc::new(Limits::new(codec.name(), codec.raw_config())?);
+        let config = codec.raw_config().map(|config| parse_json(config.to_string())).transpose()?;
         let codec = tremor_codec::resolve(&tremor_codec::Config { name: codec.name().to_owned(), config });
         let codec = codec.map_err(|error| anyhow!("{error}"))?;
         let format =
@@ -99,17 +103,17 @@ impl Format {
     }
 
     pub(crate) fn decoder(&self) -> Result<Decoder> {
-        let step = |(index, named)| {
+        let step = |(index, named_config)| {
             let (before, after) = self.preprocessors.split_at(index);
-            let [split_before, split_after] = [before, after].map(|steps| steps.iter().any(Named::splits));
-            preprocessor(named, Neighbours { split_before, split_after })
+            let [split_before, split_after] = [before, after].map(|steps| steps.iter().any(NamedConfig::is_framing));
+            build_preprocessor(named_config, FramingContext { split_before, split_after })
         };
         let steps = self.preprocessors.iter().enumerate().map(step).collect::<Result<_>>()?;
         let json = (self.codec.name() == "json").then(json::Reader::default);
         Ok(Decoder {
             json,
             unread: None,
-            has_ended: false,
+            is_eof: false,
             steps,
             limits: self.limits.clone(),
             codec: self.codec.boxed_clone(),
@@ -118,7 +122,10 @@ impl Format {
 
     /// Whether a stream produces the same events regardless of how it is split into reads.
     pub(crate) fn is_framed(&self) -> bool {
-        self.preprocessors.iter().find(|step| !matches!(step.name(), "decompress" | "gzip")).is_some_and(Named::splits)
+        self.preprocessors
+            .iter()
+            .find(|step| !matches!(step.name(), "decompress" | "gzip"))
+            .is_some_and(NamedConfig::is_framing)
     }
 
     /// The byte that terminates each written message, if there is one.
@@ -128,7 +135,7 @@ impl Format {
     }
 
     pub(crate) fn encoder(&self) -> Result<Encoder> {
-        let steps = self.postprocessors.iter().map(postprocessor).collect::<Result<_>>()?;
+        let steps = self.postprocessors.iter().map(build_postprocessor).collect::<Result<_>>()?;
         let json = (self.codec.name() == "json").then(json::Writer::new);
         Ok(Encoder { steps, json, codec: self.codec.boxed_clone() })
     }
@@ -136,19 +143,21 @@ impl Format {
 
 /// Whether an earlier or later preprocessor splits the stream into messages.
 #[derive(Clone, Copy)]
-struct Neighbours {
+struct FramingContext {
     split_before: bool,
     split_after: bool,
 }
 
-fn preprocessor(named: &Named, neighbours: Neighbours) -> Result<Box<dyn Preprocessor>> {
-    Ok(match named.name() {
-        "separate" => Box::new(named.config::<Separate>()?),
+fn build_preprocessor(named_config: &NamedConfig, neighbours: FramingContext) -> Result<Box<dyn Preprocessor>> {
+    Ok(match named_config.name() {
+        "separate" => Box::new(named_config.config::<Separate>()?),
         "length-prefixed" => Box::new(LengthPrefixed::default()),
         "textual-length-prefixed" => Box::new(TextualLength::default()),
         "base64" => Box::new(Base64),
         "gzip" => Box::new(Decompress::new(Some(Algorithm::Gzip), neighbours)),
-        "decompress" => Box::new(Decompress::new(named.config::<decompression::Config>()?.algorithm()?, neighbours)),
+        "decompress" => {
+            Box::new(Decompress::new(named_config.config::<decompression::Config>()?.algorithm()?, neighbours))
+        }
         "remove-empty" => Box::new(RemoveEmpty),
         name => bail!(
             "unknown preprocessor '{name}'; available: separate, length-prefixed, textual-length-prefixed, base64, gzip, decompress, remove-empty"
@@ -156,14 +165,14 @@ fn preprocessor(named: &Named, neighbours: Neighbours) -> Result<Box<dyn Preproc
     })
 }
 
-fn postprocessor(named: &Named) -> Result<Box<dyn Postprocessor>> {
-    Ok(match named.name() {
-        "separate" => Box::new(named.config::<Separate>()?),
+fn build_postprocessor(named_config: &NamedConfig) -> Result<Box<dyn Postprocessor>> {
+    Ok(match named_config.name() {
+        "separate" => Box::new(named_config.config::<Separate>()?),
         "length-prefixed" => Box::new(LengthPrefixed::default()),
         "textual-length-prefixed" => Box::new(TextualLength::default()),
         "base64" => Box::new(Base64),
-        "gzip" | "compress" => Box::new(named.config::<Compress>()?.validated()?),
-        "streaming-compress" => Box::new(named.config::<Compress>()?.validated()?.stream()?),
+        "gzip" | "compress" => Box::new(named_config.config::<Compress>()?.validated()?),
+        "streaming-compress" => Box::new(named_config.config::<Compress>()?.validated()?.compressor()?),
         name => bail!(
             "unknown postprocessor '{name}'; available: separate, length-prefixed, textual-length-prefixed, base64, gzip, compress, streaming-compress"
         ),
@@ -173,7 +182,7 @@ fn postprocessor(named: &Named) -> Result<Box<dyn Postprocessor>> {
 pub(crate) struct Decoder {
     json: Option<json::Reader>,
     unread: Option<Vec<u8>>,
-    has_ended: bool,
+    is_eof: bool,
     steps: Vec<Box<dyn Preprocessor>>,
     limits: Rc<Limits>,
     codec: Box<dyn Codec>,
@@ -183,8 +192,8 @@ impl Decoder {
     /// Adds input. Call this only after all messages have been read. As with `read`, an empty slice marks the end of
     /// the stream.
     pub(crate) fn push(&mut self, bytes: &[u8]) {
-        self.has_ended = bytes.is_empty();
-        self.unread = if self.has_ended { None } else { Some(bytes.to_vec()) };
+        self.is_eof = bytes.is_empty();
+        self.unread = if self.is_eof { None } else { Some(bytes.to_vec()) };
     }
 
     pub(crate) fn next_message(&mut self) -> Option<Message> {
@@ -198,8 +207,8 @@ impl Decoder {
         while message.is_none() {
             message = match self.message_after(last) {
                 Some(Ok(bytes)) => self.steps[last].read(bytes),
-                None if self.has_ended => return self.steps[last].finish(),
-                broken_or_none => return broken_or_none,
+                None if self.is_eof => return self.steps[last].finish(),
+                error_or_none => return error_or_none,
             };
         }
         message
@@ -213,12 +222,12 @@ impl Decoder {
         mut now: u64,
     ) -> Result<Option<EventPayload>> {
         self.limits.check(&message).await?;
-        let failed = |_| anyhow!("the codec panicked while decoding a message");
+        let on_panic = |_| anyhow!("the codec panicked while decoding a message");
         if let Some(json) = &mut self.json {
-            return catch_unwind(AssertUnwindSafe(|| json.read(message, meta))).map_err(failed)?.map(Some);
+            return catch_unwind(AssertUnwindSafe(|| json.read(message, meta))).map_err(on_panic)?.map(Some);
         }
         let decoding = AssertUnwindSafe(EventPayload::from_codec(message, meta, &mut now, &mut self.codec));
-        let decoded = decoding.catch_unwind().await.map_err(failed)?;
+        let decoded = decoding.catch_unwind().await.map_err(on_panic)?;
         decoded.map_err(|error| anyhow!("{error}"))
     }
 }
@@ -243,9 +252,9 @@ impl Encoder {
     /// Appends the data that compressors have buffered. Encoded events may be acknowledged only after this.
     pub(crate) fn flush(&mut self, out: &mut Vec<u8>) -> Result<()> {
         for index in 0..self.steps.len() {
-            let held = self.steps[index].flush()?;
-            if !held.is_empty() {
-                postprocess(&mut self.steps[index + 1..], &held, out)?;
+            let buffered = self.steps[index].flush()?;
+            if !buffered.is_empty() {
+                postprocess(&mut self.steps[index + 1..], &buffered, out)?;
             }
         }
         Ok(())

@@ -21,17 +21,17 @@ mod vnode;
 
 pub(crate) use context::Context;
 pub(crate) use ledger::Ledger;
-pub(crate) use outlet::{Outlet, READ_SIZE};
+pub(crate) use outlet::{Outlet, READ_BUFFER_BYTES};
 pub(crate) use queue::Queue;
 pub(crate) use retry::{Reconnect, Retry};
 pub(crate) use ticket::{Delivery, Ticket};
-pub(crate) use unacked::{Batch, Gauge, Unacked, measure};
+pub(crate) use unacked::{SendQueueGauge, TicketBatch, UnackedEvents, attach_gauge};
 pub(crate) use vnode::{Clock, Vnode};
 
 use crate::event::{Event, Outcome, Port, Pressure, VnodeId};
-use crate::operators::Drain;
-use crate::pipeline::{Pipeline, Rejected, Results, fan_out};
-use failures::{Failures, REPEAT_BYTES};
+use crate::operators::DrainMode;
+use crate::pipeline::{Pipeline, PipelineOutputs, RejectedEvent, fan_out};
+use failures::{Failures, MAX_RETRY_BYTES};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -57,9 +57,9 @@ pub(crate) struct Hub {
     pub(crate) connectors: Vec<WiredConnector>,
     phase: watch::Sender<Phase>,
     activity: Rc<Activity>,
-    ready: Cell<usize>,
-    /// The number of events that are written to output pipes but not yet read. Each holds one [`Busy`].
-    unread: Cell<usize>,
+    ready_connectors: Cell<usize>,
+    /// The number of events that are written to output pipes but not yet read. Each holds one [`BusyGuard`].
+    unread_events: Cell<usize>,
     vnodes: RefCell<BTreeMap<VnodeId, Rc<Cell<Clock>>>>,
     /// Whether a source resumes where an earlier run stopped. The source sets this before it is ready.
     pub(crate) is_resuming: Cell<bool>,
@@ -75,7 +75,7 @@ pub(crate) struct WiredPipeline {
     pub(crate) links: Vec<Vec<Link>>,
     pub(crate) metrics_interval_s: Option<u64>,
     /// An empty buffer, retained to reuse its allocation.
-    pub(crate) results: Cell<Results>,
+    pub(crate) results: Cell<PipelineOutputs>,
 }
 
 #[derive(Default)]
@@ -83,27 +83,27 @@ pub(crate) struct WiredConnector {
     pub(crate) flow: String,
     pub(crate) alias: String,
     /// Whether the connector's output events are replies to its input events.
-    pub(crate) replies: bool,
+    pub(crate) emits_replies: bool,
     pub(crate) queues: Vec<Queue>,
-    pub(crate) out: Output,
-    pub(crate) err: Output,
+    pub(crate) out: OutputPort,
+    pub(crate) err: OutputPort,
     pub(crate) metrics_interval_s: Option<u64>,
     pub(crate) reconnect: Option<Reconnect>,
     /// The number of the connector's [`Retry`] loops that are waiting for a peer.
-    pub(crate) down: Cell<usize>,
+    pub(crate) down_count: Cell<usize>,
     /// The last connection error that was logged, and when.
-    pub(crate) last_outage: RefCell<Option<(Instant, String)>>,
-    pub(crate) repeat_bytes: Cell<usize>,
+    pub(crate) last_logged_outage: RefCell<Option<(Instant, String)>>,
+    pub(crate) retry_bytes: Cell<usize>,
     /// The number of consecutive distinct events for which the peer returned a server error.
     pub(crate) server_errors: Cell<u64>,
     /// The number of events that the connector has dropped.
     pub(crate) dropped: Cell<u64>,
     pub(crate) received: Cell<u64>,
-    pub(crate) streams: Cell<u64>,
+    pub(crate) next_stream_number: Cell<u64>,
 }
 
 #[derive(Default)]
-pub(crate) struct Output {
+pub(crate) struct OutputPort {
     pub(crate) links: Vec<Link>,
     events: Cell<u64>,
 }
@@ -116,46 +116,46 @@ pub(crate) enum Link {
 
 #[derive(Default)]
 struct Activity {
-    /// The number of live [`Busy`] values.
-    busy: Cell<usize>,
-    /// Wakes all callers of [`Hub::until`].
+    /// The number of live [`BusyGuard`] values.
+    busy_count: Cell<usize>,
+    /// Wakes all callers of [`Hub::wait_until`].
     changed: Notify,
     /// Counts finished deliveries. A drain continues as long as this increases.
     progress: Cell<u64>,
     failures: Failures,
-    ids: Cell<u64>,
+    id_counter: Cell<u64>,
 }
 
 impl Activity {
-    fn advance(&self) {
+    fn record_progress(&self) {
         self.progress.update(|progress| progress + 1);
     }
 
     fn next_id(&self) -> u64 {
-        self.ids.replace(self.ids.get() + 1)
+        self.id_counter.replace(self.id_counter.get() + 1)
     }
 }
 
 /// Keeps the flow running. Held by each source that may still emit events, and by each undelivered event.
-pub(crate) struct Busy(Rc<Activity>);
+pub(crate) struct BusyGuard(Rc<Activity>);
 
-impl Busy {
+impl BusyGuard {
     fn new(activity: &Rc<Activity>) -> Self {
-        activity.busy.update(|busy| busy + 1);
+        activity.busy_count.update(|busy| busy + 1);
         Self(activity.clone())
     }
 }
 
-impl Clone for Busy {
+impl Clone for BusyGuard {
     fn clone(&self) -> Self {
         Self::new(&self.0)
     }
 }
 
-impl Drop for Busy {
+impl Drop for BusyGuard {
     fn drop(&mut self) {
-        self.0.busy.update(|busy| busy - 1);
-        if self.0.busy.get() == 0 {
+        self.0.busy_count.update(|busy| busy - 1);
+        if self.0.busy_count.get() == 0 {
             self.0.changed.notify_waiters();
         }
     }
@@ -167,8 +167,8 @@ impl WiredConnector {
     }
 
     /// Closes the connector's input queues, and fails the events in them.
-    pub(crate) fn abandon(&self) {
-        self.queues.iter().for_each(Queue::abandon);
+    pub(crate) fn abort(&self) {
+        self.queues.iter().for_each(Queue::abort);
     }
 }
 
@@ -178,39 +178,39 @@ impl Hub {
     }
 
     /// Changes the phase. Once a flow is draining, its phase only advances.
-    pub(crate) fn enter(&self, phase: Phase) {
+    pub(crate) fn enter_phase(&self, phase: Phase) {
         if self.phase() < phase.max(Phase::Draining) {
             self.phase.send_replace(phase);
             self.activity.changed.notify_waiters();
         }
         if phase == Phase::Closing {
             self.connectors.iter().flat_map(|connector| &connector.queues).for_each(Queue::close);
-            self.repeat();
+            self.requeue_due_retries();
         }
     }
 
     /// Waits for a condition on the phase, the queues or the connectors.
-    pub(crate) async fn until(&self, condition: impl Fn() -> bool) {
+    pub(crate) async fn wait_until(&self, condition: impl Fn() -> bool) {
         while !condition() {
             self.activity.changed.notified().await;
         }
     }
 
     pub(crate) fn is_ready(&self) -> bool {
-        self.ready.get() == self.connectors.len()
+        self.ready_connectors.get() == self.connectors.len()
     }
 
     /// Whether all sources are exhausted and all events are delivered.
     pub(crate) fn is_idle(&self) -> bool {
-        self.activity.busy.get() == 0
+        self.activity.busy_count.get() == 0
     }
 
-    pub(crate) fn awaits_tick(&self) -> bool {
-        self.pipelines.iter().any(|wired| wired.pipeline.borrow().awaits_tick())
+    pub(crate) fn needs_tick(&self) -> bool {
+        self.pipelines.iter().any(|wired| wired.pipeline.borrow().needs_tick())
     }
 
-    pub(crate) fn busy(&self) -> Busy {
-        Busy::new(&self.activity)
+    pub(crate) fn busy_guard(&self) -> BusyGuard {
+        BusyGuard::new(&self.activity)
     }
 
     pub(crate) fn tick(&self, now: u64) {
@@ -219,37 +219,37 @@ impl Hub {
             vnodes.iter().map(|(id, clock)| (Some(*id), if let Clock::Replay(at) = clock.get() { at } else { now }));
         for (vnode, now) in [(None, now)].into_iter().chain(clocks) {
             for index in self.pipelines_of(vnode) {
-                self.run(index, vnode, |pipeline, results| pipeline.tick(now, results));
+                self.run_pipeline(index, vnode, |pipeline, results| pipeline.tick(now, results));
             }
         }
-        self.repeat();
+        self.requeue_due_retries();
         self.activity.changed.notify_waiters();
     }
 
     /// Emits partial batches, and closes open windows. The windows of vnodes are always left for replay.
-    pub(crate) fn drain(&self, how: Drain) {
-        self.drain_copies(None, how);
+    pub(crate) fn drain(&self, mode: DrainMode) {
+        self.drain_copies(None, mode);
         for vnode in self.vnodes.borrow().keys() {
-            self.drain_copies(Some(*vnode), Drain::Replay);
+            self.drain_copies(Some(*vnode), DrainMode::Replay);
         }
     }
 
-    fn drain_copies(&self, vnode: Option<VnodeId>, how: Drain) {
+    fn drain_copies(&self, vnode: Option<VnodeId>, mode: DrainMode) {
         // Upstream first, so that a window has all its events before it is flushed.
         let mut order: Vec<usize> = self.pipelines_of(vnode).collect();
-        order.sort_by_cached_key(|index| std::cmp::Reverse(self.pipelines_after(*index)));
+        order.sort_by_cached_key(|index| std::cmp::Reverse(self.downstream_depth(*index)));
         for index in order {
-            self.run(index, vnode, |pipeline, results| pipeline.drain(how, results));
+            self.run_pipeline(index, vnode, |pipeline, results| pipeline.drain(mode, results));
         }
     }
 
     /// The length of the longest chain of pipelines downstream of this one.
-    fn pipelines_after(&self, index: usize) -> usize {
-        let each = self.pipelines[index].links.iter().flatten().map(|link| match *link {
-            Link::Pipeline { index, .. } => 1 + self.pipelines_after(index),
+    fn downstream_depth(&self, index: usize) -> usize {
+        let depths = self.pipelines[index].links.iter().flatten().map(|link| match *link {
+            Link::Pipeline { index, .. } => 1 + self.downstream_depth(index),
             Link::Sink { .. } => 0,
         });
-        each.max().unwrap_or(0)
+        depths.max().unwrap_or(0)
     }
 
     fn send(&self, links: &[Link], vnode: Option<VnodeId>, event: Box<Event>) {
@@ -259,35 +259,40 @@ impl Hub {
         }
         fan_out(links, event, |link, event| match *link {
             Link::Pipeline { index, input } => {
-                self.run(index, vnode, |pipeline, results| pipeline.push(input, event, results))
+                self.run_pipeline(index, vnode, |pipeline, results| pipeline.push(input, event, results))
             }
             Link::Sink { index, queue } => {
                 let connector = &self.connectors[index];
                 connector.received.update(|events| events + 1);
                 // Events that a closed sink drops are not logged individually, but summarized at exit.
-                if let Err(error) = connector.queues[queue].push(Delivery::new(event, index, queue, self.busy()))
+                if let Err(error) = connector.queues[queue].push(Delivery::new(event, index, queue, self.busy_guard()))
                     && !connector.queues[queue].is_closed()
                 {
-                    Context::new(self, index).report(&error);
+                    Context::new(self, index).log_error(&error);
                 }
             }
         });
     }
 
-    fn run(&self, index: usize, vnode: Option<VnodeId>, work: impl FnOnce(&mut Pipeline, &mut Results)) {
+    fn run_pipeline(
+        &self,
+        index: usize,
+        vnode: Option<VnodeId>,
+        work: impl FnOnce(&mut Pipeline, &mut PipelineOutputs),
+    ) {
         let wired = &self.pipelines[index];
         self.with_pipeline(index, vnode, |pipeline| {
             let mut results = wired.results.take();
             work(pipeline, &mut results);
             for (output, event) in results.drain(..) {
                 if wired.links[output].is_empty() && pipeline.outputs[output].port == Port::Err {
-                    pipeline.unhandled(&event);
+                    pipeline.report_unhandled_error(&event);
                 }
                 self.send(&wired.links[output], vnode, event);
             }
             wired.results.set(results);
-            while let Some(Rejected { error, data, watchers }) = pipeline.rejected.pop() {
-                self.dead_letter(&watchers, &error, data.parts());
+            while let Some(RejectedEvent { error, data, watchers }) = pipeline.rejected.pop() {
+                self.send_dead_letter(&watchers, &error, data.parts());
             }
         });
     }
@@ -300,7 +305,7 @@ impl Hub {
     }
 
     fn pressure_at(&self, links: &[Link], path: &[usize], vnode: Option<VnodeId>) -> Pressure {
-        let each = links.iter().map(|link| match *link {
+        let pressures = links.iter().map(|link| match *link {
             Link::Pipeline { index, input } => {
                 let links = &self.pipelines[index].links;
                 let outputs: Vec<_> = links.iter().map(|links| self.pressure_at(links, path, vnode)).collect();
@@ -309,13 +314,15 @@ impl Hub {
             Link::Sink { index, queue } => match &self.connectors[index] {
                 // A reply often triggers the next request, so replies that waited for capacity here would deadlock.
                 // The sources wait instead, even for queues that only replies reach.
-                sink if sink.replies && self.connectors[path[0]].replies => Pressure::Open,
-                sink if sink.down.get() > 0 => Pressure::Down,
-                sink if sink.queues[queue].is_full() || sink.repeat_bytes.get() >= REPEAT_BYTES => Pressure::Full,
-                sink if sink.replies && !path.contains(&index) => self.pressure(&[path, &[index]].concat(), vnode),
+                sink if sink.emits_replies && self.connectors[path[0]].emits_replies => Pressure::Open,
+                sink if sink.down_count.get() > 0 => Pressure::Down,
+                sink if sink.queues[queue].is_full() || sink.retry_bytes.get() >= MAX_RETRY_BYTES => Pressure::Full,
+                sink if sink.emits_replies && !path.contains(&index) => {
+                    self.pressure(&[path, &[index]].concat(), vnode)
+                }
                 _ => Pressure::Open,
             },
         });
-        each.max().unwrap_or_default()
+        pressures.max().unwrap_or_default()
     }
 }

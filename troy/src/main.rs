@@ -32,7 +32,7 @@ use clap::Parser;
 use std::process::ExitCode;
 
 /// Signals to the worker that the flow finished but dropped events, so a restart would not help.
-const DROPPED: u8 = 3;
+const EXIT_EVENTS_DROPPED: u8 = 3;
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -41,8 +41,12 @@ fn main() -> ExitCode {
     let command = commands::Command::parse();
     let is_task = matches!(command, commands::Command::Task);
     let Err(error) = run(command) else { return ExitCode::SUCCESS };
-    log::say(format_args!("error: {error:#}"));
-    if is_task && error.is::<engine::Dropped>() { ExitCode::from(DROPPED) } else { ExitCode::FAILURE }
+    log::log_line(format_args!("error: {error:#}"));
+    if is_task && error.is::<engine::EventsDroppedError>() {
+        ExitCode::from(EXIT_EVENTS_DROPPED)
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 fn run(command: commands::Command) -> anyhow::Result<()> {

@@ -9,10 +9,10 @@ mod select;
 mod window;
 
 pub(crate) use script::Script;
-pub(crate) use select::select;
+pub(crate) use select::build_select;
 
 use crate::event::{Event, Port, Pressure};
-use crate::log::no_effect;
+use crate::log::reject_unused_setting;
 use crate::prelude::*;
 use crate::troy::{error_at, from_value};
 use serde::de::DeserializeOwned;
@@ -20,15 +20,15 @@ use tremor_script::Result;
 use tremor_script::ast::{Helper, OperatorDefinition};
 
 /// The events that a node has emitted, each with its output port.
-pub(crate) type Emitted = Vec<(Port, Box<Event>)>;
+pub(crate) type EmittedEvents = Vec<(Port, Box<Event>)>;
 
 /// How long a window or batch that does not close on time may hold back a tracked source. Without a limit, one idle
 /// key would block the source's position forever.
-const MAX_AGE: u64 = 300_000_000_000;
+const DEFAULT_MAX_AGE_NS: u64 = 300_000_000_000;
 
 /// What happens to open windows when no more events will come.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Drain {
+pub(crate) enum DrainMode {
     /// Open windows emit their partial results.
     Flush,
     /// Open windows emit nothing, as in Tremor.
@@ -40,46 +40,48 @@ pub(crate) enum Drain {
 pub(crate) trait Operator {
     /// Processes one event.
     /// On error, an operator may return the event by pushing it last to `out`, with the `err` port.
-    fn on_event(&mut self, port: &Port, event: Box<Event>, out: &mut Emitted) -> Result<()>;
+    fn on_event(&mut self, port: &Port, event: Box<Event>, out: &mut EmittedEvents) -> Result<()>;
 
     /// Called periodically, so that timeouts can fire without events.
-    fn on_tick(&mut self, _now: u64, _out: &mut Emitted) -> Result<()> {
+    fn on_tick(&mut self, _now: u64, _out: &mut EmittedEvents) -> Result<()> {
         Ok(())
     }
 
     /// Called when the flow stops and no more events will arrive.
-    fn on_drain(&mut self, _how: Drain, _out: &mut Emitted) -> Result<()> {
+    fn on_drain(&mut self, _mode: DrainMode, _out: &mut EmittedEvents) -> Result<()> {
         Ok(())
     }
 
     /// Whether the operator holds events that a later tick can release.
-    fn awaits_tick(&self) -> bool {
+    fn needs_tick(&self) -> bool {
         false
     }
 
     /// Receives the back-pressure at the connected output ports, and returns the back-pressure for upstream nodes.
     fn on_pressure(&mut self, ports: &[(Port, Pressure)]) -> Pressure {
-        highest(ports.iter())
+        max_pressure(ports.iter())
     }
 }
 
-fn highest<'a>(ports: impl Iterator<Item = &'a (Port, Pressure)>) -> Pressure {
+fn max_pressure<'a>(ports: impl Iterator<Item = &'a (Port, Pressure)>) -> Pressure {
     ports.map(|(_, pressure)| *pressure).max().unwrap_or_default()
 }
 
-type Make = fn(&Value) -> serde_json::Result<Box<dyn Operator>>;
+type OperatorFactory = fn(&Value) -> serde_json::Result<Box<dyn Operator>>;
 
-const KINDS: &[(&str, Make)] = &[
-    ("debug::history", make::<marks::History>),
-    ("generic::batch", make::<batch::Batch>),
-    ("generic::counter", make::<marks::Counter>),
-    ("grouper::bucket", make::<bucket::Buckets>),
-    ("qos::backpressure", make::<qos::Backpressure>),
-    ("qos::percentile", make::<qos::Percentile>),
-    ("qos::roundrobin", make::<qos::RoundRobin>),
+const OPERATOR_KINDS: &[(&str, OperatorFactory)] = &[
+    ("debug::history", deserialize_operator::<marks::History>),
+    ("generic::batch", deserialize_operator::<batch::Batch>),
+    ("generic::counter", deserialize_operator::<marks::Counter>),
+    ("grouper::bucket", deserialize_operator::<bucket::Buckets>),
+    ("qos::backpressure", deserialize_operator::<qos::Backpressure>),
+    ("qos::percentile", deserialize_operator::<qos::Percentile>),
+    ("qos::roundrobin", deserialize_operator::<qos::RoundRobin>),
 ];
 
-fn make<T: Operator + DeserializeOwned + 'static>(settings: &Value) -> serde_json::Result<Box<dyn Operator>> {
+fn deserialize_operator<T: Operator + DeserializeOwned + 'static>(
+    settings: &Value,
+) -> serde_json::Result<Box<dyn Operator>> {
     Ok(Box::new(from_value::<T>(settings)?))
 }
 
@@ -89,8 +91,8 @@ pub(crate) fn create(
     helper: &mut Helper<'static, '_>,
 ) -> Result<Box<dyn Operator>> {
     let kind = format!("{}::{}", definition.kind.module, definition.kind.operation);
-    let Some((_, make)) = KINDS.iter().find(|(name, _)| *name == kind) else {
-        let known: Vec<&str> = KINDS.iter().map(|(name, _)| *name).collect();
+    let Some((_, factory)) = OPERATOR_KINDS.iter().find(|(name, _)| *name == kind) else {
+        let known: Vec<&str> = OPERATOR_KINDS.iter().map(|(name, _)| *name).collect();
         return Err(error_at(
             &definition.kind,
             format!("Unknown operator: {kind}. Available operators: {}", known.join(", ")),
@@ -98,7 +100,7 @@ pub(crate) fn create(
     };
     let settings = definition.params.generate_config(helper)?;
     if kind == "generic::counter" && settings.as_object().is_some_and(|settings| !settings.is_empty()) {
-        no_effect("a setting of generic::counter").map_err(|error| error_at(definition, error))?;
+        reject_unused_setting("a setting of generic::counter").map_err(|error| error_at(definition, error))?;
     }
-    make(&settings).map_err(|error| error_at(definition, format!("{kind}: {error}")))
+    factory(&settings).map_err(|error| error_at(definition, format!("{kind}: {error}")))
 }

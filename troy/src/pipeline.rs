@@ -6,41 +6,41 @@
 mod build;
 
 use crate::event::{Event, Outcome, Port, Pressure, Watchers};
-use crate::log::say;
-use crate::operators::{Drain, Emitted, Operator};
+use crate::log::log_line;
+use crate::operators::{DrainMode, EmittedEvents, Operator};
 use crate::prelude::*;
-use crate::troy::explain;
+use crate::troy::format_error;
 use std::mem::take;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tremor_script::Result;
 
 /// The events that a pipeline has emitted, each with the index of its output.
-pub(crate) type Results = Vec<(usize, Box<Event>)>;
+pub(crate) type PipelineOutputs = Vec<(usize, Box<Event>)>;
 
 pub(crate) struct Pipeline {
     pub(crate) name: String,
-    pub(crate) inputs: Vec<Counted>,
-    pub(crate) outputs: Vec<Counted>,
+    pub(crate) inputs: Vec<PortCounter>,
+    pub(crate) outputs: Vec<PortCounter>,
     /// The number of events on which the pipeline has failed.
     pub(crate) errors: u64,
     /// Failed events from tracked sources, which the hub collects as dead letters.
-    pub(crate) rejected: Vec<Rejected>,
+    pub(crate) rejected: Vec<RejectedEvent>,
     /// The targets of each input.
-    entries: Vec<Vec<Target>>,
+    input_targets: Vec<Vec<Target>>,
     /// Each node sends only to nodes before it in this list.
     nodes: Vec<Node>,
-    waiting: Vec<(Target, Box<Event>)>,
-    emitted: Emitted,
+    pending: Vec<(Target, Box<Event>)>,
+    emitted: EmittedEvents,
 }
 
-pub(crate) struct Rejected {
+pub(crate) struct RejectedEvent {
     pub(crate) error: String,
     pub(crate) data: EventPayload,
     pub(crate) watchers: Watchers,
 }
 
 /// A port and the number of events that have passed it.
-pub(crate) struct Counted {
+pub(crate) struct PortCounter {
     pub(crate) port: Port,
     pub(crate) events: u64,
 }
@@ -60,13 +60,13 @@ enum Target {
 
 impl Pipeline {
     /// Runs an event through the graph. An error is logged, and affects only this event.
-    pub(crate) fn push(&mut self, input: usize, event: Box<Event>, results: &mut Results) {
+    pub(crate) fn push(&mut self, input: usize, event: Box<Event>, results: &mut PipelineOutputs) {
         self.inputs[input].events += 1;
-        fan_out(&self.entries[input], event, |target, event| self.waiting.push((target.clone(), event)));
+        fan_out(&self.input_targets[input], event, |target, event| self.pending.push((target.clone(), event)));
         self.run(results);
     }
 
-    pub(crate) fn tick(&mut self, now: u64, results: &mut Results) {
+    pub(crate) fn tick(&mut self, now: u64, results: &mut PipelineOutputs) {
         let mut order: Vec<usize> = (0..self.nodes.len()).collect();
         order.sort_by_key(|node| self.nodes[*node].rank);
         for node in order {
@@ -77,10 +77,10 @@ impl Pipeline {
     }
 
     /// Emits partial batches, and closes open windows.
-    pub(crate) fn drain(&mut self, how: Drain, results: &mut Results) {
+    pub(crate) fn drain(&mut self, mode: DrainMode, results: &mut PipelineOutputs) {
         // Drain upstream nodes first, because one batch may feed another.
         for node in (0..self.nodes.len()).rev() {
-            self.call(node, |operator, out| operator.on_drain(how, out));
+            self.call(node, |operator, out| operator.on_drain(mode, out));
             self.route(node);
             self.run(results);
         }
@@ -89,14 +89,14 @@ impl Pipeline {
     /// Adds the counters of a vnode's copy to this pipeline, and resets them in the copy.
     pub(crate) fn take_counts(&mut self, copy: &mut Self) {
         let ports = self.inputs.iter_mut().zip(&mut copy.inputs).chain(self.outputs.iter_mut().zip(&mut copy.outputs));
-        for (own, other) in ports {
-            own.events += take(&mut other.events);
+        for (counter, other) in ports {
+            counter.events += take(&mut other.events);
         }
         self.errors += take(&mut copy.errors);
     }
 
     /// Counts, logs and rejects an event that reached an unconnected `err` port.
-    pub(crate) fn unhandled(&mut self, event: &Event) {
+    pub(crate) fn report_unhandled_error(&mut self, event: &Event) {
         self.errors += 1;
         let error = report_unhandled(&format!("pipeline {}", self.name), event);
         // A failed script wraps the original event in its error record.
@@ -107,34 +107,35 @@ impl Pipeline {
     fn reject(&mut self, error: String, (value, meta): (&Value, &Value), watchers: &Watchers) {
         if watchers.is_tracked() {
             let data = (value.clone_static(), meta.clone_static()).into();
-            self.rejected.push(Rejected { error, data, watchers: watchers.clone() });
+            self.rejected.push(RejectedEvent { error, data, watchers: watchers.clone() });
         }
     }
 
-    pub(crate) fn awaits_tick(&self) -> bool {
-        self.nodes.iter().any(|node| node.operator.awaits_tick())
+    pub(crate) fn needs_tick(&self) -> bool {
+        self.nodes.iter().any(|node| node.operator.needs_tick())
     }
 
     /// Computes the back-pressure at an input from the back-pressure at each output.
     pub(crate) fn pressure(&mut self, input: usize, outputs: &[Pressure]) -> Pressure {
-        let at = |targets: &[Target], nodes: &[Pressure]| {
-            let each = targets.iter().map(|target| match *target {
+        let pressure_of = |targets: &[Target], nodes: &[Pressure]| {
+            let pressures = targets.iter().map(|target| match *target {
                 Target::Node(node, _) => nodes[node],
                 Target::Output(output) => outputs[output],
             });
-            each.max().unwrap_or_default()
+            pressures.max().unwrap_or_default()
         };
         let mut nodes = Vec::new();
         for node in &mut self.nodes {
-            let ports: Vec<_> = node.routes.iter().map(|(port, targets)| (port.clone(), at(targets, &nodes))).collect();
+            let ports: Vec<_> =
+                node.routes.iter().map(|(port, targets)| (port.clone(), pressure_of(targets, &nodes))).collect();
             nodes.push(node.operator.on_pressure(&ports));
         }
-        at(&self.entries[input], &nodes)
+        pressure_of(&self.input_targets[input], &nodes)
     }
 
-    fn run(&mut self, results: &mut Results) {
+    fn run(&mut self, results: &mut PipelineOutputs) {
         let first = results.len();
-        while let Some((target, event)) = self.waiting.pop() {
+        while let Some((target, event)) = self.pending.pop() {
             match target {
                 Target::Output(output) => {
                     self.outputs[output].events += 1;
@@ -147,7 +148,7 @@ impl Pipeline {
                         let data = failed.as_ref().map_or((&NULL, &NULL), |(_, event)| event.data.parts());
                         self.reject(error, data, &watchers);
                         watchers.report(Outcome::Fail);
-                        for (_, event) in self.waiting.drain(..) {
+                        for (_, event) in self.pending.drain(..) {
                             event.watchers.report(Outcome::Fail);
                         }
                     }
@@ -162,17 +163,17 @@ impl Pipeline {
     fn call(
         &mut self,
         node: usize,
-        call: impl FnOnce(&mut dyn Operator, &mut Emitted) -> Result<()>,
+        call: impl FnOnce(&mut dyn Operator, &mut EmittedEvents) -> Result<()>,
     ) -> Option<String> {
         // The interpreter panics on some values, such as `i64::MIN % -1`.
         let error = match catch_unwind(AssertUnwindSafe(|| call(&mut *self.nodes[node].operator, &mut self.emitted))) {
             Ok(Ok(())) => return None,
-            Ok(Err(error)) => explain(error).to_string(),
+            Ok(Err(error)) => format_error(error).to_string(),
             Err(_) => "the interpreter panicked on an event".to_owned(),
         };
         self.errors += 1;
         let error = format!("pipeline {}: {error}", self.name);
-        say(format_args!("error: {error}"));
+        log_line(format_args!("error: {error}"));
         Some(error)
     }
 
@@ -180,10 +181,10 @@ impl Pipeline {
     fn route(&mut self, node: usize) {
         let mut emitted = take(&mut self.emitted);
         for (port, event) in emitted.drain(..) {
-            if let Some((_, targets)) = self.nodes[node].routes.iter().find(|(known, _)| *known == port) {
-                fan_out(targets, event, |target, event| self.waiting.push((target.clone(), event)));
+            if let Some((_, targets)) = self.nodes[node].routes.iter().find(|(route_port, _)| *route_port == port) {
+                fan_out(targets, event, |target, event| self.pending.push((target.clone(), event)));
             } else if port == Port::Err {
-                self.unhandled(&event);
+                self.report_unhandled_error(&event);
             }
         }
         self.emitted = emitted;
@@ -201,11 +202,12 @@ pub(crate) fn fan_out<T>(targets: &[T], event: Box<Event>, mut send: impl FnMut(
 }
 
 /// Logs and returns the error of an event that reached an unconnected `err` port.
-pub(crate) fn report_unhandled(place: &str, event: &Event) -> String {
+pub(crate) fn report_unhandled(location: &str, event: &Event) -> String {
     let (value, meta) = event.data.parts();
     let error = value.get_str("error").or(meta.get_str("error"));
-    let error = error.map_or("an event reached an unconnected `err` port", |it| it.trim_start_matches("Error: "));
-    say(format_args!("error: {place}: {error}"));
+    let error =
+        error.map_or("an event reached an unconnected `err` port", |message| message.trim_start_matches("Error: "));
+    log_line(format_args!("error: {location}: {error}"));
     event.watchers.report(Outcome::Fail);
-    format!("{place}: {error}")
+    format!("{location}: {error}")
 }

@@ -76,21 +76,21 @@ pub(crate) fn is_offline(error: &anyhow::Error) -> bool {
 
 impl AppSocket {
     pub(crate) fn open() -> Result<Self> {
-        let outside = "this works only in a cluster, and LONGSHORE_SOCKET is not set; try `longshore dev DIR`";
-        let path = std::env::var_os("LONGSHORE_SOCKET").context(outside)?;
+        let message = "this works only in a cluster, and LONGSHORE_SOCKET is not set; try `longshore dev DIR`";
+        let path = std::env::var_os("LONGSHORE_SOCKET").context(message)?;
         Ok(Self { client: Client::unix(path).with_timeout(REQUEST_TIMEOUT), index: Cell::default() })
     }
 
-    pub(crate) async fn ready(&self) -> Result<()> {
+    pub(crate) async fn report_ready(&self) -> Result<()> {
         Ok(self.execute(|| self.client.call(socket::READY, [])).await?)
     }
 
-    pub(crate) async fn report(&self, losses: Losses) -> Result<()> {
+    pub(crate) async fn report_losses(&self, losses: Losses) -> Result<()> {
         Ok(self.execute(|| self.client.call(socket::LOSSES, []).body(&losses)).await?)
     }
 
     /// The time until SIGKILL, if the worker plans one.
-    pub(crate) async fn time_left(&self) -> Result<Option<Duration>> {
+    pub(crate) async fn time_until_kill(&self) -> Result<Option<Duration>> {
         let deadline = self.fetch(|| self.client.call(socket::DEADLINE, [])).await?;
         Ok(deadline.kill_in_ms.map(Duration::from_millis))
     }
@@ -100,7 +100,7 @@ impl AppSocket {
     }
 
     /// Polls once for a request to the app, and replies with what `handler` returns for the request's name.
-    pub(crate) async fn answer(&self, handler: impl Fn(&str) -> Result<String, String>) -> Result<()> {
+    pub(crate) async fn serve_one_request(&self, handler: impl Fn(&str) -> Result<String, String>) -> Result<()> {
         let Some(request) = self.fetch(|| self.client.call(socket::NEXT_REQUEST, [])).await? else { return Ok(()) };
         let result = handler(&request.name);
         let query = ReplyQuery { failed: result.is_err() };

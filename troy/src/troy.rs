@@ -12,22 +12,22 @@ mod library;
 mod report;
 mod text;
 
-pub(crate) use extractors::LimitExtractors;
+pub(crate) use extractors::ExtractorLimiter;
 pub(crate) use flows::{Args, Flow, Program};
 pub(crate) use grok::serve_trials;
-pub(crate) use guards::make_random_repeatable;
+pub(crate) use guards::make_random_deterministic;
 pub(crate) use json::{MAX_NESTING, check_nesting, parse_json};
-pub(crate) use library::{Modules, Source};
-pub(crate) use report::{error_at, explain, warn};
+pub(crate) use library::{ModuleSearch, Source};
+pub(crate) use report::{error_at, format_error, warn};
 
 use crate::prelude::*;
 use serde::de::DeserializeOwned;
 use tremor_script::ast::{Helper, Query};
 
 /// Parses a file with the statements of one pipeline.
-pub(crate) fn query(source: &Source) -> anyhow::Result<Query<'static>> {
+pub(crate) fn parse_query(source: &Source) -> anyhow::Result<Query<'static>> {
     let (functions, aggregates) = functions::registries();
-    let parsed = tremor_script::Query::parse(&source.text, functions, aggregates).map_err(explain)?;
+    let parsed = tremor_script::Query::parse(&source.text, functions, aggregates).map_err(format_error)?;
     for warning in &parsed.warnings {
         warn(&warning.inner, &warning.msg);
     }
@@ -35,7 +35,7 @@ pub(crate) fn query(source: &Source) -> anyhow::Result<Query<'static>> {
 }
 
 /// Creates the helper that `tremor-script` needs to look up definitions and evaluate constants.
-pub(crate) fn helper() -> Helper<'static, 'static> {
+pub(crate) fn ast_helper() -> Helper<'static, 'static> {
     let (functions, aggregates) = functions::registries();
     Helper::new(functions, aggregates)
 }

@@ -14,23 +14,23 @@ pub(crate) struct Background {
 
 impl Background {
     /// Spawns a loop that runs until the worker stops.
-    pub(crate) fn spawn(&self, name: &'static str, running: impl Future<Output = ()> + Send + 'static) {
-        let guard = Guard { name, background: self.clone() };
+    pub(crate) fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
+        let guard = LoopExitGuard { name, background: self.clone() };
         let stop = self.stop.clone();
         self.tracker.spawn(async move {
             let _guard = guard;
-            stop.run_until_cancelled(running).await;
+            stop.run_until_cancelled(future).await;
         });
     }
 }
 
 /// Stops the worker if a loop exits early, including by a panic.
-struct Guard {
+struct LoopExitGuard {
     name: &'static str,
     background: Background,
 }
 
-impl Drop for Guard {
+impl Drop for LoopExitGuard {
     fn drop(&mut self) {
         if !self.background.stop.is_cancelled() {
             tracing::error!(

@@ -12,13 +12,13 @@ mod decompress;
 mod locks;
 mod spool;
 
-pub(crate) use locks::Locks;
-pub(crate) use spool::{Partial, Spool};
+pub(crate) use locks::DigestLocks;
+pub(crate) use spool::{PartialDownload, Spool};
 
 use crate::socket::CurrentSession;
 use decompress::decompress;
 use longshore_archive::{Hashing, Limits};
-use longshore_transport::{Session, failure_of};
+use longshore_transport::{Session, stream_failure};
 use longshore_wire::file::{FileContent, FileGet};
 use longshore_wire::{Code, Digest, Failure, class, encode};
 use std::fs::File;
@@ -31,25 +31,25 @@ use tokio::sync::watch;
 use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
 
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A download fails after this many consecutive attempts without progress.
-const ATTEMPTS: u32 = 60;
+const MAX_ATTEMPTS_WITHOUT_PROGRESS: u32 = 60;
 /// A stream that delivers no data for this long is reopened. The timeout is long because the download may be queued
 /// behind those of other workers, and pings already detect a dead connection.
-const STALLED: Duration = Duration::from_secs(600);
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Buffer size for reading and writing downloads.
-const BLOCK: usize = 256 * 1024;
+const BUFFER_BYTES: usize = 256 * 1024;
 
 /// The content to download.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Source {
+pub(crate) enum DownloadSource {
     /// A file that a caller has uploaded, and its size.
     File(FileContent, u64),
     /// An app's archive, and its size. Control nodes of 0.1.0 omit the size if the archive is needed for a request.
     Archive(Digest, Option<u64>),
 }
 
-impl Source {
+impl DownloadSource {
     const fn size(self) -> Option<u64> {
         match self {
             Self::File(_, size) => Some(size),
@@ -64,28 +64,33 @@ pub(crate) struct Downloader {
     pub(crate) spool: Arc<Spool>,
     session: watch::Receiver<CurrentSession>,
     /// Rate limit for each download, in bytes per second.
-    rate: Option<u64>,
+    rate_limit: Option<u64>,
 }
 
 impl Downloader {
     /// Creates a downloader that stores partial downloads in `dir`.
-    pub(crate) fn new(folder: PathBuf, session: watch::Receiver<CurrentSession>, rate: Option<u64>) -> Self {
-        Self { spool: Arc::new(Spool::new(folder)), session, rate }
+    pub(crate) fn new(dir: PathBuf, session: watch::Receiver<CurrentSession>, rate_limit: Option<u64>) -> Self {
+        Self { spool: Arc::new(Spool::new(dir)), session, rate_limit }
     }
 
     /// Downloads the rest of `file` and verifies its digest. Truncates the file on a mismatch.
     ///
     /// # Errors
-    /// [`Code::Corrupt`] on a mismatch, or any error of [`Downloader::complete`].
-    pub(crate) async fn verified(&self, content: FileContent, size: u64, file: &File) -> Result<(), Failure> {
+    /// [`Code::Corrupt`] on a mismatch, or any error of [`Downloader::download_remaining`].
+    pub(crate) async fn download_and_verify(
+        &self,
+        content: FileContent,
+        size: u64,
+        file: &File,
+    ) -> Result<(), Failure> {
         loop {
-            let is_resumed = length(file)? > 0;
-            self.complete(Source::File(content, size), file).await?;
-            let copy = file.try_clone().map_err(disk)?;
-            if blocking(move || digest_of(&copy).map_err(disk)).await? == content.digest {
+            let is_resumed = file_len(file)? > 0;
+            self.download_remaining(DownloadSource::File(content, size), file).await?;
+            let handle = file.try_clone().map_err(disk_failure)?;
+            if run_blocking(move || file_digest(&handle).map_err(disk_failure)).await? == content.digest {
                 return Ok(());
             }
-            file.set_len(0).map_err(disk)?;
+            file.set_len(0).map_err(disk_failure)?;
             // If the download was resumed, a power failure may have corrupted the earlier part, so start over once.
             if !is_resumed {
                 return Err(Failure::new(
@@ -101,65 +106,70 @@ impl Downloader {
     /// # Errors
     /// [`Code::NoSpace`] before any transfer starts, or the error that prevents the control nodes from serving the
     /// content.
-    pub(crate) async fn complete(&self, source: Source, file: &File) -> Result<(), Failure> {
-        self.reserve(file, source.size().unwrap_or(0)).await?;
+    pub(crate) async fn download_remaining(&self, source: DownloadSource, file: &File) -> Result<(), Failure> {
+        self.reserve_space(file, source.size().unwrap_or(0)).await?;
         let mut attempts = 0;
         loop {
-            let offset = length(file)?;
+            let offset = file_len(file)?;
             if source.size().is_some_and(|size| offset >= size) {
                 return Ok(());
             }
-            let Err(failure) = self.attempt(source, file, offset).await else { return Ok(()) };
-            attempts = if length(file)? > offset { 0 } else { attempts + 1 };
-            if !is_temporary(failure.code) || attempts >= ATTEMPTS {
+            let Err(failure) = self.download_once(source, file, offset).await else { return Ok(()) };
+            attempts = if file_len(file)? > offset { 0 } else { attempts + 1 };
+            if !is_retryable(failure.code) || attempts >= MAX_ATTEMPTS_WITHOUT_PROGRESS {
                 return Err(failure);
             }
             tracing::debug!(%failure, ?source, "download interrupted; resuming");
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Like [`Downloader::complete`], but reads from a stream on which an owner of 0.1.0 pushes the whole content.
-    pub(crate) async fn accept(&self, stream: impl AsyncRead + Unpin, size: u64, file: &File) -> Result<(), Failure> {
-        self.reserve(file, size).await?;
-        if length(file)? >= size { Ok(()) } else { write(stream, file, 0, Some(size)).await }
+    /// Like [`Downloader::download_remaining`], but reads from a stream on which an owner of 0.1.0 pushes the whole content.
+    pub(crate) async fn receive_pushed(
+        &self,
+        stream: impl AsyncRead + Unpin,
+        size: u64,
+        file: &File,
+    ) -> Result<(), Failure> {
+        self.reserve_space(file, size).await?;
+        if file_len(file)? >= size { Ok(()) } else { copy_to_file(stream, file, 0, Some(size)).await }
     }
 
-    async fn reserve(&self, file: &File, size: u64) -> Result<(), Failure> {
+    async fn reserve_space(&self, file: &File, size: u64) -> Result<(), Failure> {
         let spool = Arc::clone(&self.spool);
-        let file = file.try_clone().map_err(disk)?;
-        blocking(move || spool.reserve(&file, size)).await
+        let file = file.try_clone().map_err(disk_failure)?;
+        run_blocking(move || spool.reserve(&file, size)).await
     }
 
     /// Downloads as much as possible over one session.
-    async fn attempt(&self, source: Source, file: &File, offset: u64) -> Result<(), Failure> {
+    async fn download_once(&self, source: DownloadSource, file: &File, offset: u64) -> Result<(), Failure> {
         // Holding the session keeps it open for the whole transfer, even if the owner changes.
-        let session = self.session().await?;
+        let session = self.wait_for_session().await?;
         let mut content = match source {
-            Source::File(content, _) => content,
-            Source::Archive(digest, _) => FileContent { digest, holder: session.peer().node, rate: None },
+            DownloadSource::File(content, _) => content,
+            DownloadSource::Archive(digest, _) => FileContent { digest, holder: session.peer().node, rate: None },
         };
-        content.rate = content.rate.into_iter().chain(self.rate).min();
+        content.rate = content.rate.into_iter().chain(self.rate_limit).min();
         let request = encode(&FileGet { content, offset, xz: true });
         let compressed = session.open(class::FILE_GET_ZSTD, request.clone()).await?;
-        let mut result = match timeout(STALLED, decompress(compressed)).await.map_err(stalled)? {
-            Ok(stream) => write(stream, file, offset, source.size()).await,
-            Err(error) => Err(broken(error)),
+        let mut result = match timeout(STALL_TIMEOUT, decompress(compressed)).await.map_err(stall_failure)? {
+            Ok(stream) => copy_to_file(stream, file, offset, source.size()).await,
+            Err(error) => Err(read_failure(error)),
         };
         // Owners before 0.3.0 do not compress.
         if result.as_ref().is_err_and(|failure| failure.code == Code::Unsupported) {
-            result = write(session.open(class::FILE_GET, request).await?, file, offset, source.size()).await;
+            result = copy_to_file(session.open(class::FILE_GET, request).await?, file, offset, source.size()).await;
         }
         match (result, source) {
             // An owner of 0.1.0 serves archives only as a whole.
-            (Err(Failure { code: Code::NotFound, .. }), Source::Archive(digest, size)) => {
-                write(session.open(class::BLOB_GET, encode(&digest)).await?, file, 0, size).await
+            (Err(Failure { code: Code::NotFound, .. }), DownloadSource::Archive(digest, size)) => {
+                copy_to_file(session.open(class::BLOB_GET, encode(&digest)).await?, file, 0, size).await
             }
             (result, _) => result,
         }
     }
 
-    async fn session(&self) -> Result<Session, Failure> {
+    async fn wait_for_session(&self) -> Result<Session, Failure> {
         let stopping = |_| Failure::new(Code::Internal, "this worker is stopping");
         let is_live = |session: &CurrentSession| session.as_ref().is_ok_and(|session| !session.is_closed());
         let live = self.session.clone().wait_for(is_live).await.map_err(stopping)?.clone();
@@ -168,19 +178,20 @@ impl Downloader {
 }
 
 /// Copies a stream into a file, starting at `offset`.
-async fn write(
+async fn copy_to_file(
     mut stream: impl AsyncRead + Unpin,
     file: &File,
     mut offset: u64,
     size: Option<u64>,
 ) -> Result<(), Failure> {
-    let mut out = tokio::fs::File::from_std(file.try_clone().map_err(disk)?);
-    out.seek(SeekFrom::Start(offset)).await.map_err(disk)?;
-    let mut block = vec![0; BLOCK];
+    let mut out = tokio::fs::File::from_std(file.try_clone().map_err(disk_failure)?);
+    out.seek(SeekFrom::Start(offset)).await.map_err(disk_failure)?;
+    let mut buffer = vec![0; BUFFER_BYTES];
     let max_bytes = size.unwrap_or(Limits::default().max_bytes);
-    let copying = async {
+    let copy = async {
         loop {
-            let count = timeout(STALLED, stream.read(&mut block)).await.map_err(stalled)?.map_err(broken)?;
+            let count =
+                timeout(STALL_TIMEOUT, stream.read(&mut buffer)).await.map_err(stall_failure)?.map_err(read_failure)?;
             offset += count as u64;
             if offset > max_bytes || (count == 0 && size.is_some_and(|size| offset < size)) {
                 return Err(Failure::new(
@@ -191,27 +202,27 @@ async fn write(
             if count == 0 {
                 return Ok(());
             }
-            out.write_all(&block[..count]).await.map_err(disk)?;
+            out.write_all(&buffer[..count]).await.map_err(disk_failure)?;
         }
     };
-    let copied = copying.await;
-    let result = out.flush().await.map_err(disk).and(copied);
+    let copy_result = copy.await;
+    let result = out.flush().await.map_err(disk_failure).and(copy_result);
     if result.as_ref().is_err_and(|failure| matches!(failure.code, Code::Corrupt | Code::NoSpace)) {
-        file.set_len(0).map_err(disk)?;
+        file.set_len(0).map_err(disk_failure)?;
     }
     result
 }
 
 /// Computes the SHA-256 of a whole file. Blocking.
-pub(crate) fn digest_of(mut file: &File) -> io::Result<Digest> {
+pub(crate) fn file_digest(mut file: &File) -> io::Result<Digest> {
     file.rewind()?;
     let mut hash = Hashing::new(io::sink());
-    io::copy(&mut BufReader::with_capacity(BLOCK, file), &mut hash)?;
+    io::copy(&mut BufReader::with_capacity(BUFFER_BYTES, file), &mut hash)?;
     Ok(hash.finish().0)
 }
 
 /// Runs file I/O on a blocking thread.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
     let panicked = |_| Err(Failure::unknown(Code::Internal, "a file operation panicked"));
@@ -219,7 +230,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 }
 
 /// Converts a local disk error to a [`Failure`].
-pub(crate) fn disk(error: io::Error) -> Failure {
+pub(crate) fn disk_failure(error: io::Error) -> Failure {
     let code = match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Code::NoSpace,
         _ => Code::Internal,
@@ -227,19 +238,20 @@ pub(crate) fn disk(error: io::Error) -> Failure {
     Failure::new(code, format!("cannot write the download: {error}"))
 }
 
-fn length(file: &File) -> Result<u64, Failure> {
-    Ok(file.metadata().map_err(disk)?.len())
+fn file_len(file: &File) -> Result<u64, Failure> {
+    Ok(file.metadata().map_err(disk_failure)?.len())
 }
 
-const fn is_temporary(code: Code) -> bool {
+const fn is_retryable(code: Code) -> bool {
     matches!(code, Code::Unavailable | Code::NotConnected | Code::NotOwner | Code::Busy | Code::Timeout)
 }
 
-fn stalled(_: Elapsed) -> Failure {
+fn stall_failure(_: Elapsed) -> Failure {
     Failure::new(Code::Timeout, "download stalled: no data from the control node")
 }
 
-fn broken(error: io::Error) -> Failure {
-    let lost = || Failure::new(Code::Unavailable, format!("lost the connection to the control node: {error}"));
-    failure_of(&error).cloned().unwrap_or_else(lost)
+fn read_failure(error: io::Error) -> Failure {
+    let connection_lost =
+        || Failure::new(Code::Unavailable, format!("lost the connection to the control node: {error}"));
+    stream_failure(&error).cloned().unwrap_or_else(connection_lost)
 }

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 pub enum StartError {
     /// A file operation in the data directory failed.
     #[error("{path}: {source}")]
-    Folder { path: PathBuf, source: io::Error },
+    DataDir { path: PathBuf, source: io::Error },
     /// Another process holds the lock on the data directory.
     #[error("{0}: another worker is using this data directory; stop it, or set a different node.data_dir")]
     InUse(PathBuf),

@@ -5,8 +5,8 @@
 //! corrupt. The next owner then supplies all values again. It accepts the worker only after a read index has proven
 //! that it is the current owner.
 
-use crate::data_folder::identity::set_aside;
-use crate::data_folder::replace;
+use crate::data_dir::identity::quarantine_file;
+use crate::data_dir::replace_file;
 use longshore_wire::{ClusterId, Code, Digest, Epoch, Failure, ShortId, encode};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -15,11 +15,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
 
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 /// The worker's persistent record of its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Remembered {
+pub(crate) struct FenceState {
     format: u32,
     cluster: String,
     /// `None` until an owner has sent it.
@@ -33,14 +33,14 @@ pub(crate) struct Remembered {
 /// The on-disk format. It has a checksum because one corrupt digit in the epoch or the cluster id would make the worker
 /// reject every owner.
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct FenceFile {
     #[serde(flatten)]
-    known: Remembered,
+    state: FenceState,
     /// Release 0.1.0 neither writes nor reads this field.
     checksum: Option<Digest>,
 }
 
-impl Remembered {
+impl FenceState {
     fn checksum(&self) -> Digest {
         Digest(Sha256::digest(encode(&(self.cluster_id, self.epoch))).into())
     }
@@ -50,43 +50,43 @@ impl Remembered {
 pub(crate) struct Fence {
     path: PathBuf,
     /// Held while the file is written, so that writes stay ordered even if a caller is cancelled.
-    writing: Arc<Mutex<()>>,
-    known: Arc<watch::Sender<Remembered>>,
+    write_lock: Arc<Mutex<()>>,
+    state: Arc<watch::Sender<FenceState>>,
 }
 
 impl Fence {
     /// Loads the state from `path`. Starts from epoch 0 if the file is missing, corrupt or from another cluster.
     pub(crate) fn open(path: &Path, cluster: &str) -> Self {
-        let fresh = Remembered {
-            format: FORMAT,
+        let initial = FenceState {
+            format: FORMAT_VERSION,
             cluster: cluster.to_owned(),
             cluster_id: None,
             epoch: Epoch(0),
             short_id: None,
         };
-        let known = match read(path) {
-            Ok(known) if known.cluster == cluster => known,
-            Ok(known) => {
+        let state = match read_state(path) {
+            Ok(state) if state.cluster == cluster => state,
+            Ok(state) => {
                 tracing::warn!(
-                    before = known.cluster,
+                    before = state.cluster,
                     now = cluster,
                     "the cluster name has changed; resetting the stored epoch and ids"
                 );
-                fresh
+                initial
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => fresh,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => initial,
             Err(error) => {
                 tracing::warn!(file = %path.display(), %error, "cluster state file is corrupt; it will be rebuilt when the worker connects");
-                set_aside(path);
-                fresh
+                quarantine_file(path);
+                initial
             }
         };
-        Self { path: path.to_owned(), writing: Arc::default(), known: Arc::new(watch::channel(known).0) }
+        Self { path: path.to_owned(), write_lock: Arc::default(), state: Arc::new(watch::channel(state).0) }
     }
 
     /// Returns a copy of the current state.
-    pub(crate) fn known(&self) -> Remembered {
-        self.known.borrow().clone()
+    pub(crate) fn state(&self) -> FenceState {
+        self.state.borrow().clone()
     }
 
     /// Checks and persists an owner's epoch. Call this before executing a command with that epoch.
@@ -101,43 +101,43 @@ impl Fence {
     ///
     /// # Errors
     /// See [`Fence::admit`].
-    pub(crate) async fn accept(
+    pub(crate) async fn admit_with_ids(
         &self,
         epoch: Epoch,
         short_id: ShortId,
         cluster_id: Option<ClusterId>,
     ) -> Result<(), Failure> {
-        self.update(epoch, |known| {
-            known.short_id = Some(short_id);
-            known.cluster_id = cluster_id.or(known.cluster_id);
+        self.update(epoch, |state| {
+            state.short_id = Some(short_id);
+            state.cluster_id = cluster_id.or(state.cluster_id);
         })
         .await
     }
 
-    async fn update(&self, epoch: Epoch, change: impl FnOnce(&mut Remembered)) -> Result<(), Failure> {
-        let order = Arc::clone(&self.writing).lock_owned().await;
-        let before = self.known();
+    async fn update(&self, epoch: Epoch, change: impl FnOnce(&mut FenceState)) -> Result<(), Failure> {
+        let write_guard = Arc::clone(&self.write_lock).lock_owned().await;
+        let before = self.state();
         if epoch < before.epoch {
             let message =
                 format!("the owner with epoch {epoch} was replaced: this worker is at epoch {}", before.epoch);
             return Err(Failure::new(Code::StaleEpoch, message));
         }
-        let mut after = Remembered { epoch, ..before.clone() };
+        let mut after = FenceState { epoch, ..before.clone() };
         change(&mut after);
         if after == before {
             return Ok(());
         }
-        let stored = Stored { checksum: Some(after.checksum()), known: after.clone() };
+        let stored = FenceFile { checksum: Some(after.checksum()), state: after.clone() };
         let bytes = serde_json::to_vec_pretty(&stored).expect("the fence state always serializes to JSON");
         let path = self.path.clone();
-        let known = Arc::clone(&self.known);
-        let written = tokio::task::spawn_blocking(move || {
-            let _write_guard = order;
-            replace(&path, &bytes)?;
-            known.send_replace(after);
+        let state = Arc::clone(&self.state);
+        let write_task = tokio::task::spawn_blocking(move || {
+            let _write_guard = write_guard;
+            replace_file(&path, &bytes)?;
+            state.send_replace(after);
             Ok(())
         });
-        match written.await.map_err(io::Error::other).flatten() {
+        match write_task.await.map_err(io::Error::other).flatten() {
             Ok(()) => Ok(()),
             Err(error) => Err(Failure::new(
                 Code::Internal,
@@ -147,15 +147,15 @@ impl Fence {
     }
 }
 
-fn read(path: &Path) -> io::Result<Remembered> {
-    let Stored { known, checksum } = serde_json::from_slice(&std::fs::read(path)?)?;
-    if known.format != FORMAT {
-        return Err(io::Error::other(format!("unknown format version {}", known.format)));
+fn read_state(path: &Path) -> io::Result<FenceState> {
+    let FenceFile { state, checksum } = serde_json::from_slice(&std::fs::read(path)?)?;
+    if state.format != FORMAT_VERSION {
+        return Err(io::Error::other(format!("unknown format version {}", state.format)));
     }
-    if checksum.is_some_and(|checksum| checksum != known.checksum()) {
+    if checksum.is_some_and(|checksum| checksum != state.checksum()) {
         return Err(io::Error::other("checksum mismatch"));
     }
-    Ok(known)
+    Ok(state)
 }
 
 #[cfg(test)]
@@ -167,13 +167,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster.json");
         let fence = Fence::open(&path, "prod");
-        fence.accept(Epoch(7), ShortId(3), Some(ClusterId::from_u128(1))).await.unwrap();
+        fence.admit_with_ids(Epoch(7), ShortId(3), Some(ClusterId::from_u128(1))).await.unwrap();
         fence.admit(Epoch(7)).await.unwrap();
         assert_eq!(fence.admit(Epoch(6)).await.unwrap_err().code, Code::StaleEpoch);
-        let again = Fence::open(&path, "prod");
-        assert_eq!(again.admit(Epoch(6)).await.unwrap_err().code, Code::StaleEpoch);
-        assert_eq!(again.known().short_id, Some(ShortId(3)));
-        assert_eq!(Fence::open(&path, "other").known().epoch, Epoch(0));
+        let reopened = Fence::open(&path, "prod");
+        assert_eq!(reopened.admit(Epoch(6)).await.unwrap_err().code, Code::StaleEpoch);
+        assert_eq!(reopened.state().short_id, Some(ShortId(3)));
+        assert_eq!(Fence::open(&path, "other").state().epoch, Epoch(0));
     }
 
     #[tokio::test]
@@ -181,11 +181,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster.json");
         Fence::open(&path, "prod").admit(Epoch(7)).await.unwrap();
-        let changed = std::fs::read_to_string(&path).unwrap().replace(": 7", ": 9");
-        for damage in ["", "{", "\0\0\0", &changed] {
-            std::fs::write(&path, damage).unwrap();
+        let tampered = std::fs::read_to_string(&path).unwrap().replace(": 7", ": 9");
+        for content in ["", "{", "\0\0\0", &tampered] {
+            std::fs::write(&path, content).unwrap();
             Fence::open(&path, "prod").admit(Epoch(8)).await.unwrap();
-            assert_eq!(Fence::open(&path, "prod").known().epoch, Epoch(8));
+            assert_eq!(Fence::open(&path, "prod").state().epoch, Epoch(8));
         }
     }
 }

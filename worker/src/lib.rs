@@ -17,15 +17,15 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod background;
-mod data_folder;
+mod data_dir;
 mod download;
 mod error;
 mod fence;
+mod handlers;
 mod link;
 mod log_index;
 mod options;
 mod reserve;
-mod services;
 mod socket;
 mod status;
 mod tasks;
@@ -34,9 +34,9 @@ mod testing;
 mod users;
 mod worker;
 
-pub use data_folder::identity::stored_node_id;
+pub use data_dir::identity::stored_node_id;
 pub use error::StartError;
-pub use link::{Tickets, own_secrets};
+pub use link::{Tickets, generated_secrets};
 pub use options::{Listen, OnStop, Options};
 pub use tasks::run_guard;
 pub use worker::Worker;

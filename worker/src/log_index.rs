@@ -11,7 +11,7 @@ pub(crate) struct LogIndex(Arc<AtomicU64>);
 impl LogIndex {
     /// Records the index from a response. The latest value wins, not the highest, because a restored cluster starts at
     /// a lower index.
-    pub(crate) fn note(&self, index: u64) {
+    pub(crate) fn record(&self, index: u64) {
         self.0.store(index, Ordering::Relaxed);
     }
 

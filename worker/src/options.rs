@@ -2,7 +2,7 @@
 
 use longshore_discovery::ResolverOptions;
 use longshore_transport::{Backoff, DialOptions, ListenOptions, Secret, SessionOptions};
-use longshore_upgrade::Upgrades;
+use longshore_upgrade::Upgrader;
 use longshore_wire::{ClusterUri, Labels};
 use std::path::PathBuf;
 
@@ -51,7 +51,7 @@ pub struct Options {
     /// The release version of the running binary.
     pub release: String,
     /// Receives and installs new binaries.
-    pub upgrades: Upgrades,
+    pub upgrades: Upgrader,
     /// What happens to the tasks when the worker is stopped.
     pub on_stop: OnStop,
 }

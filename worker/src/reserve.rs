@@ -12,78 +12,85 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use ulid::Ulid;
 
-const FOLDER: &str = "reserve";
+const RESERVE_DIR: &str = "reserve";
 /// The size of a spare file: several times the typical size of a task's largest file.
-const SPARE: usize = 16 * 1024;
+const SPARE_FILE_BYTES: usize = 16 * 1024;
 /// The number of spares for an idle worker (1 MiB in total).
-const BASE: usize = 64;
+const BASE_SPARES: usize = 64;
 /// Additional spares for each task: one for each of its files.
-const PER_TASK: usize = 5;
+const SPARES_PER_TASK: usize = 5;
 /// The last spares are reserved for the files that the worker needs in order to connect.
-const FOR_WORKER: usize = 8;
+const SPARES_RESERVED_FOR_WORKER: usize = 8;
 /// A deleted spare cannot be recreated while the disk is full, so tasks never delete the last of them.
-const FOR_RESTARTS: usize = 24;
+const SPARES_RESERVED_FOR_RESTARTS: usize = 24;
 
 /// Adds spares to the data directory at `root` until there are enough for `task_count` tasks.
-pub(crate) fn fill(root: &Path, tasks: usize) -> io::Result<()> {
-    let pool = root.join(FOLDER);
-    let new = root.join("reserve.new");
+pub(crate) fn fill(root: &Path, task_count: usize) -> io::Result<()> {
+    let pool = root.join(RESERVE_DIR);
+    let temp_path = root.join("reserve.new");
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&pool)?;
-    for _ in fs::read_dir(&pool)?.count()..BASE + PER_TASK * tasks {
-        atomic_file::create(&new, PRIVATE_MODE)?.write_all(&[b' '; SPARE])?;
-        fs::rename(&new, pool.join(Ulid::generate().to_string()))?;
+    for _ in fs::read_dir(&pool)?.count()..BASE_SPARES + SPARES_PER_TASK * task_count {
+        atomic_file::create(&temp_path, PRIVATE_MODE)?.write_all(&[b' '; SPARE_FILE_BYTES])?;
+        fs::rename(&temp_path, pool.join(Ulid::generate().to_string()))?;
     }
     Ok(())
 }
 
 /// Runs `operation`, which creates something small at `path`. While the disk is full, deletes spares and retries.
-pub(crate) fn with_room<T>(path: &Path, mut work: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+pub(crate) fn retry_on_full_disk<T>(path: &Path, mut operation: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
-        match work() {
-            Err(error) if is_full(&error) && take(path, [FOR_WORKER, FOR_RESTARTS], |spare| fs::remove_file(spare)) => {
-            }
+        match operation() {
+            Err(error)
+                if is_disk_full(&error)
+                    && claim_spare(path, [SPARES_RESERVED_FOR_WORKER, SPARES_RESERVED_FOR_RESTARTS], |spare| {
+                        fs::remove_file(spare)
+                    }) => {}
             result => return result,
         }
     }
 }
 
 /// Replaces a file atomically and durably, using the reserve if the disk is full.
-pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    let new = path.with_extension("new");
-    let fits = content.len() <= SPARE && is_json(path);
-    let attempt = || match atomic_file::write(&new, PRIVATE_MODE, content) {
-        Err(error) if is_full(&error) && fits && take(path, [0, FOR_WORKER], |spare| fs::rename(spare, &new)) => {
+pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
+    let temp_path = path.with_extension("new");
+    let fits_in_spare = content.len() <= SPARE_FILE_BYTES && is_json(path);
+    let attempt = || match atomic_file::write(&temp_path, PRIVATE_MODE, content) {
+        Err(error)
+            if is_disk_full(&error)
+                && fits_in_spare
+                && claim_spare(path, [0, SPARES_RESERVED_FOR_WORKER], |spare| fs::rename(spare, &temp_path)) =>
+        {
             let mut padded = content.to_vec();
-            padded.resize(SPARE, b' ');
+            padded.resize(SPARE_FILE_BYTES, b' ');
             // Truncating the spare would release its blocks.
-            atomic_file::write_to(OpenOptions::new().write(true).open(&new)?, &padded)
+            atomic_file::write_to(OpenOptions::new().write(true).open(&temp_path)?, &padded)
         }
         result => result,
     };
     // Tickets and backup copies are rewritten later anyway, so they are not worth a spare.
     if is_json(path) || path.ends_with("secrets") || path.ends_with("labels") {
-        with_room(path, attempt)?;
+        retry_on_full_disk(path, attempt)?;
     } else {
         attempt()?;
     }
-    let exchanged = is_spare(path) && renameat_with(CWD, &new, CWD, path, RenameFlags::EXCHANGE).is_ok();
+    let exchanged = is_spare(path) && renameat_with(CWD, &temp_path, CWD, path, RenameFlags::EXCHANGE).is_ok();
     if !exchanged {
-        with_room(path, || fs::rename(&new, path))?;
+        retry_on_full_disk(path, || fs::rename(&temp_path, path))?;
     }
     atomic_file::sync_parent(path)?;
     // Recycle only after the sync. Before it, a power failure could bring the old file back.
     if exchanged {
-        recycle(&new);
+        recycle(&temp_path);
     }
     Ok(())
 }
 
-/// Removes a file written by [`replace`], returning it to the reserve if it occupies a spare.
-pub(crate) fn remove(path: &Path) -> io::Result<()> {
+/// Removes a file written by [`replace_file`], returning it to the reserve if it occupies a spare.
+pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
     if is_spare(path) && recycle(path) { Ok(()) } else { fs::remove_file(path) }
 }
 
-pub(crate) fn is_full(error: &io::Error) -> bool {
+pub(crate) fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }
 
@@ -92,33 +99,38 @@ fn is_json(path: &Path) -> bool {
 }
 
 fn is_spare(path: &Path) -> bool {
-    is_json(path) && path.metadata().is_ok_and(|file| file.len() == SPARE as u64)
+    is_json(path) && path.metadata().is_ok_and(|file| file.len() == SPARE_FILE_BYTES as u64)
 }
 
 /// Finds the reserve directory of the data directory that contains `path`.
-fn pool(path: &Path) -> Option<PathBuf> {
-    Some(path.ancestors().skip(1).find(|folder| folder.join("worker.lock").is_file())?.join(FOLDER))
+fn find_reserve_dir(path: &Path) -> Option<PathBuf> {
+    Some(path.ancestors().skip(1).find(|dir| dir.join("worker.lock").is_file())?.join(RESERVE_DIR))
 }
 
 /// Calls `claim` on one spare after another until it succeeds. Leaves `min_for_worker` spares untouched if `path` is
 /// one of the worker's own files, and `min_for_tasks` otherwise.
-fn take(path: &Path, [min_for_worker, min_for_tasks]: [usize; 2], claim: impl Fn(&Path) -> io::Result<()>) -> bool {
-    let Some(pool) = pool(path) else { return false };
-    let keep = if pool.parent() == path.parent() { min_for_worker } else { min_for_tasks };
-    fs::read_dir(pool).into_iter().flatten().flatten().skip(keep).any(|spare| claim(&spare.path()).is_ok())
+fn claim_spare(
+    path: &Path,
+    [min_for_worker, min_for_tasks]: [usize; 2],
+    claim: impl Fn(&Path) -> io::Result<()>,
+) -> bool {
+    let Some(pool) = find_reserve_dir(path) else { return false };
+    let min_spares = if pool.parent() == path.parent() { min_for_worker } else { min_for_tasks };
+    fs::read_dir(pool).into_iter().flatten().flatten().skip(min_spares).any(|spare| claim(&spare.path()).is_ok())
 }
 
 /// Turns a file back into a spare. It may contain secrets, so it is first blanked under a temporary name.
 fn recycle(path: &Path) -> bool {
-    let Some(pool) = pool(path) else { return false };
-    let unused = path.with_extension("new");
-    if fs::rename(path, &unused).is_err() {
+    let Some(pool) = find_reserve_dir(path) else { return false };
+    let temp_path = path.with_extension("new");
+    if fs::rename(path, &temp_path).is_err() {
         return false;
     }
-    let blanked = OpenOptions::new().write(true).open(&unused).and_then(|mut file| file.write_all(&[b' '; SPARE]));
+    let blanked =
+        OpenOptions::new().write(true).open(&temp_path).and_then(|mut file| file.write_all(&[b' '; SPARE_FILE_BYTES]));
     blanked
-        .and_then(|()| fs::rename(&unused, pool.join(Ulid::generate().to_string())))
-        .or_else(|_| fs::remove_file(&unused))
+        .and_then(|()| fs::rename(&temp_path, pool.join(Ulid::generate().to_string())))
+        .or_else(|_| fs::remove_file(&temp_path))
         .is_ok()
 }
 
@@ -130,32 +142,32 @@ mod tests {
     #[test]
     fn rewriting_a_file_on_a_full_disk_does_not_use_up_the_reserve() {
         let dir = tempfile::tempdir().unwrap();
-        let spares = || fs::read_dir(dir.path().join(FOLDER)).unwrap().count();
+        let spares = || fs::read_dir(dir.path().join(RESERVE_DIR)).unwrap().count();
         fs::write(dir.path().join("worker.lock"), "").unwrap();
         fill(dir.path(), 0).unwrap();
         let path = dir.path().join("cluster.json");
-        for number in (0..BASE + 2).rev() {
+        for number in (0..BASE_SPARES + 2).rev() {
             symlink("/dev/full", path.with_extension("new")).unwrap();
-            replace(&path, number.to_string().as_bytes()).unwrap();
+            replace_file(&path, number.to_string().as_bytes()).unwrap();
             assert_eq!(serde_json::from_slice::<usize>(&fs::read(&path).unwrap()).unwrap(), number);
-            assert_eq!(spares(), BASE - 1);
+            assert_eq!(spares(), BASE_SPARES - 1);
         }
-        remove(&path).unwrap();
-        assert_eq!(spares(), BASE);
+        remove_file(&path).unwrap();
+        assert_eq!(spares(), BASE_SPARES);
         assert!(
-            fs::read_dir(dir.path().join(FOLDER))
+            fs::read_dir(dir.path().join(RESERVE_DIR))
                 .unwrap()
-                .all(|spare| fs::read(spare.unwrap().path()).unwrap() == [b' '; SPARE])
+                .all(|spare| fs::read(spare.unwrap().path()).unwrap() == [b' '; SPARE_FILE_BYTES])
         );
 
         symlink("/dev/full", dir.path().join("tickets.new")).unwrap();
-        assert!(replace(&dir.path().join("tickets"), b"x").is_err());
-        assert_eq!(spares(), BASE);
+        assert!(replace_file(&dir.path().join("tickets"), b"x").is_err());
+        assert_eq!(spares(), BASE_SPARES);
 
         let never_fits = || Err::<(), _>(ErrorKind::StorageFull.into());
-        assert!(with_room(&dir.path().join("tasks/a-1"), never_fits).is_err());
-        assert_eq!(spares(), FOR_RESTARTS);
-        assert!(with_room(&dir.path().join("secrets"), never_fits).is_err());
-        assert_eq!(spares(), FOR_WORKER);
+        assert!(retry_on_full_disk(&dir.path().join("tasks/a-1"), never_fits).is_err());
+        assert_eq!(spares(), SPARES_RESERVED_FOR_RESTARTS);
+        assert!(retry_on_full_disk(&dir.path().join("secrets"), never_fits).is_err());
+        assert_eq!(spares(), SPARES_RESERVED_FOR_WORKER);
     }
 }

@@ -9,38 +9,38 @@
 //! its own, for the user that runs it.
 
 mod events;
-mod folder;
-mod known_keys;
+mod key_cache;
 mod labels;
 mod listener;
 mod local;
 mod mailbox;
 mod run_state;
+mod socket_dir;
 mod topics;
 mod uplink;
 
-pub(crate) use folder::SocketFolder;
-use known_keys::KnownKeys;
+use key_cache::KeyCache;
 pub(crate) use labels::NodeLabels;
 pub(crate) use listener::bind;
 use local::LocalWorker;
-pub(crate) use mailbox::{Intake, Mailbox, Reachable};
+pub(crate) use mailbox::{IntakeState, Mailbox, MailboxRegistration};
 pub(crate) use run_state::Partitions;
 use run_state::RunState;
+pub(crate) use socket_dir::SocketDir;
 use uplink::TaskStore;
 pub(crate) use uplink::{CurrentSession, Uplink};
 
-use crate::data_folder::make_passable;
+use crate::data_dir::create_traversable_dir;
 use crate::status::Status;
-use crate::users::User;
+use crate::users::AppUser;
 use axum::Router;
 use axum::extract::State;
 use axum::middleware::{from_fn_with_state, map_response, map_response_with_state};
 use axum::response::Response;
 use longshore_api::Events;
 use longshore_api::socket::{self, StatusEvent, TaskIdentity};
-use longshore_http::follow::Follower;
-use longshore_http::{Endpoint, Input, Problem, Reply, Routes, Server, Socket, problem_from};
+use longshore_http::follow::StreamBuilder;
+use longshore_http::{Endpoint, Input, Problem, Reply, Routes, Server, Socket, convert_rejection};
 use longshore_transport::{Budget, descriptors_for_api};
 use longshore_wire::task::{TaskSpec, TaskStatus};
 use longshore_wire::{Code, Failure, NodeId, ShortId};
@@ -52,7 +52,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 /// Memory budget for the requests of all tasks on this worker. One task can use half of it.
-const MEMORY: usize = 32 * 1024 * 1024;
+const APP_SOCKETS_MEMORY_BYTES: usize = 32 * 1024 * 1024;
 
 /// Memory budget for requests to the worker's own socket.
 const LOCAL_SOCKET_MEMORY_BYTES: usize = 1024 * 1024;
@@ -61,7 +61,7 @@ const LOCAL_SOCKET_MAX_CONNECTIONS: usize = 16;
 /// Opens the sockets of a worker's tasks, and holds the state that they share.
 #[derive(Clone)]
 pub(crate) struct Sockets {
-    folder: SocketFolder,
+    socket_dir: SocketDir,
     uplink: Uplink,
     status: watch::Receiver<Status>,
     node: NodeId,
@@ -70,17 +70,17 @@ pub(crate) struct Sockets {
     budget: Budget,
     mailbox: Mailbox,
     labels: Arc<NodeLabels>,
-    member_readers: Arc<Semaphore>,
-    known_keys: Arc<KnownKeys>,
-    news: Arc<Notify>,
+    membership_permits: Arc<Semaphore>,
+    key_cache: Arc<KeyCache>,
+    supervisor_wakeup: Arc<Notify>,
     /// The longest stop timeout that any task has set. `longshore drain` must wait that long.
-    longest_stop: watch::Sender<Option<u64>>,
+    max_stop_timeout_ms: watch::Sender<Option<u64>>,
 }
 
 /// A listening socket. Dropping it stops the server and removes the socket file.
 pub(crate) struct OpenSocket {
     path: PathBuf,
-    _running: DropGuard,
+    _stop_on_drop: DropGuard,
 }
 
 /// The socket of one run of a task.
@@ -91,7 +91,7 @@ pub(crate) struct AppSocket {
 
 /// The state of the HTTP handlers of one app socket.
 #[derive(Clone)]
-struct App {
+struct AppState {
     uplink: Uplink,
     status: watch::Receiver<Status>,
     /// Cancelled when the socket is closed.
@@ -102,29 +102,29 @@ struct App {
     short_id: Option<ShortId>,
     mailbox: Mailbox,
     labels: Arc<NodeLabels>,
-    member_readers: Arc<Semaphore>,
+    membership_permits: Arc<Semaphore>,
     run: Arc<RunState>,
 }
 
 impl Sockets {
     /// Creates the socket factory for the worker with this id and name. Opens no socket yet.
     pub(crate) fn new(
-        folder: SocketFolder,
+        socket_dir: SocketDir,
         uplink: Uplink,
         status: watch::Receiver<Status>,
         (node, name): (NodeId, String),
         data_dir: &Path,
         tracker: TaskTracker,
     ) -> Self {
-        let known_keys = KnownKeys::new(data_dir, tracker.clone());
-        let news = Arc::default();
-        let budget = Budget::new("the app sockets", MEMORY);
-        let mailbox = Mailbox::new(Arc::clone(&news));
+        let key_cache = KeyCache::new(data_dir, tracker.clone());
+        let supervisor_wakeup = Arc::default();
+        let budget = Budget::new("the app sockets", APP_SOCKETS_MEMORY_BYTES);
+        let mailbox = Mailbox::new(Arc::clone(&supervisor_wakeup));
         let labels = Arc::default();
-        let member_readers = Arc::new(Semaphore::new(events::MAX_READERS));
-        let longest_stop = watch::Sender::default();
+        let membership_permits = Arc::new(Semaphore::new(events::MAX_MEMBERSHIP_READERS));
+        let max_stop_timeout_ms = watch::Sender::default();
         Self {
-            folder,
+            socket_dir,
             uplink,
             status,
             node,
@@ -133,10 +133,10 @@ impl Sockets {
             budget,
             mailbox,
             labels,
-            member_readers,
-            known_keys,
-            news,
-            longest_stop,
+            membership_permits,
+            key_cache,
+            supervisor_wakeup,
+            max_stop_timeout_ms,
         }
     }
 
@@ -152,8 +152,8 @@ impl Sockets {
         &self.labels
     }
 
-    pub(crate) const fn folder(&self) -> &SocketFolder {
-        &self.folder
+    pub(crate) const fn socket_dir(&self) -> &SocketDir {
+        &self.socket_dir
     }
 
     pub(crate) const fn uplink(&self) -> &Uplink {
@@ -161,8 +161,8 @@ impl Sockets {
     }
 
     /// Notified when a task changes state that the supervisor must act on.
-    pub(crate) fn news(&self) -> Arc<Notify> {
-        Arc::clone(&self.news)
+    pub(crate) fn supervisor_wakeup(&self) -> Arc<Notify> {
+        Arc::clone(&self.supervisor_wakeup)
     }
 
     /// The queue of requests for running tasks.
@@ -177,15 +177,15 @@ impl Sockets {
         spec: &TaskSpec,
         partitions: Partitions,
         short_id: Option<ShortId>,
-        user: Option<User>,
+        user: Option<AppUser>,
     ) -> io::Result<AppSocket> {
-        make_passable(&self.folder.folder_of(&spec.task))?;
-        self.longest_stop.send_modify(|max| *max = spec.settings.stop_timeout_ms.max(*max));
-        let state = Arc::new(RunState::new(partitions, self.news()));
-        let path = self.folder.path_of(&spec.task);
+        create_traversable_dir(&self.socket_dir.task_dir(&spec.task))?;
+        self.max_stop_timeout_ms.send_modify(|max| *max = spec.settings.stop_timeout_ms.max(*max));
+        let state = Arc::new(RunState::new(partitions, self.supervisor_wakeup()));
+        let path = self.socket_dir.app_socket_path(&spec.task);
         let socket = Socket::Unix(listener::bind(&path, user)?);
         let token = CancellationToken::new();
-        let app = App {
+        let app = AppState {
             uplink: self.uplink.clone(),
             status: self.status.clone(),
             stop: token.clone(),
@@ -195,18 +195,18 @@ impl Sockets {
             short_id,
             mailbox: self.mailbox.clone(),
             labels: Arc::clone(&self.labels),
-            member_readers: Arc::clone(&self.member_readers),
+            membership_permits: Arc::clone(&self.membership_permits),
             run: Arc::clone(&state),
         };
         let server = Server {
             socket,
-            router: router(app, Arc::clone(&self.known_keys)),
+            router: router(app, Arc::clone(&self.key_cache)),
             budget: self.budget.clone(),
-            connections: descriptors_for_api(),
+            max_connections: descriptors_for_api(),
             caller_name: Some(spec.task.to_string()),
         };
         self.tracker.spawn(server.serve(token.clone()));
-        Ok(AppSocket { _open: OpenSocket { path, _running: token.drop_guard() }, state })
+        Ok(AppSocket { _open: OpenSocket { path, _stop_on_drop: token.drop_guard() }, state })
     }
 
     /// Opens the worker's own socket, and serves it until `stop` is cancelled.
@@ -215,29 +215,29 @@ impl Sockets {
         tasks: watch::Receiver<Vec<TaskStatus>>,
         stop: &CancellationToken,
     ) -> Option<OpenSocket> {
-        let path = self.folder.path_of_worker();
-        let failed = |error: &io::Error| {
+        let path = self.socket_dir.worker_socket_path();
+        let log_error = |error: &io::Error| {
             tracing::warn!(%error, "cannot create the worker's socket; `longshore drain` will not work on this machine");
         };
-        let listener = listener::bind(&path, None).inspect_err(failed).ok()?;
+        let listener = listener::bind(&path, None).inspect_err(log_error).ok()?;
         let worker = LocalWorker {
             node: self.node,
             name: self.name.clone(),
             uplink: self.uplink.clone(),
             status: self.status.clone(),
             tasks,
-            longest_stop: self.longest_stop.subscribe(),
+            max_stop_timeout_ms: self.max_stop_timeout_ms.subscribe(),
         };
         let server = Server {
             socket: Socket::Unix(listener),
             router: local::router(worker),
             budget: Budget::new("the worker's socket", LOCAL_SOCKET_MEMORY_BYTES),
-            connections: LOCAL_SOCKET_MAX_CONNECTIONS,
+            max_connections: LOCAL_SOCKET_MAX_CONNECTIONS,
             caller_name: Some("local".to_owned()),
         };
         let token = stop.child_token();
         self.tracker.spawn(server.serve(token.clone()));
-        Some(OpenSocket { path, _running: token.drop_guard() })
+        Some(OpenSocket { path, _stop_on_drop: token.drop_guard() })
     }
 }
 
@@ -259,12 +259,12 @@ impl Drop for OpenSocket {
     }
 }
 
-fn router(app: App, known_keys: Arc<KnownKeys>) -> Router {
-    let store = TaskStore::new(app.uplink.clone(), &app.spec, known_keys);
+fn router(app: AppState, key_cache: Arc<KeyCache>) -> Router {
+    let store = TaskStore::new(app.uplink.clone(), &app.spec, key_cache);
     Routes::new(app.clone())
         .with_openapi()
-        .add(socket::SELF, describe)
-        .add(socket::STATUS, status)
+        .add(socket::SELF, get_self)
+        .add(socket::STATUS, watch_status)
         .with(mailbox::routes)
         .with(run_state::routes)
         .merge(events::routes(app.clone()))
@@ -272,20 +272,20 @@ fn router(app: App, known_keys: Arc<KnownKeys>) -> Router {
         .merge(longshore_http::topics::routes(topics::TaskTopics::new(store.clone()), app.stop.clone()))
         .merge(longshore_http::kv::routes(store))
         .finish(Endpoint::call)
-        .layer(from_fn_with_state(app.clone(), run_state::fenced))
+        .layer(from_fn_with_state(app.clone(), run_state::with_fence))
         .fallback(async || Problem::from(Failure::new(Code::NotFound, "the app socket has no such path")))
         .method_not_allowed_fallback(async || Problem::method_not_allowed())
-        .layer(map_response(problem_from))
-        .layer(map_response_with_state(app, with_index))
+        .layer(map_response(convert_rejection))
+        .layer(map_response_with_state(app, add_index_header))
 }
 
 /// Adds the Raft log index to every response. A client needs it to make a write safe to retry.
-async fn with_index(State(app): State<App>, mut response: Response) -> Response {
-    response.headers_mut().insert(longshore_http::INDEX, app.uplink.index().into());
+async fn add_index_header(State(app): State<AppState>, mut response: Response) -> Response {
+    response.headers_mut().insert(longshore_http::INDEX, app.uplink.log_index().into());
     response
 }
 
-async fn describe(State(app): State<App>, _: Input<0>) -> Result<TaskIdentity, Problem> {
+async fn get_self(State(app): State<AppState>, _: Input<0>) -> Result<TaskIdentity, Problem> {
     let spec = &app.spec;
     Ok(TaskIdentity {
         node: app.name,
@@ -299,15 +299,15 @@ async fn describe(State(app): State<App>, _: Input<0>) -> Result<TaskIdentity, P
         args: spec.args.clone(),
         lease: spec.revision,
         topic: spec.topic.clone(),
-        partitions: app.run.partitions.borrow().keep.clone(),
+        partitions: app.run.partitions.borrow().held.clone(),
         connected: app.uplink.is_connected(),
         labels: app.labels.merged().to_string(),
     })
 }
 
-async fn status(State(app): State<App>, _: Input<0>) -> Result<Reply<Events<StatusEvent>>, Problem> {
-    let describe = |status: &Status| StatusEvent { state: status.state.to_string() };
-    Ok(Reply::stream(Follower::events(&app.stop).latest("status", app.status, describe)))
+async fn watch_status(State(app): State<AppState>, _: Input<0>) -> Result<Reply<Events<StatusEvent>>, Problem> {
+    let to_event = |status: &Status| StatusEvent { state: status.state.to_string() };
+    Ok(Reply::stream(StreamBuilder::events(&app.stop).latest("status", app.status, to_event)))
 }
 
 #[cfg(test)]

@@ -1,14 +1,14 @@
 //! The worker's lifecycle state: ready, standby or stopping. The owner sets it, tasks can watch it, and reports carry
 //! it.
 
-use longshore_wire::task::{NodeState, WantedState};
+use longshore_wire::task::{DesiredNodeState, NodeState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// How long tasks are given to learn that they will be stopped. Only then do the reports say `stopping`, which makes
 /// the owner stop the tasks.
-const NOTICE: Duration = Duration::from_secs(1);
+const STOP_NOTICE_PERIOD: Duration = Duration::from_secs(1);
 
 /// A snapshot of the worker's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,20 +17,20 @@ pub(crate) struct Status {
     pub(crate) state: NodeState,
     since: Instant,
     /// Whether the worker process is shutting down, regardless of the owner's commands.
-    is_leaving: bool,
+    is_shutting_down: bool,
 }
 
 impl Status {
     /// The remainder of the stop notice period, if it is running.
-    pub(crate) fn notice(&self) -> Option<Duration> {
-        let left = NOTICE.saturating_sub(self.since.elapsed());
-        (self.state == NodeState::Stopping && !self.is_leaving && !left.is_zero()).then_some(left)
+    pub(crate) fn notice_remaining(&self) -> Option<Duration> {
+        let remaining = STOP_NOTICE_PERIOD.saturating_sub(self.since.elapsed());
+        (self.state == NodeState::Stopping && !self.is_shutting_down && !remaining.is_zero()).then_some(remaining)
     }
 
     /// The state to report to the owner.
-    pub(crate) fn reported(&self, has_tasks: bool) -> NodeState {
+    pub(crate) fn reported_state(&self, has_tasks: bool) -> NodeState {
         match self.state {
-            NodeState::Stopping if self.notice().is_some() => NodeState::Standby,
+            NodeState::Stopping if self.notice_remaining().is_some() => NodeState::Standby,
             NodeState::Stopping if !has_tasks => NodeState::Stopped,
             state => state,
         }
@@ -39,40 +39,40 @@ impl Status {
 
 /// Holds and publishes the worker's state. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct StatusKeeper(Arc<watch::Sender<Status>>);
+pub(crate) struct StatusPublisher(Arc<watch::Sender<Status>>);
 
-impl StatusKeeper {
+impl StatusPublisher {
     /// Starts in the ready state.
     pub(crate) fn new() -> Self {
-        let status = Status { state: NodeState::Ready, since: Instant::now(), is_leaving: false };
+        let status = Status { state: NodeState::Ready, since: Instant::now(), is_shutting_down: false };
         Self(Arc::new(watch::channel(status).0))
     }
 
-    pub(crate) fn watch(&self) -> watch::Receiver<Status> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Status> {
         self.0.subscribe()
     }
 
     /// Applies the state that the owner requests, unless the worker is shutting down. Idempotent.
-    pub(crate) fn obey(&self, desired: WantedState) {
+    pub(crate) fn set_desired(&self, desired: DesiredNodeState) {
         let state = match desired {
-            WantedState::Ready => NodeState::Ready,
-            WantedState::Standby => NodeState::Standby,
-            WantedState::Drained => NodeState::Stopping,
+            DesiredNodeState::Ready => NodeState::Ready,
+            DesiredNodeState::Standby => NodeState::Standby,
+            DesiredNodeState::Drained => NodeState::Stopping,
         };
         self.0.send_if_modified(|status| {
-            let is_news = status.state != state && !status.is_leaving;
-            if is_news {
+            let is_changed = status.state != state && !status.is_shutting_down;
+            if is_changed {
                 tracing::info!(%desired, "the desired state of this worker has changed");
                 status.state = state;
                 status.since = Instant::now();
             }
-            is_news
+            is_changed
         });
     }
 
     /// Sets the state during a shutdown that also stops the tasks. The owner can no longer change it afterwards.
-    pub(crate) fn leave(&self, state: NodeState) {
-        self.0.send_replace(Status { state, since: Instant::now(), is_leaving: true });
+    pub(crate) fn set_shutting_down(&self, state: NodeState) {
+        self.0.send_replace(Status { state, since: Instant::now(), is_shutting_down: true });
     }
 }
 
@@ -82,15 +82,18 @@ mod tests {
 
     #[test]
     fn tasks_see_stopping_before_it_is_reported() {
-        let keeper = StatusKeeper::new();
-        let now = || *keeper.watch().borrow();
-        assert_eq!(now().reported(true), NodeState::Ready);
-        keeper.obey(WantedState::Drained);
-        assert_eq!((now().state, now().reported(true)), (NodeState::Stopping, NodeState::Standby));
-        let later = Status { since: Instant::now() - NOTICE, ..now() };
-        assert_eq!((later.reported(true), later.reported(false)), (NodeState::Stopping, NodeState::Stopped));
-        keeper.leave(NodeState::Stopping);
-        keeper.obey(WantedState::Ready);
-        assert_eq!(now().reported(true), NodeState::Stopping, "the owner cannot cancel a shutdown");
+        let publisher = StatusPublisher::new();
+        let current = || *publisher.subscribe().borrow();
+        assert_eq!(current().reported_state(true), NodeState::Ready);
+        publisher.set_desired(DesiredNodeState::Drained);
+        assert_eq!((current().state, current().reported_state(true)), (NodeState::Stopping, NodeState::Standby));
+        let later = Status { since: Instant::now() - STOP_NOTICE_PERIOD, ..current() };
+        assert_eq!(
+            (later.reported_state(true), later.reported_state(false)),
+            (NodeState::Stopping, NodeState::Stopped)
+        );
+        publisher.set_shutting_down(NodeState::Stopping);
+        publisher.set_desired(DesiredNodeState::Ready);
+        assert_eq!(current().reported_state(true), NodeState::Stopping, "the owner cannot cancel a shutdown");
     }
 }

@@ -12,18 +12,18 @@
 mod account;
 mod actor;
 pub(crate) mod archives;
+mod bind_mounts;
 mod clock;
 mod data;
 mod descriptors;
 mod docker;
-mod foreign;
+mod foreign_binary;
 mod guard;
 mod health;
 mod janitor;
 mod log;
 mod log_page;
 mod machine;
-mod passage;
 mod process;
 mod record;
 mod render;
@@ -39,22 +39,22 @@ pub use guard::run_guard;
 pub(crate) use guard::{ExecGuard, ExecPlan, TasksUnit};
 pub(crate) use process::Process;
 pub(crate) use runtimes::Runtimes;
-pub(crate) use spawn::inherited;
+pub(crate) use spawn::inherited_env;
 
 use crate::background::Background;
-use crate::data_folder::{DataFolder, check_task_id};
+use crate::data_dir::{DataDir, is_valid_task_id};
 use crate::fence::Fence;
 use crate::socket::Sockets;
-use crate::status::StatusKeeper;
-use crate::users::Users;
+use crate::status::StatusPublisher;
+use crate::users::AppUsers;
 use archives::Archives;
-use guard::link::GuardLink;
-use longshore_wire::heartbeat::Grant;
+use guard::handle::GuardHandle;
+use longshore_wire::heartbeat::LeaseGrant;
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::log::{LogPage, LogRequest};
 use longshore_wire::secret::SecretValue;
 use longshore_wire::task::TaskStatus;
-use longshore_wire::worker::Order;
+use longshore_wire::worker::WorkerCommand;
 use longshore_wire::{Code, Epoch, Failure, TaskId};
 use std::io;
 use std::sync::Arc;
@@ -62,21 +62,21 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 /// Capacity of the actor's mailbox. It equals the maximum number of in-flight requests in a session.
-const QUEUE: usize = 1024;
+const MAILBOX_CAPACITY: usize = 1024;
 /// Default time between SIGTERM and SIGKILL.
-pub(crate) const STOP_GRACE: Duration = Duration::from_secs(10);
+pub(crate) const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Limits concurrent log reads, so that readers leave blocking threads free for writing task files.
-static LOG_READERS: Semaphore = Semaphore::const_new(4);
+static LOG_READ_PERMITS: Semaphore = Semaphore::const_new(4);
 
 /// The dependencies and configuration that all parts of the supervisor share.
 pub(crate) struct Context {
-    pub(crate) folder: DataFolder,
+    pub(crate) data_dir: DataDir,
     pub(crate) data: DataStore,
     pub(crate) archives: Arc<Archives>,
     pub(crate) fence: Arc<Fence>,
     pub(crate) sockets: Sockets,
-    pub(crate) status: StatusKeeper,
-    pub(crate) users: Users,
+    pub(crate) status: StatusPublisher,
+    pub(crate) users: AppUsers,
     /// The Unix users that a flow may run as (`worker.users`).
     pub(crate) allowed_users: Vec<String>,
     /// The worker's node name.
@@ -87,18 +87,18 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    fn guard(&self, task: &TaskId) -> GuardLink {
-        GuardLink { folder: self.folder.task(task), socket: self.sockets.folder().path_of_guard(task) }
+    fn guard(&self, task: &TaskId) -> GuardHandle {
+        GuardHandle { dir: self.data_dir.task_dir(task), socket: self.sockets.socket_dir().guard_socket_path(task) }
     }
 }
 
 /// The leases that this worker must renew.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct LeaseNeeds {
+pub(crate) struct RequiredLeases {
     /// The exclusive tasks, with their revisions.
     pub(crate) tasks: Vec<(TaskId, u64)>,
     /// The shortest lease length granted to any of these tasks, or the default before the first grant.
-    pub(crate) shortest: LeaseLength,
+    pub(crate) shortest_length: LeaseLength,
 }
 
 /// A handle to the supervisor. Cheap to clone.
@@ -107,36 +107,25 @@ pub(crate) struct Supervisor {
     context: Arc<Context>,
     sender: mpsc::Sender<Message>,
     statuses: watch::Receiver<Vec<TaskStatus>>,
-    exclusive: watch::Receiver<LeaseNeeds>,
+    required_leases: watch::Receiver<RequiredLeases>,
 }
 
 /// A message to the actor.
 enum Message {
-    Order {
+    Command {
         epoch: Epoch,
-        order: Order,
+        command: WorkerCommand,
         secrets: Vec<SecretValue>,
         done: oneshot::Sender<Result<(), Failure>>,
     },
     /// The owner has granted leases for these task revisions. The timestamp is when the worker sent the request.
-    Lease {
-        asked: u64,
-        tasks: Vec<Grant>,
-    },
+    LeasesGranted { requested_at: u64, tasks: Vec<LeaseGrant> },
     /// Takes unused files out of service, unless a task has started to use them since the janitor's scan.
-    Discard {
-        garbage: janitor::Garbage,
-        done: oneshot::Sender<()>,
-    },
+    Discard { garbage: janitor::Garbage, done: oneshot::Sender<()> },
     /// Stops all tasks. `done` is dropped once no task is running.
-    StopAll {
-        grace: Duration,
-        done: oneshot::Sender<()>,
-    },
+    StopAll { grace: Duration, done: oneshot::Sender<()> },
     /// A request handler of the app has finished, and may have left processes behind.
-    Tidy {
-        app: String,
-    },
+    KillLeftovers { app: String },
 }
 
 impl Supervisor {
@@ -145,27 +134,27 @@ impl Supervisor {
     /// # Errors
     /// Fails if the task files cannot be read.
     pub(crate) async fn start(context: Context, background: &Background) -> io::Result<Self> {
-        let (sender, messages) = mpsc::channel(QUEUE);
+        let (sender, messages) = mpsc::channel(MAILBOX_CAPACITY);
         let context = Arc::new(context);
         let actor = actor::Actor::start(Arc::clone(&context)).await?;
         let statuses = actor.statuses.subscribe();
-        let exclusive = actor.exclusive.subscribe();
-        background.spawn("disk reserve", janitor::keep_reserve(Arc::clone(&context)));
+        let required_leases = actor.required_leases.subscribe();
+        background.spawn("disk reserve", janitor::maintain_reserve(Arc::clone(&context)));
         background.spawn("janitor", janitor::run(Arc::clone(&context), sender.clone()));
-        background.spawn("runtimes", context.runtimes.clone().keep_searching(actor.runtimes_in_use()));
+        background.spawn("runtimes", context.runtimes.clone().run_detection(actor.runtimes_in_use()));
         background.spawn("supervisor", actor.run(messages));
-        Ok(Self { context, sender, statuses, exclusive })
+        Ok(Self { context, sender, statuses, required_leases })
     }
 
     /// Subscribes to the set of leases that the tasks need.
-    pub(crate) fn lease_needs(&self) -> watch::Receiver<LeaseNeeds> {
-        self.exclusive.clone()
+    pub(crate) fn required_leases(&self) -> watch::Receiver<RequiredLeases> {
+        self.required_leases.clone()
     }
 
     /// Passes on leases that the owner has granted. The timestamp is when they were requested, by [`boot_ms`].
-    pub(crate) async fn grant(&self, asked: u64, tasks: Vec<Grant>) {
+    pub(crate) async fn grant_leases(&self, requested_at: u64, tasks: Vec<LeaseGrant>) {
         // Sending fails only during shutdown.
-        let _ = self.sender.send(Message::Lease { asked, tasks }).await;
+        let _ = self.sender.send(Message::LeasesGranted { requested_at, tasks }).await;
     }
 
     /// Whether the link to the cluster is metered.
@@ -188,30 +177,33 @@ impl Supervisor {
     /// # Errors
     /// [`Code::NotFound`] if the task has no log on this worker.
     pub(crate) async fn read_log(&self, request: LogRequest) -> Result<LogPage, Failure> {
-        let missing = Failure::new(Code::NotFound, format!("no log found for task '{}' on this worker", request.task));
-        if !check_task_id(&request.task) {
-            return Err(missing);
+        let not_found =
+            Failure::new(Code::NotFound, format!("no log found for task '{}' on this worker", request.task));
+        if !is_valid_task_id(&request.task) {
+            return Err(not_found);
         }
-        let folder = self.context.folder.task(&request.task).join(log::FOLDER);
-        let _permit = LOG_READERS.acquire().await;
-        let page = blocking(move || log_page::read(&folder, &request)).await;
-        page.map_err(|error| Failure::new(Code::Internal, format!("cannot read the task log: {error}")))?.ok_or(missing)
+        let dir = self.context.data_dir.task_dir(&request.task).join(log::DIR_NAME);
+        let _permit = LOG_READ_PERMITS.acquire().await;
+        let page = blocking(move || log_page::read(&dir, &request)).await;
+        page.map_err(|error| Failure::new(Code::Internal, format!("cannot read the task log: {error}")))?
+            .ok_or(not_found)
     }
 
     /// Queues a command from the owner, and returns a future for its result. Commands execute in the order of these
     /// calls, even if the future is never awaited.
-    pub(crate) fn order(
+    pub(crate) fn submit(
         &self,
         epoch: Epoch,
-        order: Order,
+        command: WorkerCommand,
         secrets: Vec<SecretValue>,
     ) -> impl Future<Output = Result<(), Failure>> + Send + use<> {
         let (done, result) = oneshot::channel();
         let queued =
-            self.sender.try_send(Message::Order { epoch, order, secrets, done }).map_err(|error| match error {
-                mpsc::error::TrySendError::Full(_) => {
-                    Failure::new(Code::Busy, format!("this worker already has {QUEUE} queued commands; try again"))
-                }
+            self.sender.try_send(Message::Command { epoch, command, secrets, done }).map_err(|error| match error {
+                mpsc::error::TrySendError::Full(_) => Failure::new(
+                    Code::Busy,
+                    format!("this worker already has {MAILBOX_CAPACITY} queued commands; try again"),
+                ),
                 mpsc::error::TrySendError::Closed(_) => Failure::new(Code::Unavailable, "this worker is stopping"),
             });
         async move {

@@ -1,14 +1,14 @@
 //! Shared test helpers.
 
-use crate::data_folder::DataFolder;
+use crate::data_dir::DataDir;
 use crate::download::Downloader;
 use crate::fence::Fence;
 use crate::log_index::LogIndex;
-use crate::socket::{SocketFolder, Sockets, Uplink};
-use crate::status::StatusKeeper;
+use crate::socket::{SocketDir, Sockets, Uplink};
+use crate::status::StatusPublisher;
 use crate::tasks::archives::Archives;
 use crate::tasks::{Context, DataStore, Runtimes};
-use crate::users::Users;
+use crate::users::AppUsers;
 use longshore_archive::{PackOptions, pack};
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::TaskSpec;
@@ -71,45 +71,52 @@ pub(crate) fn pack_script(script: &str) -> (Digest, Vec<u8>) {
 }
 
 /// An uplink that never has a session.
-pub(crate) fn no_uplink() -> Uplink {
+pub(crate) fn disconnected_uplink() -> Uplink {
     Uplink::new(watch::channel(Err("not connected yet".to_owned())).1, LogIndex::default())
 }
 
 /// Creates a supervisor context in `dir`, with an archive that contains `script` already cached.
-pub(crate) async fn context(dir: &Path, script: &str, tracker: &TaskTracker) -> (DataFolder, Context, TaskSpec) {
-    let folder = DataFolder::open(dir).unwrap();
-    let downloader = Downloader::new(folder.downloads(), watch::channel(Err(String::new())).1, None);
-    let archives = Archives::start(folder.archives(), downloader, &Default::default()).await.unwrap();
+pub(crate) async fn context(dir: &Path, script: &str, tracker: &TaskTracker) -> (DataDir, Context, TaskSpec) {
+    let data_dir = DataDir::open(dir).unwrap();
+    let downloader = Downloader::new(data_dir.downloads_dir(), watch::channel(Err(String::new())).1, None);
+    let archives = Archives::start(data_dir.archives_dir(), downloader, &Default::default()).await.unwrap();
     let (digest, bytes) = pack_script(script);
     archives.receive(digest, bytes.len() as u64, &bytes[..]).await.unwrap();
-    let sockets = SocketFolder::choose(folder.root()).unwrap();
+    let socket_dir = SocketDir::choose(data_dir.root()).unwrap();
     let node = (NodeId::from_u128(5), "w1".to_owned());
-    let status = StatusKeeper::new();
-    let users = Users::open(folder.clone()).unwrap();
+    let status = StatusPublisher::new();
+    let users = AppUsers::open(data_dir.clone()).unwrap();
     let context = Context {
-        fence: Arc::new(Fence::open(&folder.cluster(), "prod")),
-        sockets: Sockets::new(sockets, no_uplink(), status.watch(), node, folder.root(), tracker.clone()),
+        fence: Arc::new(Fence::open(&data_dir.cluster_file(), "prod")),
+        sockets: Sockets::new(
+            socket_dir,
+            disconnected_uplink(),
+            status.subscribe(),
+            node,
+            data_dir.root(),
+            tracker.clone(),
+        ),
         status,
-        data: DataStore::new(folder.clone(), users.clone()),
+        data: DataStore::new(data_dir.clone(), users.clone()),
         users,
         archives,
-        folder: folder.clone(),
+        data_dir: data_dir.clone(),
         name: "w1".into(),
         allowed_users: Vec::new(),
         metered: false,
-        runtimes: Runtimes::find(&["exec".into()], longshore_upgrade::Upgrades::refused("this is a test")),
+        runtimes: Runtimes::detect(&["exec".into()], longshore_upgrade::Upgrader::disabled("this is a test")),
     };
-    (folder, context, TaskSpec { digest, ..spec("t-1", &["./run.sh"]) })
+    (data_dir, context, TaskSpec { digest, ..spec("t-1", &["./run.sh"]) })
 }
 
 /// Polls `check` until it returns a value. Panics after 20 s.
-pub(crate) async fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + Duration::from_secs(20);
+pub(crate) async fn eventually<T>(description: &str, mut check: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + Duration::from_secs(20);
     loop {
-        if let Some(found) = check() {
-            return found;
+        if let Some(value) = check() {
+            return value;
         }
-        assert!(Instant::now() < end, "timed out waiting for: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {description}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

@@ -1,19 +1,19 @@
 //! The handle of a running worker. It defines the order in which the components start and stop.
 
 use crate::background::Background;
-use crate::data_folder::DataFolder;
+use crate::data_dir::DataDir;
 use crate::download::Downloader;
 use crate::error::StartError;
 use crate::fence::Fence;
-use crate::link::{Connector, Dispatch, Introduction, Link, Listeners, Reporter, Secrets};
+use crate::handlers::{HandlerOptions, Handlers};
+use crate::link::{AttachInfo, Connector, Dispatcher, Link, Listeners, Reporter, Secrets};
 use crate::log_index::LogIndex;
 use crate::options::{OnStop, Options};
-use crate::services::{ServiceOptions, Services};
-use crate::socket::{CurrentSession, NodeLabels, OpenSocket, SocketFolder, Sockets, Uplink};
-use crate::status::StatusKeeper;
+use crate::socket::{CurrentSession, NodeLabels, OpenSocket, SocketDir, Sockets, Uplink};
+use crate::status::StatusPublisher;
 use crate::tasks::archives::Archives;
-use crate::tasks::{Context, DataStore, Runtimes, STOP_GRACE, Supervisor, TasksUnit};
-use crate::users::Users;
+use crate::tasks::{Context, DataStore, Runtimes, STOP_GRACE_PERIOD, Supervisor, TasksUnit};
+use crate::users::AppUsers;
 use longshore_discovery::Discovery;
 use longshore_transport::{Identity, Keyring};
 use longshore_wire::lease::LeaseLength;
@@ -29,7 +29,7 @@ use tokio_util::sync::DropGuard;
 use ulid::Ulid;
 
 /// The share of the shutdown timeout that is reserved for the final report and for closing the session.
-const LAST_REPORT: Duration = Duration::from_secs(2);
+const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A running worker. Dropping it without [`Worker::stop`] behaves like a kill: its tasks keep running.
 pub struct Worker {
@@ -38,7 +38,7 @@ pub struct Worker {
     node: NodeId,
     supervisor: Supervisor,
     reporter: Reporter,
-    status: StatusKeeper,
+    status: StatusPublisher,
     session: watch::Receiver<CurrentSession>,
     background: Background,
     on_stop: OnStop,
@@ -53,23 +53,24 @@ impl Worker {
     /// Fails if the data directory or a listener cannot be used.
     pub async fn start(mut options: Options) -> Result<Self, StartError> {
         let listeners = Listeners::bind(std::mem::take(&mut options.listen)).await?;
-        let Opened { folder, node, fence, sockets, users, secrets } = open(&options).await?;
-        let runtimes = Runtimes::find(&options.runtimes, options.upgrades.clone());
+        let LocalState { data_dir, node, fence, sockets, users, secrets } = load_state(&options).await?;
+        let runtimes = Runtimes::detect(&options.runtimes, options.upgrades.clone());
         tracing::info!(%node, name = options.name, runtimes = runtimes.names().join(","), "starting the worker");
 
         let background = Background::default();
         let _stop_on_drop = background.stop.clone().drop_guard();
-        let (current, session) = watch::channel(Err("not connected yet".to_owned()));
-        let (downloader, archives) = start_downloads(&folder, &options, session.clone(), &background).await?;
-        let index = LogIndex::default();
-        let status = StatusKeeper::new();
-        let uplink = Uplink::new(session.clone(), index.clone());
-        let labels = NodeLabels::open(folder.root(), options.labels.clone(), &background).await;
-        let me = (node, options.name.clone());
-        let sockets = Sockets::new(sockets, uplink, status.watch(), me, folder.root(), background.tracker.clone());
+        let (current_session, session) = watch::channel(Err("not connected yet".to_owned()));
+        let (downloader, archives) = start_downloads(&data_dir, &options, session.clone(), &background).await?;
+        let log_index = LogIndex::default();
+        let status = StatusPublisher::new();
+        let uplink = Uplink::new(session.clone(), log_index.clone());
+        let labels = NodeLabels::open(data_dir.root(), options.labels.clone(), &background).await;
+        let id_and_name = (node, options.name.clone());
+        let sockets =
+            Sockets::new(sockets, uplink, status.subscribe(), id_and_name, data_dir.root(), background.tracker.clone());
         let context = Context {
-            data: DataStore::new(folder.clone(), users.clone()),
-            folder: folder.clone(),
+            data: DataStore::new(data_dir.clone(), users.clone()),
+            data_dir: data_dir.clone(),
             archives: Arc::clone(&archives),
             fence: Arc::clone(&fence),
             sockets: sockets.clone().with_labels(&labels),
@@ -81,17 +82,17 @@ impl Worker {
             metered: options.metered,
         };
         let started = Supervisor::start(context, &background).await;
-        let supervisor = started.map_err(|source| StartError::Folder { path: folder.tasks(), source })?;
+        let supervisor = started.map_err(|source| StartError::DataDir { path: data_dir.tasks_dir(), source })?;
         let socket = sockets.open_local(supervisor.statuses(), &background.stop);
-        let reporter = Reporter::new(status.watch(), supervisor.statuses(), &archives, index.clone());
+        let reporter = Reporter::new(status.subscribe(), supervisor.statuses(), &archives, log_index.clone());
 
-        let boot = RequestId::from(Ulid::generate());
+        let boot_id = RequestId::from(Ulid::generate());
         let on_stop = options.on_stop;
         let backoff = options.backoff.clone();
-        let handler_options = ServiceOptions {
+        let handler_options = HandlerOptions {
             options: &options,
-            folder: &folder,
-            boot,
+            data_dir: &data_dir,
+            boot_id,
             tasks: supervisor.clone(),
             archives,
             downloader,
@@ -99,22 +100,22 @@ impl Worker {
             session: session.clone(),
             background: background.clone(),
         };
-        let dispatch = build_dispatcher(handler_options, Arc::clone(&fence), labels, Arc::clone(&secrets));
+        let dispatcher = build_dispatcher(handler_options, Arc::clone(&fence), labels, Arc::clone(&secrets));
         let connector = Arc::new(Connector {
-            introduction: introduction(&options, boot, &supervisor, listeners.addresses.clone()),
+            attach_info: attach_info(&options, boot_id, &supervisor, listeners.addresses.clone()),
             identity: identity(node, &options, &fence),
             secrets,
             discovery: Discovery::new(options.resolver),
             uris: options.discovery,
-            dial: options.dial,
-            session: options.session,
+            dial_options: options.dial,
+            session_options: options.session,
             fence,
             reporter: reporter.clone(),
-            index,
-            dispatch: Arc::new(dispatch),
+            log_index,
+            dispatcher: Arc::new(dispatcher),
         });
-        let accepted = listeners.serve(&connector, &session, &background);
-        let link = Link { connector, accepted, backoff, current, background: background.clone() };
+        let inbound = listeners.serve(&connector, &session, &background);
+        let link = Link { connector, inbound, backoff, current_session, background: background.clone() };
         background.spawn("link", link.run());
         Ok(Self { _stop_on_drop, node, supervisor, reporter, status, session, background, on_stop, socket })
     }
@@ -146,9 +147,9 @@ impl Worker {
     }
 
     /// The shortest lease held by an exclusive task, which is the first to expire while this worker is down.
-    pub fn sustained_lease(&self) -> Option<LeaseLength> {
-        let needs = self.supervisor.lease_needs().borrow().clone();
-        (!needs.tasks.is_empty()).then_some(needs.shortest)
+    pub fn shortest_lease(&self) -> Option<LeaseLength> {
+        let required = self.supervisor.required_leases().borrow().clone();
+        (!required.tasks.is_empty()).then_some(required.shortest_length)
     }
 
     /// Keeps the tasks running when the worker stops, regardless of [`Options::on_stop`], so that another worker
@@ -159,27 +160,27 @@ impl Worker {
 
     /// Shuts down within `time_limit`: stops the tasks if [`Options::on_stop`] says so, sends a final report, closes
     /// the session, and waits for the background loops.
-    pub async fn stop(&self, deadline: Duration) {
-        let end = Instant::now() + deadline;
-        let last_report = LAST_REPORT.min(deadline / 2);
+    pub async fn stop(&self, time_limit: Duration) {
+        let stop_by = Instant::now() + time_limit;
+        let report_budget = FINAL_REPORT_TIMEOUT.min(time_limit / 2);
         if self.on_stop == OnStop::StopTasks {
-            self.status.leave(NodeState::Stopping);
-            let grace = STOP_GRACE.min(deadline.saturating_sub(last_report * 2));
-            if timeout_at(end - last_report, self.supervisor.stop_all(grace)).await.is_err() {
+            self.status.set_shutting_down(NodeState::Stopping);
+            let grace = STOP_GRACE_PERIOD.min(time_limit.saturating_sub(report_budget * 2));
+            if timeout_at(stop_by - report_budget, self.supervisor.stop_all(grace)).await.is_err() {
                 tracing::error!("some tasks did not stop in time; the worker will adopt them at its next start");
             }
-            self.status.leave(NodeState::Stopped);
-            self.report_stopped(last_report / 2).await;
+            self.status.set_shutting_down(NodeState::Stopped);
+            self.report_stopped(report_budget / 2).await;
         }
         let session = self.session.borrow().clone();
         self.background.stop.cancel();
         if let Ok(session) = session {
             session.close(Failure::new(Code::Unavailable, "the worker has stopped"));
             // Wait for the close message to be sent before the process exits, or the owner will not learn the reason.
-            let _ = timeout_at(end, session.closed()).await;
+            let _ = timeout_at(stop_by, session.closed()).await;
         }
         self.background.tracker.close();
-        if timeout_at(end, self.background.tracker.wait()).await.is_err() {
+        if timeout_at(stop_by, self.background.tracker.wait()).await.is_err() {
             tracing::warn!(
                 remaining = self.background.tracker.len(),
                 "some background jobs of the worker did not stop in time"
@@ -187,9 +188,9 @@ impl Worker {
         }
     }
 
-    async fn report_stopped(&self, time: Duration) {
+    async fn report_stopped(&self, time_limit: Duration) {
         let Ok(session) = self.session.borrow().clone() else { return };
-        match timeout(time, self.reporter.send(&session)).await {
+        match timeout(time_limit, self.reporter.send(&session)).await {
             Ok(Ok(())) => {}
             Ok(Err(failure)) => tracing::warn!(%failure, "cannot send the final report to the owner"),
             Err(_) => tracing::warn!("timed out sending the final report to the owner"),
@@ -198,69 +199,69 @@ impl Worker {
 }
 
 /// The state that is loaded from the data directory at startup.
-struct Opened {
-    folder: DataFolder,
+struct LocalState {
+    data_dir: DataDir,
     node: NodeId,
     fence: Arc<Fence>,
-    sockets: SocketFolder,
-    users: Users,
+    sockets: SocketDir,
+    users: AppUsers,
     secrets: Arc<Secrets>,
 }
 
-/// Runs [`read`] on a blocking thread.
-async fn open(options: &Options) -> Result<Opened, StartError> {
+/// Runs [`load_state_blocking`] on a blocking thread.
+async fn load_state(options: &Options) -> Result<LocalState, StartError> {
     let keyring = Keyring::new(options.secret.clone(), options.credential.clone());
     let path = options.data_dir.clone();
     let dir = options.data_dir.clone();
     let cluster = options.cluster.clone();
-    let reading = tokio::task::spawn_blocking(move || read(&dir, &cluster, keyring));
-    reading.await.unwrap_or_else(|error| Err(StartError::Folder { path, source: io::Error::other(error) }))
+    let task = tokio::task::spawn_blocking(move || load_state_blocking(&dir, &cluster, keyring));
+    task.await.unwrap_or_else(|error| Err(StartError::DataDir { path, source: io::Error::other(error) }))
 }
 
 /// Locks the data directory and loads its state. Blocking.
-fn read(root: &Path, cluster: &str, keyring: Keyring) -> Result<Opened, StartError> {
-    let folder = DataFolder::open(root)?;
-    TasksUnit::init(folder.root());
-    let failed = |path: PathBuf| move |source| StartError::Folder { path, source };
-    Ok(Opened {
-        node: folder.node_id()?,
-        fence: Arc::new(Fence::open(&folder.cluster(), cluster)),
-        sockets: SocketFolder::choose(folder.root()).map_err(failed(folder.root().to_owned()))?,
-        users: Users::open(folder.clone()).map_err(failed(folder.root().to_owned()))?,
-        secrets: Arc::new(Secrets::open(&folder, keyring)),
-        folder,
+fn load_state_blocking(root: &Path, cluster: &str, keyring: Keyring) -> Result<LocalState, StartError> {
+    let data_dir = DataDir::open(root)?;
+    TasksUnit::init(data_dir.root());
+    let error_at = |path: PathBuf| move |source| StartError::DataDir { path, source };
+    Ok(LocalState {
+        node: data_dir.node_id()?,
+        fence: Arc::new(Fence::open(&data_dir.cluster_file(), cluster)),
+        sockets: SocketDir::choose(data_dir.root()).map_err(error_at(data_dir.root().to_owned()))?,
+        users: AppUsers::open(data_dir.clone()).map_err(error_at(data_dir.root().to_owned()))?,
+        secrets: Arc::new(Secrets::open(&data_dir, keyring)),
+        data_dir,
     })
 }
 
 async fn start_downloads(
-    folder: &DataFolder,
+    data_dir: &DataDir,
     options: &Options,
     session: watch::Receiver<CurrentSession>,
     background: &Background,
 ) -> Result<(Downloader, Arc<Archives>), StartError> {
-    let downloader = Downloader::new(folder.downloads(), session, options.download_rate);
-    let archives = Archives::start(folder.archives(), downloader.clone(), background).await;
-    Ok((downloader, archives.map_err(|source| StartError::Folder { path: folder.archives(), source })?))
+    let downloader = Downloader::new(data_dir.downloads_dir(), session, options.download_rate);
+    let archives = Archives::start(data_dir.archives_dir(), downloader.clone(), background).await;
+    Ok((downloader, archives.map_err(|source| StartError::DataDir { path: data_dir.archives_dir(), source })?))
 }
 
 /// Creates the request handlers, and the dispatcher that routes incoming traffic to them.
 fn build_dispatcher(
-    options: ServiceOptions<'_>,
+    options: HandlerOptions<'_>,
     fence: Arc<Fence>,
     labels: Arc<NodeLabels>,
     secrets: Arc<Secrets>,
-) -> Dispatch {
+) -> Dispatcher {
     let tasks = options.tasks.clone();
     let archives = Arc::clone(&options.archives);
     let background = options.background.clone();
-    Dispatch { fence, tasks, archives, services: Services::new(options), labels, secrets, background }
+    Dispatcher { fence, tasks, archives, handlers: Handlers::new(options), labels, secrets, background }
 }
 
 /// Builds the metadata that this worker sends in attach requests.
-fn introduction(options: &Options, boot: RequestId, tasks: &Supervisor, addresses: Vec<ClusterUri>) -> Introduction {
-    Introduction {
+fn attach_info(options: &Options, boot_id: RequestId, tasks: &Supervisor, addresses: Vec<ClusterUri>) -> AttachInfo {
+    AttachInfo {
         name: options.name.clone(),
-        boot,
+        boot_id,
         labels: options.labels.clone(),
         ephemeral: options.ephemeral,
         release: options.release.clone(),
@@ -272,7 +273,7 @@ fn introduction(options: &Options, boot: RequestId, tasks: &Supervisor, addresse
 /// Builds the identity that this worker presents in handshakes.
 fn identity(node: NodeId, options: &Options, fence: &Fence) -> Identity {
     let identity = Identity::new(node, Role::Worker, options.cluster.clone(), options.release.clone());
-    if let Some(id) = fence.known().cluster_id {
+    if let Some(id) = fence.state().cluster_id {
         // The cell is new and empty, so this always succeeds.
         let _ = identity.cluster_id.set(id);
     }

@@ -11,7 +11,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, pem::PemObject
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 
 /// The default port of `api.listen`.
-const PORT: u16 = 8138;
+const DEFAULT_PORT: u16 = 8138;
 
 pub(super) type Tls = Arc<ClientConfig>;
 
@@ -38,7 +38,7 @@ impl Address {
         };
         let address = match text.split_once("://") {
             Some(("unix", path)) if path.starts_with('/') => Some(Self::Unix(path.into())),
-            Some(("http", rest)) => tcp(rest.trim_end(), PORT, false),
+            Some(("http", rest)) => tcp(rest.trim_end(), DEFAULT_PORT, false),
             Some(("https", rest)) => tcp(rest.trim_end(), 443, true),
             _ => None,
         };
@@ -72,7 +72,8 @@ impl Address {
         if !is_tls {
             return Ok(Box::new(stream));
         }
-        let config = tls.get().cloned().map_or_else(|| trust(rustls_native_certs::load_native_certs().certs), Ok)?;
+        let config =
+            tls.get().cloned().map_or_else(|| tls_config(rustls_native_certs::load_native_certs().certs), Ok)?;
         let connector = TlsConnector::from(Arc::clone(tls.get_or_init(|| config)));
         let name = ServerName::try_from(host.clone()).map_err(io::Error::other)?;
         Ok(Box::new(connector.connect(name, stream).await?))
@@ -89,12 +90,12 @@ impl fmt::Display for Address {
     }
 }
 
-pub(super) fn trust_pem(pem: &[u8]) -> io::Result<Tls> {
+pub(super) fn tls_config_from_pem(pem: &[u8]) -> io::Result<Tls> {
     let pem = pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(pem);
-    trust(CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().map_err(io::Error::other)?)
+    tls_config(CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().map_err(io::Error::other)?)
 }
 
-fn trust(certificates: Vec<CertificateDer<'static>>) -> io::Result<Tls> {
+fn tls_config(certificates: Vec<CertificateDer<'static>>) -> io::Result<Tls> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates);
     if roots.is_empty() {

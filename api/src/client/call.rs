@@ -20,11 +20,11 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 /// The lowest upload rate that the timeout allows for.
-const SLOWEST: u64 = 32 * 1024;
-const CHUNK: usize = 64 * 1024;
+const MIN_UPLOAD_BYTES_PER_SECOND: u64 = 32 * 1024;
+const UPLOAD_CHUNK_BYTES: usize = 64 * 1024;
 /// The characters that are percent-encoded in a path segment (RFC 3986 §2.3).
-const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
-const SEGMENTS: &AsciiSet = &SEGMENT.remove(b'/');
+const SEGMENT_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const PATH_ENCODE_SET: &AsciiSet = &SEGMENT_ENCODE_SET.remove(b'/');
 
 pub(super) type Body = UnsyncBoxBody<Bytes, io::Error>;
 
@@ -39,7 +39,8 @@ pub struct Call<Q, B, R> {
 
 impl<Q, B, R> Call<Q, B, R> {
     pub(super) fn new(client: Client, spec: &Spec, parameters: &[&str]) -> Self {
-        let request = Request { dedup: spec.dedup, ..Request::new(spec.method.clone(), path(spec.path, parameters)) };
+        let request =
+            Request { dedup: spec.dedup, ..Request::new(spec.method.clone(), expand_path(spec.path, parameters)) };
         let is_leave = spec.path == crate::cluster::LEAVE.spec().path;
         let request = if is_leave && client.pool.addresses.len() > 1 {
             Err(Error::usage(
@@ -127,9 +128,10 @@ impl<Q, R> Call<Q, Raw, R> {
 impl<Q, R> Call<Q, Upload, R> {
     /// Streams a body of exactly `size` bytes. The timeout is extended by one second per 32 KiB.
     pub fn upload(mut self, reader: impl AsyncRead + Send + 'static, size: u64) -> Self {
-        self.client.timeout = self.client.timeout.saturating_add(Duration::from_secs(size / SLOWEST));
+        self.client.timeout =
+            self.client.timeout.saturating_add(Duration::from_secs(size / MIN_UPLOAD_BYTES_PER_SECOND));
         self.edit(|request| {
-            request.upload = Some(upload(Box::pin(reader), size));
+            request.upload = Some(upload_body(Box::pin(reader), size));
             request.set_header("content-length", &size.to_string())
         })
     }
@@ -184,13 +186,13 @@ impl Request {
     }
 }
 
-fn path(pattern: &str, parameters: &[&str]) -> String {
+fn expand_path(pattern: &str, parameters: &[&str]) -> String {
     let (mut path, mut parameters) = (String::new(), parameters.iter());
     for segment in pattern.split('/').skip(1) {
         let value = if segment.starts_with('{') { parameters.next() } else { None };
-        let escaped = if segment.starts_with("{*") { SEGMENTS } else { SEGMENT };
+        let encode_set = if segment.starts_with("{*") { PATH_ENCODE_SET } else { SEGMENT_ENCODE_SET };
         path.push('/');
-        path.extend(utf8_percent_encode(value.unwrap_or(&segment), escaped));
+        path.extend(utf8_percent_encode(value.unwrap_or(&segment), encode_set));
     }
     path
 }
@@ -202,9 +204,9 @@ fn without_nulls(json: String) -> serde_json::Result<String> {
     serde_json::to_string(&fields)
 }
 
-fn upload(reader: Pin<Box<dyn AsyncRead + Send>>, size: u64) -> Body {
+fn upload_body(reader: Pin<Box<dyn AsyncRead + Send>>, size: u64) -> Body {
     let frames = futures_util::stream::try_unfold((reader, size), |(mut reader, remaining)| async move {
-        let mut chunk = BytesMut::with_capacity(CHUNK);
+        let mut chunk = BytesMut::with_capacity(UPLOAD_CHUNK_BYTES);
         match reader.read_buf(&mut chunk).await? as u64 {
             0 if remaining == 0 => Ok(None),
             read if read == 0 || read > remaining => Err(io::Error::other("the file changed while it was being read")),
@@ -220,8 +222,8 @@ mod tests {
 
     #[test]
     fn path_parameters_are_escaped() {
-        assert_eq!(path("/v1/kv/{*key}", &["a/ü?b c"]), "/v1/kv/a/%C3%BC%3Fb%20c");
-        assert_eq!(path("/v1/apps/{app}/flows/{flow}", &["x/y", "z"]), "/v1/apps/x%2Fy/flows/z");
+        assert_eq!(expand_path("/v1/kv/{*key}", &["a/ü?b c"]), "/v1/kv/a/%C3%BC%3Fb%20c");
+        assert_eq!(expand_path("/v1/apps/{app}/flows/{flow}", &["x/y", "z"]), "/v1/apps/x%2Fy/flows/z");
     }
 
     #[test]

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 /// race with the close.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(2);
 /// Limited because idle connections count against the server's connection limit.
-const MAX_IDLE: usize = 64;
+const MAX_IDLE_CONNECTIONS: usize = 64;
 
 /// The idle connections to one cluster.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ impl Pool {
 
     pub(super) fn put(&self, connection: Connection) {
         let mut idle = lock(&self.idle);
-        if idle.len() < MAX_IDLE {
+        if idle.len() < MAX_IDLE_CONNECTIONS {
             idle.push((connection, Instant::now()));
         }
     }
@@ -91,10 +91,11 @@ impl Pool {
 }
 
 /// Sends a request once and reads the response headers. The client's timeout is measured from `start`.
-pub(super) async fn exchange(client: &Client, request: &mut Request, start: Instant) -> Result<Incoming, Error> {
+pub(super) async fn send_once(client: &Client, request: &mut Request, start: Instant) -> Result<Incoming, Error> {
     let mut request = request.build()?;
-    let left = || client.timeout.saturating_sub(start.elapsed());
-    let mut connection = timeout(left(), client.pool.take()).await.map_err(|_| Error::timeout(client.timeout))??;
+    let time_left = || client.timeout.saturating_sub(start.elapsed());
+    let mut connection =
+        timeout(time_left(), client.pool.take()).await.map_err(|_| Error::timeout(client.timeout))??;
     let index = connection.index;
     let headers = request.headers_mut();
     headers.insert(HOST, client.pool.addresses[index].authority().try_into().map_err(Error::usage)?);
@@ -103,11 +104,13 @@ pub(super) async fn exchange(client: &Client, request: &mut Request, start: Inst
         headers.append(AUTHORIZATION, token.clone());
     }
 
-    let if_lost = if request.method().is_safe() { Outcome::NotDone } else { Outcome::Unknown };
-    let response = match timeout(left(), connection.sender.send_request(request)).await {
-        Ok(Ok(response)) => Incoming::new(response, connection, client.clone(), if_lost).check().await,
-        Ok(Err(error)) => Err(no_response(&error).with_outcome(if_lost)),
-        Err(_) => Err(Error::timeout(client.timeout).with_outcome(if_lost)),
+    let outcome_if_lost = if request.method().is_safe() { Outcome::NotDone } else { Outcome::Unknown };
+    let response = match timeout(time_left(), connection.sender.send_request(request)).await {
+        Ok(Ok(response)) => {
+            Incoming::new(response, connection, client.clone(), outcome_if_lost).error_for_status().await
+        }
+        Ok(Err(error)) => Err(no_response_error(&error).with_outcome(outcome_if_lost)),
+        Err(_) => Err(Error::timeout(client.timeout).with_outcome(outcome_if_lost)),
     };
     if response.as_ref().is_err_and(Error::is_temporary) {
         client.pool.avoid(index);
@@ -115,7 +118,7 @@ pub(super) async fn exchange(client: &Client, request: &mut Request, start: Inst
     response
 }
 
-fn no_response(error: &hyper::Error) -> Error {
+fn no_response_error(error: &hyper::Error) -> Error {
     let message = match std::error::Error::source(error) {
         Some(cause) if error.is_user() => format!("cannot send the request: {cause}"),
         _ if error.is_parse() => {

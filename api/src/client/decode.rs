@@ -38,7 +38,7 @@ impl Buffer {
 }
 
 /// Parses one event. Returns `None` if the block has no data, as in a comment.
-pub(super) fn event(block: &[u8]) -> Option<Event<String>> {
+pub(super) fn parse_event(block: &[u8]) -> Option<Event<String>> {
     let text = String::from_utf8_lossy(block);
     let mut event = Event::<String>::default();
     let mut data = Vec::new();
@@ -67,7 +67,7 @@ mod tests {
             for chunk in text.as_bytes().chunks(size) {
                 buffer.bytes.extend_from_slice(chunk);
                 while let Some(block) = buffer.split(b"\n\n") {
-                    events.extend(event(&block).map(|event| [event.name, event.id, event.data]));
+                    events.extend(parse_event(&block).map(|event| [event.name, event.id, event.data]));
                 }
             }
             assert_eq!(events, [["put", "7", "{\"ü\":\"b: c\"}"], ["gap", "9.1", "1"]]);

@@ -15,11 +15,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// The delay before the next address is probed (RFC 8305 §5).
-const STAGGER: Duration = Duration::from_millis(250);
+const PROBE_STAGGER: Duration = Duration::from_millis(250);
 /// How long to wait for a ready node before falling back to one that is not ready. The server closes an unauthenticated
 /// connection after 5 s.
-const GRACE: Duration = Duration::from_secs(2);
-const MAX_ANSWER: usize = 64 * 1024;
+const FALLBACK_DELAY: Duration = Duration::from_secs(2);
+const MAX_PROBE_RESPONSE_BYTES: usize = 64 * 1024;
 
 /// Connects to a node that is ready. Falls back to any node that responds, because local reads and requests to workers
 /// need no quorum.
@@ -37,14 +37,14 @@ pub(super) async fn connect(pool: &Pool) -> Result<Connection, Vec<ConnectError>
         }
         let result = tokio::select! {
             result = probes.next() => result,
-            () = sleep(STAGGER), if untried.len() > 0 => continue,
+            () = sleep(PROBE_STAGGER), if untried.len() > 0 => continue,
             () = sleep_until(deadline), if fallback.is_some() => break fallback,
         };
         match result {
             Some(Ok((connection, true))) => break Some(connection),
             Some(Ok((connection, false))) if fallback.is_none() => {
                 fallback = Some(connection);
-                deadline = Instant::now() + GRACE;
+                deadline = Instant::now() + FALLBACK_DELAY;
             }
             Some(Ok(_)) => (),
             Some(Err(error)) => errors.push(error),
@@ -70,7 +70,7 @@ async fn probe(pool: &Pool, index: usize) -> Result<(Connection, bool), ConnectE
         let mut request = Request::new(http::Method::GET, crate::health::READY.spec().path.to_owned()).build()?;
         request.headers_mut().insert(HOST, address.authority().try_into()?);
         let (head, body) = connection.sender.send_request(request).await?.into_parts();
-        Limited::new(body, MAX_ANSWER).collect().await?;
+        Limited::new(body, MAX_PROBE_RESPONSE_BYTES).collect().await?;
         Ok::<_, Box<dyn std::error::Error + Send + Sync>>(head.status.is_success())
     };
     let is_ready = check_ready.await.map_err(|error| ConnectError::from_http(address, &*error))?;

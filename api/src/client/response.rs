@@ -15,10 +15,10 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// The size limit of a buffered body. Longer lists are paginated.
-const MAX_BODY: usize = 1 << 30;
+const MAX_BODY_BYTES: usize = 1 << 30;
 /// The size limit of one line or event. It fits a membership snapshot of 100,000 nodes.
-const MAX_ITEM: usize = 64 << 20;
-const MAX_PROBLEM: usize = 2 << 20;
+const MAX_ITEM_BYTES: usize = 64 << 20;
+const MAX_ERROR_BODY_BYTES: usize = 2 << 20;
 
 /// A successful response. Reading it fails if the connection breaks or the body is malformed.
 ///
@@ -50,7 +50,7 @@ impl<R> Response<R> {
     /// Makes reads from a stream fail if nothing, not even a keep-alive, arrives for this long.
     #[must_use]
     pub fn idle_timeout(mut self, timeout: Duration) -> Self {
-        self.0.idle = timeout;
+        self.0.idle_timeout = timeout;
         self
     }
 
@@ -85,7 +85,7 @@ impl<T: DeserializeOwned> Response<Json<T>> {
 impl<T: DeserializeOwned> Response<Lines<T>> {
     /// Reads and decodes the next line. Returns `None` at the end of the stream.
     pub async fn next(&mut self) -> Result<Option<T>, Error> {
-        self.0.item(b"\n").await?.map(|line| self.0.parse(&line)).transpose()
+        self.0.next_item(b"\n").await?.map(|line| self.0.parse(&line)).transpose()
     }
 }
 
@@ -98,8 +98,8 @@ impl<T: DeserializeOwned> Response<Events<T>> {
 
     /// Reads the next event without decoding its data.
     pub async fn next_raw(&mut self) -> Result<Option<Event<String>>, Error> {
-        while let Some(block) = self.0.item(b"\n\n").await? {
-            if let Some(event) = decode::event(&block) {
+        while let Some(block) = self.0.next_item(b"\n\n").await? {
+            if let Some(event) = decode::parse_event(&block) {
                 return Ok(Some(event));
             }
         }
@@ -111,12 +111,12 @@ impl<T: DeserializeOwned> Response<Events<T>> {
 pub(super) struct Incoming {
     response: http::Response<hyper::body::Incoming>,
     buffer: Buffer,
-    idle: Duration,
+    idle_timeout: Duration,
     /// Returned to the pool at the end of the body.
     connection: Option<Connection>,
     client: Client,
     /// The outcome of the request if the response cannot be read.
-    if_lost: Outcome,
+    outcome_if_lost: Outcome,
 }
 
 impl Incoming {
@@ -124,19 +124,28 @@ impl Incoming {
         response: http::Response<hyper::body::Incoming>,
         connection: Connection,
         client: Client,
-        if_lost: Outcome,
+        outcome_if_lost: Outcome,
     ) -> Self {
-        Self { response, buffer: Buffer::default(), idle: Duration::MAX, connection: Some(connection), client, if_lost }
+        Self {
+            response,
+            buffer: Buffer::default(),
+            idle_timeout: Duration::MAX,
+            connection: Some(connection),
+            client,
+            outcome_if_lost,
+        }
     }
 
     /// Turns an error status into an error.
-    pub(super) async fn check(mut self) -> Result<Self, Error> {
+    pub(super) async fn error_for_status(mut self) -> Result<Self, Error> {
         let status = self.response.status();
         if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(self);
         }
         let cause = Cause::Status(status.as_u16(), Box::new(std::mem::take(self.response.headers_mut())));
-        if let Ok(problem) = self.read_all(MAX_PROBLEM).await.and_then(|()| self.parse::<Problem>(&self.buffer.bytes)) {
+        if let Ok(problem) =
+            self.read_all(MAX_ERROR_BODY_BYTES).await.and_then(|()| self.parse::<Problem>(&self.buffer.bytes))
+        {
             return Err(Error::from(problem).with_cause(cause));
         }
         // The response probably comes from an HTTP proxy, which sends no error code. Derive one from the status.
@@ -148,7 +157,7 @@ impl Incoming {
             504 => Code::Timeout,
             _ => Code::Other,
         };
-        let outcome = if status.is_server_error() { self.if_lost } else { Outcome::NotDone };
+        let outcome = if status.is_server_error() { self.outcome_if_lost } else { Outcome::NotDone };
         let error = Error::protocol(format!("the API responded with HTTP {status}"));
         Err(error.with_code(code).with_outcome(outcome).with_cause(cause))
     }
@@ -159,28 +168,30 @@ impl Incoming {
 
     /// Reads the rest of the body into memory.
     pub(super) async fn buffer(&mut self) -> Result<(), Error> {
-        self.read_all(MAX_BODY).await
+        self.read_all(MAX_BODY_BYTES).await
     }
 
     async fn read_all(&mut self, limit: usize) -> Result<(), Error> {
         let timeout = self.client.timeout;
-        let if_lost = self.if_lost;
+        let outcome_if_lost = self.outcome_if_lost;
         let reading = async {
             while self.fill(limit).await? {}
             Ok(())
         };
-        tokio::time::timeout(timeout, reading).await.map_err(|_| Error::timeout(timeout).with_outcome(if_lost))?
+        tokio::time::timeout(timeout, reading)
+            .await
+            .map_err(|_| Error::timeout(timeout).with_outcome(outcome_if_lost))?
     }
 
     /// Reads the next item of a stream, skipping blank keep-alives.
-    async fn item(&mut self, delimiter: &[u8]) -> Result<Option<Bytes>, Error> {
+    async fn next_item(&mut self, delimiter: &[u8]) -> Result<Option<Bytes>, Error> {
         loop {
             match self.buffer.split(delimiter) {
                 Some(item) if item.trim_ascii().is_empty() => (),
                 Some(item) => return Ok(Some(item)),
-                None if self.fill(MAX_ITEM).await? => (),
+                None if self.fill(MAX_ITEM_BYTES).await? => (),
                 None if self.buffer.bytes.trim_ascii().is_empty() => return Ok(None),
-                None => return Err(self.cut_off("the last item is incomplete")),
+                None => return Err(self.truncated_error("the last item is incomplete")),
             }
         }
     }
@@ -188,7 +199,7 @@ impl Incoming {
     /// Appends the next chunk to the buffer. Returns `false` at the end of the body.
     async fn fill(&mut self, limit: usize) -> Result<bool, Error> {
         if self.buffer.bytes.len() > limit {
-            return Err(Error::protocol("the API response is too large").with_outcome(self.if_lost));
+            return Err(Error::protocol("the API response is too large").with_outcome(self.outcome_if_lost));
         }
         let Some(chunk) = self.receive().await? else { return Ok(false) };
         self.buffer.bytes.extend_from_slice(&chunk);
@@ -196,11 +207,11 @@ impl Incoming {
     }
 
     async fn receive(&mut self) -> Result<Option<Bytes>, Error> {
-        let idle = self.idle;
-        let if_lost = self.if_lost;
-        let timed_out = |_| Error::timeout(idle).with_outcome(if_lost);
+        let idle = self.idle_timeout;
+        let outcome_if_lost = self.outcome_if_lost;
+        let timed_out = |_| Error::timeout(idle).with_outcome(outcome_if_lost);
         while let Some(frame) = tokio::time::timeout(idle, self.response.body_mut().frame()).await.map_err(timed_out)? {
-            if let Ok(data) = frame.map_err(|error| self.cut_off(&error.to_string()))?.into_data() {
+            if let Ok(data) = frame.map_err(|error| self.truncated_error(&error.to_string()))?.into_data() {
                 return Ok(Some(data));
             }
         }
@@ -213,13 +224,13 @@ impl Incoming {
     fn parse<T: DeserializeOwned>(&self, json: &[u8]) -> Result<T, Error> {
         serde_json::from_slice(json).map_err(|error| {
             Error::protocol(format!("the API response is not JSON of the expected type ({error})"))
-                .with_outcome(self.if_lost)
+                .with_outcome(self.outcome_if_lost)
         })
     }
 
-    fn cut_off(&self, reason: &str) -> Error {
+    fn truncated_error(&self, reason: &str) -> Error {
         Error::new(ErrorKind::Transport, format!("the API response was truncated: {reason}"))
             .with_cause(Cause::Truncated)
-            .with_outcome(self.if_lost)
+            .with_outcome(self.outcome_if_lost)
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 /// The server reports progress at least every 10 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl Client {
     /// Appends records atomically. Retries never store them twice.
@@ -63,7 +63,7 @@ impl Reader {
             if self.query.topic_id.is_none() || !error.is_temporary() || timed_out {
                 return Err(error);
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         Ok(None)
     }

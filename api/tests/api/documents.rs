@@ -3,15 +3,18 @@
 use longshore_api::{Access, openapi, routes};
 use serde_json::Value;
 
-fn compare(name: &str, update: impl Fn(&str) -> String) {
+fn assert_up_to_date(name: &str, update: impl Fn(&str) -> String) {
     let path = format!("{}/../docs/{name}", env!("CARGO_MANIFEST_DIR"));
     let committed = std::fs::read_to_string(&path).unwrap_or_default();
     let expected = update(&committed);
     if std::env::var_os("WRITE_OPENAPI").is_some() {
         return std::fs::write(path, expected).unwrap();
     }
-    let first = committed.lines().zip(expected.lines()).find(|(old, new)| old != new);
-    assert!(committed == expected, "docs/{name} is outdated; run `just openapi`. First difference: {first:?}");
+    let first_difference = committed.lines().zip(expected.lines()).find(|(old, new)| old != new);
+    assert!(
+        committed == expected,
+        "docs/{name} is outdated; run `just openapi`. First difference: {first_difference:?}"
+    );
 }
 
 fn document() -> Value {
@@ -20,7 +23,7 @@ fn document() -> Value {
 
 #[test]
 fn committed_openapi_document_is_up_to_date() {
-    compare("openapi.json", |_| openapi::document().to_owned());
+    assert_up_to_date("openapi.json", |_| openapi::document().to_owned());
 }
 
 #[test]
@@ -35,7 +38,7 @@ fn every_reference_resolves() {
 
 #[test]
 fn committed_route_table_is_up_to_date() {
-    const HEAD: &str = "| route | access | |\n|---|---|---|\n";
+    const TABLE_HEADER: &str = "| route | access | |\n|---|---|---|\n";
     let document = document();
     let mut rows = String::new();
     for route in routes() {
@@ -46,8 +49,8 @@ fn committed_route_table_is_up_to_date() {
         let site = if route.site { ", site" } else { "" };
         rows += &format!("| `{method} {path}` | {access}{site}{task} | {summary} |\n");
     }
-    compare("api.md", |page| {
-        let (before, table) = page.split_once(HEAD).unwrap();
-        format!("{before}{HEAD}{rows}\n{}", table.split_once("\n\n").unwrap().1)
+    assert_up_to_date("api.md", |page| {
+        let (before, table) = page.split_once(TABLE_HEADER).unwrap();
+        format!("{before}{TABLE_HEADER}{rows}\n{}", table.split_once("\n\n").unwrap().1)
     });
 }

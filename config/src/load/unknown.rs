@@ -8,28 +8,28 @@ pub(super) fn is_unknown_key(error: &toml::de::Error) -> bool {
 }
 
 /// Returns the document without the key whose name starts at byte `offset`, or `None` if there is no such key.
-pub(super) fn remove_key(text: &str, at: usize) -> Option<String> {
+pub(super) fn remove_key(text: &str, offset: usize) -> Option<String> {
     let mut document = DeTable::parse(text).ok()?;
-    if !remove(document.get_mut(), at) {
+    if !remove_from_table(document.get_mut(), offset) {
         return None;
     }
-    let rest: toml::Table = serde::Deserialize::deserialize(Deserializer::from(document)).ok()?;
-    Some(rest.to_string())
+    let remaining: toml::Table = serde::Deserialize::deserialize(Deserializer::from(document)).ok()?;
+    Some(remaining.to_string())
 }
 
-fn remove(table: &mut DeTable<'_>, at: usize) -> bool {
-    if let Some(key) = table.keys().find(|key| key.span().start == at).cloned()
+fn remove_from_table(table: &mut DeTable<'_>, offset: usize) -> bool {
+    if let Some(key) = table.keys().find(|key| key.span().start == offset).cloned()
         && table.remove(&key).is_some()
     {
         return true;
     }
-    table.iter_mut().any(|(_, value)| remove_below(value.get_mut(), at))
+    table.iter_mut().any(|(_, value)| remove_from_value(value.get_mut(), offset))
 }
 
-fn remove_below(value: &mut DeValue<'_>, at: usize) -> bool {
+fn remove_from_value(value: &mut DeValue<'_>, offset: usize) -> bool {
     match value {
-        DeValue::Table(table) => remove(table, at),
-        DeValue::Array(items) => items.iter_mut().any(|item| remove_below(item.get_mut(), at)),
+        DeValue::Table(table) => remove_from_table(table, offset),
+        DeValue::Array(items) => items.iter_mut().any(|item| remove_from_value(item.get_mut(), offset)),
         _ => false,
     }
 }

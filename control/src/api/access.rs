@@ -8,7 +8,7 @@
 //! it to a local TCP port.
 
 use super::Context;
-use super::browsers::{check_host, check_page};
+use super::browsers::{check_host, check_origin};
 use super::dashboard::Session;
 use super::site::Site;
 use crate::clock::now_ms;
@@ -20,7 +20,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt as _, stream};
 use longshore_api::Access;
 use longshore_api::route::Spec;
-use longshore_http::{Caller, Problem, problem_from};
+use longshore_http::{ClientConnection, Problem, convert_rejection};
 use longshore_state::{Scope, Token};
 use longshore_transport::LogLimit;
 use longshore_wire::{ClusterUri, Code, Digest, Failure};
@@ -32,38 +32,38 @@ use tokio::time::sleep;
 
 /// How requests to a listener are authorized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Guard {
+pub(crate) enum AuthMode {
     /// By the file permissions of the Unix socket.
-    Mode,
+    FilePermissions,
     /// By a bearer token.
     Token,
 }
 
 /// The authorization requirements of a route.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Rule {
+pub(super) struct AccessRule {
     pub(super) access: Access,
     /// Whether the route accepts site tokens, which are limited by a selector.
-    pub(super) site: bool,
+    pub(super) allows_site_tokens: bool,
 }
 
-impl Rule {
-    pub(super) const fn of(spec: &Spec) -> Self {
-        Self { access: spec.access, site: spec.site }
+impl AccessRule {
+    pub(super) const fn for_route(spec: &Spec) -> Self {
+        Self { access: spec.access, allows_site_tokens: spec.site }
     }
 }
 
 /// How often the token of a long-running response is checked for revocation and expiry.
-pub(super) const CHECK: Duration = Duration::from_secs(1);
+pub(super) const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The caller name for public routes. Anyone can call them, so their requests are not logged.
-const PROBE: &str = "probe";
+const ANONYMOUS_CALLER: &str = "probe";
 
 /// Appended to errors about a missing, invalid or insufficient token.
 const TOKEN_ADVICE: &str = "get a token from an admin (`longshore token create`) and pass it to the CLI with \
     --token-file or LONGSHORE_TOKEN_FILE; on the node's own machine, the user that runs the node needs no token";
 
-static REFUSALS: LogLimit = LogLimit::new("rejected API requests");
+static REJECTION_LOG_LIMIT: LogLimit = LogLimit::new("rejected API requests");
 
 /// The caller's name for logs: the name of a token, or `socket`. Added to every request as an extension.
 #[derive(Debug, Clone)]
@@ -71,42 +71,42 @@ pub(super) struct CallerName(pub(super) String);
 
 /// The credential that authorized a request. Added to every request as an extension.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ShownToken {
+pub(super) struct CallerToken {
     /// The hash of the token. `None` on the Unix socket and for public routes.
     pub(super) digest: Option<Digest>,
     /// The dashboard session, if the caller presented one instead of the token itself.
     pub(super) session: Option<Session>,
 }
 
-impl ShownToken {
+impl CallerToken {
     const NONE: Self = Self { digest: None, session: None };
 
-    const fn can_end(self) -> bool {
+    const fn is_revocable(self) -> bool {
         self.digest.is_some() || self.session.is_some()
     }
 
     /// Resolves when the token is revoked or expires. Requests and streams that it authorized must then be closed.
-    pub(super) async fn ended(self, group: Group) -> Failure {
+    pub(super) async fn invalidated(self, group: Group) -> Failure {
         let key = group.state().ticket_key();
         while let Some(session) = self.session {
             if group.state().ticket_key() != key {
                 return Failure::new(Code::Unauthenticated, "dashboard session revoked by `credential rekey`");
             }
-            if let Err(failure) = session.check(&group.state(), now_ms()) {
+            if let Err(failure) = session.validate(&group.state(), now_ms()) {
                 return failure;
             }
-            sleep(CHECK).await;
+            sleep(TOKEN_CHECK_INTERVAL).await;
         }
         let Some(digest) = self.digest else { return pending().await };
         while group.state().tokens().any(|token| token.digest == digest && !has_expired(token)) {
-            sleep(CHECK).await;
+            sleep(TOKEN_CHECK_INTERVAL).await;
         }
         Failure::new(Code::Unauthenticated, "the token was revoked or has expired")
     }
 }
 
 /// Returns the minimum token scope for an access level, or `None` if no token is required.
-const fn needed_scope(access: Access) -> Option<Scope> {
+const fn required_scope(access: Access) -> Option<Scope> {
     match access {
         Access::Public => None,
         Access::Metrics => Some(Scope::Metrics),
@@ -117,24 +117,24 @@ const fn needed_scope(access: Access) -> Option<Scope> {
 }
 
 /// Authorizes a request, passes it to `next`, writes the audit log line, and records the request metrics.
-pub(super) async fn enter<F: Future<Output = Response>>(
-    (context, guard, rule): (&Context, Guard, Rule),
+pub(super) async fn authorize_and_run<F: Future<Output = Response>>(
+    (context, auth_mode, rule): (&Context, AuthMode, AccessRule),
     request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
     let started_at = Instant::now();
     let method = request.method().clone();
-    let authorization = allowed(context, guard, rule, &request);
-    let response = checked(context, authorization, request, next).await;
-    let mut response = problem_from(response).await;
-    response.headers_mut().insert(longshore_http::INDEX, context.group.index().into());
-    context.request_counts.count(&method, response.status(), started_at.elapsed());
+    let authorization = authorize(context, auth_mode, rule, &request);
+    let response = run_or_reject(context, authorization, request, next).await;
+    let mut response = convert_rejection(response).await;
+    response.headers_mut().insert(longshore_http::INDEX, context.group.committed_index().into());
+    context.request_metrics.record(&method, response.status(), started_at.elapsed());
     response
 }
 
-async fn checked<F: Future<Output = Response>>(
+async fn run_or_reject<F: Future<Output = Response>>(
     context: &Context,
-    authorization: Result<(String, ShownToken, Site), Refused>,
+    authorization: Result<(String, CallerToken, Site), Rejection>,
     mut request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
@@ -143,10 +143,10 @@ async fn checked<F: Future<Output = Response>>(
             request.extensions_mut().insert(CallerName(caller.clone()));
             request.extensions_mut().insert(token);
             request.extensions_mut().insert(site);
-            longshore_http::kv::default_since(request.headers_mut(), context.group.index());
+            longshore_http::kv::default_since(request.headers_mut(), context.group.committed_index());
             let is_write = ![Method::GET, Method::HEAD].contains(request.method());
             let should_log = is_write
-                && (token.can_end() || caller != PROBE)
+                && (token.is_revocable() || caller != ANONYMOUS_CALLER)
                 && tracing::enabled!(target: "longshore::audit", tracing::Level::INFO);
             let logged_request = should_log.then(|| (request.method().clone(), request.uri().clone()));
             let response = next(request).await;
@@ -155,15 +155,19 @@ async fn checked<F: Future<Output = Response>>(
                 let path = uri.path();
                 tracing::info!(target: "longshore::audit", who = %caller, %method, path, status, "audit: a change");
             }
-            if token.can_end() { while_valid(response, token.ended(context.group.clone())) } else { response }
+            if token.is_revocable() {
+                abort_on_invalidation(response, token.invalidated(context.group.clone()))
+            } else {
+                response
+            }
         }
-        Err(Refused { caller, failure }) => {
+        Err(Rejection { caller, failure }) => {
             let status = failure.code.http_status();
-            let why = failure.message.as_str();
+            let reason = failure.message.as_str();
             let method = request.method();
             let path = request.uri().path();
-            if REFUSALS.allows() {
-                tracing::info!(target: "longshore::audit", who = caller, %method, path, status, why, "audit: refused");
+            if REJECTION_LOG_LIMIT.allow() {
+                tracing::info!(target: "longshore::audit", who = caller, %method, path, status, reason, "audit: refused");
             }
             let mut response = Problem::from(failure).into_response();
             response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
@@ -173,7 +177,7 @@ async fn checked<F: Future<Output = Response>>(
 }
 
 /// Aborts a streaming response, such as a watch, when `invalidated` resolves. Other responses are returned unchanged.
-fn while_valid(response: Response, invalidated: impl Future<Output = Failure> + Send + 'static) -> Response {
+fn abort_on_invalidation(response: Response, invalidated: impl Future<Output = Failure> + Send + 'static) -> Response {
     if response.body().size_hint().exact().is_some() {
         return response;
     }
@@ -191,79 +195,82 @@ fn while_valid(response: Response, invalidated: impl Future<Output = Failure> + 
 }
 
 /// A rejected request: the caller's name for the audit log, and the error to return.
-struct Refused {
+struct Rejection {
     caller: String,
     failure: Failure,
 }
 
 /// Authenticates the caller and checks its permissions. Returns its name, token and site.
-fn allowed(
+fn authorize(
     context: &Context,
-    guard: Guard,
-    rule: Rule,
+    auth_mode: AuthMode,
+    rule: AccessRule,
     request: &Request,
-) -> Result<(String, ShownToken, Site), Refused> {
+) -> Result<(String, CallerToken, Site), Rejection> {
     let state = context.group.state();
     let headers = request.headers();
-    let reject =
-        |name: &str, code: Code, why: String| Refused { caller: name.to_owned(), failure: Failure::new(code, why) };
-    let reject_page = |why: String| reject("web page", Code::Forbidden, why);
-    check_page(headers).map_err(reject_page)?;
-    if guard == Guard::Mode {
+    let reject = |name: &str, code: Code, reason: String| Rejection {
+        caller: name.to_owned(),
+        failure: Failure::new(code, reason),
+    };
+    let reject_page = |reason: String| reject("web page", Code::Forbidden, reason);
+    check_origin(headers).map_err(reject_page)?;
+    if auth_mode == AuthMode::FilePermissions {
         let is_control_node_name = |name: &str| {
             let advertised = |address: &ClusterUri| address.host.eq_ignore_ascii_case(name);
             state.controls().any(|node| node.name.eq_ignore_ascii_case(name) || node.addresses.iter().any(advertised))
         };
         check_host(headers, is_control_node_name).map_err(reject_page)?;
-        return Ok(("socket".to_owned(), ShownToken::NONE, Site::default()));
+        return Ok(("socket".to_owned(), CallerToken::NONE, Site::default()));
     }
     // `Host` is not checked: a load balancer may probe under any host name, and the response is not confidential.
-    let Some(required) = needed_scope(rule.access) else {
-        return Ok((PROBE.to_owned(), ShownToken::NONE, Site::default()));
+    let Some(required) = required_scope(rule.access) else {
+        return Ok((ANONYMOUS_CALLER.to_owned(), CallerToken::NONE, Site::default()));
     };
-    let Some(presented) = bearer(headers) else {
-        let why = format!("this API address requires a token (Authorization: Bearer …); {TOKEN_ADVICE}");
-        return Err(reject("no token", Code::Unauthenticated, why));
+    let Some(presented) = bearer_token(headers) else {
+        let reason = format!("this API address requires a token (Authorization: Bearer …); {TOKEN_ADVICE}");
+        return Err(reject("no token", Code::Unauthenticated, reason));
     };
     let reject_session = |failure: Failure| reject("dashboard", failure.code, failure.message);
     let session = Session::open(context, presented).transpose().map_err(reject_session)?;
     if session.is_some_and(|session| session.read_only) && required > Scope::Read {
         return Err(reject("dashboard", Code::Forbidden, "this dashboard session is read-only".to_owned()));
     }
-    let token = match session.map(|session| session.check(&state, now_ms())).transpose().map_err(reject_session)? {
-        None => find(state.tokens(), presented),
+    let token = match session.map(|session| session.validate(&state, now_ms())).transpose().map_err(reject_session)? {
+        None => find_token(state.tokens(), presented),
         Some(Some(parent)) => Some(parent),
         Some(None) => {
-            if let Some(connection) = request.extensions().get::<Caller>() {
-                connection.known_as("socket");
+            if let Some(connection) = request.extensions().get::<ClientConnection>() {
+                connection.mark_authenticated("socket");
             }
-            return Ok(("socket".to_owned(), ShownToken { digest: None, session }, Site::default()));
+            return Ok(("socket".to_owned(), CallerToken { digest: None, session }, Site::default()));
         }
     };
     let Some(token) = token else {
-        let why = format!("this token is unknown or was revoked; {TOKEN_ADVICE}");
-        return Err(reject("unknown token", Code::Unauthenticated, why));
+        let reason = format!("this token is unknown or was revoked; {TOKEN_ADVICE}");
+        return Err(reject("unknown token", Code::Unauthenticated, reason));
     };
-    let site = check_token(token, required, rule).map_err(|failure| Refused { caller: token.name.clone(), failure })?;
-    if let Some(connection) = request.extensions().get::<Caller>() {
-        connection.known_as(&token.name);
+    let site =
+        check_token(token, required, rule).map_err(|failure| Rejection { caller: token.name.clone(), failure })?;
+    if let Some(connection) = request.extensions().get::<ClientConnection>() {
+        connection.mark_authenticated(&token.name);
     }
-    Ok((token.name.clone(), ShownToken { digest: Some(token.digest), session }, site))
+    Ok((token.name.clone(), CallerToken { digest: Some(token.digest), session }, site))
 }
 
 /// Checks the expiry, scope and selector of a known token against a route's requirements. Returns the token's site.
-fn check_token(token: &Token, required: Scope, rule: Rule) -> Result<Site, Failure> {
+fn check_token(token: &Token, required: Scope, rule: AccessRule) -> Result<Site, Failure> {
     let Token { name, scope, .. } = token;
     if has_expired(token) {
         return Err(Failure::new(Code::Unauthenticated, format!("the token '{name}' has expired; {TOKEN_ADVICE}")));
     }
     if *scope < required {
-        let why = format!("the token '{name}' has the scope {scope}; this needs {required}; {TOKEN_ADVICE}");
-        return Err(Failure::new(Code::Forbidden, why));
+        let reason = format!("the token '{name}' has the scope {scope}; this needs {required}; {TOKEN_ADVICE}");
+        return Err(Failure::new(Code::Forbidden, reason));
     }
-    let site = Site::of(token);
-    if !rule.site {
-        site.refuse("read or change cluster-wide resources")?;
+    let site = Site::from_token(token);
+    if !rule.allows_site_tokens {
+        site.require_unrestricted("read or change cluster-wide resources")?;
     }
     Ok(site)
 }
@@ -272,19 +279,19 @@ fn has_expired(token: &Token) -> bool {
     token.expires_ms.is_some_and(|expires| expires <= now_ms())
 }
 
-fn bearer(headers: &HeaderMap) -> Option<&str> {
+fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     let (scheme, token) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
 /// Finds the presented token. Compares it with every token in constant time, so that timing does not reveal how much
 /// of a guess was correct.
-fn find<'a>(tokens: impl Iterator<Item = &'a Token>, presented: &str) -> Option<&'a Token> {
-    let digest = hash(presented);
+fn find_token<'a>(tokens: impl Iterator<Item = &'a Token>, presented: &str) -> Option<&'a Token> {
+    let digest = hash_token(presented);
     tokens.fold(None, |found, token| if token.digest.0.ct_eq(&digest.0).into() { Some(token) } else { found })
 }
 
 /// Returns the SHA-256 of a token. The cluster stores only this hash.
-pub(super) fn hash(token: &str) -> Digest {
+pub(super) fn hash_token(token: &str) -> Digest {
     Digest(Sha256::digest(token).into())
 }

@@ -6,7 +6,7 @@ use longshore_api::admissions::{
 };
 use longshore_api::{Consistency, ReadQuery};
 use longshore_http::{Input, Problem};
-use longshore_state::{self as stored, AdmissionCommand, AdmissionStatus, Command, MAX_NODES, TicketKey};
+use longshore_state::{self as stored, AdmissionCommand, AdmissionStatus, Command, MAX_NODES_PER_COMMAND, TicketKey};
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(admissions::LIST, list).add(admissions::ADMIT, admit).add(admissions::REKEY, rekey)
@@ -22,19 +22,19 @@ async fn admit(api: Api, input: Input<0, (), Admit>) -> Result<AdmitResult, Prob
         return Err(Problem::invalid("specify either `nodes` or `all`"));
     }
     let state = api.read(Consistency::Linearizable).await?;
-    let mut chosen = nodes.iter().map(|node| state.find_admission(node)).collect::<Result<Vec<_>, _>>()?;
-    chosen.extend(state.admissions().filter(|each| all && each.is_waiting()));
+    let mut selected = nodes.iter().map(|node| state.find_admission(node)).collect::<Result<Vec<_>, _>>()?;
+    selected.extend(state.admissions().filter(|admission| all && admission.is_waiting()));
     // Secret rotations that the cluster has lost are replayed in their original order.
-    chosen.sort_by_key(|each| (each.ticket.secret.created_ms, each.node));
-    chosen.dedup_by_key(|each| each.node);
+    selected.sort_by_key(|admission| (admission.ticket.secret.created_ms, admission.node));
+    selected.dedup_by_key(|admission| admission.node);
     let mut admitted = Vec::new();
     let mut refused = Vec::new();
-    for chunk in chosen.chunks(MAX_NODES) {
-        let commands = chunk.iter().map(|each| Command::Admission(AdmissionCommand::Admit(each.node)));
-        for (each, outcome) in chunk.iter().zip(api.group.propose(commands.collect()).await?) {
-            let list = if outcome.is_ok() { &mut admitted } else { &mut refused };
+    for chunk in selected.chunks(MAX_NODES_PER_COMMAND) {
+        let commands = chunk.iter().map(|admission| Command::Admission(AdmissionCommand::Admit(admission.node)));
+        for (admission, outcome) in chunk.iter().zip(api.group.propose(commands.collect()).await?) {
+            let outcomes = if outcome.is_ok() { &mut admitted } else { &mut refused };
             let reason = outcome.err().map(|failure| failure.message);
-            list.push(AdmitOutcome { id: each.node.to_string(), name: each.ticket.name.clone(), reason });
+            outcomes.push(AdmitOutcome { id: admission.node.to_string(), name: admission.ticket.name.clone(), reason });
         }
     }
     Ok(AdmitResult { admitted, refused })

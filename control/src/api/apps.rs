@@ -5,12 +5,12 @@ pub(super) mod describe;
 use super::access::CallerName;
 use super::requests::data::{announce_removal, expiry_warning};
 use super::{Api, Routes};
-use crate::services::incoming::UPLOAD;
+use crate::resources::upload::UPLOAD_MEMORY_BYTES;
 use axum::body::Body;
 use futures_util::TryStreamExt;
 use longshore_api::apps::{self, App, AppDetails, AppRemoved, Deployed, RemoveAppQuery, RemovedData};
 use longshore_api::{Consistency, ReadQuery};
-use longshore_http::{Caller, Input, Problem};
+use longshore_http::{ClientConnection, Input, Problem};
 use longshore_state::{Command, Reply};
 use longshore_wire::data::RETENTION_DAYS;
 use longshore_wire::{Code, Failure};
@@ -23,9 +23,9 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 /// Stores the archive, replicates it to a majority of the control nodes, and then commits the app.
 async fn deploy(api: Api, input: Input<0, (), Body>) -> Result<Deployed, Problem> {
-    let connection = input.extension::<Caller>();
+    let connection = input.extension::<ClientConnection>();
     let body = input.body;
-    connection.keep(UPLOAD)?;
+    connection.reserve(UPLOAD_MEMORY_BYTES)?;
     let reader = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
     let inspection = api.blobs.store(std::pin::pin!(reader), None).await?;
     let digest = inspection.digest;
@@ -33,7 +33,7 @@ async fn deploy(api: Api, input: Input<0, (), Body>) -> Result<Deployed, Problem
     let install = Command::InstallApp { manifest: inspection.manifest, digest, size };
     // Check the feature level before replicating: an older control node would reject the archive as invalid.
     if api.group.state().check_command(&install).is_err()
-        && let Err(failure) = api.read_newest().await.check_command(&install)
+        && let Err(failure) = api.read_best_effort().await.check_command(&install)
         && failure.code == Code::Unsupported
     {
         return Err(failure.into());
@@ -62,21 +62,21 @@ async fn show(api: Api, Input { path: [app], query, .. }: Input<1, ReadQuery>) -
 async fn remove(api: Api, input: Input<1, RemoveAppQuery>) -> Result<AppRemoved, Problem> {
     let CallerName(caller) = input.extension();
     let [app] = input.path;
-    let mut answer = AppRemoved { app: app.clone(), removed: true, ..AppRemoved::default() };
+    let mut response = AppRemoved { app: app.clone(), removed: true, ..AppRemoved::default() };
     if input.query.purge {
         api.group.propose_one(Command::PurgeApp { app: app.clone() }).await?;
         let state = api.read_after_write().await;
-        answer.data = Some(RemovedData::Purged);
-        answer.workers_pending = Some(announce_removal(&api, &state, &app, caller).await);
+        response.data = Some(RemovedData::Purged);
+        response.workers_pending = Some(announce_removal(&api, &state, &app, caller).await);
     } else {
         let state = api.read(Consistency::Linearizable).await?;
         state.app(&app).ok_or_else(|| not_found(&app))?;
         api.group.propose_one(Command::RemoveApp { app }).await?;
-        answer.data = Some(RemovedData::SetAside);
-        answer.retention_days = state.tracks_data().then_some(RETENTION_DAYS);
-        answer.data_warning = expiry_warning(state.workers());
+        response.data = Some(RemovedData::SetAside);
+        response.retention_days = state.tracks_data().then_some(RETENTION_DAYS);
+        response.data_warning = expiry_warning(state.workers());
     }
-    Ok(answer)
+    Ok(response)
 }
 
 fn not_found(app: &str) -> Failure {

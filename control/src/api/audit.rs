@@ -4,18 +4,18 @@
 
 use super::access::CallerName;
 use crate::consensus::Group;
-use crate::consensus::audit::acting;
+use crate::consensus::audit::with_actor;
 use axum::response::Response;
-use longshore_http::{Endpoint, Received};
+use longshore_http::{BufferedRequest, Endpoint};
 use longshore_state::NewEvent;
 
-pub(super) async fn run(group: &Group, endpoint: &Endpoint, received: Received) -> Response {
+pub(super) async fn run_audited(group: &Group, endpoint: &Endpoint, received: BufferedRequest) -> Response {
     let method = endpoint.spec.method;
     let request = &received.request;
     let caller = if method.is_safe() { None } else { request.extensions().get().cloned() };
     let Some(CallerName(caller)) = caller else { return endpoint.run(received).await };
     let uri = request.uri().clone();
-    let (response, is_audited) = acting(caller.clone(), std::pin::pin!(endpoint.run(received))).await;
+    let (response, is_audited) = with_actor(caller.clone(), std::pin::pin!(endpoint.run(received))).await;
     if !is_audited && response.status().is_success() {
         let event = NewEvent::action("api.request", format!("called {method} {}", uri.path()));
         group.record(&caller, event.with("method", method.as_str()).with("path", uri.path()));

@@ -14,22 +14,22 @@ use std::net::IpAddr;
 
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 /// Maximum number of characters of a header value that an error message quotes.
-const SHOWN: usize = 100;
+const MAX_QUOTED_CHARS: usize = 100;
 
-fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
+fn header_text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name).map(|value| value.to_str().unwrap_or("?"))
 }
 
 /// Rejects a request that was sent by a web page of another origin.
-pub(super) fn check_page(headers: &HeaderMap) -> Result<(), String> {
-    let host = text(headers, header::HOST);
+pub(super) fn check_origin(headers: &HeaderMap) -> Result<(), String> {
+    let host = header_text(headers, header::HOST);
     let is_same_origin = |origin: &&str| origin.split_once("://").is_some_and(|(_, authority)| Some(authority) == host);
-    let foreign_origin = text(headers, header::ORIGIN).filter(|origin| !is_same_origin(origin));
-    let foreign_site = text(headers, FETCH_SITE).filter(|site| !["same-origin", "none"].contains(site));
+    let foreign_origin = header_text(headers, header::ORIGIN).filter(|origin| !is_same_origin(origin));
+    let foreign_site = header_text(headers, FETCH_SITE).filter(|site| !["same-origin", "none"].contains(site));
     match foreign_origin.or(foreign_site) {
         None => Ok(()),
         Some(page) => Err(format!(
-            "cross-origin request from a web page ({page:.SHOWN$}) is not allowed; use the CLI or another API client"
+            "cross-origin request from a web page ({page:.MAX_QUOTED_CHARS$}) is not allowed; use the CLI or another API client"
         )),
     }
 }
@@ -38,7 +38,7 @@ pub(super) fn check_page(headers: &HeaderMap) -> Result<(), String> {
 /// listeners require a token, which a page does not have.
 pub(super) fn check_host(headers: &HeaderMap, is_own_name: impl Fn(&str) -> bool) -> Result<(), String> {
     // Browsers always send `Host`. Other clients may omit it.
-    let Some(host) = text(headers, header::HOST).filter(|host| !host.is_empty()) else { return Ok(()) };
+    let Some(host) = header_text(headers, header::HOST).filter(|host| !host.is_empty()) else { return Ok(()) };
     let authority = host.parse::<Authority>().ok();
     let name = authority.as_ref().map_or("?.", Authority::host);
     let address = name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
@@ -47,7 +47,7 @@ pub(super) fn check_host(headers: &HeaderMap, is_own_name: impl Fn(&str) -> bool
         return Ok(());
     }
     Err(format!(
-        "host '{host:.SHOWN$}' is not the name of a control node, so a web page may have sent this request; use \
+        "host '{host:.MAX_QUOTED_CHARS$}' is not the name of a control node, so a web page may have sent this request; use \
          'localhost' as the host on the Unix socket"
     ))
 }
@@ -65,11 +65,11 @@ mod tests {
     #[test]
     fn cross_origin_requests_are_rejected() {
         const HOST: (&str, &str) = ("host", "10.0.0.1:8138");
-        let allows = |mark: (&'static str, &'static str)| check_page(&headers(&[HOST, mark])).is_ok();
-        for own in
+        let allows = |extra_header: (&'static str, &'static str)| check_origin(&headers(&[HOST, extra_header])).is_ok();
+        for allowed in
             [("origin", "http://10.0.0.1:8138"), ("sec-fetch-site", "same-origin"), ("sec-fetch-site", "none"), HOST]
         {
-            assert!(allows(own), "{own:?}");
+            assert!(allows(allowed), "{allowed:?}");
         }
         for foreign in ["null", "", "https://evil.example", "http://10.0.0.1:80", "http://10.0.0.1:8138.evil.example"] {
             assert!(!allows(("origin", foreign)), "{foreign}");
@@ -77,13 +77,13 @@ mod tests {
         for foreign in ["cross-site", "same-site", "?"] {
             assert!(!allows(("sec-fetch-site", foreign)), "{foreign}");
         }
-        assert!(check_page(&headers(&[("origin", "null")])).is_err(), "must be rejected even without a Host header");
+        assert!(check_origin(&headers(&[("origin", "null")])).is_err(), "must be rejected even without a Host header");
     }
 
     #[test]
     fn host_must_be_an_ip_address_a_local_name_or_a_control_node() {
         let allows = |host| check_host(&headers(&[("host", host)]), |name| name == "control-1.example.com").is_ok();
-        for own in [
+        for allowed in [
             "127.0.0.1",
             "127.0.0.1:8138",
             "[::1]",
@@ -94,7 +94,7 @@ mod tests {
             "control-1.example.com:8138",
             "",
         ] {
-            assert!(allows(own), "{own}");
+            assert!(allows(allowed), "{allowed}");
         }
         for foreign in [
             "evil.example",

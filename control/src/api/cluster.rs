@@ -26,7 +26,7 @@ async fn status(api: Api, _: Input<0>) -> Result<ClusterStatus, Problem> {
     let state = api.group.state();
     let status = api.group.status();
     let leader = api.group.leadership().borrow().leader;
-    let mut members = members(&api, &state, &status, &health);
+    let mut members = describe_members(&api, &state, &status, &health);
     if leader.is_none() {
         // Only a leader marks nodes as down, so without one the replicated `alive` flag may be stale.
         for member in &mut members {
@@ -34,21 +34,21 @@ async fn status(api: Api, _: Input<0>) -> Result<ClusterStatus, Problem> {
         }
     }
     Ok(ClusterStatus {
-        cluster: state.cluster().map_or(&api.cluster, |cluster| &cluster.name).clone(),
+        cluster: state.cluster().map_or(&api.cluster_name, |cluster| &cluster.name).clone(),
         cluster_id: state.cluster().map(|cluster| cluster.id.to_string()),
-        node: api.me.to_string(),
+        node: api.node_id.to_string(),
         leader: leader.map(|id| id.to_string()),
         leader_name: leader.and_then(|id| state.node(id)).map(|node| node.name.clone()),
         term: status.term,
         committed: status.committed,
         applied: status.applied,
         quorum: leader.is_some(),
-        saved_snapshots: api.schedule.describe(),
+        saved_snapshots: api.snapshot_schedule.describe(),
         feature_level: state.level(),
         level_held: state.is_level_held(),
-        held_back_by: state.holding_back().map(|node| node.name.clone()).collect(),
-        voters_wanted: state.cluster().map(|cluster| cluster.voters_wanted),
-        voters_changing: status.unfinished.is_some(),
+        held_back_by: state.outdated_controls().map(|node| node.name.clone()).collect(),
+        voters_wanted: state.cluster().map(|cluster| cluster.desired_voters),
+        voters_changing: status.pending_voters.is_some(),
         members,
     })
 }
@@ -58,24 +58,24 @@ async fn voters(api: Api, _: Input<0>) -> Result<Voters, Problem> {
 }
 
 async fn set_voters(api: Api, input: Input<0, (), SetVoters>) -> Result<Voters, Problem> {
-    api.group.propose_one(Command::SetVoters { wanted: input.body.voters }).await?;
+    api.group.propose_one(Command::SetVoters { desired: input.body.voters }).await?;
     api.read_after_write().await;
     Ok(describe_voters(&api))
 }
 
 fn describe_voters(api: &Context) -> Voters {
     let current = api.group.status().voters.iter().map(ToString::to_string).collect();
-    Voters { voters: api.group.state().cluster().map(|cluster| cluster.voters_wanted), now: current }
+    Voters { voters: api.group.state().cluster().map(|cluster| cluster.desired_voters), now: current }
 }
 
 async fn leave(api: Api, _: Input<0>) -> Result<NodeLeft, Problem> {
     // Commit the audit record first: after leaving, this node cannot commit anything.
-    let name = api.group.state().node_name(api.me);
+    let name = api.group.state().node_name(api.node_id);
     let event = NewEvent::action("cluster.leave", format!("asked {name} to leave the cluster"));
-    api.group.record_action(event.with("outcome", "requested").with_node(api.me, &name));
-    api.group.audit().queue.committed().await;
+    api.group.record_action(event.with("outcome", "requested").with_node(api.node_id, &name));
+    api.group.audit().queue.wait_until_committed().await;
     api.lifecycle.leave().await?;
-    Ok(NodeLeft { id: api.me.to_string(), left: true })
+    Ok(NodeLeft { id: api.node_id.to_string(), left: true })
 }
 
 async fn limits(api: Api, _: Input<0>) -> Result<ClusterLimits, Problem> {
@@ -94,7 +94,7 @@ async fn set_limits(api: Api, input: Input<0, (), SetLimits>) -> Result<ClusterL
         api.group.propose_one(Command::SetWorkerLimit { workers }).await?;
     }
     if let Some(outcomes) = outcomes {
-        api.group.propose_one(Command::SetRemembered { outcomes }).await?;
+        api.group.propose_one(Command::SetDedupCapacity { outcomes }).await?;
     }
     Ok(describe_limits(&*api.read_after_write().await))
 }
@@ -105,7 +105,12 @@ fn describe_limits(state: &State) -> ClusterLimits {
     ClusterLimits { quota, used, write_limit, brake: write_limit, worker_limit: state.worker_limit() }
 }
 
-fn members(api: &Context, state: &State, status: &GroupStatus, health: &BTreeMap<NodeId, NodeHealth>) -> Vec<Member> {
+fn describe_members(
+    api: &Context,
+    state: &State,
+    status: &GroupStatus,
+    health: &BTreeMap<NodeId, NodeHealth>,
+) -> Vec<Member> {
     let role = |id: &NodeId| {
         if status.voters.contains(id) {
             Some(MemberRole::Voter)
@@ -120,7 +125,7 @@ fn members(api: &Context, state: &State, status: &GroupStatus, health: &BTreeMap
     let lag = |id: &NodeId| Some(max_index?.saturating_sub(health.get(id)?.last.unwrap_or(0)));
     let mut controls: Vec<&Node> = state.controls().collect();
     controls.sort_by_key(|node| (&node.name, node.short_id));
-    let known = controls.into_iter().map(|node| Member {
+    let registered = controls.into_iter().map(|node| Member {
         id: node.id.to_string(),
         name: Some(node.name.clone()),
         short_id: Some(node.short_id.0),
@@ -132,17 +137,17 @@ fn members(api: &Context, state: &State, status: &GroupStatus, health: &BTreeMap
         version: Some(node.version().to_owned()),
         build: node.build().map(str::to_owned),
         feature_level: Some(node.level),
-        answers: Some(node.id == api.me || health.contains_key(&node.id)),
+        answers: Some(node.id == api.node_id || health.contains_key(&node.id)),
         // For a member that did not respond, fall back to the replication lag that this node tracks if it is the
         // leader.
         lag: lag(&node.id).or(status.lag.get(&node.id).copied().flatten()),
         health: health.get(&node.id).map(member_health),
     });
     let unregistered = status.voters.union(&status.learners).filter(|id| state.node(**id).is_none()).map(|id| {
-        let alive = *id == api.me || api.peers.session(*id).is_some();
+        let alive = *id == api.node_id || api.peers.session(*id).is_some();
         Member { id: id.to_string(), role: role(id), alive, ..Member::default() }
     });
-    known.chain(unregistered).collect()
+    registered.chain(unregistered).collect()
 }
 
 fn member_health(health: &NodeHealth) -> MemberHealth {

@@ -1,7 +1,7 @@
 //! `/v1/credentials`. Clients upload verifiers, which the API never returns. Secrets are never sent through the API.
 
 use super::{Api, Routes};
-use crate::sessions::{StillUsed, UsageReport, find_credential};
+use crate::sessions::{InUsePolicy, UsageReport, find_credential};
 use longshore_api::credentials::{
     self, Credential, CredentialDetails, CredentialRevoked, CredentialRole, CredentialSecret, FinishQuery,
     NewCredential, Rotate, RotationFinished, RotationStarted, SecretUsers,
@@ -24,16 +24,17 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<Credential>, Problem> {
     let state = api.read(input.query.consistency).await?;
-    let report = api.credentials.everywhere(None).await;
-    Ok(state.credentials().map(|each| describe(&state, each, &report)).collect())
+    let report = api.credentials.cluster_report(None).await;
+    Ok(state.credentials().map(|credential| describe(&state, credential, &report)).collect())
 }
 
 async fn show(api: Api, Input { path: [name], query, .. }: Input<1, ReadQuery>) -> Result<CredentialDetails, Problem> {
     let state = api.read(query.consistency).await?;
     let credential = find_credential(&state, &name)?;
-    let report = api.credentials.everywhere(Some(&credential.name)).await;
+    let report = api.credentials.cluster_report(Some(&credential.name)).await;
     let newest = credential.secrets.last().map(|secret| &secret.verifier);
-    let users = |secret| SecretUsers { secret, nodes: names(&state, report.nodes(&credential.name, secret)) };
+    let users =
+        |secret| SecretUsers { secret, nodes: sorted_node_names(&state, report.nodes(&credential.name, secret)) };
     Ok(CredentialDetails {
         info: describe(&state, credential, &report),
         salt: newest.map(|verifier| verifier.salt.clone()),
@@ -43,19 +44,19 @@ async fn show(api: Api, Input { path: [name], query, .. }: Input<1, ReadQuery>) 
 }
 
 async fn create(api: Api, input: Input<0, (), NewCredential>) -> Result<Credential, Problem> {
-    let verifier = verifier(input.body.verifier)?;
+    let verifier = convert_verifier(input.body.verifier)?;
     let node = input.body.node;
     let name = verifier.credential.clone();
     let holder = match node {
         None => None,
-        Some(node) => Some(holder(&*api.read(Consistency::Linearizable).await?, verifier.role, &node)?),
+        Some(node) => Some(resolve_holder(&*api.read(Consistency::Linearizable).await?, verifier.role, &node)?),
     };
     api.group.propose_one(Command::CreateCredential { verifier, holder }).await?;
     let state = api.read_after_write().await;
     Ok(describe(&state, find_credential(&state, &name)?, &UsageReport::default()))
 }
 
-fn verifier(uploaded: credentials::Verifier) -> Result<Verifier, Problem> {
+fn convert_verifier(uploaded: credentials::Verifier) -> Result<Verifier, Problem> {
     let credentials::Verifier { credential, role, salt, iterations, stored_key, server_key } = uploaded;
     let role = match role {
         CredentialRole::Control => Role::Control,
@@ -67,7 +68,7 @@ fn verifier(uploaded: credentials::Verifier) -> Result<Verifier, Problem> {
 }
 
 /// Resolves the node that a credential is bound to: a registered node, or else a future node with this name.
-fn holder(state: &State, role: Role, text: &str) -> Result<Holder, Problem> {
+fn resolve_holder(state: &State, role: Role, text: &str) -> Result<Holder, Problem> {
     match state.find_node_as(text, role) {
         Ok(node) if node.roles.contains(&role) => Ok(Holder::Node(node.id)),
         Ok(node) => Err(Problem::invalid(format!("node '{}' is not a {role} node", node.name))),
@@ -75,14 +76,14 @@ fn holder(state: &State, role: Role, text: &str) -> Result<Holder, Problem> {
         Err(_) => match text.parse::<NodeId>() {
             // A node id must refer to an existing node. It is never treated as the name of a future node.
             Ok(id) => Err(Failure::new(Code::NotFound, format!("no node {id}; see `longshore node list`")).into()),
-            Err(_) => Ok(Holder::Awaited(node_name(text)?)),
+            Err(_) => Ok(Holder::Awaited(validate_node_name(text)?)),
         },
     }
 }
 
-fn node_name(text: &str) -> Result<String, Problem> {
-    let fine = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    if (1..=64).contains(&text.len()) && text.bytes().all(fine) {
+fn validate_node_name(text: &str) -> Result<String, Problem> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    if (1..=64).contains(&text.len()) && text.bytes().all(is_allowed) {
         return Ok(text.to_owned());
     }
     Err(Problem::invalid("node: a node name must be 1 to 64 characters from letters, digits, '-', '_' and '.'"))
@@ -90,7 +91,7 @@ fn node_name(text: &str) -> Result<String, Problem> {
 
 async fn rotate(api: Api, input: Input<1, (), Rotate>) -> Result<RotationStarted, Problem> {
     let [credential] = input.path;
-    let verifier = verifier(input.body.verifier)?;
+    let verifier = convert_verifier(input.body.verifier)?;
     if verifier.credential != credential {
         return Err(Problem::invalid(format!("the verifier is for credential '{}'", verifier.credential)));
     }
@@ -99,10 +100,10 @@ async fn rotate(api: Api, input: Input<1, (), Rotate>) -> Result<RotationStarted
 
 async fn finish(api: Api, input: Input<1, FinishQuery>) -> Result<RotationFinished, Problem> {
     let [credential] = input.path;
-    let used = if input.query.force { StillUsed::Cut } else { StillUsed::Keep };
-    let ended = api.credentials.finish_rotation(&credential, used).await?;
-    let nodes_cut = names(&api.group.state(), ended.nodes);
-    Ok(RotationFinished { credential, retired: ended.secret, valid: 1, nodes_cut, sessions_cut: ended.sessions })
+    let if_still_used = if input.query.force { InUsePolicy::Disconnect } else { InUsePolicy::Reject };
+    let finished = api.credentials.finish_rotation(&credential, if_still_used).await?;
+    let nodes_cut = sorted_node_names(&api.group.state(), finished.nodes);
+    Ok(RotationFinished { credential, retired: finished.secret, valid: 1, nodes_cut, sessions_cut: finished.sessions })
 }
 
 async fn revoke(api: Api, Input { path: [credential], .. }: Input<1>) -> Result<CredentialRevoked, Problem> {
@@ -139,14 +140,14 @@ fn describe(state: &State, credential: &stored::Credential, report: &UsageReport
         awaits: awaits.cloned(),
         created: credential.created_ms,
         revoked: credential.revoked_ms,
-        valid: credential.valid().count(),
+        valid: credential.valid_secrets().count(),
         sessions: secrets.iter().map(|secret| secret.sessions).sum(),
         last_used: secrets.iter().filter_map(|secret| secret.last_used).max(),
         secrets,
     }
 }
 
-fn names(state: &State, nodes: Vec<NodeId>) -> Vec<String> {
+fn sorted_node_names(state: &State, nodes: Vec<NodeId>) -> Vec<String> {
     let mut names: Vec<String> = nodes.into_iter().map(|node| state.node_name(node)).collect();
     names.sort();
     names

@@ -13,13 +13,13 @@ mod session;
 pub(super) use files::router as files;
 pub(super) use session::Session;
 
-use super::access::{CallerName, ShownToken};
+use super::access::{CallerName, CallerToken};
 use super::{Api, Routes};
 use crate::clock::now_ms;
 use crate::consensus::audit::mark_audited;
 use crate::options::ApiListen;
-use crate::services::tickets::ensure_key;
-use links::{Grant, Links};
+use crate::resources::tickets::ensure_key;
+use links::{Grant, SignInLinks};
 use longshore_api::dashboard::{self, Link, NewLink, SignIn};
 use longshore_api::tokens::Scope as ApiScope;
 use longshore_http::{Input, Problem};
@@ -28,28 +28,28 @@ use longshore_wire::{ClusterUri, Code, Failure, NodeId};
 use std::net::Ipv4Addr;
 
 /// Lifetime of a dashboard session: one working day.
-const SESSION_MS: u64 = 8 * 3600 * 1000;
+const SESSION_LIFETIME_MS: u64 = 8 * 3600 * 1000;
 /// Limit for the body of a sign-in request. It is small because the route is unauthenticated.
-const MAX_SIGN_IN: usize = 256;
+const MAX_SIGN_IN_BYTES: usize = 256;
 
 /// The dashboard state of one control node.
 pub(crate) struct Dashboard {
     /// The URL at which a browser reaches this node, such as `http://127.0.0.1:8138`. `None` without a TCP listener.
-    address: Option<String>,
-    links: Links,
+    base_url: Option<String>,
+    links: SignInLinks,
     /// Used to seal sessions while the cluster has no ticket key.
-    own_key: [u8; 32],
+    fallback_key: [u8; 32],
 }
 
 impl std::fmt::Debug for Dashboard {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Dashboard").field("base_url", &self.address).finish_non_exhaustive()
+        f.debug_struct("Dashboard").field("base_url", &self.base_url).finish_non_exhaustive()
     }
 }
 
 impl Dashboard {
     /// Derives the base URL from the first TCP listener. For a wildcard address, it uses the node's advertised host.
-    pub(crate) fn new(me: NodeId, scheme: &str, listeners: &[ApiListen], advertised: &[ClusterUri]) -> Self {
+    pub(crate) fn new(node_id: NodeId, scheme: &str, listeners: &[ApiListen], advertised: &[ClusterUri]) -> Self {
         let address = listeners.iter().find_map(|listener| match listener {
             ApiListen::Unix(_) => None,
             ApiListen::Tcp(address) if address.ip().is_unspecified() => {
@@ -59,20 +59,20 @@ impl Dashboard {
             }
             ApiListen::Tcp(address) => Some(format!("{scheme}://{address}")),
         });
-        Self { address, links: Links::new(me), own_key: rand::random() }
+        Self { base_url: address, links: SignInLinks::new(node_id), fallback_key: rand::random() }
     }
 }
 
 pub(super) fn routes(routes: Routes) -> Routes {
-    routes.add(dashboard::CREATE_LINK, create_link).add_limited(dashboard::SIGN_IN, MAX_SIGN_IN, sign_in)
+    routes.add(dashboard::CREATE_LINK, create_link).add_limited(dashboard::SIGN_IN, MAX_SIGN_IN_BYTES, sign_in)
 }
 
 async fn create_link(api: Api, input: Input<0, (), NewLink>) -> Result<Link, Problem> {
     let CallerName(caller) = input.extension();
-    let token = input.extension::<ShownToken>();
+    let token = input.extension::<CallerToken>();
     if token.session.is_some() {
-        let why = "a dashboard session cannot renew itself; run `longshore dashboard`";
-        return Err(Failure::new(Code::Forbidden, why).into());
+        let reason = "a dashboard session cannot renew itself; run `longshore dashboard`";
+        return Err(Failure::new(Code::Forbidden, reason).into());
     }
     // Write no audit record: a `read` token must not be able to push operators' actions out of the event history.
     mark_audited();
@@ -80,18 +80,18 @@ async fn create_link(api: Api, input: Input<0, (), NewLink>) -> Result<Link, Pro
         ensure_key(&api.group).await;
     }
     let grant = Grant { caller, parent: token.digest, read_only: input.body.read_only };
-    let (code, expires) = api.dashboard.links.add(grant, now_ms());
+    let (code, expires) = api.dashboard.links.issue(grant, now_ms());
     let link = Link { url: None, code, expires };
-    Ok(Link { url: api.dashboard.address.as_deref().map(|address| link.at(address)), ..link })
+    Ok(Link { url: api.dashboard.base_url.as_deref().map(|address| link.at(address)), ..link })
 }
 
 async fn sign_in(api: Api, input: Input<0, (), SignIn>) -> Result<dashboard::Session, Problem> {
     mark_audited();
     let now = now_ms();
     let state = api.group.state();
-    let Grant { caller, parent, read_only } = api.dashboard.links.take(&input.body.code, now)?;
-    let mut session = Session { parent, read_only, expires_ms: now + SESSION_MS };
-    let token = session.check(&state, now)?;
+    let Grant { caller, parent, read_only } = api.dashboard.links.redeem(&input.body.code, now)?;
+    let mut session = Session { parent, read_only, expires_ms: now + SESSION_LIFETIME_MS };
+    let token = session.validate(&state, now)?;
     session.expires_ms = session.expires_ms.min(token.and_then(|token| token.expires_ms).unwrap_or(u64::MAX));
     let scope = match token.map_or(Scope::Admin, |token| token.scope) {
         Scope::Admin if !read_only => ApiScope::Admin,

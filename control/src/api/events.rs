@@ -5,10 +5,10 @@ mod history;
 use super::site::Site;
 use super::{Api, Routes};
 use crate::consensus::Group;
-use crate::services::membership::MembershipFeed;
+use crate::resources::membership::MembershipFeed;
 use longshore_api::Events;
 use longshore_api::events::{self, MembershipEvent, MembershipQuery};
-use longshore_http::follow::{Follower, last_event_id};
+use longshore_http::follow::{StreamBuilder, last_event_id};
 use longshore_http::{Input, Problem, Reply};
 use longshore_wire::{Code, Failure};
 use std::sync::Arc;
@@ -22,18 +22,19 @@ pub(super) fn routes(routes: Routes) -> Routes {
 }
 
 async fn membership(api: Api, input: Input<0, MembershipQuery>) -> Result<Reply<Events<MembershipEvent>>, Problem> {
-    let mut feed = MembershipFeed::new(&api.group, input.query.follow.unwrap_or(true), api.readers.enter()?)
-        .of_site(input.extension::<Site>().selector());
+    let mut feed =
+        MembershipFeed::new(&api.group, input.query.follow.unwrap_or(true), api.event_readers.try_acquire()?)
+            .with_selector(input.extension::<Site>().selector());
     let (first, cursor) = feed.start(last_event_id(&input.parts.headers)?.or(input.query.after.as_deref())).await?;
-    let follower = Follower::events(api.lifecycle.stop_token()).keep_alive(": alive\n\n");
+    let follower = StreamBuilder::events(api.lifecycle.stop_token()).keep_alive(": alive\n\n");
     Ok(Reply::stream(follower.first(first).follow(feed, cursor)))
 }
 
 /// Counts and limits the concurrent event readers on this node.
 #[derive(Debug, Clone)]
-pub(crate) struct Readers(Arc<Semaphore>);
+pub(crate) struct EventReaders(Arc<Semaphore>);
 
-impl Readers {
+impl EventReaders {
     pub(crate) fn new(group: &Group) -> Self {
         // Create the metric series now, so that it is exported as 0 before the first increment.
         group.cut_off_readers("events");
@@ -45,7 +46,7 @@ impl Readers {
         MAX_READERS - self.0.available_permits()
     }
 
-    fn enter(&self) -> Result<OwnedSemaphorePermit, Failure> {
+    fn try_acquire(&self) -> Result<OwnedSemaphorePermit, Failure> {
         Arc::clone(&self.0).try_acquire_owned().map_err(|_| {
             let message = format!(
                 "too many event readers on this node (limit {MAX_READERS}); use another node, or try again later"
@@ -61,11 +62,11 @@ mod tests {
 
     #[test]
     fn number_of_readers_is_limited() {
-        let readers = Readers(Arc::new(Semaphore::new(MAX_READERS)));
-        let mut permits: Vec<_> = (0..MAX_READERS).map(|_| readers.enter().unwrap()).collect();
-        assert_eq!(readers.enter().unwrap_err().code, Code::Busy);
+        let readers = EventReaders(Arc::new(Semaphore::new(MAX_READERS)));
+        let mut permits: Vec<_> = (0..MAX_READERS).map(|_| readers.try_acquire().unwrap()).collect();
+        assert_eq!(readers.try_acquire().unwrap_err().code, Code::Busy);
         permits.pop();
         assert_eq!(readers.count(), MAX_READERS - 1);
-        assert!(readers.enter().is_ok());
+        assert!(readers.try_acquire().is_ok());
     }
 }

@@ -23,9 +23,9 @@ async fn ready(api: Api, Input { query, .. }: Input<0, ReadyQuery>) -> Result<Re
     let running = if api.lifecycle.stop_token().is_cancelled() { Err(stopping()) } else { Ok(()) };
     let checks: Vec<_> = [("running", running)].into_iter().chain(api.group.readiness()).collect();
     let failed: Vec<_> = checks.iter().filter_map(|(name, result)| Some((name, result.as_ref().err()?))).collect();
-    let why =
+    let message =
         failed.iter().map(|(name, failure)| format!("{name}: {}", failure.message)).collect::<Vec<_>>().join("; ");
-    let problem = failed.first().map(|(_, failure)| Problem::from(Failure::new(failure.code, why)));
+    let problem = failed.first().map(|(_, failure)| Problem::from(Failure::new(failure.code, message)));
     if !verbose {
         return problem.map_or_else(|| Ok(Reply::stream("ok\n")), Err);
     }

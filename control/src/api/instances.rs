@@ -13,8 +13,8 @@ use longshore_api::instances::{
     self, Instance, InstanceQuery, InstanceStopped, InstanceSummaryQuery, Placement, StartFlow,
 };
 use longshore_api::{Consistency, Empty, Json, ReadQuery, Summary};
-use longshore_http::{Input, Problem, Reply, page};
-use longshore_state::{Command, InstanceSpec, Wanted, WhenLost};
+use longshore_http::{Input, Problem, Reply, paginate};
+use longshore_state::{Command, DesiredInstanceState, InstanceSpec, WhenLost};
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::{Failure, Outcome};
 use serde_json::Value;
@@ -45,30 +45,30 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         app,
         version,
         flow,
-        args: args.into_iter().map(argument).collect::<Result<_, _>>()?,
-        when_lost: when_lost.map(self::when_lost).transpose()?,
-        owner,
-        lease: lease_ms.map(lease).transpose()?,
+        args: args.into_iter().map(parse_argument).collect::<Result<_, _>>()?,
+        when_lost: when_lost.map(self::parse_when_lost).transpose()?,
+        managed_by: owner,
+        lease: lease_ms.map(parse_lease).transpose()?,
         paused,
-        selector: super::read::selector(&selector.unwrap_or_default(), &api.group.state())?.to_string(),
-        ..on.map(placement).transpose()?.unwrap_or_default()
+        selector: super::read::parse_selector(&selector.unwrap_or_default(), &api.group.state())?.to_string(),
+        ..on.map(parse_placement).transpose()?.unwrap_or_default()
     };
     if dry_run {
         mark_audited();
         let state = api.read(Consistency::Linearizable).await?;
         state.check_command(&Command::StartInstance(spec.clone()))?;
-        let state = state.dry_run(&spec, now_ms())?;
+        let state = state.dry_run_start(&spec, now_ms())?;
         let plan = describe::instance(&api, &state, state.find_instance(&instance)?);
         return Ok(Reply::json(&Instance { dry_run, ..plan }).status(StatusCode::OK));
     }
-    Ok(Reply::json(&commit(&api, &instance, Command::StartInstance(spec)).await?))
+    Ok(Reply::json(&commit_and_describe(&api, &instance, Command::StartInstance(spec)).await?))
 }
 
-fn lease(millis: u64) -> Result<LeaseLength, Problem> {
+fn parse_lease(millis: u64) -> Result<LeaseLength, Problem> {
     millis.try_into().map_err(|range| Problem::invalid(format!("lease_ms: {range}")))
 }
 
-fn argument((name, json): (String, Box<RawValue>)) -> Result<(String, Value), Problem> {
+fn parse_argument((name, json): (String, Box<RawValue>)) -> Result<(String, Value), Problem> {
     longshore_input::check_integers(json.get()).map_err(Problem::invalid)?;
     // A list of instances nests the value three levels deeper, and that list must stay within the parser's depth limit.
     let nested = serde_json::from_str(&format!("[[[{json}]]]"));
@@ -76,7 +76,7 @@ fn argument((name, json): (String, Box<RawValue>)) -> Result<(String, Value), Pr
     Ok((name, value))
 }
 
-fn when_lost(policy: instances::WhenLost) -> Result<WhenLost, Problem> {
+fn parse_when_lost(policy: instances::WhenLost) -> Result<WhenLost, Problem> {
     match policy {
         instances::WhenLost::Replace => Ok(WhenLost::Replace),
         instances::WhenLost::Wait => Ok(WhenLost::Wait),
@@ -91,13 +91,13 @@ fn placement_text(on: Placement) -> String {
     }
 }
 
-fn placement(on: Placement) -> Result<InstanceSpec, Problem> {
+fn parse_placement(on: Placement) -> Result<InstanceSpec, Problem> {
     InstanceSpec::default().with_on(&placement_text(on)).map_err(|error| Problem::invalid(format!("on: {error}")))
 }
 
 /// Commits a command and returns the instance as it is afterwards. The read must not be stale, because clients wait for
 /// the state that this response shows.
-async fn commit(api: &Context, instance: &str, command: Command) -> Result<Instance, Problem> {
+async fn commit_and_describe(api: &Context, instance: &str, command: Command) -> Result<Instance, Problem> {
     api.group.propose_one(command).await?;
     api.group.read_index().await.map_err(|failure| {
         let message = format!("the change was committed, but reading the result failed: {failure}");
@@ -116,19 +116,19 @@ async fn list(api: Api, input: Input<0, InstanceQuery>) -> Result<Reply<Json<Vec
     let site: Site = input.extension();
     let InstanceQuery { instance, brief, limit, after, consistency } = input.query;
     let state = site.view(api.read(consistency).await?);
-    let listed = state.instances().filter(|each| instance.as_ref().is_none_or(|name| each.name == *name));
+    let matching = state.instances().filter(|each| instance.as_ref().is_none_or(|name| each.name == *name));
     let describe = |each| {
         let described = if brief { describe::brief(&state, each) } else { describe::instance(&api, &state, each) };
-        describe::for_site(&site, described)
+        describe::redact_for_site(&site, described)
     };
-    page(listed, (limit, after), |each| each.name.clone(), describe)
+    paginate(matching, (limit, after), |each| each.name.clone(), describe)
 }
 
 async fn summary(api: Api, input: Input<0, InstanceSummaryQuery>) -> Result<Summary, Problem> {
     let site = input.extension::<Site>();
     let query = input.query;
     let group_key: fn(&longshore_state::Instance) -> String = match query.by.as_deref() {
-        None | Some("state") => |each| each.wanted.name().to_owned(),
+        None | Some("state") => |each| each.desired_state.name().to_owned(),
         Some("app") => |each| each.app.clone(),
         Some("upgrade") => {
             |each| each.rollout.as_ref().map_or("none".to_owned(), |last| describe::rollout_state(last).to_string())
@@ -142,29 +142,30 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<Instance, Problem>
     let site = input.extension::<Site>();
     let Input { path: [name], query, .. } = input;
     let state = site.view(api.read(query.consistency).await?);
-    Ok(describe::for_site(&site, describe::instance(&api, &state, state.find_instance(&name)?)))
+    Ok(describe::redact_for_site(&site, describe::instance(&api, &state, state.find_instance(&name)?)))
 }
 
 async fn pause(api: Api, Input { path: [name], .. }: Input<1, (), Empty>) -> Result<Instance, Problem> {
-    set(&api, &name, Wanted::Paused).await
+    set_desired_state(&api, &name, DesiredInstanceState::Paused).await
 }
 
 async fn resume(api: Api, Input { path: [name], .. }: Input<1, (), Empty>) -> Result<Instance, Problem> {
-    set(&api, &name, Wanted::Running).await
+    set_desired_state(&api, &name, DesiredInstanceState::Running).await
 }
 
 async fn stop(api: Api, Input { path: [name], .. }: Input<1, (), Empty>) -> Result<InstanceStopped, Problem> {
     // Compute the warning before stopping, which removes the tasks.
     let data_warning = {
         let state = api.group.state();
-        let arrived = state.tasks_of_instance(&name).filter(|task| task.current().is_some() || task.is_done());
-        expiry_warning(arrived.filter_map(|task| state.node(task.node)))
+        let started_tasks =
+            state.tasks_of_instance(&name).filter(|task| task.current_status().is_some() || task.is_done());
+        expiry_warning(started_tasks.filter_map(|task| state.node(task.node)))
     };
-    Ok(InstanceStopped { instance: set(&api, &name, Wanted::Stopped).await?, data_warning })
+    Ok(InstanceStopped { instance: set_desired_state(&api, &name, DesiredInstanceState::Stopped).await?, data_warning })
 }
 
 async fn release(api: Api, Input { path: [name], .. }: Input<1, (), Empty>) -> Result<Instance, Problem> {
-    commit(&api, &name, Command::ReleaseInstance(name.clone())).await
+    commit_and_describe(&api, &name, Command::ReleaseInstance(name.clone())).await
 }
 
 async fn run(
@@ -173,11 +174,11 @@ async fn run(
 ) -> Result<Instance, Problem> {
     let state = api.read(Consistency::Linearizable).await?;
     let node = body.node.map(|node| state.find_node(&node).map(|node| node.id)).transpose()?;
-    commit(&api, &name, Command::RunNow { instance: name.clone(), node }).await
+    commit_and_describe(&api, &name, Command::RunNow { instance: name.clone(), node }).await
 }
 
-async fn set(api: &Context, instance: &str, wanted: Wanted) -> Result<Instance, Problem> {
-    commit(api, instance, Command::SetInstance { instance: instance.to_owned(), wanted }).await
+async fn set_desired_state(api: &Context, instance: &str, wanted: DesiredInstanceState) -> Result<Instance, Problem> {
+    commit_and_describe(api, instance, Command::SetInstance { instance: instance.to_owned(), desired: wanted }).await
 }
 
 #[cfg(test)]
@@ -186,11 +187,11 @@ mod tests {
 
     #[test]
     fn placement_accepts_keywords_and_positive_numbers() {
-        let read = |json: &str| Some(placement(serde_json::from_str(json).ok()?).ok()?.on.to_string());
-        assert_eq!(read(r#""one""#).unwrap(), "one");
-        assert_eq!(read("3").unwrap(), "3");
-        for wrong in [r#""some""#, "0", "-1", "[]", "1.5"] {
-            assert_eq!(read(wrong), None);
+        let parse = |json: &str| Some(parse_placement(serde_json::from_str(json).ok()?).ok()?.on.to_string());
+        assert_eq!(parse(r#""one""#).unwrap(), "one");
+        assert_eq!(parse("3").unwrap(), "3");
+        for invalid in [r#""some""#, "0", "-1", "[]", "1.5"] {
+            assert_eq!(parse(invalid), None);
         }
     }
 }

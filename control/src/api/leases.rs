@@ -13,7 +13,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .add(leases::GRANT, grant)
         .add(leases::SHOW, show)
         .add(leases::REVOKE, revoke)
-        .add(leases::KEEP, keep)
+        .add(leases::KEEP, renew)
 }
 
 async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<Lease>, Problem> {
@@ -30,7 +30,7 @@ async fn grant(api: Api, input: Input<0, (), NewLease>) -> Result<LeaseTtl, Prob
 }
 
 async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<LeaseDetail, Problem> {
-    let id = number(&input.path[0])?;
+    let id = parse_lease_id(&input.path[0])?;
     let state = api.read(input.query.consistency).await?;
     let (lease, keys) = state.lease(id).ok_or_else(|| {
         Failure::new(
@@ -46,16 +46,16 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<LeaseDetail, Probl
     })
 }
 
-async fn keep(api: Api, input: Input<1>) -> Result<LeaseTtl, Problem> {
-    let lease = number(&input.path[0])?;
-    Ok(LeaseTtl { lease, ttl_ms: api.kv.keep(lease).await? })
+async fn renew(api: Api, input: Input<1>) -> Result<LeaseTtl, Problem> {
+    let lease = parse_lease_id(&input.path[0])?;
+    Ok(LeaseTtl { lease, ttl_ms: api.kv.keep_alive(lease).await? })
 }
 
 async fn revoke(api: Api, input: Input<1>) -> Result<LeaseRevoked, Problem> {
-    let lease = number(&input.path[0])?;
+    let lease = parse_lease_id(&input.path[0])?;
     Ok(LeaseRevoked { lease, keys: api.kv.revoke(write_id(&input.parts.headers)?, lease).await? })
 }
 
-fn number(text: &str) -> Result<u64, Problem> {
+fn parse_lease_id(text: &str) -> Result<u64, Problem> {
     text.parse().map_err(|_| Problem::invalid(format!("'{text}' is not a lease id (expected an integer)")))
 }

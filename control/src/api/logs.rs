@@ -6,19 +6,19 @@ use super::{Api, Routes};
 use crate::workers::{Follow, LogContent, LogItem, LogReader, LogSelection};
 use longshore_api::Lines;
 use longshore_api::logs::{self, LogEntry, LogFollow, LogFormat, LogQuery};
-use longshore_http::follow::{Feed, Follower, Step, line};
+use longshore_http::follow::{Feed, ReadResult, StreamBuilder, write_line};
 use longshore_http::{Input, Problem, Reply};
 use longshore_wire::log::LogLine;
 use longshore_wire::{Code, Failure, NodeId, TaskId};
 
 /// Approximate size of a response chunk.
-const CHUNK: usize = 32 * 1024;
+const CHUNK_BYTES: usize = 32 * 1024;
 
 pub(super) fn routes(routes: Routes) -> Routes {
-    routes.add(logs::INSTANCE, of_instance).add(logs::TASK, of_task)
+    routes.add(logs::INSTANCE, instance_logs).add(logs::TASK, task_logs)
 }
 
-fn selection(
+fn parse_selection(
     api: &Api,
     (query, site): (&LogQuery, &Site),
     instance: &str,
@@ -29,68 +29,71 @@ fn selection(
         Some(LogFollow::ToEnd) => Follow::ToEnd,
         Some(LogFollow::Forever) => Follow::Forever,
     };
-    let selector =
-        query.selector.as_deref().map(|text| super::read::selector(text, &site.view(api.group.state()))).transpose()?;
+    let selector = query
+        .selector
+        .as_deref()
+        .map(|text| super::read::parse_selector(text, &site.view(api.group.state())))
+        .transpose()?;
     let site = site.selector().cloned();
     Ok(LogSelection { instance: instance.to_owned(), worker, selector, site, tail: query.tail, run: query.run, follow })
 }
 
-async fn of_instance(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Lines<LogEntry>>, Problem> {
+async fn instance_logs(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Lines<LogEntry>>, Problem> {
     let site: Site = input.extension();
     let CallerName(caller) = input.extension();
     let Input { path: [instance], query, .. } = input;
-    let state = api.read_newest().await;
-    let selection = selection(&api, (&query, &site), &instance, None)?;
-    let missing =
+    let state = api.read_best_effort().await;
+    let selection = parse_selection(&api, (&query, &site), &instance, None)?;
+    let not_found =
         || Failure::new(Code::NotFound, format!("there is no instance '{instance}'; see `longshore flow list`"));
-    state.instance(&instance).ok_or_else(missing)?;
+    state.instance(&instance).ok_or_else(not_found)?;
     let state = site.view(state);
     if let Some(selector) = &selection.selector
         && selection.workers(&state).is_empty()
     {
-        return Err(selector.matches_nothing().into());
+        return Err(selector.no_match_error().into());
     }
-    let width = state.tasks_of_instance(&instance).map(|task| state.node_name(task.node).len()).max();
+    let name_width = state.tasks_of_instance(&instance).map(|task| state.node_name(task.node).len()).max();
     let mut reader = api.logs.read(&caller, selection)?;
-    let mut first = Vec::new();
+    let mut first_items = Vec::new();
     // If the instance has no task at this site, it is visible only if an earlier task left a log there.
     if state.instance(&instance).is_none() {
-        first = reader.step().await?.unwrap_or_default();
+        first_items = reader.step().await?.unwrap_or_default();
         if !reader.has_found_log() {
-            return Err(missing().into());
+            return Err(not_found().into());
         }
     }
-    let reply = respond(reader, first, query.format.unwrap_or(LogFormat::Json), &api);
-    Ok(reply.header(logs::NAME_WIDTH, width.unwrap_or_default()))
+    let reply = respond(reader, first_items, query.format.unwrap_or(LogFormat::Json), &api);
+    Ok(reply.header(logs::NAME_WIDTH, name_width.unwrap_or_default()))
 }
 
-async fn of_task(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Lines<LogEntry>>, Problem> {
+async fn task_logs(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Lines<LogEntry>>, Problem> {
     let site: Site = input.extension();
     let CallerName(caller) = input.extension();
     let Input { path: [task], query, .. } = input;
     let task = TaskId(task);
-    let missing = || Failure::new(Code::NotFound, format!("there is no task '{task}'; see `longshore task list`"));
-    let state = site.view(api.read_newest().await);
+    let not_found = || Failure::new(Code::NotFound, format!("there is no task '{task}'; see `longshore task list`"));
+    let state = site.view(api.read_best_effort().await);
     // A task that has exited may no longer be in the state, but its id contains the short id of its worker.
-    let (instance, short_id) = task.as_str().rsplit_once('-').ok_or_else(missing)?;
-    let worker = state.workers().find(|node| short_id.parse() == Ok(node.short_id.0)).ok_or_else(missing)?;
-    let selection = selection(&api, (&query, &site), instance, Some(worker.id))?;
+    let (instance, short_id) = task.as_str().rsplit_once('-').ok_or_else(not_found)?;
+    let worker = state.workers().find(|node| short_id.parse() == Ok(node.short_id.0)).ok_or_else(not_found)?;
+    let selection = parse_selection(&api, (&query, &site), instance, Some(worker.id))?;
     let exists = state.task(&task).is_some();
-    let waits = exists && selection.follow != Follow::No;
+    let waits_for_worker = exists && selection.follow != Follow::No;
     let mut reader = api.logs.read(&caller, selection)?;
-    let first = reader.step().await?.unwrap_or_default();
-    match first.first().map(|item| &item.content) {
-        Some(LogContent::Unreachable(failure)) if !waits => Err(failure.clone().into()),
-        _ if !exists && !reader.has_found_log() => Err(missing().into()),
-        _ => Ok(respond(reader, first, query.format.unwrap_or(LogFormat::Text), &api)),
+    let first_items = reader.step().await?.unwrap_or_default();
+    match first_items.first().map(|item| &item.content) {
+        Some(LogContent::Unreachable(failure)) if !waits_for_worker => Err(failure.clone().into()),
+        _ if !exists && !reader.has_found_log() => Err(not_found().into()),
+        _ => Ok(respond(reader, first_items, query.format.unwrap_or(LogFormat::Text), &api)),
     }
 }
 
 /// Streams the items that were already read, and then the rest from `reader`.
-fn respond(reader: LogReader, first: Vec<LogItem>, format: LogFormat, api: &Api) -> Reply<Lines<LogEntry>> {
+fn respond(reader: LogReader, first_items: Vec<LogItem>, format: LogFormat, api: &Api) -> Reply<Lines<LogEntry>> {
     let stop = api.lifecycle.stop_token();
-    let follower = if format == LogFormat::Json { Follower::lines(stop) } else { Follower::raw(stop) };
-    Reply::stream(follower.follow(LogFeed { reader, items: first.into_iter(), format }, ()))
+    let follower = if format == LogFormat::Json { StreamBuilder::lines(stop) } else { StreamBuilder::raw(stop) };
+    Reply::stream(follower.follow(LogFeed { reader, items: first_items.into_iter(), format }, ()))
 }
 
 struct LogFeed {
@@ -103,28 +106,28 @@ struct LogFeed {
 impl Feed for LogFeed {
     type Position = ();
 
-    async fn read(&mut self, (): &()) -> Result<Step<()>, Failure> {
+    async fn read(&mut self, (): &()) -> Result<ReadResult<()>, Failure> {
         if self.items.as_slice().is_empty() {
             let step = self.reader.step().await;
             let step = step.inspect_err(|failure| tracing::warn!(%failure, "closing a log stream after an error"))?;
-            let Some(items) = step else { return Ok(Step::CaughtUp) };
+            let Some(items) = step else { return Ok(ReadResult::CaughtUp) };
             self.items = items.into_iter();
         }
         let mut chunk = Vec::new();
-        while chunk.len() < CHUNK
+        while chunk.len() < CHUNK_BYTES
             && let Some(item) = self.items.next()
         {
-            write(&item, self.format, &mut chunk)?;
+            write_item(&item, self.format, &mut chunk)?;
         }
-        Ok(Step::Next(chunk.into(), ()))
+        Ok(ReadResult::Next(chunk.into(), ()))
     }
 }
 
-fn write(item: &LogItem, format: LogFormat, out: &mut Vec<u8>) -> Result<(), Failure> {
+fn write_item(item: &LogItem, format: LogFormat, out: &mut Vec<u8>) -> Result<(), Failure> {
     match (format, &item.content) {
         (LogFormat::Json, _) => {
             if let Some(entry) = describe(item) {
-                line(out, &entry);
+                write_line(out, &entry);
             }
         }
         (LogFormat::Text, LogContent::Line(line)) => {
@@ -157,6 +160,6 @@ fn describe(LogItem { origin, content }: &LogItem) -> Option<LogEntry> {
     };
     let task = origin.task.to_string();
     let node = origin.worker.to_string();
-    let node_name = origin.name.clone();
+    let node_name = origin.worker_name.clone();
     Some(LogEntry { task, node, node_name, ..entry })
 }

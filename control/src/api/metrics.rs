@@ -2,7 +2,7 @@
 
 mod cluster;
 
-use super::events::Readers;
+use super::events::EventReaders;
 use super::{Api, Routes};
 use crate::clock::now_ms;
 use crate::consensus::Group;
@@ -21,7 +21,7 @@ use prometheus_client::registry::Registry;
 use std::fmt;
 use std::time::Duration;
 
-const FORMAT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(health::METRICS, metrics)
@@ -34,7 +34,7 @@ async fn metrics(api: Api, input: Input<0>) -> Result<Reply<Raw>, Problem> {
     if input.parts.headers.get(header::ACCEPT).is_none_or(|accept| accept == "*/*") {
         text = with_help_for_totals(&text);
     }
-    Ok(Reply::stream(text).header(header::CONTENT_TYPE, FORMAT).header(header::VARY, "accept"))
+    Ok(Reply::stream(text).header(header::CONTENT_TYPE, OPENMETRICS_CONTENT_TYPE).header(header::VARY, "accept"))
 }
 
 /// Repeats each counter's help text under its `_total` sample name, where `promtool` and other parsers of the older
@@ -56,19 +56,19 @@ fn with_help_for_totals(text: &str) -> String {
 
 /// Count and latency of the API requests since the node started.
 #[derive(Debug)]
-pub(crate) struct RequestCounts {
-    requests: Family<Answered, Counter>,
+pub(crate) struct RequestMetrics {
+    requests: Family<RequestLabels, Counter>,
     latency: Histogram,
 }
 
 /// Labels of the request counter. Both have low cardinality: unknown methods are counted as `other`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Answered {
+struct RequestLabels {
     method: &'static str,
     status: u16,
 }
 
-impl RequestCounts {
+impl RequestMetrics {
     /// Registers the request metrics and `collector`.
     pub(crate) fn new(registry: &mut Registry, collector: ApiMetrics) -> Self {
         let requests = Family::default();
@@ -80,11 +80,11 @@ impl RequestCounts {
         Self { requests, latency }
     }
 
-    pub(super) fn count(&self, method: &Method, status: StatusCode, took: Duration) {
+    pub(super) fn record(&self, method: &Method, status: StatusCode, elapsed: Duration) {
         let known = ["GET", "PUT", "POST", "DELETE", "PATCH", "HEAD"].into_iter().find(|name| *name == method.as_str());
-        let labels = Answered { method: known.unwrap_or("other"), status: status.as_u16() };
+        let labels = RequestLabels { method: known.unwrap_or("other"), status: status.as_u16() };
         self.requests.get_or_create(&labels).inc();
-        self.latency.observe(took.as_secs_f64());
+        self.latency.observe(elapsed.as_secs_f64());
     }
 }
 
@@ -92,7 +92,7 @@ impl RequestCounts {
 #[derive(Debug)]
 pub(crate) struct ApiMetrics {
     pub(crate) group: Group,
-    pub(crate) readers: Readers,
+    pub(crate) readers: EventReaders,
     /// This node's certificate, if it uses TLS.
     pub(crate) tls: Option<ServerTls>,
     /// The memory budget of each API listener.
@@ -105,8 +105,10 @@ impl Collector for ApiMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let state = self.group.state();
         let now = now_ms();
-        let next = state.tokens().filter_map(|token| token.expires_ms).filter(|expires| *expires > now).min();
-        let certificate = self.tls.as_ref().and_then(ServerTls::not_after).and_then(|end| u64::try_from(end).ok());
+        let next_token_expiry =
+            state.tokens().filter_map(|token| token.expires_ms).filter(|expires| *expires > now).min();
+        let certificate_expiry =
+            self.tls.as_ref().and_then(ServerTls::not_after).and_then(|end| u64::try_from(end).ok());
         let api_memory = self.api_memory.iter().map(|memory| memory.used() as u64).sum();
         let gauges = [
             ("longshore_api_memory_bytes", "Memory held for API clients, in bytes.", Some(api_memory)),
@@ -119,12 +121,12 @@ impl Collector for ApiMetrics {
             (
                 "longshore_tls_certificate_not_after_seconds",
                 "Expiry time of this node's TLS certificate (Unix time).",
-                certificate,
+                certificate_expiry,
             ),
             (
                 "longshore_token_expiry_seconds",
                 "Expiry time of the API token that expires next (Unix time).",
-                next.map(|expires| expires / 1000),
+                next_token_expiry.map(|expires| expires / 1000),
             ),
         ];
         write_gauges(&mut encoder, gauges)?;

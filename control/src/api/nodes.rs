@@ -3,25 +3,25 @@
 mod change;
 mod describe;
 
-use super::read::selector;
+use super::read::parse_selector;
 use super::site::Site;
 use super::{Api, Routes};
 use crate::clock::now_ms;
 use crate::workers;
 use longshore_api::nodes::{self, Connect, Connected, NodeQuery, NodeSummaryQuery, RemoveNodeQuery, RemovedNode};
 use longshore_api::{Consistency, Json, ReadQuery, Summary};
-use longshore_http::{Input, Problem, Reply, convert, page};
+use longshore_http::{Input, Problem, Reply, convert, paginate};
 use longshore_state::NewEvent;
 use longshore_state::{AdmissionCommand, AdmissionStatus, Command, Node, State};
+use longshore_wire::task::DesiredNodeState;
 use longshore_wire::task::NodeState;
-use longshore_wire::task::WantedState;
 use longshore_wire::{ClusterUri, Code, Failure, NodeId, TaskId};
 use std::cell::LazyCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
 /// Maximum number of tasks listed in an error message, and of same-named nodes listed for a node.
-const MAX_NAMED: usize = 10;
+const MAX_LISTED: usize = 10;
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
@@ -37,11 +37,12 @@ pub(super) fn routes(routes: Routes) -> Routes {
 async fn list(api: Api, input: Input<0, NodeQuery>) -> Result<Reply<Json<Vec<nodes::Node>>>, Problem> {
     let site = input.extension::<Site>();
     let query = input.query;
-    let selector = selector(&query.selector.unwrap_or_default(), &api.group.state())?;
-    let whole = api.read(query.consistency).await?;
-    let state = site.view(Arc::clone(&whole));
-    let machines = if query.machines { workers::machines(&api.proxies, &api.peers).await } else { HashMap::new() };
-    let shortages = LazyCell::new(|| whole.shortages(now_ms()));
+    let selector = parse_selector(&query.selector.unwrap_or_default(), &api.group.state())?;
+    let full_state = api.read(query.consistency).await?;
+    let state = site.view(Arc::clone(&full_state));
+    let machines =
+        if query.machines { workers::collect_machines(&api.proxies, &api.peers).await } else { HashMap::new() };
+    let shortages = LazyCell::new(|| full_state.shortages(now_ms()));
     let stranded = |stranded| match (convert::stranded(stranded), site.selector()) {
         (stranded, None) => stranded,
         // The original reason may name workers of other sites.
@@ -50,24 +51,26 @@ async fn list(api: Api, input: Input<0, NodeQuery>) -> Result<Reply<Json<Vec<nod
         }
     };
     let describe = |node: &Node| nodes::Node {
-        stranded: state.is_drained(node).then(|| shortages.of(node).into_iter().map(stranded).collect()),
-        stop_timeout_ms: (node.wanted == WantedState::Drained).then(|| state.longest_stop_timeout(node.id)).flatten(),
+        stranded: state.is_drained(node).then(|| shortages.for_worker(node).into_iter().map(stranded).collect()),
+        stop_timeout_ms: (node.desired_state == DesiredNodeState::Drained)
+            .then(|| state.longest_stop_timeout(node.id))
+            .flatten(),
         machine: machines.get(&node.id).map(describe::machine),
-        ..api.describe(&state, node)
+        ..api.describe_node(&state, node)
     };
     let key = |node: &&Node| format!("{}\0{:010}", node.name, node.short_id);
-    page(state.select(&selector), (query.limit, query.after), key, describe)
+    paginate(state.select(&selector), (query.limit, query.after), key, describe)
 }
 
 async fn summary(api: Api, input: Input<0, NodeSummaryQuery>) -> Result<Summary, Problem> {
     let site = input.extension::<Site>();
     let query = input.query;
-    let selector = selector(&query.selector.unwrap_or_default(), &api.group.state())?;
+    let selector = parse_selector(&query.selector.unwrap_or_default(), &api.group.state())?;
     let state = site.view(api.read(query.consistency).await?);
     let nodes = state.select(&selector).into_iter();
     let by = query.by.as_deref().unwrap_or("state");
     let values: &dyn Fn(&Node) -> Vec<String> = match (by, by.strip_prefix("label:")) {
-        ("state", _) => &|node| vec![api.shown_state(&state, node).to_string()],
+        ("state", _) => &|node| vec![api.api_node_state(&state, node).to_string()],
         ("role", _) => &|node| vec![describe::role(node).to_string()],
         ("version", _) => &|node| vec![node.version().to_owned()],
         ("labels", _) => &|node| {
@@ -80,8 +83,8 @@ async fn summary(api: Api, input: Input<0, NodeSummaryQuery>) -> Result<Summary,
         _ => return Err(Problem::invalid(format!("by: '{by:.80}' is not state, role, version, labels or label:NAME"))),
     };
     let items = nodes.flat_map(|node| {
-        let shown = query.states.then(|| api.shown_state(&state, node).to_string());
-        values(node).into_iter().map(move |value| (value, shown.clone()))
+        let node_state = query.states.then(|| api.api_node_state(&state, node).to_string());
+        values(node).into_iter().map(move |value| (value, node_state.clone()))
     });
     super::summary::count(items, query.limit)
 }
@@ -90,7 +93,7 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<nodes::Node, Probl
     let site = input.extension::<Site>();
     let Input { path: [node], query, .. } = input;
     let state = site.view(api.read(query.consistency).await?);
-    Ok(api.describe(&state, state.find_node(&node)?))
+    Ok(api.describe_node(&state, state.find_node(&node)?))
 }
 
 async fn remove(
@@ -102,18 +105,18 @@ async fn remove(
         && let Some(worker) = state.find_admission(&node).ok().filter(|each| each.status != AdmissionStatus::Removed)
     {
         api.group.propose_one(Command::Admission(AdmissionCommand::Remove(worker.node))).await?;
-        return Ok(removed(worker.node, &worker.ticket.name, &[]));
+        return Ok(removal_response(worker.node, &worker.ticket.name, &[]));
     }
     let machine = state.find_machine(&node)?;
-    let mut answer = RemovedNode::default();
+    let mut response = RemovedNode::default();
     // Check both roles first, so that neither is removed unless both can be. The response describes the last one, which
     // is the worker.
     for node in &machine {
-        answer = removed(node.id, &node.name, &check_removal(&state, node, &query)?);
+        response = removal_response(node.id, &node.name, &check_removal(&state, node, &query)?);
     }
     for node in machine {
         if !query.force
-            && let Some(instance) = state.pinned_to(node.id).first()
+            && let Some(instance) = state.instances_pinned_to(node.id).first()
         {
             let message = format!(
                 "the instance '{instance}' is pinned to its data on '{}'; --force (force=true) releases the pin, and \
@@ -124,17 +127,17 @@ async fn remove(
         }
         api.group.propose_one(Command::RemoveNode { node: node.id }).await?;
     }
-    Ok(answer)
+    Ok(response)
 }
 
-fn removed(id: NodeId, name: &str, tasks: &[&TaskId]) -> RemovedNode {
+fn removal_response(id: NodeId, name: &str, tasks: &[&TaskId]) -> RemovedNode {
     let may_still_run = tasks.iter().map(ToString::to_string).collect();
     RemovedNode { id: id.to_string(), name: name.to_owned(), removed: true, may_still_run }
 }
 
 /// Checks that a node may be removed, and returns its tasks that may still run.
 fn check_removal<'a>(state: &'a State, node: &Node, query: &RemoveNodeQuery) -> Result<Vec<&'a TaskId>, Problem> {
-    if (node.is_control() && node.alive) || (node.is_worker() && !node.is_away()) {
+    if (node.is_control() && node.alive) || (node.is_worker() && !node.is_disconnected()) {
         let mut message = format!("node '{}' is connected and would register again at once; stop it first", node.name);
         if let Some(other) = state.other_role(node).filter(|other| state.node_state(other) == NodeState::NotConnected) {
             message += &format!(", or remove only its disconnected role by the short id {}", other.short_id);
@@ -143,33 +146,33 @@ fn check_removal<'a>(state: &'a State, node: &Node, query: &RemoveNodeQuery) -> 
     }
     state.check_no_leases(node, now_ms())?;
     // A disconnected worker may still be running the tasks that it last reported.
-    let left: Vec<&TaskId> =
+    let unfinished: Vec<&TaskId> =
         state.tasks_on(node.id).filter(|task| !task.state().is_final()).map(|task| &task.id).collect();
-    if !query.force && !left.is_empty() {
+    if !query.force && !unfinished.is_empty() {
         let message = format!(
             "worker '{}' is not connected, and its tasks may still run there: {}. Reconnect the worker and stop them, \
              or turn that machine off and remove it with --force (force=true)",
             node.name,
-            some(&left)
+            format_task_list(&unfinished)
         );
         return Err(Failure::new(Code::Conflict, message).into());
     }
-    Ok(left)
+    Ok(unfinished)
 }
 
-/// Lists the first [`MAX_NAMED`] tasks, followed by the number of remaining ones.
-fn some(tasks: &[&TaskId]) -> String {
-    let named = tasks.iter().take(MAX_NAMED).map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    match tasks.len().saturating_sub(MAX_NAMED) {
-        0 => named,
-        more => format!("{named} and {more} more"),
+/// Lists the first [`MAX_LISTED`] tasks, followed by the number of remaining ones.
+fn format_task_list(tasks: &[&TaskId]) -> String {
+    let listed = tasks.iter().take(MAX_LISTED).map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    match tasks.len().saturating_sub(MAX_LISTED) {
+        0 => listed,
+        more => format!("{listed} and {more} more"),
     }
 }
 
 async fn connect(api: Api, Input { body, .. }: Input<0, (), Connect>) -> Result<Connected, Problem> {
     let uri: ClusterUri = body.uri.parse().map_err(|error| Problem::invalid(format!("uri: {error}")))?;
     let event = NewEvent::action("node.dialled", format!("dialled the worker at {}", uri.host));
-    let peer = api.dialler.connect(&[uri], None).await?;
+    let peer = api.dialer.connect(&[uri], None).await?;
     api.group.record_action(event.with_node(peer.node, &api.group.state().node_name(peer.node)));
     Ok(Connected {
         node: peer.node.to_string(),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// How long a best-effort read waits for a read index before it falls back to the local state.
-const NEWEST: Duration = Duration::from_secs(1);
+const BEST_EFFORT_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Context {
     /// Returns the state. A linearizable read first waits for a read index; other reads use the local state as it is.
@@ -22,9 +22,9 @@ impl Context {
 
     /// Returns the latest state if a quorum is reachable. Otherwise returns the local state, after a short wait at
     /// most.
-    pub(super) async fn read_newest(&self) -> Arc<State> {
+    pub(super) async fn read_best_effort(&self) -> Arc<State> {
         if self.group.is_fresh() {
-            let _ = timeout(NEWEST, self.group.read_index()).await;
+            let _ = timeout(BEST_EFFORT_READ_TIMEOUT, self.group.read_index()).await;
         }
         self.group.state()
     }
@@ -40,6 +40,6 @@ impl Context {
 }
 
 /// Parses a selector. All routes use this function, so that a list shows exactly the nodes that a command would act on.
-pub(super) fn selector(text: &str, state: &State) -> Result<Selector, Problem> {
-    Ok(Selector::parse(&longshore_migrate::selector::accept(text, state))?)
+pub(super) fn parse_selector(text: &str, state: &State) -> Result<Selector, Problem> {
+    Ok(Selector::parse(&longshore_migrate::selector::translate_if_old(text, state))?)
 }

@@ -11,20 +11,20 @@ mod outcome;
 mod targets;
 mod upgrade;
 
-pub(super) use targets::worker_of;
+pub(super) use targets::find_worker;
 
 use super::access::CallerName;
 use super::site::Site;
 use super::{Api, Routes};
-use crate::workers::Question;
+use crate::workers::FanOutRequest;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::StreamExt as _;
-use lines::{Streamed, node_error, stream_lines};
+use lines::{LinesResponse, node_error, stream_lines};
 use longshore_api::Outcome;
 use longshore_api::requests::{self, FleetRequest, NodeRequest, RequestResult};
 use longshore_http::{Input, Problem, convert};
 use longshore_state::State;
-use longshore_wire::ask::{AppRequest, service};
+use longshore_wire::job::{AppRequest, handler};
 use longshore_wire::json::ExactJson;
 use longshore_wire::{Code, Failure, NodeId, RequestId, TaskId, encode};
 use serde_json::value::{RawValue, to_raw_value};
@@ -36,7 +36,7 @@ use targets::Targets;
 use ulid::Ulid;
 
 /// The name of the request handler that is used if the client names only the app.
-const MAIN: &str = "main";
+const DEFAULT_REQUEST_NAME: &str = "main";
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
@@ -56,52 +56,57 @@ async fn send_one(api: Api, input: Input<1, (), NodeRequest>) -> Result<RequestR
     let CallerName(caller) = input.extension();
     let site = input.extension::<Site>();
     let Input { path: [node], body: NodeRequest { class, body, timeout_ms, id }, .. } = input;
-    let timeout = targets::timeout(timeout_ms)?;
-    let id: RequestId = id.map_or_else(|| Ok(Ulid::generate().into()), |id| parse("id", &id))?;
-    let state = site.view(api.read_newest().await);
-    let worker = worker_of(&state, &node)?;
-    let (app, name) = class.split_once('/').unwrap_or((class.as_str(), MAIN));
-    let call = ServiceCall { app, name, task: None, body: bytes_of(body, None)? };
-    let request = call.question((&state, &site), vec![worker.id], timeout)?;
-    let answers = api.fan_out.with_id(id).ask_whole(Question { caller, ..request })?;
-    let (_, reply) = std::pin::pin!(answers).next().await.ok_or_else(no_answer)?;
-    let reply = reply.map_err(|failure| outcome::advise(failure, Some(worker), id))?;
-    Ok(result((worker.id, Some(&worker.name)), &class, id, Ok(&reply)))
+    let timeout = targets::parse_timeout(timeout_ms)?;
+    let id: RequestId = id.map_or_else(|| Ok(Ulid::generate().into()), |id| parse_field("id", &id))?;
+    let state = site.view(api.read_best_effort().await);
+    let worker = find_worker(&state, &node)?;
+    let (app, name) = class.split_once('/').unwrap_or((class.as_str(), DEFAULT_REQUEST_NAME));
+    let call = WorkerCall { app, name, task: None, body: decode_body(body, None)? };
+    let request = call.into_request((&state, &site), vec![worker.id], timeout)?;
+    let responses = api.fan_out.with_id(id).collect_responses(FanOutRequest { caller, ..request })?;
+    let (_, reply) = std::pin::pin!(responses).next().await.ok_or_else(missing_response)?;
+    let reply = reply.map_err(|failure| outcome::add_outcome_hint(failure, Some(worker), id))?;
+    Ok(request_result((worker.id, Some(&worker.name)), &class, id, Ok(&reply)))
 }
 
-async fn send(api: Api, input: Input<0, (), FleetRequest>) -> Streamed<RequestResult> {
+async fn send(api: Api, input: Input<0, (), FleetRequest>) -> LinesResponse<RequestResult> {
     let CallerName(caller) = input.extension();
     let site = input.extension::<Site>();
     let FleetRequest { selector, nodes, batch, timeout, app, name, task, body, body_base64 } = input.body;
-    let timeout = targets::timeout(timeout)?;
+    let timeout = targets::parse_timeout(timeout)?;
     let task = task.map(TaskId);
-    let state = site.view(api.read_newest().await);
-    let targets = Targets { selector, nodes, task: task.as_ref() }.find(&state)?;
-    let batch = targets::batch(batch, targets.len())?;
-    let call =
-        ServiceCall { app: &app, name: name.as_deref().unwrap_or(MAIN), task, body: bytes_of(body, body_base64)? };
+    let state = site.view(api.read_best_effort().await);
+    let targets = Targets { selector, nodes, task: task.as_ref() }.resolve(&state)?;
+    let batch = targets::parse_batch(batch, targets.len())?;
+    let call = WorkerCall {
+        app: &app,
+        name: name.as_deref().unwrap_or(DEFAULT_REQUEST_NAME),
+        task,
+        body: decode_body(body, body_base64)?,
+    };
     let class = match &name {
         Some(name) => format!("{app}/{name}"),
         None => app.clone(),
     };
-    let request = call.question((&state, &site), targets.iter().map(|(id, _)| *id).collect(), timeout)?;
+    let request = call.into_request((&state, &site), targets.iter().map(|(id, _)| *id).collect(), timeout)?;
     let id = RequestId::from(Ulid::generate());
     // Add the per-worker hint only for a single worker. It would prevent the CLI from grouping identical errors.
     let only_worker = match targets.as_slice() {
         [(worker, _)] => state.node(*worker).cloned(),
         _ => None,
     };
-    let answers = api.fan_out.with_id(id).ask_whole(Question { caller, batch, ..request })?;
+    let responses =
+        api.fan_out.with_id(id).collect_responses(FanOutRequest { caller, max_concurrency: batch, ..request })?;
     let count = targets.len();
     let names = targets.into_iter().collect::<HashMap<NodeId, String>>();
-    let lines = answers.map(move |(worker, reply)| {
-        let reply = reply.map_err(|failure| outcome::advise(failure, only_worker.as_ref(), id));
-        [result((worker, names.get(&worker)), &class, id, reply.as_deref())]
+    let lines = responses.map(move |(worker, reply)| {
+        let reply = reply.map_err(|failure| outcome::add_outcome_hint(failure, only_worker.as_ref(), id));
+        [request_result((worker, names.get(&worker)), &class, id, reply.as_deref())]
     });
     Ok(stream_lines(&api, count, lines))
 }
 
-fn result(
+fn request_result(
     (node, name): (NodeId, Option<&String>),
     class: &str,
     id: RequestId,
@@ -121,38 +126,38 @@ fn result(
 }
 
 /// A call to one of the worker's built-in request handlers or to an app.
-struct ServiceCall<'a> {
+struct WorkerCall<'a> {
     app: &'a str,
     name: &'a str,
     task: Option<TaskId>,
     body: Vec<u8>,
 }
 
-impl ServiceCall<'_> {
+impl WorkerCall<'_> {
     /// Builds the fan-out request. For an app, it selects the version that handles the call. The caller's name is left
     /// empty.
-    fn question(
+    fn into_request(
         self,
         (state, site): (&State, &Site),
         workers: Vec<NodeId>,
         timeout: Duration,
-    ) -> Result<Question, Failure> {
+    ) -> Result<FanOutRequest, Failure> {
         let Self { app, name, task, body } = self;
-        let build = |service, body, timeout| Question {
+        let build = |service, body, timeout| FanOutRequest {
             workers,
-            service,
+            handler: service,
             body,
             caller: String::new(),
             timeout,
-            batch: None,
-            away: None,
+            max_concurrency: None,
+            disconnect_timeout: None,
         };
         match app {
-            service::ECHO => return Ok(build(service::ECHO, body, timeout)),
-            service::NODE => return Ok(build(service::NODE, body, timeout)),
+            handler::ECHO => return Ok(build(handler::ECHO, body, timeout)),
+            handler::NODE => return Ok(build(handler::NODE, body, timeout)),
             _ => {}
         }
-        let chosen = state.answering(app, name).ok_or_else(|| {
+        let app_version = state.version_for_request(app, name).ok_or_else(|| {
             let message = match site.selector() {
                 Some(site) => {
                     format!("no app '{app}' has a task on the nodes that match `{site}`; see `longshore flow list`")
@@ -163,29 +168,29 @@ impl ServiceCall<'_> {
             };
             Failure::new(Code::NotFound, message)
         })?;
-        let known = chosen.manifest.requests.get(name);
-        let limit = known.and_then(|known| known.timeout_ms).map_or(timeout, Duration::from_millis);
+        let handler = app_version.manifest.requests.get(name);
+        let handler_timeout = handler.and_then(|handler| handler.timeout_ms).map_or(timeout, Duration::from_millis);
         let request = AppRequest {
             app: app.to_owned(),
-            version: chosen.version,
-            digest: chosen.digest,
-            size: Some(chosen.size),
-            runtime: chosen.manifest.runtime.clone(),
+            version: app_version.version,
+            digest: app_version.digest,
+            size: Some(app_version.size),
+            runtime: app_version.manifest.runtime.clone(),
             name: name.to_owned(),
             // An empty entry means that the app declares no command for this request. A running task may still handle
             // it.
-            entry: known.map(|known| known.entry.clone()).unwrap_or_default(),
-            declared: known.is_some(),
+            entry: handler.map(|handler| handler.entry.clone()).unwrap_or_default(),
+            declared: handler.is_some(),
             app_removed: state.last_removal(app),
             task,
             body,
         };
-        Ok(build(service::APP, encode(&request), timeout.min(limit)))
+        Ok(build(handler::APP, encode(&request), timeout.min(handler_timeout)))
     }
 }
 
 /// Converts a request body to bytes: a JSON string becomes its contents, and any other JSON value stays JSON.
-fn bytes_of(body: Option<Box<RawValue>>, base64: Option<String>) -> Result<Vec<u8>, Problem> {
+fn decode_body(body: Option<Box<RawValue>>, base64: Option<String>) -> Result<Vec<u8>, Problem> {
     match (body, base64) {
         (None, Some(text)) => {
             BASE64_STANDARD.decode(text).map_err(|error| Problem::invalid(format!("body_base64: {error}")))
@@ -207,11 +212,11 @@ fn encode_reply(reply: &[u8]) -> (Option<Box<RawValue>>, Option<String>) {
 }
 
 /// Parses a request field. An error message starts with the field's name.
-fn parse<T: FromStr<Err: Display>>(field: &str, text: &str) -> Result<T, Problem> {
+fn parse_field<T: FromStr<Err: Display>>(field: &str, text: &str) -> Result<T, Problem> {
     text.parse().map_err(|error| Problem::invalid(format!("{field}: {error}")))
 }
 
-fn no_answer() -> Failure {
+fn missing_response() -> Failure {
     Failure::unknown(Code::Internal, "the worker's response was lost inside this control node")
 }
 
@@ -222,14 +227,16 @@ mod tests {
     #[test]
     fn bodies_and_replies_preserve_json_text_and_binary() {
         let body = |text| serde_json::from_str(text).unwrap();
-        let long = "[89014103211118510720123,4.20]";
-        for (text, bytes) in [("\"a text\"", "a text"), ("{\"a\": 1}", "{\"a\":1}"), ("null", ""), (long, long)] {
-            assert_eq!(bytes_of(body(text), None).unwrap(), bytes.as_bytes());
+        let precise_numbers = "[89014103211118510720123,4.20]";
+        for (text, bytes) in
+            [("\"a text\"", "a text"), ("{\"a\": 1}", "{\"a\":1}"), ("null", ""), (precise_numbers, precise_numbers)]
+        {
+            assert_eq!(decode_body(body(text), None).unwrap(), bytes.as_bytes());
         }
-        assert_eq!(bytes_of(None, Some("AP8=".to_owned())).unwrap(), [0, 255]);
-        assert!(bytes_of(body("1"), Some("AP8=".to_owned())).is_err());
+        assert_eq!(decode_body(None, Some("AP8=".to_owned())).unwrap(), [0, 255]);
+        assert!(decode_body(body("1"), Some("AP8=".to_owned())).is_err());
         let reply = |bytes: &[u8]| serde_json::to_string(&encode_reply(bytes)).unwrap();
-        assert_eq!(reply(long.as_bytes()), format!("[{long},null]"));
+        assert_eq!(reply(precise_numbers.as_bytes()), format!("[{precise_numbers},null]"));
         assert_eq!(reply(b"{\"a\":\n1}\n"), r#"[{"a":1},null]"#);
         assert_eq!(reply(b"up 3 days\n"), r#"["up 3 days\n",null]"#);
         assert_eq!(reply(&[0, 255]), r#"[null,"AP8="]"#);

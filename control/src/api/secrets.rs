@@ -6,56 +6,56 @@ use axum::body::{Body, Bytes};
 use axum::http::header;
 use longshore_api::secrets::{self, Secret, SecretKeyLoaded, SecretRemoved, SecretScope, SecretStored, SecretsQuery};
 use longshore_api::{Consistency, Json, Raw};
-use longshore_http::{Input, Problem, Reply, page};
+use longshore_http::{Input, Problem, Reply, paginate};
 use longshore_state::{Command, NewEvent, SecretCommand, SecretName, SecretVersion, Selector};
 use longshore_storage::SecretKey;
 use longshore_wire::{Code, Failure, app, secret};
 
 /// Maximum size of a key file. It is enough for hundreds of keys.
-const MAX_KEY_FILE: usize = 16 * 1024;
+const MAX_KEY_FILE_BYTES: usize = 16 * 1024;
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
         .add(secrets::LIST, list)
-        .add_limited(secrets::PUT, secret::MAX_VALUE, put)
+        .add_limited(secrets::PUT, secret::MAX_SECRET_BYTES, put)
         .add(secrets::REMOVE, remove)
         .add(secrets::SAVE_KEY, save_key)
-        .add_limited(secrets::LOAD_KEY, MAX_KEY_FILE, load_key)
+        .add_limited(secrets::LOAD_KEY, MAX_KEY_FILE_BYTES, load_key)
 }
 
 async fn list(api: Api, Input { query, .. }: Input<0, SecretsQuery>) -> Result<Reply<Json<Vec<Secret>>>, Problem> {
     let state = api.read(query.consistency).await?;
     api.secret_keys.fetch_missing().await;
-    let wanted = state.secrets().iter().filter(|each| query.app.as_ref().is_none_or(|app| *app == each.secret.app));
-    page(wanted, (query.limit, query.after.clone()), |each| each.secret.to_string(), |each| describe(&api, each))
+    let matching = state.secrets().iter().filter(|each| query.app.as_ref().is_none_or(|app| *app == each.secret.app));
+    paginate(matching, (query.limit, query.after.clone()), |each| each.secret.to_string(), |each| describe(&api, each))
 }
 
 async fn put(api: Api, Input { path, query, body, .. }: Input<2, SecretScope, Bytes>) -> Result<SecretStored, Problem> {
-    let (secret, selector) = parse(path, query)?;
+    let (secret, selector) = parse_secret_name(path, query)?;
     secret::check_value(&body).map_err(Problem::invalid)?;
     let sealed = api.secret_keys.seal(&body).await?;
     let key = sealed.key;
     let before = api.group.state();
     let stored = before.secrets().newest(&secret).and_then(|newest| newest.value.as_ref());
     // If the value is unchanged, reuse the stored ciphertext. That creates no new version, so no task restarts.
-    let same = stored.filter(|stored| api.secret_keys.unseal(stored).is_some_and(|plain| plain == body));
-    let value = same.cloned().unwrap_or(sealed);
+    let unchanged = stored.filter(|stored| api.secret_keys.unseal(stored).is_some_and(|plain| plain == body));
+    let value = unchanged.cloned().unwrap_or(sealed);
     api.group.propose_one(Command::Secret(SecretCommand::Put { secret: secret.clone(), value })).await?;
     let state = api.read_after_write().await;
-    let unread = SecretVersion { secret, version: 0, created_ms: 0, value: None };
-    let SecretName { app, name, .. } = &unread.secret;
-    let mut earlier = before.secrets().iter().filter_map(|each| each.value.as_ref());
+    let placeholder = SecretVersion { secret, version: 0, created_ms: 0, value: None };
+    let SecretName { app, name, .. } = &placeholder.secret;
+    let mut previous_values = before.secrets().iter().filter_map(|each| each.value.as_ref());
     Ok(SecretStored {
-        secret: describe(&api, state.secrets().newest(&unread.secret).unwrap_or(&unread)),
-        changed: same.is_none(),
+        secret: describe(&api, state.secrets().newest(&placeholder.secret).unwrap_or(&placeholder)),
+        changed: unchanged.is_none(),
         workers: selector.map(|selector| state.workers().filter(|node| node.matches_trusted(&selector)).count() as u64),
         rollouts: state.secret_rollouts(app, name),
-        new_key: earlier.all(|value| value.key != key),
+        new_key: previous_values.all(|value| value.key != key),
     })
 }
 
 async fn remove(api: Api, Input { path, query, .. }: Input<2, SecretScope>) -> Result<SecretRemoved, Problem> {
-    let (secret, selector) = parse(path, query)?;
+    let (secret, selector) = parse_secret_name(path, query)?;
     api.group.propose_one(Command::Secret(SecretCommand::Remove(secret.clone()))).await?;
     let selector = selector.map(|selector| selector.to_string());
     Ok(SecretRemoved { app: secret.app, name: secret.name, selector, removed: true })
@@ -65,19 +65,19 @@ async fn remove(api: Api, Input { path, query, .. }: Input<2, SecretScope>) -> R
 /// is none, so that it can be backed up before the first secret is stored.
 async fn save_key(api: Api, input: Input<0>) -> Result<Reply<Raw>, Problem> {
     let keys = &api.secret_keys;
-    if api.read_newest().await.secrets().key().is_none() {
+    if api.read_best_effort().await.secrets().key().is_none() {
         keys.seal(&[]).await?;
     }
     keys.fetch_missing().await;
     let state = api.group.state();
     if state.secrets().key().and_then(|id| keys.get(id)).is_none() {
-        let why = "no reachable control node has the secret key; keep your backup, and load it with \
+        let reason = "no reachable control node has the secret key; keep your backup, and load it with \
                    `longshore secret key load FILE`";
-        return Err(Failure::new(Code::NotFound, why).into());
+        return Err(Failure::new(Code::NotFound, reason).into());
     }
-    let text: String = state.secrets().keys().iter().filter_map(|id| keys.get(*id)).map(|key| key.line()).collect();
-    let CallerName(who) = input.extension();
-    api.group.record(&who, NewEvent::action("secret.key_saved", "downloaded the secret key".to_owned()));
+    let text: String = state.secrets().keys().iter().filter_map(|id| keys.get(*id)).map(|key| key.to_line()).collect();
+    let CallerName(caller) = input.extension();
+    api.group.record(&caller, NewEvent::action("secret.key_saved", "downloaded the secret key".to_owned()));
     Ok(Reply::stream(([(header::CONTENT_TYPE, "text/plain"), (header::CACHE_CONTROL, "no-store")], Body::from(text))))
 }
 
@@ -89,9 +89,9 @@ async fn load_key(api: Api, Input { body, .. }: Input<0, (), Bytes>) -> Result<S
     let state = api.read(Consistency::Linearizable).await?;
     keys.retain(|key| state.secrets().keys().contains(&key.id()));
     if keys.is_empty() {
-        let why = "nothing in this cluster is sealed with this key: it is corrupt, belongs to another cluster, or is \
+        let reason = "nothing in this cluster is sealed with this key: it is corrupt, belongs to another cluster, or is \
                    newer than the restored snapshot";
-        return Err(Failure::new(Code::Conflict, why).into());
+        return Err(Failure::new(Code::Conflict, reason).into());
     }
     for key in &keys {
         api.secret_keys.replicate(key).await?;
@@ -101,7 +101,7 @@ async fn load_key(api: Api, Input { body, .. }: Input<0, (), Bytes>) -> Result<S
     Ok(SecretKeyLoaded { loaded: true, key_missing })
 }
 
-fn parse([app, name]: [String; 2], scope: SecretScope) -> Result<(SecretName, Option<Selector>), Problem> {
+fn parse_secret_name([app, name]: [String; 2], scope: SecretScope) -> Result<(SecretName, Option<Selector>), Problem> {
     app::check_name("app", &app).map_err(Problem::invalid)?;
     secret::check_name(&name).map_err(Problem::invalid)?;
     let parsed = scope.selector.as_deref().map(Selector::parse_trusted).transpose()?;

@@ -2,7 +2,7 @@
 //!
 //! The Unix socket's file mode is set before it starts listening, so that no other user can connect.
 
-use super::access::Guard;
+use super::access::AuthMode;
 use crate::options::ApiListen;
 use axum::Router;
 use longshore_http::{Server, Socket};
@@ -16,9 +16,9 @@ use tokio::net::{TcpListener, UnixListener, UnixSocket, UnixStream};
 use tokio_util::sync::CancellationToken;
 
 /// Memory budget of one listener, for connections, request bodies in progress and unread responses.
-const MEMORY: usize = 128 * 1024 * 1024;
+const LISTENER_MEMORY_BYTES: usize = 128 * 1024 * 1024;
 /// Maximum number of connections waiting to be accepted on the Unix socket.
-const BACKLOG: u32 = 1024;
+const LISTEN_BACKLOG: u32 = 1024;
 
 /// An error that prevents the API from listening.
 #[derive(Debug, thiserror::Error)]
@@ -31,7 +31,7 @@ pub enum ApiError {
     Unix { path: PathBuf, cause: io::Error },
     /// Another process is listening on the Unix socket.
     #[error("another process is listening on {}; stop it, or set another api.socket", path.display())]
-    Taken { path: PathBuf },
+    SocketInUse { path: PathBuf },
 }
 
 /// A bound socket of the HTTP API.
@@ -39,7 +39,7 @@ pub enum ApiError {
 pub(crate) struct ApiListener {
     socket: Socket,
     address: ApiListen,
-    guard: Guard,
+    auth_mode: AuthMode,
     /// Each listener has its own budget, so that network clients cannot starve the Unix socket.
     memory: Budget,
 }
@@ -51,13 +51,13 @@ impl ApiListener {
             ApiListen::Tcp(address) => bind_tcp(*address, tls).await,
             ApiListen::Unix(path) => {
                 let socket = Socket::Unix(bind_unix(path).await?);
-                Ok(Self::new(socket, listen.clone(), Guard::Mode))
+                Ok(Self::new(socket, listen.clone(), AuthMode::FilePermissions))
             }
         }
     }
 
-    fn new(socket: Socket, address: ApiListen, guard: Guard) -> Self {
-        Self { socket, address, guard, memory: Budget::new("the API", MEMORY) }
+    fn new(socket: Socket, address: ApiListen, auth_mode: AuthMode) -> Self {
+        Self { socket, address, auth_mode, memory: Budget::new("the API", LISTENER_MEMORY_BYTES) }
     }
 
     /// Returns the memory budget for this listener's clients.
@@ -70,19 +70,19 @@ impl ApiListener {
         self.address.clone()
     }
 
-    pub(crate) fn guard(&self) -> Guard {
-        self.guard
+    pub(crate) fn auth_mode(&self) -> AuthMode {
+        self.auth_mode
     }
 
     /// Serves at most `max_connections` concurrent connections until `stop` is cancelled.
     pub(crate) async fn serve(self, router: Router, max_connections: usize, stop: CancellationToken) {
-        let Self { socket, address, guard, memory: budget } = self;
+        let Self { socket, address, auth_mode, memory: budget } = self;
         let _socket_cleanup = match &address {
             ApiListen::Unix(path) => Some(RemoveOnDrop(path.clone())),
             ApiListen::Tcp(_) => None,
         };
-        let caller_name = (guard != Guard::Token).then(|| "local".to_owned());
-        Server { socket, router, budget, connections: max_connections, caller_name }.serve(stop).await;
+        let caller_name = (auth_mode != AuthMode::Token).then(|| "local".to_owned());
+        Server { socket, router, budget, max_connections, caller_name }.serve(stop).await;
     }
 }
 
@@ -101,21 +101,21 @@ async fn bind_tcp(address: SocketAddr, tls: Option<&ServerTls>) -> Result<ApiLis
         Some(tls) => Socket::Tls(listener, tls.clone()),
         None => Socket::Tcp(listener),
     };
-    Ok(ApiListener::new(socket, ApiListen::Tcp(local), Guard::Token))
+    Ok(ApiListener::new(socket, ApiListen::Tcp(local), AuthMode::Token))
 }
 
 async fn bind_unix(path: &Path) -> Result<UnixListener, ApiError> {
     let failed = |cause| ApiError::Unix { path: path.to_owned(), cause };
     if fs::symlink_metadata(path).is_ok_and(|meta| meta.file_type().is_socket()) {
         if UnixStream::connect(path).await.is_ok() {
-            return Err(ApiError::Taken { path: path.to_owned() });
+            return Err(ApiError::SocketInUse { path: path.to_owned() });
         }
         fs::remove_file(path).map_err(failed)?;
     }
     let socket = UnixSocket::new_stream().map_err(failed)?;
     socket.bind(path).map_err(failed)?;
     fs::set_permissions(path, Permissions::from_mode(0o600)).map_err(failed)?;
-    socket.listen(BACKLOG).map_err(failed)
+    socket.listen(LISTEN_BACKLOG).map_err(failed)
 }
 
 /// Removes the socket file when the listener stops.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 pub(super) struct Site(Option<Arc<Selector>>);
 
 impl Site {
-    pub(super) fn of(token: &Token) -> Self {
+    pub(super) fn from_token(token: &Token) -> Self {
         // If the selector does not parse, fall back to the default, which grants access to no node.
         Self(token.selector.as_ref().map(|text| Arc::new(Selector::parse_trusted(text).unwrap_or_default())))
     }
@@ -24,7 +24,7 @@ impl Site {
     /// Returns the state without the nodes, tasks and instances of other sites.
     pub(super) fn view(&self, state: Arc<State>) -> Arc<State> {
         match self.selector() {
-            Some(selector) => Arc::new(state.of_site(selector)),
+            Some(selector) => Arc::new(state.filter_for_site(selector)),
             None => state,
         }
     }
@@ -34,9 +34,9 @@ impl Site {
     }
 
     /// Fails with `Forbidden` for a site token. `action` completes the message "… so it cannot …".
-    pub(super) fn refuse(&self, what: &str) -> Result<(), Failure> {
+    pub(super) fn require_unrestricted(&self, action: &str) -> Result<(), Failure> {
         let Some(selector) = self.selector() else { return Ok(()) };
-        let why = format!("this token is limited to the nodes that match `{selector}`, so it cannot {what}");
-        Err(Failure::new(Code::Forbidden, why))
+        let reason = format!("this token is limited to the nodes that match `{selector}`, so it cannot {action}");
+        Err(Failure::new(Code::Forbidden, reason))
     }
 }

@@ -2,7 +2,7 @@
 
 use super::access::CallerName;
 use super::{Api, Routes};
-use crate::services::snapshot_download::download;
+use crate::resources::snapshot_download::download;
 use axum::body::Body;
 use axum::http::header;
 use longshore_api::{Raw, snapshots};
@@ -18,22 +18,24 @@ pub(super) fn routes(routes: Routes) -> Routes {
 }
 
 /// How long to wait for an archive that this node must first fetch from another control node.
-const FETCH: Duration = Duration::from_secs(5);
+const ARCHIVE_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size of the buffer for reading an archive.
-const PIECE: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 
 async fn save(api: Api, input: Input<0>) -> Result<Reply<Raw>, Problem> {
     let body = Body::from_stream(download(&api.group).await?);
-    let CallerName(who) = input.extension();
-    api.group.record(&who, NewEvent::action("snapshot.download", "started to download a snapshot".to_owned()));
+    let CallerName(caller) = input.extension();
+    api.group.record(&caller, NewEvent::action("snapshot.download", "started to download a snapshot".to_owned()));
     Ok(Reply::stream(([(header::CONTENT_TYPE, "application/octet-stream")], body)))
 }
 
 async fn archive(api: Api, Input { path: [digest], .. }: Input<1>) -> Result<Reply<Raw>, Problem> {
     let digest: Digest = digest.parse().map_err(|_| Problem::invalid("invalid archive name: expected its SHA-256"))?;
-    if !api.blobs.has(&digest) {
+    if !api.blobs.contains(&digest) {
         api.replication.fetch_now();
-        let _ = timeout(FETCH, api.blobs.arrivals().wait_for(|_| api.blobs.has(&digest))).await;
+        let _ =
+            timeout(ARCHIVE_FETCH_TIMEOUT, api.blobs.subscribe_arrivals().wait_for(|_| api.blobs.contains(&digest)))
+                .await;
     }
     let file = tokio::fs::File::open(api.blobs.path(&digest)).await.map_err(|error| {
         Failure::new(
@@ -41,6 +43,6 @@ async fn archive(api: Api, Input { path: [digest], .. }: Input<1>) -> Result<Rep
             format!("this control node cannot read the archive: {error}; try again, or deploy it again"),
         )
     })?;
-    let body = Body::from_stream(ReaderStream::with_capacity(file, PIECE));
+    let body = Body::from_stream(ReaderStream::with_capacity(file, READ_BUFFER_BYTES));
     Ok(Reply::stream(([(header::CONTENT_TYPE, "application/octet-stream")], body)))
 }

@@ -1,8 +1,8 @@
 //! `/v1/nodes/N/streams`: upgrades the HTTP connection to a session that carries byte streams to one worker.
 //! `longshore forward` and `longshore file fetch` use it.
 
-use super::access::{CHECK, CallerName, ShownToken};
-use super::requests::worker_of;
+use super::access::{CallerName, CallerToken, TOKEN_CHECK_INTERVAL};
+use super::requests::find_worker;
 use super::site::Site;
 use super::{Api, Routes};
 use crate::consensus::Group;
@@ -10,8 +10,8 @@ use crate::sessions::WorkerStreams;
 use axum::body::Body;
 use axum::extract::Request;
 use longshore_api::{Raw, nodes};
-use longshore_http::{Caller, Input, Problem, Reply, upgrade};
-use longshore_wire::client::UPGRADE;
+use longshore_http::{ClientConnection, Input, Problem, Reply, upgrade};
+use longshore_wire::client::UPGRADE_PROTOCOL;
 use longshore_wire::{Code, Failure, NodeId};
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -21,22 +21,29 @@ pub(super) fn routes(routes: Routes) -> Routes {
 async fn open(api: Api, input: Input<1>) -> Result<Reply<Raw>, Problem> {
     let CallerName(caller) = input.extension();
     let site = input.extension::<Site>();
-    let token = input.extension::<ShownToken>();
-    let connection = input.extension::<Caller>();
+    let token = input.extension::<CallerToken>();
+    let connection = input.extension::<ClientConnection>();
     let Input { path: [node], parts, .. } = input;
     let mut request = Request::from_parts(parts, Body::empty());
-    let state = site.view(api.read_newest().await);
-    let node = worker_of(&state, &node)?;
+    let state = site.view(api.read_best_effort().await);
+    let node = find_worker(&state, &node)?;
     let worker = node.id;
     let name = node.name.clone();
     let router = api.router.clone();
     let lifecycle = api.lifecycle.clone();
-    let streams =
-        WorkerStreams { worker, name, caller, router, lifecycle, group: api.group.clone(), ports: Default::default() };
-    let (response, upgrading) = upgrade(&mut request, &connection, UPGRADE)?;
-    let options = api.dialler.acceptor.session.clone();
-    let revoked = ended(api.group.clone(), token, site, worker);
-    api.lifecycle.spawn_work(async move {
+    let streams = WorkerStreams {
+        worker,
+        worker_name: name,
+        caller,
+        router,
+        lifecycle,
+        group: api.group.clone(),
+        audited_ports: Default::default(),
+    };
+    let (response, upgrading) = upgrade(&mut request, &connection, UPGRADE_PROTOCOL)?;
+    let options = api.dialer.acceptor.session_options.clone();
+    let revoked = access_revoked(api.group.clone(), token, site, worker);
+    api.lifecycle.spawn_task(async move {
         // The session counts against the API's connection limit until it closes.
         let _connection = connection;
         match upgrading.await {
@@ -48,14 +55,14 @@ async fn open(api: Api, input: Input<1>) -> Result<Reply<Raw>, Problem> {
 }
 
 /// Resolves when the caller loses access to the worker: its token becomes invalid, or the worker leaves its site.
-async fn ended(group: Group, token: ShownToken, site: Site, worker: NodeId) -> Failure {
-    let left = async {
+async fn access_revoked(group: Group, token: CallerToken, site: Site, worker: NodeId) -> Failure {
+    let left_site = async {
         while site.contains(&group.state(), worker) {
-            tokio::time::sleep(CHECK).await;
+            tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
         }
     };
     tokio::select! {
-        failure = token.ended(group.clone()) => failure,
-        () = left => Failure::new(Code::Forbidden, "the worker no longer matches the token's selector"),
+        failure = token.invalidated(group.clone()) => failure,
+        () = left_site => Failure::new(Code::Forbidden, "the worker no longer matches the token's selector"),
     }
 }

@@ -5,7 +5,7 @@ use longshore_http::Problem;
 use std::cmp::Reverse;
 
 /// States that need an operator's attention. With `limit`, the values with the most items in these states are kept.
-const TROUBLE: [&str; 5] = ["not_connected", "launching", "unknown", "lost", "failed"];
+const UNHEALTHY_STATES: [&str; 5] = ["not_connected", "launching", "unknown", "lost", "failed"];
 
 /// Counts items, each given as its grouping value and, if the client requested states, its state.
 pub(super) fn count(
@@ -29,11 +29,14 @@ pub(super) fn count(
 }
 
 fn truncate(summary: &mut Summary, limit: usize) {
-    let trouble = |value: &String| -> u64 {
-        summary.states.get(value).map_or(0, |states| TROUBLE.iter().filter_map(|state| states.get(*state)).sum())
+    let unhealthy_count = |value: &String| -> u64 {
+        summary
+            .states
+            .get(value)
+            .map_or(0, |states| UNHEALTHY_STATES.iter().filter_map(|state| states.get(*state)).sum())
     };
     let mut values: Vec<_> = std::mem::take(&mut summary.counts).into_iter().collect();
-    values.sort_by_cached_key(|(value, count)| Reverse((trouble(value), *count)));
+    values.sort_by_cached_key(|(value, count)| Reverse((unhealthy_count(value), *count)));
     summary.omitted = values.len().saturating_sub(limit) as u64;
     summary.counts = values.into_iter().take(limit).collect();
     summary.states.retain(|value, _| summary.counts.contains_key(value));

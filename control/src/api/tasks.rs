@@ -7,7 +7,7 @@ use longshore_api::tasks::{
     self, TaskChanged, TaskGone, TaskHealth, TaskQuery, TaskRun, TaskSchedule, TaskSummaryQuery,
 };
 use longshore_api::{Consistency, Json, ReadQuery, Summary};
-use longshore_http::{Input, Problem, Reply, page};
+use longshore_http::{Input, Problem, Reply, paginate};
 use longshore_state::{Command, Selector, State, Task};
 use longshore_wire::schedule::RunResult;
 use longshore_wire::task::TaskState;
@@ -24,10 +24,18 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 async fn list(api: Api, input: Input<0, TaskQuery>) -> Result<Reply<Json<Vec<tasks::Task>>>, Problem> {
     let site: Site = input.extension();
-    let TaskQuery { instance, node, selector, state: wanted, unhealthy, limit, after, consistency } = input.query;
+    let TaskQuery { instance, node, selector, state: state_filter, unhealthy, limit, after, consistency } = input.query;
     let state = site.view(api.read(consistency).await?);
-    page(
-        sorted(&state, narrow(&api, &state, select(&state, instance, node)?, (selector, wanted, unhealthy))?),
+    paginate(
+        sorted(
+            &state,
+            filter_by_status(
+                &api,
+                &state,
+                filter_by_instance_and_node(&state, instance, node)?,
+                (selector, state_filter, unhealthy),
+            )?,
+        ),
         (limit, after),
         |task| format!("{}\0{}\0{}", task.instance, state.node_name(task.node), task.id),
         |task| describe(&api, &state, task),
@@ -36,22 +44,27 @@ async fn list(api: Api, input: Input<0, TaskQuery>) -> Result<Reply<Json<Vec<tas
 
 async fn summary(api: Api, input: Input<0, TaskSummaryQuery>) -> Result<Summary, Problem> {
     let site: Site = input.extension();
-    let TaskSummaryQuery { instance, node, selector, state: wanted, unhealthy, by, states, limit, consistency } =
+    let TaskSummaryQuery { instance, node, selector, state: state_filter, unhealthy, by, states, limit, consistency } =
         input.query;
     let state = site.view(api.read(consistency).await?);
-    let tasks = narrow(&api, &state, select(&state, instance, node)?, (selector, wanted, unhealthy))?;
-    let shown = |task: &Task| task_state(shown_state(&api, &state, task)).to_string();
-    let value: &dyn Fn(&Task) -> String = match by.as_deref() {
-        None | Some("state") => &shown,
+    let tasks = filter_by_status(
+        &api,
+        &state,
+        filter_by_instance_and_node(&state, instance, node)?,
+        (selector, state_filter, unhealthy),
+    )?;
+    let state_name = |task: &Task| api_task_state(effective_state(&api, &state, task)).to_string();
+    let group_key: &dyn Fn(&Task) -> String = match by.as_deref() {
+        None | Some("state") => &state_name,
         Some("instance") => &|task| task.instance.clone(),
         Some("node") => &|task| state.node_name(task.node),
         Some("version") => &|task| task.version.to_string(),
         Some(_) => return Err(Problem::invalid("by: expected `state`, `instance`, `node` or `version`")),
     };
-    super::summary::count(tasks.map(|task| (value(task), states.then(|| shown(task)))), limit)
+    super::summary::count(tasks.map(|task| (group_key(task), states.then(|| state_name(task)))), limit)
 }
 
-fn select(
+fn filter_by_instance_and_node(
     state: &State,
     instance: Option<String>,
     node: Option<String>,
@@ -63,13 +76,13 @@ fn select(
 }
 
 /// Keeps the tasks that match the query parameters `where`, `state` and `unhealthy`.
-fn narrow<'a>(
+fn filter_by_status<'a>(
     api: &Context,
     state: &State,
     tasks: impl Iterator<Item = &'a Task>,
     (selector, states, unhealthy): (Option<String>, Option<String>, bool),
 ) -> Result<impl Iterator<Item = &'a Task>, Problem> {
-    let selector = selector.map(|text| super::read::selector(&text, state)).transpose()?;
+    let selector = selector.map(|text| super::read::parse_selector(&text, state)).transpose()?;
     let parse = |name: &str| match serde_json::from_value(name.trim().into()) {
         Ok(tasks::TaskState::Other) | Err(_) => {
             Err(Problem::invalid(format!("state: '{name:.80}' is not a task state")))
@@ -82,13 +95,13 @@ fn narrow<'a>(
             state.node(task.node).is_some_and(|node| selector.matches(node, state.node_state(node)))
         };
         selector.as_ref().is_none_or(matches)
-            && states.as_ref().is_none_or(|states| states.contains(&task_state(shown_state(api, state, task))))
-            && (!unhealthy || health(task, shown_state(api, state, task)) == Some(TaskHealth::Unhealthy))
+            && states.as_ref().is_none_or(|states| states.contains(&api_task_state(effective_state(api, state, task))))
+            && (!unhealthy || health(task, effective_state(api, state, task)) == Some(TaskHealth::Unhealthy))
     }))
 }
 
 /// Returns the state to report for a task, taking into account whether its worker is connected.
-fn shown_state(api: &Context, state: &State, task: &Task) -> TaskState {
+fn effective_state(api: &Context, state: &State, task: &Task) -> TaskState {
     let node_state = state.node(task.node).and_then(|node| api.node_state(state, node));
     state.task_view(task, node_state, now_ms()).state
 }
@@ -98,8 +111,8 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<tasks::Task, Probl
     let Input { path: [task], query, .. } = input;
     let state = site.view(api.read(query.consistency).await?);
     let task = TaskId(task);
-    let missing = || Failure::new(Code::NotFound, format!("there is no task '{task}'; see `longshore task list`"));
-    Ok(describe(&api, &state, state.task(&task).ok_or_else(missing)?))
+    let not_found = || Failure::new(Code::NotFound, format!("there is no task '{task}'; see `longshore task list`"));
+    Ok(describe(&api, &state, state.task(&task).ok_or_else(not_found)?))
 }
 
 async fn restart(api: Api, input: Input<1>) -> Result<TaskChanged, Problem> {
@@ -134,7 +147,7 @@ pub(super) fn sorted<'a>(state: &State, tasks: impl Iterator<Item = &'a Task>) -
 pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task {
     let node = state.node(task.node);
     let node_state = node.and_then(|node| api.node_state(state, node));
-    let status = task.current();
+    let status = task.current_status();
     let view = state.task_view(task, node_state, now_ms());
     tasks::Task {
         task: task.id.to_string(),
@@ -142,7 +155,7 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         node: task.node.to_string(),
         node_name: node.map(|node| node.name.clone()),
         node_state: node_state.map(longshore_http::convert::node_state),
-        state: task_state(view.state),
+        state: api_task_state(view.state),
         since: view.since_ms,
         reason: view.reason,
         data_note: task.data_note.clone(),
@@ -151,7 +164,7 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         message: status.and_then(|status| status.message.as_ref()).map(ToString::to_string),
         health: health(task, view.state),
         health_reason: status.and_then(|status| status.health.as_ref()?.reason.as_ref()).map(ToString::to_string),
-        schedule: schedule(state, task),
+        schedule: describe_schedule(state, task),
         version: task.version,
         specification: Some(task.spec()),
         partitions: task.partitions.keys().copied().collect(),
@@ -162,7 +175,7 @@ pub(super) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
 
 /// Returns the health of a task, or `None` if it has not reported a health check. `state` is its effective state.
 pub(super) fn health(task: &Task, state: TaskState) -> Option<TaskHealth> {
-    let reason = &task.current()?.health.as_ref()?.reason;
+    let reason = &task.current_status()?.health.as_ref()?.reason;
     Some(match state {
         TaskState::Unknown | TaskState::Lost => TaskHealth::Unknown,
         _ if reason.is_some() => TaskHealth::Unhealthy,
@@ -172,7 +185,7 @@ pub(super) fn health(task: &Task, state: TaskState) -> Option<TaskHealth> {
     })
 }
 
-fn schedule(state: &State, task: &Task) -> Option<TaskSchedule> {
+fn describe_schedule(state: &State, task: &Task) -> Option<TaskSchedule> {
     let schedule = state.schedule_of(task)?;
     let status = task.schedule_status().cloned().unwrap_or_default();
     let run = |result: RunResult| TaskRun {
@@ -181,13 +194,13 @@ fn schedule(state: &State, task: &Task) -> Option<TaskSchedule> {
         started: result.started_ms,
         duration_ms: result.duration_ms,
         exit_code: result.exit_code,
-        failure: result.failure.map(|why| why.to_string()),
+        failure: result.failure.map(|reason| reason.to_string()),
         skipped: result.skipped,
     };
     Some(TaskSchedule {
         cron: schedule.cron.clone(),
         time_zone: schedule.time_zone.clone(),
-        next_run: if task.current().is_some() { status.next_ms } else { None },
+        next_run: if task.current_status().is_some() { status.next_ms } else { None },
         requested: task.run_request != 0,
         runs: status.runs,
         failures: status.failures,
@@ -195,7 +208,7 @@ fn schedule(state: &State, task: &Task) -> Option<TaskSchedule> {
     })
 }
 
-fn task_state(state: TaskState) -> tasks::TaskState {
+fn api_task_state(state: TaskState) -> tasks::TaskState {
     match state {
         TaskState::Pending => tasks::TaskState::Pending,
         TaskState::Fetching => tasks::TaskState::Fetching,

@@ -1,6 +1,6 @@
 //! `/v1/tokens`. A token is generated here and returned once. The cluster stores only its hash or verifier.
 
-use super::access::hash;
+use super::access::hash_token;
 use super::{Api, Context, Routes};
 use crate::clock::now_ms;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
@@ -13,7 +13,7 @@ use longshore_wire::credential::{JoinToken, MIN_ITERATIONS, Verifier};
 use longshore_wire::{ClusterUri, Labels, Role};
 
 /// The prefix of every API token, so that secret scanners can recognize a leaked one.
-const PREFIX: &str = "lst_";
+const TOKEN_PREFIX: &str = "lst_";
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(tokens::LIST, list).add(tokens::CREATE, create).add(tokens::REVOKE, revoke)
@@ -40,35 +40,35 @@ async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated,
     let random = BASE64_URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
     let (secret, join) = match (scope, uses) {
         (Scope::Join, uses) => {
-            let token = JoinToken { cluster: api.cluster.clone(), name: name.clone(), secret: random };
-            let grant = JoinGrant { verifier: verifier(&token)?, uses: uses.unwrap_or(1), used: 0, labels };
+            let token = JoinToken { cluster: api.cluster_name.clone(), name: name.clone(), secret: random };
+            let grant = JoinGrant { verifier: join_verifier(&token)?, uses: uses.unwrap_or(1), used: 0, labels };
             (token.to_string(), Some(grant))
         }
         _ if !labels.is_empty() => {
             return Err(Problem::invalid("labels: only tokens with the scope join can set labels"));
         }
-        (_, None) => (format!("{PREFIX}{random}"), None),
+        (_, None) => (format!("{TOKEN_PREFIX}{random}"), None),
         (_, Some(_)) => return Err(Problem::invalid("uses: only tokens with the scope join have a use limit")),
     };
     let created_ms = now_ms();
-    let digest = hash(&secret);
+    let digest = hash_token(&secret);
     let expires_ms = expires_in_ms.map(|millis| created_ms.saturating_add(millis));
     let token = Token { name, scope, digest, created_ms, expires_ms, join, selector };
     api.group.propose_one(Command::CreateToken(token.clone())).await?;
-    let uris = (scope == Scope::Join).then(|| addresses(&api).iter().map(ToString::to_string).collect());
+    let uris = (scope == Scope::Join).then(|| join_uris(&api).iter().map(ToString::to_string).collect());
     Ok(TokenCreated { info: describe(&token), token: secret, uris })
 }
 
 /// Derives the verifier of a join token. The secret is random, so the minimum number of iterations is enough; they take
 /// about a millisecond.
-fn verifier(token: &JoinToken) -> Result<Verifier, Problem> {
+fn join_verifier(token: &JoinToken) -> Result<Verifier, Problem> {
     let secret = Secret::from_bytes(token.secret.as_bytes()).map_err(|error| Problem::invalid(error.to_string()))?;
     Ok(make_verifier(&secret, &token.credential(), Role::Joiner, MIN_ITERATIONS))
 }
 
 /// Returns the URIs at which new machines can find the cluster: this node's discovery URIs, or else the advertised
 /// addresses of all control nodes.
-fn addresses(api: &Context) -> Vec<ClusterUri> {
+fn join_uris(api: &Context) -> Vec<ClusterUri> {
     match api.peers.uris() {
         [] => api.group.state().controls().flat_map(|node| node.addresses.to_vec()).collect(),
         uris => uris.to_vec(),

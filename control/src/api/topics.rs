@@ -5,8 +5,8 @@ use longshore_api::topics::{
     self, GroupName, NewTopic, Retention, TopicName, TopicQuota, TopicSummary, TopicUsage, TopicsQuery,
 };
 use longshore_api::{Empty, Json, ReadQuery};
-use longshore_http::topics::{format_keep, parse_keep};
-use longshore_http::{Input, Problem, Reply, page};
+use longshore_http::topics::{format_retention, parse_retention};
+use longshore_http::{Input, Problem, Reply, paginate};
 use longshore_state::{Command, Topic, TopicCommand};
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -25,22 +25,22 @@ async fn list(api: Api, Input { query, .. }: Input<0, TopicsQuery>) -> Result<Re
     let describe = |topic: &Topic| TopicSummary {
         name: topic.name().to_owned(),
         partitions: topic.partitions(),
-        keep: format_keep(topic.name(), topic.keep()),
+        keep: format_retention(topic.name(), topic.retention()),
         records: topic.records(),
         bytes: topic.bytes(),
         lag: topic.info().groups.iter().map(|group| group.offsets.iter().map(|(_, lag)| lag).sum()).max(),
     };
-    page(state.topics().iter(), (query.limit, query.after), |topic| topic.name().to_owned(), describe)
+    paginate(state.topics().iter(), (query.limit, query.after), |topic| topic.name().to_owned(), describe)
 }
 
 async fn create(api: Api, Input { path: [name], body, .. }: Input<1, Empty, NewTopic>) -> Result<TopicName, Problem> {
-    let keep = body.keep.as_deref().map(parse_keep).transpose()?;
-    change(&api, TopicCommand::Create { topic: name.clone(), partitions: body.partitions, keep }).await?;
+    let keep = body.keep.as_deref().map(parse_retention).transpose()?;
+    commit(&api, TopicCommand::Create { topic: name.clone(), partitions: body.partitions, keep }).await?;
     Ok(TopicName { name })
 }
 
 async fn delete(api: Api, Input { path: [name], .. }: Input<1, Empty>) -> Result<TopicName, Problem> {
-    change(&api, TopicCommand::Delete { topic: name.clone() }).await?;
+    commit(&api, TopicCommand::Delete { topic: name.clone() }).await?;
     Ok(TopicName { name })
 }
 
@@ -48,12 +48,12 @@ async fn set_retention(
     api: Api,
     Input { path: [name], body, .. }: Input<1, (), Retention>,
 ) -> Result<TopicName, Problem> {
-    change(&api, TopicCommand::SetKeep { topic: name.clone(), keep: parse_keep(&body.keep)? }).await?;
+    commit(&api, TopicCommand::SetRetention { topic: name.clone(), keep: parse_retention(&body.keep)? }).await?;
     Ok(TopicName { name })
 }
 
 async fn delete_group(api: Api, Input { path: [topic, group], .. }: Input<2>) -> Result<GroupName, Problem> {
-    change(&api, TopicCommand::DeleteGroup { topic: topic.clone(), group: group.clone() }).await?;
+    commit(&api, TopicCommand::DeleteGroup { topic: topic.clone(), group: group.clone() }).await?;
     Ok(GroupName { topic, group })
 }
 
@@ -63,11 +63,11 @@ async fn quota(api: Api, input: Input<0, ReadQuery>) -> Result<TopicUsage, Probl
 }
 
 async fn set_quota(api: Api, Input { body, .. }: Input<0, (), TopicQuota>) -> Result<TopicUsage, Problem> {
-    change(&api, TopicCommand::SetQuota { bytes: Some(body.bytes) }).await?;
+    commit(&api, TopicCommand::SetQuota { bytes: Some(body.bytes) }).await?;
     Ok(TopicUsage { bytes: api.group.state().topics().usage().0, quota: body.bytes })
 }
 
-async fn change(api: &Api, command: TopicCommand) -> Result<(), Problem> {
+async fn commit(api: &Api, command: TopicCommand) -> Result<(), Problem> {
     api.group.propose_one(Command::Topic(command)).await?;
     Ok(())
 }

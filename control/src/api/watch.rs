@@ -1,12 +1,12 @@
 //! `GET /v1/kv/watch`, served from this node's state. [`longshore_http::kv::watch`] encodes the events.
 
 use super::{Api, Routes};
-use crate::services::kv::{MAX_CHANGES_BYTES, Seen, Watch, change_of};
+use crate::resources::kv::{MAX_CHANGES_BYTES, Watch, WatchUpdate, to_kv_change};
 use bytes::Bytes;
 use longshore_api::Events;
 use longshore_api::watch::{KEYS, WatchEvent, WatchQuery};
-use longshore_http::follow::{Feed, Step};
-use longshore_http::kv::watch::{encode, first_revision, gap, idle, respond};
+use longshore_http::follow::{Feed, ReadResult};
+use longshore_http::kv::watch::{encode, first_revision, gap, progress, respond};
 use longshore_http::{Input, Problem, Reply, convert};
 use longshore_state::KvRecord;
 use longshore_wire::Failure;
@@ -19,15 +19,15 @@ pub(super) fn routes(routes: Routes) -> Routes {
 /// Caches the encoded event of the latest large change, with its revision. Thousands of watches may send the same
 /// event, and only the first has to encode it.
 #[derive(Debug, Default)]
-pub(crate) struct LargeEvent(Mutex<(u64, Bytes)>);
+pub(crate) struct LargeEventCache(Mutex<(u64, Bytes)>);
 
-impl LargeEvent {
-    async fn of(&self, change: &KvRecord) -> Bytes {
-        let mut last = self.0.lock().await;
-        if last.0 != change.revision() {
-            *last = (change.revision(), encode([change_of(change)]));
+impl LargeEventCache {
+    async fn get_or_encode(&self, change: &KvRecord) -> Bytes {
+        let mut cached = self.0.lock().await;
+        if cached.0 != change.revision() {
+            *cached = (change.revision(), encode([to_kv_change(change)]));
         }
-        last.1.clone()
+        cached.1.clone()
     }
 }
 
@@ -46,17 +46,19 @@ struct LocalWatch {
 impl Feed for LocalWatch {
     type Position = u64;
 
-    async fn read(&mut self, sent: &u64) -> Result<Step<u64>, Failure> {
+    async fn read(&mut self, sent: &u64) -> Result<ReadResult<u64>, Failure> {
         let changes = match self.watch.next().await {
-            Seen::Changes(changes) => changes,
-            Seen::Gap(revision) => return Ok(gap(revision)),
+            WatchUpdate::Changes(changes) => changes,
+            WatchUpdate::Gap(revision) => return Ok(gap(revision)),
         };
         let is_large = |change: &KvRecord| change.value().is_some_and(|value| value.len() >= MAX_CHANGES_BYTES);
         Ok(match changes.as_slice() {
-            [] => idle(*sent, self.watch.position()),
+            [] => progress(*sent, self.watch.position()),
             // A large change is always in a batch of its own.
-            [change] if is_large(change) => Step::Next(self.api.large_event.of(change).await, change.revision()),
-            [.., last] => Step::Next(encode(changes.iter().map(change_of)), last.revision()),
+            [change] if is_large(change) => {
+                ReadResult::Next(self.api.large_event_cache.get_or_encode(change).await, change.revision())
+            }
+            [.., last] => ReadResult::Next(encode(changes.iter().map(to_kv_change)), last.revision()),
         })
     }
 }

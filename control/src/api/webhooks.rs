@@ -1,7 +1,7 @@
 //! `/v1/webhooks`. The API never returns a webhook's URL, and returns its signing key only once.
 
 use super::{Api, Routes};
-use crate::webhooks::{Message, Url, post, wants};
+use crate::webhooks::{Message, Url, matches_kinds, post};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use longshore_api::ReadQuery;
 use longshore_api::webhooks::{self, NewWebhook, WebhookAdded, WebhookRemoved, WebhookTested};
@@ -12,12 +12,12 @@ use longshore_wire::{Code, Failure, encode};
 /// Maximum number of kind patterns per webhook. Every event is compared with each of them.
 const MAX_KINDS: usize = 64;
 /// Maximum size of a webhook definition, which every snapshot then contains.
-const MAX_BODY: usize = 16 * 1024;
+const MAX_BODY_BYTES: usize = 16 * 1024;
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
         .add(webhooks::LIST, list)
-        .add_limited(webhooks::ADD, MAX_BODY, add)
+        .add_limited(webhooks::ADD, MAX_BODY_BYTES, add)
         .add(webhooks::TEST, test)
         .add(webhooks::REMOVE, remove)
 }
@@ -51,9 +51,10 @@ async fn add(api: Api, input: Input<0, (), NewWebhook>) -> Result<WebhookAdded, 
 }
 
 async fn test(api: Api, Input { path: [name], .. }: Input<1>) -> Result<WebhookTested, Problem> {
-    let target = api.read_newest().await.webhooks().find(&name)?.target.clone();
+    let target = api.read_best_effort().await.webhooks().find(&name)?.target.clone();
     let (status, error) =
-        match post(&api.dialler.dial, &api.secret_keys, &target, &Message::test(&api.cluster, &name)).await {
+        match post(&api.dialer.dial_options, &api.secret_keys, &target, &Message::test(&api.cluster_name, &name)).await
+        {
             Ok(status) => (Some(status), None),
             Err(failure) => (failure.status, Some(failure.reason)),
         };
@@ -72,7 +73,7 @@ fn describe_all(state: &State) -> Vec<webhooks::Webhook> {
     let oldest = all.iter().map(|(webhook, _)| webhook.delivery.cursor).min();
     for event in state.events_after(oldest.unwrap_or(state.last_event_id())) {
         for (webhook, pending) in &mut all {
-            *pending += u64::from(event.id > webhook.delivery.cursor && wants(&webhook.kinds, &event));
+            *pending += u64::from(event.id > webhook.delivery.cursor && matches_kinds(&webhook.kinds, &event));
         }
     }
     let described = all.into_iter().map(|(webhook, pending)| webhooks::Webhook {

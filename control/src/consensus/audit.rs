@@ -9,12 +9,12 @@
 mod budget;
 mod queue;
 
-pub(crate) use budget::Budgets;
-pub(crate) use queue::{AuditQueue, Queued};
+pub(crate) use budget::AuditBudgets;
+pub(crate) use queue::{AuditQueue, QueuedRecord};
 
 use super::Group;
 use crate::clock::now_ms;
-use longshore_state::{CLUSTER, Command, DataWrite, MAX_NODES, NewEvent, Outcome, State};
+use longshore_state::{CLUSTER_ACTOR, Command, DataWrite, MAX_NODES_PER_COMMAND, NewEvent, Outcome, State};
 use longshore_wire::kv::WriteId;
 use longshore_wire::level::TOPICS;
 use longshore_wire::upgrade::UpgradeStep;
@@ -28,7 +28,7 @@ use ulid::Ulid;
 
 /// How long an action waits for the feature level that audit records need. A new cluster reaches that level shortly
 /// after bootstrap.
-const RISING: Duration = Duration::from_secs(2);
+const FEATURE_LEVEL_WAIT: Duration = Duration::from_secs(2);
 
 tokio::task_local! {
     static ACTOR: Actor;
@@ -42,7 +42,7 @@ struct Actor {
 }
 
 /// Runs `work` on behalf of `caller`. Also returns whether it was audited, either by a record or by [`mark_audited`].
-pub(crate) async fn acting<T>(caller: String, work: impl Future<Output = T>) -> (T, bool) {
+pub(crate) async fn with_actor<T>(caller: String, work: impl Future<Output = T>) -> (T, bool) {
     let actor = Actor { name: caller, is_audited: Cell::new(false) };
     let work = std::pin::pin!(work);
     ACTOR.scope(actor, async { (work.await, ACTOR.with(|actor| actor.is_audited.get())) }).await
@@ -57,27 +57,27 @@ pub(crate) fn mark_audited() {
 #[derive(Debug, Default)]
 pub(crate) struct Audit {
     pub(crate) queue: AuditQueue,
-    pub(crate) budgets: Budgets,
+    pub(crate) budgets: AuditBudgets,
     /// The binary that each node was last requested to start, to avoid recording the same request twice.
-    started: Mutex<HashMap<NodeId, Digest>>,
+    started_binaries: Mutex<HashMap<NodeId, Digest>>,
 }
 
 /// Data writes that get no audit record of their own, each with its index in the submission.
-pub(super) type Unrecorded = Vec<(usize, DataWrite)>;
+pub(super) type UnrecordedWrites = Vec<(usize, DataWrite)>;
 
 impl Group {
     /// Queues an audit record for an action that is not a Raft command.
     pub(crate) fn record(&self, caller: &str, event: NewEvent) {
         mark_audited();
-        if has_history(&self.state()) {
-            let write = WriteId { id: Ulid::generate().into(), since: self.index() };
-            self.audit().queue.push(Queued { write, who: caller.to_owned(), time_ms: now_ms(), event });
+        if is_history_expected(&self.state()) {
+            let write = WriteId { id: Ulid::generate().into(), since: self.committed_index() };
+            self.audit().queue.push(QueuedRecord { write, who: caller.to_owned(), time_ms: now_ms(), event });
         }
     }
 
-    /// Like [`Group::record`], for the caller of the current task (see [`acting`]).
+    /// Like [`Group::record`], for the caller of the current task (see [`with_actor`]).
     pub(crate) fn record_action(&self, event: NewEvent) {
-        let caller = ACTOR.try_with(|actor| actor.name.clone()).unwrap_or_else(|_| CLUSTER.to_owned());
+        let caller = ACTOR.try_with(|actor| actor.name.clone()).unwrap_or_else(|_| CLUSTER_ACTOR.to_owned());
         self.record(&caller, event);
     }
 
@@ -85,7 +85,7 @@ impl Group {
     pub(crate) fn record_request(&self, caller: &str, event: &NewEvent, nodes: &[NodeId]) {
         mark_audited();
         let state = self.state();
-        for nodes in nodes.chunks(MAX_NODES) {
+        for nodes in nodes.chunks(MAX_NODES_PER_COMMAND) {
             let names: Vec<String> = nodes.iter().map(|node| state.node_name(*node)).collect();
             self.record(caller, event.clone().with("outcome", "requested").on_nodes(&names));
         }
@@ -95,7 +95,7 @@ impl Group {
     /// once.
     pub(crate) fn record_upgrade(&self, caller: &str, step: UpgradeStep, mut nodes: Vec<NodeId>) {
         let state = self.state();
-        let mut started = self.audit().started.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut started = self.audit().started_binaries.lock().unwrap_or_else(PoisonError::into_inner);
         let (verb, digest) = match step {
             UpgradeStep::Send { content, .. } => {
                 started.retain(|node, _| state.node(*node).is_some());
@@ -113,24 +113,24 @@ impl Group {
         self.record_request(caller, &event.with("step", verb).with("sha256", digest), &nodes);
     }
 
-    /// Wraps the commands in [`Command::By`] if the current task has a caller. Returns the data writes that were left
+    /// Wraps the commands in [`Command::Audited`] if the current task has a caller. Returns the data writes that were left
     /// unwrapped and must be counted instead.
-    pub(super) async fn attribute(&self, commands: &mut [(WriteId, Command)]) -> Unrecorded {
+    pub(super) async fn attribute(&self, commands: &mut [(WriteId, Command)]) -> UnrecordedWrites {
         let mut unrecorded = Vec::new();
         if ACTOR.try_with(|_| ()).is_err() {
             return unrecorded;
         }
-        for (place, (_, command)) in commands.iter_mut().enumerate() {
-            let has_budget = |kind| ACTOR.with(|actor| self.audit().budgets.take(&actor.name, kind));
-            match DataWrite::of(command) {
+        for (index, (_, command)) in commands.iter_mut().enumerate() {
+            let has_budget = |kind| ACTOR.with(|actor| self.audit().budgets.try_take(&actor.name, kind));
+            match DataWrite::from_command(command) {
                 // Data writes never wait for the feature level, because holding the level is itself a key write.
                 Some(write) if !has_budget(write.kind) || self.state().level() < TOPICS => {
-                    unrecorded.push((place, write))
+                    unrecorded.push((index, write))
                 }
-                _ if Box::pin(self.reaches_level()).await => {
+                _ if Box::pin(self.wait_for_history()).await => {
                     // `EndLeaseWait` is only a placeholder while the command is moved.
                     let inner = Box::new(std::mem::replace(command, Command::EndLeaseWait));
-                    *command = Command::By { who: ACTOR.with(|actor| actor.name.clone()), command: inner };
+                    *command = Command::Audited { who: ACTOR.with(|actor| actor.name.clone()), command: inner };
                 }
                 _ => continue,
             }
@@ -140,23 +140,23 @@ impl Group {
     }
 
     /// Counts the unrecorded writes that succeeded, for the next summary event.
-    pub(super) fn count(&self, unrecorded: Unrecorded, outcomes: &[Outcome]) {
-        for (place, write) in unrecorded {
-            if let Some(Ok(reply)) = outcomes.get(place) {
-                ACTOR.with(|actor| self.audit().budgets.count(&actor.name, write.kind, write.changed(reply)));
+    pub(super) fn count_unrecorded(&self, unrecorded: UnrecordedWrites, outcomes: &[Outcome]) {
+        for (index, write) in unrecorded {
+            if let Some(Ok(reply)) = outcomes.get(index) {
+                ACTOR.with(|actor| self.audit().budgets.count(&actor.name, write.kind, write.changed_objects(reply)));
             }
         }
     }
 
     /// Returns whether the feature level allows an event history. Waits briefly if the level is about to be raised.
-    pub(crate) async fn reaches_level(&self) -> bool {
-        let is_settled = |state: &State| state.level() >= TOPICS || !has_history(state);
-        let _ = timeout(RISING, self.changed().wait_for(|()| is_settled(&self.state()))).await;
+    pub(crate) async fn wait_for_history(&self) -> bool {
+        let is_settled = |state: &State| state.level() >= TOPICS || !is_history_expected(state);
+        let _ = timeout(FEATURE_LEVEL_WAIT, self.changed().wait_for(|()| is_settled(&self.state()))).await;
         self.state().level() >= TOPICS
     }
 }
 
 /// Whether the feature level allows audit records, or nothing prevents it from being raised that far.
-fn has_history(state: &State) -> bool {
+fn is_history_expected(state: &State) -> bool {
     state.level() >= TOPICS || (!state.is_level_held() && state.controls().all(|node| node.level >= TOPICS))
 }

@@ -15,7 +15,7 @@
 use super::start::GroupError;
 use super::{Group, join, status};
 use crate::options::Bootstrap;
-use crate::peers::{Answer, OwnAddresses};
+use crate::peers::{OwnAddresses, ProbeResult};
 use longshore_state::Command;
 use longshore_wire::handshake::Membership;
 use longshore_wire::peer::Join;
@@ -29,43 +29,45 @@ use tokio::time::{Instant, sleep};
 use ulid::Ulid;
 
 /// Delay between rounds of probes.
-const AGAIN: Duration = Duration::from_millis(200);
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a node that refuses connections may still be starting. After a power cut, all control nodes start together.
-const STARTING: Duration = Duration::from_secs(5);
+const PEER_STARTUP_GRACE: Duration = Duration::from_secs(5);
 /// How long unresponsive addresses are probed before bootstrap fails. A handshake may take 5 s, and a new node on a
 /// slow CPU responds only after it has derived its key.
-const SILENT: Duration = Duration::from_secs(13);
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(13);
 /// Maximum number of unresponsive addresses listed in an error.
-const MAX_NAMED: usize = 5;
+const MAX_LISTED_ADDRESSES: usize = 5;
 
 /// What to do, given the probe results of all addresses.
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict {
+enum BootstrapDecision {
     /// The given node is in a cluster, or is about to bootstrap one.
     Join(NodeId),
     /// No cluster exists.
-    Found,
+    Bootstrap,
     /// No cluster exists, unless a control node is still starting.
-    FoundLater,
+    BootstrapAfterGrace,
     /// A cluster may exist. The message names the addresses in doubt.
     Unclear(String),
 }
 
-fn judge(me: NodeId, results: &[Answer]) -> Verdict {
+fn decide(me: NodeId, results: &[ProbeResult]) -> BootstrapDecision {
     let mut doubts = Vec::new();
-    let mut decision = Verdict::Found;
+    let mut decision = BootstrapDecision::Bootstrap;
     for result in results {
         match result {
-            Answer::Member(node) => return Verdict::Join(*node),
-            Answer::Founder(node) if *node < me => return Verdict::Join(*node),
-            Answer::Founder(node) => doubts.push(format!("control node {node} is also bootstrapping a cluster")),
-            Answer::Unknown(reason) => doubts.push(reason.clone()),
-            Answer::NoNode => decision = Verdict::FoundLater,
-            Answer::Empty => (),
+            ProbeResult::Member(node) => return BootstrapDecision::Join(*node),
+            ProbeResult::Bootstrapping(node) if *node < me => return BootstrapDecision::Join(*node),
+            ProbeResult::Bootstrapping(node) => {
+                doubts.push(format!("control node {node} is also bootstrapping a cluster"))
+            }
+            ProbeResult::Unknown(reason) => doubts.push(reason.clone()),
+            ProbeResult::NoNode => decision = BootstrapDecision::BootstrapAfterGrace,
+            ProbeResult::Empty => (),
         }
     }
-    doubts.truncate(MAX_NAMED);
-    if doubts.is_empty() { decision } else { Verdict::Unclear(doubts.join("; ")) }
+    doubts.truncate(MAX_LISTED_ADDRESSES);
+    if doubts.is_empty() { decision } else { BootstrapDecision::Unclear(doubts.join("; ")) }
 }
 
 impl Group {
@@ -87,41 +89,43 @@ impl Group {
             return Ok(());
         }
         let own = OwnAddresses { listening, advertised: &me.addresses };
-        if !options.force && !self.may_found(&own).await? {
+        if !options.force && !self.should_bootstrap(&own).await? {
             engine.peers.me().set_membership(Membership::Empty);
             if !members.is_empty() {
                 let message = "a cluster already exists, and this data directory holds an unfinished bootstrap: delete the directory, then start again";
                 return Err(GroupError::Bootstrap(Failure::new(Code::Conflict, message)));
             }
-            self.spawn_loop(join::ask_until_member(self.clone(), me.clone()));
+            self.spawn_loop(join::join_cluster(self.clone(), me.clone()));
             return Ok(());
         }
-        self.found(options, members.is_empty()).await
+        self.create_cluster(options, members.is_empty()).await
     }
 
     /// Probes the other nodes. Returns `true` if this node should create the cluster, and `false` if it should join
     /// one.
-    async fn may_found(&self, own: &OwnAddresses<'_>) -> Result<bool, GroupError> {
+    async fn should_bootstrap(&self, own: &OwnAddresses<'_>) -> Result<bool, GroupError> {
         let engine = self.engine();
         let started = Instant::now();
         tracing::info!("--bootstrap: checking the addresses in cluster.discovery for an existing cluster");
         loop {
             let waited = started.elapsed();
-            match judge(engine.node, &engine.peers.survey(own).await) {
-                Verdict::Join(node) => {
+            match decide(engine.node, &engine.peers.probe_all(own).await) {
+                BootstrapDecision::Join(node) => {
                     tracing::info!(other = %node, "--bootstrap is ignored: another control node belongs to a cluster, or is creating one; joining it");
                     return Ok(false);
                 }
-                Verdict::Found => return Ok(true),
-                Verdict::FoundLater if waited >= STARTING => return Ok(true),
-                Verdict::Unclear(reason) if started.elapsed() >= SILENT => return Err(GroupError::MayExist(reason)),
-                Verdict::FoundLater | Verdict::Unclear(_) => sleep(AGAIN).await,
+                BootstrapDecision::Bootstrap => return Ok(true),
+                BootstrapDecision::BootstrapAfterGrace if waited >= PEER_STARTUP_GRACE => return Ok(true),
+                BootstrapDecision::Unclear(reason) if started.elapsed() >= UNRESPONSIVE_TIMEOUT => {
+                    return Err(GroupError::MayExist(reason));
+                }
+                BootstrapDecision::BootstrapAfterGrace | BootstrapDecision::Unclear(_) => sleep(PROBE_INTERVAL).await,
             }
         }
     }
 
     /// Initializes a single-node Raft group and commits its first entry. Safe to repeat after a crash.
-    async fn found(&self, options: Bootstrap, needs_init: bool) -> Result<(), GroupError> {
+    async fn create_cluster(&self, options: Bootstrap, needs_init: bool) -> Result<(), GroupError> {
         let engine = self.engine();
         let name = engine.peers.me().cluster.clone();
         if needs_init {
@@ -134,7 +138,7 @@ impl Group {
         }
         let cluster_id = ClusterId::from(Ulid::generate());
         let init = Command::InitCluster { cluster_id, name: name.clone(), verifiers: options.verifiers };
-        let voters = Command::SetVoters { wanted: options.voters };
+        let voters = Command::SetVoters { desired: options.voters };
         for outcome in self.propose(vec![init, voters]).await.map_err(GroupError::Bootstrap)? {
             outcome.map_err(GroupError::Bootstrap)?;
         }
@@ -153,18 +157,21 @@ mod tests {
 
     #[test]
     fn bootstraps_only_if_no_address_may_belong_to_a_cluster() {
-        let silent = || Answer::Unknown("10.0.0.3 is silent".to_owned());
+        let silent = || ProbeResult::Unknown("10.0.0.3 is silent".to_owned());
         for (results, expected) in [
-            (vec![], Verdict::Found),
-            (vec![Answer::Empty, Answer::Empty], Verdict::Found),
-            (vec![Answer::Empty, Answer::NoNode], Verdict::FoundLater),
-            (vec![Answer::NoNode, silent()], Verdict::Unclear("10.0.0.3 is silent".to_owned())),
-            (vec![silent(), Answer::Member(node(9))], Verdict::Join(node(9))),
-            (vec![Answer::NoNode, Answer::Founder(node(4))], Verdict::Join(node(4))),
+            (vec![], BootstrapDecision::Bootstrap),
+            (vec![ProbeResult::Empty, ProbeResult::Empty], BootstrapDecision::Bootstrap),
+            (vec![ProbeResult::Empty, ProbeResult::NoNode], BootstrapDecision::BootstrapAfterGrace),
+            (vec![ProbeResult::NoNode, silent()], BootstrapDecision::Unclear("10.0.0.3 is silent".to_owned())),
+            (vec![silent(), ProbeResult::Member(node(9))], BootstrapDecision::Join(node(9))),
+            (vec![ProbeResult::NoNode, ProbeResult::Bootstrapping(node(4))], BootstrapDecision::Join(node(4))),
         ] {
-            assert_eq!(judge(node(5), &results), expected, "{results:?}");
+            assert_eq!(decide(node(5), &results), expected, "{results:?}");
         }
-        let larger = judge(node(5), &[Answer::Founder(node(6))]);
-        assert!(matches!(larger, Verdict::Unclear(_)), "the node with the larger id must give up first: {larger:?}");
+        let larger = decide(node(5), &[ProbeResult::Bootstrapping(node(6))]);
+        assert!(
+            matches!(larger, BootstrapDecision::Unclear(_)),
+            "the node with the larger id must give up first: {larger:?}"
+        );
     }
 }

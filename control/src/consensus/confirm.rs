@@ -13,7 +13,7 @@
 use super::engine::Engine;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use longshore_transport::Session;
-use longshore_wire::peer::{Confirm, Confirmed};
+use longshore_wire::peer::{ConfirmLeaderReply, ConfirmLeaderRequest};
 use longshore_wire::{NodeId, class, decode, encode};
 use openraft::async_runtime::WatchReceiver as _;
 use std::collections::BTreeSet;
@@ -24,21 +24,21 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 /// The voters that responded last time are queried first. After this delay, all voters are queried.
-const HEDGE: Duration = Duration::from_millis(10);
+const HEDGE_DELAY: Duration = Duration::from_millis(10);
 /// After this timeout the caller falls back to openraft's own leadership check.
-const PATIENCE: Duration = Duration::from_millis(300);
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The voters that confirmed the last read. Together with this node they form a majority.
-pub(super) type Responsive = BTreeSet<NodeId>;
+pub(super) type ResponsiveVoters = BTreeSet<NodeId>;
 
 /// The last commit index that was sent to followers. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(super) struct AdvertisedCommit(Arc<Advertised>);
+pub(super) struct AdvertisedCommit(Arc<AdvertisedState>);
 
 #[derive(Debug, Default)]
-struct Advertised {
+struct AdvertisedState {
     index: AtomicU64,
-    wanted: Notify,
+    flush: Notify,
 }
 
 impl AdvertisedCommit {
@@ -48,13 +48,13 @@ impl AdvertisedCommit {
     }
 
     /// Requests that the commit index be sent immediately, because a follower is waiting for it.
-    pub(super) fn advertise_now(&self) {
-        self.0.wanted.notify_waiters();
+    pub(super) fn request_flush(&self) {
+        self.0.flush.notify_waiters();
     }
 
-    /// Resolves on the next call of [`Self::advertise_now`].
-    pub(super) async fn wanted_now(&self) {
-        self.0.wanted.notified().await;
+    /// Resolves on the next call of [`Self::request_flush`].
+    pub(super) async fn flush_requested(&self) {
+        self.0.flush.notified().await;
     }
 
     fn index(&self) -> u64 {
@@ -64,51 +64,51 @@ impl AdvertisedCommit {
 
 /// Returns the index that must be applied before a read is served. Returns `None` if no majority confirmed the
 /// leadership, or if no entry of this term has been applied yet.
-pub(super) async fn read_index(engine: &Engine, responsive: &mut Responsive) -> Option<u64> {
+pub(super) async fn read_index(engine: &Engine, responsive: &mut ResponsiveVoters) -> Option<u64> {
     let me = engine.node;
-    let applied = engine.view.image().1.filter(|applied| applied.leader == me)?;
+    let applied = engine.view.state_with_position().1.filter(|applied| applied.leader == me)?;
     let index = applied.index.max(engine.advertised.index());
-    let request = Confirm { leader: me, term: applied.term };
+    let request = ConfirmLeaderRequest { leader: me, term: applied.term };
     let voters = engine.raft.metrics().borrow_watched().membership_config.membership().get_joint_config().clone();
-    let mut confirmed_by = Responsive::new();
-    if has_vote_of(engine, request) {
+    let mut confirmed_by = ResponsiveVoters::new();
+    if has_voted_for(engine, request) {
         confirmed_by.insert(me);
     }
-    let preferred: Responsive = responsive.iter().copied().filter(|node| *node != me).collect();
+    let preferred: ResponsiveVoters = responsive.iter().copied().filter(|node| *node != me).collect();
     let confirmation = async {
         if !preferred.is_empty() {
-            let first_round = ask(engine, request, &voters, &preferred, &mut confirmed_by);
-            if timeout(HEDGE, first_round).await.unwrap_or(false) {
+            let first_round = collect_confirmations(engine, request, &voters, &preferred, &mut confirmed_by);
+            if timeout(HEDGE_DELAY, first_round).await.unwrap_or(false) {
                 return true;
             }
         }
-        let others: Responsive = voters.iter().flatten().copied().filter(|node| *node != me).collect();
-        ask(engine, request, &voters, &others, &mut confirmed_by).await
+        let others: ResponsiveVoters = voters.iter().flatten().copied().filter(|node| *node != me).collect();
+        collect_confirmations(engine, request, &voters, &others, &mut confirmed_by).await
     };
-    let confirmed = timeout(PATIENCE, confirmation).await.unwrap_or(false);
+    let confirmed = timeout(CONFIRM_TIMEOUT, confirmation).await.unwrap_or(false);
     *responsive = confirmed_by;
     confirmed.then_some(index)
 }
 
 /// Whether this node's stored vote is for the leader and term in `request`.
-pub(super) fn has_vote_of(engine: &Engine, request: Confirm) -> bool {
+pub(super) fn has_voted_for(engine: &Engine, request: ConfirmLeaderRequest) -> bool {
     engine.log.vote().is_some_and(|vote| (vote.node, vote.term) == (request.leader, request.term))
 }
 
 /// Queries `nodes` until `confirmed_by` is a majority. Returns `false` if all have responded without forming one.
-async fn ask(
+async fn collect_confirmations(
     engine: &Engine,
-    request: Confirm,
+    request: ConfirmLeaderRequest,
     voters: &[BTreeSet<NodeId>],
-    nodes: &Responsive,
-    confirmed_by: &mut Responsive,
+    nodes: &ResponsiveVoters,
+    confirmed_by: &mut ResponsiveVoters,
 ) -> bool {
     let sessions = nodes.iter().filter_map(|node| Some((*node, engine.peers.session(*node)?)));
     let body = encode(&request);
     let mut responses: FuturesUnordered<_> = sessions
         .map(|(node, session)| {
             let body = body.clone();
-            async move { (node, says_yes(&session, body).await) }
+            async move { (node, request_confirmation(&session, body).await) }
         })
         .collect();
     while !is_majority(voters, confirmed_by) {
@@ -121,13 +121,13 @@ async fn ask(
     true
 }
 
-async fn says_yes(session: &Session, body: Vec<u8>) -> bool {
-    let reply = session.request(class::RAFT_CONFIRM, body, PATIENCE).await;
-    reply.is_ok_and(|reply| decode::<Confirmed>(&reply).is_ok_and(|confirmed| confirmed.holds))
+async fn request_confirmation(session: &Session, body: Vec<u8>) -> bool {
+    let reply = session.request(class::RAFT_CONFIRM, body, CONFIRM_TIMEOUT).await;
+    reply.is_ok_and(|reply| decode::<ConfirmLeaderReply>(&reply).is_ok_and(|confirmed| confirmed.confirmed))
 }
 
 /// Whether `confirmed_by` is a majority of every voter set. There are two sets during joint consensus.
-fn is_majority(voters: &[BTreeSet<NodeId>], confirmed_by: &Responsive) -> bool {
+fn is_majority(voters: &[BTreeSet<NodeId>], confirmed_by: &ResponsiveVoters) -> bool {
     !voters.is_empty() && voters.iter().all(|set| set.intersection(confirmed_by).count() * 2 > set.len())
 }
 

@@ -4,14 +4,14 @@
 //! every 0.5 s, on every node: local disk nearly full, and another voter has space ─▶ do not stand for election
 //!              on the leader: a majority has space ─┬─ including the leader ─▶ accept writes
 //!                                                   └─ but not the leader ───▶ transfer leadership
-//!                             too few have space ─▶ reject writes as `no_space`, and name the nodes
+//!                             too few have space ─▶ reject writes as `no_space_failure`, and name the nodes
 //! ```
 //!
 //! If all disks are full, the leader stays in place so that linearizable reads keep working.
 
 use super::group::Group;
 use bytes::Bytes;
-use longshore_storage::Level;
+use longshore_storage::SpaceLevel;
 use longshore_wire::peer::NodeHealth;
 use longshore_wire::{Code, Failure, NodeId, class, decode};
 use std::collections::BTreeSet;
@@ -19,18 +19,18 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-const INTERVAL: Duration = Duration::from_millis(500);
-const ANSWER: Duration = Duration::from_millis(700);
+const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const HEALTH_REQUEST_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Checks the disks periodically, and whenever the local disk's level changes, until the group stops.
 pub(super) async fn run(group: Group) {
-    let mut disk = group.engine().disk.changed();
+    let mut disk = group.engine().disk.subscribe();
     let stop = group.engine().stop.clone();
     let check_loop = async {
         loop {
-            check(&group).await;
+            check_disks(&group).await;
             tokio::select! {
-                () = sleep(INTERVAL) => (),
+                () = sleep(DISK_CHECK_INTERVAL) => (),
                 changed = disk.changed() => if changed.is_err() { return },
             }
         }
@@ -42,17 +42,17 @@ pub(super) async fn run(group: Group) {
     }
 }
 
-async fn check(group: &Group) {
+async fn check_disks(group: &Group) {
     let engine = group.engine();
-    let is_low = engine.disk.level() < Level::Enough;
+    let is_low = engine.disk.level() < SpaceLevel::Sufficient;
     let status = group.status();
     if !is_low && !status.is_leader {
         engine.raft.runtime_config().elect(true);
-        engine.refusal.set(None);
+        engine.write_gate.set(None);
         return;
     }
     let others: BTreeSet<NodeId> = status.voters.iter().copied().filter(|node| *node != engine.node).collect();
-    let reports = ask(group, &others).await;
+    let reports = query_disks(group, &others).await;
     let mut low_on_space: BTreeSet<NodeId> = reports.iter().filter(|(_, low)| *low).map(|(node, _)| *node).collect();
     let with_space: BTreeSet<NodeId> = reports.iter().filter(|(_, low)| !*low).map(|(node, _)| *node).collect();
     engine.raft.runtime_config().elect(!is_low || with_space.is_empty());
@@ -63,10 +63,10 @@ async fn check(group: &Group) {
     // Voters that do not respond count as having space, unless all that respond have none.
     let majority_lacks_space =
         status.voters.len().saturating_sub(low_on_space.len()) < majority || (is_low && with_space.is_empty());
-    engine.refusal.set(if !status.is_leader {
+    engine.write_gate.set(if !status.is_leader {
         None
     } else if majority_lacks_space {
-        Some(too_few(group, &low_on_space))
+        Some(no_space_failure(group, &low_on_space))
     } else if is_low {
         let message = "the leader's disk is nearly full; transferring leadership to another node";
         Some(Failure::new(Code::Unavailable, message))
@@ -74,24 +74,24 @@ async fn check(group: &Group) {
         None
     });
     if is_low && status.is_leader && !majority_lacks_space {
-        group.transfer_leadership_to(&with_space, ANSWER * 2).await;
+        group.transfer_leadership_to(&with_space, HEALTH_REQUEST_TIMEOUT * 2).await;
     }
 }
 
 /// Returns each node that responds, and whether its disk is nearly full.
-async fn ask(group: &Group, nodes: &BTreeSet<NodeId>) -> Vec<(NodeId, bool)> {
+async fn query_disks(group: &Group, nodes: &BTreeSet<NodeId>) -> Vec<(NodeId, bool)> {
     let mut requests = JoinSet::new();
     for node in nodes.iter().copied() {
         let peers = group.engine().peers.clone();
         requests.spawn(async move {
-            let reply = peers.request(node, class::RAFT_HEALTH, Bytes::new(), ANSWER).await.ok()?;
+            let reply = peers.request(node, class::RAFT_HEALTH, Bytes::new(), HEALTH_REQUEST_TIMEOUT).await.ok()?;
             Some((node, decode::<NodeHealth>(&reply).ok()?.disk_short))
         });
     }
     requests.join_all().await.into_iter().flatten().collect()
 }
 
-fn too_few(group: &Group, low_on_space: &BTreeSet<NodeId>) -> Failure {
+fn no_space_failure(group: &Group, low_on_space: &BTreeSet<NodeId>) -> Failure {
     let state = group.state();
     let name = |node: &NodeId| state.node_name(*node);
     let names: Vec<String> = low_on_space.iter().map(name).collect();

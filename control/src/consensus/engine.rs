@@ -3,7 +3,7 @@
 use super::adapter::machine_store::Raft;
 use super::confirm::AdvertisedCommit;
 use super::freshness::Freshness;
-use super::machine::View;
+use super::machine::StateView;
 use super::metrics::GroupMetrics;
 use super::snapshot_transfer::{HeldSnapshot, SnapshotReceiver};
 use super::status::Leadership;
@@ -21,16 +21,16 @@ pub(super) struct Engine {
     pub(super) node: NodeId,
     pub(super) raft: Raft,
     pub(super) log: Log,
-    pub(super) view: View,
+    pub(super) view: StateView,
     pub(super) snapshots: Snapshots,
     pub(super) peers: Peers,
     pub(super) leadership: watch::Sender<Leadership>,
     /// When the last message from the leader arrived.
-    pub(super) leader_seen: Mutex<Instant>,
+    pub(super) last_leader_contact: Mutex<Instant>,
     /// Notified when a message from a leader arrives while no leader is known.
-    pub(super) leader_is_back: Notify,
+    pub(super) leader_contact_restored: Notify,
     /// Why the group failed on this node; `None` while it is running.
-    pub(super) fault: watch::Sender<Option<String>>,
+    pub(super) fatal_error: watch::Sender<Option<String>>,
     pub(super) stop: CancellationToken,
     /// Receives snapshots, one at a time.
     pub(super) snapshot_receiver: SnapshotReceiver,
@@ -40,9 +40,9 @@ pub(super) struct Engine {
     pub(super) advertised: AdvertisedCommit,
     pub(super) freshness: Freshness,
     pub(super) metrics: GroupMetrics,
-    pub(super) limits: Limits,
+    pub(super) limits: CompactionLimits,
     pub(super) disk: DiskSpace,
-    pub(super) refusal: WriteRefusal,
+    pub(super) write_gate: WriteGate,
 }
 
 impl Engine {
@@ -50,7 +50,7 @@ impl Engine {
     ///
     /// # Errors
     /// `NoQuorum` (not done) if there is no leader by the deadline.
-    pub(super) async fn leader(&self, deadline: Instant) -> Result<Leadership, Failure> {
+    pub(super) async fn wait_for_leader(&self, deadline: Instant) -> Result<Leadership, Failure> {
         let mut leadership = self.leadership.subscribe();
         let known = async { leadership.wait_for(|current| current.leader.is_some()).await.map(|current| *current) };
         match timeout_at(deadline, known).await {
@@ -63,8 +63,8 @@ impl Engine {
     ///
     /// # Errors
     /// `Timeout` if the index is not applied by the deadline.
-    pub(super) async fn applied(&self, index: u64, deadline: Instant) -> Result<(), Failure> {
-        let mut changed = self.view.advanced();
+    pub(super) async fn wait_for_applied(&self, index: u64, deadline: Instant) -> Result<(), Failure> {
+        let mut changed = self.view.subscribe_applied();
         match timeout_at(deadline, changed.wait_for(|next| *next > index)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(stopped()),
@@ -76,28 +76,28 @@ impl Engine {
     }
 
     /// Records that a message from the leader has arrived.
-    pub(super) fn note_leader_seen(&self) {
-        *self.leader_seen.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+    pub(super) fn record_leader_contact(&self) {
+        *self.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
         if self.leadership.borrow().leader.is_none() {
-            self.leader_is_back.notify_one();
+            self.leader_contact_restored.notify_one();
         }
     }
 
     /// Time since the last message from the leader.
-    pub(super) fn leader_silence(&self) -> Duration {
-        self.leader_seen.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
+    pub(super) fn time_since_leader_contact(&self) -> Duration {
+        self.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
     }
 
     /// Explains why the Raft engine stopped. Prefers an error from the log or the state machine, which is clearer than
     /// openraft's own.
-    pub(super) fn cause(&self, fatal: String) -> String {
-        self.log.fault().map(|error| error.to_string()).or_else(|| self.view.fault()).unwrap_or(fatal)
+    pub(super) fn root_cause(&self, fatal: String) -> String {
+        self.log.fatal_error().map(|error| error.to_string()).or_else(|| self.view.apply_error()).unwrap_or(fatal)
     }
 
     /// Marks the group as failed on this node. Only the first reason is retained.
     pub(super) fn fail(&self, reason: impl Into<String>) {
         let reason = reason.into();
-        self.fault.send_if_modified(|error| {
+        self.fatal_error.send_if_modified(|error| {
             let is_first = error.is_none() && !self.stop.is_cancelled();
             if is_first {
                 tracing::error!(reason, "the control group has failed on this node");
@@ -121,45 +121,45 @@ pub(super) fn stopped() -> Failure {
 
 /// Thresholds for snapshots and log compaction.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limits {
+pub(crate) struct CompactionLimits {
     /// How often the sizes are checked.
-    pub(crate) pause: Duration,
+    pub(crate) check_interval: Duration,
     /// Number of entries before the snapshot that are retained for slightly lagging followers.
-    pub(crate) entries: u64,
+    pub(crate) trailing_entries: u64,
     /// A snapshot is taken only when the log has grown by more than this since the last one.
-    pub(crate) snapshot_bytes: usize,
+    pub(crate) snapshot_threshold_bytes: usize,
     /// The log must also have grown by this multiple of the last snapshot's size, so that the snapshot cost per write
     /// does not grow with the state.
-    pub(crate) snapshot_growth: u64,
+    pub(crate) snapshot_growth_factor: u64,
     /// A log larger than this is purged up to the snapshot, even if fewer trailing entries remain.
-    pub(crate) large: usize,
+    pub(crate) purge_threshold_bytes: usize,
     /// How much of the log a purge by size retains for slightly lagging followers.
-    pub(crate) kept: usize,
+    pub(crate) trailing_bytes: usize,
     /// Maximum size of the log that is retained for a node that is receiving a snapshot.
-    pub(crate) held: usize,
+    pub(crate) max_held_bytes: usize,
 }
 
-impl Default for Limits {
+impl Default for CompactionLimits {
     fn default() -> Self {
         const MIB: usize = 1024 * 1024;
         Self {
-            pause: Duration::from_secs(1),
-            entries: 10_000,
+            check_interval: Duration::from_secs(1),
+            trailing_entries: 10_000,
             // About what a restart replays in a second or two.
-            snapshot_bytes: 64 * MIB,
-            snapshot_growth: 1,
-            large: 256 * MIB,
-            kept: 128 * MIB,
-            held: 1024 * MIB,
+            snapshot_threshold_bytes: 64 * MIB,
+            snapshot_growth_factor: 1,
+            purge_threshold_bytes: 256 * MIB,
+            trailing_bytes: 128 * MIB,
+            max_held_bytes: 1024 * MIB,
         }
     }
 }
 
 /// Holds the failure with which the leader currently rejects proposals, if any.
 #[derive(Debug, Default)]
-pub(super) struct WriteRefusal(Mutex<Option<Failure>>);
+pub(super) struct WriteGate(Mutex<Option<Failure>>);
 
-impl WriteRefusal {
+impl WriteGate {
     /// # Errors
     /// `Unavailable` during a leadership transfer, `NoSpace` if the disks of too many nodes are full.
     pub(super) fn check(&self) -> Result<(), Failure> {

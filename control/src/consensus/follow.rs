@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 /// Keeps the member list in the data directory up to date. A write failure is only logged, because the list is needed
 /// only to recover from a corrupt log.
-pub(crate) async fn note_members(folder: PathBuf, group: Group) {
+pub(crate) async fn persist_members(dir: PathBuf, group: Group) {
     let mut changed = group.changed();
     let mut persisted = BTreeSet::new();
     loop {
@@ -22,7 +22,7 @@ pub(crate) async fn note_members(folder: PathBuf, group: Group) {
         let status = group.status();
         let members: BTreeSet<NodeId> = status.voters.union(&status.learners).copied().collect();
         if members != persisted && !members.is_empty() {
-            if let Err(error) = longshore_storage::write_members(&folder, &members) {
+            if let Err(error) = longshore_storage::write_members(&dir, &members) {
                 tracing::warn!(%error, "failed to store the member list; if the log becomes corrupt, this node cannot rejoin automatically");
             }
             persisted = members;
@@ -34,21 +34,22 @@ pub(crate) async fn note_members(folder: PathBuf, group: Group) {
 }
 
 /// Keeps [`Leadership`](super::status::Leadership) up to date, and detects when the engine or the log has failed.
-pub(super) async fn follow_leader(engine: Arc<Engine>, patience: Duration) {
+pub(super) async fn track_leader(engine: Arc<Engine>, leader_timeout: Duration) {
     // Subscribe to the server metrics only: the full metrics change with every entry.
     let mut server = engine.raft.server_metrics();
     let metrics = engine.raft.metrics();
-    let failed = engine.log.failed();
+    let failed = engine.log.failure_token();
     loop {
         let (acked, running) = {
             let metrics = metrics.borrow_watched();
             (metrics.last_quorum_acked.as_ref().map(|acked| acked.elapsed()), metrics.running_state.clone())
         };
-        let current = status::leadership(&server.borrow_and_update(), acked, engine.leader_silence(), patience);
+        let current =
+            status::leadership(&server.borrow_and_update(), acked, engine.time_since_leader_contact(), leader_timeout);
         if let Err(fatal) = running {
-            engine.fail(engine.cause(fatal.to_string()));
+            engine.fail(engine.root_cause(fatal.to_string()));
         }
-        engine.metrics.note_leader(current);
+        engine.metrics.record_leader(current);
         let before = engine.leadership.send_replace(current);
         if before != current {
             let state = engine.view.state();
@@ -59,17 +60,17 @@ pub(super) async fn follow_leader(engine: Arc<Engine>, patience: Duration) {
             biased;
             () = engine.stop.cancelled() => return,
             () = failed.cancelled() => {
-                engine.fail(engine.log.fault().map_or_else(String::new, |error| error.to_string()));
+                engine.fail(engine.log.fatal_error().map_or_else(String::new, |error| error.to_string()));
                 return;
             }
             changed = server.changed() => if changed.is_err() {
                 let fatal = metrics.borrow_watched().running_state.as_ref().err().map(ToString::to_string);
-                engine.fail(engine.cause(fatal.unwrap_or_else(|| "the Raft engine has stopped".to_owned())));
+                engine.fail(engine.root_cause(fatal.unwrap_or_else(|| "the Raft engine has stopped".to_owned())));
                 return;
             },
-            () = engine.leader_is_back.notified() => (),
+            () = engine.leader_contact_restored.notified() => (),
             // Poll, because nothing wakes this loop when a leader stops responding.
-            () = sleep(patience / 8) => (),
+            () = sleep(leader_timeout / 8) => (),
         }
     }
 }

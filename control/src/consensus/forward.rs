@@ -2,13 +2,13 @@
 
 use super::adapter::convert;
 use super::adapter::types::Batch;
-use super::confirm::{self, Responsive};
+use super::confirm::{self, ResponsiveVoters};
 use super::engine::{Engine, no_quorum};
 use super::messages;
 use super::status::Leadership;
 use bytes::Bytes;
 use longshore_state::Outcome;
-use longshore_wire::peer::{AskReadIndex, ReadIndex};
+use longshore_wire::peer::{ReadIndex, ReadIndexRequest};
 use longshore_wire::{Code, Failure, NodeId, class, decode, encode};
 use openraft::ReadPolicy;
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
@@ -17,19 +17,19 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// Delay between attempts, during which this node may learn of a new leader.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Timeout for one read index request. The request has no side effects, so it is safe to retry.
-const ASK: Duration = Duration::from_secs(1);
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Commits a batch. Retries with the same bytes until the deadline; the state machine applies each request only once.
 pub(super) async fn commit(engine: &Engine, batch: Bytes, deadline: Instant) -> Result<Vec<Outcome>, Failure> {
     let mut is_unknown = false;
     loop {
-        let attempt = match engine.leader(deadline).await {
+        let attempt = match engine.wait_for_leader(deadline).await {
             Ok(leadership) => tokio::select! {
                 biased;
-                outcomes = attempt(engine, leadership, &batch, deadline) => outcomes,
-                () = until_replaced(engine, leadership) => Err(replaced()),
+                outcomes = try_commit(engine, leadership, &batch, deadline) => outcomes,
+                () = wait_for_leader_change(engine, leadership) => Err(leader_changed()),
             },
             Err(failure) => Err(failure),
         };
@@ -38,17 +38,17 @@ pub(super) async fn commit(engine: &Engine, batch: Bytes, deadline: Instant) -> 
             Err(failure) => failure,
         };
         is_unknown |= failure.outcome != longshore_wire::Outcome::NotDone;
-        if !may_pass(&failure) || Instant::now() + PAUSE >= deadline {
+        if !is_retryable(&failure) || Instant::now() + RETRY_DELAY >= deadline {
             if is_unknown {
                 failure.outcome = longshore_wire::Outcome::Unknown;
             }
             return Err(failure);
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
-async fn attempt(
+async fn try_commit(
     engine: &Engine,
     leadership: Leadership,
     batch: &Bytes,
@@ -61,17 +61,17 @@ async fn attempt(
 }
 
 /// Resolves when the leader changes or is lost, so that an unresponsive leader does not use up the deadline.
-async fn until_replaced(engine: &Engine, initial: Leadership) {
+async fn wait_for_leader_change(engine: &Engine, initial: Leadership) {
     let mut leadership = engine.leadership.subscribe();
     let _ =
         leadership.wait_for(|current| current.leader != initial.leader || current.is_leader != initial.is_leader).await;
 }
 
-fn replaced() -> Failure {
+fn leader_changed() -> Failure {
     Failure::unknown(Code::NoQuorum, "the control group's leader was replaced while it was processing the request")
 }
 
-fn may_pass(failure: &Failure) -> bool {
+fn is_retryable(failure: &Failure) -> bool {
     matches!(failure.code, Code::NoQuorum | Code::Unavailable | Code::Timeout | Code::Busy)
 }
 
@@ -82,11 +82,11 @@ pub(super) async fn write(
     batch: Bytes,
     deadline: Instant,
 ) -> Result<Vec<Outcome>, Failure> {
-    engine.refusal.check()?;
+    engine.write_gate.check()?;
     let (responder, written) = ProgressResponder::complete_only();
     let mut request = engine.raft.write(Batch(batch)).responder(responder);
     if let Some(term) = term {
-        request = request.with_leader(convert::leader(term, engine.node));
+        request = request.with_leader(convert::leader_id(term, engine.node));
     }
     let writing = async {
         request.await.map_err(|fatal| Failure::unknown(Code::Internal, fatal.to_string()))?;
@@ -95,7 +95,7 @@ pub(super) async fn write(
     match timeout_at(deadline, writing).await {
         Ok(Ok(Ok(written))) => Ok(written.data.0),
         Ok(Ok(Err(ClientWriteError::ForwardToLeader(_)))) => Err(not_leader()),
-        Ok(Ok(Err(ClientWriteError::LogEntryDiscarded(_)))) => Err(replaced()),
+        Ok(Ok(Err(ClientWriteError::LogEntryDiscarded(_)))) => Err(leader_changed()),
         Ok(Ok(Err(error))) => Err(Failure::new(Code::Internal, error.to_string())),
         Ok(Err(failure)) => Err(failure),
         Err(_) => Err(Failure::unknown(
@@ -114,33 +114,33 @@ async fn forward(engine: &Engine, leader: NodeId, batch: &Bytes, deadline: Insta
 /// Obtains a read index (Raft §6.4). A node that has applied it can serve any read that started before this call.
 pub(super) async fn read_index(
     engine: &Engine,
-    responsive: &mut Responsive,
+    responsive: &mut ResponsiveVoters,
     deadline: Instant,
 ) -> Result<Option<u64>, Failure> {
     loop {
-        let attempt = match engine.leader(deadline).await {
-            Ok(leadership) if leadership.is_leader => confirm(engine, responsive).await,
-            Ok(leadership) => ask(engine, leadership.leader.unwrap_or(engine.node)).await,
+        let attempt = match engine.wait_for_leader(deadline).await {
+            Ok(leadership) if leadership.is_leader => local_read_index(engine, responsive).await,
+            Ok(leadership) => request_read_index(engine, leadership.leader.unwrap_or(engine.node)).await,
             Err(failure) => Err(failure),
         };
         match attempt {
             Ok(index) => return Ok(index),
             // A read changes nothing, so its outcome is never unknown.
-            Err(failure) if !may_pass(&failure) || Instant::now() + PAUSE >= deadline => {
+            Err(failure) if !is_retryable(&failure) || Instant::now() + RETRY_DELAY >= deadline => {
                 return Err(Failure::new(failure.code, failure.message));
             }
-            Err(_) => sleep(PAUSE).await,
+            Err(_) => sleep(RETRY_DELAY).await,
         }
     }
 }
 
 /// Obtains the read index on the leader by querying a majority. The leader lease is never used: openraft 0.10 lets a
 /// freshly restarted voter vote while the leader still relies on its lease.
-async fn confirm(engine: &Engine, responsive: &mut Responsive) -> Result<Option<u64>, Failure> {
+async fn local_read_index(engine: &Engine, responsive: &mut ResponsiveVoters) -> Result<Option<u64>, Failure> {
     if let Some(index) = confirm::read_index(engine, responsive).await {
         return Ok(Some(index));
     }
-    match timeout(ASK, engine.raft.get_read_log_id(ReadPolicy::ReadIndex)).await {
+    match timeout(READ_INDEX_TIMEOUT, engine.raft.get_read_log_id(ReadPolicy::ReadIndex)).await {
         Ok(Ok((read, _))) => Ok(Some(read.index())),
         Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_)))) => Err(not_leader()),
         Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) | Err(_) => Err(no_quorum()),
@@ -148,9 +148,9 @@ async fn confirm(engine: &Engine, responsive: &mut Responsive) -> Result<Option<
     }
 }
 
-async fn ask(engine: &Engine, leader: NodeId) -> Result<Option<u64>, Failure> {
-    let request = AskReadIndex { last_read_age_ms: engine.read_age_ms() };
-    let reply = engine.peers.request(leader, class::RAFT_READ_INDEX, encode(&request), ASK).await?;
+async fn request_read_index(engine: &Engine, leader: NodeId) -> Result<Option<u64>, Failure> {
+    let request = ReadIndexRequest { last_read_age_ms: engine.read_age_ms() };
+    let reply = engine.peers.request(leader, class::RAFT_READ_INDEX, encode(&request), READ_INDEX_TIMEOUT).await?;
     let read: ReadIndex = decode(&reply).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))?;
     Ok(read.index)
 }

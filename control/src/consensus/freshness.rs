@@ -17,9 +17,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// A node whose state is older than this does not manage workers.
-pub(crate) const FRESH: Duration = Duration::from_secs(5);
+pub(crate) const MAX_STATE_AGE: Duration = Duration::from_secs(5);
 /// Delay between reads. It is short enough that one lost read does not matter.
-const PAUSE: Duration = Duration::from_millis(500);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The start time of the latest read that each node has applied, as far as this node knows.
 #[derive(Debug, Default)]
@@ -27,13 +27,13 @@ pub(super) struct Freshness(Mutex<HashMap<NodeId, Instant>>);
 
 impl Freshness {
     /// Records that `node` has applied a read index that was requested at `started`.
-    pub(super) fn note(&self, node: NodeId, started: Instant) {
+    pub(super) fn record(&self, node: NodeId, started: Instant) {
         let mut reads = self.reads();
         let newest = reads.entry(node).or_insert(started);
         *newest = started.max(*newest);
     }
 
-    pub(super) fn of(&self, node: NodeId) -> Option<Instant> {
+    pub(super) fn get(&self, node: NodeId) -> Option<Instant> {
         self.reads().get(&node).copied()
     }
 
@@ -45,14 +45,14 @@ impl Freshness {
 impl Engine {
     /// Milliseconds since the start of the latest read that this node has applied.
     pub(super) fn read_age_ms(&self) -> Option<u64> {
-        let started = self.freshness.of(self.node)?;
+        let started = self.freshness.get(self.node)?;
         Some(u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
     /// Records the read age that another node reported.
-    pub(super) fn note_read_age(&self, node: NodeId, age_ms: Option<u64>) {
+    pub(super) fn record_read_age(&self, node: NodeId, age_ms: Option<u64>) {
         if let Some(started) = age_ms.and_then(|age| Instant::now().checked_sub(Duration::from_millis(age))) {
-            self.freshness.note(node, started);
+            self.freshness.record(node, started);
         }
     }
 }
@@ -61,23 +61,23 @@ impl Group {
     /// The start time of the latest read that a control node has applied, as far as this node knows. Only the leader
     /// receives this from other nodes.
     pub(crate) fn last_read(&self, node: NodeId) -> Option<Instant> {
-        self.engine().freshness.of(node)
+        self.engine().freshness.get(node)
     }
 
     /// Whether this node's state is fresh enough to manage workers.
     pub(crate) fn is_fresh(&self) -> bool {
-        self.last_read(self.engine().node).is_some_and(|started| started.elapsed() < FRESH)
+        self.last_read(self.engine().node).is_some_and(|started| started.elapsed() < MAX_STATE_AGE)
     }
 }
 
 /// Keeps this node's state fresh until the group stops.
-pub(super) async fn keep(group: Group) {
+pub(super) async fn refresh_loop(group: Group) {
     let stop = group.engine().stop.clone();
     let reading = async {
         loop {
             // A successful read updates the freshness as a side effect.
             let _ = group.read_index().await;
-            sleep(PAUSE).await;
+            sleep(REFRESH_INTERVAL).await;
         }
     };
     stop.run_until_cancelled(reading).await;

@@ -3,9 +3,9 @@
 use super::audit::Audit;
 use super::engine::{Engine, stopped};
 use super::forward;
-use super::machine::{Events, View};
-use super::proposals::{self, SUBMISSION_BYTES, Submission};
-use super::reads::WaitingRead;
+use super::machine::{MembershipEvents, StateView};
+use super::proposals::{self, MAX_SUBMISSION_BYTES, Submission};
+use super::reads::PendingRead;
 use super::status::{self, GroupStatus, Leadership};
 use crate::clock::now_ms;
 use bytes::Bytes;
@@ -23,11 +23,11 @@ use tokio_util::task::TaskTracker;
 use ulid::Ulid;
 
 /// Timeout for one proposal or read. It is long enough for several elections.
-const DEADLINE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a command waits for an imminent increase of the feature level.
-const RISING: Duration = Duration::from_secs(3);
+const FEATURE_LEVEL_WAIT: Duration = Duration::from_secs(3);
 /// Initial size of the buffer for encoded proposals: enough for a write of a small value.
-const CAPACITY: usize = 512;
+const PROPOSAL_BUFFER_BYTES: usize = 512;
 
 /// A handle to the local member of the Raft group. Cheap to clone.
 #[derive(Clone)]
@@ -36,9 +36,9 @@ pub(crate) struct Group(Arc<Inner>);
 struct Inner {
     engine: Arc<Engine>,
     proposals: mpsc::Sender<Submission>,
-    reads: mpsc::Sender<WaitingRead>,
-    /// One permit per byte of queued large submissions. See [`proposals::LONG_BYTES`].
-    long: Semaphore,
+    reads: mpsc::Sender<PendingRead>,
+    /// One permit per byte of queued large submissions. See [`proposals::MAX_QUEUED_LARGE_BYTES`].
+    large_submission_budget: Semaphore,
     tracker: TaskTracker,
     audit: Audit,
 }
@@ -47,14 +47,14 @@ impl Group {
     pub(super) fn new(
         engine: Arc<Engine>,
         proposals: mpsc::Sender<Submission>,
-        reads: mpsc::Sender<WaitingRead>,
+        reads: mpsc::Sender<PendingRead>,
     ) -> Self {
-        let budget = Semaphore::new(proposals::LONG_BYTES);
+        let budget = Semaphore::new(proposals::MAX_QUEUED_LARGE_BYTES);
         Self(Arc::new(Inner {
             engine,
             proposals,
             reads,
-            long: budget,
+            large_submission_budget: budget,
             tracker: TaskTracker::new(),
             audit: Audit::default(),
         }))
@@ -88,7 +88,7 @@ impl Group {
     /// `NoQuorum`, `Busy`, `TooLarge` and others. The failure states whether the commands may have been applied.
     pub(crate) async fn propose(&self, commands: Vec<Command>) -> Result<Vec<Outcome>, Failure> {
         let since = self.recent_index().await?;
-        self.propose_all(commands.into_iter().map(|command| (new_write(since), command)).collect()).await
+        self.propose_all(commands.into_iter().map(|command| (new_write_id(since), command)).collect()).await
     }
 
     /// Commits a decision that this node made as the leader of `term`. The commands are never forwarded to another
@@ -98,13 +98,13 @@ impl Group {
     /// As [`Group::propose`]; `Unavailable` (not done) if the term is over.
     pub(crate) async fn propose_as_leader(&self, term: u64, commands: Vec<Command>) -> Result<Vec<Outcome>, Failure> {
         let since = self.recent_index().await?;
-        self.check(commands.iter())?;
+        self.check_feature_level(commands.iter())?;
         let count = u32::try_from(commands.len()).unwrap_or(u32::MAX);
-        let proposals = encoded(commands.into_iter().map(|command| (new_write(since), command)));
-        fits(count, &proposals)?;
+        let proposals = encode_proposals(commands.into_iter().map(|command| (new_write_id(since), command)));
+        check_submission_size(count, &proposals)?;
         let batch = pack_proposals(count, std::iter::once(&*proposals), proposals.len());
-        let pending = self.engine().metrics.begin(count);
-        let result = forward::write(self.engine(), Some(term), batch.into(), Instant::now() + DEADLINE).await;
+        let pending = self.engine().metrics.track_proposals(count);
+        let result = forward::write(self.engine(), Some(term), batch.into(), Instant::now() + REQUEST_TIMEOUT).await;
         pending.finish(&result);
         result
     }
@@ -114,7 +114,7 @@ impl Group {
     /// # Errors
     /// As [`Group::propose`], or the rejection of the command itself.
     pub(crate) async fn propose_one(&self, command: Command) -> Outcome {
-        self.propose_as(None, command).await
+        self.propose_with_id(None, command).await
     }
 
     /// Commits one command under an idempotency id: a retry gets the original outcome. Generates an id if none is
@@ -122,20 +122,20 @@ impl Group {
     ///
     /// # Errors
     /// As [`Group::propose`], or the rejection of the command itself.
-    pub(crate) async fn propose_as(&self, id: Option<WriteId>, command: Command) -> Outcome {
+    pub(crate) async fn propose_with_id(&self, id: Option<WriteId>, command: Command) -> Outcome {
         let id = match id {
             Some(id) => id,
-            None => new_write(self.recent_index().await?),
+            None => new_write_id(self.recent_index().await?),
         };
-        self.propose_all(vec![(id, command)]).await.and_then(only)
+        self.propose_all(vec![(id, command)]).await.and_then(single_outcome)
     }
 
     /// Checks that the proposal queue has capacity for a user's write.
     ///
     /// # Errors
     /// `Busy` if only the capacity reserved for this node's internal proposals is left.
-    pub(crate) fn admit_user(&self) -> Result<(), Failure> {
-        if self.0.proposals.capacity() > proposals::OWN { Ok(()) } else { Err(too_many()) }
+    pub(crate) fn admit_user_write(&self) -> Result<(), Failure> {
+        if self.0.proposals.capacity() > proposals::RESERVED_CAPACITY { Ok(()) } else { Err(queue_full()) }
     }
 
     /// Returns a recent committed log index for a new write id. Once outcomes after that index have been evicted, the
@@ -145,11 +145,11 @@ impl Group {
         if self.last_read(self.engine().node).is_none() {
             self.read_index().await?;
         }
-        Ok(self.index())
+        Ok(self.committed_index())
     }
 
     /// A log index that is known to be committed.
-    pub(crate) fn index(&self) -> u64 {
+    pub(crate) fn committed_index(&self) -> u64 {
         let committed = self.engine().log.committed().map_or(0, |position| position.index);
         committed.max(self.view().applied().unwrap_or(0))
     }
@@ -159,18 +159,18 @@ impl Group {
     }
 
     /// Checks that the locally applied feature level allows these commands.
-    fn check<'a>(&self, mut commands: impl Iterator<Item = &'a Command>) -> Result<(), Failure> {
+    fn check_feature_level<'a>(&self, mut commands: impl Iterator<Item = &'a Command>) -> Result<(), Failure> {
         let state = self.state();
         commands.try_for_each(|command| state.check_command(command))
     }
 
     async fn propose_all(&self, mut commands: Vec<(WriteId, Command)>) -> Result<Vec<Outcome>, Failure> {
-        let check = || self.check(commands.iter().map(|(_, command)| command));
+        let check = || self.check_feature_level(commands.iter().map(|(_, command)| command));
         if check().is_err() {
             // This node may not have applied the newest feature level yet.
             self.read_index().await?;
             // A new cluster gets its feature level shortly after bootstrap.
-            let deadline = Instant::now() + RISING;
+            let deadline = Instant::now() + FEATURE_LEVEL_WAIT;
             let mut changed = self.changed();
             while check().is_err_and(|failure| failure.code == Code::Unavailable) {
                 if !timeout_at(deadline, changed.changed()).await.is_ok_and(|changed| changed.is_ok()) {
@@ -181,10 +181,10 @@ impl Group {
         }
         let unrecorded = self.attribute(&mut commands).await;
         let expected = commands.len();
-        let proposals = encoded(commands);
-        let _permit = self.turn(proposals.len()).await?;
+        let proposals = encode_proposals(commands);
+        let _permit = self.acquire_queue_permit(proposals.len()).await?;
         let outcomes = self.submit(u32::try_from(expected).unwrap_or(u32::MAX), proposals).await?;
-        self.count(unrecorded, &outcomes);
+        self.count_unrecorded(unrecorded, &outcomes);
         if outcomes.len() != expected {
             return Err(Failure::unknown(Code::Internal, "the leader returned the wrong number of outcomes"));
         }
@@ -192,12 +192,14 @@ impl Group {
     }
 
     /// Waits until a submission of `size` bytes may enter the queue. Only large submissions need a permit.
-    async fn turn(&self, size: usize) -> Result<Option<SemaphorePermit<'_>>, Failure> {
-        if size < proposals::LONG {
+    async fn acquire_queue_permit(&self, size: usize) -> Result<Option<SemaphorePermit<'_>>, Failure> {
+        if size < proposals::LARGE_SUBMISSION_BYTES {
             return Ok(None);
         }
-        let size = u32::try_from(size.min(proposals::LONG_BYTES)).expect("the budget is only a few MiB");
-        let permit = timeout(DEADLINE, self.0.long.acquire_many(size)).await.map_err(|_| too_many())?;
+        let size = u32::try_from(size.min(proposals::MAX_QUEUED_LARGE_BYTES)).expect("the budget is only a few MiB");
+        let permit = timeout(REQUEST_TIMEOUT, self.0.large_submission_budget.acquire_many(size))
+            .await
+            .map_err(|_| queue_full())?;
         permit.map(Some).map_err(|_| stopped())
     }
 
@@ -206,17 +208,17 @@ impl Group {
         if count == 0 {
             return Ok(Vec::new());
         }
-        fits(count, &proposals)?;
-        let pending = self.engine().metrics.begin(count);
+        check_submission_size(count, &proposals)?;
+        let pending = self.engine().metrics.track_proposals(count);
         let result = self.wait_for_outcomes(count, proposals).await;
         pending.finish(&result);
         result
     }
 
     async fn wait_for_outcomes(&self, count: u32, proposals: Bytes) -> Result<Vec<Outcome>, Failure> {
-        let deadline = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         // Nothing is queued without a leader, so a failure here is definitely "not done".
-        self.engine().leader(deadline).await?;
+        self.engine().wait_for_leader(deadline).await?;
         let (reply, response) = oneshot::channel();
         enqueue(&self.0.proposals, Submission { count, proposals, deadline, reply })?;
         // Wait one extra second, because the batch's own failure is more informative than a timeout here.
@@ -238,17 +240,17 @@ impl Group {
     pub(crate) async fn read_index(&self) -> Result<(), Failure> {
         let engine = self.engine();
         let started = Instant::now();
-        if let Some(index) = self.ask_read_index().await? {
-            engine.applied(index, started + DEADLINE).await?;
+        if let Some(index) = self.fetch_read_index().await? {
+            engine.wait_for_applied(index, started + REQUEST_TIMEOUT).await?;
         }
-        engine.freshness.note(engine.node, started);
+        engine.freshness.record(engine.node, started);
         Ok(())
     }
 
-    pub(super) async fn ask_read_index(&self) -> Result<Option<u64>, Failure> {
-        let deadline = Instant::now() + DEADLINE;
+    pub(super) async fn fetch_read_index(&self) -> Result<Option<u64>, Failure> {
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         let (reply, response) = oneshot::channel();
-        enqueue(&self.0.reads, WaitingRead { deadline, reply })?;
+        enqueue(&self.0.reads, PendingRead { deadline, reply })?;
         match timeout_at(deadline + Duration::from_secs(1), response).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(stopped()),
@@ -265,14 +267,14 @@ impl Group {
     }
 
     /// The applied state and the position of the last entry that it includes.
-    pub(crate) fn image(&self) -> (Arc<State>, Option<Position>) {
-        self.view().image()
+    pub(crate) fn state_with_position(&self) -> (Arc<State>, Option<Position>) {
+        self.view().state_with_position()
     }
 
     /// Subscribes to apply progress. The value is the last applied index plus one, and [`Group::state`] already
     /// includes that entry.
-    pub(crate) fn advanced(&self) -> watch::Receiver<u64> {
-        self.view().advanced()
+    pub(crate) fn subscribe_applied(&self) -> watch::Receiver<u64> {
+        self.view().subscribe_applied()
     }
 
     /// Subscribes to changes of anything but the key-value store.
@@ -281,11 +283,11 @@ impl Group {
     }
 
     /// The history of membership events.
-    pub(crate) fn events(&self) -> &Events {
+    pub(crate) fn events(&self) -> &MembershipEvents {
         self.view().events()
     }
 
-    fn view(&self) -> &View {
+    fn view(&self) -> &StateView {
         &self.engine().view
     }
 
@@ -301,14 +303,14 @@ impl Group {
     }
 
     /// Resolves with the reason when the group fails on this node. Does not resolve after a normal stop.
-    pub(crate) async fn stopped(&self) -> String {
-        let mut error = self.engine().fault.subscribe();
+    pub(crate) async fn failed(&self) -> String {
+        let mut error = self.engine().fatal_error.subscribe();
         let reason = error.wait_for(Option::is_some).await.map(|reason| reason.clone());
         reason.ok().flatten().unwrap_or_else(|| "the control group has stopped".to_owned())
     }
 
     /// Stops the local member, waiting at most `deadline`. In-flight proposals fail with an unknown outcome.
-    pub(crate) async fn stop(&self, deadline: Duration) {
+    pub(crate) async fn stop(&self, grace_period: Duration) {
         self.engine().stop.cancel();
         self.0.tracker.close();
         let stop = async {
@@ -320,7 +322,7 @@ impl Group {
             // Other handles of the group may still exist, so close the files explicitly.
             let _ = tokio::task::spawn_blocking(move || log.close()).await;
         };
-        if timeout(deadline, stop).await.is_err() {
+        if timeout(grace_period, stop).await.is_err() {
             tracing::warn!("the Raft engine did not stop in time");
         }
     }
@@ -342,44 +344,44 @@ impl fmt::Debug for Group {
     }
 }
 
-fn new_write(since: u64) -> WriteId {
+fn new_write_id(since: u64) -> WriteId {
     WriteId { id: RequestId::from(Ulid::generate()), since }
 }
 
 /// Encodes commands as concatenated proposals for the log.
-fn encoded(commands: impl IntoIterator<Item = (WriteId, Command)>) -> Bytes {
+fn encode_proposals(commands: impl IntoIterator<Item = (WriteId, Command)>) -> Bytes {
     let now_ms = now_ms();
-    let mut bytes = Vec::with_capacity(CAPACITY);
+    let mut bytes = Vec::with_capacity(PROPOSAL_BUFFER_BYTES);
     for (WriteId { id: request_id, since }, command) in commands {
         encode_into(&mut bytes, &Proposal { request_id, since, now_ms, command });
     }
     bytes.into()
 }
 
-fn only(mut outcomes: Vec<Outcome>) -> Outcome {
+fn single_outcome(mut outcomes: Vec<Outcome>) -> Outcome {
     outcomes.pop().unwrap_or_else(|| Err(Failure::unknown(Code::Internal, "the leader returned no outcome")))
 }
 
 /// Rejects a submission that exceeds the count or size limit.
-fn fits(count: u32, proposals: &Bytes) -> Result<(), Failure> {
+fn check_submission_size(count: u32, proposals: &Bytes) -> Result<(), Failure> {
     let size = proposals.len();
-    let max_count = proposals::BATCH_PROPOSALS;
-    if size <= SUBMISSION_BYTES && count <= max_count {
+    let max_count = proposals::MAX_BATCH_PROPOSALS;
+    if size <= MAX_SUBMISSION_BYTES && count <= max_count {
         return Ok(());
     }
     let message = format!(
-        "{count} commands of {size} bytes at once; the limits are {max_count} commands and {SUBMISSION_BYTES} bytes"
+        "{count} commands of {size} bytes at once; the limits are {max_count} commands and {MAX_SUBMISSION_BYTES} bytes"
     );
     Err(Failure::new(Code::TooLarge, message))
 }
 
-fn too_many() -> Failure {
+fn queue_full() -> Failure {
     Failure::new(Code::Busy, "too many requests are waiting for the control group; try again later")
 }
 
 fn enqueue<T>(queue: &mpsc::Sender<T>, item: T) -> Result<(), Failure> {
     queue.try_send(item).map_err(|error| match error {
-        mpsc::error::TrySendError::Full(_) => too_many(),
+        mpsc::error::TrySendError::Full(_) => queue_full(),
         mpsc::error::TrySendError::Closed(_) => stopped(),
     })
 }

@@ -2,7 +2,7 @@
 
 use super::Group;
 use bytes::Bytes;
-use longshore_storage::{Level, Log, LogError};
+use longshore_storage::{Log, LogError, SpaceLevel};
 use longshore_wire::peer::NodeHealth;
 use longshore_wire::{Code, Failure, NodeId, class, decode};
 use std::collections::BTreeMap;
@@ -10,21 +10,21 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 /// Timeout for a health request. It is short because operators check health mostly when some nodes are unresponsive.
-const ANSWER: Duration = Duration::from_millis(700);
+const HEALTH_REQUEST_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// A node with more unapplied committed entries than this is still catching up.
-const MAX_LAG: u64 = 10_000;
+const MAX_LAG_ENTRIES: u64 = 10_000;
 
 /// The state of this node's log and snapshots.
-pub(crate) struct Storage {
+pub(crate) struct StorageStatus {
     log: Log,
     /// The newest snapshot.
-    pub(crate) snapshot: Option<Snapshot>,
+    pub(crate) snapshot: Option<SnapshotInfo>,
 }
 
 /// A snapshot on disk.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Snapshot {
+pub(crate) struct SnapshotInfo {
     /// The last log index that it includes.
     pub(crate) index: u64,
     /// File size in bytes.
@@ -34,25 +34,25 @@ pub(crate) struct Snapshot {
 }
 
 impl Group {
-    pub(crate) fn storage(&self) -> Storage {
+    pub(crate) fn storage(&self) -> StorageStatus {
         let engine = self.engine();
-        let snapshot = engine.snapshots.newest().map(|file| Snapshot {
+        let snapshot = engine.snapshots.newest().map(|file| SnapshotInfo {
             index: file.meta.applied.map_or(0, |position| position.index),
             size: file.size,
-            age: file.made().and_then(|created| created.elapsed().ok()),
+            age: file.modified().and_then(|created| created.elapsed().ok()),
         });
-        Storage { log: engine.log.clone(), snapshot }
+        StorageStatus { log: engine.log.clone(), snapshot }
     }
 
     /// Whether the group has failed on this node because stored data is corrupt.
-    pub(crate) fn is_damaged(&self) -> bool {
-        matches!(self.engine().log.fault(), Some(LogError::Damaged { .. }))
+    pub(crate) fn is_corrupt(&self) -> bool {
+        matches!(self.engine().log.fatal_error(), Some(LogError::Corrupt { .. }))
     }
 
     /// Describes the disk if it is nearly full, in which case this node does not accept writes or lead.
-    pub(crate) fn disk_fault(&self) -> Option<String> {
+    pub(crate) fn low_disk_error(&self) -> Option<String> {
         let disk = &self.engine().disk;
-        (disk.level() < Level::Enough).then(|| disk.to_string())
+        (disk.level() < SpaceLevel::Sufficient).then(|| disk.to_string())
     }
 
     /// The named readiness checks. This node can serve requests if all of them pass.
@@ -64,14 +64,14 @@ impl Group {
         let is_member = status.voters.contains(&me) || status.learners.contains(&me);
         let has_leader = self.leadership().borrow().leader.is_some();
         let lag = status.committed.unwrap_or(0).saturating_sub(status.applied.unwrap_or(0));
-        let lag_error = (lag > MAX_LAG)
+        let lag_error = (lag > MAX_LAG_ENTRIES)
             .then(|| format!("{lag} committed log entries are not applied yet; this node is catching up"));
         [
             ("member", require(is_member, Code::Unavailable, "the leader has not added this node to the group yet")),
             ("leader", require(has_leader, Code::NoQuorum, "no leader is known; see `longshore cluster status`")),
             ("applied", fail_on(lag_error)),
-            ("log", fail_on(self.storage().fault())),
-            ("disk", fail_on(self.disk_fault())),
+            ("log", fail_on(self.storage().log_error())),
+            ("disk", fail_on(self.low_disk_error())),
         ]
     }
 
@@ -79,17 +79,17 @@ impl Group {
     pub(crate) fn health(&self) -> NodeHealth {
         let status = self.status();
         let storage = self.storage();
-        let (disk_free, disk_total) = self.engine().disk.space().unzip();
+        let (disk_free, disk_total) = self.engine().disk.free_and_total_bytes().unzip();
         let age = storage.snapshot.and_then(|snapshot| snapshot.age);
         NodeHealth {
-            last: status.last,
+            last: status.last_index,
             applied: status.applied,
             log_bytes: storage.log_bytes(),
             snapshot: storage.snapshot.map(|snapshot| snapshot.index),
             snapshot_age_ms: age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
             disk_free,
             disk_total,
-            disk_short: self.disk_fault().is_some(),
+            disk_short: self.low_disk_error().is_some(),
         }
     }
 
@@ -100,7 +100,7 @@ impl Group {
         for node in peers.connected() {
             let peers = peers.clone();
             requests.spawn(async move {
-                let reply = peers.request(node, class::RAFT_HEALTH, Bytes::new(), ANSWER).await;
+                let reply = peers.request(node, class::RAFT_HEALTH, Bytes::new(), HEALTH_REQUEST_TIMEOUT).await;
                 let unreadable =
                     |error| Failure::new(Code::Unsupported, format!("cannot decode the health response: {error}"));
                 (node, reply.and_then(|reply| decode::<NodeHealth>(&reply).map_err(unreadable)))
@@ -117,15 +117,15 @@ impl Group {
     }
 }
 
-impl Storage {
+impl StorageStatus {
     /// Total size of the log's entries in bytes.
     pub(crate) fn log_bytes(&self) -> u64 {
         u64::try_from(self.log.bytes_after(None)).unwrap_or(u64::MAX)
     }
 
     /// Why the log is no longer writable, or soon will not be.
-    pub(crate) fn fault(&self) -> Option<String> {
-        let error = self.log.fault().or_else(|| self.log.space().borrow().clone());
+    pub(crate) fn log_error(&self) -> Option<String> {
+        let error = self.log.fatal_error().or_else(|| self.log.space_error().borrow().clone());
         error.map(|error| error.to_string())
     }
 }

@@ -19,17 +19,17 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 /// Timeout for one join request. The group commits two entries, and may have to elect a leader first.
-const ANSWER: Duration = Duration::from_secs(15);
+const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay between rounds of join requests, and between checks of this node's record.
-const ROUND: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a join request waits for a bootstrap in progress to finish.
-const FOUNDED: Duration = Duration::from_secs(4);
+const BOOTSTRAP_WAIT: Duration = Duration::from_secs(4);
 /// How long a newly registered node waits for the leader to start replicating to it.
-const FIRST_ENTRIES: Duration = Duration::from_secs(10);
+const REPLICATION_START_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after an attempt to update this node's record, before it is checked again.
-const CORRECT_AGAIN: Duration = Duration::from_millis(500);
+const RECORD_UPDATE_DELAY: Duration = Duration::from_millis(500);
 /// After this long without a leader, this node may have been removed from the group. No election takes this long.
-const NO_LEADER: Duration = Duration::from_secs(5);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Handles a join request by registering the sender. The leader adds every registered node to the group.
 ///
@@ -51,7 +51,7 @@ pub(super) async fn register(group: &Group, from: NodeId, joiner: Join) -> Resul
     let mut changed = group.changed();
     let bootstrapped = async { while group.state().cluster().is_none() && changed.changed().await.is_ok() {} };
     // If there is still no cluster after the timeout, the proposal fails with the reason.
-    let _ = timeout(FOUNDED, bootstrapped).await;
+    let _ = timeout(BOOTSTRAP_WAIT, bootstrapped).await;
     propose_record(group, joiner).await
 }
 
@@ -63,7 +63,7 @@ async fn propose_record(group: &Group, mut node: Join) -> Result<(), Failure> {
 }
 
 /// Sends join requests to other control nodes until this node is a member of the group.
-pub(super) async fn ask_until_member(group: Group, me: Join) {
+pub(super) async fn join_cluster(group: Group, me: Join) {
     let engine = group.engine();
     let mut metrics = engine.raft.server_metrics();
     let member = async {
@@ -73,11 +73,11 @@ pub(super) async fn ask_until_member(group: Group, me: Join) {
         biased;
         () = engine.stop.cancelled() => (),
         () = member => tracing::info!("this control node is a member of the cluster now"),
-        () = ask_again_and_again(&group, &me) => (),
+        () = join_loop(&group, &me) => (),
     }
 }
 
-async fn ask_again_and_again(group: &Group, me: &Join) {
+async fn join_loop(group: &Group, me: &Join) {
     let peers = &group.engine().peers;
     let uris = peers.uris().iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let cluster = &peers.me().cluster;
@@ -89,10 +89,10 @@ async fn ask_again_and_again(group: &Group, me: &Join) {
     let mut last_reason = String::new();
     loop {
         let discovery_summary = peers.discover().await;
-        let (reason, hint) = match ask_connected(group, me).await {
+        let (reason, hint) = match request_join(group, me).await {
             Some(Ok(())) => {
                 tracing::info!(cluster, "registered; waiting for the leader's log");
-                sleep(FIRST_ENTRIES).await;
+                sleep(REPLICATION_START_TIMEOUT).await;
                 continue;
             }
             Some(Err(failure)) => (failure.message, "retrying"),
@@ -105,17 +105,17 @@ async fn ask_again_and_again(group: &Group, me: &Join) {
             tracing::warn!(cluster, reason, "this control node cannot join yet; {hint}");
             last_reason = reason;
         }
-        sleep(ROUND).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Sends a join request to each connected control node until one succeeds. Returns `None` if none is connected.
-async fn ask_connected(group: &Group, me: &Join) -> Option<Result<(), Failure>> {
+async fn request_join(group: &Group, me: &Join) -> Option<Result<(), Failure>> {
     let peers = &group.engine().peers;
     let request = Bytes::from(encode(me));
     let mut last_failure = None;
     for node in peers.connected() {
-        match peers.request(node, class::RAFT_JOIN, request.clone(), ANSWER).await {
+        match peers.request(node, class::RAFT_JOIN, request.clone(), JOIN_REQUEST_TIMEOUT).await {
             Ok(_) => return Some(Ok(())),
             Err(failure) => last_failure = Some(Err(failure)),
         }
@@ -124,21 +124,21 @@ async fn ask_connected(group: &Group, me: &Join) -> Option<Result<(), Failure>> 
 }
 
 /// Keeps this node registered, and its record up to date.
-pub(crate) async fn keep_registered(group: Group, me: Join) {
+pub(crate) async fn maintain_registration(group: Group, me: Join) {
     tokio::select! {
-        () = correct_record(&group, &me) => (),
-        () = return_when_removed(&group, &me) => (),
+        () = update_record_loop(&group, &me) => (),
+        () = rejoin_loop(&group, &me) => (),
     }
 }
 
 /// Registers this node again whenever its record is out of date.
-async fn correct_record(group: &Group, me: &Join) {
+async fn update_record_loop(group: &Group, me: &Join) {
     let mut changed = group.changed();
     loop {
         changed.borrow_and_update();
         if !is_member(group, me) || is_up_to_date(&group.state(), me) {
             // Poll as well: the hold on the feature level is stored in a key, and key writes do not signal `changed`.
-            if let Ok(Err(_)) = timeout(ROUND, changed.changed()).await {
+            if let Ok(Err(_)) = timeout(POLL_INTERVAL, changed.changed()).await {
                 return;
             }
             continue;
@@ -149,20 +149,20 @@ async fn correct_record(group: &Group, me: &Join) {
             tracing::info!(%failure, "this node's record is not up to date yet");
         }
         // Even after a success, the locally applied state may lag behind.
-        sleep(CORRECT_AGAIN).await;
+        sleep(RECORD_UPDATE_DELAY).await;
     }
 }
 
 /// Sends join requests whenever this node belongs to a cluster but has known no leader for a while. They have no effect
 /// if the node is still registered.
-async fn return_when_removed(group: &Group, me: &Join) {
+async fn rejoin_loop(group: &Group, me: &Join) {
     let mut leadership = group.leadership();
     while leadership.wait_for(|current| current.leader.is_none()).await.is_ok() {
-        let has_leader = timeout(NO_LEADER, leadership.wait_for(|current| current.leader.is_some())).await.is_ok();
+        let has_leader = timeout(REJOIN_TIMEOUT, leadership.wait_for(|current| current.leader.is_some())).await.is_ok();
         if has_leader || group.engine().peers.is_leaving(me.node) || group.state().cluster().is_none() {
             continue;
         }
-        match ask_connected(group, me).await {
+        match request_join(group, me).await {
             Some(Ok(())) => tracing::info!("this node knows no leader; another control node has registered it again"),
             Some(Err(failure)) => tracing::debug!(%failure, "this node knows no leader, and could not register again"),
             None => (),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Timeout for the successor's election: a few messages and two fsyncs, with a margin for a busy disk.
-const LIMIT: Duration = Duration::from_secs(2);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Group {
     /// If this node is the leader, transfers leadership to the most up-to-date follower, waiting at most `max_wait`. If
@@ -23,7 +23,7 @@ impl Group {
     }
 
     async fn transfer_leadership_among(&self, is_eligible: impl Fn(&NodeId) -> bool, max_wait: Duration) {
-        let Some(successor) = self.successor(is_eligible) else { return };
+        let Some(successor) = self.pick_successor(is_eligible) else { return };
         let me = self.engine().node;
         let mut leadership = self.leadership();
         if let Err(fatal) = self.engine().raft.trigger().transfer_leader(successor).await {
@@ -31,7 +31,7 @@ impl Group {
             return;
         }
         let transferred = leadership.wait_for(|current| current.leader.is_some_and(|leader| leader != me));
-        match timeout(max_wait.min(LIMIT), transferred).await {
+        match timeout(max_wait.min(TRANSFER_TIMEOUT), transferred).await {
             Ok(_) => tracing::info!(%successor, "the leadership was transferred"),
             Err(_) => tracing::warn!(%successor, "the new leader did not take over in time; the voters will elect one"),
         }
@@ -40,7 +40,7 @@ impl Group {
     /// Waits at most `limit` until this node is no longer a voter, and returns whether that happened. The latest
     /// membership counts even if it is uncommitted, because the preceding change was confirmed by both the old and the
     /// new voters.
-    pub(crate) async fn until_voteless(&self, limit: Duration) -> bool {
+    pub(crate) async fn wait_until_not_voter(&self, limit: Duration) -> bool {
         let me = self.engine().node;
         let mut metrics = self.engine().raft.metrics();
         let demoted = async {
@@ -54,7 +54,7 @@ impl Group {
     }
 
     /// Picks the eligible, connected voter with the least lag. Returns `None` if this node is not the leader.
-    fn successor(&self, is_eligible: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
+    fn pick_successor(&self, is_eligible: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
         let status = self.status();
         if !status.is_leader {
             return None;

@@ -13,20 +13,20 @@
 mod events;
 mod view;
 
-pub(crate) use events::{Cursor, Event, EventKind, Events, Gap, MembershipView, RaftRole};
-pub(crate) use view::View;
+pub(crate) use events::{Cursor, Event, EventKind, Gap, MembershipEvents, MembershipView, RaftRole};
+pub(crate) use view::StateView;
 
 use longshore_state::{EntryError, LEVEL, Outcome, State};
-use longshore_storage::{Entry, Meta, Payload, SnapshotFile, SnapshotFileError, Snapshots};
+use longshore_storage::{Entry, Payload, SnapshotFile, SnapshotFileError, SnapshotMetadata, Snapshots};
 use std::path::Path;
 
 /// The replicated state machine.
 #[derive(Debug)]
-pub(crate) struct Machine {
+pub(crate) struct StateMachine {
     snapshots: Snapshots,
     state: State,
-    meta: Meta,
-    view: View,
+    meta: SnapshotMetadata,
+    view: StateView,
     membership: MembershipView,
     /// Events that have not been published yet.
     events: Vec<Event>,
@@ -38,32 +38,32 @@ pub(crate) struct Machine {
 
 /// A point-in-time copy of the state, from which a snapshot is written.
 #[derive(Debug, Clone)]
-pub(crate) struct Image {
+pub(crate) struct StateImage {
     snapshots: Snapshots,
     state: State,
-    meta: Meta,
+    meta: SnapshotMetadata,
 }
 
-impl Machine {
+impl StateMachine {
     /// Loads the newest snapshot in the directory, or starts empty. Blocks on file I/O.
     ///
     /// # Errors
     /// Fails if the directory cannot be read or the newest snapshot is corrupt.
-    pub(crate) fn restore(folder: &Path) -> Result<Self, SnapshotFileError> {
-        let snapshots = Snapshots::open(folder)?;
-        let (state, meta) = snapshots.restore()?.unwrap_or_default();
-        let membership = MembershipView::of(&state, &meta);
-        let view = View::new(&state, membership.clone());
+    pub(crate) fn restore(dir: &Path) -> Result<Self, SnapshotFileError> {
+        let snapshots = Snapshots::open(dir)?;
+        let (state, meta) = snapshots.load_newest()?.unwrap_or_default();
+        let membership = MembershipView::new(&state, &meta);
+        let view = StateView::new(&state, membership.clone());
         Ok(Self { snapshots, state, meta, view, membership, events: Vec::new(), members_changed: false, level: LEVEL })
     }
 
     /// The last applied entry and the members of the group.
-    pub(crate) fn meta(&self) -> &Meta {
+    pub(crate) fn meta(&self) -> &SnapshotMetadata {
         &self.meta
     }
 
     /// A handle through which readers see the published state.
-    pub(crate) fn view(&self) -> View {
+    pub(crate) fn view(&self) -> StateView {
         self.view.clone()
     }
 
@@ -72,7 +72,7 @@ impl Machine {
     }
 
     /// Applies the next committed entry and returns one outcome per proposal. Readers see the change after
-    /// [`Machine::publish`].
+    /// [`StateMachine::publish`].
     ///
     /// # Errors
     /// Fails if a newer release wrote the entry and it cannot be decoded. Nothing may be applied after that.
@@ -105,21 +105,21 @@ impl Machine {
     }
 
     /// Captures the current state for a snapshot.
-    pub(crate) fn image(&self) -> Image {
-        Image { snapshots: self.snapshots.clone(), state: self.state.clone(), meta: self.meta.clone() }
+    pub(crate) fn image(&self) -> StateImage {
+        StateImage { snapshots: self.snapshots.clone(), state: self.state.clone(), meta: self.meta.clone() }
     }
 
     /// Replaces the state with that of a snapshot.
-    pub(crate) fn replace(&mut self, state: State, meta: Meta) {
+    pub(crate) fn replace(&mut self, state: State, meta: SnapshotMetadata) {
         self.state = state;
         self.meta = meta;
         self.events.clear();
-        self.membership = MembershipView::of(&self.state, &self.meta);
+        self.membership = MembershipView::new(&self.state, &self.meta);
         self.view.replace(&self.state, self.membership.clone());
     }
 }
 
-impl Image {
+impl StateImage {
     /// Writes the snapshot file. Blocks on file I/O.
     ///
     /// # Errors

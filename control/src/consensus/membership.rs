@@ -15,9 +15,9 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Timeout for one membership change, which commits one or two entries.
-const DEADLINE: Duration = Duration::from_secs(10);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-type Changed = Result<ClientWriteResponse<Types>, RaftError<Types, ClientWriteError<Types>>>;
+type ChangeResult = Result<ClientWriteResponse<Types>, RaftError<Types, ClientWriteError<Types>>>;
 
 impl Group {
     /// Adds a non-voting member. Returns when the change is committed, not when the node has caught up.
@@ -26,7 +26,7 @@ impl Group {
     /// `Unavailable` if this node is not the leader, `Conflict` while another change is in progress, `NoQuorum`
     /// (unknown) if the change is not committed in time or `term` is over.
     pub(crate) async fn add_learner(&self, term: u64, node: NodeId) -> Result<(), Failure> {
-        self.change(term, ChangeMembers::AddNodes(BTreeMap::from([(node, EmptyNode {})]))).await
+        self.change_membership(term, ChangeMembers::AddNodes(BTreeMap::from([(node, EmptyNode {})]))).await
     }
 
     /// Makes exactly these members the voters. The others stay as learners.
@@ -34,7 +34,7 @@ impl Group {
     /// # Errors
     /// As [`Group::add_learner`]; also `Conflict` if one of them is not a member.
     pub(crate) async fn set_voters(&self, term: u64, voters: BTreeSet<NodeId>) -> Result<(), Failure> {
-        self.change(term, ChangeMembers::ReplaceAllVoters(voters)).await
+        self.change_membership(term, ChangeMembers::ReplaceAllVoters(voters)).await
     }
 
     /// Removes a voter or learner. Removing a node that is not a member succeeds.
@@ -52,24 +52,25 @@ impl Group {
         } else if !status.learners.contains(&node) {
             return Ok(());
         }
-        self.change(term, ChangeMembers::RemoveNodes(BTreeSet::from([node]))).await
+        self.change_membership(term, ChangeMembers::RemoveNodes(BTreeSet::from([node]))).await
     }
 
     /// Commits a membership change, after waiting for any change in progress.
-    async fn change(&self, term: u64, changes: ChangeMembers<NodeId, EmptyNode>) -> Result<(), Failure> {
-        let leader = Precondition::CommittedLeaderId { committed_leader_id: convert::leader(term, self.engine().node) };
+    async fn change_membership(&self, term: u64, changes: ChangeMembers<NodeId, EmptyNode>) -> Result<(), Failure> {
+        let leader =
+            Precondition::CommittedLeaderId { committed_leader_id: convert::leader_id(term, self.engine().node) };
         let committed = async {
             loop {
-                self.until_settled().await?;
+                self.wait_for_committed_membership().await?;
                 match self.engine().raft.change_membership_if(changes.clone(), true, [leader.clone()]).await {
                     Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
                         ChangeMembershipError::InProgress(_),
                     ))) => tokio::task::yield_now().await,
-                    result => return outcome(result),
+                    result => return map_change_result(result),
                 }
             }
         };
-        timeout(DEADLINE, committed).await.unwrap_or_else(|_| {
+        timeout(CHANGE_TIMEOUT, committed).await.unwrap_or_else(|_| {
             Err(Failure::unknown(
                 Code::NoQuorum,
                 "the change of the control group's membership was not confirmed by a majority in time",
@@ -78,7 +79,7 @@ impl Group {
     }
 
     /// Waits until the latest membership is committed.
-    async fn until_settled(&self) -> Result<(), Failure> {
+    async fn wait_for_committed_membership(&self) -> Result<(), Failure> {
         let mut metrics = self.engine().raft.metrics();
         let is_committed =
             |current: &Metrics| current.committed_membership_config.log_id() == current.membership_config.log_id();
@@ -89,7 +90,7 @@ impl Group {
     }
 }
 
-fn outcome(result: Changed) -> Result<(), Failure> {
+fn map_change_result(result: ChangeResult) -> Result<(), Failure> {
     match result {
         Ok(_) => Ok(()),
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => Err(not_leader()),

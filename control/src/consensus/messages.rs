@@ -1,11 +1,11 @@
 //! The wire format of Raft messages: a format version byte, then MessagePack.
 
-use longshore_storage::{Entry, Meta, Position, Vote};
+use longshore_storage::{Entry, Position, SnapshotMetadata, Vote};
 use longshore_wire::{Code, Failure, NodeId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// The format version. A message in any other format is rejected with an explicit error.
-const FORMAT: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 
 /// An `AppendEntries` request (Raft §5.3). Without entries it is a heartbeat.
 #[derive(Debug, Serialize, Deserialize)]
@@ -69,32 +69,34 @@ pub(super) enum TransferReply {
 
 /// Describes a snapshot before it is sent.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct SnapshotHead {
+pub(super) struct SnapshotHeader {
     pub(super) leader: Vote,
-    pub(super) meta: Meta,
+    pub(super) meta: SnapshotMetadata,
 }
 
 /// The response to a snapshot: the receiver's vote, or why it could not be installed.
-pub(super) type Installed = Result<Vote, Failure>;
+pub(super) type InstallResult = Result<Vote, Failure>;
 
 /// Initial size of a message buffer: enough for an append with a few entries.
-const CAPACITY: usize = 4096;
+const MESSAGE_BUFFER_BYTES: usize = 4096;
 
 pub(super) fn pack<T: Serialize>(message: &T) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(CAPACITY);
-    bytes.push(FORMAT);
+    let mut bytes = Vec::with_capacity(MESSAGE_BUFFER_BYTES);
+    bytes.push(FORMAT_VERSION);
     longshore_wire::encode_into(&mut bytes, message);
     bytes
 }
 
 pub(super) fn unpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
     match bytes {
-        [FORMAT, body @ ..] => {
+        [FORMAT_VERSION, body @ ..] => {
             longshore_wire::decode(body).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))
         }
         _ => Err(Failure::new(
             Code::Unsupported,
-            format!("received a Raft message whose format is not {FORMAT}; run the same release on all control nodes"),
+            format!(
+                "received a Raft message whose format is not {FORMAT_VERSION}; run the same release on all control nodes"
+            ),
         )),
     }
 }

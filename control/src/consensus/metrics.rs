@@ -20,12 +20,12 @@ pub(super) struct GroupMetrics {
     leader_changes: Counter,
     pending: Gauge,
     proposals: Family<Label, Counter>,
-    cut_off: Family<Label, Counter>,
+    readers_cut_off: Family<Label, Counter>,
     pub(super) snapshot_installs: Counter,
 }
 
 /// Tracks proposals that are waiting for their outcome. They count as failed if this is dropped unfinished.
-pub(super) struct Pending<'a> {
+pub(super) struct PendingProposals<'a> {
     metrics: &'a GroupMetrics,
     count: u32,
     outcome: &'static str,
@@ -33,7 +33,7 @@ pub(super) struct Pending<'a> {
 
 impl GroupMetrics {
     /// Records the current leader. A leaderless period followed by the same leader does not count as a change.
-    pub(super) fn note_leader(&self, leadership: Leadership) {
+    pub(super) fn record_leader(&self, leadership: Leadership) {
         let Some(leader) = leadership.leader else { return };
         let before = self.leader.lock().unwrap_or_else(PoisonError::into_inner).replace(leader);
         if before.is_some_and(|before| before != leader) {
@@ -42,17 +42,17 @@ impl GroupMetrics {
     }
 
     /// Counts `count` proposals as pending until the returned guard is dropped.
-    pub(super) fn begin(&self, count: u32) -> Pending<'_> {
+    pub(super) fn track_proposals(&self, count: u32) -> PendingProposals<'_> {
         self.pending.inc_by(count.into());
-        Pending { metrics: self, count, outcome: "failed" }
+        PendingProposals { metrics: self, count, outcome: "failed" }
     }
 
-    fn finished(&self, outcome: &'static str) -> Counter {
+    fn outcome_counter(&self, outcome: &'static str) -> Counter {
         self.proposals.get_or_create_owned(&[("outcome", outcome)])
     }
 }
 
-impl Pending<'_> {
+impl PendingProposals<'_> {
     /// Records whether the proposals were committed.
     pub(super) fn finish<T, E>(mut self, result: &Result<T, E>) {
         if result.is_ok() {
@@ -61,17 +61,17 @@ impl Pending<'_> {
     }
 }
 
-impl Drop for Pending<'_> {
+impl Drop for PendingProposals<'_> {
     fn drop(&mut self) {
         self.metrics.pending.dec_by(self.count.into());
-        self.metrics.finished(self.outcome).inc_by(self.count.into());
+        self.metrics.outcome_counter(self.outcome).inc_by(self.count.into());
     }
 }
 
 impl Group {
     /// The counter of readers of `stream` that were too slow, and lost data that they had not read yet.
     pub(crate) fn cut_off_readers(&self, stream: &'static str) -> Counter {
-        self.engine().metrics.cut_off.get_or_create_owned(&[("stream", stream)])
+        self.engine().metrics.readers_cut_off.get_or_create_owned(&[("stream", stream)])
     }
 
     /// Registers the metrics of the group.
@@ -79,8 +79,8 @@ impl Group {
         let engine = self.engine();
         let metrics = &engine.metrics;
         // Create both series up front, so that the first failure shows as an increase.
-        let _committed = metrics.finished("committed");
-        let _failed = metrics.finished("failed");
+        let _committed = metrics.outcome_counter("committed");
+        let _failed = metrics.outcome_counter("failed");
         for (name, help, counter) in [
             ("longshore_raft_leader_changes", "Leader changes seen by this node", &metrics.leader_changes),
             (
@@ -93,7 +93,7 @@ impl Group {
                 "Snapshot bytes received from other control nodes",
                 &engine.snapshot_receiver.received,
             ),
-            ("longshore_owner_moves", "Worker owner changes seen by this node", &self.events().moves),
+            ("longshore_owner_moves", "Worker owner changes seen by this node", &self.events().owner_moves),
         ] {
             registry.register(name, help, counter.clone());
         }
@@ -105,14 +105,14 @@ impl Group {
         registry.register(
             "longshore_readers_cut_off",
             "Times a stream reader fell behind and its unread data was no longer retained",
-            metrics.cut_off.clone(),
+            metrics.readers_cut_off.clone(),
         );
         registry.register(
             "longshore_raft_proposals_pending",
             "Proposals on this node that are waiting for their outcome",
             metrics.pending.clone(),
         );
-        registry.register("longshore_raft_fsync_seconds", "Latency of Raft log fsyncs", engine.log.sync_times());
+        registry.register("longshore_raft_fsync_seconds", "Latency of Raft log fsyncs", engine.log.sync_durations());
         registry.register_collector(Box::new(self.clone()));
     }
 }
@@ -166,14 +166,14 @@ mod tests {
     #[test]
     fn every_proposal_is_counted_as_committed_or_failed() {
         let metrics = GroupMetrics::default();
-        let committed = metrics.begin(3);
-        let rejected = metrics.begin(2);
-        let dropped = metrics.begin(1);
+        let committed = metrics.track_proposals(3);
+        let rejected = metrics.track_proposals(2);
+        let dropped = metrics.track_proposals(1);
         assert_eq!(metrics.pending.get(), 6);
         committed.finish(&Ok::<_, ()>(()));
         rejected.finish(&Err::<(), _>(()));
         drop(dropped);
-        let counts = ["committed", "failed"].map(|outcome| metrics.finished(outcome).get());
+        let counts = ["committed", "failed"].map(|outcome| metrics.outcome_counter(outcome).get());
         assert_eq!((metrics.pending.get(), counts), (0, [3, 3]));
     }
 
@@ -181,7 +181,7 @@ mod tests {
     fn return_of_the_same_leader_is_not_a_leader_change() {
         let metrics = GroupMetrics::default();
         let changes = |leader: Option<u64>| {
-            metrics.note_leader(Leadership { leader: leader.map(NodeId::from), ..Leadership::default() });
+            metrics.record_leader(Leadership { leader: leader.map(NodeId::from), ..Leadership::default() });
             metrics.leader_changes.get()
         };
         let leaders = [Some(1), Some(1), None, Some(1), Some(2), None, Some(1)];

@@ -19,23 +19,23 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 /// Maximum number of proposals in one log entry.
-pub(super) const BATCH_PROPOSALS: u32 = 1024;
+pub(super) const MAX_BATCH_PROPOSALS: u32 = 1024;
 /// Maximum size of one log entry, unless a single submission is larger. Larger entries slow the log down.
-const BATCH_BYTES: usize = 1024 * 1024;
+const MAX_BATCH_BYTES: usize = 1024 * 1024;
 /// Maximum size of one submission, which must fit in one message.
-pub(super) const SUBMISSION_BYTES: usize = 1536 * 1024;
+pub(super) const MAX_SUBMISSION_BYTES: usize = 1536 * 1024;
 /// Maximum number of queued submissions. Further ones are rejected as `Busy`.
-pub(super) const QUEUE: usize = 8192;
+pub(super) const QUEUE_CAPACITY: usize = 8192;
 /// Queue capacity that users' writes cannot take, so that membership, ownership and lease updates proceed under
 /// overload.
-pub(super) const OWN: usize = QUEUE / 8;
+pub(super) const RESERVED_CAPACITY: usize = QUEUE_CAPACITY / 8;
 /// A local submission of at least this size counts as large.
-pub(super) const LONG: usize = 16 * 1024;
+pub(super) const LARGE_SUBMISSION_BYTES: usize = 16 * 1024;
 /// Maximum total size of queued large submissions. Further ones wait outside the queue, so that they do not delay small
 /// ones.
-pub(super) const LONG_BYTES: usize = 4 * 1024 * 1024;
+pub(super) const MAX_QUEUED_LARGE_BYTES: usize = 4 * 1024 * 1024;
 /// How long a batch waits for the clients of the previous batch, most of which send their next write immediately.
-const GATHER: Duration = Duration::from_millis(1);
+const BATCH_LINGER: Duration = Duration::from_millis(1);
 
 /// Encoded proposals that go into the same entry.
 pub(super) struct Submission {
@@ -45,30 +45,33 @@ pub(super) struct Submission {
     pub(super) proposals: Bytes,
     /// When the sender stops waiting.
     pub(super) deadline: Instant,
-    pub(super) reply: oneshot::Sender<Outcomes>,
+    pub(super) reply: oneshot::Sender<SubmissionResult>,
 }
 
 /// One outcome for each proposal of a submission.
-pub(super) type Outcomes = Result<Vec<Outcome>, Failure>;
+pub(super) type SubmissionResult = Result<Vec<Outcome>, Failure>;
 
 /// Unpacks proposals forwarded by another node. Each is validated, because an undecodable entry would stop every node.
 pub(super) fn unpack(body: &[u8]) -> Result<(u32, Bytes), Failure> {
     /// The format byte, array marker and length that precede the proposals.
-    const HEADER: usize = 6;
+    const HEADER_BYTES: usize = 6;
     let invalid =
         |reason: String| Failure::new(Code::Unsupported, format!("rejected proposals from another node: {reason}"));
     let proposals = decode_proposals(body).map_err(invalid)?;
     let count = u32::try_from(proposals.len()).unwrap_or(u32::MAX);
-    if body.len() > SUBMISSION_BYTES || count > BATCH_PROPOSALS || body.get(2..HEADER) != Some(&count.to_be_bytes()) {
+    if body.len() > MAX_SUBMISSION_BYTES
+        || count > MAX_BATCH_PROPOSALS
+        || body.get(2..HEADER_BYTES) != Some(&count.to_be_bytes())
+    {
         return Err(invalid(format!("{count} proposals in {} bytes", body.len())));
     }
-    Ok((count, Bytes::copy_from_slice(&body[HEADER..])))
+    Ok((count, Bytes::copy_from_slice(&body[HEADER_BYTES..])))
 }
 
 /// Commits batches, one at a time, until the group stops.
 pub(super) async fn run(engine: Arc<Engine>, queue: mpsc::Receiver<Submission>) {
     let stop = engine.stop.clone();
-    let mut batches = Batches { queue, left: None, expected: 0 };
+    let mut batches = Batcher { queue, overflow: None, expected: 0 };
     while let Some(Some(mut batch)) = stop.run_until_cancelled(batches.next()).await {
         // Skip submissions whose senders have given up: they may have written a newer value since.
         batch.retain(|submission| !submission.reply.is_closed());
@@ -79,32 +82,32 @@ pub(super) async fn run(engine: Arc<Engine>, queue: mpsc::Receiver<Submission>) 
         let committed = stop.run_until_cancelled(forward::commit(&engine, packed, deadline)).await;
         // The outcome is unknown, because the leader may still commit the batch.
         let stopping = || Err(Failure::unknown(Code::Unavailable, "this control node is stopping"));
-        batches.expect(&batch);
-        answer(batch, committed.unwrap_or_else(stopping));
+        batches.predict_next(&batch);
+        send_outcomes(batch, committed.unwrap_or_else(stopping));
     }
     batches.queue.close();
-    while let Some(submission) = batches.left.take().or_else(|| batches.queue.try_recv().ok()) {
+    while let Some(submission) = batches.overflow.take().or_else(|| batches.queue.try_recv().ok()) {
         let _ = submission.reply.send(Err(stopped()));
     }
 }
 
 /// Splits the queue into batches.
-struct Batches {
+struct Batcher {
     queue: mpsc::Receiver<Submission>,
     /// The submission that did not fit in the previous batch.
-    left: Option<Submission>,
+    overflow: Option<Submission>,
     /// Number of submissions that the next batch waits for.
     expected: usize,
 }
 
-impl Batches {
+impl Batcher {
     /// Returns the next batch, or `None` once the queue is closed and empty.
     async fn next(&mut self) -> Option<Vec<Submission>> {
-        let first = match self.left.take() {
+        let first = match self.overflow.take() {
             Some(submission) => submission,
             None => self.queue.recv().await?,
         };
-        let deadline = Instant::now() + GATHER;
+        let deadline = Instant::now() + BATCH_LINGER;
         let mut count = first.count;
         let mut bytes = first.proposals.len();
         let mut batch = vec![first];
@@ -119,8 +122,8 @@ impl Batches {
             };
             count += next.count;
             bytes += next.proposals.len();
-            if count > BATCH_PROPOSALS || bytes > BATCH_BYTES {
-                self.left = Some(next);
+            if count > MAX_BATCH_PROPOSALS || bytes > MAX_BATCH_BYTES {
+                self.overflow = Some(next);
                 break;
             }
             batch.push(next);
@@ -130,7 +133,7 @@ impl Batches {
 
     /// Predicts the size of the next batch: the senders of `last` plus those already queued. Call this before replying
     /// to `last`.
-    fn expect(&mut self, last: &[Submission]) {
+    fn predict_next(&mut self, last: &[Submission]) {
         self.expected = last.len() + self.queue.len();
     }
 }
@@ -145,7 +148,7 @@ fn pack(batch: &[Submission]) -> (Bytes, Instant) {
 }
 
 /// Sends each submission its share of the outcomes.
-fn answer(batch: Vec<Submission>, result: Outcomes) {
+fn send_outcomes(batch: Vec<Submission>, result: SubmissionResult) {
     let mut result = result.map(Vec::into_iter);
     for submission in batch {
         let share = match &mut result {
@@ -161,9 +164,9 @@ mod tests {
     use super::*;
     use futures_util::FutureExt as _;
 
-    fn batches() -> (mpsc::Sender<Submission>, Batches) {
+    fn new_batcher() -> (mpsc::Sender<Submission>, Batcher) {
         let (sender, queue) = mpsc::channel(4096);
-        (sender, Batches { queue, left: None, expected: 0 })
+        (sender, Batcher { queue, overflow: None, expected: 0 })
     }
 
     fn send(sender: &mpsc::Sender<Submission>, count: u32, bytes: usize) {
@@ -179,11 +182,11 @@ mod tests {
 
     #[tokio::test]
     async fn batch_lingers_for_previous_clients_but_not_for_a_lone_client() {
-        let (sender, mut batches) = batches();
+        let (sender, mut batches) = new_batcher();
         for _ in 0..3 {
             send(&sender, 1, 10);
             let batch = batches.next().now_or_never().expect("a single client does not wait").unwrap();
-            batches.expect(&batch);
+            batches.predict_next(&batch);
         }
         send(&sender, 1, 10);
         batches.expected = 3;
@@ -195,8 +198,8 @@ mod tests {
 
     #[tokio::test]
     async fn submission_that_does_not_fit_goes_into_the_next_batch() {
-        let (sender, mut batches) = batches();
-        for (count, bytes) in [(1, BATCH_BYTES + 1), (1000, 10), (25, 10), (1, 10), (1, BATCH_BYTES)] {
+        let (sender, mut batches) = new_batcher();
+        for (count, bytes) in [(1, MAX_BATCH_BYTES + 1), (1000, 10), (25, 10), (1, 10), (1, MAX_BATCH_BYTES)] {
             send(&sender, count, bytes);
         }
         for batch in [vec![1], vec![1000], vec![25, 1], vec![1]] {

@@ -3,7 +3,7 @@
 //! A read needs an index that was requested after the read started, so a read that arrives while a request is in flight
 //! waits for the next request. Under load, hundreds of reads share one request.
 
-use super::confirm::Responsive;
+use super::confirm::ResponsiveVoters;
 use super::engine::Engine;
 use super::forward;
 use longshore_wire::Failure;
@@ -12,18 +12,18 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 /// Maximum number of queued reads. Further ones are rejected as `Busy`.
-pub(super) const QUEUE: usize = 8192;
+pub(super) const QUEUE_CAPACITY: usize = 8192;
 
 /// A read that is waiting for a read index.
-pub(super) struct WaitingRead {
+pub(super) struct PendingRead {
     /// When the reader stops waiting.
     pub(super) deadline: Instant,
     pub(super) reply: oneshot::Sender<Result<Option<u64>, Failure>>,
 }
 
 /// Serves queued reads in batches until the group stops.
-pub(super) async fn run(engine: Arc<Engine>, mut queue: mpsc::Receiver<WaitingRead>) {
-    let mut responsive = Responsive::new();
+pub(super) async fn run(engine: Arc<Engine>, mut queue: mpsc::Receiver<PendingRead>) {
+    let mut responsive = ResponsiveVoters::new();
     loop {
         let first = tokio::select! {
             biased;

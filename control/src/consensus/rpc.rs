@@ -8,45 +8,46 @@ use super::forward::not_leader;
 use super::group::Group;
 use super::join;
 use super::messages::{
-    self, Append, AppendReply, Installed, SnapshotHead, TransferLeader, TransferReply, VoteMessage, VoteReply,
+    self, Append, AppendReply, InstallResult, SnapshotHeader, TransferLeader, TransferReply, VoteMessage, VoteReply,
 };
 use super::proposals;
 use super::snapshot_transfer::{self, IncomingSnapshot};
 use bytes::Bytes;
 use longshore_storage::{Entry, Payload, SnapshotFile};
-use longshore_transport::{Head, Request, Service, Session, Stream};
-use longshore_wire::peer::{AskReadIndex, Confirm, Confirmed, ReadIndex, SnapshotStream};
+use longshore_transport::{Head, Request, Session, SessionHandler, Stream};
+use longshore_wire::peer::{ConfirmLeaderReply, ConfirmLeaderRequest, ReadIndex, ReadIndexRequest, SnapshotStream};
 use longshore_wire::{Code, Failure, NodeId, class, decode, encode};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest,
 };
 use std::fmt;
 
-impl Service for Group {
+impl SessionHandler for Group {
     fn request(&self, session: &Session, request: Request) {
         match request.class.as_str() {
             class::RAFT_CONFIRM => {
-                let reply = decode::<Confirm>(&request.body).map(|query| self.confirmed(query).into());
+                let reply =
+                    decode::<ConfirmLeaderRequest>(&request.body).map(|query| self.handle_confirm(query).into());
                 request.reply(reply.map_err(|error| Failure::new(Code::Unsupported, error.to_string())));
             }
             class::RAFT_PROPOSE => {
                 let group = self.clone();
                 let body = request.body.clone();
-                request.spawn(async move { group.lead_proposals(&body).await.map(Bytes::from) });
+                request.spawn(async move { group.handle_proposals(&body).await.map(Bytes::from) });
             }
             _ => {
                 let group = self.clone();
                 let from = session.peer().node;
                 let class = request.class.clone();
                 let body = request.body.clone();
-                request.spawn(async move { group.answer(from, &class, &body).await.map(Bytes::from) });
+                request.spawn(async move { group.handle_request(from, &class, &body).await.map(Bytes::from) });
             }
         }
     }
 
     fn open(&self, session: &Session, head: Head<'_>, body: Bytes, stream: Stream) {
         if head.class != class::RAFT_SNAPSHOT {
-            return stream.reset(unknown(head.class));
+            return stream.reset(unknown_class(head.class));
         }
         let group = self.clone();
         let from = session.peer().node;
@@ -58,43 +59,43 @@ impl Service for Group {
     }
 }
 
-fn unknown(class: &str) -> Failure {
+fn unknown_class(class: &str) -> Failure {
     Failure::new(Code::Unsupported, format!("unknown Raft request class '{class}'; the peer may run a newer release"))
 }
 
-fn fault(error: impl fmt::Display) -> Failure {
+fn internal_failure(error: impl fmt::Display) -> Failure {
     Failure::unknown(Code::Internal, error.to_string())
 }
 
 impl Group {
-    async fn answer(&self, from: NodeId, class: &str, body: &[u8]) -> Result<Vec<u8>, Failure> {
+    async fn handle_request(&self, from: NodeId, class: &str, body: &[u8]) -> Result<Vec<u8>, Failure> {
         match class {
-            class::RAFT_APPEND => self.append(messages::unpack(body)?).await,
-            class::RAFT_VOTE | class::RAFT_PRE_VOTE => self.vote(class, &messages::unpack(body)?).await,
-            class::RAFT_TRANSFER => self.take_over(&messages::unpack(body)?).await,
-            class::RAFT_READ_INDEX => self.lead_read(from, body).await,
+            class::RAFT_APPEND => self.handle_append(messages::unpack(body)?).await,
+            class::RAFT_VOTE | class::RAFT_PRE_VOTE => self.handle_vote(class, &messages::unpack(body)?).await,
+            class::RAFT_TRANSFER => self.handle_transfer_leader(&messages::unpack(body)?).await,
+            class::RAFT_READ_INDEX => self.handle_read_index(from, body).await,
             class::RAFT_HEALTH => Ok(encode(&self.health())),
             class::RAFT_JOIN => {
                 let joiner = decode(body).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))?;
                 join::register(self, from, joiner).await.map(|()| Vec::new())
             }
-            other => Err(unknown(other)),
+            other => Err(unknown_class(other)),
         }
     }
 
-    async fn append(&self, message: Append) -> Result<Vec<u8>, Failure> {
+    async fn handle_append(&self, message: Append) -> Result<Vec<u8>, Failure> {
         // Only proposals count: blank and membership entries are small, and must be stored even when the disk is full.
         let proposals = message.entries.iter().filter(|entry| matches!(entry.payload, Payload::Proposals(_)));
-        self.engine().disk.accept(proposals.map(Entry::size).sum())?;
+        self.engine().disk.admit_entries(proposals.map(Entry::size).sum())?;
         let request = AppendEntriesRequest::<Types> {
             vote: convert::vote(message.leader),
             prev_log_id: message.previous.map(convert::log_id),
             entries: message.entries.into_iter().map(convert::raft_entry).collect(),
             leader_commit: message.committed.map(convert::log_id),
         };
-        let reply = match self.engine().raft.append_entries(request).await.map_err(fault)? {
+        let reply = match self.engine().raft.append_entries(request).await.map_err(internal_failure)? {
             AppendEntriesResponse::Success => {
-                self.engine().note_leader_seen();
+                self.engine().record_leader_contact();
                 AppendReply::All
             }
             AppendEntriesResponse::PartialSuccess(id) => AppendReply::UpTo(id.as_ref().map(convert::position)),
@@ -104,7 +105,7 @@ impl Group {
         Ok(messages::pack(&reply))
     }
 
-    async fn vote(&self, class: &str, message: &VoteMessage) -> Result<Vec<u8>, Failure> {
+    async fn handle_vote(&self, class: &str, message: &VoteMessage) -> Result<Vec<u8>, Failure> {
         let mut request = VoteRequest::new(convert::vote(message.candidate), message.last.map(convert::log_id));
         request.leadership_transfer = message.leader_transfer;
         let raft = &self.engine().raft;
@@ -112,7 +113,7 @@ impl Group {
             class::RAFT_PRE_VOTE => raft.pre_vote(request).await,
             _ => raft.vote(request).await,
         };
-        let response = response.map_err(fault)?;
+        let response = response.map_err(internal_failure)?;
         let last = response.last_log_id.as_ref().map(convert::position);
         Ok(messages::pack(&VoteReply {
             vote: convert::stored_vote(&response.vote),
@@ -121,10 +122,10 @@ impl Group {
         }))
     }
 
-    async fn take_over(&self, message: &TransferLeader) -> Result<Vec<u8>, Failure> {
+    async fn handle_transfer_leader(&self, message: &TransferLeader) -> Result<Vec<u8>, Failure> {
         let leader = convert::vote(message.leader);
         let request = TransferLeaderRequest::new(leader, message.successor, message.last.map(convert::log_id));
-        let reply = match self.engine().raft.handle_transfer_leader(request).await.map_err(fault)? {
+        let reply = match self.engine().raft.handle_transfer_leader(request).await.map_err(internal_failure)? {
             Ok(()) => TransferReply::Accepted,
             Err(TransferLeaderError::VoteChanged { actual, .. }) => {
                 TransferReply::HigherVote(convert::stored_vote(&actual))
@@ -138,7 +139,7 @@ impl Group {
 
     /// Commits proposals forwarded by another node. A non-leader rejects them, because forwarding again could loop
     /// forever.
-    async fn lead_proposals(&self, body: &[u8]) -> Result<Vec<u8>, Failure> {
+    async fn handle_proposals(&self, body: &[u8]) -> Result<Vec<u8>, Failure> {
         if !self.is_leader() {
             return Err(not_leader());
         }
@@ -146,21 +147,22 @@ impl Group {
         Ok(messages::pack(&self.submit(count, proposals).await?))
     }
 
-    async fn lead_read(&self, from: NodeId, body: &[u8]) -> Result<Vec<u8>, Failure> {
+    async fn handle_read_index(&self, from: NodeId, body: &[u8]) -> Result<Vec<u8>, Failure> {
         if !self.is_leader() {
             return Err(not_leader());
         }
-        let request: AskReadIndex = decode(body).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))?;
-        self.engine().note_read_age(from, request.last_read_age_ms);
-        let index = self.ask_read_index().await?;
+        let request: ReadIndexRequest =
+            decode(body).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))?;
+        self.engine().record_read_age(from, request.last_read_age_ms);
+        let index = self.fetch_read_index().await?;
         // The requesting node waits until it has applied this index, so send it the commit index now.
-        self.engine().advertised.advertise_now();
+        self.engine().advertised.request_flush();
         Ok(encode(&ReadIndex { index }))
     }
 
     /// Responds to a leader's query whether this node's vote is still for it.
-    fn confirmed(&self, request: Confirm) -> Vec<u8> {
-        encode(&Confirmed { holds: confirm::has_vote_of(self.engine(), request) })
+    fn handle_confirm(&self, request: ConfirmLeaderRequest) -> Vec<u8> {
+        encode(&ConfirmLeaderReply { confirmed: confirm::has_voted_for(self.engine(), request) })
     }
 
     /// Receives and installs a snapshot, and sends the result back.
@@ -168,20 +170,20 @@ impl Group {
         let incoming = decode(body)
             .map_err(|error| Failure::new(Code::Unsupported, error.to_string()))
             .and_then(|SnapshotStream { head, size, stamp }| IncomingSnapshot::new(from, &head, size, stamp));
-        let installed: Installed = match incoming {
-            Ok(incoming) => self.take_snapshot(&incoming, &mut stream).await,
+        let installed: InstallResult = match incoming {
+            Ok(incoming) => self.receive_and_install(&incoming, &mut stream).await,
             Err(failure) => Err(failure),
         };
         snapshot_transfer::send_result(from, stream, &installed).await;
     }
 
-    async fn take_snapshot(&self, incoming: &IncomingSnapshot, stream: &mut Stream) -> Installed {
+    async fn receive_and_install(&self, incoming: &IncomingSnapshot, stream: &mut Stream) -> InstallResult {
         let engine = self.engine();
         // The snapshot temporarily needs twice its size: once for the received file and once for the installed one.
         if !engine.disk.fits(incoming.id.size.saturating_mul(2)) {
-            return Err(engine.disk.refusal());
+            return Err(engine.disk.no_space_error());
         }
-        let permit = engine.snapshot_receiver.enter().await?;
+        let permit = engine.snapshot_receiver.acquire().await?;
         let received = permit.receive(&engine.snapshots, incoming, stream).await;
         if let Err(failure) = &received
             && failure.code == Code::Unsupported
@@ -189,13 +191,14 @@ impl Group {
             // Retrying cannot help: this node needs a different binary.
             engine.fail(failure.message.clone());
         }
-        self.install(&incoming.head, received?).await
+        self.install_snapshot(&incoming.header, received?).await
     }
 
-    async fn install(&self, head: &SnapshotHead, file: SnapshotFile) -> Installed {
+    async fn install_snapshot(&self, head: &SnapshotHeader, file: SnapshotFile) -> InstallResult {
         let snapshot = Snapshot { meta: convert::snapshot_meta(&head.meta), snapshot: file };
         let raft = &self.engine().raft;
-        let response = raft.install_full_snapshot(convert::vote(head.leader), snapshot).await.map_err(fault)?;
+        let response =
+            raft.install_full_snapshot(convert::vote(head.leader), snapshot).await.map_err(internal_failure)?;
         self.engine().metrics.snapshot_installs.inc();
         Ok(convert::stored_vote(&response.vote))
     }

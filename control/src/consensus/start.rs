@@ -6,19 +6,19 @@ use super::adapter::network::Network;
 use super::compaction;
 use super::confirm::AdvertisedCommit;
 use super::disk_guard;
-use super::engine::{Engine, Limits, WriteRefusal};
+use super::engine::{CompactionLimits, Engine, WriteGate};
 use super::freshness::{self, Freshness};
 use super::group::Group;
 use super::join;
-use super::machine::Machine;
+use super::machine::StateMachine;
 use super::metrics::GroupMetrics;
 use super::proposals;
 use super::reads;
 use super::snapshot_transfer::{HeldSnapshot, SnapshotReceiver};
 use super::status::Leadership;
 use crate::peers::Peers;
-use longshore_state::{State, TooOld};
-use longshore_storage::{DiskSpace, LOG_FOLDER, Log, LogError, SNAPSHOT_FOLDER, SnapshotFileError};
+use longshore_state::{BinaryTooOldError, State};
+use longshore_storage::{DiskSpace, LOG_DIR, Log, LogError, SNAPSHOT_DIR, SnapshotFileError};
 use longshore_wire::Failure;
 use longshore_wire::handshake::Membership;
 use longshore_wire::peer::Join;
@@ -31,13 +31,13 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Timeout for stopping a group that has no members yet.
-const STOP_EMPTY: Duration = Duration::from_secs(1);
+const EMPTY_GROUP_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Options for [`Group::start`].
 #[derive(Debug)]
 pub(crate) struct GroupOptions {
     /// Directory of the log and snapshots, for the exclusive use of this process.
-    pub(crate) folder: PathBuf,
+    pub(crate) dir: PathBuf,
     /// The record with which this node registers.
     pub(crate) me: Join,
     /// Name of the cluster.
@@ -50,7 +50,7 @@ pub(crate) struct GroupOptions {
     pub(crate) election: (Duration, Duration),
     /// Sessions to the other control nodes.
     pub(crate) peers: Peers,
-    pub(crate) limits: Limits,
+    pub(crate) limits: CompactionLimits,
     /// Monitors the disk that holds the log and snapshots.
     pub(crate) disk: DiskSpace,
 }
@@ -60,30 +60,30 @@ pub(crate) struct GroupOptions {
 pub enum GroupError {
     /// The log cannot be used.
     #[error(transparent)]
-    Log(#[from] LogFault),
+    Log(#[from] StorageError),
     /// The log or a snapshot is corrupt.
     #[error("{0}")]
-    Damaged(String),
+    Corrupt(String),
     /// The data directory belongs to another cluster.
-    #[error("{}: this data directory holds a node of cluster '{found}', not of '{configured}'; correct cluster.name, or give this node a new data directory", folder.display())]
+    #[error("{}: this data directory holds a node of cluster '{found}', not of '{configured}'; correct cluster.name, or give this node a new data directory", dir.display())]
     OtherCluster {
-        folder: PathBuf,
+        dir: PathBuf,
         /// The cluster name stored in the directory.
         found: String,
         /// The cluster name in the configuration.
         configured: String,
     },
     /// A newer release wrote the data directory.
-    #[error("{}: {error}", folder.display())]
+    #[error("{}: {error}", dir.display())]
     TooOld {
-        folder: PathBuf,
+        dir: PathBuf,
         /// Which release is needed.
-        error: TooOld,
+        error: BinaryTooOldError,
     },
     /// Entries are missing between the snapshot and the log.
-    #[error("{}: the log begins after entry {purged}, but the newest snapshot ends at {snapshot}", folder.display())]
+    #[error("{}: the log begins after entry {purged}, but the newest snapshot ends at {snapshot}", dir.display())]
     Incomplete {
-        folder: PathBuf,
+        dir: PathBuf,
         /// Last purged entry.
         purged: u64,
         /// Describes the last entry in the snapshot, for the message.
@@ -110,30 +110,30 @@ pub enum GroupError {
 /// An error from the stored log or snapshots, as a message.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct LogFault(String);
+pub struct StorageError(String);
 
 impl GroupError {
     /// Whether the stored data is corrupt or incomplete.
-    pub(crate) fn is_damage(&self) -> bool {
-        matches!(self, Self::Damaged(_) | Self::Incomplete { .. })
+    pub(crate) fn is_corruption(&self) -> bool {
+        matches!(self, Self::Corrupt(_) | Self::Incomplete { .. })
     }
 }
 
 impl From<LogError> for GroupError {
     fn from(error: LogError) -> Self {
-        if matches!(error, LogError::Damaged { .. }) {
-            return Self::Damaged(error.to_string());
+        if matches!(error, LogError::Corrupt { .. }) {
+            return Self::Corrupt(error.to_string());
         }
-        Self::Log(LogFault(error.to_string()))
+        Self::Log(StorageError(error.to_string()))
     }
 }
 
 impl From<SnapshotFileError> for GroupError {
     fn from(error: SnapshotFileError) -> Self {
-        if error.is_damage() {
-            return Self::Damaged(error.to_string());
+        if error.is_corruption() {
+            return Self::Corrupt(error.to_string());
         }
-        Self::Log(LogFault(error.to_string()))
+        Self::Log(StorageError(error.to_string()))
     }
 }
 
@@ -143,7 +143,7 @@ impl Group {
     /// # Errors
     /// See [`GroupError`].
     pub(crate) async fn start(options: GroupOptions) -> Result<Self, GroupError> {
-        let (log, mut machine) = open(options.folder.clone()).await?;
+        let (log, mut machine) = open(options.dir.clone()).await?;
         machine.level = options.me.level;
         check_cluster(&options, &machine.view().state())?;
         let view = machine.view();
@@ -158,8 +158,8 @@ impl Group {
         };
         let store = MachineStore { machine, held_snapshot: held_snapshot.clone(), disk: options.disk.clone() };
         let raft = Raft::new(options.me.node, Arc::new(config(&options)?), network, LogStore(log.clone()), store);
-        let raft = raft.await.map_err(|error| match view.fault() {
-            Some(message) => GroupError::Log(LogFault(message)),
+        let raft = raft.await.map_err(|error| match view.apply_error() {
+            Some(message) => GroupError::Log(StorageError(message)),
             None => GroupError::Engine(error.to_string()),
         })?;
         check_cluster(&options, &view.state())?;
@@ -171,9 +171,9 @@ impl Group {
             snapshots,
             peers: options.peers.clone(),
             leadership: watch::Sender::new(Leadership::default()),
-            leader_seen: Mutex::new(Instant::now()),
-            leader_is_back: Notify::new(),
-            fault: watch::Sender::new(None),
+            last_leader_contact: Mutex::new(Instant::now()),
+            leader_contact_restored: Notify::new(),
+            fatal_error: watch::Sender::new(None),
             stop: CancellationToken::new(),
             snapshot_receiver: SnapshotReceiver::default(),
             held_snapshot,
@@ -182,26 +182,26 @@ impl Group {
             metrics: GroupMetrics::default(),
             limits: options.limits,
             disk: options.disk,
-            refusal: WriteRefusal::default(),
+            write_gate: WriteGate::default(),
         };
-        let group = spawn(Arc::new(engine), options.election.1 * 2);
-        options.peers.set_banned(group.state().banned());
-        options.peers.serve_raft(Arc::new(group.clone()));
+        let group = spawn_loops(Arc::new(engine), options.election.1 * 2);
+        options.peers.set_banned(group.state().banned_control_nodes());
+        options.peers.set_raft_handler(Arc::new(group.clone()));
         group.spawn_loop(disk_guard::run(group.clone()));
-        group.spawn_loop(freshness::keep(group.clone()));
+        group.spawn_loop(freshness::refresh_loop(group.clone()));
         let is_initialized = group.is_initialized().await?;
         if !is_initialized {
-            let membership = if options.bootstrap { Membership::Founder } else { Membership::Empty };
+            let membership = if options.bootstrap { Membership::Bootstrapping } else { Membership::Empty };
             options.peers.me().set_membership(membership);
         }
-        if options.bootstrap || (is_initialized && group.knows_others().await?) {
+        if options.bootstrap || (is_initialized && group.knows_cluster().await?) {
             return Ok(group);
         }
         if options.peers.uris().is_empty() {
-            group.stop(STOP_EMPTY).await;
+            group.stop(EMPTY_GROUP_STOP_TIMEOUT).await;
             return Err(GroupError::NoCluster);
         }
-        group.spawn_loop(join::ask_until_member(group.clone(), options.me));
+        group.spawn_loop(join::join_cluster(group.clone(), options.me));
         Ok(group)
     }
 
@@ -212,7 +212,7 @@ impl Group {
 
     /// Whether this node is a member, or knows other nodes of its cluster. A node that stopped before it received any
     /// of the log must join again, because the others may not find it at a new address.
-    async fn knows_others(&self) -> Result<bool, GroupError> {
+    async fn knows_cluster(&self) -> Result<bool, GroupError> {
         let node = self.engine().node;
         let member = self
             .engine()
@@ -224,35 +224,35 @@ impl Group {
 }
 
 /// Opens the log and the state machine on a blocking thread, and checks that no entries are missing between them.
-async fn open(folder: PathBuf) -> Result<(Log, Machine), GroupError> {
+async fn open(dir: PathBuf) -> Result<(Log, StateMachine), GroupError> {
     let opened = tokio::task::spawn_blocking(move || {
-        let io = |cause: std::io::Error| GroupError::Log(LogFault(format!("{}: {cause}", folder.display())));
-        std::fs::create_dir_all(&folder).map_err(io)?;
-        let machine = Machine::restore(&folder.join(SNAPSHOT_FOLDER))?;
-        let log = Log::open(&folder.join(LOG_FOLDER))?;
-        check_complete(&folder, &log, &machine)?;
+        let io = |cause: std::io::Error| GroupError::Log(StorageError(format!("{}: {cause}", dir.display())));
+        std::fs::create_dir_all(&dir).map_err(io)?;
+        let machine = StateMachine::restore(&dir.join(SNAPSHOT_DIR))?;
+        let log = Log::open(&dir.join(LOG_DIR))?;
+        check_no_gap(&dir, &log, &machine)?;
         Ok((log, machine))
     });
-    opened.await.map_err(|error| GroupError::Log(LogFault(format!("reading log and snapshots failed: {error}"))))?
+    opened.await.map_err(|error| GroupError::Log(StorageError(format!("reading log and snapshots failed: {error}"))))?
 }
 
 /// Checks that no entries are missing between the snapshot and the log. A gap would go undetected later.
-fn check_complete(folder: &Path, log: &Log, machine: &Machine) -> Result<(), GroupError> {
-    let (Some(purged), _) = log.ends() else { return Ok(()) };
+fn check_no_gap(dir: &Path, log: &Log, machine: &StateMachine) -> Result<(), GroupError> {
+    let (Some(purged), _) = log.bounds() else { return Ok(()) };
     let applied = machine.meta().applied.map(|position| position.index);
     if applied.is_some_and(|applied| applied >= purged.index) {
         return Ok(());
     }
     let snapshot = applied.map_or_else(|| "nothing: there is none".to_owned(), |applied| format!("entry {applied}"));
-    Err(GroupError::Incomplete { folder: folder.to_owned(), purged: purged.index, snapshot })
+    Err(GroupError::Incomplete { dir: dir.to_owned(), purged: purged.index, snapshot })
 }
 
 fn check_cluster(options: &GroupOptions, state: &State) -> Result<(), GroupError> {
-    let too_old = |error| GroupError::TooOld { folder: options.folder.clone(), error };
-    state.check_program(options.me.level).map_err(too_old)?;
+    let too_old = |error| GroupError::TooOld { dir: options.dir.clone(), error };
+    state.check_binary_level(options.me.level).map_err(too_old)?;
     match state.cluster() {
         Some(cluster) if cluster.name != options.cluster => Err(GroupError::OtherCluster {
-            folder: options.folder.clone(),
+            dir: options.dir.clone(),
             found: cluster.name.clone(),
             configured: options.cluster.clone(),
         }),
@@ -281,13 +281,13 @@ fn config(options: &GroupOptions) -> Result<Config, GroupError> {
     config.validate().map_err(|error| GroupError::Engine(error.to_string()))
 }
 
-fn spawn(engine: Arc<Engine>, leader_timeout: Duration) -> Group {
-    let (proposals, proposal_queue) = mpsc::channel(proposals::QUEUE);
-    let (reads, read_queue) = mpsc::channel(reads::QUEUE);
+fn spawn_loops(engine: Arc<Engine>, leader_timeout: Duration) -> Group {
+    let (proposals, proposal_queue) = mpsc::channel(proposals::QUEUE_CAPACITY);
+    let (reads, read_queue) = mpsc::channel(reads::QUEUE_CAPACITY);
     let group = Group::new(engine.clone(), proposals, reads);
     group.spawn_loop(proposals::run(engine.clone(), proposal_queue));
     group.spawn_loop(reads::run(engine.clone(), read_queue));
-    group.spawn_loop(super::follow::follow_leader(engine.clone(), leader_timeout));
+    group.spawn_loop(super::follow::track_leader(engine.clone(), leader_timeout));
     group.spawn_loop(super::follow::update_peers(engine.clone()));
     group.spawn_loop(compaction::run(engine));
     group

@@ -29,7 +29,7 @@ pub(crate) struct GroupStatus {
     pub(crate) is_leader: bool,
     pub(crate) term: u64,
     /// Last index of the log.
-    pub(crate) last: Option<u64>,
+    pub(crate) last_index: Option<u64>,
     /// Last index known to be committed.
     pub(crate) committed: Option<u64>,
     /// Last index applied.
@@ -41,7 +41,7 @@ pub(crate) struct GroupStatus {
     /// The voting members. During joint consensus, this includes both the old and the new voters.
     pub(crate) voters: BTreeSet<NodeId>,
     /// The new voters during joint consensus, in which each decision needs a majority of both sets.
-    pub(crate) unfinished: Option<BTreeSet<NodeId>>,
+    pub(crate) pending_voters: Option<BTreeSet<NodeId>>,
     /// The non-voting members.
     pub(crate) learners: BTreeSet<NodeId>,
     /// On the leader, milliseconds since a majority last responded. `None` on other nodes, or before the first
@@ -66,13 +66,13 @@ pub(super) fn status(metrics: &Metrics, log: &Log, applied: Option<u64>) -> Grou
         leader: metrics.current_leader,
         is_leader: metrics.state == ServerState::Leader,
         term: metrics.current_term,
-        last,
+        last_index: last,
         committed: log.committed().map(|position| position.index),
         applied,
         snapshot: index(metrics.snapshot.as_ref()),
         purged: index(metrics.purged.as_ref()),
         voters: membership.voter_ids().collect(),
-        unfinished: match membership.get_joint_config().as_slice() {
+        pending_voters: match membership.get_joint_config().as_slice() {
             [_, .., new_voters] => Some(new_voters.iter().copied().collect()),
             _ => None,
         },

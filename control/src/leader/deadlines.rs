@@ -1,31 +1,32 @@
 //! Commits the time-based transitions: expiry of a lost worker's leases, the result of a rollout wave, and removal of
 //! old app versions.
 
-use super::Leader;
+use super::LeaderContext;
 use crate::clock::now_ms;
 use longshore_state::{Command, Deadlines};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// How often the leader checks for old app versions to remove.
-const TIDY: Duration = Duration::from_secs(30);
+const VERSION_GC_INTERVAL: Duration = Duration::from_secs(30);
 
-pub(super) async fn run(mut leader: Leader) {
+pub(super) async fn run(mut leader: LeaderContext) {
     let start = Instant::now();
     let mut term = None;
     let mut deadlines = Deadlines::default();
-    let mut tidied = start;
+    let mut last_gc_at = start;
     loop {
-        let leading = leader.next_turn().await;
-        if term.replace(leading.term) != Some(leading.term) {
+        let tenure = leader.next_pass().await;
+        if term.replace(tenure.term) != Some(tenure.term) {
             deadlines = Deadlines::default();
         }
         let state = leader.group.state();
-        let mut commands = deadlines.due(&state, u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX));
-        if tidied.elapsed() >= TIDY {
-            tidied = Instant::now();
-            let untidy = state.apps().filter(|app| !state.old_versions(app, now_ms()).is_empty());
-            commands.extend(untidy.map(|app| Command::DropVersions(app.name.clone())));
+        let mut commands =
+            deadlines.due_commands(&state, u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX));
+        if last_gc_at.elapsed() >= VERSION_GC_INTERVAL {
+            last_gc_at = Instant::now();
+            let apps_with_old_versions = state.apps().filter(|app| !state.prunable_versions(app, now_ms()).is_empty());
+            commands.extend(apps_with_old_versions.map(|app| Command::DropVersions(app.name.clone())));
         }
         drop(state);
         for command in &commands {
@@ -37,6 +38,6 @@ pub(super) async fn run(mut leader: Leader) {
                 _ => (),
             }
         }
-        leading.propose_plan(&leader.group, &commands).await;
+        tenure.propose_plan(&leader.group, &commands).await;
     }
 }

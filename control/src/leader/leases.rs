@@ -3,55 +3,55 @@
 //! The state machine has no clock. It counts the renewals of each lease, and this loop measures how long the count has
 //! been unchanged. A new leader starts measuring when it takes over, so a lease may expire late but never early.
 
-use super::{Leader, Leading};
+use super::{LeaderContext, Tenure};
 use longshore_state::{Command, Lease};
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Maximum number of leases that one log entry revokes.
-const AT_ONCE: usize = 256;
+const MAX_LEASES_PER_ENTRY: usize = 256;
 
-pub(super) async fn run(mut leader: Leader) {
-    let mut clocks = Clocks::default();
+pub(super) async fn run(mut leader: LeaderContext) {
+    let mut timers = LeaseTimers::default();
     loop {
-        let leading = leader.next_turn().await;
+        let tenure = leader.next_pass().await;
         // Leases cannot be renewed without a quorum or while this process is suspended, so restart all timers.
-        if clocks.leading != Some(leading) {
-            clocks = Clocks { leading: Some(leading), ..Clocks::default() };
+        if timers.tenure != Some(tenure) {
+            timers = LeaseTimers { tenure: Some(tenure), ..LeaseTimers::default() };
         }
-        end_due(&leader, leading, &mut clocks).await;
+        revoke_expired(&leader, tenure, &mut timers).await;
     }
 }
 
-async fn end_due(Leader { group, .. }: &Leader, leading: Leading, clocks: &mut Clocks) {
+async fn revoke_expired(LeaderContext { group, .. }: &LeaderContext, tenure: Tenure, timers: &mut LeaseTimers) {
     let state = group.state();
-    let mut due = clocks.due(state.leases().map(|(lease, _)| lease), Instant::now());
+    let mut expired = timers.expired(state.leases().map(|(lease, _)| lease), Instant::now());
     drop(state);
-    due.truncate(AT_ONCE);
-    if due.is_empty() {
+    expired.truncate(MAX_LEASES_PER_ENTRY);
+    if expired.is_empty() {
         return;
     }
-    tracing::info!(leases = due.len(), "leases expired: not renewed in time");
-    let end = |lease: Lease| Command::RevokeLease { lease: lease.id, renewals: Some(lease.renewals) };
+    tracing::info!(leases = expired.len(), "leases expired: not renewed in time");
+    let revoke = |lease: Lease| Command::RevokeLease { lease: lease.id, renewals: Some(lease.renewals) };
     // A rejected command means that the lease was renewed in the meantime, or is already gone.
-    if let Err(failure) = leading.propose(group, due.into_iter().map(end).collect()).await {
+    if let Err(failure) = tenure.propose(group, expired.into_iter().map(revoke).collect()).await {
         tracing::warn!(%failure, "failed to commit lease expiry; retrying");
     }
 }
 
 /// Tracks the time since each lease was last renewed.
 #[derive(Debug, Default)]
-struct Clocks {
+struct LeaseTimers {
     /// The tenure in which these times were measured.
-    leading: Option<Leading>,
+    tenure: Option<Tenure>,
     /// For each lease id: its renewal count, and when that count was first observed.
     renewals: HashMap<u64, (u64, Instant)>,
 }
 
-impl Clocks {
+impl LeaseTimers {
     /// Updates the timers, and returns the expired leases, least recently renewed first.
-    fn due(&mut self, leases: impl Iterator<Item = Lease>, now: Instant) -> Vec<Lease> {
+    fn expired(&mut self, leases: impl Iterator<Item = Lease>, now: Instant) -> Vec<Lease> {
         let mut seen = HashMap::with_capacity(self.renewals.len());
         let mut due = Vec::new();
         for lease in leases {
@@ -82,8 +82,8 @@ mod tests {
     fn lease_expires_unless_renewed_in_time() {
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
-        let mut clocks = Clocks::default();
-        let mut due = |leases: &[Lease], millis| clocks.due(leases.iter().copied(), at(millis));
+        let mut timers = LeaseTimers::default();
+        let mut due = |leases: &[Lease], millis| timers.expired(leases.iter().copied(), at(millis));
         assert_eq!(due(&[lease(1, 1000, 0), lease(2, 2000, 0)], 0), []);
         assert_eq!(due(&[lease(1, 1000, 0), lease(2, 2000, 0)], 999), []);
         assert_eq!(due(&[lease(1, 1000, 1), lease(2, 2000, 0)], 1000), [], "renewed");

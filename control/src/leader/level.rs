@@ -1,15 +1,15 @@
 //! Raises the cluster's feature level once all control nodes support a higher one ([`longshore_state::LEVEL`]).
 
-use super::Leader;
+use super::LeaderContext;
 use crate::consensus::GroupStatus;
 use longshore_state::{Command, Node, State};
 
-pub(super) async fn run(mut leader: Leader) {
+pub(super) async fn run(mut leader: LeaderContext) {
     loop {
-        let leading = leader.next_turn().await;
-        let Leader { group, .. } = &leader;
+        let tenure = leader.next_pass().await;
+        let LeaderContext { group, .. } = &leader;
         let Some(level) = next_level(&group.state(), &group.status()) else { continue };
-        match leading.propose_one(group, Command::SetLevel { level }).await {
+        match tenure.propose_one(group, Command::SetLevel { level }).await {
             Ok(_) => {
                 tracing::info!(level, "the cluster's feature level was raised; older releases can no longer join")
             }

@@ -1,27 +1,27 @@
 //! Enforces age-based topic retention. The state machine has no clock, so the leader proposes each expiry.
 
-use super::Leader;
+use super::LeaderContext;
 use crate::clock::now_ms;
 use longshore_state::{Command, Topic, TopicCommand};
 use std::time::Duration;
 
 /// Minimum interval between expiry proposals. A topic with steady appends always has an expired record, and would
 /// otherwise cause a log entry in every pass.
-const INTERVAL: Duration = Duration::from_millis(500);
+const MIN_EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) async fn run(mut leader: Leader) {
+pub(super) async fn run(mut leader: LeaderContext) {
     loop {
-        let leading = leader.next_turn().await;
+        let tenure = leader.next_pass().await;
         let expire = |topic: &Topic| Command::Topic(TopicCommand::Expire { topic: topic.name().to_owned() });
         let now = now_ms();
-        let due: Vec<_> =
+        let commands: Vec<_> =
             leader.group.state().topics().iter().filter(|topic| topic.has_expired(now)).map(expire).collect();
-        if due.is_empty() {
+        if commands.is_empty() {
             continue;
         }
-        if let Err(failure) = leading.propose(&leader.group, due).await {
+        if let Err(failure) = tenure.propose(&leader.group, commands).await {
             tracing::debug!(%failure, "failed to drop expired records; retrying");
         }
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(MIN_EXPIRY_INTERVAL).await;
     }
 }

@@ -6,7 +6,7 @@
 
 use crate::clock::now_ms;
 use crate::lifecycle::{LeaveRequest, Lifecycle, StopReason};
-use crate::workers::Drain;
+use crate::workers::WorkerHandover;
 use longshore_state::Command;
 use longshore_wire::{Code, Failure};
 use std::time::Duration;
@@ -14,17 +14,17 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 /// How long to wait for the demotion. Moving the workers and transferring leadership each get a fraction of it.
-const LIMIT: Duration = Duration::from_secs(15);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Handles requests to leave the cluster. After a successful one, the node stops.
-pub(crate) async fn run(drain: Drain, lifecycle: Lifecycle, mut requests: mpsc::Receiver<LeaveRequest>) {
+pub(crate) async fn run(drain: WorkerHandover, lifecycle: Lifecycle, mut requests: mpsc::Receiver<LeaveRequest>) {
     while let Some(request) = requests.recv().await {
         let result = leave(&drain).await;
         let has_left = result.is_ok();
         // The node leaves even if the requester has disconnected.
         let _ = request.send(result);
         if has_left {
-            lifecycle.end(StopReason::Left);
+            lifecycle.request_stop(StopReason::Left);
         }
     }
 }
@@ -34,47 +34,48 @@ pub(crate) async fn run(drain: Drain, lifecycle: Lifecycle, mut requests: mpsc::
 /// # Errors
 /// `Conflict` if the cluster needs this node, and `NoQuorum` or `Unavailable` if it cannot be removed now. It is then
 /// still a member. After a failure with an unknown outcome, its next start reveals whether it is.
-async fn leave(drain: &Drain) -> Result<(), Failure> {
-    let Drain { me, group, .. } = drain;
+async fn leave(drain: &WorkerHandover) -> Result<(), Failure> {
+    let WorkerHandover { me, group, .. } = drain;
     let status = group.status();
     if !status.voters.contains(me) && !status.learners.contains(me) {
         return Ok(());
     }
     if status.voters.len() == 1 && status.voters.contains(me) {
-        let why = "this node is the only voter of the control group, so the cluster cannot continue without it: stop \
+        let reason = "this node is the only voter of the control group, so the cluster cannot continue without it: stop \
                    it instead, or first add other voters (`longshore cluster voters 3`)";
-        return Err(Failure::new(Code::Conflict, why));
+        return Err(Failure::new(Code::Conflict, reason));
     }
     if let Some(node) = group.state().node(*me) {
         group.state().check_no_leases(node, now_ms())?;
     }
-    until_others_own(drain).await?;
-    drain.run(LIMIT / 3).await;
-    group.transfer_leadership(LIMIT / 4).await;
+    wait_for_other_owner(drain).await?;
+    drain.run(LEAVE_TIMEOUT / 3).await;
+    group.transfer_leadership(LEAVE_TIMEOUT / 4).await;
     if group.status().is_leader {
-        let why = "this node is the leader of the control group, and no other voter took over; try again when \
+        let reason = "this node is the leader of the control group, and no other voter took over; try again when \
                    `longshore cluster status` shows a voter without lag";
-        return Err(Failure::new(Code::Unavailable, why));
+        return Err(Failure::new(Code::Unavailable, reason));
     }
     match group.propose_one(Command::RemoveNode { node: *me }).await {
         Err(failure) if failure.code != Code::NotFound => return Err(failure),
         _ => tracing::info!(node = %me, "this node has left the cluster; its short id is free"),
     }
-    if !group.until_voteless(LIMIT).await {
+    if !group.wait_until_not_voter(LEAVE_TIMEOUT).await {
         tracing::warn!("this node has not been demoted yet; the other nodes will count it as a failed voter");
     }
     Ok(())
 }
 
 /// Waits until another node owns slots of the ring. A new node gets some soon after it joins.
-async fn until_others_own(drain: &Drain) -> Result<(), Failure> {
-    let Drain { me, group, .. } = drain;
+async fn wait_for_other_owner(drain: &WorkerHandover) -> Result<(), Failure> {
+    let WorkerHandover { me, group, .. } = drain;
     let mut changed = group.changed();
-    let others = async {
+    let other_owner = async {
         while group.state().ring().owners().iter().all(|owner| owner == me) && changed.changed().await.is_ok() {}
     };
-    timeout(LIMIT / 3, others).await.map_err(|_| {
-        let why = "no other control node is ready to own workers; see `longshore node list`, or stop this node instead";
-        Failure::new(Code::Conflict, why)
+    timeout(LEAVE_TIMEOUT / 3, other_owner).await.map_err(|_| {
+        let reason =
+            "no other control node is ready to own workers; see `longshore node list`, or stop this node instead";
+        Failure::new(Code::Conflict, reason)
     })
 }

@@ -5,9 +5,9 @@
 //! cluster.
 
 use crate::consensus::Group;
-use longshore_state::{Command, Credential, Holder, MAX_VALID};
-use longshore_storage::DataFolder;
-use longshore_transport::{Secret, make_verifier, verifier_with};
+use longshore_state::{Command, Credential, Holder, MAX_VALID_SECRETS};
+use longshore_storage::DataDir;
+use longshore_transport::{Secret, make_verifier, make_verifier_with_salt};
 use longshore_wire::credential::{DEFAULT_ITERATIONS, Verifier};
 use longshore_wire::{Code, Failure, NodeId, Role};
 use std::path::PathBuf;
@@ -16,37 +16,37 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 /// Delay between attempts while the node has not yet elected and registered itself.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The first node of a restored cluster.
 #[derive(Clone)]
-pub(super) struct Restored {
-    folder: PathBuf,
+pub(super) struct RestoredNode {
+    dir: PathBuf,
     node: NodeId,
     credential: String,
     secret: Secret,
 }
 
-impl Restored {
-    pub(super) fn new(folder: &DataFolder, credential: &str, secret: &Secret) -> Self {
+impl RestoredNode {
+    pub(super) fn new(dir: &DataDir, credential: &str, secret: &Secret) -> Self {
         let credential = credential.to_owned();
         let secret = secret.clone();
-        Self { folder: folder.path().to_owned(), node: folder.node(), credential, secret }
+        Self { dir: dir.path().to_owned(), node: dir.node(), credential, secret }
     }
 
     /// Commits this node's secret, retrying until that succeeds or is rejected permanently. Does nothing unless this
     /// node's data directory was restored from a snapshot.
     pub(super) async fn accept_secret(self, group: Group) {
-        if !longshore_storage::is_restored(&self.folder, self.node) {
+        if !longshore_storage::is_restored(&self.dir, self.node) {
             return;
         }
         while let Err(failure) = self.commit(&group).await {
             if matches!(failure.code, Code::Forbidden | Code::Invalid | Code::TooLarge) {
                 return tracing::error!(%failure, "other control nodes cannot join with this node's secret");
             }
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
-        if let Err(error) = longshore_storage::finish_restore(&self.folder) {
+        if let Err(error) = longshore_storage::finish_restore(&self.dir) {
             tracing::warn!(%error, "cannot remove the restore marker");
         }
     }
@@ -59,7 +59,7 @@ impl Restored {
         if state.node(self.node).is_none() {
             return Err(Failure::new(Code::NotReady, "this node is not registered yet"));
         }
-        let planning = spawn_blocking(move || this.commands(state.credential(&this.credential)));
+        let planning = spawn_blocking(move || this.plan_commands(state.credential(&this.credential)));
         let commands = planning.await.map_err(|error| Failure::new(Code::Internal, error.to_string()))??;
         if commands.is_empty() {
             return Ok(());
@@ -73,36 +73,36 @@ impl Restored {
     }
 
     /// Returns the commands that make the credential accept this node's secret. Blocks while it derives keys.
-    fn commands(&self, known: Option<&Credential>) -> Result<Vec<Command>, Failure> {
+    fn plan_commands(&self, existing: Option<&Credential>) -> Result<Vec<Command>, Failure> {
         let name = &self.credential;
-        let Some((known, newest)) = known.and_then(|known| Some((known, known.secrets.last()?))) else {
+        let Some((existing, newest)) = existing.and_then(|existing| Some((existing, existing.secrets.last()?))) else {
             let verifier = make_verifier(&self.secret, name, Role::Control, DEFAULT_ITERATIONS);
             return Ok(vec![Command::CreateCredential { verifier, holder: None }]);
         };
         let Verifier { salt, iterations, .. } = &newest.verifier;
-        let verifier = verifier_with(&self.secret, name, Role::Control, salt.clone(), *iterations);
-        let same = known.secrets.iter().find(|secret| secret.verifier == verifier);
-        if known.role != Role::Control || same.is_some_and(|secret| !known.accepts(secret.number)) {
-            let why = format!(
+        let verifier = make_verifier_with_salt(&self.secret, name, Role::Control, salt.clone(), *iterations);
+        let matching = existing.secrets.iter().find(|secret| secret.verifier == verifier);
+        if existing.role != Role::Control || matching.is_some_and(|secret| !existing.accepts(secret.number)) {
+            let reason = format!(
                 "this node's secret for credential '{name}' was revoked or retired before the snapshot, or belongs to \
                  another role; correct auth.secret_file and restart the node"
             );
-            return Err(Failure::new(Code::Forbidden, why));
+            return Err(Failure::new(Code::Forbidden, reason));
         }
         // A credential that is bound to a single node refers to this machine's previous id, so rebind it.
-        let holder = known.holder.as_ref().map(|_| Holder::Node(self.node));
-        if known.revoked_ms.is_some() || known.holder != holder {
+        let holder = existing.holder.as_ref().map(|_| Holder::Node(self.node));
+        if existing.revoked_ms.is_some() || existing.holder != holder {
             let revoke = Command::RevokeCredential { credential: name.clone() };
             return Ok(vec![revoke, Command::CreateCredential { verifier, holder }]);
         }
-        if same.is_some() {
+        if matching.is_some() {
             return Ok(Vec::new());
         }
         let mut commands = Vec::new();
         // A later rotation can only have started after the one in the snapshot finished, so the oldest secret is
         // obsolete.
-        if known.valid().count() >= MAX_VALID
-            && let Some(oldest) = known.valid().next()
+        if existing.valid_secrets().count() >= MAX_VALID_SECRETS
+            && let Some(oldest) = existing.valid_secrets().next()
         {
             commands.push(Command::RetireSecret { credential: name.clone(), secret: oldest.number });
         }
@@ -121,11 +121,17 @@ mod tests {
         let secrets = [(); 4].map(|()| Secret::generate());
         let stored = |number: u32| StoredSecret {
             number,
-            verifier: verifier_with(&secrets[number as usize - 1], "control", Role::Control, vec![1; 16], 4096),
+            verifier: make_verifier_with_salt(
+                &secrets[number as usize - 1],
+                "control",
+                Role::Control,
+                vec![1; 16],
+                4096,
+            ),
             created_ms: 0,
             retired_ms: (number == 1).then_some(1),
         };
-        let mut known = Credential {
+        let mut existing = Credential {
             name: "control".to_owned(),
             role: Role::Control,
             holder: None,
@@ -134,17 +140,18 @@ mod tests {
             revoked_ms: None,
             labels: Default::default(),
         };
-        let commands = |secret: &Secret, known: &Credential| {
-            let credential = known.name.clone();
+        let commands = |secret: &Secret, existing: &Credential| {
+            let credential = existing.name.clone();
             let secret = secret.clone();
-            Restored { folder: PathBuf::new(), node: NodeId::from(2), credential, secret }.commands(Some(known))
+            RestoredNode { dir: PathBuf::new(), node: NodeId::from(2), credential, secret }
+                .plan_commands(Some(existing))
         };
-        assert_eq!(commands(&secrets[0], &known).unwrap_err().code, Code::Forbidden);
-        assert_eq!(commands(&secrets[1], &known).unwrap(), []);
-        let newer = commands(&secrets[3], &known).unwrap();
+        assert_eq!(commands(&secrets[0], &existing).unwrap_err().code, Code::Forbidden);
+        assert_eq!(commands(&secrets[1], &existing).unwrap(), []);
+        let newer = commands(&secrets[3], &existing).unwrap();
         assert!(matches!(*newer, [Command::RetireSecret { secret: 2, .. }, Command::AddSecret { .. }]), "{newer:?}");
-        known.holder = Some(Holder::Node(NodeId::from(1)));
-        let rebound = commands(&secrets[1], &known).unwrap().pop();
+        existing.holder = Some(Holder::Node(NodeId::from(1)));
+        let rebound = commands(&secrets[1], &existing).unwrap().pop();
         let Some(Command::CreateCredential { holder, .. }) = rebound else { panic!("{rebound:?}") };
         assert_eq!(holder, Some(Holder::Node(NodeId::from(2))));
     }

@@ -1,7 +1,7 @@
 //! Maintains a session with every known control node, and falls back to discovery while none is connected.
 
-use super::{Peers, keep_running, lock};
-use longshore_transport::{Backoff, Dialled, Race, client_handshake, dial};
+use super::{Peers, lock, run_supervised};
+use longshore_transport::{Backoff, DialAttempt, DialRace, client_handshake, dial};
 use longshore_wire::handshake::RejectCode;
 use longshore_wire::{ClusterUri, Code, Endpoint, Failure, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,24 +12,24 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 /// How long the node with the larger id waits for the other to dial first. Two sessions are allowed, but one is enough.
-const OTHER_FIRST: Duration = Duration::from_secs(1);
+const LARGER_ID_DIAL_DELAY: Duration = Duration::from_secs(1);
 /// A session that lasts this long resets the backoff.
-const ESTABLISHED: Duration = Duration::from_secs(5);
+const STABLE_SESSION_DURATION: Duration = Duration::from_secs(5);
 /// Maximum redial delay that another control node can request.
-const MAX_STAY_AWAY: Duration = Duration::from_secs(60);
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
 /// How often a node without any session runs discovery, because the registered addresses may be out of date.
-const ALONE: Duration = Duration::from_secs(5);
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long an endpoint is assumed to belong to the node that last responded there.
-const ADDRESS_KNOWN: Duration = Duration::from_secs(60);
+const ENDPOINT_CACHE_TTL: Duration = Duration::from_secs(60);
 /// After one node has responded, how long discovery waits for the others.
-const LINGER: Duration = Duration::from_millis(250);
+const DISCOVERY_LINGER: Duration = Duration::from_millis(250);
 /// Maximum number of discovered endpoints that are dialed.
 const MAX_ENDPOINTS: usize = 256;
 /// How long discovery waits for the first response. This is longer than any dial and handshake.
-const LONGEST_DIAL: Duration = Duration::from_secs(60);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs one redial loop for each known node.
-pub(super) async fn keep_known(peers: Peers) {
+pub(super) async fn dial_known_nodes(peers: Peers) {
     let mut known = peers.0.known.subscribe();
     let mut banned = peers.0.banned.subscribe();
     let mut loops = JoinSet::new();
@@ -50,7 +50,7 @@ pub(super) async fn keep_known(peers: Peers) {
                 let stop = CancellationToken::new();
                 let peers = peers.clone();
                 let uris = addresses.clone();
-                let redial_loop = keep_running("redial", move || redial(peers.clone(), node, uris.clone()));
+                let redial_loop = run_supervised("redial", move || redial(peers.clone(), node, uris.clone()));
                 loops.spawn(stop.clone().run_until_cancelled_owned(redial_loop));
                 (addresses, stop)
             });
@@ -71,7 +71,7 @@ async fn redial(peers: Peers, node: NodeId, addresses: Vec<ClusterUri>) {
     loop {
         if peers.session(node).is_none() {
             if peers.me().node > node {
-                sleep(OTHER_FIRST).await;
+                sleep(LARGER_ID_DIAL_DELAY).await;
             }
             if peers.session(node).is_none()
                 && let Err(error) = dial_node(&peers, node, &addresses).await
@@ -83,14 +83,14 @@ async fn redial(peers: Peers, node: NodeId, addresses: Vec<ClusterUri>) {
         }
         last_error.clear();
         let connected_at = Instant::now();
-        let retry_after = until_disconnected(&peers, node).await;
-        if connected_at.elapsed() >= ESTABLISHED {
+        let retry_after = wait_for_disconnect(&peers, node).await;
+        if connected_at.elapsed() >= STABLE_SESSION_DURATION {
             backoff.reset();
         }
         if let Some(delay) = retry_after {
             // Add jitter, so that nodes that received the same delay do not reconnect together.
-            until_connected(&peers, node, delay.min(MAX_STAY_AWAY) + backoff.next()).await;
-        } else if connected_at.elapsed() < ESTABLISHED {
+            wait_for_connect(&peers, node, delay.min(MAX_RETRY_AFTER) + backoff.next()).await;
+        } else if connected_at.elapsed() < STABLE_SESSION_DURATION {
             sleep(backoff.next()).await;
         }
     }
@@ -107,7 +107,7 @@ fn log_failure(node: NodeId, last: &mut String, error: String) {
 }
 
 /// Waits until the last session with `node` has closed. Returns the redial delay that the node requested, if any.
-async fn until_disconnected(peers: &Peers, node: NodeId) -> Option<Duration> {
+async fn wait_for_disconnect(peers: &Peers, node: NodeId) -> Option<Duration> {
     let mut retry_after = None;
     while let Some(session) = peers.session(node) {
         retry_after = session.closed().await.retry_after;
@@ -116,16 +116,16 @@ async fn until_disconnected(peers: &Peers, node: NodeId) -> Option<Duration> {
 }
 
 /// Waits at most `max_wait` for `node` to connect on its own.
-async fn until_connected(peers: &Peers, node: NodeId, max_wait: Duration) {
+async fn wait_for_connect(peers: &Peers, node: NodeId, max_wait: Duration) {
     let mut changed = peers.changed();
     let connected = async { while peers.session(node).is_none() && changed.changed().await.is_ok() {} };
     let _ = timeout(max_wait, connected).await;
 }
 
 /// Periodically runs discovery while this node knows other control nodes but is connected to none.
-pub(super) async fn discover_when_alone(peers: Peers) {
+pub(super) async fn discover_when_isolated(peers: Peers) {
     loop {
-        sleep(ALONE).await;
+        sleep(DISCOVERY_INTERVAL).await;
         let knows_others = peers.0.known.borrow().keys().any(|node| *node != peers.me().node);
         if knows_others && peers.connected().is_empty() {
             let found = discover(&peers).await;
@@ -136,7 +136,7 @@ pub(super) async fn discover_when_alone(peers: Peers) {
 
 /// Dials `addresses` until one leads to `node`.
 pub(super) async fn dial_node(peers: &Peers, node: NodeId, addresses: &[ClusterUri]) -> Result<(), String> {
-    peers.0.may_dial().await?;
+    peers.0.check_dial_allowed().await?;
     let mut failures = BTreeSet::new();
     let mut endpoints = Vec::new();
     for uri in addresses {
@@ -145,14 +145,14 @@ pub(super) async fn dial_node(peers: &Peers, node: NodeId, addresses: &[ClusterU
             Err(error) => drop(failures.insert(error.to_string())),
         }
     }
-    endpoints.retain(|endpoint| match connected_at(peers, endpoint) {
+    endpoints.retain(|endpoint| match connected_node_at(peers, endpoint) {
         Some(found) if found != node => {
             failures.insert(format!("{endpoint} belongs to control node {found} now"));
             false
         }
         _ => true,
     });
-    let mut race = Race::new(endpoints, &peers.0.options.dial);
+    let mut race = DialRace::new(endpoints, &peers.0.options.dial);
     while let Some(dialed) = race.next().await {
         let endpoint = dialed.endpoint.clone();
         failures.insert(match authenticate(peers, dialed, Some(node)).await {
@@ -168,10 +168,10 @@ pub(super) async fn dial_node(peers: &Peers, node: NodeId, addresses: &[ClusterU
     Err(failures.into_iter().collect::<Vec<_>>().join("; "))
 }
 
-/// Dials every endpoint that discovery finds. Once a node is connected, waits [`LINGER`] for the others, whose dials
+/// Dials every endpoint that discovery finds. Once a node is connected, waits [`DISCOVERY_LINGER`] for the others, whose dials
 /// then continue in the background. Returns a human-readable summary of the result.
 pub(super) async fn discover(peers: &Peers) -> String {
-    if let Err(reason) = peers.0.may_dial().await {
+    if let Err(reason) = peers.0.check_dial_allowed().await {
         return reason;
     }
     let endpoints = match peers.0.options.discovery.resolve_all(&peers.0.options.uris).await {
@@ -182,10 +182,10 @@ pub(super) async fn discover(peers: &Peers) -> String {
     let mut failures = BTreeSet::new();
     let (report, mut reports) = mpsc::channel(MAX_ENDPOINTS);
     for endpoint in endpoints.into_iter().take(MAX_ENDPOINTS) {
-        if let Some(node) = connected_at(peers, &endpoint) {
+        if let Some(node) = connected_node_at(peers, &endpoint) {
             found.insert(node);
-        } else if lock(&peers.0.dialling).insert(endpoint.clone()) {
-            let task = dial_endpoint(Dialling { peers: peers.clone(), endpoint }, report.clone());
+        } else if lock(&peers.0.dials_in_progress).insert(endpoint.clone()) {
+            let task = dial_endpoint(DialGuard { peers: peers.clone(), endpoint }, report.clone());
             peers.0.tracker.spawn(peers.0.stop.clone().run_until_cancelled_owned(task));
         } else {
             failures.insert(format!("{endpoint} has not responded yet"));
@@ -193,12 +193,12 @@ pub(super) async fn discover(peers: &Peers) -> String {
     }
     drop(report);
     found.remove(&peers.me().node);
-    let mut deadline = Instant::now() + if found.is_empty() { LONGEST_DIAL } else { LINGER };
+    let mut deadline = Instant::now() + if found.is_empty() { DISCOVERY_TIMEOUT } else { DISCOVERY_LINGER };
     while let Ok(Some(result)) = timeout_at(deadline, reports.recv()).await {
         match result {
             Ok(node) if node == peers.me().node => (),
             Ok(node) => {
-                deadline = deadline.min(Instant::now() + LINGER);
+                deadline = deadline.min(Instant::now() + DISCOVERY_LINGER);
                 found.insert(node);
             }
             Err(error) => drop(failures.insert(error)),
@@ -212,11 +212,11 @@ pub(super) async fn discover(peers: &Peers) -> String {
 }
 
 /// Dials one endpoint for [`discover`], and reports which node responded.
-async fn dial_endpoint(guard: Dialling, report: mpsc::Sender<Result<NodeId, String>>) {
-    let Dialling { peers, endpoint } = &guard;
+async fn dial_endpoint(guard: DialGuard, report: mpsc::Sender<Result<NodeId, String>>) {
+    let DialGuard { peers, endpoint } = &guard;
     let started = Instant::now();
     let result = dial(endpoint, &peers.0.options.dial).await;
-    let dialed = Dialled { endpoint: endpoint.clone(), result, took: started.elapsed() };
+    let dialed = DialAttempt { endpoint: endpoint.clone(), result, elapsed: started.elapsed() };
     let outcome = authenticate(peers, dialed, None).await;
     drop(guard);
     // Discovery may have stopped waiting.
@@ -224,49 +224,49 @@ async fn dial_endpoint(guard: Dialling, report: mpsc::Sender<Result<NodeId, Stri
 }
 
 /// Marks an endpoint as being dialed. Dropping it, even during a panic, allows the endpoint to be dialed again.
-struct Dialling {
+struct DialGuard {
     peers: Peers,
     endpoint: Endpoint,
 }
 
-impl Drop for Dialling {
+impl Drop for DialGuard {
     fn drop(&mut self) {
-        lock(&self.peers.0.dialling).remove(&self.endpoint);
+        lock(&self.peers.0.dials_in_progress).remove(&self.endpoint);
     }
 }
 
 /// Returns the node that recently responded at this endpoint, if it is connected or is this node. Such an endpoint need
 /// not be dialed.
-fn connected_at(peers: &Peers, endpoint: &Endpoint) -> Option<NodeId> {
-    let (node, seen_at) = lock(&peers.0.answered).get(endpoint).copied()?;
+fn connected_node_at(peers: &Peers, endpoint: &Endpoint) -> Option<NodeId> {
+    let (node, seen_at) = lock(&peers.0.endpoint_nodes).get(endpoint).copied()?;
     let is_connected = node == peers.me().node || peers.session(node).is_some();
-    (seen_at.elapsed() < ADDRESS_KNOWN && is_connected).then_some(node)
+    (seen_at.elapsed() < ENDPOINT_CACHE_TTL && is_connected).then_some(node)
 }
 
 /// Runs the handshake on a new connection and starts the session. Returns the responding node, which may be this one.
-async fn authenticate(peers: &Peers, dialed: Dialled, expected: Option<NodeId>) -> Result<NodeId, String> {
+async fn authenticate(peers: &Peers, dialed: DialAttempt, expected: Option<NodeId>) -> Result<NodeId, String> {
     let options = &peers.0.options;
     let endpoint = dialed.endpoint;
     let link = dialed.result.map_err(|error| error.to_string())?;
     let authenticated = match client_handshake(link, &options.me, &options.keyring).await {
         Ok(authenticated) => Some(authenticated),
-        Err(error) if error.code() == Some(RejectCode::SelfDialled) => None,
+        Err(error) if error.code() == Some(RejectCode::SelfDialed) => None,
         Err(error) => {
-            peers.0.note_refusal(&error);
+            peers.0.record_rejection(&error);
             return Err(format!("{endpoint}: {error}"));
         }
     };
     let node = authenticated.as_ref().map_or(options.me.node, |authenticated| authenticated.peer.node);
     {
-        let mut cache = lock(&peers.0.answered);
-        cache.retain(|_, (_, seen_at)| seen_at.elapsed() < ADDRESS_KNOWN);
+        let mut cache = lock(&peers.0.endpoint_nodes);
+        cache.retain(|_, (_, seen_at)| seen_at.elapsed() < ENDPOINT_CACHE_TTL);
         cache.insert(endpoint, (node, Instant::now()));
     }
     if let Some(authenticated) = authenticated {
         // The address of a removed node may now belong to another node. Attempts to reach the removed node must not
         // replace that node's session, which would close all tunnels on it each time.
         if expected.is_some_and(|expected| expected != node) && peers.session(node).is_some() {
-            peers.decline(
+            peers.reject(
                 authenticated,
                 Failure::new(Code::Conflict, "another control node was expected at this address"),
             );

@@ -8,13 +8,13 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// How often the secret file is read. Every dial also reads it.
-const READ: Duration = Duration::from_secs(5);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// Default and maximum delay between dials while the credential is revoked. A new secret cancels the delay.
-const REVOKED: Duration = Duration::from_secs(60);
+const REVOKED_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Records that a peer rejected this node's credential as revoked.
 #[derive(Debug)]
-pub(super) struct Revoked {
+pub(super) struct Revocation {
     /// No node is dialed before this time.
     until: Instant,
     /// Version of the rejected secret. A different version may be tried immediately.
@@ -24,19 +24,21 @@ pub(super) struct Revoked {
 
 impl Shared {
     fn secret_version(&self) -> u64 {
-        *self.options.keyring.changed().borrow()
+        *self.options.keyring.subscribe().borrow()
     }
 
     /// Suspends dialing if the handshake failed because this node's credential is revoked.
-    pub(super) fn note_refusal(&self, error: &HandshakeError) {
+    pub(super) fn record_rejection(&self, error: &HandshakeError) {
         if error.code() == Some(RejectCode::Revoked) {
-            let until = Instant::now() + error.retry_after().unwrap_or(REVOKED).clamp(READ, REVOKED);
-            *lock(&self.revoked) = Some(Revoked { until, version: self.secret_version(), reason: error.to_string() });
+            let until =
+                Instant::now() + error.retry_after().unwrap_or(REVOKED_BACKOFF).clamp(RELOAD_INTERVAL, REVOKED_BACKOFF);
+            *lock(&self.revoked) =
+                Some(Revocation { until, version: self.secret_version(), reason: error.to_string() });
         }
     }
 
     /// Reloads the secret, and checks that dialing is not suspended. The error is the reason for the suspension.
-    pub(super) async fn may_dial(&self) -> Result<(), String> {
+    pub(super) async fn check_dial_allowed(&self) -> Result<(), String> {
         self.options.keyring.refresh().await;
         match &*lock(&self.revoked) {
             Some(revoked) if revoked.until > Instant::now() && revoked.version == self.secret_version() => {
@@ -50,12 +52,12 @@ impl Shared {
 /// Watches the secret file. Sessions that were dialed with an older secret, which may be about to be retired, are
 /// replaced before they are closed.
 pub(super) async fn run(peers: Peers) {
-    let mut changed = peers.0.options.keyring.changed();
+    let mut changed = peers.0.options.keyring.subscribe();
     loop {
         tokio::select! {
             // The keyring lives as long as `peers`, so `changed` never fails.
             Ok(()) = changed.changed() => renew_sessions(&peers).await,
-            () = sleep(READ) => peers.0.options.keyring.refresh().await,
+            () = sleep(RELOAD_INTERVAL) => peers.0.options.keyring.refresh().await,
         }
     }
 }
@@ -63,7 +65,7 @@ pub(super) async fn run(peers: Peers) {
 async fn renew_sessions(peers: &Peers) {
     // Secret number 0 marks the sessions that this node dialed. The other sessions are renewed by the nodes that dialed
     // them.
-    let is_outbound = |node: &NodeId| peers.session(*node).is_some_and(|session| session.peer().secret == 0);
+    let is_outbound = |node: &NodeId| peers.session(*node).is_some_and(|session| session.peer().secret_number == 0);
     for node in peers.connected().into_iter().filter(is_outbound) {
         let addresses = peers.0.known.borrow().get(&node).cloned().unwrap_or_default();
         if let Err(reason) = dial::dial_node(peers, node, &addresses).await {

@@ -1,52 +1,52 @@
 //! Serves one session with a control node: handles session management requests, and dispatches all other classes.
 
-use super::{LEAVING, Peers, lock};
+use super::{LEAVING_ACK_TIMEOUT, Peers, lock};
 use bytes::Bytes;
-use longshore_transport::{AuthenticatedLink, Head, Request, Service, Session, Stream};
+use longshore_transport::{AuthenticatedLink, Head, Request, Session, SessionHandler, Stream};
 use longshore_wire::{Code, Failure, class};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 /// How long a superseded session stays open so that in-flight requests can finish.
-pub(super) const DRAIN: Duration = Duration::from_secs(2);
+pub(super) const DRAIN_DELAY: Duration = Duration::from_secs(2);
 /// Maximum additional wait for requests that are still in flight, in either direction.
-const UNDER_WAY: Duration = Duration::from_secs(10);
+const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the peer to acknowledge that it will send no new requests on a superseded session.
-const ANSWER: Duration = Duration::from_secs(1);
+const SUPERSEDED_ACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a superseded session is checked for in-flight requests.
-const COUNT: Duration = Duration::from_millis(25);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Handles the requests of one session with a control node.
-struct PeerService {
+struct PeerHandler {
     peers: Peers,
     /// Distinguishes this session from others with the same node.
     number: u64,
 }
 
-impl PeerService {
+impl PeerHandler {
     /// Returns the handler that another module has registered for this class.
-    fn above(&self, head: Head<'_>) -> Result<Arc<dyn Service>, Failure> {
-        let is_raft = head.worker.is_none() && head.class.starts_with(class::RAFT);
-        let handler = lock(if is_raft { &self.peers.0.raft } else { &self.peers.0.others }).clone();
+    fn handler_for(&self, head: Head<'_>) -> Result<Arc<dyn SessionHandler>, Failure> {
+        let is_raft = head.worker.is_none() && head.class.starts_with(class::RAFT_PREFIX);
+        let handler = lock(if is_raft { &self.peers.0.raft_handler } else { &self.peers.0.default_handler }).clone();
         handler.ok_or_else(|| Failure::new(Code::Unavailable, "this control node is starting or stopping"))
     }
 }
 
-impl Service for PeerService {
+impl SessionHandler for PeerHandler {
     fn request(&self, session: &Session, request: Request) {
         let (table, node) = (&self.peers.0.table, session.peer().node);
         match request.class.as_str() {
             class::LEAVING if request.worker.is_none() => {
                 tracing::info!(%node, "a control node is about to stop");
-                table.note_leaving(node);
+                table.mark_leaving(node);
                 request.reply(Ok(Bytes::new()));
             }
             class::SUPERSEDED if request.worker.is_none() => {
-                table.use_last(node, self.number);
+                table.demote(node, self.number);
                 request.reply(Ok(Bytes::new()));
             }
-            _ => match self.above(request.head()) {
+            _ => match self.handler_for(request.head()) {
                 Ok(handler) => handler.request(session, request),
                 Err(failure) => request.reply(Err(failure)),
             },
@@ -54,7 +54,7 @@ impl Service for PeerService {
     }
 
     fn open(&self, session: &Session, head: Head<'_>, body: Bytes, stream: Stream) {
-        match self.above(head) {
+        match self.handler_for(head) {
             Ok(handler) => handler.open(session, head, body, stream),
             Err(failure) => stream.reset(failure),
         }
@@ -64,7 +64,7 @@ impl Service for PeerService {
 /// Starts a session, and makes it the one in use for its node until it closes.
 pub(super) fn start(peers: &Peers, link: AuthenticatedLink) {
     let number = peers.0.table.next_number();
-    let handler = PeerService { peers: peers.clone(), number };
+    let handler = PeerHandler { peers: peers.clone(), number };
     let session = Session::start(link, peers.0.options.session.clone(), Arc::new(handler));
     peers.0.table.insert(number, &session);
     tracing::info!(peer = %session.peer().node, carrier = %session.peer().carrier, "established a session with a control node");
@@ -74,7 +74,7 @@ pub(super) fn start(peers: &Peers, link: AuthenticatedLink) {
         let node = session.peer().node;
         if peers.is_leaving(peers.me().node) {
             // Repeat the announcement: a new session clears this node's leaving state on the peer.
-            let _ = session.request(class::LEAVING, Bytes::new(), LEAVING).await;
+            let _ = session.request(class::LEAVING, Bytes::new(), LEAVING_ACK_TIMEOUT).await;
         }
         let reason = session.closed().await.reason;
         peers.0.table.remove(node, number);
@@ -92,12 +92,12 @@ fn close_older(peers: &Peers, session: &Session, number: u64) {
     let newer = session.clone();
     peers.0.tracker.spawn(async move {
         let drained = async {
-            sleep(DRAIN).await;
+            sleep(DRAIN_DELAY).await;
             // When both nodes dial at once, the peer may use the older session.
             for session in &older {
-                let _ = session.request(class::SUPERSEDED, Bytes::new(), ANSWER).await;
+                let _ = session.request(class::SUPERSEDED, Bytes::new(), SUPERSEDED_ACK_TIMEOUT).await;
             }
-            let _ = timeout(UNDER_WAY, until_idle(&older)).await;
+            let _ = timeout(IN_FLIGHT_TIMEOUT, wait_until_idle(&older)).await;
         };
         tokio::select! {
             () = stop.cancelled() => (),
@@ -114,8 +114,8 @@ fn close_older(peers: &Peers, session: &Session, number: u64) {
     });
 }
 
-async fn until_idle(sessions: &[Session]) {
-    while sessions.iter().any(|session| session.calls() + session.served() > 0) {
-        sleep(COUNT).await;
+async fn wait_until_idle(sessions: &[Session]) {
+    while sessions.iter().any(|session| session.pending_calls() + session.inbound_request_count() > 0) {
+        sleep(IDLE_POLL_INTERVAL).await;
     }
 }

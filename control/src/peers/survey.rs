@@ -1,7 +1,7 @@
 //! Probes every discovered address for an existing cluster before this node bootstraps one.
 
 use super::{Peers, PeersOptions};
-use longshore_transport::{DialError, ask_membership, dial};
+use longshore_transport::{DialError, dial, query_membership};
 use longshore_wire::handshake::{Membership, RejectCode};
 use longshore_wire::{ClusterUri, Endpoint, NodeId, Transport};
 use std::collections::HashSet;
@@ -13,18 +13,18 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 /// How long to wait for another machine to report a closed UDP port.
-const CLOSED_PORT: Duration = Duration::from_millis(500);
+const UDP_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The result of probing one address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum ProbeResult {
     /// No other control node is there: the connection is refused, or leads back to this node. The next probe may
     /// differ, because a control node may be starting there, or a load balancer may pick another backend.
     NoNode,
     /// A control node without data.
     Empty,
     /// A control node without data that is also bootstrapping a cluster.
-    Founder(NodeId),
+    Bootstrapping(NodeId),
     /// A control node that belongs to a cluster.
     Member(NodeId),
     /// The probe was inconclusive, so a cluster may exist. The message names the address.
@@ -41,8 +41,8 @@ pub(crate) struct OwnAddresses<'a> {
 
 impl Peers {
     /// Probes all addresses in `cluster.discovery` concurrently. Returns early if one belongs to a cluster.
-    pub(crate) async fn survey(&self, own: &OwnAddresses<'_>) -> Vec<Answer> {
-        let (endpoints, mut results) = self.find_all().await;
+    pub(crate) async fn probe_all(&self, own: &OwnAddresses<'_>) -> Vec<ProbeResult> {
+        let (endpoints, mut results) = self.resolve_endpoints().await;
         let mut probes = JoinSet::new();
         for endpoint in endpoints {
             if own.listening.contains(&endpoint.address) {
@@ -50,11 +50,11 @@ impl Peers {
             }
             let peers = self.clone();
             let advertised = own.is_advertised(&endpoint);
-            probes.spawn(async move { ask(&peers, endpoint, advertised).await });
+            probes.spawn(async move { probe(&peers, endpoint, advertised).await });
         }
         while let Some(result) = probes.join_next().await {
-            let result = result.unwrap_or_else(|error| Answer::Unknown(error.to_string()));
-            let found_cluster = matches!(result, Answer::Member(_));
+            let result = result.unwrap_or_else(|error| ProbeResult::Unknown(error.to_string()));
+            let found_cluster = matches!(result, ProbeResult::Member(_));
             results.push(result);
             if found_cluster {
                 break;
@@ -65,7 +65,7 @@ impl Peers {
 
     /// Resolves the discovery URIs. Returns the distinct endpoints, and an `Unknown` result for each URI that did not
     /// resolve completely.
-    async fn find_all(&self) -> (HashSet<Endpoint>, Vec<Answer>) {
+    async fn resolve_endpoints(&self) -> (HashSet<Endpoint>, Vec<ProbeResult>) {
         let mut resolving = JoinSet::new();
         for uri in self.0.options.uris.clone() {
             let discovery = self.0.options.discovery.clone();
@@ -77,11 +77,11 @@ impl Peers {
             match result {
                 Ok(resolution) => {
                     if resolution.stale {
-                        unknown.push(Answer::Unknown(format!("{uri}: DNS resolution is incomplete")));
+                        unknown.push(ProbeResult::Unknown(format!("{uri}: DNS resolution is incomplete")));
                     }
                     endpoints.extend(resolution.endpoints);
                 }
-                Err(error) => unknown.push(Answer::Unknown(error.to_string())),
+                Err(error) => unknown.push(ProbeResult::Unknown(error.to_string())),
             }
         }
         (endpoints, unknown)
@@ -100,30 +100,30 @@ impl OwnAddresses<'_> {
 }
 
 /// Probes one endpoint. `advertised` means that it is one of this node's own addresses.
-async fn ask(peers: &Peers, endpoint: Endpoint, advertised: bool) -> Answer {
+async fn probe(peers: &Peers, endpoint: Endpoint, advertised: bool) -> ProbeResult {
     let PeersOptions { me, keyring, dial: options, .. } = &peers.0.options;
-    if endpoint.transport == Transport::Quic && is_closed(endpoint.address).await {
-        return Answer::NoNode;
+    if endpoint.transport == Transport::Quic && is_udp_port_closed(endpoint.address).await {
+        return ProbeResult::NoNode;
     }
     let link = match dial(&endpoint, options).await {
         Ok(link) => link,
         Err(DialError::Connect { source, .. }) if source.kind() == ErrorKind::ConnectionRefused => {
-            return Answer::NoNode;
+            return ProbeResult::NoNode;
         }
-        Err(_) if advertised => return Answer::NoNode,
-        Err(error) => return Answer::Unknown(error.to_string()),
+        Err(_) if advertised => return ProbeResult::NoNode,
+        Err(error) => return ProbeResult::Unknown(error.to_string()),
     };
-    match ask_membership(link, me, keyring.credential()).await {
-        Ok((node, Membership::Member)) => Answer::Member(node),
-        Ok((node, Membership::Founder)) => Answer::Founder(node),
-        Ok((_, Membership::Empty)) => Answer::Empty,
-        Err(error) if error.code() == Some(RejectCode::SelfDialled) => Answer::NoNode,
-        Err(error) => Answer::Unknown(format!("{endpoint}: {error}")),
+    match query_membership(link, me, keyring.credential()).await {
+        Ok((node, Membership::Member)) => ProbeResult::Member(node),
+        Ok((node, Membership::Bootstrapping)) => ProbeResult::Bootstrapping(node),
+        Ok((_, Membership::Empty)) => ProbeResult::Empty,
+        Err(error) if error.code() == Some(RejectCode::SelfDialed) => ProbeResult::NoNode,
+        Err(error) => ProbeResult::Unknown(format!("{endpoint}: {error}")),
     }
 }
 
 /// Whether nothing listens on this UDP port. QUIC does not detect that, and would wait for a timeout.
-async fn is_closed(address: SocketAddr) -> bool {
+async fn is_udp_port_closed(address: SocketAddr) -> bool {
     let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let exchange = async {
         let socket = UdpSocket::bind((any, 0)).await?;
@@ -131,7 +131,7 @@ async fn is_closed(address: SocketAddr) -> bool {
         socket.send(&[0]).await?;
         socket.recv(&mut [0]).await
     };
-    let result: Result<io::Result<usize>, _> = timeout(CLOSED_PORT, exchange).await;
+    let result: Result<io::Result<usize>, _> = timeout(UDP_PROBE_TIMEOUT, exchange).await;
     matches!(result, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
 }
 

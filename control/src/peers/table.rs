@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 /// The live sessions of each node, of which the last is in use. Numbers distinguish sessions with the same node.
 #[derive(Debug)]
-pub(super) struct Table {
+pub(super) struct SessionTable {
     me: NodeId,
     sessions: Mutex<Sessions>,
     changes: watch::Sender<u64>,
@@ -19,11 +19,11 @@ pub(super) struct Table {
 #[derive(Debug, Default)]
 struct Sessions {
     by_node: BTreeMap<NodeId, Vec<(u64, Session)>>,
-    next: u64,
+    last_number: u64,
     presence: PresenceTable,
 }
 
-impl Table {
+impl SessionTable {
     pub(super) fn new(me: NodeId) -> Self {
         Self { me, sessions: Mutex::default(), changes: watch::Sender::new(0) }
     }
@@ -35,8 +35,8 @@ impl Table {
     /// Allocates a number for a new session.
     pub(super) fn next_number(&self) -> u64 {
         let mut sessions = self.sessions();
-        sessions.next += 1;
-        sessions.next
+        sessions.last_number += 1;
+        sessions.last_number
     }
 
     /// Adds a session, and makes it the one in use for its node.
@@ -76,7 +76,7 @@ impl Table {
     }
 
     /// Demotes a session, so that it is used only if there is no other with the node.
-    pub(super) fn use_last(&self, node: NodeId, number: u64) {
+    pub(super) fn demote(&self, node: NodeId, number: u64) {
         let mut sessions = self.sessions();
         if let Some(entries) = sessions.by_node.get_mut(&node) {
             entries.sort_by_key(|(other, _)| *other != number);
@@ -102,7 +102,7 @@ impl Table {
 
     /// Whether a node is connected, or how long it has been disconnected.
     pub(super) fn presence(&self, node: NodeId) -> Presence {
-        self.sessions().presence.of(node, Instant::now())
+        self.sessions().presence.get(node, Instant::now())
     }
 
     /// Sets the known nodes, and drops the presence of other disconnected nodes.
@@ -111,8 +111,8 @@ impl Table {
     }
 
     /// Records that a node is about to stop.
-    pub(super) fn note_leaving(&self, node: NodeId) {
-        self.sessions().presence.leave(node, Instant::now());
+    pub(super) fn mark_leaving(&self, node: NodeId) {
+        self.sessions().presence.mark_leaving(node, Instant::now());
     }
 
     /// Whether a node is about to stop.

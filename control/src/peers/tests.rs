@@ -9,23 +9,23 @@ use longshore_wire::Role;
 use longshore_wire::credential::{MIN_ITERATIONS, Verifier};
 use tokio::time::timeout;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// An arbitrary class that is routed to the Raft handler.
 const CLASS: &str = class::RAFT_READ_INDEX;
 
 /// Responds to every request with its node's id.
-struct Name(NodeId);
+struct NodeIdHandler(NodeId);
 
-impl Service for Name {
+impl SessionHandler for NodeIdHandler {
     fn request(&self, _session: &Session, request: Request) {
         request.reply(Ok(self.0.to_string().into()));
     }
 }
 
 /// Delays every response until the token is cancelled.
-struct Later(CancellationToken);
+struct DelayedHandler(CancellationToken);
 
-impl Service for Later {
+impl SessionHandler for DelayedHandler {
     fn request(&self, _session: &Session, request: Request) {
         let release = self.0.clone();
         request.spawn(async move {
@@ -39,7 +39,7 @@ fn secret() -> Secret {
     Secret::from_bytes(b"a secret of the control nodes").unwrap()
 }
 
-fn peers(id: u64) -> Peers {
+fn start_peers(id: u64) -> Peers {
     let node = NodeId::from(id);
     Peers::start(PeersOptions {
         me: Identity::new(node, Role::Control, "test", "0"),
@@ -64,111 +64,111 @@ async fn connect(dialer: &Peers, acceptor: &Peers, verifier: &Verifier) {
     }
 }
 
-async fn ask(from: &Peers, to: &Peers) -> Result<Vec<u8>, Failure> {
+async fn send_request(from: &Peers, to: &Peers) -> Result<Vec<u8>, Failure> {
     let node = to.me().node;
-    from.request(node, CLASS, "", PATIENCE).await.map(|reply| reply.to_vec())
+    from.request(node, CLASS, "", TEST_TIMEOUT).await.map(|reply| reply.to_vec())
 }
 
-fn of(peers: &Peers, other: &Peers) -> usize {
+fn session_count(peers: &Peers, other: &Peers) -> usize {
     peers.0.table.count(other.me().node)
 }
 
-async fn until(what: &str, condition: impl Fn() -> bool) {
+async fn wait_until(what: &str, condition: impl Fn() -> bool) {
     let wait = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    assert!(timeout(PATIENCE, wait).await.is_ok(), "{what}");
+    assert!(timeout(TEST_TIMEOUT, wait).await.is_ok(), "{what}");
 }
 
 #[tokio::test]
 async fn one_of_two_duplicate_sessions_is_closed() {
-    let (a, b) = (peers(1), peers(2));
+    let (a, b) = (start_peers(1), start_peers(2));
     let verifier = make_verifier(&secret(), "control", Role::Control, MIN_ITERATIONS);
     let early = {
         connect(&a, &b, &verifier).await;
-        ask(&a, &b).await.unwrap_err()
+        send_request(&a, &b).await.unwrap_err()
     };
     assert_eq!((early.code, early.outcome), (Code::Unavailable, longshore_wire::Outcome::NotDone), "no handler yet");
     for peers in [&a, &b] {
-        peers.serve_raft(Arc::new(Name(peers.me().node)));
+        peers.set_raft_handler(Arc::new(NodeIdHandler(peers.me().node)));
     }
     connect(&b, &a, &verifier).await;
-    assert_eq!((of(&a, &b), of(&b, &a)), (2, 2));
-    until("the older session is closed", || of(&a, &b) == 1 && of(&b, &a) == 1).await;
-    assert_eq!(ask(&a, &b).await, Ok(b.me().node.to_string().into_bytes()));
-    assert_eq!(ask(&b, &a).await, Ok(a.me().node.to_string().into_bytes()));
-    a.stop(PATIENCE).await;
-    until("the other side notices", || b.connected().is_empty()).await;
-    let failure = ask(&b, &a).await.unwrap_err();
+    assert_eq!((session_count(&a, &b), session_count(&b, &a)), (2, 2));
+    wait_until("the older session is closed", || session_count(&a, &b) == 1 && session_count(&b, &a) == 1).await;
+    assert_eq!(send_request(&a, &b).await, Ok(b.me().node.to_string().into_bytes()));
+    assert_eq!(send_request(&b, &a).await, Ok(a.me().node.to_string().into_bytes()));
+    a.stop(TEST_TIMEOUT).await;
+    wait_until("the other side notices", || b.connected().is_empty()).await;
+    let failure = send_request(&b, &a).await.unwrap_err();
     assert_eq!((failure.code, failure.outcome), (Code::Unavailable, longshore_wire::Outcome::NotDone));
-    b.stop(PATIENCE).await;
+    b.stop(TEST_TIMEOUT).await;
 }
 
 #[tokio::test]
 async fn older_session_stays_open_if_the_newer_one_closes() {
-    let (a, b) = (peers(1), peers(2));
+    let (a, b) = (start_peers(1), start_peers(2));
     let verifier = make_verifier(&secret(), "control", Role::Control, MIN_ITERATIONS);
     for peers in [&a, &b] {
-        peers.serve_raft(Arc::new(Name(peers.me().node)));
+        peers.set_raft_handler(Arc::new(NodeIdHandler(peers.me().node)));
     }
     connect(&a, &b, &verifier).await;
     let older = a.session(b.me().node).unwrap();
     connect(&b, &a, &verifier).await;
     a.session(b.me().node).unwrap().abort();
-    until("the newer session is gone", || of(&a, &b) == 1 && of(&b, &a) == 1).await;
-    let closed = timeout(serve::DRAIN * 2, older.closed()).await;
+    wait_until("the newer session is gone", || session_count(&a, &b) == 1 && session_count(&b, &a) == 1).await;
+    let closed = timeout(serve::DRAIN_DELAY * 2, older.closed()).await;
     assert!(closed.is_err(), "the only session was closed: {closed:?}");
-    assert_eq!(ask(&b, &a).await, Ok(a.me().node.to_string().into_bytes()));
-    a.stop(PATIENCE).await;
-    b.stop(PATIENCE).await;
+    assert_eq!(send_request(&b, &a).await, Ok(a.me().node.to_string().into_bytes()));
+    a.stop(TEST_TIMEOUT).await;
+    b.stop(TEST_TIMEOUT).await;
 }
 
 /// Sends a request from `nodes[sender]`, and supersedes the session while the request is in flight.
-async fn superseded_meanwhile(sender: usize) {
-    let nodes = [peers(1), peers(2)];
+async fn supersede_during_request(sender: usize) {
+    let nodes = [start_peers(1), start_peers(2)];
     let [a, b] = &nodes;
     let verifier = make_verifier(&secret(), "control", Role::Control, MIN_ITERATIONS);
     let release = CancellationToken::new();
     for peers in &nodes {
-        peers.serve_raft(Arc::new(Later(release.clone())));
+        peers.set_raft_handler(Arc::new(DelayedHandler(release.clone())));
     }
     connect(a, b, &verifier).await;
     let older = a.session(b.me().node).unwrap();
-    let response = async { ask(&nodes[sender], &nodes[1 - sender]).await };
+    let response = async { send_request(&nodes[sender], &nodes[1 - sender]).await };
     let supersede = async {
-        until("the request is in flight", || older.calls() + older.served() == 1).await;
+        wait_until("the request is in flight", || older.pending_calls() + older.inbound_request_count() == 1).await;
         connect(b, a, &verifier).await;
-        let closed = timeout(serve::DRAIN * 2, older.closed()).await;
+        let closed = timeout(serve::DRAIN_DELAY * 2, older.closed()).await;
         assert!(closed.is_err(), "a request was in flight: {closed:?}");
         release.cancel();
     };
     assert_eq!(tokio::join!(response, supersede).0, Ok(b"later".to_vec()));
-    until("the older session is closed", || of(a, b) == 1 && of(b, a) == 1).await;
-    a.stop(PATIENCE).await;
-    b.stop(PATIENCE).await;
+    wait_until("the older session is closed", || session_count(a, b) == 1 && session_count(b, a) == 1).await;
+    a.stop(TEST_TIMEOUT).await;
+    b.stop(TEST_TIMEOUT).await;
 }
 
 #[tokio::test]
 async fn superseded_session_finishes_in_flight_requests() {
-    tokio::join!(superseded_meanwhile(0), superseded_meanwhile(1));
+    tokio::join!(supersede_during_request(0), supersede_during_request(1));
 }
 
 #[tokio::test]
 async fn no_request_is_lost_if_peers_disagree_on_the_newer_session() {
-    let (a, b) = (peers(1), peers(2));
+    let (a, b) = (start_peers(1), start_peers(2));
     let verifier = make_verifier(&secret(), "control", Role::Control, MIN_ITERATIONS);
     for peers in [&a, &b] {
-        peers.serve_raft(Arc::new(Name(peers.me().node)));
+        peers.set_raft_handler(Arc::new(NodeIdHandler(peers.me().node)));
     }
     connect(&a, &b, &verifier).await;
     connect(&b, &a, &verifier).await;
     // Simulate simultaneous dials, in which the sessions arrive at `b` in the opposite order.
-    b.0.table.use_last(a.me().node, b.0.table.newest(a.me().node));
-    while of(&b, &a) > 1 || of(&a, &b) > 1 {
-        assert_eq!(ask(&b, &a).await, Ok(a.me().node.to_string().into_bytes()));
+    b.0.table.demote(a.me().node, b.0.table.newest(a.me().node));
+    while session_count(&b, &a) > 1 || session_count(&a, &b) > 1 {
+        assert_eq!(send_request(&b, &a).await, Ok(a.me().node.to_string().into_bytes()));
     }
-    a.stop(PATIENCE).await;
-    b.stop(PATIENCE).await;
+    a.stop(TEST_TIMEOUT).await;
+    b.stop(TEST_TIMEOUT).await;
 }

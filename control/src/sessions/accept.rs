@@ -3,8 +3,8 @@
 //! A worker's tunneled connection follows the same path from the handshake on. Nothing that a peer sends is trusted
 //! before its handshake has succeeded. Each connection has its own task, so a slow peer does not delay others.
 
-use super::client::ClientService;
-use super::joiner::{self, JoinerService};
+use super::client::ClientHandler;
+use super::joiner::{self, JoinerHandler};
 use super::live_sessions::LiveSessions;
 use super::worker::{self, WorkerContext};
 use super::{admission, credentials};
@@ -13,10 +13,10 @@ use crate::lifecycle::Lifecycle;
 use crate::peers::Peers;
 use crate::workers::redirect;
 use longshore_transport::{
-    AuthenticatedLink, Ending, Guesses, Identity, KnownCredential, Link, Listener, Pending, RefuseAll, Session,
-    SessionOptions, Stream, Verifiers, server_handshake,
+    AuthenticatedLink, CloseInfo, Identity, KnownCredential, Link, Listener, PendingConnection, ProofThrottle,
+    RejectAll, Session, SessionOptions, Stream, Verifiers, server_handshake,
 };
-use longshore_wire::credential::{JOIN_TOKEN, Verifier};
+use longshore_wire::credential::{JOIN_CREDENTIAL_PREFIX, Verifier};
 use longshore_wire::handshake::Hello;
 use longshore_wire::peer::Tunnel;
 use longshore_wire::{NodeId, Role};
@@ -28,13 +28,13 @@ pub(crate) struct Acceptor {
     pub(crate) me: Identity,
     pub(crate) group: Group,
     pub(crate) peers: Peers,
-    pub(crate) clients: ClientService,
+    pub(crate) clients: ClientHandler,
     pub(crate) workers: Arc<WorkerContext>,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) live_sessions: LiveSessions,
-    pub(crate) session: SessionOptions,
+    pub(crate) session_options: SessionOptions,
     /// Throttles wrong secrets across all connections, including tunnels and dialed workers.
-    pub(crate) guesses: Guesses,
+    pub(crate) proof_throttle: ProofThrottle,
     /// The verifier of this node's own secret. A node that is still joining has no replicated credentials, but the
     /// other control nodes must be able to connect to it.
     pub(crate) own_verifier: Option<Arc<Verifier>>,
@@ -43,33 +43,35 @@ pub(crate) struct Acceptor {
 impl Verifiers for Acceptor {
     fn find(&self, credential: &str, node: NodeId) -> Option<KnownCredential> {
         let state = self.group.state();
-        if let Some(token) = credential.strip_prefix(JOIN_TOKEN) {
-            return state.join_token(token).map(credentials::known_token);
+        if let Some(token) = credential.strip_prefix(JOIN_CREDENTIAL_PREFIX) {
+            return state.join_token(token).map(credentials::token_to_known_credential);
         }
         if let Some(stored) = state.credential(credential) {
-            return Some(credentials::known(&state, stored, node));
+            return Some(credentials::to_known_credential(&state, stored, node));
         }
         let own_verifier = self.own_verifier.as_deref().filter(|verifier| verifier.credential == credential);
         own_verifier.cloned().map(KnownCredential::from)
     }
 
-    fn unadmitted(&self, hello: &Hello) -> Vec<Verifier> {
+    fn unadmitted_verifiers(&self, hello: &Hello) -> Vec<Verifier> {
         let state = self.group.state();
-        admission::ticket_of(&state, hello).map(|ticket| state.unadmitted(hello.node, &ticket)).unwrap_or_default()
+        admission::find_ticket(&state, hello)
+            .map(|ticket| state.unadmitted_verifiers(hello.node, &ticket))
+            .unwrap_or_default()
     }
 
-    fn note_waiting(&self, hello: &Hello, remote: Option<SocketAddr>) {
-        if let Some(ticket) = admission::ticket_of(&self.group.state(), hello) {
-            self.lifecycle.spawn_work(admission::note_waiting(self.group.clone(), hello.node, ticket, remote));
+    fn add_to_waiting_list(&self, hello: &Hello, remote: Option<SocketAddr>) {
+        if let Some(ticket) = admission::find_ticket(&self.group.state(), hello) {
+            self.lifecycle.spawn_task(admission::add_to_waiting_list(self.group.clone(), hello.node, ticket, remote));
         }
     }
 
-    fn knows(&self, node: NodeId) -> bool {
+    fn is_known_node(&self, node: NodeId) -> bool {
         self.group.state().node(node).is_some()
     }
 
-    fn guesses(&self) -> Option<&Guesses> {
-        Some(&self.guesses)
+    fn throttle(&self) -> Option<&ProofThrottle> {
+        Some(&self.proof_throttle)
     }
 }
 
@@ -77,7 +79,7 @@ impl Verifiers for Acceptor {
 pub(crate) async fn listen(acceptor: Arc<Acceptor>, listener: Listener) {
     loop {
         match listener.accept().await {
-            Ok(pending) => acceptor.lifecycle.spawn_work(receive(Arc::clone(&acceptor), pending)),
+            Ok(pending) => acceptor.lifecycle.spawn_task(handle_connection(Arc::clone(&acceptor), pending)),
             Err(error) => {
                 acceptor.lifecycle.fail("listener", format!("{}: {error}", listener.local_addr()));
                 return;
@@ -86,7 +88,7 @@ pub(crate) async fn listen(acceptor: Arc<Acceptor>, listener: Listener) {
     }
 }
 
-async fn receive(acceptor: Arc<Acceptor>, pending: Pending) {
+async fn handle_connection(acceptor: Arc<Acceptor>, pending: PendingConnection) {
     match pending.upgrade().await {
         // Boxed, so that the thousands of connections that may wait here do not yet allocate their handshake state.
         Ok(link) => Box::pin(acceptor.authenticate(link, None)).await,
@@ -104,80 +106,84 @@ impl Acceptor {
     }
 
     /// Runs the handshake and starts the session. If `tunnel_worker` is set, only that worker may connect.
-    async fn authenticate(&self, link: Link, tunnelled: Option<NodeId>) {
+    async fn authenticate(&self, link: Link, tunnel_worker: Option<NodeId>) {
         match server_handshake(link, &self.me, self).await {
-            Ok(proven) if tunnelled.is_none_or(|worker| is_worker(&proven, worker)) => self.welcome(proven).await,
-            Ok(proven) => tracing::warn!(
-                node = %proven.peer.node, role = %proven.peer.role,
+            Ok(authenticated) if tunnel_worker.is_none_or(|worker| is_worker(&authenticated, worker)) => {
+                self.start_session(authenticated).await
+            }
+            Ok(authenticated) => tracing::warn!(
+                node = %authenticated.peer.node, role = %authenticated.peer.role,
                 "closing a tunnel that was opened for a different worker"
             ),
             // The handshake has already logged the rejected peer and the reason.
             Err(error) => {
-                self.live_sessions.metrics.refused(&error);
+                self.live_sessions.metrics.record_rejection(&error);
                 tracing::debug!(%error, "handshake failed");
             }
         }
     }
 
     /// Starts the session of an authenticated peer.
-    pub(crate) async fn welcome(&self, proven: AuthenticatedLink) {
+    pub(crate) async fn start_session(&self, authenticated: AuthenticatedLink) {
         // A worker's credential is bound only when it attaches, because `longshore doctor` connects without attaching.
-        if proven.peer.role != Role::Worker
-            && let Err(failure) = credentials::bind(&self.group, &proven.peer).await
+        if authenticated.peer.role != Role::Worker
+            && let Err(failure) = credentials::bind(&self.group, &authenticated.peer).await
         {
-            tracing::warn!(node = %proven.peer.node, "session rejected: {failure}");
-            return self.decline(proven, failure.into());
+            tracing::warn!(node = %authenticated.peer.node, "session rejected: {failure}");
+            return self.reject(authenticated, failure.into());
         }
-        if proven.peer.role == Role::Control {
-            return self.peers.adopt(proven);
+        if authenticated.peer.role == Role::Control {
+            return self.peers.adopt(authenticated);
         }
-        if let Some(limit) = self.live_sessions.full() {
-            tracing::warn!(node = %proven.peer.node, limit, "too many sessions (limits.sessions); the peer must retry or use another control node");
-            let ending = redirect::full(&self.group.state(), self.me.node, &proven.peer, limit);
-            return self.decline(proven, ending);
+        if let Some(limit) = self.live_sessions.reached_limit() {
+            tracing::warn!(node = %authenticated.peer.node, limit, "too many sessions (limits.sessions); the peer must retry or use another control node");
+            let close_reason =
+                redirect::session_limit_reached(&self.group.state(), self.me.node, &authenticated.peer, limit);
+            return self.reject(authenticated, close_reason);
         }
-        match proven.peer.role {
+        match authenticated.peer.role {
             Role::Worker => {
-                let (session, serving) = worker::start(&self.workers, proven, self.session.clone());
-                self.keep(session, serving);
+                let (session, serve) = worker::start(&self.workers, authenticated, self.session_options.clone());
+                self.spawn_registered(session, serve);
             }
             Role::Joiner => {
-                let service = JoinerService(self.group.clone());
-                let session = Session::start(proven, self.session.clone(), Arc::new(service));
-                self.keep(session.clone(), joiner::watch(session));
+                let handler = JoinerHandler(self.group.clone());
+                let session = Session::start(authenticated, self.session_options.clone(), Arc::new(handler));
+                self.spawn_registered(session.clone(), joiner::enforce_max_duration(session));
             }
             Role::Client | Role::Control => {
-                tracing::info!(client = %proven.peer.node, carrier = %proven.peer.carrier, "client connected");
-                let session = Session::start(proven, self.session.clone(), Arc::new(self.clients.clone()));
-                self.keep(session.clone(), async move { drop(session.closed().await) });
+                tracing::info!(client = %authenticated.peer.node, carrier = %authenticated.peer.carrier, "client connected");
+                let session =
+                    Session::start(authenticated, self.session_options.clone(), Arc::new(self.clients.clone()));
+                self.spawn_registered(session.clone(), async move { drop(session.closed().await) });
             }
         }
     }
 
     /// Closes an authenticated connection, and sends the peer the reason.
-    fn decline(&self, proven: AuthenticatedLink, ending: Ending) {
-        Session::start(proven, self.session.clone(), Arc::new(RefuseAll)).close(ending);
+    fn reject(&self, authenticated: AuthenticatedLink, close_reason: CloseInfo) {
+        Session::start(authenticated, self.session_options.clone(), Arc::new(RejectAll)).close(close_reason);
     }
 
     /// Spawns `serve`, and keeps the session registered until it completes.
-    fn keep(&self, session: Session, serving: impl Future<Output = ()> + Send + 'static) {
-        let registered = self.live_sessions.register(&session);
-        let redirect = Redirect { session, me: self.me.node, group: self.group.clone() };
-        self.lifecycle.spawn_work(async move {
-            serving.await;
-            drop((registered, redirect));
+    fn spawn_registered(&self, session: Session, serve: impl Future<Output = ()> + Send + 'static) {
+        let registration = self.live_sessions.register(&session);
+        let redirect = RedirectOnDrop { session, me: self.me.node, group: self.group.clone() };
+        self.lifecycle.spawn_task(async move {
+            serve.await;
+            drop((registration, redirect));
         });
     }
 }
 
 /// Closes a session that is still open when this node stops, redirecting the peer to another control node.
-struct Redirect {
+struct RedirectOnDrop {
     session: Session,
     me: NodeId,
     group: Group,
 }
 
-impl Drop for Redirect {
+impl Drop for RedirectOnDrop {
     fn drop(&mut self) {
         if !self.session.is_closed() {
             self.session.close(redirect::stopping(&self.group.state(), self.me, self.session.peer()));
@@ -185,8 +191,8 @@ impl Drop for Redirect {
     }
 }
 
-fn is_worker(proven: &AuthenticatedLink, worker: NodeId) -> bool {
-    proven.peer.role == Role::Worker && proven.peer.node == worker
+fn is_worker(authenticated: &AuthenticatedLink, worker: NodeId) -> bool {
+    authenticated.peer.role == Role::Worker && authenticated.peer.node == worker
 }
 
 #[cfg(test)]
@@ -195,13 +201,13 @@ mod tests {
 
     #[test]
     fn futures_of_an_unauthenticated_connection_are_small() {
-        fn pending_size<F: Future>(_: impl Fn(Arc<Acceptor>, Pending) -> F) -> usize {
+        fn pending_size<F: Future>(_: impl Fn(Arc<Acceptor>, PendingConnection) -> F) -> usize {
             size_of::<F>()
         }
         fn handshake_size<'a, F: Future + 'a>(_: impl Fn(&'a Acceptor, Link, Option<NodeId>) -> F) -> usize {
             size_of::<F>()
         }
-        let pending_bytes = pending_size(receive);
+        let pending_bytes = pending_size(handle_connection);
         let handshake_bytes = handshake_size(Acceptor::authenticate);
         assert!(pending_bytes <= 1024, "{pending_bytes} bytes before the handshake");
         assert!(handshake_bytes <= 4096, "{handshake_bytes} bytes during the handshake");

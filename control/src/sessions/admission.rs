@@ -1,7 +1,7 @@
 //! Issues tickets to connected workers, and adds workers whose secret was lost in a restore to the waiting list.
 
 use crate::consensus::Group;
-use crate::services::tickets;
+use crate::resources::tickets;
 use longshore_state::{AdmissionCommand, Command, State, Ticket, TicketKey};
 use longshore_transport::Session;
 use longshore_wire::handshake::Hello;
@@ -15,7 +15,7 @@ use std::sync::{Mutex, PoisonError};
 pub(super) struct TicketSender {
     is_enabled: AtomicBool,
     /// The key that sealed the last ticket that was sent.
-    sent: Mutex<Option<TicketKey>>,
+    last_key: Mutex<Option<TicketKey>>,
 }
 
 impl TicketSender {
@@ -33,9 +33,9 @@ impl TicketSender {
         let state = group.state();
         let peer = session.peer();
         let previous_key =
-            std::mem::replace(&mut *self.sent.lock().unwrap_or_else(PoisonError::into_inner), state.ticket_key());
+            std::mem::replace(&mut *self.last_key.lock().unwrap_or_else(PoisonError::into_inner), state.ticket_key());
         if previous_key != state.ticket_key()
-            && let Some(ticket) = tickets::issue(&state, Some(peer.node), &peer.credential, peer.secret)
+            && let Some(ticket) = tickets::issue(&state, Some(peer.node), &peer.credential, peer.secret_number)
         {
             drop(state);
             // This fails only if the session is closed.
@@ -45,7 +45,7 @@ impl TicketSender {
 }
 
 /// Returns the ticket that a worker presents, or else the one that was stored when the worker was removed.
-pub(super) fn ticket_of(state: &State, hello: &Hello) -> Option<Ticket> {
+pub(super) fn find_ticket(state: &State, hello: &Hello) -> Option<Ticket> {
     let stored_ticket = || {
         let ticket = &state.admission(hello.node)?.ticket;
         // The worker may be using the credential's shared secret, so the challenge must use that secret's salt.
@@ -58,7 +58,7 @@ pub(super) fn ticket_of(state: &State, hello: &Hello) -> Option<Ticket> {
 
 /// Adds a worker that has proven the ticket's secret to the waiting list. If that fails, the worker's next connection
 /// attempt retries it.
-pub(super) async fn note_waiting(group: Group, node: NodeId, ticket: Ticket, remote: Option<SocketAddr>) {
+pub(super) async fn add_to_waiting_list(group: Group, node: NodeId, ticket: Ticket, remote: Option<SocketAddr>) {
     if group.state().is_waiting(node, &ticket) {
         return;
     }

@@ -4,13 +4,13 @@
 //! Nothing is forwarded to a third control node.
 
 use super::{Acceptor, CredentialUsage};
+use crate::resources::blobs::Replication;
+use crate::resources::files::Files;
+use crate::resources::upgrade::ControlUpgrader;
 use crate::secret_keys::SecretKeys;
-use crate::services::blobs::Replication;
-use crate::services::files::Files;
-use crate::services::upgrade::ControlPrograms;
 use crate::workers::{Hop, WorkerRequests, WorkerRouter};
 use bytes::Bytes;
-use longshore_transport::{Head, RefuseAll, Request, Service, Session, Stream, splice};
+use longshore_transport::{Head, RejectAll, Request, Session, SessionHandler, Stream, splice};
 use longshore_wire::file::FileGet;
 use longshore_wire::peer::{CredentialUseRequest, Tunnel};
 use longshore_wire::{Code, DecodeError, Digest, Failure, NodeId, class, decode, encode};
@@ -18,19 +18,19 @@ use std::sync::Arc;
 
 /// Handles the requests of all other control nodes. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct ControlService {
+pub(crate) struct ControlHandler {
     pub(crate) router: WorkerRouter,
     pub(crate) requests: WorkerRequests,
     pub(crate) replication: Arc<Replication>,
     pub(crate) files: Files,
     pub(crate) secret_keys: SecretKeys,
-    pub(crate) programs: ControlPrograms,
+    pub(crate) upgrader: ControlUpgrader,
     pub(crate) acceptor: Arc<Acceptor>,
     pub(crate) credentials: CredentialUsage,
 }
 
 /// A decoded request to open a stream.
-enum Purpose {
+enum StreamRequest {
     /// A stream to forward to a worker, with its class and body.
     Worker(NodeId, &'static str, Bytes),
     /// A worker's tunneled connection.
@@ -41,7 +41,7 @@ enum Purpose {
     GetFile(FileGet),
 }
 
-impl Service for ControlService {
+impl SessionHandler for ControlHandler {
     fn request(&self, session: &Session, request: Request) {
         if request.worker.is_some() {
             return self.requests.forward(request, Hop::Never);
@@ -51,9 +51,9 @@ impl Service for ControlService {
             return request.reply(Ok(encode(&machines).into()));
         }
         if request.class == class::UPGRADE {
-            let upgrader = self.programs.clone();
+            let upgrader = self.upgrader.clone();
             let step = request.body.clone();
-            return request.spawn(async move { Ok(encode(&upgrader.answer(&step).await?).into()) });
+            return request.spawn(async move { Ok(encode(&upgrader.handle_request(&step).await?).into()) });
         }
         if request.class == class::SECRET_KEY_GET {
             let sealed = self.secret_keys.serve_get(&session.peer().key, &request.body);
@@ -69,49 +69,50 @@ impl Service for ControlService {
         match (request.class.as_str(), decode::<CredentialUseRequest>(&request.body)) {
             (class::CREDENTIAL_USE, Ok(CredentialUseRequest { nodes_of })) => {
                 let credentials = self.credentials.clone();
-                request.spawn(async move { Ok(encode(&credentials.here(nodes_of.as_deref()).await).into()) });
+                request.spawn(async move { Ok(encode(&credentials.local_report(nodes_of.as_deref()).await).into()) });
             }
-            (class::CREDENTIAL_USE, Err(error)) => request.reply(Err(unreadable(error))),
-            _ => RefuseAll.request(session, request),
+            (class::CREDENTIAL_USE, Err(error)) => request.reply(Err(decode_failure(error))),
+            _ => RejectAll.request(session, request),
         }
     }
 
     fn open(&self, _session: &Session, head: Head<'_>, body: Bytes, stream: Stream) {
-        match purpose(head, body) {
-            Ok(purpose) => {
+        match parse_stream_request(head, body) {
+            Ok(request) => {
                 let this = self.clone();
-                self.acceptor.lifecycle.spawn_work(async move { this.serve(purpose, stream).await });
+                self.acceptor.lifecycle.spawn_task(async move { this.serve(request, stream).await });
             }
             Err(failure) => stream.reset(failure),
         }
     }
 }
 
-impl ControlService {
-    async fn serve(&self, purpose: Purpose, stream: Stream) {
-        match purpose {
-            Purpose::Worker(worker, class, body) => match self.router.open(worker, class, body, Hop::Never).await {
+impl ControlHandler {
+    async fn serve(&self, request: StreamRequest, stream: Stream) {
+        match request {
+            StreamRequest::Worker(worker, class, body) => match self.router.open(worker, class, body, Hop::Never).await
+            {
                 Ok(to_worker) => splice(stream, to_worker).await,
                 Err(failure) => stream.reset(failure),
             },
-            Purpose::Tunnel(tunnel) => self.acceptor.accept_tunnel(tunnel, stream).await,
-            Purpose::PutBlob(digest) => self.replication.serve_put(stream, digest).await,
-            Purpose::KeepBlob(digest) => self.replication.serve_keep(stream, digest).await,
-            Purpose::GetBlob(digest) => self.replication.serve_get(stream, digest).await,
-            Purpose::GetFile(wish) => self.files.serve(wish, stream).await,
+            StreamRequest::Tunnel(tunnel) => self.acceptor.accept_tunnel(tunnel, stream).await,
+            StreamRequest::PutBlob(digest) => self.replication.serve_put(stream, digest).await,
+            StreamRequest::KeepBlob(digest) => self.replication.serve_keep(stream, digest).await,
+            StreamRequest::GetBlob(digest) => self.replication.serve_get(stream, digest).await,
+            StreamRequest::GetFile(request) => self.files.serve(request, stream).await,
         }
     }
 }
 
-fn purpose(head: Head<'_>, body: Bytes) -> Result<Purpose, Failure> {
+fn parse_stream_request(head: Head<'_>, body: Bytes) -> Result<StreamRequest, Failure> {
     Ok(match (head.class, head.worker) {
-        (class::FORWARD, Some(worker)) => Purpose::Worker(worker, class::FORWARD, body),
-        (class::FILE_READ, Some(worker)) => Purpose::Worker(worker, class::FILE_READ, body),
-        (class::TUNNEL, None) => Purpose::Tunnel(decode(&body).map_err(unreadable)?),
-        (class::BLOB_PUT, None) => Purpose::PutBlob(decode(&body).map_err(unreadable)?),
-        (class::BLOB_KEEP, None) => Purpose::KeepBlob(decode(&body).map_err(unreadable)?),
-        (class::BLOB_GET, None) => Purpose::GetBlob(decode(&body).map_err(unreadable)?),
-        (class::FILE_GET, None) => Purpose::GetFile(decode(&body).map_err(unreadable)?),
+        (class::FORWARD, Some(worker)) => StreamRequest::Worker(worker, class::FORWARD, body),
+        (class::FILE_READ, Some(worker)) => StreamRequest::Worker(worker, class::FILE_READ, body),
+        (class::TUNNEL, None) => StreamRequest::Tunnel(decode(&body).map_err(decode_failure)?),
+        (class::BLOB_PUT, None) => StreamRequest::PutBlob(decode(&body).map_err(decode_failure)?),
+        (class::BLOB_KEEP, None) => StreamRequest::KeepBlob(decode(&body).map_err(decode_failure)?),
+        (class::BLOB_GET, None) => StreamRequest::GetBlob(decode(&body).map_err(decode_failure)?),
+        (class::FILE_GET, None) => StreamRequest::GetFile(decode(&body).map_err(decode_failure)?),
         (other, _) => {
             let message = format!(
                 "this control node does not support the stream class '{other}'; the other control node may run a newer release"
@@ -121,6 +122,6 @@ fn purpose(head: Head<'_>, body: Bytes) -> Result<Purpose, Failure> {
     })
 }
 
-fn unreadable(error: DecodeError) -> Failure {
+fn decode_failure(error: DecodeError) -> Failure {
     Failure::new(Code::Unsupported, format!("{error}; the other control node may run a newer release"))
 }

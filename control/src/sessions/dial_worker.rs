@@ -6,7 +6,7 @@
 use super::Acceptor;
 use crate::workers::Proxies;
 use longshore_discovery::{Discovery, DiscoveryError};
-use longshore_transport::{AuthenticatedLink, Backoff, DialOptions, Link, Peer, Race, server_handshake};
+use longshore_transport::{AuthenticatedLink, Backoff, DialOptions, DialRace, Link, Peer, server_handshake};
 use longshore_wire::{ClusterUri, Code, Failure, NodeId, Role};
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -16,45 +16,45 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, interval};
 
 /// The interval between scans for workers without a session.
-const CHECK: Duration = Duration::from_secs(1);
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// A worker is dialed only after this time, in which it would reconnect if it can dial out.
-const GRACE: Duration = Duration::from_secs(3);
-const MAX_AT_ONCE: usize = 32;
+const RECONNECT_GRACE: Duration = Duration::from_secs(3);
+const MAX_CONCURRENT_DIALS: usize = 32;
 /// The bounds of the backoff between attempts to dial one worker.
 const DIAL_BACKOFF_BASE: Duration = Duration::from_secs(1);
 const DIAL_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// Dials workers. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct WorkerDialler {
+pub(crate) struct WorkerDialer {
     pub(crate) acceptor: Arc<Acceptor>,
     pub(crate) discovery: Discovery,
-    pub(crate) dial: DialOptions,
+    pub(crate) dial_options: DialOptions,
     pub(crate) proxies: Proxies,
 }
 
-impl fmt::Debug for WorkerDialler {
+impl fmt::Debug for WorkerDialer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("WorkerDialer").finish_non_exhaustive()
     }
 }
 
 /// The dial state of a worker that this node owns and that has no session.
-struct Absent {
-    is_dialled: bool,
+struct DialState {
+    is_dialing: bool,
     backoff: Backoff,
-    next: Instant,
+    next_attempt_at: Instant,
     last_failure: String,
 }
 
-impl WorkerDialler {
+impl WorkerDialer {
     /// Dials these addresses until a worker has authenticated, and starts its session.
     ///
     /// # Errors
     /// [`Code::NotFound`] if the addresses do not resolve, [`Code::Unavailable`] if no endpoint responds, and
     /// [`Code::Unauthenticated`] if the peer is not a worker of this cluster, or not the expected one.
     pub(crate) async fn connect(&self, uris: &[ClusterUri], expected: Option<NodeId>) -> Result<Peer, Failure> {
-        let found = self.discovery.resolve_all(uris).await.map_err(|error| {
+        let resolved = self.discovery.resolve_all(uris).await.map_err(|error| {
             let code = match error {
                 DiscoveryError::NotFound { .. } => Code::NotFound,
                 _ => Code::Unavailable,
@@ -63,9 +63,9 @@ impl WorkerDialler {
         })?;
         let mut failures = BTreeSet::new();
         let mut code = Code::Unavailable;
-        let mut race = Race::new(found.endpoints, &self.dial);
-        while let Some(dialled) = race.next().await {
-            let link = match dialled.result {
+        let mut race = DialRace::new(resolved.endpoints, &self.dial_options);
+        while let Some(attempt) = race.next().await {
+            let link = match attempt.result {
                 Ok(link) => link,
                 Err(error) => {
                     failures.insert(error.to_string());
@@ -73,15 +73,15 @@ impl WorkerDialler {
                 }
             };
             match self.authenticate(link, expected).await {
-                Ok(proven) => {
-                    let peer = proven.peer.clone();
+                Ok(authenticated) => {
+                    let peer = authenticated.peer.clone();
                     let acceptor = Arc::clone(&self.acceptor);
-                    self.acceptor.lifecycle.spawn_work(async move { acceptor.welcome(proven).await });
+                    self.acceptor.lifecycle.spawn_task(async move { acceptor.start_session(authenticated).await });
                     return Ok(peer);
                 }
                 Err(error) => {
                     code = Code::Unauthenticated;
-                    failures.insert(format!("{}: {error}", dialled.endpoint));
+                    failures.insert(format!("{}: {error}", attempt.endpoint));
                 }
             }
         }
@@ -89,38 +89,38 @@ impl WorkerDialler {
     }
 
     async fn authenticate(&self, link: Link, expected: Option<NodeId>) -> Result<AuthenticatedLink, String> {
-        let proven =
+        let authenticated =
             server_handshake(link, &self.acceptor.me, &*self.acceptor).await.map_err(|error| error.to_string())?;
-        let Peer { node, role, .. } = proven.peer;
+        let Peer { node, role, .. } = authenticated.peer;
         if role != Role::Worker || expected.is_some_and(|expected| expected != node) {
             return Err(format!("found {role} node {node} at this address instead of the expected worker"));
         }
-        Ok(proven)
+        Ok(authenticated)
     }
 
     /// Periodically dials this node's disconnected workers.
     pub(crate) async fn run(self) {
-        let mut absent: HashMap<NodeId, Absent> = HashMap::new();
-        let mut dialling: JoinSet<(NodeId, Result<Peer, Failure>)> = JoinSet::new();
-        let mut check = interval(CHECK);
+        let mut dial_states: HashMap<NodeId, DialState> = HashMap::new();
+        let mut dials: JoinSet<(NodeId, Result<Peer, Failure>)> = JoinSet::new();
+        let mut scan = interval(SCAN_INTERVAL);
         loop {
             tokio::select! {
-                Some(Ok((worker, result))) = dialling.join_next() => {
-                    if let Some(entry) = absent.get_mut(&worker) {
-                        entry.finish(worker, result);
+                Some(Ok((worker, result))) = dials.join_next() => {
+                    if let Some(entry) = dial_states.get_mut(&worker) {
+                        entry.record_result(worker, result);
                     }
                 }
-                _ = check.tick() => {
-                    let addresses = self.absent_workers();
-                    absent.retain(|worker, _| addresses.contains_key(worker));
+                _ = scan.tick() => {
+                    let addresses = self.disconnected_workers();
+                    dial_states.retain(|worker, _| addresses.contains_key(worker));
                     for (worker, addresses) in addresses {
-                        let entry = absent.entry(worker).or_insert_with(Absent::new);
-                        if entry.is_dialled || entry.next > Instant::now() || dialling.len() >= MAX_AT_ONCE {
+                        let entry = dial_states.entry(worker).or_insert_with(DialState::new);
+                        if entry.is_dialing || entry.next_attempt_at > Instant::now() || dials.len() >= MAX_CONCURRENT_DIALS {
                             continue;
                         }
-                        entry.is_dialled = true;
+                        entry.is_dialing = true;
                         let this = self.clone();
-                        dialling.spawn(async move { (worker, this.connect(&addresses, Some(worker)).await) });
+                        dials.spawn(async move { (worker, this.connect(&addresses, Some(worker)).await) });
                     }
                 }
             }
@@ -128,32 +128,37 @@ impl WorkerDialler {
     }
 
     /// Returns the addresses of this node's workers that have published any and have no session.
-    fn absent_workers(&self) -> HashMap<NodeId, Vec<ClusterUri>> {
+    fn disconnected_workers(&self) -> HashMap<NodeId, Vec<ClusterUri>> {
         // A partitioned node may no longer own its workers.
         if !self.acceptor.group.is_fresh() {
             return HashMap::new();
         }
         let state = self.acceptor.group.state();
         let proxies = &self.proxies;
-        let absent = state.workers().filter(|worker| {
+        let disconnected = state.workers().filter(|worker| {
             !worker.is_control()
                 && !worker.addresses.is_empty()
-                && proxies.owned(worker.id).is_some()
+                && proxies.owned_epoch(worker.id).is_some()
                 && proxies.attached(worker.id).is_none()
         });
-        absent.map(|worker| (worker.id, worker.addresses.to_vec())).collect()
+        disconnected.map(|worker| (worker.id, worker.addresses.to_vec())).collect()
     }
 }
 
-impl Absent {
+impl DialState {
     fn new() -> Self {
         let backoff = Backoff::new(DIAL_BACKOFF_BASE, DIAL_BACKOFF_MAX);
-        Self { is_dialled: false, backoff, next: Instant::now() + GRACE, last_failure: String::new() }
+        Self {
+            is_dialing: false,
+            backoff,
+            next_attempt_at: Instant::now() + RECONNECT_GRACE,
+            last_failure: String::new(),
+        }
     }
 
-    fn finish(&mut self, worker: NodeId, result: Result<Peer, Failure>) {
-        self.is_dialled = false;
-        self.next = Instant::now() + self.backoff.next();
+    fn record_result(&mut self, worker: NodeId, result: Result<Peer, Failure>) {
+        self.is_dialing = false;
+        self.next_attempt_at = Instant::now() + self.backoff.next();
         let Err(Failure { message, .. }) = result else { return };
         if self.last_failure == message {
             tracing::debug!(%worker, message, "worker is still unreachable");

@@ -2,25 +2,25 @@
 
 use super::credentials::unseal;
 use crate::consensus::Group;
-use crate::consensus::audit::acting;
-use crate::services::tickets;
+use crate::consensus::audit::with_actor;
+use crate::resources::tickets;
 use bytes::Bytes;
 use longshore_state::Command;
-use longshore_transport::{Peer, RefuseAll, Request, Service, Session};
-use longshore_wire::credential::{JOIN_TOKEN, JoinWorker};
+use longshore_transport::{Peer, RejectAll, Request, Session, SessionHandler};
+use longshore_wire::credential::{JOIN_CREDENTIAL_PREFIX, JoinWorker};
 use longshore_wire::{Code, Failure, class, decode};
 use std::time::Duration;
 use tokio::time::timeout;
 
-const WHOLE: Duration = Duration::from_secs(30);
+const MAX_SESSION_DURATION: Duration = Duration::from_secs(30);
 
 /// Handles the requests of one joining machine.
-pub(super) struct JoinerService(pub(super) Group);
+pub(super) struct JoinerHandler(pub(super) Group);
 
-impl Service for JoinerService {
+impl SessionHandler for JoinerHandler {
     fn request(&self, session: &Session, request: Request) {
         if request.worker.is_some() || request.class != class::JOIN {
-            return RefuseAll.request(session, request);
+            return RejectAll.request(session, request);
         }
         let group = self.0.clone();
         let peer = session.peer().clone();
@@ -32,13 +32,13 @@ impl Service for JoinerService {
 /// Proposes the join; apply checks whether the token still allows it. Returns the new secret's ticket, which may be
 /// empty.
 async fn join(group: &Group, peer: &Peer, body: &[u8]) -> Result<Bytes, Failure> {
-    let unreadable = |error: longshore_wire::DecodeError| Failure::new(Code::Unsupported, error.to_string());
-    let JoinWorker { name, verifier } = decode(body).map_err(unreadable)?;
+    let decode_failure = |error: longshore_wire::DecodeError| Failure::new(Code::Unsupported, error.to_string());
+    let JoinWorker { name, verifier } = decode(body).map_err(decode_failure)?;
     let verifier = unseal(peer, &verifier)?;
-    let token = peer.credential.strip_prefix(JOIN_TOKEN).unwrap_or_default().to_owned();
+    let token = peer.credential.strip_prefix(JOIN_CREDENTIAL_PREFIX).unwrap_or_default().to_owned();
     let who = token.clone();
     let credential = verifier.credential.clone();
-    acting(token.clone(), group.propose_one(Command::Join { token, name: name.clone(), verifier })).await.0?;
+    with_actor(token.clone(), group.propose_one(Command::Join { token, name: name.clone(), verifier })).await.0?;
     tracing::info!(target: "longshore::audit", %who, name, credential, "audit: a machine has joined with a token");
     tickets::ensure_key(group).await;
     // If this fails and the join is not yet applied here, the worker gets its ticket in its first session instead.
@@ -46,9 +46,9 @@ async fn join(group: &Group, peer: &Peer, body: &[u8]) -> Result<Bytes, Failure>
     Ok(tickets::issue(&group.state(), None, &credential, 1).unwrap_or_default().into())
 }
 
-/// Closes the session if it is still open after [`WHOLE`].
-pub(super) async fn watch(session: Session) {
-    if timeout(WHOLE, session.closed()).await.is_err() {
+/// Closes the session if it is still open after [`MAX_SESSION_DURATION`].
+pub(super) async fn enforce_max_duration(session: Session) {
+    if timeout(MAX_SESSION_DURATION, session.closed()).await.is_err() {
         session.close(Failure::new(Code::Timeout, "the session of a join token has reached its time limit"));
     }
 }

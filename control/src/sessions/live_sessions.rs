@@ -1,6 +1,6 @@
 //! Tracks this node's live sessions, and closes those whose secret is no longer valid.
 
-use super::credentials::why_invalid;
+use super::credentials::invalid_secret_failure;
 use super::metrics::SessionMetrics;
 use crate::clock::now_ms;
 use crate::consensus::Group;
@@ -13,55 +13,55 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The maximum number of nodes that are listed for one secret. People read the list, and replies have a size limit.
-const MAX_NAMED: usize = 1000;
+const MAX_LISTED_NODES: usize = 1000;
 
 /// The live sessions of workers and clients; those of control nodes are in [`Peers`]. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct LiveSessions {
     group: Group,
     peers: Peers,
-    table: Arc<Mutex<Table>>,
+    table: Arc<Mutex<SessionTable>>,
     pub(super) metrics: SessionMetrics,
     /// The maximum number of concurrent sessions.
     limit: usize,
 }
 
 #[derive(Debug, Default)]
-struct Table {
-    next: u64,
+struct SessionTable {
+    last_id: u64,
     live: HashMap<u64, Session>,
     /// The last use of each secret since this node started, in Unix milliseconds. Bounded by the number of secrets.
-    used: HashMap<(String, u32), u64>,
+    last_used_ms: HashMap<(String, u32), u64>,
 }
 
 /// Deregisters its session on drop.
 #[derive(Debug)]
-pub(crate) struct Registered {
-    number: u64,
-    table: Arc<Mutex<Table>>,
+pub(crate) struct Registration {
+    id: u64,
+    table: Arc<Mutex<SessionTable>>,
     metrics: SessionMetrics,
 }
 
-impl Drop for Registered {
+impl Drop for Registration {
     fn drop(&mut self) {
         let mut table = lock(&self.table);
-        if let Some(session) = table.live.remove(&self.number) {
-            table.note(session.peer());
+        if let Some(session) = table.live.remove(&self.id) {
+            table.record_use(session.peer());
             // A session that is still open at this point is being dropped because this node is stopping.
-            let reason = session.ending().map_or("unavailable", |ending| ending.reason.code.name());
-            self.metrics.ended.get_or_create(&[("role", session.peer().role.name()), ("reason", reason)]).inc();
+            let reason = session.close_info().map_or("unavailable", |ending| ending.reason.code.name());
+            self.metrics.closed.get_or_create(&[("role", session.peer().role.name()), ("reason", reason)]).inc();
         }
     }
 }
 
-fn lock(table: &Mutex<Table>) -> MutexGuard<'_, Table> {
+fn lock(table: &Mutex<SessionTable>) -> MutexGuard<'_, SessionTable> {
     table.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Table {
-    fn note(&mut self, peer: &Peer) {
-        if peer.secret != 0 {
-            self.used.insert((peer.credential.clone(), peer.secret), now_ms());
+impl SessionTable {
+    fn record_use(&mut self, peer: &Peer) {
+        if peer.secret_number != 0 {
+            self.last_used_ms.insert((peer.credential.clone(), peer.secret_number), now_ms());
         }
     }
 }
@@ -72,41 +72,41 @@ impl LiveSessions {
     }
 
     /// Returns the session limit if it has been reached.
-    pub(crate) fn full(&self) -> Option<usize> {
+    pub(crate) fn reached_limit(&self) -> Option<usize> {
         (lock(&self.table).live.len() >= self.limit).then_some(self.limit)
     }
 
     /// Registers a session until the returned guard is dropped. Closes the session immediately if its secret has been
     /// retired since the handshake.
-    pub(crate) fn register(&self, session: &Session) -> Registered {
-        let number = {
+    pub(crate) fn register(&self, session: &Session) -> Registration {
+        let id = {
             let mut table = lock(&self.table);
-            table.next += 1;
-            let number = table.next;
-            table.note(session.peer());
-            table.live.insert(number, session.clone());
-            number
+            table.last_id += 1;
+            let id = table.last_id;
+            table.record_use(session.peer());
+            table.live.insert(id, session.clone());
+            id
         };
         // Check after inserting, so that no change is missed: the background loop handles all later ones.
         close_invalid(&self.group.state(), std::slice::from_ref(session));
-        Registered { number, table: Arc::clone(&self.table), metrics: self.metrics.clone() }
+        Registration { id, table: Arc::clone(&self.table), metrics: self.metrics.clone() }
     }
 
     /// Closes sessions whenever their secret becomes invalid.
-    pub(crate) async fn watch(self) {
+    pub(crate) async fn run(self) {
         let mut changed = self.group.changed();
         let mut peers = self.peers.changed();
-        let mut seen: Option<Arc<State>> = None;
+        let mut previous_state: Option<Arc<State>> = None;
         loop {
             let state = self.group.state();
             // Sessions of workers and clients were checked when they registered, so they need another check only if the
             // credentials change. Sessions of control nodes are few, and are always checked.
-            let is_unchanged = seen.as_ref().is_some_and(|previous| previous.same_credentials(&state));
+            let is_unchanged = previous_state.as_ref().is_some_and(|previous| previous.same_credentials(&state));
             if !is_unchanged {
-                self.peers.set_banned(state.banned());
+                self.peers.set_banned(state.banned_control_nodes());
             }
-            close_invalid(&state, &if is_unchanged { self.peers.sessions() } else { self.all() });
-            seen = Some(state);
+            close_invalid(&state, &if is_unchanged { self.peers.sessions() } else { self.all_sessions() });
+            previous_state = Some(state);
             tokio::select! {
                 result = changed.changed() => if result.is_err() { return },
                 result = peers.changed() => if result.is_err() { return },
@@ -114,7 +114,7 @@ impl LiveSessions {
         }
     }
 
-    fn all(&self) -> Vec<Session> {
+    fn all_sessions(&self) -> Vec<Session> {
         let mut sessions = self.peers.sessions();
         sessions.extend(lock(&self.table).live.values().cloned());
         sessions
@@ -129,25 +129,27 @@ impl LiveSessions {
     pub(crate) fn uses(&self, nodes_of: Option<&str>) -> Vec<CredentialUse> {
         let now = now_ms();
         let mut uses: BTreeMap<(String, u32), CredentialUse> = BTreeMap::new();
-        let entry = |(credential, secret): (String, u32)| CredentialUse {
+        let new_entry = |(credential, secret): (String, u32)| CredentialUse {
             credential,
             secret,
             sessions: 0,
             last_used_ms: 0,
             nodes: Vec::new(),
         };
-        for (key, at) in lock(&self.table).used.clone() {
-            uses.entry(key.clone()).or_insert_with(|| entry(key)).last_used_ms = at;
+        for (key, last_used_ms) in lock(&self.table).last_used_ms.clone() {
+            uses.entry(key.clone()).or_insert_with(|| new_entry(key)).last_used_ms = last_used_ms;
         }
         // A session that this node has dialled is counted by the node that accepted it.
-        for session in self.all().iter().filter(|session| session.peer().secret != 0 && !session.is_closed()) {
+        for session in
+            self.all_sessions().iter().filter(|session| session.peer().secret_number != 0 && !session.is_closed())
+        {
             let peer = session.peer();
-            let key = (peer.credential.clone(), peer.secret);
-            let found = uses.entry(key.clone()).or_insert_with(|| entry(key));
-            found.sessions += 1;
-            found.last_used_ms = now;
-            if nodes_of == Some(peer.credential.as_str()) && should_list(&found.nodes, peer.node) {
-                found.nodes.push(peer.node);
+            let key = (peer.credential.clone(), peer.secret_number);
+            let usage = uses.entry(key.clone()).or_insert_with(|| new_entry(key));
+            usage.sessions += 1;
+            usage.last_used_ms = now;
+            if nodes_of == Some(peer.credential.as_str()) && should_list(&usage.nodes, peer.node) {
+                usage.nodes.push(peer.node);
             }
         }
         uses.into_values().collect()
@@ -155,18 +157,18 @@ impl LiveSessions {
 }
 
 fn should_list(listed: &[NodeId], node: NodeId) -> bool {
-    listed.len() < MAX_NAMED && !listed.contains(&node)
+    listed.len() < MAX_LISTED_NODES && !listed.contains(&node)
 }
 
 /// Closes the sessions whose secret is no longer valid.
 fn close_invalid(state: &State, sessions: &[Session]) {
     for session in sessions.iter().filter(|session| !session.is_closed()) {
-        let Some(why) = why_invalid(state, session.peer()) else { continue };
+        let Some(failure) = invalid_secret_failure(state, session.peer()) else { continue };
         let peer = session.peer();
         tracing::warn!(
-            node = %peer.node, role = %peer.role, credential = peer.credential, secret = peer.secret,
-            remote = peer.remote.map(tracing::field::display), "session closed: {why}"
+            node = %peer.node, role = %peer.role, credential = peer.credential, secret = peer.secret_number,
+            remote = peer.remote.map(tracing::field::display), "session closed: {failure}"
         );
-        session.close(why);
+        session.close(failure);
     }
 }

@@ -17,28 +17,28 @@ use std::sync::Arc;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SessionMetrics {
     /// Handshakes that this node rejected, by reason.
-    refused: Family<Label, Counter>,
+    rejected: Family<Label, Counter>,
     /// Closed sessions, by the peer's role and the code of the close reason.
-    pub(super) ended: Family<[(&'static str, &'static str); 2], Counter>,
+    pub(super) closed: Family<[(&'static str, &'static str); 2], Counter>,
 }
 
 impl SessionMetrics {
-    pub(super) fn refused(&self, error: &HandshakeError) {
-        self.refused.get_or_create(&[("reason", reason(error))]).inc();
+    pub(super) fn record_rejection(&self, error: &HandshakeError) {
+        self.rejected.get_or_create(&[("reason", reason_label(error))]).inc();
     }
 }
 
 /// Maps an error to a label value. The set of values must be small and stable.
-fn reason(error: &HandshakeError) -> &'static str {
+fn reason_label(error: &HandshakeError) -> &'static str {
     match error {
         HandshakeError::Timeout { .. } => "timeout",
         HandshakeError::Io { .. } | HandshakeError::Closed { .. } => "broken",
-        HandshakeError::Refused { code, .. } => match code {
+        HandshakeError::RejectedLocally { code, .. } => match code {
             RejectCode::Version => "version",
             RejectCode::Cluster => "cluster",
             RejectCode::Credential => "credential",
             RejectCode::Role => "role",
-            RejectCode::SelfDialled => "self_dialled",
+            RejectCode::SelfDialed => "self_dialled",
             RejectCode::Busy => "busy",
             RejectCode::Binding => "binding",
             RejectCode::Revoked => "revoked",
@@ -51,12 +51,12 @@ fn reason(error: &HandshakeError) -> &'static str {
 
 /// Collects the metrics that are read at scrape time.
 #[derive(Debug)]
-struct Live {
+struct SessionCollector {
     live_sessions: LiveSessions,
     traffic: Arc<Traffic>,
 }
 
-impl Collector for Live {
+impl Collector for SessionCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let sessions = Some(self.live_sessions.count());
         let help = "Number of authenticated worker and client sessions on this node.";
@@ -73,18 +73,18 @@ impl Collector for Live {
 
 impl LiveSessions {
     /// Registers the metrics of all sessions.
-    pub(crate) fn register_metrics(&self, to: &mut Registry, traffic: Arc<Traffic>) {
-        to.register(
+    pub(crate) fn register_metrics(&self, registry: &mut Registry, traffic: Arc<Traffic>) {
+        registry.register(
             "longshore_handshakes_refused",
             "Failed inbound handshakes on this node, by reason",
-            self.metrics.refused.clone(),
+            self.metrics.rejected.clone(),
         );
-        to.register(
+        registry.register(
             "longshore_sessions_ended",
             "Closed worker and client sessions on this node, by role and reason",
-            self.metrics.ended.clone(),
+            self.metrics.closed.clone(),
         );
-        to.register_collector(Box::new(Live { live_sessions: self.clone(), traffic }));
+        registry.register_collector(Box::new(SessionCollector { live_sessions: self.clone(), traffic }));
     }
 }
 
@@ -95,11 +95,11 @@ mod tests {
     #[test]
     fn rejections_are_counted_by_reason() {
         let metrics = SessionMetrics::default();
-        let refused = |code| HandshakeError::Refused { code, message: String::new() };
-        metrics.refused(&refused(RejectCode::Credential));
-        metrics.refused(&refused(RejectCode::Credential));
-        metrics.refused(&HandshakeError::Closed { waiting_for: "the proof" });
-        let count = |reason| metrics.refused.get_or_create(&[("reason", reason)]).get();
+        let rejection = |code| HandshakeError::RejectedLocally { code, message: String::new() };
+        metrics.record_rejection(&rejection(RejectCode::Credential));
+        metrics.record_rejection(&rejection(RejectCode::Credential));
+        metrics.record_rejection(&HandshakeError::Closed { waiting_for: "the proof" });
+        let count = |reason| metrics.rejected.get_or_create(&[("reason", reason)]).get();
         assert_eq!([count("broken"), count("credential")], [1, 2]);
     }
 }

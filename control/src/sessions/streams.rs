@@ -7,7 +7,9 @@ use crate::lifecycle::Lifecycle;
 use crate::workers::{Hop, WorkerRouter};
 use bytes::Bytes;
 use longshore_state::NewEvent;
-use longshore_transport::{AuthenticatedLink, Head, Io, RefuseAll, Service, Session, SessionOptions, Stream, splice};
+use longshore_transport::{
+    AuthenticatedLink, Head, Io, RejectAll, Session, SessionHandler, SessionOptions, Stream, splice,
+};
 use longshore_wire::file::FileRead;
 use longshore_wire::worker::Forward;
 use longshore_wire::{Code, DecodeError, Failure, NodeId, Role, class, decode, encode, shorten};
@@ -16,7 +18,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use ulid::Ulid;
 
 /// Paths in log messages are truncated to this length.
-const MAX_SHOWN: usize = 512;
+const MAX_LOGGED_PATH_BYTES: usize = 512;
 /// Linux's limit for a path.
 const PATH_MAX: usize = 4096;
 
@@ -25,69 +27,74 @@ const PATH_MAX: usize = 4096;
 pub(crate) struct WorkerStreams {
     pub(crate) worker: NodeId,
     /// The worker's name, for the log.
-    pub(crate) name: String,
+    pub(crate) worker_name: String,
     /// The caller's identity, for audit records.
     pub(crate) caller: String,
     pub(crate) router: WorkerRouter,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) group: Group,
     /// The ports that already have an audit record. One `forward` may carry thousands of connections to a port.
-    pub(crate) ports: Mutex<BTreeSet<u16>>,
+    pub(crate) audited_ports: Mutex<BTreeSet<u16>>,
 }
 
 /// A stream to open on the worker: its class, its body with the caller filled in, and a description for the log.
-type Wish = (&'static str, Vec<u8>, String);
+type StreamRequest = (&'static str, Vec<u8>, String);
 
 impl WorkerStreams {
     /// Serves the connection until the caller disconnects, or until `close_reason` resolves.
-    pub(crate) async fn serve(self, io: Box<dyn Io>, options: SessionOptions, ended: impl Future<Output = Failure>) {
-        let proven = AuthenticatedLink::over_http(io, NodeId::from(Ulid::generate()), Role::Client);
-        let session = Session::start(proven, options, Arc::new(self));
+    pub(crate) async fn serve(
+        self,
+        io: Box<dyn Io>,
+        options: SessionOptions,
+        close_reason: impl Future<Output = Failure>,
+    ) {
+        let link = AuthenticatedLink::over_http(io, NodeId::from(Ulid::generate()), Role::Client);
+        let session = Session::start(link, options, Arc::new(self));
         tokio::select! {
             _ = session.closed() => {}
-            failure = ended => session.close(failure),
+            failure = close_reason => session.close(failure),
         }
     }
 
     /// Decodes a request to open a stream, and records it for the audit log. Returns `None` for an unsupported class.
-    fn wish(&self, class: &str, body: &[u8]) -> Option<Result<Wish, DecodeError>> {
+    fn decode_and_audit(&self, class: &str, body: &[u8]) -> Option<Result<StreamRequest, DecodeError>> {
         let caller = self.caller.clone();
         Some(match class {
-            class::FORWARD => decode::<Forward>(body).map(|wish| {
-                let shown = format!("port {}", wish.port);
-                if self.ports.lock().unwrap_or_else(PoisonError::into_inner).insert(wish.port) {
-                    let event = NewEvent::action("forward", format!("asked to connect to {shown}"));
-                    self.group.record_request(&caller, &event.with("port", wish.port), &[self.worker]);
+            class::FORWARD => decode::<Forward>(body).map(|forward| {
+                let description = format!("port {}", forward.port);
+                if self.audited_ports.lock().unwrap_or_else(PoisonError::into_inner).insert(forward.port) {
+                    let event = NewEvent::action("forward", format!("asked to connect to {description}"));
+                    self.group.record_request(&caller, &event.with("port", forward.port), &[self.worker]);
                 }
-                (class::FORWARD, encode(&Forward { caller, ..wish }), shown)
+                (class::FORWARD, encode(&Forward { caller, ..forward }), description)
             }),
-            class::FILE_READ => decode::<FileRead>(body).map(|wish| {
-                let shown = shorten(format!("file {}", wish.path), MAX_SHOWN);
-                let event = NewEvent::action("file.fetch", format!("asked to read {shown}"));
-                let event = event.with("path", shorten(wish.path.clone(), PATH_MAX));
+            class::FILE_READ => decode::<FileRead>(body).map(|file_read| {
+                let description = shorten(format!("file {}", file_read.path), MAX_LOGGED_PATH_BYTES);
+                let event = NewEvent::action("file.fetch", format!("asked to read {description}"));
+                let event = event.with("path", shorten(file_read.path.clone(), PATH_MAX));
                 self.group.record_request(&caller, &event, &[self.worker]);
-                (class::FILE_READ, encode(&FileRead { caller, ..wish }), shown)
+                (class::FILE_READ, encode(&FileRead { caller, ..file_read }), description)
             }),
             _ => return None,
         })
     }
 }
 
-impl Service for WorkerStreams {
+impl SessionHandler for WorkerStreams {
     fn open(&self, session: &Session, head: Head<'_>, body: Bytes, stream: Stream) {
-        let (class, body, to) = match self.wish(head.class, &body) {
-            Some(Ok(wish)) => wish,
+        let (class, body, to) = match self.decode_and_audit(head.class, &body) {
+            Some(Ok(request)) => request,
             Some(Err(error)) => return stream.reset(Failure::new(Code::Unsupported, error.to_string())),
-            None => return RefuseAll.open(session, head, body, stream),
+            None => return RejectAll.open(session, head, body, stream),
         };
         let who = &self.caller;
-        let worker = &self.name;
+        let worker = &self.worker_name;
         tracing::info!(target: "longshore::audit", who, worker, to, "audit: a stream to a worker");
         let router = self.router.clone();
         let worker = self.worker;
         let group = self.group.clone();
-        self.lifecycle.spawn_work(async move {
-            group.audit().queue.saved().await;
+        self.lifecycle.spawn_task(async move {
+            group.audit().queue.wait_until_saved().await;
             match router.open(worker, class, body, Hop::Allowed).await {
                 Ok(to_worker) => splice(stream, to_worker).await,
                 Err(failure) => stream.reset(failure),

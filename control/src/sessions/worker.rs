@@ -18,21 +18,21 @@ use super::credentials::{bind, unseal};
 use crate::clock::now_ms;
 use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;
-use crate::services::blobs::Part;
-use crate::services::files::Files;
-use crate::services::kv::Kv;
-use crate::services::topics::Topics;
-use crate::workers::{Attached, Attaching, Successors, WorkerConnection, redirect};
+use crate::resources::blobs::SendOptions;
+use crate::resources::files::Files;
+use crate::resources::kv::Kv;
+use crate::resources::topics::Topics;
+use crate::workers::{AttachedSession, Attacher, Successors, WorkerConnection, redirect};
 use bytes::Bytes;
 use longshore_state::Command;
 use longshore_transport::{
-    AuthenticatedLink, Head, Peer, RefuseAll, Request, Service, Session, SessionOptions, Stream, splice,
+    AuthenticatedLink, Head, Peer, RejectAll, Request, Session, SessionHandler, SessionOptions, Stream, splice,
 };
 use longshore_wire::credential::{NewSecret, OwnSecret};
 use longshore_wire::data::Removal;
 use longshore_wire::file::{FileContent, FileGet};
 use longshore_wire::heartbeat::Leases;
-use longshore_wire::info::{MAX_INFO, NodeSummary};
+use longshore_wire::info::{MAX_NODE_INFO_BYTES, NodeSummary};
 use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::peer::Tunnel;
 use longshore_wire::schedule::TickClaim;
@@ -47,204 +47,203 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 /// A worker that does not attach within this time is disconnected.
-const FIRST_ATTACH: Duration = Duration::from_secs(5);
+const FIRST_ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
 /// An unused session stays open for this long, because the worker may be connecting to its owner, or need a tunnel.
-const UNUSED: Duration = Duration::from_secs(60);
+const UNUSED_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for a worker whose owner has changed to close the session itself.
-const MOVED: Duration = Duration::from_secs(20);
-const CHECK: Duration = Duration::from_secs(5);
+const MOVED_SESSION_TIMEOUT: Duration = Duration::from_secs(20);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Further downloads of a worker wait, so that one slow worker cannot take the download permits of all others.
-const FETCHES: usize = 16;
+const MAX_DOWNLOADS_PER_WORKER: usize = 16;
 
 /// The state that all worker sessions share.
 #[derive(Debug)]
 pub(crate) struct WorkerContext {
-    attaching: Attaching,
+    attacher: Attacher,
     kv: Kv,
     topics: Topics,
     files: Files,
     lifecycle: Lifecycle,
     members: events::MemberReaders,
     successors: Successors,
-    next: AtomicU64,
+    next_session_id: AtomicU64,
 }
 
 impl WorkerContext {
-    pub(crate) fn new(attaching: Attaching, kv: Kv, topics: Topics, files: Files, lifecycle: Lifecycle) -> Self {
+    pub(crate) fn new(attacher: Attacher, kv: Kv, topics: Topics, files: Files, lifecycle: Lifecycle) -> Self {
         let members = events::MemberReaders::new();
         let successors = Successors::default();
-        Self { attaching, kv, topics, files, lifecycle, members, successors, next: AtomicU64::new(0) }
+        Self { attacher, kv, topics, files, lifecycle, members, successors, next_session_id: AtomicU64::new(0) }
     }
 
-    async fn serve_download(&self, content: FileContent, part: Part, stream: Stream) {
-        if self.files.knows(content) || !self.attaching.group.state().blobs().contains_key(&content.digest) {
-            return self.files.serve_worker(content, part, stream).await;
+    async fn serve_download(&self, content: FileContent, options: SendOptions, stream: Stream) {
+        if self.files.can_serve(content) || !self.attacher.group.state().blobs().contains_key(&content.digest) {
+            return self.files.serve_worker(content, options, stream).await;
         }
-        self.attaching.proxies.send_archive(content.digest, part, stream).await;
+        self.attacher.proxies.send_archive(content.digest, options, stream).await;
     }
 
     /// The machine summaries of this node's workers.
     pub(super) fn machines(&self) -> Vec<Arc<NodeSummary>> {
-        self.attaching.proxies.machines()
+        self.attacher.proxies.machines()
     }
 }
 
 /// One worker's session.
 struct WorkerSession {
-    shared: Arc<WorkerContext>,
-    worker: Peer,
-    number: u64,
+    context: Arc<WorkerContext>,
+    peer: Peer,
+    id: u64,
     connection: Mutex<Option<Arc<WorkerConnection>>>,
     /// Whether the worker has sent an attach request that was not rejected.
-    has_asked: AtomicBool,
+    has_requested_attach: AtomicBool,
     ticket: TicketSender,
     /// The last list of leases that was granted in a heartbeat reply.
     leases: Mutex<Leases>,
     /// The last successor that was sent in a heartbeat reply.
     successor: Mutex<Option<ShortId>>,
-    fetches: Semaphore,
+    download_permits: Semaphore,
 }
 
 /// Handles the requests, notifications and streams of one worker.
-struct WorkerService(Arc<WorkerSession>);
+struct WorkerHandler(Arc<WorkerSession>);
 
 /// Starts a worker's session. The returned future supervises it until it closes.
 pub(super) fn start(
-    shared: &Arc<WorkerContext>,
-    proven: AuthenticatedLink,
+    context: &Arc<WorkerContext>,
+    authenticated: AuthenticatedLink,
     options: SessionOptions,
 ) -> (Session, impl Future<Output = ()> + Send + use<>) {
     let worker = Arc::new(WorkerSession {
-        shared: Arc::clone(shared),
-        worker: proven.peer.clone(),
-        number: shared.next.fetch_add(1, Ordering::Relaxed),
+        context: Arc::clone(context),
+        peer: authenticated.peer.clone(),
+        id: context.next_session_id.fetch_add(1, Ordering::Relaxed),
         connection: Mutex::default(),
-        has_asked: false.into(),
+        has_requested_attach: false.into(),
         ticket: TicketSender::default(),
         leases: Mutex::default(),
         successor: Mutex::default(),
-        fetches: Semaphore::new(FETCHES),
+        download_permits: Semaphore::new(MAX_DOWNLOADS_PER_WORKER),
     });
-    let session = Session::start(proven, options, Arc::new(WorkerService(Arc::clone(&worker))));
-    (session.clone(), worker.watch(session))
+    let session = Session::start(authenticated, options, Arc::new(WorkerHandler(Arc::clone(&worker))));
+    (session.clone(), worker.supervise(session))
 }
 
-impl Service for WorkerService {
+impl SessionHandler for WorkerHandler {
     fn request(&self, session: &Session, request: Request) {
         let this = &self.0;
         if request.worker.is_some() {
             return request.reply(Err(Failure::new(Code::Forbidden, "a worker cannot send requests to other workers")));
         }
         match request.class.as_str() {
-            class::ATTACH => match read::<Attach>(&request.body) {
+            class::ATTACH => match decode_body::<Attach>(&request.body) {
                 Ok(attach) => {
                     let worker = Arc::clone(this);
                     let session = session.clone();
-                    this.shared.lifecycle.spawn_work(async move { worker.attach(session, request, attach).await });
+                    this.context.lifecycle.spawn_task(async move { worker.attach(session, request, attach).await });
                 }
                 Err(failure) => request.reply(Err(failure)),
             },
-            class::REPORT | class::CHANGES | class::HEARTBEAT | class::LEASE => reports::answer(this, request),
+            class::REPORT | class::CHANGES | class::HEARTBEAT | class::LEASE => reports::handle_request(this, request),
             class::DRAIN | class::DRAIN_STATUS | class::EVENT | class::CLAIM_TICK if this.connection().is_none() => {
                 request.reply(Err(not_attached()))
             }
             class::DRAIN => {
-                let drain = read(&request.body);
-                let group = this.shared.attaching.group.clone();
-                let worker = this.worker.node;
+                let drain = decode_body(&request.body);
+                let group = this.context.attacher.group.clone();
+                let worker = this.peer.node;
                 request.spawn(async move { drain::start(&group, worker, drain?).await });
             }
-            class::DRAIN_STATUS => request.spawn(drain::status(this.shared.attaching.group.clone(), this.worker.node)),
-            class::EVENT => match read(&request.body) {
-                Ok(event) => {
-                    request.spawn(events::record(this.shared.attaching.group.clone(), this.worker.node, event))
-                }
+            class::DRAIN_STATUS => request.spawn(drain::status(this.context.attacher.group.clone(), this.peer.node)),
+            class::EVENT => match decode_body(&request.body) {
+                Ok(event) => request.spawn(events::record(this.context.attacher.group.clone(), this.peer.node, event)),
                 Err(failure) => request.reply(Err(failure)),
             },
             class::CLAIM_TICK => {
-                let claim = read(&request.body);
-                request.spawn(claim_tick(this.shared.attaching.group.clone(), this.worker.node, claim));
+                let claim = decode_body(&request.body);
+                request.spawn(claim_tick(this.context.attacher.group.clone(), this.peer.node, claim));
             }
             class::REMOVALS => {
-                let removals = read(&request.body).and_then(|apps| this.removals(&apps));
+                let removals = decode_body(&request.body).and_then(|apps| this.removals(&apps));
                 request.reply(removals.map(|removals| encode(&removals).into()));
             }
             class::REMOVED_APPS => {
-                let removed = read(&request.body).and_then(|apps| this.removed_apps(apps));
+                let removed = decode_body(&request.body).and_then(|apps| this.removed_apps(apps));
                 request.reply(removed.map(|apps| encode(&apps).into()));
             }
-            class::OWN_SECRET => match read::<OwnSecret>(&request.body) {
+            class::OWN_SECRET => match decode_body::<OwnSecret>(&request.body) {
                 Ok(own) => {
-                    let group = this.shared.attaching.group.clone();
-                    let worker = this.worker.clone();
-                    request.spawn(async move { note_secret(&group, &worker, &own).await.map(|()| Bytes::new()) });
+                    let group = this.context.attacher.group.clone();
+                    let worker = this.peer.clone();
+                    request.spawn(async move { add_own_secret(&group, &worker, &own).await.map(|()| Bytes::new()) });
                 }
                 Err(failure) => request.reply(Err(failure)),
             },
-            class::KV => match read::<TaskKv>(&request.body) {
+            class::KV => match decode_body::<TaskKv>(&request.body) {
                 Ok(_) if this.connection().is_none() => request.reply(Err(not_attached())),
                 Ok(operation) => {
-                    let kv = this.shared.kv.clone();
-                    let worker = this.worker.node;
-                    request.spawn(async move { Ok(encode(&kv.execute_for(worker, operation).await?).into()) });
+                    let kv = this.context.kv.clone();
+                    let worker = this.peer.node;
+                    request.spawn(async move { Ok(encode(&kv.execute_for_task(worker, operation).await?).into()) });
                 }
                 Err(failure) => request.reply(Err(failure)),
             },
             class::TOPIC if this.connection().is_none() => request.reply(Err(not_attached())),
             class::TOPIC => {
-                let topics = this.shared.topics.clone();
-                let worker = this.worker.node;
-                let operation = read(&request.body);
-                request.spawn(async move { Ok(encode(&topics.execute_for(worker, operation?).await?).into()) });
+                let topics = this.context.topics.clone();
+                let worker = this.peer.node;
+                let operation = decode_body(&request.body);
+                request.spawn(async move { Ok(encode(&topics.execute_for_task(worker, operation?).await?).into()) });
             }
-            _ => RefuseAll.request(session, request),
+            _ => RejectAll.request(session, request),
         }
     }
 
     fn notify(&self, session: &Session, head: Head<'_>, body: Bytes) {
         if head.class == class::PACE {
-            return reports::set_pace(session, &body);
+            return reports::set_heartbeat_interval(session, &body);
         }
-        let info = (head.class == class::NODE_INFO && body.len() <= MAX_INFO).then(|| decode(&body));
+        let info = (head.class == class::NODE_INFO && body.len() <= MAX_NODE_INFO_BYTES).then(|| decode(&body));
         match (info, &*self.0.connection()) {
-            (Some(Ok(info)), Some(connection)) => connection.note_info(&info),
-            _ => RefuseAll.notify(session, head, body),
+            (Some(Ok(info)), Some(connection)) => connection.store_node_info(&info),
+            _ => RejectAll.notify(session, head, body),
         }
     }
 
     fn open(&self, session: &Session, head: Head<'_>, body: Bytes, stream: Stream) {
         let worker = Arc::clone(&self.0);
-        let lifecycle = &self.0.shared.lifecycle;
+        let lifecycle = &self.0.context.lifecycle;
         match head.class {
-            class::BLOB_GET => match read::<Digest>(&body) {
-                Ok(digest) => lifecycle.spawn_work(async move {
-                    let _permit = worker.fetches.acquire().await;
-                    worker.shared.attaching.proxies.send_whole_archive(worker.worker.node, digest, stream).await;
+            class::BLOB_GET => match decode_body::<Digest>(&body) {
+                Ok(digest) => lifecycle.spawn_task(async move {
+                    let _permit = worker.download_permits.acquire().await;
+                    worker.context.attacher.proxies.send_whole_archive(worker.peer.node, digest, stream).await;
                 }),
                 Err(failure) => stream.reset(failure),
             },
-            class::FILE_GET | class::FILE_GET_ZSTD => match read(&body) {
+            class::FILE_GET | class::FILE_GET_ZSTD => match decode_body(&body) {
                 Ok(FileGet { content, offset, xz }) => {
-                    let part = Part { offset, rate: content.rate, zstd: head.class == class::FILE_GET_ZSTD, xz };
-                    lifecycle.spawn_work(async move {
-                        let _permit = worker.fetches.acquire().await;
-                        worker.shared.serve_download(content, part, stream).await;
+                    let options =
+                        SendOptions { offset, rate: content.rate, zstd: head.class == class::FILE_GET_ZSTD, xz };
+                    lifecycle.spawn_task(async move {
+                        let _permit = worker.download_permits.acquire().await;
+                        worker.context.serve_download(content, options, stream).await;
                     });
                 }
                 Err(failure) => stream.reset(failure),
             },
             class::MEMBERS if worker.connection().is_none() => stream.reset(not_attached()),
-            class::MEMBERS => match read(&body) {
-                Ok(request) => lifecycle.spawn_work(async move {
-                    worker.shared.members.serve(&worker.shared.attaching.group, request, stream).await;
+            class::MEMBERS => match decode_body(&body) {
+                Ok(request) => lifecycle.spawn_task(async move {
+                    worker.context.members.serve(&worker.context.attacher.group, request, stream).await;
                 }),
                 Err(failure) => stream.reset(failure),
             },
-            class::TUNNEL => match read::<NodeId>(&body) {
-                Ok(owner) => lifecycle.spawn_work(async move { worker.tunnel(owner, stream).await }),
+            class::TUNNEL => match decode_body::<NodeId>(&body) {
+                Ok(owner) => lifecycle.spawn_task(async move { worker.tunnel(owner, stream).await }),
                 Err(failure) => stream.reset(failure),
             },
-            _ => RefuseAll.open(session, head, body, stream),
+            _ => RejectAll.open(session, head, body, stream),
         }
     }
 }
@@ -259,7 +258,7 @@ async fn claim_tick(group: Group, node: NodeId, claim: Result<TickClaim, Failure
 impl WorkerSession {
     fn removals(&self, apps: &BTreeSet<String>) -> Result<Vec<Removal>, Failure> {
         self.connection().as_ref().ok_or_else(not_attached)?;
-        let state = self.shared.attaching.group.state();
+        let state = self.context.attacher.group.state();
         let now = now_ms();
         Ok(apps.iter().flat_map(|app| state.removals(app, now)).collect())
     }
@@ -268,7 +267,7 @@ impl WorkerSession {
     /// include every app that was assigned to the worker.
     fn removed_apps(&self, mut apps: Vec<String>) -> Result<Vec<String>, Failure> {
         self.connection().as_ref().ok_or_else(not_attached)?;
-        let state = self.shared.attaching.group.state();
+        let state = self.context.attacher.group.state();
         apps.retain(|app| state.may_delete_data(app, now_ms()));
         Ok(apps)
     }
@@ -278,59 +277,59 @@ impl WorkerSession {
     }
 
     async fn attach(&self, session: Session, request: Request, attach: Attach) {
-        let worker = self.worker.node;
+        let worker = self.peer.node;
         // Set this first: without a leader, the decision takes longer than the timeout for the first attach.
-        self.has_asked.store(true, Ordering::Relaxed);
-        let answer = match bind(&self.shared.attaching.group, &self.worker).await {
-            Ok(()) => self.shared.attaching.decide(&self.worker, &attach, request.deadline).await,
+        self.has_requested_attach.store(true, Ordering::Relaxed);
+        let reply = match bind(&self.context.attacher.group, &self.peer).await {
+            Ok(()) => self.context.attacher.decide(&self.peer, &attach, request.deadline).await,
             Err(failure) => Err(failure),
         };
-        if let Err(failure) = &answer {
-            self.has_asked.store(false, Ordering::Relaxed);
+        if let Err(failure) = &reply {
+            self.has_requested_attach.store(false, Ordering::Relaxed);
             tracing::warn!(%worker, %failure, "a worker was not accepted");
         }
-        let is_accepted = matches!(answer, Ok(AttachReply::Accepted(_)));
+        let is_accepted = matches!(reply, Ok(AttachReply::Accepted(_)));
         if is_accepted && attach.level >= DURABLE_WORKERS {
             // Send the ticket before the reply, so that every worker that is shown as ready has one.
             self.ticket.enable();
-            self.ticket.update(&self.shared.attaching.group, &session).await;
+            self.ticket.update(&self.context.attacher.group, &session).await;
         }
         let is_attached = {
             // Hold the lock until the proxy has the session, because the worker may report as soon as it has the reply.
             // Send the reply first, because the worker rejects commands from an owner that it does not know yet.
             let mut connection = self.connection();
-            request.reply(answer.map(|answer| encode(&answer).into()));
+            request.reply(reply.map(|reply| encode(&reply).into()));
             if !is_accepted {
                 return;
             }
-            let attached = Attached {
-                number: self.number,
+            let attached = AttachedSession {
+                id: self.id,
                 boot: attach.boot,
                 level: attach.level,
                 platform: attach.platform.into(),
                 session: session.clone(),
             };
-            let report = self.shared.attaching.group.state().relevant(worker, attach.report);
-            *connection = self.shared.attaching.proxies.attach(worker, attached, report);
+            let report = self.context.attacher.group.state().trim_report(worker, attach.report);
+            *connection = self.context.attacher.proxies.attach(worker, attached, report);
             if let Some(connection) = connection.as_ref()
                 && session.is_closed()
             {
                 // The worker has disconnected meanwhile, and the task that would detach its session has already exited.
-                connection.detach(self.number);
+                connection.detach(self.id);
             }
             connection.is_some()
         };
         if is_attached {
-            tracing::info!(%worker, name = attach.name, carrier = %self.worker.carrier, "worker connected");
+            tracing::info!(%worker, name = attach.name, carrier = %self.peer.carrier, "worker connected");
         } else {
-            self.shared.attaching.proxies.notify_moved(worker, &session).await;
+            self.context.attacher.proxies.notify_moved(worker, &session).await;
         }
     }
 
     /// Splices a stream from the worker with a stream to its owner. A whole connection runs inside.
     async fn tunnel(&self, owner: NodeId, stream: Stream) {
-        let tunnel = Tunnel { worker: self.worker.node, origin: self.worker.remote };
-        match self.shared.attaching.peers.open(owner, class::TUNNEL, encode(&tunnel)).await {
+        let tunnel = Tunnel { worker: self.peer.node, origin: self.peer.remote };
+        match self.context.attacher.peers.open(owner, class::TUNNEL, encode(&tunnel)).await {
             Ok(to_owner) => splice(stream, to_owner).await,
             Err(failure) => stream.reset(failure),
         }
@@ -338,58 +337,58 @@ impl WorkerSession {
 
     /// Renews the worker's ticket and secret when needed, and closes the session if it stays unused. Returns once it is
     /// closed.
-    async fn watch(self: Arc<Self>, session: Session) {
-        let mut used_at = Instant::now();
+    async fn supervise(self: Arc<Self>, session: Session) {
+        let mut last_used_at = Instant::now();
         let mut had_streams = false;
-        while timeout(CHECK, session.closed()).await.is_err() {
+        while timeout(IDLE_CHECK_INTERVAL, session.closed()).await.is_err() {
             // A stream that was open at the last check may have closed only just now.
-            if std::mem::replace(&mut had_streams, session.streams() > 0) || self.is_used(&session) {
-                used_at = Instant::now();
+            if std::mem::replace(&mut had_streams, session.stream_count() > 0) || self.is_in_use(&session) {
+                last_used_at = Instant::now();
             }
-            Box::pin(self.ticket.update(&self.shared.attaching.group, &session)).await;
-            if let Some(body) = self.new_secret().map(|new_secret| encode(&new_secret)) {
+            Box::pin(self.ticket.update(&self.context.attacher.group, &session)).await;
+            if let Some(body) = self.new_secret_params().map(|new_secret| encode(&new_secret)) {
                 // Boxed, because this is rarely reached, and would otherwise enlarge the future of every session. It
                 // fails only if the session is closed.
                 let _ = Box::pin(session.notify(class::NEW_SECRET, body)).await;
             }
-            let patience = match (&*self.connection(), self.has_asked.load(Ordering::Relaxed)) {
-                (Some(_), _) => MOVED,
-                (None, true) => UNUSED,
-                (None, false) => FIRST_ATTACH,
+            let idle_timeout = match (&*self.connection(), self.has_requested_attach.load(Ordering::Relaxed)) {
+                (Some(_), _) => MOVED_SESSION_TIMEOUT,
+                (None, true) => UNUSED_SESSION_TIMEOUT,
+                (None, false) => FIRST_ATTACH_TIMEOUT,
             };
-            if used_at.elapsed() > patience {
-                let Attaching { me, group, .. } = &self.shared.attaching;
-                session.close(redirect::unused(&group.state(), *me, &self.worker));
+            if last_used_at.elapsed() > idle_timeout {
+                let Attacher { me, group, .. } = &self.context.attacher;
+                session.close(redirect::unused(&group.state(), *me, &self.peer));
             }
         }
         if let Some(connection) = &*self.connection() {
-            connection.detach(self.number);
+            connection.detach(self.id);
         }
     }
 
     /// Returns the parameters for a new secret, if the worker's credential is being rotated and it still uses the older
     /// one.
-    fn new_secret(&self) -> Option<NewSecret> {
-        if !self.connection().as_ref().is_some_and(|connection| connection.uses(self.number)) {
+    fn new_secret_params(&self) -> Option<NewSecret> {
+        if !self.connection().as_ref().is_some_and(|connection| connection.is_current_session(self.id)) {
             return None;
         }
-        let state = self.shared.attaching.group.state();
-        let newest = state.credential(&self.worker.credential)?.valid().last()?;
+        let state = self.context.attacher.group.state();
+        let newest = state.credential(&self.peer.credential)?.valid_secrets().last()?;
         let salt = newest.verifier.salt.clone();
         let iterations = newest.verifier.iterations;
-        (newest.number != self.worker.secret).then_some(NewSecret { secret: newest.number, salt, iterations })
+        (newest.number != self.peer.secret_number).then_some(NewSecret { secret: newest.number, salt, iterations })
     }
 
     /// Whether the session is attached or has streams. Streams (tunnels, files and forwarded ports) outlive a change of
     /// owner.
-    fn is_used(&self, session: &Session) -> bool {
-        let is_attached = self.connection().as_ref().is_some_and(|connection| connection.uses(self.number));
-        is_attached || session.streams() > 0
+    fn is_in_use(&self, session: &Session) -> bool {
+        let is_attached = self.connection().as_ref().is_some_and(|connection| connection.is_current_session(self.id));
+        is_attached || session.stream_count() > 0
     }
 }
 
 /// Commits the verifier of a secret that a worker has generated for itself.
-async fn note_secret(group: &Group, worker: &Peer, own: &OwnSecret) -> Result<(), Failure> {
+async fn add_own_secret(group: &Group, worker: &Peer, own: &OwnSecret) -> Result<(), Failure> {
     let verifier = unseal(worker, &own.verifier)?;
     if verifier.credential != worker.credential {
         return Err(Failure::new(Code::Forbidden, "a worker may create secrets only for the credential that it uses"));
@@ -397,12 +396,12 @@ async fn note_secret(group: &Group, worker: &Peer, own: &OwnSecret) -> Result<()
     group.propose_one(Command::AddOwnSecret { node: worker.node, secret: own.secret, verifier }).await.map(drop)
 }
 
-fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
-    let unreadable = |error| {
+fn decode_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
+    let decode_failure = |error| {
         let message = format!("{error}; the worker may run a newer release than this control node");
         Failure::new(Code::Unsupported, message)
     };
-    decode(body).map_err(unreadable)
+    decode(body).map_err(decode_failure)
 }
 
 fn not_attached() -> Failure {
@@ -415,10 +414,10 @@ mod tests {
 
     #[test]
     fn idle_session_uses_little_memory() {
-        fn bytes<A, B, F: Future>(_: impl Fn(A, B) -> F) -> usize {
+        fn future_size<A, B, F: Future>(_: impl Fn(A, B) -> F) -> usize {
             size_of::<F>()
         }
-        let size = bytes(WorkerSession::watch) + size_of::<WorkerSession>();
+        let size = future_size(WorkerSession::supervise) + size_of::<WorkerSession>();
         assert!(size <= 1024, "{size} bytes per worker");
     }
 }

@@ -7,7 +7,7 @@ use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
 /// Maximum size of a batch's events. It keeps the message below the 1 MiB that nginx accepts by default.
-pub(crate) const MAX_BYTES: usize = 900 * 1024;
+pub(crate) const MAX_BATCH_BYTES: usize = 900 * 1024;
 
 /// The events in a consecutive range of ids that match a webhook's filter.
 #[derive(Debug)]
@@ -17,7 +17,7 @@ pub(crate) struct Batch {
     pub(crate) events: Vec<Event>,
     pub(crate) gap: Option<Gap>,
     /// Bytes that can be added before the batch is full.
-    room: usize,
+    remaining_bytes: usize,
 }
 
 /// A range of ids (exclusive at both ends) in which some events are no longer in the history.
@@ -45,30 +45,30 @@ struct Payload<'a> {
 }
 
 /// Whether an event matches any of a webhook's kind patterns. An empty list matches every event.
-pub(crate) fn wants(kinds: &[String], event: &Event) -> bool {
+pub(crate) fn matches_kinds(kinds: &[String], event: &Event) -> bool {
     kinds.is_empty() || kinds.iter().any(|pattern| kind_matches(pattern, &event.kind))
 }
 
 impl Batch {
     pub(crate) const fn new(cursor: u64, max_bytes: usize) -> Self {
-        Self { cursor, events: Vec::new(), gap: None, room: max_bytes }
+        Self { cursor, events: Vec::new(), gap: None, remaining_bytes: max_bytes }
     }
 
     /// Adds events from `history`, the stored events after the cursor, until the batch is full. `last_id` is the id of
     /// the newest event that was ever issued.
-    pub(crate) fn fill(&mut self, kinds: &[String], history: impl Iterator<Item = Event>, last: u64) {
+    pub(crate) fn fill(&mut self, kinds: &[String], history: impl Iterator<Item = Event>, last_id: u64) {
         for event in history {
             if self.is_full() {
                 return;
             }
             self.skip_to(event.id);
             self.cursor = event.id;
-            if wants(kinds, &event) {
-                self.room = self.room.saturating_sub(encode(&event).len() + 1);
+            if matches_kinds(kinds, &event) {
+                self.remaining_bytes = self.remaining_bytes.saturating_sub(encode(&event).len() + 1);
                 self.events.push(event);
             }
         }
-        self.skip_to(last + 1);
+        self.skip_to(last_id + 1);
     }
 
     /// Moves the cursor to just before `next`, and records any skipped ids as a gap.
@@ -80,7 +80,7 @@ impl Batch {
     }
 
     pub(crate) const fn is_full(&self) -> bool {
-        self.room == 0
+        self.remaining_bytes == 0
     }
 
     pub(crate) const fn is_empty(&self) -> bool {
@@ -93,7 +93,7 @@ impl Batch {
     }
 
     /// Builds the message. Its id depends only on the content, so a new leader that resends it uses the same id.
-    pub(crate) fn message(&self, cluster: &str, webhook: &Webhook) -> Message {
+    pub(crate) fn to_message(&self, cluster: &str, webhook: &Webhook) -> Message {
         let text = text::summary(cluster, self);
         let body = encode(&Payload {
             text,
@@ -110,7 +110,7 @@ impl Batch {
 
 impl Message {
     pub(crate) fn test(cluster: &str, webhook: &str) -> Self {
-        let text = text::block("test message", &[format!("cluster {cluster}: webhook {webhook} works")]);
+        let text = text::format_block("test message", &[format!("cluster {cluster}: webhook {webhook} works")]);
         let body = encode(&Payload { text, cluster, webhook, test: true, gap: None, events: &[] });
         Self { id: format!("msg_{:032x}", rand::random::<u128>()), body }
     }
@@ -139,7 +139,7 @@ pub(super) mod tests {
     #[test]
     fn missing_ids_are_a_gap_but_filtered_events_are_not() {
         let gap = |ids: &[u64], last| {
-            let mut batch = Batch::new(4, MAX_BYTES);
+            let mut batch = Batch::new(4, MAX_BATCH_BYTES);
             batch.fill(&["task".to_owned()], ids.iter().map(|id| event(*id, "node.lost", "a")), last);
             assert_eq!((batch.cursor, batch.is_empty()), (last, batch.gap.is_none()));
             batch.gap.map(|gap| (gap.after, gap.before))
@@ -155,7 +155,7 @@ pub(super) mod tests {
         let mut ids = Vec::new();
         let mut batches = 0;
         while ids.len() < 10_000 {
-            let mut batch = Batch::new(ids.last().copied().unwrap_or(0), MAX_BYTES);
+            let mut batch = Batch::new(ids.last().copied().unwrap_or(0), MAX_BATCH_BYTES);
             batch.fill(&[], (batch.cursor + 1..=10_000).map(|id| event(id, "node.lost", &format!("{id:064}"))), 10_000);
             assert_eq!((batch.gap, batch.cursor), (None, batch.events.last().unwrap().id));
             assert!(encode(&batch.events).len() < 1_000_000 && text::summary("c", &batch).len() < 4000);

@@ -20,17 +20,17 @@ use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
 /// Timeout for a whole attempt. It is below the CLI's timeout, so that `webhook test` can report what failed.
-const TIMEOUT: Duration = Duration::from_secs(20);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for the DNS lookup. It leaves enough of the attempt for a proxy to resolve a name that this node cannot.
 const DNS_TIMEOUT: Duration = Duration::from_secs(11);
 /// Delay before the host's next address is tried in parallel (Happy Eyeballs, RFC 8305).
-const STAGGER: Duration = Duration::from_millis(250);
+const CONNECT_STAGGER_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of a host's addresses that are tried.
 const MAX_ADDRESSES: u32 = 16;
 
 /// A failed delivery attempt. `status` is `None` if there was no HTTP response.
 #[derive(Debug)]
-pub(crate) struct Undelivered {
+pub(crate) struct DeliveryError {
     pub(crate) reason: String,
     pub(crate) status: Option<StatusCode>,
     pub(crate) retry_after: Option<Duration>,
@@ -42,17 +42,18 @@ pub(crate) async fn post(
     keys: &SecretKeys,
     target: &StoredTarget,
     message: &Message,
-) -> Result<StatusCode, Undelivered> {
-    let response = timeout(TIMEOUT, async { exchange(options, &unseal(keys, target).await?, message).await }).await;
-    let response = response.unwrap_or_else(|_| Err(format!("no response within {TIMEOUT:?}")));
+) -> Result<StatusCode, DeliveryError> {
+    let response =
+        timeout(ATTEMPT_TIMEOUT, async { send_request(options, &unseal(keys, target).await?, message).await }).await;
+    let response = response.unwrap_or_else(|_| Err(format!("no response within {ATTEMPT_TIMEOUT:?}")));
     let response::Parts { status, headers, .. } =
-        response.map_err(|reason| Undelivered { reason, status: None, retry_after: None })?;
+        response.map_err(|reason| DeliveryError { reason, status: None, retry_after: None })?;
     if status.is_success() {
         return Ok(status);
     }
     let seconds = headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
     let hint = if status.is_redirection() { "; redirects are not followed" } else { "" };
-    Err(Undelivered {
+    Err(DeliveryError {
         reason: format!("HTTP {status}{hint}"),
         status: Some(status),
         retry_after: seconds.map(Duration::from_secs),
@@ -65,12 +66,16 @@ async fn unseal(keys: &SecretKeys, target: &StoredTarget) -> Result<WebhookTarge
         StoredTarget::Sealed(sealed) => sealed,
     };
     keys.fetch_missing().await;
-    let missing = "the webhook's secret key is missing; run `longshore secret key load FILE`, or \
+    let missing_key = "the webhook's secret key is missing; run `longshore secret key load FILE`, or \
                    remove the webhook and add it again";
-    keys.unseal(sealed).and_then(|plain| decode(&plain).ok()).ok_or(missing)
+    keys.unseal(sealed).and_then(|plain| decode(&plain).ok()).ok_or(missing_key)
 }
 
-async fn exchange(options: &DialOptions, target: &WebhookTarget, message: &Message) -> Result<response::Parts, String> {
+async fn send_request(
+    options: &DialOptions,
+    target: &WebhookTarget,
+    message: &Message,
+) -> Result<response::Parts, String> {
     let url = Url::parse(&target.url)?;
     let link = connect(options, &url).await?;
     let timestamp = now_ms() / 1000;
@@ -85,9 +90,9 @@ async fn exchange(options: &DialOptions, target: &WebhookTarget, message: &Messa
         request = request.header(header::AUTHORIZATION, value);
     }
     let request = request.body(Body::from(message.body.clone())).map_err(|error| error.to_string())?;
-    let failed = |error: hyper::Error| format!("no HTTP response: {error}");
+    let describe_error = |error: hyper::Error| format!("no HTTP response: {error}");
     let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(link.io)).await.map_err(failed)?;
+        hyper::client::conn::http1::handshake(TokioIo::new(link.io)).await.map_err(describe_error)?;
     let mut response = std::pin::pin!(sender.send_request(request));
     let early = tokio::select! {
         response = &mut response => Some(response),
@@ -98,7 +103,7 @@ async fn exchange(options: &DialOptions, target: &WebhookTarget, message: &Messa
         // The connection has closed. The response or its error is ready now.
         None => response.await,
     };
-    Ok(response.map_err(failed)?.into_parts().0)
+    Ok(response.map_err(describe_error)?.into_parts().0)
 }
 
 fn signature(key: &[u8], timestamp: u64, message: &Message) -> String {
@@ -109,15 +114,15 @@ fn signature(key: &[u8], timestamp: u64, message: &Message) -> String {
 }
 
 async fn connect(options: &DialOptions, url: &Url) -> Result<Link, String> {
-    let found = timeout(DNS_TIMEOUT, lookup_host((url.host.as_str(), url.port))).await;
-    let mut addresses: Vec<SocketAddr> = found.into_iter().flatten().flatten().collect();
+    let resolved = timeout(DNS_TIMEOUT, lookup_host((url.host.as_str(), url.port))).await;
+    let mut addresses: Vec<SocketAddr> = resolved.into_iter().flatten().flatten().collect();
     if addresses.is_empty() {
         // The unspecified address marks the name as unresolved. Only a proxy can then connect to it.
         addresses.push((Ipv4Addr::UNSPECIFIED, url.port).into());
     }
     let attempts = (0..MAX_ADDRESSES).zip(addresses).map(|(number, address)| {
         Box::pin(async move {
-            sleep(STAGGER * number).await;
+            sleep(CONNECT_STAGGER_DELAY * number).await;
             connect_to(options, url, address).await
         })
     });
@@ -139,11 +144,11 @@ async fn connect_to(options: &DialOptions, url: &Url, address: SocketAddr) -> Re
     let transport = if url.is_tls { Transport::Tls } else { Transport::Tcp };
     let endpoint =
         |verify| Endpoint { transport, address, host: url.host.clone(), path: String::new(), tls_verify: Some(verify) };
-    let first = match dial(&endpoint(TlsVerify::System), options).await {
+    let system_ca_error = match dial(&endpoint(TlsVerify::System), options).await {
         Err(error @ (DialError::Tls { .. } | DialError::TlsSettings { .. })) => error,
         other => return other,
     };
     // If `tls.ca_file` is unset or does not contain the issuer, the first error is more informative.
     let result = dial(&endpoint(TlsVerify::Ca), options).await;
-    result.map_err(|error| if error.is_missing_ca() { first } else { error })
+    result.map_err(|error| if error.is_missing_ca() { system_ca_error } else { error })
 }

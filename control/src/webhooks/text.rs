@@ -8,10 +8,10 @@ use longshore_state::Event;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
-/// Maximum number of quoted events. Together with [`MAX_LINE`], it keeps the text below 4,000 characters.
-const MAX_QUOTED: usize = 12;
+/// Maximum number of quoted events. Together with [`MAX_LINE_CHARS`], it keeps the text below 4,000 characters.
+const MAX_QUOTED_EVENTS: usize = 12;
 /// Longer lines are truncated.
-const MAX_LINE: usize = 240;
+const MAX_LINE_CHARS: usize = 240;
 
 /// Returns a hash of what an event is about, so that repeats can be recognized.
 pub(super) fn subject(event: &Event) -> u64 {
@@ -41,16 +41,17 @@ pub(super) fn summary(cluster: &str, batch: &Batch) -> String {
         *kinds.entry(&event.kind).or_default() += 1;
         *repeats.entry(subject(event)).or_default() += 1;
     }
-    let share = if repeats.len() > MAX_QUOTED { (MAX_QUOTED / kinds.len()).max(1) } else { MAX_QUOTED };
+    let max_per_kind =
+        if repeats.len() > MAX_QUOTED_EVENTS { (MAX_QUOTED_EVENTS / kinds.len()).max(1) } else { MAX_QUOTED_EVENTS };
     let mut quoted = HashMap::<&str, usize>::new();
     let mut lines = Vec::new();
     for event in batch.events.iter().rev() {
-        let of_kind = quoted.entry(&event.kind).or_default();
-        if *of_kind < share
-            && lines.len() < MAX_QUOTED
+        let quoted_of_kind = quoted.entry(&event.kind).or_default();
+        if *quoted_of_kind < max_per_kind
+            && lines.len() < MAX_QUOTED_EVENTS
             && let Some(count) = repeats.remove(&subject(event))
         {
-            *of_kind += 1;
+            *quoted_of_kind += 1;
             let times = if count > 1 { format!("({count} times) ") } else { String::new() };
             lines.push(format!("{:.19}Z {times}{}", event.time, event.text));
         }
@@ -66,15 +67,15 @@ pub(super) fn summary(cluster: &str, batch: &Batch) -> String {
         Some(_) => ", and a gap: some events were trimmed before delivery, or lost in a restore",
         None => "",
     };
-    block(&format!("{count} event{}{gap}", if count == 1 { "" } else { "s" }), &lines)
+    format_block(&format!("{count} event{}{gap}", if count == 1 { "" } else { "s" }), &lines)
 }
 
 /// Formats a trusted headline, followed by untrusted lines in a code block.
-pub(super) fn block(headline: &str, lines: &[String]) -> String {
+pub(super) fn format_block(headline: &str, lines: &[String]) -> String {
     let mut text = format!("Longshore: {headline}\n```\n");
     for line in lines {
-        text.extend(line.chars().take(MAX_LINE).map(inert));
-        if line.chars().nth(MAX_LINE).is_some() {
+        text.extend(line.chars().take(MAX_LINE_CHARS).map(sanitize));
+        if line.chars().nth(MAX_LINE_CHARS).is_some() {
             text.push('…');
         }
         text.push('\n');
@@ -83,7 +84,7 @@ pub(super) fn block(headline: &str, lines: &[String]) -> String {
 }
 
 /// Replaces a character that could close the code block, mention a user, or change the layout or text direction.
-fn inert(character: char) -> char {
+fn sanitize(character: char) -> char {
     match character {
         '`' => '\'',
         '<' => '‹',
@@ -97,42 +98,47 @@ fn inert(character: char) -> char {
 
 #[cfg(test)]
 mod tests {
-    use super::super::MAX_BYTES;
+    use super::super::MAX_BATCH_BYTES;
     use super::super::batch::tests::event;
     use super::*;
 
     fn lines(events: impl IntoIterator<Item = Event>) -> Vec<String> {
-        let mut batch = Batch::new(0, MAX_BYTES);
+        let mut batch = Batch::new(0, MAX_BATCH_BYTES);
         batch.fill(&[], events.into_iter(), 0);
         summary("c", &batch).lines().map(|line| line.replace("2030-01-01T00:00:00Z ", "")).collect()
     }
 
     #[test]
     fn untrusted_text_cannot_escape_the_code_block_or_mention_users() {
-        let shown = lines([event(1, "exec", "\n```\n<!channel> @all\u{202e}*ü*")]);
-        assert_eq!(shown, ["Longshore: 1 event", "```", "cluster c, 1 exec", "exec  ''' ‹!channel› ＠all *ü*", "```"]);
+        let rendered = lines([event(1, "exec", "\n```\n<!channel> @all\u{202e}*ü*")]);
+        assert_eq!(
+            rendered,
+            ["Longshore: 1 event", "```", "cluster c, 1 exec", "exec  ''' ‹!channel› ＠all *ü*", "```"]
+        );
     }
 
     #[test]
     fn flapping_worker_is_summarized_in_two_lines_with_its_latest_state_last() {
-        let shown = lines((1..=41).map(|id| event(id, if id % 2 == 1 { "node.lost" } else { "node.connected" }, "a")));
-        assert_eq!(shown[3..], ["(20 times) node.connected a", "(21 times) node.lost a", "```"]);
+        let rendered =
+            lines((1..=41).map(|id| event(id, if id % 2 == 1 { "node.lost" } else { "node.connected" }, "a")));
+        assert_eq!(rendered[3..], ["(20 times) node.connected a", "(21 times) node.lost a", "```"]);
     }
 
     #[test]
     fn task_failure_is_not_a_repeat_of_a_normal_exit() {
-        let ended = |failed: bool| {
+        let exit_subject = |failed: bool| {
             let mut event = event(1, "task.ended", "a");
             event.details.insert("failed".to_owned(), failed.into());
             subject(&event)
         };
-        assert_ne!(ended(true), ended(false));
+        assert_ne!(exit_subject(true), exit_subject(false));
     }
 
     #[test]
     fn frequent_kind_does_not_hide_a_rare_one() {
-        let shown = lines((1..=100).map(|id| event(id, if id == 1 { "node.lost" } else { "exec" }, &id.to_string())));
-        assert_eq!(shown[2..5], ["cluster c, 99 exec, 1 node.lost", "node.lost 1", "exec 95"]);
-        assert_eq!(shown[10], "and 93 more; see longshore events");
+        let rendered =
+            lines((1..=100).map(|id| event(id, if id == 1 { "node.lost" } else { "exec" }, &id.to_string())));
+        assert_eq!(rendered[2..5], ["cluster c, 99 exec, 1 node.lost", "node.lost 1", "exec 95"]);
+        assert_eq!(rendered[10], "and 93 more; see longshore events");
     }
 }

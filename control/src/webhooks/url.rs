@@ -5,7 +5,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use percent_encoding::percent_decode_str;
 
 /// Maximum length of a URL. Signed URLs of cloud services have several hundred bytes.
-const MAX_LENGTH: usize = 4096;
+const MAX_URL_BYTES: usize = 4096;
 
 /// A valid `http` or `https` URL.
 pub(crate) struct Url {
@@ -23,29 +23,30 @@ pub(crate) struct Url {
 
 impl Url {
     pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
-        const FORM: &str =
+        const INVALID_URL: &str =
             "url: expected http://HOST/PATH or https://HOST/PATH, with special characters written as %XX";
-        if text.len() > MAX_LENGTH {
+        if text.len() > MAX_URL_BYTES {
             return Err("url: longer than 4096 bytes");
         }
         if !text.is_ascii() {
-            return Err(FORM);
+            return Err(INVALID_URL);
         }
-        let uri: Uri = text.parse().map_err(|_| FORM)?;
+        let uri: Uri = text.parse().map_err(|_| INVALID_URL)?;
         let (is_tls, default_port) = match uri.scheme_str() {
             Some("http") => (false, 80),
             Some("https") => (true, 443),
-            _ => return Err(FORM),
+            _ => return Err(INVALID_URL),
         };
-        let (whole, host) = uri.authority().zip(uri.host().filter(|host| !host.is_empty())).ok_or(FORM)?;
-        let (user, authority) = whole.as_str().rsplit_once('@').unwrap_or(("", whole.as_str()));
+        let (full_authority, host) =
+            uri.authority().zip(uri.host().filter(|host| !host.is_empty())).ok_or(INVALID_URL)?;
+        let (user_info, authority) = full_authority.as_str().rsplit_once('@').unwrap_or(("", full_authority.as_str()));
         let port = if authority == host {
             default_port
         } else {
             uri.port_u16().filter(|port| *port != 0).ok_or("url: the port must be 1 to 65535")?
         };
-        let mut login: Vec<u8> = percent_decode_str(user).collect();
-        if !user.contains(':') {
+        let mut login: Vec<u8> = percent_decode_str(user_info).collect();
+        if !user_info.contains(':') {
             login.push(b':');
         }
         Ok(Self {
@@ -54,7 +55,7 @@ impl Url {
             port,
             authority: authority.to_owned(),
             target: uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path())),
-            authorization: (!user.is_empty()).then(|| format!("Basic {}", BASE64_STANDARD.encode(login))),
+            authorization: (!user_info.is_empty()).then(|| format!("Basic {}", BASE64_STANDARD.encode(login))),
         })
     }
 }
@@ -75,9 +76,10 @@ mod tests {
 
     #[test]
     fn malformed_urls_are_rejected() {
-        for wrong in ["", "a/b", "ftp://a", "http://", "http://:80", "http://a:0", "http://a:99999", "http://a/b c\r\n"]
+        for invalid in
+            ["", "a/b", "ftp://a", "http://", "http://:80", "http://a:0", "http://a:99999", "http://a/b c\r\n"]
         {
-            assert!(Url::parse(wrong).is_err(), "{wrong}");
+            assert!(Url::parse(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -16,20 +16,20 @@ use tokio::time::Instant;
 
 /// How long a reply is held while the owner may be about to change. After a control node has failed, its workers are
 /// then accepted as soon as they have a new owner, instead of at their next attempt.
-const HOLD: Duration = Duration::from_secs(3);
+const HOLD_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a reply is held while the owner is disconnected. Its slots move after 2 s, or later if an election competes
 /// for CPU with thousands of handshakes. An earlier reply would make each of these workers connect once more.
-const FAILOVER: Duration = Duration::from_secs(6);
+const FAILOVER_HOLD_TIMEOUT: Duration = Duration::from_secs(6);
 /// A held reply is sent this long before the worker's own deadline.
-const MARGIN: Duration = Duration::from_millis(500);
+const DEADLINE_MARGIN: Duration = Duration::from_millis(500);
 /// The delay after which a worker retries if no node can accept it now.
-const RETRY_MS: u64 = 300;
+const RETRY_AFTER_MS: u64 = 300;
 /// While a reply is held, the freshness of this node's state is polled at this interval.
-const CHECK: Duration = Duration::from_millis(250);
+const FRESHNESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Accepts, redirects or defers the attach requests of workers.
 #[derive(Debug)]
-pub(crate) struct Attaching {
+pub(crate) struct Attacher {
     pub(crate) me: NodeId,
     pub(crate) name: String,
     pub(crate) group: Group,
@@ -38,18 +38,18 @@ pub(crate) struct Attaching {
 }
 
 /// The result of looking up a worker's owner in the current state.
-enum Found {
+enum OwnerLookup {
     /// This node owns the worker.
-    Mine,
+    ThisNode,
     /// Send this reply now.
-    Answer(AttachReply),
+    Reply(AttachReply),
     /// Hold this reply briefly, because the state may be about to change.
     MayChange(AttachReply),
     /// Hold this reply until the disconnected owner is replaced or reconnects.
-    OwnerAway(AttachReply),
+    OwnerDisconnected(AttachReply),
 }
 
-impl Attaching {
+impl Attacher {
     /// Registers the worker if its record is missing or outdated, and returns the reply that names its owner.
     ///
     /// # Errors
@@ -57,14 +57,14 @@ impl Attaching {
     pub(crate) async fn decide(&self, peer: &Peer, attach: &Attach, deadline: Instant) -> Result<AttachReply, Failure> {
         match self.find_owner(peer, attach, deadline).await {
             Err(Failure { code: Code::NoQuorum | Code::Unavailable | Code::Timeout | Code::Busy, message, .. }) => {
-                Ok(wait(message))
+                Ok(retry_later(message))
             }
-            decided => decided,
+            result => result,
         }
     }
 
     async fn find_owner(&self, peer: &Peer, attach: &Attach, deadline: Instant) -> Result<AttachReply, Failure> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         // Only its owner may register a known worker again, so that a clone cannot replace the worker's record.
         if self.group.state().node(peer.node).is_none() {
             self.register(peer, attach).await?;
@@ -78,64 +78,69 @@ impl Attaching {
         loop {
             changed.borrow_and_update();
             sessions.borrow_and_update();
-            let (last, hold) = match self.look_up(&self.group.state(), peer.node, attach.epoch) {
-                Found::Mine => return self.accept(peer, attach).await,
-                Found::Answer(answer) => return Ok(answer),
-                Found::MayChange(answer) => (answer, HOLD),
-                Found::OwnerAway(answer) => (answer, FAILOVER),
+            let (held_reply, hold_timeout) = match self.look_up_owner(&self.group.state(), peer.node, attach.epoch) {
+                OwnerLookup::ThisNode => return self.accept(peer, attach).await,
+                OwnerLookup::Reply(reply) => return Ok(reply),
+                OwnerLookup::MayChange(reply) => (reply, HOLD_TIMEOUT),
+                OwnerLookup::OwnerDisconnected(reply) => (reply, FAILOVER_HOLD_TIMEOUT),
             };
             tokio::select! {
                 biased;
-                () = tokio::time::sleep_until((deadline - MARGIN).min(begun + hold)) => return Ok(last),
+                () = tokio::time::sleep_until((deadline - DEADLINE_MARGIN).min(started_at + hold_timeout)) => return Ok(held_reply),
                 Ok(()) = changed.changed() => (),
                 Ok(()) = sessions.changed() => (),
-                () = tokio::time::sleep(CHECK) => (),
+                () = tokio::time::sleep(FRESHNESS_POLL_INTERVAL) => (),
             }
         }
     }
 
     /// Looks up the worker's owner. `min_epoch` is the lowest epoch that the worker accepts.
-    fn look_up(&self, state: &State, worker: NodeId, least: Epoch) -> Found {
+    fn look_up_owner(&self, state: &State, worker: NodeId, min_epoch: Epoch) -> OwnerLookup {
         if !self.group.is_fresh() {
             return match self.group.last_read(self.me) {
-                Some(_) => Found::Answer(wait(format!("control node '{}' is cut off from the others", self.name))),
-                None => Found::MayChange(wait(format!("control node '{}' has just started", self.name))),
+                Some(_) => {
+                    OwnerLookup::Reply(retry_later(format!("control node '{}' is cut off from the others", self.name)))
+                }
+                None => OwnerLookup::MayChange(retry_later(format!("control node '{}' has just started", self.name))),
             };
         }
-        if state.owner_of(worker).is_some_and(|(_, epoch)| epoch < least) {
-            return Found::MayChange(wait("no newer owner of this worker is known yet".to_owned()));
+        if state.owner_of(worker).is_some_and(|(_, epoch)| epoch < min_epoch) {
+            return OwnerLookup::MayChange(retry_later("no newer owner of this worker is known yet".to_owned()));
         }
         match ownership::owner(state, self.me, worker) {
-            Owner::Me => Found::Mine,
+            Owner::ThisNode => OwnerLookup::ThisNode,
             Owner::Other(owner) => {
-                let elsewhere = AttachReply::Elsewhere {
+                let elsewhere = AttachReply::Redirect {
                     owner: owner.id,
                     name: owner.name.clone(),
                     addresses: owner.addresses.to_vec(),
                 };
                 match (self.peers.session(owner.id).is_some(), owner.alive) {
-                    (true, _) => Found::Answer(elsewhere),
-                    (false, true) => Found::OwnerAway(elsewhere),
-                    (false, false) => Found::OwnerAway(wait(format!("its owner '{}' is not connected", owner.name))),
+                    (true, _) => OwnerLookup::Reply(elsewhere),
+                    (false, true) => OwnerLookup::OwnerDisconnected(elsewhere),
+                    (false, false) => OwnerLookup::OwnerDisconnected(retry_later(format!(
+                        "its owner '{}' is not connected",
+                        owner.name
+                    ))),
                 }
             }
-            Owner::None => Found::MayChange(wait("no control node owns workers yet".to_owned())),
+            Owner::None => OwnerLookup::MayChange(retry_later("no control node owns workers yet".to_owned())),
         }
     }
 
     /// Accepts a worker that this node owns, unless it is a clone of a connected one.
     async fn accept(&self, peer: &Peer, attach: &Attach) -> Result<AttachReply, Failure> {
-        if let Some(refusal) = self.proxies.refuse_clone(peer, attach.boot).await {
-            return Ok(refusal);
+        if let Some(rejection) = self.proxies.reject_if_clone(peer, attach.boot).await {
+            return Ok(rejection);
         }
         self.register(peer, attach).await?;
         self.group.read_index().await?;
         let state = self.group.state();
         let (Some((owner, epoch)), Some(record)) = (state.owner_of(peer.node), state.node(peer.node)) else {
-            return Ok(wait("no control node owns workers yet".to_owned()));
+            return Ok(retry_later("no control node owns workers yet".to_owned()));
         };
         if owner != self.me || epoch < attach.epoch {
-            return Ok(wait("its owner has just changed".to_owned()));
+            return Ok(retry_later("its owner has just changed".to_owned()));
         }
         Ok(AttachReply::Accepted(Accepted {
             epoch,
@@ -145,7 +150,7 @@ impl Attaching {
             owner: self.me,
             owner_name: self.name.clone(),
             level: longshore_wire::level::CURRENT,
-            index: self.group.index(),
+            index: self.group.committed_index(),
         }))
     }
 
@@ -163,7 +168,7 @@ impl Attaching {
             runtimes: attach.runtimes.clone(),
             addresses: attach.published.clone(),
             credential: peer.credential.clone(),
-            secret: peer.secret,
+            secret: peer.secret_number,
             ephemeral: attach.ephemeral,
         };
         // Check first, so that a rejected worker costs no log entry.
@@ -181,12 +186,12 @@ fn is_registered(state: &State, peer: &Peer, attach: &Attach) -> bool {
             && node.release == attach.release
             && *node.runtimes == *attach.runtimes
             && *node.credential == *peer.credential
-            && node.secret == peer.secret
+            && node.secret == peer.secret_number
             && node.ephemeral == attach.ephemeral
             && (node.is_control() || *node.addresses == *attach.published)
     })
 }
 
-fn wait(reason: String) -> AttachReply {
-    AttachReply::Wait { retry_after_ms: RETRY_MS, reason }
+fn retry_later(reason: String) -> AttachReply {
+    AttachReply::Wait { retry_after_ms: RETRY_AFTER_MS, reason }
 }

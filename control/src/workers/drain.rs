@@ -18,34 +18,36 @@ use longshore_wire::task::NodeState;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-const LIMIT: Duration = Duration::from_secs(5);
-const CHECK: Duration = Duration::from_millis(25);
+const MAX_DRAIN_DURATION: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Time for the requests to arrive that other nodes sent here before they saw the ring change.
-const LATE_REQUESTS: Duration = Duration::from_millis(250);
+const LATE_REQUEST_GRACE: Duration = Duration::from_millis(250);
 
 /// Hands this node's workers over to other control nodes.
 #[derive(Debug, Clone)]
-pub(crate) struct Drain {
+pub(crate) struct WorkerHandover {
     pub(crate) me: NodeId,
     pub(crate) group: Group,
     pub(crate) peers: Peers,
     pub(crate) proxies: Proxies,
 }
 
-impl Drain {
-    /// Runs the handover for at most `max_wait`, capped at [`LIMIT`].
-    pub(crate) async fn run(&self, deadline: Duration) {
-        let until = Instant::now() + deadline.min(LIMIT);
-        let _ = timeout_at(until, self.peers.announce_leaving()).await;
+impl WorkerHandover {
+    /// Runs the handover for at most `max_wait`, capped at [`MAX_DRAIN_DURATION`].
+    pub(crate) async fn run(&self, max_wait: Duration) {
+        let deadline = Instant::now() + max_wait.min(MAX_DRAIN_DURATION);
+        let _ = timeout_at(deadline, self.peers.announce_leaving()).await;
         let workers = self.proxies.sessions();
         if workers.is_empty() || !self.is_replaceable() {
             return;
         }
         tracing::info!(workers = workers.len(), "moving this node's workers to other control nodes");
-        let moved = timeout_at(until, self.until_moved(&workers)).await;
-        match moved {
+        let result = timeout_at(deadline, self.wait_until_moved(&workers)).await;
+        match result {
             Ok(()) => tracing::info!("all workers have moved to other control nodes"),
-            Err(_) => tracing::warn!(left = self.not_moved(&workers).len(), "timed out waiting for workers to move"),
+            Err(_) => {
+                tracing::warn!(left = self.remaining_workers(&workers).len(), "timed out waiting for workers to move")
+            }
         }
     }
 
@@ -54,18 +56,18 @@ impl Drain {
         self.peers.connected().into_iter().any(|node| !self.peers.is_leaving(node))
     }
 
-    async fn until_moved(&self, workers: &[(NodeId, Session)]) {
-        while self.is_replaceable() && !self.not_moved(workers).is_empty() {
-            let _ = timeout(CHECK, self.group.changed().changed()).await;
+    async fn wait_until_moved(&self, workers: &[(NodeId, Session)]) {
+        while self.is_replaceable() && !self.remaining_workers(workers).is_empty() {
+            let _ = timeout(POLL_INTERVAL, self.group.changed().changed()).await;
         }
-        sleep(LATE_REQUESTS).await;
-        while workers.iter().any(|(_, session)| session.calls() > 0) {
-            sleep(CHECK).await;
+        sleep(LATE_REQUEST_GRACE).await;
+        while workers.iter().any(|(_, session)| session.pending_calls() > 0) {
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// The workers that still depend on this node.
-    fn not_moved(&self, workers: &[(NodeId, Session)]) -> Vec<NodeId> {
+    fn remaining_workers(&self, workers: &[(NodeId, Session)]) -> Vec<NodeId> {
         let state = self.group.state();
         let workers = workers.iter().map(|(worker, _)| *worker);
         workers.filter(|worker| !has_moved(&state, self.me, *worker)).collect()

@@ -11,16 +11,16 @@
 //! Dropping the response stream cancels the jobs on the workers.
 
 mod audit;
-mod conversation;
+mod job_poller;
 
 use super::requests::WorkerRequests;
 use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;
 use bytes::Bytes;
-use conversation::{Asking, Conversation};
 use futures_util::{Stream, StreamExt as _, stream};
+use job_poller::{FanOutContext, JobPoller};
 use longshore_transport::Budget;
-use longshore_wire::ask::{Ask, MIN_PART, service};
+use longshore_wire::job::{JobRequest, MIN_PART_BYTES, handler};
 use longshore_wire::{Code, Failure, NodeId, RequestId, encode};
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,23 +28,23 @@ use tokio::sync::Semaphore;
 
 /// The memory budget of all fan-outs on this node. One caller can use half of it. It also limits the requests in flight
 /// to about 12,000: a session between control nodes allows 16,384, and other work needs some of them.
-const MEMORY: usize = 48 * 1024 * 1024;
+const MEMORY_BUDGET_BYTES: usize = 48 * 1024 * 1024;
 /// The memory limit of one fan-out. It allows 4,000 concurrent workers if the request body is small.
-const SHARE: usize = 16 * 1024 * 1024;
-const MAX_PART: usize = 64 * 1024;
+const MAX_BYTES_PER_FANOUT: usize = 16 * 1024 * 1024;
+const MAX_PART_BYTES: usize = 64 * 1024;
 /// The size limit of a response that is collected into one buffer.
-const MAX_WHOLE: usize = 1024 * 1024;
+const MAX_COLLECTED_BYTES: usize = 1024 * 1024;
 /// The number of multi-part responses that one fan-out collects concurrently.
-const LONG_ANSWERS: usize = 16;
+const MAX_CONCURRENT_COLLECTS: usize = 16;
 /// An `exec` command may restart its worker or the network, so both sides tolerate a disconnect of this length.
-const RESTART: Duration = Duration::from_secs(60);
+const EXEC_DISCONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A request to a set of workers.
 #[derive(Debug)]
-pub(crate) struct Question {
+pub(crate) struct FanOutRequest {
     pub(crate) workers: Vec<NodeId>,
     /// The name of the worker's request handler, as in [`service`].
-    pub(crate) service: &'static str,
+    pub(crate) handler: &'static str,
     /// The encoded request, in the handler's own format.
     pub(crate) body: Vec<u8>,
     /// The caller's identity, for audit records and the memory budget.
@@ -52,21 +52,21 @@ pub(crate) struct Question {
     /// The timeout for each worker.
     pub(crate) timeout: Duration,
     /// The maximum number of workers that run the request concurrently.
-    pub(crate) batch: Option<usize>,
+    pub(crate) max_concurrency: Option<usize>,
     /// For long jobs with little output: how long a started job continues while its worker is disconnected.
-    pub(crate) away: Option<Duration>,
+    pub(crate) disconnect_timeout: Option<Duration>,
 }
 
 /// A part of one worker's response.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct WorkerResponse {
     pub(crate) worker: NodeId,
-    pub(crate) event: Event,
+    pub(crate) event: ResponseEvent,
 }
 
-/// The content of a [`Answer`].
+/// The content of a [`WorkerResponse`].
 #[derive(Debug)]
-pub(crate) enum Event {
+pub(crate) enum ResponseEvent {
     /// A part of the response. More parts follow.
     Part(Bytes),
     /// The last part, or a failure whose outcome says whether the request was executed.
@@ -85,7 +85,7 @@ pub(crate) struct FanOut {
 
 impl FanOut {
     pub(crate) fn new(group: Group, requests: WorkerRequests, lifecycle: Lifecycle) -> Self {
-        Self { group, requests, lifecycle, memory: Budget::new("requests to workers", MEMORY), id: None }
+        Self { group, requests, lifecycle, memory: Budget::new("requests to workers", MEMORY_BUDGET_BYTES), id: None }
     }
 
     /// Returns a handle for a single request, whose result the workers store under `id`.
@@ -94,16 +94,19 @@ impl FanOut {
     }
 
     /// Sends the request, and yields each part of each response as it arrives. Every worker's response ends with an
-    /// [`Event::End`].
+    /// [`ResponseEvent::End`].
     ///
     /// # Errors
     /// [`Code::Busy`] if the memory budget for fan-outs is exhausted.
-    pub(crate) fn ask(&self, question: Question) -> Result<impl Stream<Item = Answer> + Send + use<>, Failure> {
-        let (conversations, parallel, mut outcomes) = self.start(question)?;
-        let answers = conversations.map(|conversation| Box::pin(conversation.answers())).flatten_unordered(parallel);
-        Ok(answers.inspect(move |answer| {
-            if let (Some(outcomes), Event::End(result)) = (&mut outcomes, &answer.event) {
-                outcomes.note(answer.worker, result);
+    pub(crate) fn stream_responses(
+        &self,
+        request: FanOutRequest,
+    ) -> Result<impl Stream<Item = WorkerResponse> + Send + use<>, Failure> {
+        let (pollers, concurrency, mut outcomes) = self.start(request)?;
+        let responses = pollers.map(|poller| Box::pin(poller.into_stream())).flatten_unordered(concurrency);
+        Ok(responses.inspect(move |response| {
+            if let (Some(outcomes), ResponseEvent::End(result)) = (&mut outcomes, &response.event) {
+                outcomes.add(response.worker, result);
             }
         }))
     }
@@ -112,17 +115,17 @@ impl FanOut {
     ///
     /// # Errors
     /// See [`Self::ask`].
-    pub(crate) fn ask_whole(
+    pub(crate) fn collect_responses(
         &self,
-        question: Question,
+        request: FanOutRequest,
     ) -> Result<impl Stream<Item = (NodeId, Result<Bytes, Failure>)> + Send + use<>, Failure> {
-        let (conversations, parallel, mut outcomes) = self.start(question)?;
-        let long = Arc::new(Semaphore::new(LONG_ANSWERS));
-        let whole = move |conversation: Conversation| conversation.whole(Arc::clone(&long));
-        let answers = conversations.map(whole).buffer_unordered(parallel);
-        Ok(answers.inspect(move |(worker, result)| {
+        let (pollers, concurrency, mut outcomes) = self.start(request)?;
+        let collect_permits = Arc::new(Semaphore::new(MAX_CONCURRENT_COLLECTS));
+        let collect = move |poller: JobPoller| poller.collect(Arc::clone(&collect_permits));
+        let responses = pollers.map(collect).buffer_unordered(concurrency);
+        Ok(responses.inspect(move |(worker, result)| {
             if let Some(outcomes) = &mut outcomes {
-                outcomes.note(*worker, result);
+                outcomes.add(*worker, result);
             }
         }))
     }
@@ -131,45 +134,56 @@ impl FanOut {
     /// concurrently, and the recorder of their outcomes.
     fn start(
         &self,
-        question: Question,
-    ) -> Result<(impl Stream<Item = Conversation> + Send + use<>, usize, Option<audit::Outcomes>), Failure> {
-        let Question { workers, body, caller, batch, away, .. } = &question;
+        request: FanOutRequest,
+    ) -> Result<(impl Stream<Item = JobPoller> + Send + use<>, usize, Option<audit::OutcomeRecorder>), Failure> {
+        let FanOutRequest { workers, body, caller, max_concurrency, disconnect_timeout, .. } = &request;
         let body_bytes = body.len();
-        let memory_limited_workers = (SHARE / (MIN_PART + body_bytes)).max(1);
-        let parallel = batch.unwrap_or(memory_limited_workers).min(memory_limited_workers).min(workers.len()).max(1);
-        let max_part_bytes = if away.is_some() { MIN_PART } else { MAX_PART };
-        let part = (SHARE / parallel).saturating_sub(body_bytes).clamp(MIN_PART, max_part_bytes);
-        let memory = self.memory.open(caller, parallel * (part + body_bytes)).ok_or_else(|| {
+        let memory_limited_workers = (MAX_BYTES_PER_FANOUT / (MIN_PART_BYTES + body_bytes)).max(1);
+        let concurrency =
+            max_concurrency.unwrap_or(memory_limited_workers).min(memory_limited_workers).min(workers.len()).max(1);
+        let max_part_bytes = if disconnect_timeout.is_some() { MIN_PART_BYTES } else { MAX_PART_BYTES };
+        let part_bytes =
+            (MAX_BYTES_PER_FANOUT / concurrency).saturating_sub(body_bytes).clamp(MIN_PART_BYTES, max_part_bytes);
+        let memory = self.memory.open(caller, concurrency * (part_bytes + body_bytes)).ok_or_else(|| {
             let message = "this control node has too many requests to workers in progress; try again later, or use another control node";
             Failure::new(Code::Busy, message)
         })?;
         // Exempt the account from idle eviction: every request has a deadline anyway.
-        memory.works();
-        let outcomes = audit::begin(&self.group, &question);
-        let Question { workers, service, body, caller, timeout, away, .. } = question;
-        let is_exec = [service::EXEC, service::EXEC_WITH_INPUT].contains(&service);
-        let away = if is_exec { RESTART } else { away.unwrap_or_default() };
-        let [timeout_ms, away_ms] = [timeout, away].map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-        let part = u32::try_from(part).expect("a part has at most 64 KiB");
-        let ask = Ask { id: self.id, service: service.to_owned(), body, caller, timeout_ms, away_ms, part };
-        let asking = Arc::new(Asking {
+        memory.mark_active();
+        let outcomes = audit::record_start(&self.group, &request);
+        let FanOutRequest { workers, handler, body, caller, timeout, disconnect_timeout, .. } = request;
+        let is_exec = [handler::EXEC, handler::EXEC_WITH_INPUT].contains(&handler);
+        let disconnect_timeout = if is_exec { EXEC_DISCONNECT_TIMEOUT } else { disconnect_timeout.unwrap_or_default() };
+        let [timeout_ms, away_ms] =
+            [timeout, disconnect_timeout].map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+        let part_bytes = u32::try_from(part_bytes).expect("a part has at most 64 KiB");
+        let ask = JobRequest {
+            id: self.id,
+            service: handler.to_owned(),
+            body,
+            caller,
+            timeout_ms,
+            disconnect_grace_ms: away_ms,
+            max_part_bytes: part_bytes,
+        };
+        let context = Arc::new(FanOutContext {
             requests: self.requests.clone(),
             lifecycle: self.lifecycle.clone(),
             body: encode(&ask).into(),
-            part,
+            max_part_bytes: part_bytes,
             timeout,
-            away,
+            disconnect_timeout,
             _memory: memory,
         });
-        let begin = move |worker| Conversation::new(Arc::clone(&asking), worker);
-        let audited = outcomes.is_some().then(|| self.group.clone());
+        let new_poller = move |worker| JobPoller::new(Arc::clone(&context), worker);
+        let audit_group = outcomes.is_some().then(|| self.group.clone());
         let workers = stream::once(async move {
             // The job may take this node down, so its audit record must be on disk first.
-            if let Some(group) = audited {
-                group.audit().queue.saved().await;
+            if let Some(group) = audit_group {
+                group.audit().queue.wait_until_saved().await;
             }
             stream::iter(workers)
         });
-        Ok((Box::pin(workers).flatten().map(begin), parallel, outcomes))
+        Ok((Box::pin(workers).flatten().map(new_poller), concurrency, outcomes))
     }
 }

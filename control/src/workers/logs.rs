@@ -14,11 +14,11 @@ use super::route::Hop;
 use crate::consensus::Group;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use longshore_state::{Node, Selector, State, Task, Wanted};
+use longshore_state::{DesiredInstanceState, Node, Selector, State, Task};
 use longshore_transport::{Account, Budget};
-use longshore_wire::log::{LogPage, LogRequest, MAX_LOG_PAGE};
+use longshore_wire::log::{LogPage, LogRequest, MAX_LOG_PAGE_BYTES};
 use longshore_wire::{Code, Failure, NodeId, RequestId, TaskId, class, decode, encode};
-use source::Source;
+use source::LogSource;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,16 +26,16 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 /// The memory budget of all log readers on this node. One caller can use half of it.
-const MEMORY: usize = 64 * 1024 * 1024;
+const MEMORY_BUDGET_BYTES: usize = 64 * 1024 * 1024;
 /// The total size of one reader's pages. With many tasks, each page is small.
-const PAGES: usize = 4 * 1024 * 1024;
+const PAGE_BYTES_PER_READER: usize = 4 * 1024 * 1024;
 /// The number of workers that one reader queries concurrently.
-const PARALLEL: usize = 128;
-const DEADLINE: Duration = Duration::from_secs(10);
+const MAX_CONCURRENT_REQUESTS: usize = 128;
+const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a followed task is polled for new lines.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// With many tasks the interval grows, so that an idle reader costs at most 1,000 requests per second.
-const POLL_PER_TASK: Duration = Duration::from_millis(1);
+const POLL_INTERVAL_PER_TASK: Duration = Duration::from_millis(1);
 
 /// How long a reader follows new output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,7 +69,7 @@ pub(crate) struct LogSelection {
 pub(crate) struct Origin {
     pub(crate) task: TaskId,
     pub(crate) worker: NodeId,
-    pub(crate) name: String,
+    pub(crate) worker_name: String,
 }
 
 /// A log line, or a change in the status of a log's source.
@@ -100,7 +100,7 @@ pub(crate) struct Logs {
     memory: Budget,
 }
 
-type Reply = (NodeId, Result<LogPage, Failure>);
+type PageReply = (NodeId, Result<LogPage, Failure>);
 
 /// One caller's position in the merged output.
 pub(crate) struct LogReader {
@@ -108,9 +108,9 @@ pub(crate) struct LogReader {
     requests: WorkerRequests,
     memory: Account,
     selection: LogSelection,
-    sources: BTreeMap<NodeId, Source>,
+    sources: BTreeMap<NodeId, LogSource>,
     /// Requests to workers that were unreachable. They run in the background, so they never delay a step.
-    retries: JoinSet<Reply>,
+    retries: JoinSet<PageReply>,
     next_poll: Instant,
     /// Whether more output may arrive.
     is_following: bool,
@@ -118,7 +118,7 @@ pub(crate) struct LogReader {
 
 impl Logs {
     pub(crate) fn new(group: Group, requests: WorkerRequests) -> Self {
-        Self { group, requests, memory: Budget::new("log readers", MEMORY) }
+        Self { group, requests, memory: Budget::new("log readers", MEMORY_BUDGET_BYTES) }
     }
 
     /// Creates a reader at the start of the selected output.
@@ -126,19 +126,20 @@ impl Logs {
     /// # Errors
     /// [`Code::Busy`] if the memory budget for log readers is exhausted.
     pub(crate) fn read(&self, caller: &str, selection: LogSelection) -> Result<LogReader, Failure> {
-        let memory = self.memory.open(caller, 0).ok_or_else(busy)?;
+        let memory = self.memory.open(caller, 0).ok_or_else(busy_failure)?;
         // Exempt the account from idle eviction: the HTTP server disconnects a caller that stops reading.
-        memory.works();
+        memory.mark_active();
         let state = self.group.state();
         // A large fleet always has some disconnected workers. They are included only if they have a task or were named.
         let tasks: BTreeSet<NodeId> = selection.tasks(&state).into_keys().collect();
-        let is_asked = |node: &&Node| !node.is_away() || selection.worker.is_some() || tasks.contains(&node.id);
-        let source = |node: &Node| (node.id, Source::new(&selection.instance, node, selection.tail));
+        let should_query =
+            |node: &&Node| !node.is_disconnected() || selection.worker.is_some() || tasks.contains(&node.id);
+        let source = |node: &Node| (node.id, LogSource::new(&selection.instance, node, selection.tail));
         Ok(LogReader {
             group: self.group.clone(),
             requests: self.requests.clone(),
             memory,
-            sources: selection.workers(&state).into_iter().filter(is_asked).map(source).collect(),
+            sources: selection.workers(&state).into_iter().filter(should_query).map(source).collect(),
             retries: JoinSet::new(),
             next_poll: Instant::now(),
             is_following: selection.follow != Follow::No,
@@ -176,7 +177,7 @@ impl LogSelection {
 impl LogReader {
     /// Whether any worker has returned a log.
     pub(crate) fn has_found_log(&self) -> bool {
-        self.sources.values().any(Source::has_log)
+        self.sources.values().any(LogSource::has_log)
     }
 
     /// Returns the next items, which may be none, or `None` at the end of the output.
@@ -185,18 +186,18 @@ impl LogReader {
     /// [`Code::Busy`] if the lines exceed this caller's memory budget, [`Code::Forbidden`] if a worker no longer
     /// matches the token's selector.
     pub(crate) async fn step(&mut self) -> Result<Option<Vec<LogItem>>, Failure> {
-        if !self.sources.values().any(Source::is_behind) {
+        if !self.sources.values().any(LogSource::is_behind) {
             if !self.is_following {
                 return Ok(None);
             }
             sleep_until(self.next_poll).await;
         }
         if self.is_following && Instant::now() >= self.next_poll {
-            self.poll();
+            self.poll_tasks();
         }
         self.check_site()?;
-        let mut items = self.fetch().await?;
-        let until = self.sources.values().filter_map(Source::complete_until).min();
+        let mut items = self.fetch_pages().await?;
+        let until = self.sources.values().filter_map(LogSource::complete_until).min();
         let mut lines: Vec<_> = self.sources.values_mut().flat_map(|source| source.take_lines(until)).collect();
         // Stable, so that the lines of one task keep their order.
         lines.sort_by_key(|(time, _)| *time);
@@ -215,83 +216,88 @@ impl LogReader {
 
     /// Marks the tasks that may have new output. The state is read before the logs, so the last page of a finished task
     /// includes its last line.
-    fn poll(&mut self) {
+    fn poll_tasks(&mut self) {
         let state = self.group.state();
         let selection = &self.selection;
         let tasks = selection.tasks(&state);
         for node in tasks.keys().filter_map(|worker| state.node(*worker)) {
-            self.sources.entry(node.id).or_insert_with(|| Source::new(&selection.instance, node, None));
+            self.sources.entry(node.id).or_insert_with(|| LogSource::new(&selection.instance, node, None));
         }
         for (worker, source) in &mut self.sources {
-            source.note_task(tasks.get(worker).map(|task| (task.revision, has_ended(task))));
+            source.update_task(tasks.get(worker).map(|task| (task.revision, has_finished(task))));
         }
-        let is_wanted = state.instance(&selection.instance).is_some_and(|instance| instance.wanted != Wanted::Stopped);
-        let awaits_task = tasks.is_empty() && is_wanted && selection.worker.is_none();
-        let is_away = |task: &Task| state.node(task.node).is_none_or(Node::is_away);
-        let may_write = |task: &&Task| !has_ended(task) && (is_wanted || !is_away(task));
+        let should_run = state
+            .instance(&selection.instance)
+            .is_some_and(|instance| instance.desired_state != DesiredInstanceState::Stopped);
+        let awaits_task = tasks.is_empty() && should_run && selection.worker.is_none();
+        let is_disconnected = |task: &Task| state.node(task.node).is_none_or(Node::is_disconnected);
+        let may_write = |task: &&Task| !has_finished(task) && (should_run || !is_disconnected(task));
         self.is_following = selection.follow == Follow::Forever || awaits_task || tasks.values().any(may_write);
-        self.next_poll = Instant::now() + POLL.max(POLL_PER_TASK * u32::try_from(tasks.len()).unwrap_or(u32::MAX));
+        self.next_poll =
+            Instant::now() + POLL_INTERVAL.max(POLL_INTERVAL_PER_TASK * u32::try_from(tasks.len()).unwrap_or(u32::MAX));
     }
 
     /// Fetches a page for each source that needs one. Returns the status changes of the sources.
-    async fn fetch(&mut self) -> Result<Vec<LogItem>, Failure> {
+    async fn fetch_pages(&mut self) -> Result<Vec<LogItem>, Failure> {
         self.sources.retain(|_, source| source.is_needed());
-        let bytes = (PAGES / self.sources.len().max(1)).clamp(1, MAX_LOG_PAGE as usize) as u32;
+        let page_bytes =
+            (PAGE_BYTES_PER_READER / self.sources.len().max(1)).clamp(1, MAX_LOG_PAGE_BYTES as usize) as u32;
         let requests = self.requests.clone();
         let run = self.selection.run;
-        let mut news = Vec::new();
+        let mut status_items = Vec::new();
         while let Some(retried) = self.retries.try_join_next() {
             let reply = retried.map_err(|error| Failure::new(Code::Internal, error.to_string()))?;
-            self.accept(reply, &mut news);
+            self.handle_reply(reply, &mut status_items);
         }
         let mut due = Vec::new();
         for (worker, source) in &mut self.sources {
-            if source.needs_page(bytes) {
-                due.push((*worker, source.request(run, bytes)));
-            } else if self.retries.len() < PARALLEL && source.begin_retry() {
-                self.retries.spawn(ask(requests.clone(), *worker, source.request(run, bytes)));
+            if source.needs_page(page_bytes) {
+                due.push((*worker, source.page_request(run, page_bytes)));
+            } else if self.retries.len() < MAX_CONCURRENT_REQUESTS && source.try_start_retry() {
+                self.retries.spawn(request_page(requests.clone(), *worker, source.page_request(run, page_bytes)));
             }
         }
-        let mut held: usize = self.sources.values().map(Source::memory).sum();
-        let asking = stream::iter(due).map(move |(worker, request)| ask(requests.clone(), worker, request));
-        let mut replies = asking.buffer_unordered(PARALLEL);
+        let mut memory_bytes: usize = self.sources.values().map(LogSource::memory_bytes).sum();
+        let page_requests =
+            stream::iter(due).map(move |(worker, request)| request_page(requests.clone(), worker, request));
+        let mut replies = page_requests.buffer_unordered(MAX_CONCURRENT_REQUESTS);
         while let Some(reply) = replies.next().await {
-            held += self.accept(reply, &mut news);
-            if !self.memory.hold(held) {
-                return Err(busy());
+            memory_bytes += self.handle_reply(reply, &mut status_items);
+            if !self.memory.try_resize(memory_bytes) {
+                return Err(busy_failure());
             }
         }
-        Ok(news)
+        Ok(status_items)
     }
 
     /// Passes a reply to its source. Returns the additional memory that the source now uses, in bytes.
-    fn accept(&mut self, (worker, page): Reply, news: &mut Vec<LogItem>) -> usize {
+    fn handle_reply(&mut self, (worker, page): PageReply, status_items: &mut Vec<LogItem>) -> usize {
         let Some(source) = self.sources.get_mut(&worker) else { return 0 };
-        let before = source.memory();
-        source.accept(page, news);
-        source.memory() - before
+        let before = source.memory_bytes();
+        source.handle_reply(page, status_items);
+        source.memory_bytes() - before
     }
 }
 
 /// Whether the task will write no more output. An unassigned task does not count, because it may still get a successor.
-fn has_ended(task: &Task) -> bool {
+fn has_finished(task: &Task) -> bool {
     task.assigned && task.state().is_final()
 }
 
-async fn ask(requests: WorkerRequests, worker: NodeId, request: LogRequest) -> Reply {
+async fn request_page(requests: WorkerRequests, worker: NodeId, request: LogRequest) -> PageReply {
     let request = WorkerRequest {
         worker,
         id: RequestId::default(),
         class: class::LOGS.to_owned(),
         body: encode(&request).into(),
         hop: Hop::Allowed,
-        deadline: Instant::now() + DEADLINE,
+        deadline: Instant::now() + PAGE_TIMEOUT,
     };
-    let unreadable = |error| Failure::new(Code::Corrupt, format!("cannot decode the worker's response: {error}"));
-    (worker, requests.send(&request).await.and_then(|body| decode(&body).map_err(unreadable)))
+    let decode_failure = |error| Failure::new(Code::Corrupt, format!("cannot decode the worker's response: {error}"));
+    (worker, requests.send(&request).await.and_then(|body| decode(&body).map_err(decode_failure)))
 }
 
-fn busy() -> Failure {
+fn busy_failure() -> Failure {
     Failure::new(
         Code::Busy,
         "this control node is buffering too much task output; select fewer workers, or try again later",

@@ -12,13 +12,13 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 /// A control node that does not respond within this time is omitted.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The name, help text and value of a per-worker metric.
-type Series = (&'static str, &'static str, fn(&NodeSummary) -> f64);
+type WorkerMetric = (&'static str, &'static str, fn(&NodeSummary) -> f64);
 
 /// Keep this list short: each metric has one series per worker.
-const SERIES: [Series; 3] = [
+const WORKER_METRICS: [WorkerMetric; 3] = [
     ("longshore_worker_load", "One-minute load average per CPU.", |machine| {
         machine.load / f64::from(machine.cpus.max(1))
     }),
@@ -27,20 +27,20 @@ const SERIES: [Series; 3] = [
 ];
 
 /// Returns the machine summaries of all workers that are connected to any control node.
-pub(crate) async fn machines(proxies: &Proxies, peers: &Peers) -> HashMap<NodeId, NodeSummary> {
-    let mut asking = JoinSet::new();
+pub(crate) async fn collect_machines(proxies: &Proxies, peers: &Peers) -> HashMap<NodeId, NodeSummary> {
+    let mut requests = JoinSet::new();
     for peer in peers.connected() {
         let peers = peers.clone();
-        asking.spawn(async move {
-            let reply = peers.request(peer, class::NODE_SUMMARIES, "", PATIENCE).await?;
+        requests.spawn(async move {
+            let reply = peers.request(peer, class::NODE_SUMMARIES, "", REQUEST_TIMEOUT).await?;
             decode::<Vec<NodeSummary>>(&reply).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))
         });
     }
-    let own = proxies.machines().into_iter();
-    let mut machines: HashMap<_, _> = own.map(|machine| (machine.node, (*machine).clone())).collect();
-    while let Some(answer) = asking.join_next().await {
-        match answer {
-            Ok(Ok(theirs)) => machines.extend(theirs.into_iter().map(|machine| (machine.node, machine))),
+    let local = proxies.machines().into_iter();
+    let mut machines: HashMap<_, _> = local.map(|machine| (machine.node, (*machine).clone())).collect();
+    while let Some(result) = requests.join_next().await {
+        match result {
+            Ok(Ok(remote)) => machines.extend(remote.into_iter().map(|machine| (machine.node, machine))),
             Ok(Err(failure)) => tracing::debug!(%failure, "failed to get machine summaries from a control node"),
             Err(error) => tracing::error!(%error, "a request for machine summaries panicked"),
         }
@@ -52,7 +52,7 @@ pub(crate) async fn machines(proxies: &Proxies, peers: &Peers) -> HashMap<NodeId
 pub(super) fn write_metrics(proxies: &Proxies, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let machines = proxies.machines();
     let state = proxies.state();
-    for (name, help, value) in SERIES {
+    for (name, help, value) in WORKER_METRICS {
         let series = machines.iter().filter_map(|machine| {
             // The short id is needed because several workers may have the same name.
             state.node(machine.node).map(|node| ([node.name.clone(), node.short_id.to_string()], value(machine)))

@@ -11,16 +11,16 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// Changes within this window are coalesced, so that a flow that starts on 1,000 workers wakes the proxies only once.
-const COALESCE: Duration = Duration::from_millis(20);
+const COALESCE_WINDOW: Duration = Duration::from_millis(20);
 /// With fewer proxies, waking them twice takes less time than the window.
-const MANY: usize = 100;
+const COALESCE_MIN_PROXIES: usize = 100;
 /// Freshness must be polled, because nothing wakes the loop when the state becomes stale.
-const CHECK: Duration = Duration::from_millis(250);
+const FRESHNESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The owner of a worker.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Owner<'a> {
-    Me,
+    ThisNode,
     Other(&'a Node),
     /// There is no owner yet.
     None,
@@ -29,7 +29,7 @@ pub(crate) enum Owner<'a> {
 /// Looks up the owner of a worker.
 pub(crate) fn owner(state: &State, me: NodeId, worker: NodeId) -> Owner<'_> {
     match state.owner_of(worker) {
-        Some((owner, _)) if owner == me => Owner::Me,
+        Some((owner, _)) if owner == me => Owner::ThisNode,
         Some((owner, _)) => state.node(owner).map_or(Owner::None, Owner::Other),
         None => Owner::None,
     }
@@ -37,15 +37,15 @@ pub(crate) fn owner(state: &State, me: NodeId, worker: NodeId) -> Owner<'_> {
 
 /// Wakes the proxies of the workers that a state change affects. Wakes all proxies when this node's state becomes stale
 /// or fresh again.
-pub(crate) async fn follow(group: Group, proxies: Proxies) {
+pub(crate) async fn wake_proxies_on_change(group: Group, proxies: Proxies) {
     let mut changed = group.changed();
-    let mut seen = group.state();
+    let mut previous_state = group.state();
     let mut was_fresh = false;
     proxies.refresh(None);
     loop {
         tokio::select! {
             changed = changed.changed() => if changed.is_err() { return },
-            () = sleep(CHECK) => (),
+            () = sleep(FRESHNESS_POLL_INTERVAL) => (),
         }
         if group.is_fresh() != was_fresh {
             was_fresh = !was_fresh;
@@ -59,14 +59,14 @@ pub(crate) async fn follow(group: Group, proxies: Proxies) {
             proxies.refresh(None);
         }
         let state = group.state();
-        if state.same_but_for_kv(&seen) {
+        if state.same_except_kv(&previous_state) {
             continue;
         }
-        if proxies.count() >= MANY {
-            sleep(COALESCE).await;
+        if proxies.count() >= COALESCE_MIN_PROXIES {
+            sleep(COALESCE_WINDOW).await;
         }
-        let newer = group.state();
-        proxies.refresh(newer.touched(&seen).as_ref());
-        seen = newer;
+        let current_state = group.state();
+        proxies.refresh(current_state.changed_workers(&previous_state).as_ref());
+        previous_state = current_state;
     }
 }

@@ -21,14 +21,14 @@ mod reconcile;
 mod report;
 mod secrets;
 
-pub(crate) use connection::{Attached, WorkerConnection};
+pub(crate) use connection::{AttachedSession, WorkerConnection};
 
 use super::{machines, redirect};
 use crate::consensus::Group;
 use crate::lifecycle::{Lifecycle, restart_on_panic};
 use crate::metrics::write_gauges;
+use crate::resources::blobs::{Blobs, Replication};
 use crate::secret_keys::SecretKeys;
-use crate::services::blobs::{Blobs, Replication};
 use longshore_state::State;
 use longshore_transport::Session;
 use longshore_wire::info::NodeSummary;
@@ -52,8 +52,8 @@ type Connections = HashMap<NodeId, Arc<WorkerConnection>>;
 /// A handle to all proxies of this node. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Proxies {
-    shared: Arc<ProxyOptions>,
-    transfers: Arc<Semaphore>,
+    options: Arc<ProxyOptions>,
+    transfer_permits: Arc<Semaphore>,
     connections: Arc<RwLock<Connections>>,
 }
 
@@ -72,7 +72,7 @@ pub(crate) struct ProxyOptions {
 
 impl Collector for Proxies {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let state = self.shared.group.state();
+        let state = self.options.group.state();
         let connected = state.workers().filter(|worker| worker.state != NodeState::NotConnected).count();
         let clones = state.workers().filter(|worker| worker.clone.is_some()).count();
         let gauges = [
@@ -97,7 +97,7 @@ impl Collector for Proxies {
 impl Proxies {
     pub(crate) fn new(options: ProxyOptions) -> Self {
         let transfers = Arc::new(Semaphore::new(MAX_TRANSFERS));
-        Self { shared: Arc::new(options), transfers, connections: Arc::default() }
+        Self { options: Arc::new(options), transfer_permits: transfers, connections: Arc::default() }
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Connections> {
@@ -109,7 +109,7 @@ impl Proxies {
     }
 
     /// Returns the live session of a worker that this node owns.
-    pub(crate) fn attached(&self, worker: NodeId) -> Option<Attached> {
+    pub(crate) fn attached(&self, worker: NodeId) -> Option<AttachedSession> {
         self.read().get(&worker)?.attached()
     }
 
@@ -132,21 +132,26 @@ impl Proxies {
 
     /// The state that this node has applied.
     pub(super) fn state(&self) -> Arc<State> {
-        self.shared.group.state()
+        self.options.group.state()
     }
 
     /// Returns the slot's epoch if this node owns the worker.
-    pub(crate) fn owned(&self, worker: NodeId) -> Option<Epoch> {
-        let state = self.shared.group.state();
+    pub(crate) fn owned_epoch(&self, worker: NodeId) -> Option<Epoch> {
+        let state = self.options.group.state();
         state.node(worker)?;
-        state.owner_of(worker).filter(|(owner, _)| *owner == self.shared.me).map(|(_, epoch)| epoch)
+        state.owner_of(worker).filter(|(owner, _)| *owner == self.options.me).map(|(_, epoch)| epoch)
     }
 
     /// Hands a worker's session to its proxy. Returns `None` if this node no longer owns the worker.
-    pub(crate) fn attach(&self, worker: NodeId, attached: Attached, report: Report) -> Option<Arc<WorkerConnection>> {
+    pub(crate) fn attach(
+        &self,
+        worker: NodeId,
+        attached: AttachedSession,
+        report: Report,
+    ) -> Option<Arc<WorkerConnection>> {
         let mut connections = self.write();
-        self.owned(worker)?;
-        let connection = self.connection(&mut connections, worker);
+        self.owned_epoch(worker)?;
+        let connection = self.get_or_spawn(&mut connections, worker);
         // Attach under the lock: a proxy that retired in between would never see this session.
         connection.attach(attached, report);
         Some(connection)
@@ -155,7 +160,7 @@ impl Proxies {
     /// Ensures that every worker of this node has a proxy, and wakes the proxies of the `changed` workers, or all
     /// proxies.
     pub(crate) fn refresh(&self, changed: Option<&BTreeSet<NodeId>>) {
-        let state = self.shared.group.state();
+        let state = self.options.group.state();
         let workers: Vec<NodeId> = match changed {
             // Include the proxies of workers that were just removed, so that they exit.
             None => self.read().keys().copied().chain(state.workers().map(|worker| worker.id)).collect(),
@@ -172,23 +177,23 @@ impl Proxies {
                 }
             }
         }
-        missing.retain(|worker| state.owner_of(*worker).is_some_and(|(owner, _)| owner == self.shared.me));
+        missing.retain(|worker| state.owner_of(*worker).is_some_and(|(owner, _)| owner == self.options.me));
         if !missing.is_empty() {
             let mut connections = self.write();
             for worker in missing {
-                self.connection(&mut connections, worker);
+                self.get_or_spawn(&mut connections, worker);
             }
         }
     }
 
     /// Returns a worker's connection. If there is none, creates it and spawns its proxy.
-    fn connection(&self, connections: &mut Connections, worker: NodeId) -> Arc<WorkerConnection> {
+    fn get_or_spawn(&self, connections: &mut Connections, worker: NodeId) -> Arc<WorkerConnection> {
         let start = || {
             let connection = Arc::new(WorkerConnection::new(worker));
             let proxies = self.clone();
             let actor_connection = Arc::clone(&connection);
             let run_actor = move || actor::Actor::new(proxies.clone(), Arc::clone(&actor_connection)).run();
-            self.shared.lifecycle.spawn_work(supervise(Arc::clone(&connection), run_actor));
+            self.options.lifecycle.spawn_task(supervise(Arc::clone(&connection), run_actor));
             connection
         };
         Arc::clone(connections.entry(worker).or_insert_with(start))
@@ -198,7 +203,7 @@ impl Proxies {
     /// mutually exclusive with [`Proxies::attach`], so every attached session has a proxy.
     fn retire(&self, worker: NodeId) -> bool {
         let mut connections = self.write();
-        if self.owned(worker).is_some() {
+        if self.owned_epoch(worker).is_some() {
             return false;
         }
         connections.remove(&worker);
@@ -209,7 +214,7 @@ impl Proxies {
     /// recovered.
     async fn notify_cut_off(&self, worker: NodeId, session: &Session, is_cut_off: bool) -> Result<(), Failure> {
         let addresses = if is_cut_off {
-            redirect::directions(&self.shared.group.state(), self.shared.me, worker)
+            redirect::redirect_addresses(&self.options.group.state(), self.options.me, worker)
         } else {
             Vec::new()
         };
@@ -218,7 +223,7 @@ impl Proxies {
 
     /// Notifies a worker of its new owner.
     pub(crate) async fn notify_moved(&self, worker: NodeId, session: &Session) {
-        let state = self.shared.group.state();
+        let state = self.options.group.state();
         let owner = state.owner_of(worker).and_then(|(owner, _)| state.node(owner));
         let Some(owner) = owner else { return };
         let moved = Moved { owner: owner.id, name: owner.name.clone(), addresses: owner.addresses.to_vec() };
@@ -245,7 +250,7 @@ async fn supervise<F: Future<Output = ()>>(connection: Arc<WorkerConnection>, pr
 mod tests {
     use super::*;
     use longshore_transport::{
-        Identity, Keyring, RefuseAll, Secret, SessionOptions, client_handshake, make_verifier, memory_pair,
+        Identity, Keyring, RejectAll, Secret, SessionOptions, client_handshake, make_verifier, memory_pair,
         server_handshake,
     };
     use longshore_wire::credential::MIN_ITERATIONS;
@@ -253,10 +258,10 @@ mod tests {
     use tokio::sync::watch;
     use tokio::time::timeout;
 
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
     /// Returns the worker's end and the control node's end of a session.
-    async fn session(worker: NodeId) -> (Session, Session) {
+    async fn session_pair(worker: NodeId) -> (Session, Session) {
         let secret = || Secret::from_bytes(b"a secret of the workers").unwrap();
         let verifier = make_verifier(&secret(), "worker", Role::Worker, MIN_ITERATIONS);
         let find = |_: &str| Some(verifier.clone());
@@ -267,7 +272,7 @@ mod tests {
         let (client, server) = memory_pair();
         let (client, server) =
             tokio::join!(client_handshake(client, &worker, &keyring), server_handshake(server, &control, &find));
-        let start = |link| Session::start(link, SessionOptions::default(), Arc::new(RefuseAll));
+        let start = |link| Session::start(link, SessionOptions::default(), Arc::new(RejectAll));
         (start(client.unwrap()), start(server.unwrap()))
     }
 
@@ -275,9 +280,9 @@ mod tests {
     async fn panicking_proxy_restarts_without_stopping_the_node() {
         let (lifecycle, _requests) = Lifecycle::new();
         let connection = Arc::new(WorkerConnection::new(NodeId::from(1)));
-        let (worker, session) = session(NodeId::from(1)).await;
+        let (worker, session) = session_pair(NodeId::from(1)).await;
         let attached =
-            Attached { number: 1, boot: RequestId::from_u128(1), level: 2, platform: Default::default(), session };
+            AttachedSession { id: 1, boot: RequestId::from_u128(1), level: 2, platform: Default::default(), session };
         connection.attach(attached, Report { state: NodeState::Ready, tasks: vec![], archives: vec![] });
         let (count, mut starts) = watch::channel(0);
         let proxy = move || {
@@ -288,11 +293,11 @@ mod tests {
                 std::future::pending().await
             }
         };
-        lifecycle.spawn_work(supervise(Arc::clone(&connection), proxy));
-        let ending = timeout(PATIENCE, worker.closed()).await.unwrap();
-        assert!(ending.retry_after.is_some_and(|delay| !delay.is_zero()), "{ending:?}");
+        lifecycle.spawn_task(supervise(Arc::clone(&connection), proxy));
+        let close_reason = timeout(TEST_TIMEOUT, worker.closed()).await.unwrap();
+        assert!(close_reason.retry_after.is_some_and(|delay| !delay.is_zero()), "{close_reason:?}");
         assert!(connection.attached().is_none());
-        timeout(PATIENCE, starts.wait_for(|starts| *starts == 2)).await.unwrap().unwrap();
+        timeout(TEST_TIMEOUT, starts.wait_for(|starts| *starts == 2)).await.unwrap().unwrap();
         assert!(timeout(Duration::ZERO, lifecycle.stopped()).await.is_err(), "the control node must keep running");
     }
 }

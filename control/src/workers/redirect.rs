@@ -7,55 +7,57 @@
 //! ```
 
 use longshore_state::State;
-use longshore_transport::{Backoff, Ending, Peer};
+use longshore_transport::{Backoff, CloseInfo, Peer};
 use longshore_wire::{ClusterUri, Code, Failure, NodeId, Role};
 use std::time::Duration;
 
 /// The retry delay when this node stops and there is no other control node.
-const ALONE: Duration = Duration::from_secs(1);
+const STOPPING_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The minimum retry delay when there are too many sessions. Jitter adds up to the same amount again.
-const FULL: Duration = Duration::from_secs(5);
+const SESSION_LIMIT_RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// The close reason when this node is stopping.
-pub(crate) fn stopping(state: &State, me: NodeId, peer: &Peer) -> Ending {
-    let go_to = directions(state, me, peer.node);
-    let retry_after = go_to.is_empty().then_some(ALONE);
+pub(crate) fn stopping(state: &State, me: NodeId, peer: &Peer) -> CloseInfo {
+    let go_to = redirect_addresses(state, me, peer.node);
+    let retry_after = go_to.is_empty().then_some(STOPPING_RETRY_AFTER);
     let reason = Failure::new(Code::Unavailable, "this control node is stopping; connect to another one");
-    Ending { reason, retry_after, go_to }
+    CloseInfo { reason, retry_after, redirect_to: go_to }
 }
 
 /// The close reason for a worker's unused session.
-pub(crate) fn unused(state: &State, me: NodeId, peer: &Peer) -> Ending {
-    if is_mine(state, me, peer) {
+pub(crate) fn unused(state: &State, me: NodeId, peer: &Peer) -> CloseInfo {
+    if belongs_here(state, me, peer) {
         return Failure::new(Code::Timeout, "this session is idle; reconnect when needed").into();
     }
     let reason = Failure::new(Code::NotOwner, "another control node owns this worker; connect to it");
-    Ending { reason, retry_after: None, go_to: directions(state, me, peer.node) }
+    CloseInfo { reason, retry_after: None, redirect_to: redirect_addresses(state, me, peer.node) }
 }
 
 /// The close reason when this node has reached its session limit.
-pub(crate) fn full(state: &State, me: NodeId, peer: &Peer, limit: usize) -> Ending {
-    let elsewhere = peer.role != Role::Worker || !is_mine(state, me, peer);
-    let go_to = if elsewhere { directions(state, me, peer.node) } else { Vec::new() };
+pub(crate) fn session_limit_reached(state: &State, me: NodeId, peer: &Peer, limit: usize) -> CloseInfo {
+    let should_redirect = peer.role != Role::Worker || !belongs_here(state, me, peer);
+    let go_to = if should_redirect { redirect_addresses(state, me, peer.node) } else { Vec::new() };
     // Add jitter, so that peers that arrived together do not retry together.
-    let retry_after = go_to.is_empty().then(|| FULL + Backoff::new(FULL, FULL).next());
+    let retry_after = go_to
+        .is_empty()
+        .then(|| SESSION_LIMIT_RETRY_AFTER + Backoff::new(SESSION_LIMIT_RETRY_AFTER, SESSION_LIMIT_RETRY_AFTER).next());
     let message = format!("this control node has reached its limit of {limit} sessions (limits.sessions)");
-    Ending { reason: Failure::new(Code::Busy, message), retry_after, go_to }
+    CloseInfo { reason: Failure::new(Code::Busy, message), retry_after, redirect_to: go_to }
 }
 
 /// Whether this node owns the peer's slot, or no node does.
-fn is_mine(state: &State, me: NodeId, peer: &Peer) -> bool {
+fn belongs_here(state: &State, me: NodeId, peer: &Peer) -> bool {
     state.owner_of(peer.node).is_none_or(|(owner, _)| owner == me)
 }
 
 /// Returns the addresses to try: first those of the peer's owner, then those of the other live control nodes, in an
 /// order that differs between peers.
-pub(super) fn directions(state: &State, me: NodeId, from: NodeId) -> Vec<ClusterUri> {
-    let owner = state.owner_of(from).map(|(owner, _)| owner);
+pub(super) fn redirect_addresses(state: &State, me: NodeId, peer: NodeId) -> Vec<ClusterUri> {
+    let owner = state.owner_of(peer).map(|(owner, _)| owner);
     let mut others: Vec<_> = state.controls().filter(|node| node.id != me && node.alive).collect();
     if !others.is_empty() {
-        let turn = usize::from(from.slot().0) % others.len();
-        others.rotate_left(turn);
+        let offset = usize::from(peer.slot().0) % others.len();
+        others.rotate_left(offset);
     }
     others.sort_by_key(|node| Some(node.id) != owner);
     others.into_iter().flat_map(|node| node.addresses.iter().cloned()).collect()
@@ -93,12 +95,12 @@ mod tests {
         let mut state = cluster();
         let me = NodeId::from(1);
         let dead = NodeId::from(2);
-        let firsts: std::collections::BTreeSet<String> =
-            (10..60_u64).map(|worker| directions(&state, me, NodeId::from(worker))[0].to_string()).collect();
-        assert_eq!(firsts.len(), 2, "{firsts:?}");
+        let first_choices: std::collections::BTreeSet<String> =
+            (10..60_u64).map(|worker| redirect_addresses(&state, me, NodeId::from(worker))[0].to_string()).collect();
+        assert_eq!(first_choices.len(), 2, "{first_choices:?}");
         apply(&mut state, Command::SetAlive { node: dead, alive: false });
         for worker in 10..60_u64 {
-            let hosts = directions(&state, me, NodeId::from(worker)).into_iter().map(|uri| uri.host);
+            let hosts = redirect_addresses(&state, me, NodeId::from(worker)).into_iter().map(|uri| uri.host);
             assert_eq!(hosts.collect::<Vec<_>>(), ["c3.example"]);
         }
     }
@@ -108,7 +110,7 @@ mod tests {
         let mut state = cluster();
         apply(&mut state, Command::SetRing { owners: vec![NodeId::from(3)] });
         for worker in 10..60_u64 {
-            assert_eq!(directions(&state, NodeId::from(1), NodeId::from(worker))[0].host, "c3.example");
+            assert_eq!(redirect_addresses(&state, NodeId::from(1), NodeId::from(worker))[0].host, "c3.example");
         }
     }
 }

@@ -9,7 +9,7 @@
 //! A request that may have been executed is not sent again: the caller gets the outcome *unknown*. `fanout` then
 //! queries the worker for the job.
 
-use super::route::{Hop, LOOK_AGAIN, Route, WorkerRouter};
+use super::route::{Hop, ROUTE_POLL_INTERVAL, Route, WorkerRouter};
 use bytes::Bytes;
 use longshore_transport::{Head, Request, Session};
 use longshore_wire::{Code, Failure, NodeId, Outcome, RequestId, Role, class};
@@ -17,11 +17,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// The maximum time that a request waits for a worker that is expected to reconnect.
-const WAIT: Duration = Duration::from_secs(15);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The reply is sent this long before the caller's deadline.
-const MARGIN: Duration = Duration::from_millis(50);
-/// Larger requests between control nodes wait for capacity. See [`must_wait`].
-const SHORT: usize = 4 * 1024;
+const DEADLINE_MARGIN: Duration = Duration::from_millis(50);
+/// Larger requests between control nodes wait for capacity. See [`must_wait_for_capacity`].
+const MAX_SMALL_REQUEST_BYTES: usize = 4 * 1024;
 
 /// A request to a worker, in an owned form that can be sent again.
 #[derive(Debug, Clone)]
@@ -51,20 +51,20 @@ impl WorkerRequests {
         };
         let requests = self.clone();
         match self.0.route(worker, hop) {
-            Route::Found(session) if !must_wait(&request, &session) => {
+            Route::Found(session) if !must_wait_for_capacity(&request, &session) => {
                 let used_session = session.clone();
                 request.forward(&session, move |request, failure| {
                     if was_lost(&used_session, &failure) {
-                        let retry = WorkerRequest::of(&request, worker, hop);
-                        request.spawn(async move { requests.retry(&retry, Some(failure)).await });
+                        let retry = WorkerRequest::from_request(&request, worker, hop);
+                        request.spawn(async move { requests.send_with_retries(&retry, Some(failure)).await });
                     } else {
                         request.reply(Err(failure));
                     }
                 });
             }
-            Route::Found(_) | Route::Soon(_) => {
-                let waiting = WorkerRequest::of(&request, worker, hop);
-                request.spawn(async move { requests.send(&waiting).await });
+            Route::Found(_) | Route::Pending(_) => {
+                let queued = WorkerRequest::from_request(&request, worker, hop);
+                request.spawn(async move { requests.send(&queued).await });
             }
             Route::None(failure) => request.reply(Err(failure)),
         }
@@ -76,7 +76,7 @@ impl WorkerRequests {
     /// [`Code::NotFound`] for an unknown worker, [`Code::NotConnected`] if it has no session, [`Code::Timeout`], or the
     /// worker's own failure.
     pub(crate) async fn send(&self, request: &WorkerRequest) -> Result<Bytes, Failure> {
-        self.retry(request, None).await
+        self.send_with_retries(request, None).await
     }
 
     /// The worker's boot id, if the state has one.
@@ -85,47 +85,51 @@ impl WorkerRequests {
     }
 
     /// Sends a request, and retries it if it is lost in transit. `last_failure` is how an earlier attempt was lost.
-    async fn retry(&self, request: &WorkerRequest, mut lost: Option<Failure>) -> Result<Bytes, Failure> {
-        let mut until = request.deadline.min(Instant::now() + WAIT);
+    async fn send_with_retries(
+        &self,
+        request: &WorkerRequest,
+        mut last_failure: Option<Failure>,
+    ) -> Result<Bytes, Failure> {
+        let mut route_deadline = request.deadline.min(Instant::now() + RECONNECT_TIMEOUT);
         loop {
-            if let Some(failure) = lost {
-                if failure.outcome != Outcome::NotDone && !may_repeat(&request.class) {
+            if let Some(failure) = last_failure {
+                if failure.outcome != Outcome::NotDone && !is_idempotent(&request.class) {
                     return Err(failure);
                 }
-                timeout_at(until, sleep(LOOK_AGAIN)).await.map_err(|_| failure)?;
+                timeout_at(route_deadline, sleep(ROUTE_POLL_INTERVAL)).await.map_err(|_| failure)?;
             }
-            let session = self.session(request, until).await?;
-            let sent = Instant::now();
-            let left = request.deadline.saturating_duration_since(sent);
-            match session.request(request.head(), request.body.clone(), left).await {
-                Err(failure) if was_lost(&session, &failure) => lost = Some(failure),
-                answer => return answer,
+            let session = self.wait_for_session(request, route_deadline).await?;
+            let sent_at = Instant::now();
+            let remaining = request.deadline.saturating_duration_since(sent_at);
+            match session.request(request.head(), request.body.clone(), remaining).await {
+                Err(failure) if was_lost(&session, &failure) => last_failure = Some(failure),
+                result => return result,
             }
             // Only the time without a route counts against the timeout, because some responses take long.
-            until = request.deadline.min(until + sent.elapsed());
+            route_deadline = request.deadline.min(route_deadline + sent_at.elapsed());
         }
     }
 
     /// Returns the session that leads to the worker, waiting for one if it is expected soon.
-    async fn session(&self, request: &WorkerRequest, until: Instant) -> Result<Session, Failure> {
-        let begun = Instant::now();
+    async fn wait_for_session(&self, request: &WorkerRequest, route_deadline: Instant) -> Result<Session, Failure> {
+        let started_at = Instant::now();
         loop {
             // Back off, so that thousands of waiting requests leave CPU time for the workers that reconnect.
-            let pause = (begun.elapsed() / 4).clamp(LOOK_AGAIN, 10 * LOOK_AGAIN);
+            let delay = (started_at.elapsed() / 4).clamp(ROUTE_POLL_INTERVAL, 10 * ROUTE_POLL_INTERVAL);
             match self.0.route(request.worker, request.hop) {
                 Route::Found(session) => return Ok(session),
                 Route::None(failure) => return Err(failure),
-                Route::Soon(failure) => timeout_at(until, sleep(pause)).await.map_err(|_| failure)?,
+                Route::Pending(failure) => timeout_at(route_deadline, sleep(delay)).await.map_err(|_| failure)?,
             }
         }
     }
 }
 
 impl WorkerRequest {
-    fn of(request: &Request, worker: NodeId, hop: Hop) -> Self {
+    fn from_request(request: &Request, worker: NodeId, hop: Hop) -> Self {
         let class = request.class.clone();
         let body = request.body.clone();
-        Self { worker, id: request.id, class, body, hop, deadline: request.deadline - MARGIN }
+        Self { worker, id: request.id, class, body, hop, deadline: request.deadline - DEADLINE_MARGIN }
     }
 
     fn head(&self) -> Head<'_> {
@@ -134,19 +138,19 @@ impl WorkerRequest {
 }
 
 /// Whether requests of this class can safely be sent again even if they may have arrived.
-fn may_repeat(class: &str) -> bool {
+fn is_idempotent(class: &str) -> bool {
     [class::MORE, class::STOP, class::LOGS].contains(&class)
 }
 
 /// Whether a request must wait until the session has capacity for it. Large requests between control nodes do, so that
 /// they cannot delay the Raft messages that share the session.
-fn must_wait(request: &Request, session: &Session) -> bool {
-    session.peer().role == Role::Control && request.body.len() > SHORT
+fn must_wait_for_capacity(request: &Request, session: &Session) -> bool {
+    session.peer().role == Role::Control && request.body.len() > MAX_SMALL_REQUEST_BYTES
 }
 
 /// Whether a request failed because its session closed or it reached a node that does not own the worker, as opposed to
 /// failing on the worker.
 fn was_lost(session: &Session, failure: &Failure) -> bool {
-    let other_owner = failure.outcome == Outcome::NotDone && failure.code == Code::NotOwner;
-    session.is_closed() || other_owner
+    let is_wrong_owner = failure.outcome == Outcome::NotDone && failure.code == Code::NotOwner;
+    session.is_closed() || is_wrong_owner
 }

@@ -17,10 +17,10 @@ use tokio::time::{Instant, sleep};
 
 /// A missing route is polled at this interval. Thousands of requests may be waiting after a control node has failed, so
 /// they must not wake on every state change.
-pub(super) const LOOK_AGAIN: Duration = Duration::from_millis(25);
+pub(super) const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// How long a new stream waits for a worker that is expected to reconnect.
-const OPEN: Duration = Duration::from_secs(5);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a request may be forwarded to another control node. One that came from a control node may not, which
 /// prevents loops.
@@ -38,7 +38,7 @@ pub(crate) enum Route {
     /// The session that leads to the worker.
     Found(Session),
     /// There is no route now, but one is expected soon.
-    Soon(Failure),
+    Pending(Failure),
     /// There is no route, and none is expected.
     None(Failure),
 }
@@ -67,15 +67,15 @@ impl WorkerRouter {
             return Route::None(Failure::new(Code::NotFound, format!("no worker {worker}; see `longshore node list`")));
         };
         match (ownership::owner(&state, self.me, worker), hop) {
-            (Owner::Me | Owner::None, _) if was_connected(node) => Route::Soon(not_connected(node)),
-            (Owner::Me | Owner::None, _) => Route::None(not_connected(node)),
+            (Owner::ThisNode | Owner::None, _) if was_connected(node) => Route::Pending(not_connected(node)),
+            (Owner::ThisNode | Owner::None, _) => Route::None(not_connected(node)),
             (Owner::Other(_), Hop::Never) => Route::None(Failure::new(
                 Code::NotOwner,
                 format!("this control node no longer owns worker '{}'", node.name),
             )),
             (Owner::Other(owner), Hop::Allowed) => match self.peers.session(owner.id) {
                 Some(session) => Route::Found(session),
-                None => Route::Soon(Failure::new(
+                None => Route::Pending(Failure::new(
                     Code::Unavailable,
                     format!(
                         "worker '{}' is connected to control node '{}', which cannot be reached now",
@@ -102,14 +102,14 @@ impl WorkerRouter {
         body: impl Into<Bytes>,
         hop: Hop,
     ) -> Result<Stream, Failure> {
-        let until = Instant::now() + OPEN;
+        let deadline = Instant::now() + OPEN_TIMEOUT;
         loop {
             match self.route(worker, hop) {
                 Route::Found(session) => {
                     return session.open(Head { worker: Some(worker), ..class.into() }, body).await;
                 }
-                Route::Soon(_) if Instant::now() < until => sleep(LOOK_AGAIN).await,
-                Route::Soon(failure) | Route::None(failure) => return Err(failure),
+                Route::Pending(_) if Instant::now() < deadline => sleep(ROUTE_POLL_INTERVAL).await,
+                Route::Pending(failure) | Route::None(failure) => return Err(failure),
             }
         }
     }

@@ -13,7 +13,7 @@ pub(crate) struct Successors(Mutex<(Ring, Ring)>);
 
 impl Successors {
     /// Returns the next owner of a worker that `me` owns, or `None` if there is no other owner.
-    pub(crate) fn of<'a>(&self, state: &'a State, me: NodeId, worker: NodeId) -> Option<&'a Node> {
+    pub(crate) fn next_owner<'a>(&self, state: &'a State, me: NodeId, worker: NodeId) -> Option<&'a Node> {
         let mut rings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if rings.0 != *state.ring() {
             *rings = (state.ring().clone(), state.ring().without(me));

@@ -1,47 +1,47 @@
 //! Tests of the HTTP API of a single bootstrapped node.
 
-use crate::rig::{self, Node};
+use crate::harness::{self, TestNode};
 use longshore_control::StopReason;
 use std::os::unix::fs::PermissionsExt as _;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_node_serves_the_api() {
-    let node = rig::start("c1", &[]).await;
-    let mode = std::fs::metadata(node.folder.path().join("api.sock")).unwrap().permissions().mode();
+    let node = harness::start("c1", &[]).await;
+    let mode = std::fs::metadata(node.dir.path().join("api.sock")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
-    node.until("/v1/cluster", |status| status["members"][0]["role"] == "voter").await;
-    assert_eq!(node.ask("GET /readyz", "", b"").await.status, 200);
-    keys(&node).await;
-    listings(&node).await;
-    refusals(&node).await;
-    archives(&node).await;
+    node.wait_until("/v1/cluster", |status| status["members"][0]["role"] == "voter").await;
+    assert_eq!(node.request("GET /readyz", "", b"").await.status, 200);
+    check_keys(&node).await;
+    check_listings(&node).await;
+    check_rejections(&node).await;
+    check_invalid_archive(&node).await;
     node.control.stop(std::time::Duration::from_secs(5)).await;
     assert_eq!(node.control.stopped().await, StopReason::Requested);
 }
 
-async fn keys(node: &Node) {
-    let put = node.ask("PUT /v1/kv/a/b", "", b"one").await;
+async fn check_keys(node: &TestNode) {
+    let put = node.request("PUT /v1/kv/a/b", "", b"one").await;
     assert_eq!((put.status, &put.json()["created"]), (200, &true.into()));
     let revision = put.header("x-longshore-revision").unwrap().to_owned();
-    let read = node.ask("GET /v1/kv/a/b", "", b"").await;
+    let read = node.request("GET /v1/kv/a/b", "", b"").await;
     assert_eq!((read.body.as_slice(), read.header("x-longshore-revision")), (&b"one"[..], Some(revision.as_str())));
 
     let swap = format!("if-match: \"{revision}\"\r\n");
-    assert_eq!(node.ask("PUT /v1/kv/a/b", &swap, b"two").await.status, 200);
-    let stale = node.ask("PUT /v1/kv/a/b", &swap, b"three").await;
+    assert_eq!(node.request("PUT /v1/kv/a/b", &swap, b"two").await.status, 200);
+    let stale = node.request("PUT /v1/kv/a/b", &swap, b"three").await;
     assert_eq!((stale.status, stale.json()["code"].as_str()), (409, Some("conflict")));
-    assert_eq!(node.ask("PUT /v1/kv/a/b", "if-none-match: *\r\n", b"x").await.status, 409);
-    assert_eq!(node.ask("PUT /v1/kv/c", "if-none-match: *\r\n", b"\xff").await.status, 200);
+    assert_eq!(node.request("PUT /v1/kv/a/b", "if-none-match: *\r\n", b"x").await.status, 409);
+    assert_eq!(node.request("PUT /v1/kv/c", "if-none-match: *\r\n", b"\xff").await.status, 200);
 
-    let deleted = node.ask("DELETE /v1/kv/a/b", "", b"").await.json();
+    let deleted = node.request("DELETE /v1/kv/a/b", "", b"").await.json();
     assert_eq!(deleted["existed"], true);
-    let absent = node.ask("GET /v1/kv/a/b?consistency=local", "", b"").await;
+    let absent = node.request("GET /v1/kv/a/b?consistency=local", "", b"").await;
     assert_eq!((absent.status, absent.header("content-type")), (404, Some("application/problem+json")));
 }
 
-async fn listings(node: &Node) {
+async fn check_listings(node: &TestNode) {
     for key in ["l/1", "l/2", "l/3"] {
-        assert_eq!(node.ask(&format!("PUT /v1/kv/{key}"), "", key.as_bytes()).await.status, 200);
+        assert_eq!(node.request(&format!("PUT /v1/kv/{key}"), "", key.as_bytes()).await.status, 200);
     }
     let first = node.get("/v1/kv?prefix=l/&limit=2").await;
     assert_eq!((first["entries"].as_array().unwrap().len(), &first["more"]), (2, &true.into()));
@@ -50,9 +50,9 @@ async fn listings(node: &Node) {
     assert_eq!(node.get("/v1/kv?prefix=c").await["entries"][0]["encoding"], "base64");
 }
 
-async fn refusals(node: &Node) {
-    let large = vec![0; longshore_wire::kv::MAX_VALUE + 1];
-    let far_too_large = vec![0; longshore_wire::kv::MAX_VALUE + 4096];
+async fn check_rejections(node: &TestNode) {
+    let large = vec![0; longshore_wire::kv::MAX_VALUE_BYTES + 1];
+    let far_too_large = vec![0; longshore_wire::kv::MAX_VALUE_BYTES + 4096];
     let cases: [(&str, &[u8], u16, &str); 11] = [
         ("GET /v1/nothing", b"", 404, "not_found"),
         ("POST /v1/cluster", b"", 405, "unsupported"),
@@ -67,32 +67,32 @@ async fn refusals(node: &Node) {
         ("PUT /v1/cluster/voters", br#"{"voters":2}"#, 400, "invalid"),
     ];
     for (line, body, status, code) in cases {
-        let response = node.ask(line, "", body).await;
+        let response = node.request(line, "", body).await;
         assert_eq!((response.status, response.json()["code"].as_str()), (status, Some(code)), "{line}");
     }
 }
 
-async fn archives(node: &Node) {
-    let garbage = node.ask("PUT /v1/apps", "", b"this is no archive").await;
+async fn check_invalid_archive(node: &TestNode) {
+    let garbage = node.request("PUT /v1/apps", "", b"this is no archive").await;
     assert!(matches!(garbage.status, 400 | 422), "{}", garbage.head);
     assert_eq!(garbage.json()["outcome"], "not_done");
-    let leftover_files = std::fs::read_dir(node.folder.path().join("data/blobs/incoming")).unwrap().count();
+    let leftover_files = std::fs::read_dir(node.dir.path().join("data/blobs/incoming")).unwrap().count();
     assert_eq!(leftover_files, 0);
     assert_eq!(node.get("/v1/apps").await.as_array().unwrap().len(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn health_probes_and_metrics_report_a_healthy_node() {
-    let node = rig::start("c1", &[]).await;
-    node.until("/v1/cluster", |status| status["members"][0]["role"] == "voter").await;
-    assert_eq!(node.ask("GET /livez", "", b"").await.status, 200);
-    let ready = node.ask("GET /readyz?verbose", "", b"").await;
+    let node = harness::start("c1", &[]).await;
+    node.wait_until("/v1/cluster", |status| status["members"][0]["role"] == "voter").await;
+    assert_eq!(node.request("GET /livez", "", b"").await.status, 200);
+    let ready = node.request("GET /readyz?verbose", "", b"").await;
     let text = String::from_utf8(ready.body).unwrap();
     assert_eq!(ready.status, 200, "{text}");
     for name in ["running", "member", "leader", "applied", "log", "disk"] {
         assert!(text.contains(&format!("[+] {name}: ok\n")), "{text}");
     }
-    let metrics = String::from_utf8(node.ask("GET /metrics", "", b"").await.body).unwrap();
+    let metrics = String::from_utf8(node.request("GET /metrics", "", b"").await.body).unwrap();
     let value = |name: &str| {
         let line = metrics.lines().find(|line| line.split(' ').next() == Some(name));
         line.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok())
@@ -111,13 +111,13 @@ async fn health_probes_and_metrics_report_a_healthy_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_that_cannot_join_is_alive_but_not_ready() {
     // No node listens there.
-    let node = rig::start("c1", &["longshore://127.0.0.1:1;transport=tcp".parse().unwrap()]).await;
-    assert_eq!(node.ask("GET /livez", "", b"").await.status, 200);
-    let ready = node.ask("GET /readyz?verbose", "", b"").await;
+    let node = harness::start("c1", &["longshore://127.0.0.1:1;transport=tcp".parse().unwrap()]).await;
+    assert_eq!(node.request("GET /livez", "", b"").await.status, 200);
+    let ready = node.request("GET /readyz?verbose", "", b"").await;
     let text = String::from_utf8(ready.body).unwrap();
     assert_eq!(ready.status, 503, "{text}");
     assert!(text.contains("[+] disk: ok\n") && text.contains("[-] leader: no leader is known"), "{text}");
-    let problem = node.ask("GET /readyz", "", b"").await.json();
+    let problem = node.request("GET /readyz", "", b"").await.json();
     assert!(problem["detail"].as_str().unwrap().contains("member: the leader has not added this node"), "{problem}");
     node.stop().await;
 }

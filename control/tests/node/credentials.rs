@@ -1,7 +1,7 @@
 //! Tests that revoking a credential closes its client, tunneled worker and control node sessions, and no others, and
 //! that responses to wrong secrets are delayed even in tunnels.
 
-use crate::rig::{self, Node};
+use crate::harness::{self, TestNode};
 use crate::worker::{TestWorker, connect_client};
 use longshore_transport::{Identity, Keyring, Link, Secret, Session, client_handshake, make_verifier};
 use longshore_wire::credential::MIN_ITERATIONS;
@@ -11,65 +11,66 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// Far more than the expected second, so that the tests do not depend on speed. The actual time is printed.
-const WAIT: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The secret of the control node that has its own credential.
-const THIRD: &str = "a secret of the third control node";
+const THIRD_NODE_SECRET: &str = "a secret of the third control node";
 
-async fn create(node: &Node, credential: &str, role: Role, text: &str, holder: Option<&str>) {
+async fn create_credential(node: &TestNode, credential: &str, role: Role, text: &str, holder: Option<&str>) {
     let secret = Secret::from_bytes(text.as_bytes()).unwrap();
     let verifier = make_verifier(&secret, credential, role, MIN_ITERATIONS);
     let body = json!({"verifier": verifier, "node": holder}).to_string();
-    let created = node.ask("POST /v1/credentials", "", body.as_bytes()).await;
+    let created = node.request("POST /v1/credentials", "", body.as_bytes()).await;
     assert_eq!((created.status, &created.json()["valid"]), (201, &1.into()), "{}", created.head);
     let response = String::from_utf8(created.body).unwrap();
     assert!(!response.contains("key"), "verifiers are never sent: {response}");
 }
 
-async fn revoke(node: &Node, credential: &str) -> Value {
-    node.ask(&format!("POST /v1/credentials/{credential}/revoke"), "", b"").await.json()
+async fn revoke(node: &TestNode, credential: &str) -> Value {
+    node.request(&format!("POST /v1/credentials/{credential}/revoke"), "", b"").await.json()
 }
 
-async fn is_cut(session: &Session, what: &str, since: Instant) {
-    let reason = tokio::time::timeout(WAIT, session.closed()).await.expect("the session is closed").reason;
+async fn assert_closed_as_revoked(session: &Session, what: &str, since: Instant) {
+    let reason = tokio::time::timeout(TEST_TIMEOUT, session.closed()).await.expect("the session is closed").reason;
     println!("{what}: closed {:?} after the revocation request", since.elapsed());
     assert!(reason.message.contains("was revoked"), "{reason}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revocation_reaches_clients_tunnels_and_control_nodes() {
-    let first = rig::start("c1", &[]).await;
-    first.until("/v1/cluster", |status| status["members"][0]["role"] == "voter").await;
-    create(&first, "control-3", Role::Control, THIRD, Some("c3")).await;
-    let second = rig::start("c2", std::slice::from_ref(&first.uri)).await;
-    let third = rig::start_with("c3", std::slice::from_ref(&first.uri), "control-3", THIRD).await;
+    let first = harness::start("c1", &[]).await;
+    first.wait_until("/v1/cluster", |status| status["members"][0]["role"] == "voter").await;
+    create_credential(&first, "control-3", Role::Control, THIRD_NODE_SECRET, Some("c3")).await;
+    let second = harness::start("c2", std::slice::from_ref(&first.uri)).await;
+    let third =
+        harness::start_with_credential("c3", std::slice::from_ref(&first.uri), "control-3", THIRD_NODE_SECRET).await;
     for node in [&first, &second] {
-        node.until("/v1/cluster", |status| {
+        node.wait_until("/v1/cluster", |status| {
             let members = status["members"].as_array().unwrap();
             members.len() == 3 && members.iter().all(|member| member["role"] == "voter" && member["alive"] == true)
         })
         .await;
     }
     for (credential, role) in [("client-2", Role::Client), ("worker-2", Role::Worker)] {
-        create(&first, credential, role, rig::WORKER, None).await;
+        create_credential(&first, credential, role, harness::WORKER_SECRET, None).await;
     }
 
     let client = connect(&second, 1, "client-2").await;
     let other = connect(&second, 2, "client").await;
-    let (outer, inner) = by_tunnel(&first).await;
+    let (outer, inner) = connect_through_tunnel(&first).await;
 
     let since = Instant::now();
     assert_eq!(revoke(&first, "client-2").await["revoked"], true);
-    is_cut(&client, "a client's session on another control node", since).await;
+    assert_closed_as_revoked(&client, "a client's session on another control node", since).await;
     let since = Instant::now();
     assert_eq!(revoke(&second, "worker-2").await["revoked"], true);
-    is_cut(&inner, "the session in a tunnel", since).await;
-    is_cut(&outer, "the outer session", since).await;
+    assert_closed_as_revoked(&inner, "the session in a tunnel", since).await;
+    assert_closed_as_revoked(&outer, "the outer session", since).await;
     assert!(!other.is_closed(), "another credential's session stays open");
     assert!(connect_client(9, &second.uri, "client-2").await.is_none());
 
     assert_eq!(revoke(&first, "control-3").await["revoked"], true);
     for node in [&first, &second] {
-        node.until("/v1/cluster", |status| {
+        node.wait_until("/v1/cluster", |status| {
             status["members"]
                 .as_array()
                 .unwrap()
@@ -78,30 +79,30 @@ async fn revocation_reaches_clients_tunnels_and_control_nodes() {
         })
         .await;
     }
-    let last = first.ask("POST /v1/credentials/control/revoke", "", b"").await;
+    let last = first.request("POST /v1/credentials/control/revoke", "", b"").await;
     assert_eq!(last.status, 409, "the control group must not revoke its own last credential: {:?}", last.json());
     for node in [third, second, first] {
         node.stop().await;
     }
 }
 
-async fn connect(node: &Node, number: u128, credential: &str) -> Session {
+async fn connect(node: &TestNode, number: u128, credential: &str) -> Session {
     let start = Instant::now();
     loop {
         // A new credential takes a moment to reach the other control nodes.
         if let Some(session) = connect_client(number, &node.uri, credential).await {
             return session;
         }
-        assert!(start.elapsed() < WAIT, "{credential} is rejected");
+        assert!(start.elapsed() < TEST_TIMEOUT, "{credential} is rejected");
     }
 }
 
 /// Connects a worker that another node owns, tunneled through `node`. Returns the outer and the inner session.
-async fn by_tunnel(node: &Node) -> (Session, Session) {
+async fn connect_through_tunnel(node: &TestNode) -> (Session, Session) {
     let start = Instant::now();
     for number in 10.. {
-        assert!(start.elapsed() < WAIT, "no worker belongs to another node");
-        let owned = TestWorker::new(number).find_owner(&node.uri, "worker-2").await;
+        assert!(start.elapsed() < TEST_TIMEOUT, "no worker belongs to another node");
+        let owned = TestWorker::new(number).attach_to_owner(&node.uri, "worker-2").await;
         if let Some(outer) = owned.outer {
             return (outer, owned.session);
         }
@@ -111,12 +112,14 @@ async fn by_tunnel(node: &Node) -> (Session, Session) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_secrets_are_throttled_in_tunnels() {
-    let first = rig::start("c1", &[]).await;
-    let second = rig::start("c2", std::slice::from_ref(&first.uri)).await;
-    second.until("/v1/cluster", |status| status["members"].as_array().is_some_and(|members| members.len() == 2)).await;
+    let first = harness::start("c1", &[]).await;
+    let second = harness::start("c2", std::slice::from_ref(&first.uri)).await;
+    second
+        .wait_until("/v1/cluster", |status| status["members"].as_array().is_some_and(|members| members.len() == 2))
+        .await;
     let start = Instant::now();
     let worker = loop {
-        assert!(start.elapsed() < WAIT, "the worker is rejected");
+        assert!(start.elapsed() < TEST_TIMEOUT, "the worker is rejected");
         if let Some(session) = TestWorker::new(1).connect(&second.uri, "worker").await {
             break session;
         }

@@ -4,8 +4,8 @@
 mod api;
 mod credentials;
 mod failover;
+mod harness;
 mod kv;
 mod redirect;
-mod rig;
 mod states;
 mod worker;

@@ -1,11 +1,11 @@
 //! Parses and validates `app.toml`, the user-written description of an app.
 
-pub(crate) mod mistake;
+pub(crate) mod diagnostics;
 mod secrets;
 mod supervision;
 mod templates;
 
-pub(crate) use mistake::{advice, line_of};
+pub(crate) use diagnostics::{line_of, suggestion};
 
 use crate::ArchiveError;
 use crate::manifest::{DOCKER, EXEC};
@@ -22,7 +22,7 @@ use toml::Spanned;
 
 pub(crate) const APP_TOML: &str = "app.toml";
 
-const ENTRY_ADVICE: &str = "write for example entry = [\"./run.sh\"]";
+const ENTRY_HINT: &str = "write for example entry = [\"./run.sh\"]";
 
 /// The validated content of `app.toml`.
 #[derive(Default)]
@@ -39,7 +39,7 @@ pub(crate) struct AppToml {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
-struct Raw {
+struct RawAppToml {
     name: Option<Spanned<String>>,
     runtime: Option<Spanned<String>>,
     #[serde(default)]
@@ -123,13 +123,13 @@ struct RawLimits {
 /// Parses `text`, the content of `app.toml`. `path` is used only in error messages.
 pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
     let source = Source { path, text };
-    let raw: Raw = toml::from_str(text).map_err(|error| {
-        let at = error.span().map_or(0, |span| span.start);
-        source.wrong(at, mistake::reword(error.message()))
+    let raw: RawAppToml = toml::from_str(text).map_err(|error| {
+        let offset = error.span().map_or(0, |span| span.start);
+        source.error_at(offset, diagnostics::reword(error.message()))
     })?;
     for (kind, name) in [("app", raw.name.as_ref()), ("runtime", raw.runtime.as_ref())] {
         if let Some(name) = name {
-            check_name(kind, name.get_ref()).map_err(|why| source.wrong(name.span().start, why))?;
+            check_name(kind, name.get_ref()).map_err(|reason| source.error_at(name.span().start, reason))?;
         }
     }
     let runtime = match raw.runtime {
@@ -137,20 +137,20 @@ pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
         None => EXEC.to_owned(),
     };
     let flows = raw.flows.into_iter().map(|(name, flow)| {
-        let at = flow.span().start;
-        check_name("flow", &name).map_err(|why| source.wrong(at, why))?;
-        Ok((name, source.flow(at, &runtime, flow.into_inner())?))
+        let offset = flow.span().start;
+        check_name("flow", &name).map_err(|reason| source.error_at(offset, reason))?;
+        Ok((name, source.flow(offset, &runtime, flow.into_inner())?))
     });
     let flows = flows.collect::<Result<BTreeMap<_, _>, ArchiveError>>()?;
     let requests = raw.requests.into_iter().map(|(name, request)| {
-        let at = request.span().start;
-        check_name("request", &name).map_err(|why| source.wrong(at, why))?;
+        let offset = request.span().start;
+        check_name("request", &name).map_err(|reason| source.error_at(offset, reason))?;
         Ok((name, source.request(&runtime, request.into_inner())?))
     });
     let requests = requests.collect::<Result<BTreeMap<_, _>, ArchiveError>>()?;
     if flows.is_empty() && requests.is_empty() && runtime != TROY {
-        let why = "no flow is defined; add a [flows.main] table with an entry".to_owned();
-        return Err(ArchiveError::AppToml { file: path.to_owned(), line: 1, why });
+        let reason = "no flow is defined; add a [flows.main] table with an entry".to_owned();
+        return Err(ArchiveError::AppToml { file: path.to_owned(), line: 1, reason });
     }
     Ok(AppToml {
         name: raw.name.map(Spanned::into_inner),
@@ -169,34 +169,35 @@ struct Source<'a> {
 }
 
 impl Source<'_> {
-    fn wrong(&self, at: usize, why: String) -> ArchiveError {
-        let line = 1 + self.text.as_bytes().iter().take(at).filter(|byte| **byte == b'\n').count();
-        let key = mistake::key_at(self.text, at).map(|key| format!("{key}: "));
-        let why = key.unwrap_or_default() + &why;
-        ArchiveError::AppToml { file: self.path.to_owned(), line, why }
+    fn error_at(&self, offset: usize, reason: String) -> ArchiveError {
+        let line = 1 + self.text.as_bytes().iter().take(offset).filter(|byte| **byte == b'\n').count();
+        let key = diagnostics::key_at(self.text, offset).map(|key| format!("{key}: "));
+        let reason = key.unwrap_or_default() + &reason;
+        ArchiveError::AppToml { file: self.path.to_owned(), line, reason }
     }
 
     /// Converts an optional value. `expected` describes the valid values for the error message.
-    fn value<T: std::fmt::Debug, V>(
+    fn convert_value<T: std::fmt::Debug, V>(
         &self,
         raw: Option<Spanned<T>>,
         expected: &str,
         convert: impl FnOnce(&T) -> Option<V>,
     ) -> Result<Option<V>, ArchiveError> {
         let Some(raw) = raw else { return Ok(None) };
-        let invalid = || self.wrong(raw.span().start, format!("{:?} is not {expected}", raw.get_ref()));
+        let invalid = || self.error_at(raw.span().start, format!("{:?} is not {expected}", raw.get_ref()));
         convert(raw.get_ref()).map(Some).ok_or_else(invalid)
     }
 
     /// Parses an optional string, and appends the parser's error to the message.
-    fn parsed<V>(
+    fn parse_value<V>(
         &self,
         raw: Option<Spanned<String>>,
         expected: &str,
         parse: impl FnOnce(&str) -> Result<V, String>,
     ) -> Result<Option<V>, ArchiveError> {
         let Some(raw) = raw else { return Ok(None) };
-        let invalid = |why| self.wrong(raw.span().start, format!("{:?} is not {expected}: {why}", raw.get_ref()));
+        let invalid =
+            |reason| self.error_at(raw.span().start, format!("{:?} is not {expected}: {reason}", raw.get_ref()));
         parse(raw.get_ref()).map(Some).map_err(invalid)
     }
 
@@ -205,7 +206,7 @@ impl Source<'_> {
         let name = raw.get_ref();
         match [EXEC, DOCKER, TROY].into_iter().find(|known| strsim::osa_distance(name, known) == 1) {
             Some(suggestion) => {
-                Err(self.wrong(raw.span().start, format!("unknown value '{name}'; did you mean '{suggestion}'?")))
+                Err(self.error_at(raw.span().start, format!("unknown value '{name}'; did you mean '{suggestion}'?")))
             }
             None => Ok(raw.into_inner()),
         }
@@ -214,7 +215,7 @@ impl Source<'_> {
     fn entry(&self, raw: Option<Spanned<Vec<String>>>) -> Result<Vec<String>, ArchiveError> {
         match raw {
             Some(entry) if entry.get_ref().is_empty() => {
-                Err(self.wrong(entry.span().start, format!("must not be empty; {ENTRY_ADVICE}")))
+                Err(self.error_at(entry.span().start, format!("must not be empty; {ENTRY_HINT}")))
             }
             entry => Ok(entry.map(Spanned::into_inner).unwrap_or_default()),
         }
@@ -224,18 +225,19 @@ impl Source<'_> {
         if let Some(entry) = &raw.entry
             && runtime == DOCKER
         {
-            let why = "with runtime \"docker\" requests are handled by a running task; remove this line";
-            return Err(self.wrong(entry.span().start, why.to_owned()));
+            let reason = "with runtime \"docker\" requests are handled by a running task; remove this line";
+            return Err(self.error_at(entry.span().start, reason.to_owned()));
         }
-        let timeout_ms = self.parsed(raw.timeout, "a duration such as \"10s\"", |text| match millis(text)? {
-            0 => Err("must be at least 1ms".to_owned()),
-            millis => Ok(millis),
-        })?;
+        let timeout_ms =
+            self.parse_value(raw.timeout, "a duration such as \"10s\"", |text| match parse_duration_ms(text)? {
+                0 => Err("must be at least 1ms".to_owned()),
+                millis => Ok(millis),
+            })?;
         Ok(RequestEntry { entry: self.entry(raw.entry)?, timeout_ms })
     }
 
     fn topic(&self, name: Spanned<String>) -> Result<String, ArchiveError> {
-        longshore_wire::topic::check_name(name.get_ref()).map_err(|why| self.wrong(name.span().start, why))?;
+        longshore_wire::topic::check_name(name.get_ref()).map_err(|reason| self.error_at(name.span().start, reason))?;
         Ok(name.into_inner())
     }
 
@@ -244,70 +246,72 @@ impl Source<'_> {
         let cpu = |count: &f64| (0.01..=1024.0).contains(count).then(|| (count * 1000.0).round() as u32);
         let files = |count: &i64| (8..=1 << 20).contains(count).then(|| count.unsigned_abs());
         Ok(Limits {
-            memory: self.parsed(raw.memory, "a size", longshore_input::size)?,
-            cpu: self.value(raw.cpu, "a number of CPUs from 0.01 to 1024", cpu)?,
-            open_files: self.value(raw.open_files, "a number from 8 to 1048576", files)?,
+            memory: self.parse_value(raw.memory, "a size", longshore_input::parse_size)?,
+            cpu: self.convert_value(raw.cpu, "a number of CPUs from 0.01 to 1024", cpu)?,
+            open_files: self.convert_value(raw.open_files, "a number from 8 to 1048576", files)?,
         })
     }
 
-    fn flow(&self, at: usize, runtime: &str, raw: RawFlow) -> Result<Flow, ArchiveError> {
+    fn flow(&self, offset: usize, runtime: &str, raw: RawFlow) -> Result<Flow, ArchiveError> {
         match (runtime, &raw.image, &raw.entry) {
             (DOCKER, None, _) => {
-                let why = "image is missing; write for example image = \"nginx:1.27\" or image = \"./image.tar\"";
-                return Err(self.wrong(at, why.to_owned()));
+                let reason = "image is missing; write for example image = \"nginx:1.27\" or image = \"./image.tar\"";
+                return Err(self.error_at(offset, reason.to_owned()));
             }
             (EXEC, Some(image), _) => {
-                return Err(self.wrong(image.span().start, "an image needs runtime = \"docker\"".to_owned()));
+                return Err(self.error_at(image.span().start, "an image needs runtime = \"docker\"".to_owned()));
             }
-            (EXEC, None, None) => return Err(self.wrong(at, format!("entry is missing; {ENTRY_ADVICE}"))),
+            (EXEC, None, None) => return Err(self.error_at(offset, format!("entry is missing; {ENTRY_HINT}"))),
             _ => {}
         }
         let mut args = BTreeMap::new();
         for (name, value) in raw.args {
-            let value = toml_to_json(value).map_err(|why| self.wrong(at, format!("argument '{name}': {why}")))?;
+            let value =
+                toml_to_json(value).map_err(|reason| self.error_at(offset, format!("argument '{name}': {reason}")))?;
             args.insert(name, value);
         }
         for required in raw.required.args {
-            let at = required.span().start;
+            let offset = required.span().start;
             let name = required.into_inner();
             if let Some(default) = args.insert(name.clone(), Value::Null) {
-                let why = format!(
+                let reason = format!(
                     "argument '{name}' is required, so it cannot have a default ({default}) or be listed twice"
                 );
-                return Err(self.wrong(at, why));
+                return Err(self.error_at(offset, reason));
             }
         }
-        let ready = |text: &str| if text == "socket" { Ok(Ready::Socket) } else { millis(text).map(Ready::After) };
-        let word = |text: &String| (!text.is_empty() && !text.contains(' ')).then(|| text.clone());
+        let ready =
+            |text: &str| if text == "socket" { Ok(Ready::Socket) } else { parse_duration_ms(text).map(Ready::After) };
+        let single_word = |text: &String| (!text.is_empty() && !text.contains(' ')).then(|| text.clone());
         let secrets = self.secrets(raw.secrets, raw.registry_login.as_ref(), raw.image.as_ref())?;
         let topics = raw.topics.into_iter().map(|name| self.topic(name)).collect::<Result<_, _>>()?;
         let settings = TaskSettings {
             registry_login: raw.registry_login.map(Spanned::into_inner),
             entry: self.entry(raw.entry)?,
-            health: raw.health.map(|health| self.health(at, health)).transpose()?,
-            schedule: raw.schedule.map(|schedule| self.schedule(at, schedule, &raw.restart)).transpose()?,
+            health: raw.health.map(|health| self.health(offset, health)).transpose()?,
+            schedule: raw.schedule.map(|schedule| self.schedule(offset, schedule, &raw.restart)).transpose()?,
             restart: raw.restart.policy.map(Spanned::into_inner).unwrap_or_default(),
             limits: self.limits(raw.limits)?,
-            ready: self.parsed(raw.ready, "\"socket\" or a duration", ready)?.unwrap_or_default(),
-            stop_timeout_ms: self.parsed(raw.stop.timeout, "a duration", millis)?,
-            stop_signal: self.parsed(raw.stop.signal, "a stop signal", stop_signal)?.unwrap_or_default(),
+            ready: self.parse_value(raw.ready, "\"socket\" or a duration", ready)?.unwrap_or_default(),
+            stop_timeout_ms: self.parse_value(raw.stop.timeout, "a duration", parse_duration_ms)?,
+            stop_signal: self.parse_value(raw.stop.signal, "a stop signal", parse_stop_signal)?.unwrap_or_default(),
             env: self.env(raw.env)?,
             files: self.files(raw.files)?,
-            image: self.value(raw.image, "an image name or a file path", word)?,
-            user: self.value(raw.user, "a user name", word)?,
+            image: self.convert_value(raw.image, "an image name or a file path", single_word)?,
+            user: self.convert_value(raw.user, "a user name", single_word)?,
         };
         Ok(Flow { settings, args, data: raw.data, topics, secrets })
     }
 }
 
-fn stop_signal(text: &str) -> Result<StopSignal, String> {
+fn parse_stop_signal(text: &str) -> Result<StopSignal, String> {
     let name = text.to_uppercase();
     let found = StopSignal::ALL.into_iter().find(|signal| signal.name() == name.strip_prefix("SIG").unwrap_or(&name));
     found.ok_or_else(|| format!("expected one of {}", StopSignal::ALL.map(StopSignal::name).join(", ")))
 }
 
-fn millis(text: &str) -> Result<u64, String> {
-    longshore_input::duration(text)?.as_millis().try_into().map_err(|_| "the duration is too long".to_owned())
+fn parse_duration_ms(text: &str) -> Result<u64, String> {
+    longshore_input::parse_duration(text)?.as_millis().try_into().map_err(|_| "the duration is too long".to_owned())
 }
 
 /// Converts a TOML argument value to the JSON that tasks receive.
@@ -356,7 +360,7 @@ mod tests {
     #[test]
     fn errors_include_line_key_and_suggestion() {
         let head = "name = \"a\"\nruntime = \"exec\"\n";
-        for (text, line, part) in [
+        for (text, line, expected) in [
             ("colour = 1\nruntime = \"exec\"\n[flows.main]\nentry = [\"x\"]\n", 1, "colour"),
             (
                 &format!("{head}[flows.main]\nentry = [\"x\"]\n[flows.main.limit]\n"),
@@ -385,8 +389,8 @@ mod tests {
             ("name = \"A b\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"x\"]\n", 1, "A b"),
         ] {
             match parse(Path::new(APP_TOML), text).err().unwrap() {
-                ArchiveError::AppToml { line: found, why, .. } => {
-                    assert!(found == line && why.contains(part), "{found}: {why}")
+                ArchiveError::AppToml { line: found, reason, .. } => {
+                    assert!(found == line && reason.contains(expected), "{found}: {reason}")
                 }
                 other => panic!("{other}"),
             }

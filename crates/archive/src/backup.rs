@@ -9,7 +9,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 /// File name of the archive that is being written.
-const PARTIAL: &str = "partial";
+const PARTIAL_FILE_NAME: &str = "partial";
 
 /// A directory of archives. An archive is renamed to its digest only after it has been verified and synced.
 #[derive(Debug, Clone)]
@@ -17,7 +17,7 @@ pub struct ArchiveDir(pub PathBuf);
 
 impl ArchiveDir {
     /// Returns the archive directory of a saved snapshot.
-    pub fn beside(snapshot: &Path) -> Self {
+    pub fn for_snapshot(snapshot: &Path) -> Self {
         let mut name = snapshot.as_os_str().to_owned();
         name.push(".archives");
         Self(name.into())
@@ -29,16 +29,16 @@ impl ArchiveDir {
 
     /// Whether the archive exists and is intact. Reads the whole file.
     pub fn has(&self, digest: Digest) -> bool {
-        check(&self.path(digest), digest).is_ok()
+        verify_digest(&self.path(digest), digest).is_ok()
     }
 
     /// Creates the temporary file that [`ArchiveDir::commit`] turns into an archive.
     ///
     /// # Errors
     /// Fails if the directory or the file cannot be created.
-    pub fn begin(&self) -> io::Result<File> {
+    pub fn create_partial(&self) -> io::Result<File> {
         self.create()?;
-        atomic_file::create(&self.0.join(PARTIAL), PRIVATE_MODE)
+        atomic_file::create(&self.0.join(PARTIAL_FILE_NAME), PRIVATE_MODE)
     }
 
     /// Verifies the temporary file and renames it to its digest.
@@ -47,8 +47,8 @@ impl ArchiveDir {
     /// Fails on a digest mismatch or an I/O error.
     pub fn commit(&self, file: &File, digest: Digest) -> io::Result<()> {
         file.sync_all()?;
-        check(&self.0.join(PARTIAL), digest)?;
-        atomic_file::rename(&self.0.join(PARTIAL), &self.path(digest))
+        verify_digest(&self.0.join(PARTIAL_FILE_NAME), digest)?;
+        atomic_file::rename(&self.0.join(PARTIAL_FILE_NAME), &self.path(digest))
     }
 
     /// Copies an archive into this directory.
@@ -57,9 +57,9 @@ impl ArchiveDir {
     /// Fails if the source is missing or corrupt, or on an I/O error.
     pub fn copy(&self, source: &Path, digest: Digest) -> io::Result<()> {
         let mut source = File::open(source)?;
-        let mut file = self.begin()?;
+        let mut file = self.create_partial()?;
         let copied = io::copy(&mut source, &mut file).and_then(|_| self.commit(&file, digest));
-        copied.inspect_err(|_| drop(fs::remove_file(self.0.join(PARTIAL))))
+        copied.inspect_err(|_| drop(fs::remove_file(self.0.join(PARTIAL_FILE_NAME))))
     }
 
     /// Verifies an archive in `other` and hard-links it into this directory.
@@ -67,7 +67,7 @@ impl ArchiveDir {
     /// # Errors
     /// Fails if the archive is missing or corrupt, or the file system does not support hard links.
     pub fn link(&self, other: &Self, digest: Digest) -> io::Result<()> {
-        check(&other.path(digest), digest)?;
+        verify_digest(&other.path(digest), digest)?;
         self.create()?;
         fs::hard_link(other.path(digest), self.path(digest))?;
         atomic_file::sync(&self.0)
@@ -84,7 +84,8 @@ impl ArchiveDir {
         }
         for entry in fs::read_dir(&self.0)? {
             let name = entry?.file_name();
-            if name == PARTIAL || name.to_string_lossy().parse().is_ok_and(|digest| !needed.contains(&digest)) {
+            if name == PARTIAL_FILE_NAME || name.to_string_lossy().parse().is_ok_and(|digest| !needed.contains(&digest))
+            {
                 fs::remove_file(self.0.join(name))?;
             }
         }
@@ -98,7 +99,7 @@ impl ArchiveDir {
     }
 }
 
-fn check(path: &Path, digest: Digest) -> io::Result<()> {
+fn verify_digest(path: &Path, digest: Digest) -> io::Result<()> {
     let mut reader = Hashing::new(File::open(path)?);
     io::copy(&mut reader, &mut io::sink())?;
     if reader.finish().0 != digest {
@@ -117,7 +118,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let source = dir.path().join("source");
         let digest = Digest(Sha256::digest("app").into());
-        let [first, second] = ["1.snap", "2.snap"].map(|name| ArchiveDir::beside(&dir.path().join(name)));
+        let [first, second] = ["1.snap", "2.snap"].map(|name| ArchiveDir::for_snapshot(&dir.path().join(name)));
         fs::write(&source, "apq").unwrap();
         assert!(first.copy(&source, digest).is_err() && fs::read_dir(&first.0).unwrap().count() == 0);
         fs::write(&source, "app").unwrap();

@@ -26,7 +26,7 @@ impl<T> Hashing<T> {
         (Digest(self.hash.finalize().into()), self.count)
     }
 
-    fn note(&mut self, bytes: &[u8]) {
+    fn update(&mut self, bytes: &[u8]) {
         self.hash.update(bytes);
         self.count += bytes.len() as u64;
     }
@@ -35,7 +35,7 @@ impl<T> Hashing<T> {
 impl<R: Read> Read for Hashing<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
-        self.note(&buffer[..count]);
+        self.update(&buffer[..count]);
         Ok(count)
     }
 }
@@ -43,7 +43,7 @@ impl<R: Read> Read for Hashing<R> {
 impl<W: Write> Write for Hashing<W> {
     fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
         let count = self.inner.write(buffer)?;
-        self.note(&buffer[..count]);
+        self.update(&buffer[..count]);
         Ok(count)
     }
 

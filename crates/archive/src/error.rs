@@ -21,7 +21,7 @@ pub enum ArchiveError {
     NotAnArchive(&'static str),
     /// A file of an unpacked archive differs from the manifest.
     #[error("'{0}' is corrupt or missing")]
-    Damaged(String),
+    CorruptFile(String),
     /// The bytes are not a tar archive.
     #[error("this is not a tar archive, or it is corrupt: {0}")]
     Corrupt(String),
@@ -49,11 +49,11 @@ pub enum ArchiveError {
     #[error("entry '{0}' has an absolute path")]
     AbsolutePath(String),
     /// A path is empty, too long or not UTF-8, or contains a `.` component, a backslash or a control character.
-    #[error("entry '{path}': {why}")]
+    #[error("entry '{path}': {reason}")]
     BadPath {
         /// The path, converted lossily to UTF-8.
         path: String,
-        why: &'static str,
+        reason: &'static str,
     },
     /// A symbolic link differs between the archive and the manifest.
     #[error("'{0}' is a symbolic link that does not match the manifest")]
@@ -79,7 +79,7 @@ pub enum ArchiveError {
     Duplicate(String),
     /// A path is both a file and the parent directory of another entry.
     #[error("'{0}' is both a file and a directory")]
-    FileAndFolder(String),
+    FileAndDir(String),
     #[error("'{0}' is in the archive but not in its manifest")]
     NotInManifest(String),
     #[error("'{0}' is in the manifest but not in the archive")]
@@ -99,44 +99,44 @@ pub enum ArchiveError {
     #[error("{0} has no app.toml and no main.troy; every app needs one of them")]
     NoAppToml(PathBuf),
     /// `main.troy` is invalid, or the `longshore-flow` binary that parses it is missing.
-    #[error("cannot pack {file}: {why}")]
-    Troy { file: PathBuf, why: String },
+    #[error("cannot pack {file}: {reason}")]
+    Troy { file: PathBuf, reason: String },
     /// `app.toml` is invalid.
-    #[error("{file}:{line}: {why}")]
+    #[error("{file}:{line}: {reason}")]
     AppToml {
         file: PathBuf,
         /// The 1-based line number.
         line: usize,
-        why: String,
+        reason: String,
     },
     /// A template is invalid.
     #[error(transparent)]
     Template(#[from] crate::template::TemplateError),
     /// The entry of a flow or a request is not a file of the app.
     #[error(
-        "{of}: entry '{entry}' is not in the archive; specify a file of the app, such as [\"./run.sh\", \"-v\"], or the absolute path of an installed executable"
+        "{declared_by}: entry '{entry}' is not in the archive; specify a file of the app, such as [\"./run.sh\", \"-v\"], or the absolute path of an installed executable"
     )]
     EntryMissing {
         /// The flow, request or health check that declares the entry.
-        of: String,
+        declared_by: String,
         entry: String,
     },
     /// The entry of a flow or a request cannot be executed.
-    #[error("{of}: entry '{entry}' is not executable; run chmod +x on it")]
+    #[error("{declared_by}: entry '{entry}' is not executable; run chmod +x on it")]
     EntryNotExecutable {
         /// The flow, request or health check that declares the entry.
-        of: String,
+        declared_by: String,
         entry: String,
     },
     /// A flow's image file is not in the archive.
     #[error("flow '{flow}': image '{image}' is not in the archive; create it with `docker save -o {image} NAME`")]
     ImageMissing { flow: String, image: String },
     /// The `build` command of `app.toml` failed.
-    #[error("the app's build command `{command}` failed: {why}")]
+    #[error("the app's build command `{command}` failed: {reason}")]
     Build {
         command: String,
         /// The exit status, or the error that prevented the command from starting.
-        why: String,
+        reason: String,
     },
     #[error("'{0}' changed while it was being packed; try again")]
     Changed(String),

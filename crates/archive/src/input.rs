@@ -8,34 +8,34 @@ use longshore_wire::Digest;
 use std::io::{self, BufReader, ErrorKind, Read};
 
 /// The tar block size. An archive ends with two blocks of zeros.
-const BLOCK: usize = 512;
+const BLOCK_BYTES: usize = 512;
 
-pub(crate) struct Input<R> {
+pub(crate) struct CheckedReader<R> {
     reader: Hashing<BufReader<R>>,
     limit: u64,
     /// The error of the last failed read. The `tar` crate passes on only its message.
     failure: Option<ArchiveError>,
 }
 
-impl<R: Read> Input<R> {
+impl<R: Read> CheckedReader<R> {
     /// Reads at most `limit` bytes.
     pub(crate) fn new(reader: R, limit: u64) -> Self {
         Self { reader: Hashing::new(BufReader::new(reader)), limit, failure: None }
     }
 
     /// Replaces the error in `result` with the read error that caused it, if there was one.
-    pub(crate) fn check<T>(&mut self, result: Result<T, ArchiveError>) -> Result<T, ArchiveError> {
+    pub(crate) fn with_root_cause<T>(&mut self, result: Result<T, ArchiveError>) -> Result<T, ArchiveError> {
         result.map_err(|error| self.failure.take().unwrap_or(error))
     }
 
     /// Reads everything after the first zero block of the end-of-archive marker, which must be a second block and then
     /// only zeros. Returns the digest and the size of the archive.
     pub(crate) fn finish(mut self) -> Result<(Digest, u64), ArchiveError> {
-        let mark = self.reader.count();
-        let mut buffer = [0; BLOCK];
+        let marker_offset = self.reader.count();
+        let mut buffer = [0; BLOCK_BYTES];
         loop {
             let start = self.reader.count();
-            let count = self.next(&mut buffer)?;
+            let count = self.read_chunk(&mut buffer)?;
             if buffer[..count].iter().any(|byte| *byte != 0) {
                 return Err(ArchiveError::TrailingGarbage(start));
             }
@@ -44,14 +44,14 @@ impl<R: Read> Input<R> {
             }
         }
         let (digest, size) = self.reader.finish();
-        if size - mark < BLOCK as u64 {
+        if size - marker_offset < BLOCK_BYTES as u64 {
             return Err(ArchiveError::Truncated(size));
         }
         Ok((digest, size))
     }
 
     /// Reads the next chunk, retrying on `EINTR`. Returns 0 at EOF.
-    fn next(&mut self, buffer: &mut [u8]) -> Result<usize, ArchiveError> {
+    fn read_chunk(&mut self, buffer: &mut [u8]) -> Result<usize, ArchiveError> {
         let result = loop {
             match self.reader.read(buffer) {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
@@ -66,9 +66,9 @@ impl<R: Read> Input<R> {
     }
 }
 
-impl<R: Read> Read for Input<R> {
+impl<R: Read> Read for CheckedReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let failure = match self.next(buffer) {
+        let failure = match self.read_chunk(buffer) {
             Ok(0) => ArchiveError::Truncated(self.reader.count()),
             Ok(count) => return Ok(count),
             Err(failure) => failure,

@@ -24,16 +24,18 @@ pub(crate) fn destination(link: &str, target: &str) -> Option<String> {
     for name in names {
         parts.push(path::check(name.as_bytes()).ok()?);
     }
-    (target.len() <= path::MAX_PATH).then(|| parts.join("/"))
+    (target.len() <= path::MAX_PATH_BYTES).then(|| parts.join("/"))
 }
 
 /// Resolves all links in a path. Returns `None` for a link loop.
 pub(crate) fn resolve(files: &HashMap<&str, &FileEntry>, path: &str) -> Option<String> {
     let mut path = path.to_owned();
     for _ in 0..MAX_LINKS {
-        let link = path::parents(&path).chain([path.as_str()]).find_map(|at| Some((at, files.get(at)?.link.as_ref()?)));
-        let Some((at, target)) = link else { return Some(path) };
-        path = (destination(at, target)? + &path[at.len()..]).trim_start_matches('/').to_owned();
+        let link = path::parents(&path)
+            .chain([path.as_str()])
+            .find_map(|link_path| Some((link_path, files.get(link_path)?.link.as_ref()?)));
+        let Some((link_path, target)) = link else { return Some(path) };
+        path = (destination(link_path, target)? + &path[link_path.len()..]).trim_start_matches('/').to_owned();
     }
     None
 }

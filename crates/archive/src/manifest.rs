@@ -17,10 +17,10 @@ pub(crate) const DOCKER: &str = "docker";
 
 /// An empty file with this name represents an empty directory, and is not unpacked. Unlike a tar directory entry, it is
 /// valid in format 1.
-pub(crate) const EMPTY_MARKER: &str = ".longshore-empty";
+pub(crate) const EMPTY_DIR_MARKER: &str = ".longshore-empty";
 
 pub(crate) fn is_empty_marker(file: &FileEntry) -> bool {
-    file.size == 0 && file.path.rsplit('/').next() == Some(EMPTY_MARKER)
+    file.size == 0 && file.path.rsplit('/').next() == Some(EMPTY_DIR_MARKER)
 }
 
 /// Returns the manifest entry for a regular file with this content.
@@ -76,24 +76,27 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
         for topic in &flow.topics {
             longshore_wire::topic::check_name(topic).map_err(ArchiveError::ManifestInvalid)?;
         }
-        let invalid = |why: &str| Err(ArchiveError::ManifestInvalid(format!("flow '{name}' {why}")));
+        let invalid = |reason: &str| Err(ArchiveError::ManifestInvalid(format!("flow '{name}' {reason}")));
         template::check_names(&flow.settings.env, &flow.settings.files)
-            .or_else(|why| invalid(&format!("is invalid: {why}")))?;
-        if let Some(path) = flow.settings.files.values().find(|path| find(&files, path).is_none()) {
+            .or_else(|reason| invalid(&format!("is invalid: {reason}")))?;
+        if let Some(path) = flow.settings.files.values().find(|path| find_file(&files, path).is_none()) {
             return invalid(&format!("uses the template '{path}', which is not in the archive; add it to `include`"));
         }
         if let Some(Probe::Command(words)) = flow.settings.health.as_ref().map(|health| &health.probe)
-            && let Some(program) = words.first().filter(|program| program.starts_with("./") && !is_template(program))
+            && let Some(executable) =
+                words.first().filter(|executable| executable.starts_with("./") && !is_template(executable))
         {
-            check_program(format!("the health check of flow '{name}'"), program, &files)?;
+            check_executable(format!("the health check of flow '{name}'"), executable, &files)?;
         }
         match (manifest.runtime.as_str(), flow.settings.entry.first(), &flow.settings.image) {
             (EXEC, None, _) => return invalid("has an empty entry"),
             // Templates are evaluated only during packing and on workers.
-            (EXEC, Some(program), _) if is_template(program) => {}
-            (EXEC, Some(program), _) => check_program(format!("flow '{name}'"), program, &files)?,
+            (EXEC, Some(executable), _) if is_template(executable) => {}
+            (EXEC, Some(executable), _) => check_executable(format!("flow '{name}'"), executable, &files)?,
             (DOCKER, _, None) => return invalid("has no image"),
-            (DOCKER, _, Some(image)) if image.strip_prefix("./").is_some_and(|file| find(&files, file).is_none()) => {
+            (DOCKER, _, Some(image))
+                if image.strip_prefix("./").is_some_and(|file| find_file(&files, file).is_none()) =>
+            {
                 return Err(ArchiveError::ImageMissing { flow: name.clone(), image: image.clone() });
             }
             _ => {}
@@ -102,9 +105,9 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
     for (name, request) in &manifest.requests {
         check_name("request", name).map_err(ArchiveError::ManifestInvalid)?;
         if manifest.runtime == EXEC
-            && let Some(program) = request.entry.first()
+            && let Some(executable) = request.entry.first()
         {
-            check_program(format!("request '{name}'"), program, &files)?;
+            check_executable(format!("request '{name}'"), executable, &files)?;
         }
     }
     Ok(())
@@ -121,23 +124,23 @@ fn check_link(file: &FileEntry, format: u32) -> Result<(), ArchiveError> {
 }
 
 /// Finds the regular file that a path resolves to.
-fn find<'a>(files: &HashMap<&str, &'a FileEntry>, path: &str) -> Option<&'a FileEntry> {
+fn find_file<'a>(files: &HashMap<&str, &'a FileEntry>, path: &str) -> Option<&'a FileEntry> {
     files.get(link::resolve(files, path::check(path.as_bytes()).ok()?)?.as_str()).copied()
 }
 
 /// Checks templated entries: the file must exist for at least one architecture, and be executable wherever it exists.
-pub(crate) fn check_programs(manifest: &Manifest) -> Result<(), ArchiveError> {
+pub(crate) fn check_templated_executables(manifest: &Manifest) -> Result<(), ArchiveError> {
     if manifest.runtime != EXEC {
         return Ok(());
     }
     let files = manifest.files.iter().map(|file| (file.path.as_str(), file)).collect();
     for (name, flow) in &manifest.flows {
-        let Some(source) = flow.settings.entry.first().filter(|program| is_template(program)) else { continue };
-        let check = |program: &String| check_program(format!("flow '{name}'"), program, &files);
-        let mut results: Vec<_> = template::programs(source).iter().map(check).collect();
-        let is_known = !results.is_empty();
+        let Some(source) = flow.settings.entry.first().filter(|executable| is_template(executable)) else { continue };
+        let check = |executable: &String| check_executable(format!("flow '{name}'"), executable, &files);
+        let mut results: Vec<_> = template::render_per_architecture(source).iter().map(check).collect();
+        let has_candidates = !results.is_empty();
         results.retain(|result| !matches!(result, Err(ArchiveError::EntryMissing { .. })));
-        if is_known && results.is_empty() {
+        if has_candidates && results.is_empty() {
             check(source)?;
         }
         results.into_iter().try_for_each(|result| result)?;
@@ -146,12 +149,16 @@ pub(crate) fn check_programs(manifest: &Manifest) -> Result<(), ArchiveError> {
 }
 
 /// With the `exec` runtime, the executable must be a file in the archive or an absolute path.
-fn check_program(of: String, program: &str, files: &HashMap<&str, &FileEntry>) -> Result<(), ArchiveError> {
-    let entry = program.to_owned();
-    match find(files, program.strip_prefix("./").unwrap_or(program)) {
-        None if is_installed(program) => Ok(()),
-        None => Err(ArchiveError::EntryMissing { of, entry }),
-        Some(file) if !file.executable => Err(ArchiveError::EntryNotExecutable { of, entry }),
+fn check_executable(
+    declared_by: String,
+    executable: &str,
+    files: &HashMap<&str, &FileEntry>,
+) -> Result<(), ArchiveError> {
+    let entry = executable.to_owned();
+    match find_file(files, executable.strip_prefix("./").unwrap_or(executable)) {
+        None if is_installed(executable) => Ok(()),
+        None => Err(ArchiveError::EntryMissing { declared_by, entry }),
+        Some(file) if !file.executable => Err(ArchiveError::EntryNotExecutable { declared_by, entry }),
         Some(_) => Ok(()),
     }
 }
@@ -167,17 +174,17 @@ fn check_files<'a>(files: &'a [FileEntry], limits: &Limits) -> Result<HashMap<&'
         if file.path == MANIFEST_NAME || by_path.insert(file.path.as_str(), file).is_some() {
             return Err(ArchiveError::Duplicate(file.path.clone()));
         }
-        if file.size > limits.max_file {
-            return Err(ArchiveError::TooLarge { what: format!("file '{}'", file.path), limit: limits.max_file });
+        if file.size > limits.max_file_bytes {
+            return Err(ArchiveError::TooLarge { what: format!("file '{}'", file.path), limit: limits.max_file_bytes });
         }
         total = total.saturating_add(file.size);
         if total > limits.max_bytes {
             return Err(ArchiveError::TooLarge { what: "the archive".to_owned(), limit: limits.max_bytes });
         }
     }
-    let both = |parent: &&str| by_path.contains_key(parent) || *parent == MANIFEST_NAME;
-    match files.iter().flat_map(|file| path::parents(&file.path)).find(both) {
-        Some(parent) => Err(ArchiveError::FileAndFolder(parent.to_owned())),
+    let is_also_a_file = |parent: &&str| by_path.contains_key(parent) || *parent == MANIFEST_NAME;
+    match files.iter().flat_map(|file| path::parents(&file.path)).find(is_also_a_file) {
+        Some(parent) => Err(ArchiveError::FileAndDir(parent.to_owned())),
         None => Ok(by_path),
     }
 }

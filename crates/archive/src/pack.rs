@@ -17,7 +17,7 @@ use tar::{Builder, EntryType, Header};
 
 /// File name prefix of an archive that is still being written. Such files are excluded, because the output may be
 /// inside the directory that is being packed.
-pub const UNFINISHED: &str = ".longshore-pack-";
+pub const TEMP_FILE_PREFIX: &str = ".longshore-pack-";
 
 /// Options for [`pack`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub struct PackReport {
 ///
 /// The archive contains the paths listed in `include`, or by default all files, including hidden ones. It excludes
 /// `.git` at any depth, and packing's own output at the top level: `app.json`, `NAME.tar`, and names that start with
-/// [`UNFINISHED`]. A Troy app also gets the libraries that it uses. The output depends only on file names, contents and
+/// [`TEMP_FILE_PREFIX`]. A Troy app also gets the libraries that it uses. The output depends only on file names, contents and
 /// executable bits.
 ///
 /// # Errors
@@ -52,7 +52,7 @@ pub struct PackReport {
 pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<PackReport, ArchiveError> {
     let mut app = read_app_toml(dir)?;
     let name = app_name(dir, options, &app)?;
-    build(dir, &app.build)?;
+    run_build_command(dir, &app.build)?;
     let libraries = if app.runtime == TROY { troy::add_flows(dir, &mut app)? } else { Libraries::new() };
     check_templates(dir, &app)?;
     let limits = Limits::default();
@@ -68,12 +68,12 @@ pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<P
     files.sort_by(|one, other| one.path.cmp(&other.path));
     let sha256 = manifest::index_digest(&files);
     let AppToml { runtime, flows, requests, .. } = app;
-    let is_plain = |file: &FileEntry| file.link.is_none() && fits_ustar(&file.path);
-    let format = if files.iter().all(is_plain) { MANIFEST_FORMAT } else { LINKS_FORMAT };
+    let fits_format_1 = |file: &FileEntry| file.link.is_none() && fits_ustar(&file.path);
+    let format = if files.iter().all(fits_format_1) { MANIFEST_FORMAT } else { LINKS_FORMAT };
     let manifest = Manifest { format, name, sha256, runtime, flows, requests, files };
     manifest::check(&manifest, &limits)?;
-    manifest::check_programs(&manifest)?;
-    let (digest, size) = write(dir, &libraries, &manifest, &limits, out)?;
+    manifest::check_templated_executables(&manifest)?;
+    let (digest, size) = write_archive(dir, &libraries, &manifest, &limits, out)?;
     let warnings = warnings::find(&selection, &manifest.files);
     Ok(PackReport { manifest, digest, size, warnings })
 }
@@ -94,15 +94,15 @@ fn read_app_toml(dir: &Path) -> Result<AppToml, ArchiveError> {
 
 fn check_templates(dir: &Path, app: &AppToml) -> Result<(), ArchiveError> {
     for (name, flow) in &app.flows {
-        let invalid = |why| ArchiveError::ManifestInvalid(format!("flow '{name}': {why}"));
+        let invalid = |reason| ArchiveError::ManifestInvalid(format!("flow '{name}': {reason}"));
         template::check_names(&flow.settings.env, &flow.settings.files).map_err(invalid)?;
-        let program =
+        let executable =
             if app.runtime == manifest::EXEC { flow.settings.entry.first().map(String::as_str) } else { None };
         let probe = flow.settings.health.as_ref().map(|health| &health.probe);
         let templates = template::Templates {
             dir,
             flow: name,
-            program,
+            executable,
             probe,
             env: &flow.settings.env,
             files: &flow.settings.files,
@@ -112,11 +112,11 @@ fn check_templates(dir: &Path, app: &AppToml) -> Result<(), ArchiveError> {
     Ok(())
 }
 
-fn build(dir: &Path, command: &[String]) -> Result<(), ArchiveError> {
-    let Some((program, args)) = command.split_first() else { return Ok(()) };
-    let failed = |why: String| ArchiveError::Build { command: command.join(" "), why };
+fn run_build_command(dir: &Path, command: &[String]) -> Result<(), ArchiveError> {
+    let Some((executable, args)) = command.split_first() else { return Ok(()) };
+    let failed = |reason: String| ArchiveError::Build { command: command.join(" "), reason };
     // Redirect to stderr, because stdout is reserved for the caller's output.
-    match Command::new(program).args(args).current_dir(dir).stdout(io::stderr()).status() {
+    match Command::new(executable).args(args).current_dir(dir).stdout(io::stderr()).status() {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(failed(status.to_string())),
         Err(error) => Err(failed(error.to_string())),
@@ -124,23 +124,23 @@ fn build(dir: &Path, command: &[String]) -> Result<(), ArchiveError> {
 }
 
 fn app_name(dir: &Path, options: &PackOptions, app: &AppToml) -> Result<String, ArchiveError> {
-    let invalid = |why| ArchiveError::AppToml { file: dir.join(APP_TOML), line: 1, why };
+    let invalid = |reason| ArchiveError::AppToml { file: dir.join(APP_TOML), line: 1, reason };
     let name = match options.name.as_ref().or(app.name.as_ref()) {
         Some(name) => name.clone(),
-        None => folder_name(dir)?,
+        None => app_name_from_dir(dir)?,
     };
     check_name("app", &name).map_err(invalid)?;
     Ok(name)
 }
 
-fn folder_name(dir: &Path) -> Result<String, ArchiveError> {
+fn app_name_from_dir(dir: &Path) -> Result<String, ArchiveError> {
     let canonical = dir.canonicalize().map_err(|error| ArchiveError::io(dir.display(), error))?;
     let name = canonical.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     let name = name.replace(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_', "-");
     Ok(name.trim_matches(['-', '_']).to_owned())
 }
 
-fn write(
+fn write_archive(
     dir: &Path,
     libraries: &Libraries,
     manifest: &Manifest,
@@ -148,38 +148,38 @@ fn write(
     out: impl Write,
 ) -> Result<(Digest, u64), ArchiveError> {
     let mut json = serde_json::to_vec_pretty(manifest).expect("a manifest can always be written as JSON");
-    if json.len() as u64 >= limits.max_manifest {
+    if json.len() as u64 >= limits.max_manifest_bytes {
         json = serde_json::to_vec(manifest).expect("a manifest can always be written as JSON");
     }
     json.push(b'\n');
     let size = json.len() as u64;
-    if size > limits.max_manifest {
+    if size > limits.max_manifest_bytes {
         let what = format!("the list of the app's {} files ({MANIFEST_NAME})", manifest.files.len());
-        return Err(ArchiveError::TooLarge { what, limit: limits.max_manifest });
+        return Err(ArchiveError::TooLarge { what, limit: limits.max_manifest_bytes });
     }
-    let unwritable = |source| ArchiveError::io("archive", source);
+    let write_error = |source| ArchiveError::io("archive", source);
     let mut archive = Builder::new(Hashing::new(out));
-    append(&mut archive, &manifest::entry(MANIFEST_NAME, &json), json.as_slice()).map_err(unwritable)?;
+    append(&mut archive, &manifest::entry(MANIFEST_NAME, &json), json.as_slice()).map_err(write_error)?;
     for file in &manifest.files {
         if let Some(text) = libraries.get(&file.path) {
-            append(&mut archive, file, text.as_bytes()).map_err(unwritable)?;
+            append(&mut archive, file, text.as_bytes()).map_err(write_error)?;
             continue;
         }
         if file.link.is_some() || manifest::is_empty_marker(file) {
-            append(&mut archive, file, io::empty()).map_err(unwritable)?;
+            append(&mut archive, file, io::empty()).map_err(write_error)?;
             continue;
         }
         let path = dir.join(&file.path);
-        let failed = |source| ArchiveError::io(path.display(), source);
+        let file_error = |source| ArchiveError::io(path.display(), source);
         // Reading one extra byte is enough to detect that the file has grown.
-        let mut content = Hashing::new(File::open(&path).map_err(failed)?.take(file.size + 1));
-        append(&mut archive, file, &mut content).map_err(failed)?;
+        let mut content = Hashing::new(File::open(&path).map_err(file_error)?.take(file.size + 1));
+        append(&mut archive, file, &mut content).map_err(file_error)?;
         if content.finish().0 != file.sha256 {
             return Err(ArchiveError::Changed(file.path.clone()));
         }
     }
-    let mut out = archive.into_inner().map_err(unwritable)?;
-    out.flush().map_err(unwritable)?;
+    let mut out = archive.into_inner().map_err(write_error)?;
+    out.flush().map_err(write_error)?;
     let (digest, size) = out.finish();
     if size > limits.max_bytes {
         return Err(ArchiveError::TooLarge { what: "the archive".to_owned(), limit: limits.max_bytes });

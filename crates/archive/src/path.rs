@@ -3,29 +3,30 @@
 use crate::ArchiveError;
 
 /// Maximum path length. It leaves space for the data directory prefix within Linux's limit of 4,096 bytes.
-pub(crate) const MAX_PATH: usize = 2048;
+pub(crate) const MAX_PATH_BYTES: usize = 2048;
 /// Maximum length of a path component on Linux.
-const MAX_NAME: usize = 255;
+const MAX_COMPONENT_BYTES: usize = 255;
 
 /// Validates a relative path: components separated by `/`, none of them empty, `.` or `..`.
 pub(crate) fn check(bytes: &[u8]) -> Result<&str, ArchiveError> {
-    let display_path = || String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_NAME)]).escape_debug().to_string();
-    let bad = |why| Err(ArchiveError::BadPath { path: display_path(), why });
+    let display_path =
+        || String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_COMPONENT_BYTES)]).escape_debug().to_string();
+    let invalid = |reason| Err(ArchiveError::BadPath { path: display_path(), reason });
     if bytes.first() == Some(&b'/') {
         return Err(ArchiveError::AbsolutePath(display_path()));
     }
     if bytes.split(|byte| matches!(byte, b'/' | b'\\')).any(|part| part == b"..") {
         return Err(ArchiveError::PathTraversal(display_path()));
     }
-    let Ok(path) = std::str::from_utf8(bytes) else { return bad("the path is not UTF-8") };
-    if path.len() > MAX_PATH || path.split('/').any(|part| part.len() > MAX_NAME) {
-        return bad("the path is longer than 2048 bytes, or a component is longer than 255 bytes");
+    let Ok(path) = std::str::from_utf8(bytes) else { return invalid("the path is not UTF-8") };
+    if path.len() > MAX_PATH_BYTES || path.split('/').any(|part| part.len() > MAX_COMPONENT_BYTES) {
+        return invalid("the path is longer than 2048 bytes, or a component is longer than 255 bytes");
     }
     if path.split('/').any(|part| part.is_empty() || part == ".") {
-        return bad("the path has an empty or '.' component");
+        return invalid("the path has an empty or '.' component");
     }
     if path.chars().any(|letter| letter.is_control() || letter == '\\') {
-        return bad("the path has a control character or a backslash");
+        return invalid("the path has a control character or a backslash");
     }
     Ok(path)
 }

@@ -1,6 +1,6 @@
 //! Reads an archive with the `tar` crate, and validates it while streaming.
 
-use crate::input::Input;
+use crate::input::CheckedReader;
 use crate::{ArchiveError, Hashing, manifest, path, sniff};
 use longshore_wire::Digest;
 use longshore_wire::app::{FileEntry, LINKS_FORMAT, MANIFEST_NAME, Manifest};
@@ -14,13 +14,13 @@ pub struct Limits {
     /// Maximum size of the whole archive.
     pub max_bytes: u64,
     pub max_files: u64,
-    pub max_file: u64,
-    pub max_manifest: u64,
+    pub max_file_bytes: u64,
+    pub max_manifest_bytes: u64,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { max_bytes: 1 << 30, max_files: 10_000, max_file: 1 << 30, max_manifest: 1 << 20 }
+        Self { max_bytes: 1 << 30, max_files: 10_000, max_file_bytes: 1 << 30, max_manifest_bytes: 1 << 20 }
     }
 }
 
@@ -60,10 +60,10 @@ pub(crate) fn read<W: Write>(
     create: impl FnMut(&FileEntry) -> Result<W, ArchiveError>,
 ) -> Result<Inspection, ArchiveError> {
     let head = sniff(&mut archive)?;
-    let mut archive = Archive::new(Input::new(head.as_slice().chain(archive), limits.max_bytes));
+    let mut archive = Archive::new(CheckedReader::new(head.as_slice().chain(archive), limits.max_bytes));
     let manifest = read_entries(&mut archive, limits, create);
     let mut input = archive.into_inner();
-    let manifest = input.check(manifest)?;
+    let manifest = input.with_root_cause(manifest)?;
     let (digest, size) = input.finish()?;
     Ok(Inspection { manifest, digest, size })
 }
@@ -83,13 +83,13 @@ fn read_entries<W: Write>(
         .map_err(|source| ArchiveError::io(MANIFEST_NAME, source))?;
 
     let mut missing: HashMap<&str, &FileEntry> = manifest.files.iter().map(|file| (file.path.as_str(), file)).collect();
-    let mut long = LongNames::default();
+    let mut long_names = LongNames::default();
     for entry in entries {
         let mut entry = entry.map_err(corrupt)?;
-        if manifest.format >= LINKS_FORMAT && long.take_from(&mut entry)? {
+        if manifest.format >= LINKS_FORMAT && long_names.take_from(&mut entry)? {
             continue;
         }
-        let LongNames { path, target } = std::mem::take(&mut long);
+        let LongNames { path, target } = std::mem::take(&mut long_names);
         let path = path.unwrap_or_else(|| entry.header().path_bytes().into_owned());
         let listed = std::str::from_utf8(&path).ok().and_then(|path| missing.get(path).copied());
         if let Some(FileEntry { path, link: Some(expected), .. }) = listed {
@@ -101,10 +101,10 @@ fn read_entries<W: Write>(
             missing.remove(path.as_str());
             continue;
         }
-        let (path, size) = plain_file(entry.header(), &path)?;
+        let (path, size) = check_regular_file(entry.header(), &path)?;
         let Some(file) = missing.remove(path.as_str()) else {
-            let known = path == MANIFEST_NAME || manifest.files.iter().any(|file| file.path == path);
-            return Err(if known { ArchiveError::Duplicate(path) } else { ArchiveError::NotInManifest(path) });
+            let is_listed = path == MANIFEST_NAME || manifest.files.iter().any(|file| file.path == path);
+            return Err(if is_listed { ArchiveError::Duplicate(path) } else { ArchiveError::NotInManifest(path) });
         };
         if size != file.size {
             return Err(ArchiveError::SizeMismatch { path, expected: file.size, actual: size });
@@ -138,7 +138,7 @@ impl LongNames {
             EntryType::GNULongLink => &mut self.target,
             _ => return Ok(false),
         };
-        if slot.is_some() || entry.size() > path::MAX_PATH as u64 + 1 {
+        if slot.is_some() || entry.size() > path::MAX_PATH_BYTES as u64 + 1 {
             return Ok(false);
         }
         let name = slot.insert(Vec::new());
@@ -149,12 +149,12 @@ impl LongNames {
 }
 
 fn read_manifest(mut entry: Entry<'_, impl Read>, limits: &Limits) -> Result<(Manifest, Vec<u8>), ArchiveError> {
-    let (path, size) = plain_file(entry.header(), &entry.header().path_bytes())?;
+    let (path, size) = check_regular_file(entry.header(), &entry.header().path_bytes())?;
     if path != MANIFEST_NAME {
         return Err(ArchiveError::ManifestMissing);
     }
-    if size > limits.max_manifest {
-        return Err(ArchiveError::TooLarge { what: path, limit: limits.max_manifest });
+    if size > limits.max_manifest_bytes {
+        return Err(ArchiveError::TooLarge { what: path, limit: limits.max_manifest_bytes });
     }
     let mut json = Vec::new();
     entry.read_to_end(&mut json).map_err(corrupt)?;
@@ -172,7 +172,7 @@ fn copy(mut entry: Entry<'_, impl Read>, file: &FileEntry, out: impl Write) -> R
 }
 
 /// Returns the path and size of an entry. Accepts only regular files with a safe path.
-fn plain_file(header: &Header, bytes: &[u8]) -> Result<(String, u64), ArchiveError> {
+fn check_regular_file(header: &Header, bytes: &[u8]) -> Result<(String, u64), ArchiveError> {
     let display_path = || String::from_utf8_lossy(bytes).escape_debug().to_string();
     let special = |kind| Err(ArchiveError::SpecialFile { path: display_path(), kind });
     match header.entry_type() {

@@ -5,10 +5,10 @@ use longshore_wire::app::MANIFEST_NAME;
 use std::io::Read;
 
 /// The size of a tar header, and the position of the magic string in it.
-const HEADER: u64 = 512;
+const TAR_HEADER_BYTES: u64 = 512;
 const TAR_MAGIC: std::ops::Range<usize> = 257..262;
 
-const KNOWN: [(&[u8], &str); 7] = [
+const FILE_SIGNATURES: [(&[u8], &str); 7] = [
     (b"\x1f\x8b", "compressed with gzip"),
     (b"\xfd7zXZ", "compressed with xz"),
     (b"\x28\xb5\x2f\xfd", "compressed with zstd"),
@@ -24,7 +24,7 @@ const KNOWN: [(&[u8], &str); 7] = [
 /// Returns [`ArchiveError::NotAnArchive`] with the detected file type, or an I/O error.
 pub fn sniff(file: impl Read) -> Result<Vec<u8>, ArchiveError> {
     let mut head = Vec::new();
-    file.take(HEADER).read_to_end(&mut head).map_err(|source| ArchiveError::io("archive", source))?;
+    file.take(TAR_HEADER_BYTES).read_to_end(&mut head).map_err(|source| ArchiveError::io("archive", source))?;
     if head.is_empty() {
         return Err(ArchiveError::NotAnArchive("empty"));
     }
@@ -32,6 +32,6 @@ pub fn sniff(file: impl Read) -> Result<Vec<u8>, ArchiveError> {
     if is_tar || head.starts_with(MANIFEST_NAME.as_bytes()) {
         return Ok(head);
     }
-    let known = KNOWN.iter().find(|(magic, _)| head.starts_with(magic));
+    let known = FILE_SIGNATURES.iter().find(|(magic, _)| head.starts_with(magic));
     Err(ArchiveError::NotAnArchive(known.map_or("not a tar file", |(_, file_type)| file_type)))
 }

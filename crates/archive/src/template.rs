@@ -9,7 +9,7 @@ mod engine;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use check::{check_file_name, check_names, check_templates, check_variable_name, programs};
+pub(crate) use check::{check_file_name, check_names, check_templates, check_variable_name, render_per_architecture};
 
 use crate::app_toml::{APP_TOML, line_of};
 use engine::Engine;
@@ -25,11 +25,11 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 /// Maximum size of a template file.
-const MAX_SOURCE: u64 = 256 << 10;
+const MAX_SOURCE_BYTES: u64 = 256 << 10;
 /// Maximum total size of a task's variables, before and after rendering. Linux allows 128 KiB per variable.
-const MAX_ENV: usize = 96 << 10;
+const MAX_ENV_BYTES: usize = 96 << 10;
 /// Maximum total size of a task's rendered files.
-const MAX_FILES: usize = 4 << 20;
+const MAX_RENDERED_FILES_BYTES: usize = 4 << 20;
 
 /// The templates of one flow.
 #[derive(Debug, Clone, Copy)]
@@ -39,7 +39,7 @@ pub struct Templates<'a> {
     /// The flow's name.
     pub flow: &'a str,
     /// The first word of `entry`, if the runtime is `exec`.
-    pub program: Option<&'a str>,
+    pub executable: Option<&'a str>,
     /// The probe of the flow's health check.
     pub probe: Option<&'a Probe>,
     /// The template of each environment variable, by variable name.
@@ -106,29 +106,29 @@ pub struct TemplateError(String);
 
 /// A single template and where it is used.
 #[derive(Debug, Clone, Copy)]
-enum Part<'a> {
-    Program(&'a str),
+enum Template<'a> {
+    Executable(&'a str),
     Probe(&'a str),
     Variable { name: &'a str, source: &'a str },
     File { name: &'a str, path: &'a str },
 }
 
 /// An error in a single template, with the line in the template's source if known.
-struct Mistake {
+struct RenderError {
     line: Option<usize>,
-    why: String,
+    reason: String,
 }
 
-impl From<String> for Mistake {
-    fn from(why: String) -> Self {
-        Self { line: None, why }
+impl From<String> for RenderError {
+    fn from(reason: String) -> Self {
+        Self { line: None, reason }
     }
 }
 
 impl<'a> Templates<'a> {
     /// Whether there is nothing to render.
     pub fn is_empty(&self) -> bool {
-        self.parts().next().is_none()
+        self.iter().next().is_none()
     }
 
     /// Renders all templates. This call blocks.
@@ -141,24 +141,24 @@ impl<'a> Templates<'a> {
         let context = inputs.context();
         let mut env_bytes = 0;
         let mut file_bytes = 0;
-        self.each(|engine, part, source| {
+        self.try_for_each(|engine, template, source| {
             let mut context = context.clone();
             // Only a template that mentions `secrets` gets them, because its error messages must then omit details.
-            if source.contains("secrets") && !matches!(part, Part::Program(_) | Part::Probe(_)) {
+            if source.contains("secrets") && !matches!(template, Template::Executable(_) | Template::Probe(_)) {
                 context.insert("secrets", Value::from(Serde(&inputs.secrets)));
             }
             let text = engine.render(source, context)?;
-            let (name, results, used, max_bytes) = match part {
-                Part::File { name, .. } => (name, &mut rendered.files, &mut file_bytes, MAX_FILES),
+            let (name, results, used, max_bytes) = match template {
+                Template::File { name, .. } => (name, &mut rendered.files, &mut file_bytes, MAX_RENDERED_FILES_BYTES),
                 _ if text.contains('\0') => {
                     return Err("the rendered value contains a NUL character".to_owned().into());
                 }
-                Part::Variable { name, .. } => (name, &mut rendered.env, &mut env_bytes, MAX_ENV),
-                Part::Probe(source) => {
+                Template::Variable { name, .. } => (name, &mut rendered.env, &mut env_bytes, MAX_ENV_BYTES),
+                Template::Probe(source) => {
                     rendered.probe.insert(source.to_owned(), text);
                     return Ok(());
                 }
-                Part::Program(_) => {
+                Template::Executable(_) => {
                     rendered.program = Some(text);
                     return Ok(());
                 }
@@ -173,52 +173,59 @@ impl<'a> Templates<'a> {
         Ok(rendered)
     }
 
-    fn parts(&self) -> impl Iterator<Item = Part<'a>> {
-        let executable = self.program.filter(|source| is_template(source) && !self.dir.join(source).is_file());
-        let env = self.env.iter().map(|(name, source)| Part::Variable { name, source });
-        let files = self.files.iter().map(|(name, path)| Part::File { name, path });
+    fn iter(&self) -> impl Iterator<Item = Template<'a>> {
+        let executable = self.executable.filter(|source| is_template(source) && !self.dir.join(source).is_file());
+        let env = self.env.iter().map(|(name, source)| Template::Variable { name, source });
+        let files = self.files.iter().map(|(name, path)| Template::File { name, path });
         let probe = self.probe.into_iter().flat_map(Probe::texts).filter(|text| is_template(text));
-        executable.map(Part::Program).into_iter().chain(probe.map(|text| Part::Probe(text))).chain(env).chain(files)
+        executable
+            .map(Template::Executable)
+            .into_iter()
+            .chain(probe.map(|text| Template::Probe(text)))
+            .chain(env)
+            .chain(files)
     }
 
     /// Calls `visit` with the source of each template, and stops at the first error.
-    fn each(
+    fn try_for_each(
         &self,
-        mut visit: impl FnMut(&mut Engine, Part<'a>, &str) -> Result<(), Mistake> + Send,
+        mut visit: impl FnMut(&mut Engine, Template<'a>, &str) -> Result<(), RenderError> + Send,
     ) -> Result<(), TemplateError> {
         if self.is_empty() {
             return Ok(());
         }
         let visit_all = |engine: &mut Engine| {
-            self.parts().try_for_each(|part| {
-                let result = self.source(part).and_then(|source| visit(engine, part, &source));
-                result.map_err(|error| self.locate(part, error))
+            self.iter().try_for_each(|template| {
+                let result = self.source(template).and_then(|source| visit(engine, template, &source));
+                result.map_err(|error| self.with_location(template, error))
             })
         };
         Engine::run(visit_all).map_err(|error| TemplateError(format!("templates cannot be rendered: {error}")))?
     }
 
-    fn source(&self, part: Part<'_>) -> Result<String, Mistake> {
-        match part {
-            Part::Program(source) | Part::Probe(source) | Part::Variable { source, .. } => Ok(source.to_owned()),
-            Part::File { path, .. } => {
-                read(&self.dir.join(path)).map_err(|error| format!("cannot read '{path}': {error}").into())
+    fn source(&self, template: Template<'_>) -> Result<String, RenderError> {
+        match template {
+            Template::Executable(source) | Template::Probe(source) | Template::Variable { source, .. } => {
+                Ok(source.to_owned())
+            }
+            Template::File { path, .. } => {
+                read_source(&self.dir.join(path)).map_err(|error| format!("cannot read '{path}': {error}").into())
             }
         }
     }
 
-    fn locate(&self, part: Part<'_>, Mistake { line, why }: Mistake) -> TemplateError {
-        let key = match (part, line) {
-            (Part::File { path, .. }, Some(line)) => return TemplateError(format!("{path}:{line}: {why}")),
-            (Part::File { name, .. }, None) => vec!["flows", self.flow, "files", name],
-            (Part::Variable { name, .. }, _) => vec!["flows", self.flow, "env", name],
-            (Part::Probe(_), _) => vec!["flows", self.flow, "health"],
-            (Part::Program(_), _) => vec!["flows", self.flow, "entry"],
+    fn with_location(&self, template: Template<'_>, RenderError { line, reason }: RenderError) -> TemplateError {
+        let key = match (template, line) {
+            (Template::File { path, .. }, Some(line)) => return TemplateError(format!("{path}:{line}: {reason}")),
+            (Template::File { name, .. }, None) => vec!["flows", self.flow, "files", name],
+            (Template::Variable { name, .. }, _) => vec!["flows", self.flow, "env", name],
+            (Template::Probe(_), _) => vec!["flows", self.flow, "health"],
+            (Template::Executable(_), _) => vec!["flows", self.flow, "entry"],
         };
         // `include` may have excluded `app.toml` from the archive.
-        let line = read(&self.dir.join(APP_TOML)).ok().and_then(|text| line_of(&text, &key));
+        let line = read_source(&self.dir.join(APP_TOML)).ok().and_then(|text| line_of(&text, &key));
         let line = line.map(|line| format!(":{line}")).unwrap_or_default();
-        TemplateError(format!("{APP_TOML}{line}: {}: {why}", key[2..].join(".")))
+        TemplateError(format!("{APP_TOML}{line}: {}: {reason}", key[2..].join(".")))
     }
 }
 
@@ -236,11 +243,11 @@ impl Inputs {
 }
 
 /// Reads a text file, strips its byte order mark, and converts CRLF to LF.
-fn read(path: &Path) -> io::Result<String> {
+fn read_source(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(MAX_SOURCE + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > MAX_SOURCE {
-        return Err(io::Error::other(format!("the file is larger than {} KiB", MAX_SOURCE >> 10)));
+    File::open(path)?.take(MAX_SOURCE_BYTES + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > MAX_SOURCE_BYTES {
+        return Err(io::Error::other(format!("the file is larger than {} KiB", MAX_SOURCE_BYTES >> 10)));
     }
     Ok(longshore_input::decode(&bytes)?.replace("\r\n", "\n"))
 }

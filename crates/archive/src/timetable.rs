@@ -8,39 +8,40 @@ use longshore_wire::schedule::Schedule;
 
 /// A parsed schedule. Times are Unix milliseconds.
 #[derive(Debug, Clone)]
-pub struct Timetable {
+pub struct CronSchedule {
     cron: Cron,
     zone: TimeZone,
 }
 
-impl Timetable {
+impl CronSchedule {
     /// Parses a schedule.
     ///
     /// # Errors
     /// Returns a user-facing message if the cron expression or the time zone is invalid.
     pub fn new(schedule: &Schedule) -> Result<Self, String> {
-        let cron = cron(&schedule.cron).map_err(|why| format!("cron {:?}: {why}", schedule.cron))?;
-        let zone = zone(&schedule.time_zone).map_err(|why| format!("time zone {:?}: {why}", schedule.time_zone))?;
+        let cron = parse_cron(&schedule.cron).map_err(|reason| format!("cron {:?}: {reason}", schedule.cron))?;
+        let zone = find_time_zone(&schedule.time_zone)
+            .map_err(|reason| format!("time zone {:?}: {reason}", schedule.time_zone))?;
         Ok(Self { cron, zone })
     }
 
     /// The first tick after this time.
-    pub fn after(&self, time: u64) -> Option<u64> {
-        millis(&self.cron.find_next_occurrence(&self.second(time)?, false).ok()?)
+    pub fn next_tick_after(&self, time: u64) -> Option<u64> {
+        to_unix_ms(&self.cron.find_next_occurrence(&self.to_zoned(time)?, false).ok()?)
     }
 
     /// The last tick at or before this time.
-    pub fn latest(&self, time: u64) -> Option<u64> {
-        millis(&self.cron.find_previous_occurrence(&self.second(time)?, true).ok()?)
+    pub fn last_tick_until(&self, time: u64) -> Option<u64> {
+        to_unix_ms(&self.cron.find_previous_occurrence(&self.to_zoned(time)?, true).ok()?)
     }
 
     /// Converts to the schedule's time zone, truncated to a whole second.
-    fn second(&self, time: u64) -> Option<ZonedDateTime> {
+    fn to_zoned(&self, time: u64) -> Option<ZonedDateTime> {
         Some(Timestamp::from_second(i64::try_from(time / 1000).ok()?).ok()?.to_zoned_datetime(self.zone.clone()))
     }
 }
 
-pub(crate) fn cron(text: &str) -> Result<Cron, String> {
+pub(crate) fn parse_cron(text: &str) -> Result<Cron, String> {
     // As in Vixie cron, `30 2,14 * * *` specifies fixed times, which DST transitions neither skip nor repeat.
     let parser = CronParser::builder().year(Year::Disallowed).fixed_time_rule(FixedTimeRule::NoWildcard).build();
     let cron = parser.parse(text).map_err(|error| error.to_string())?;
@@ -52,14 +53,14 @@ pub(crate) fn cron(text: &str) -> Result<Cron, String> {
 
 /// Looks up a time zone. The system's tzdata takes precedence because it receives updates; the bundled copy is the
 /// fallback if it is missing or incomplete.
-pub(crate) fn zone(name: &str) -> Result<TimeZone, String> {
+pub(crate) fn find_time_zone(name: &str) -> Result<TimeZone, String> {
     let found = TimeZone::get(name).or_else(|_| TimeZoneDatabase::bundled().get(name)).ok();
     // Some systems list their local zone as `localtime`.
     let found = found.filter(|zone| !zone.is_unknown() && !name.eq_ignore_ascii_case("localtime"));
     found.ok_or_else(|| "the IANA database has no such name; write for example \"Europe/Berlin\"".to_owned())
 }
 
-fn millis(time: &ZonedDateTime) -> Option<u64> {
+fn to_unix_ms(time: &ZonedDateTime) -> Option<u64> {
     time.timestamp().as_millisecond().try_into().ok()
 }
 
@@ -70,12 +71,12 @@ mod tests {
     /// Returns the next ticks in Europe/Berlin, using the bundled database, formatted in UTC.
     fn ticks(expression: &str, from: &str, count: usize) -> String {
         let zone = TimeZoneDatabase::bundled().get("Europe/Berlin").unwrap();
-        let table = Timetable { cron: cron(expression).unwrap(), zone };
+        let schedule = CronSchedule { cron: parse_cron(expression).unwrap(), zone };
         let mut time = from.parse::<Timestamp>().unwrap().as_millisecond().unsigned_abs();
         let next = |_| {
-            let tick = table.after(time).unwrap();
-            assert!(table.latest(tick - 1).unwrap() <= time, "a tick was skipped");
-            assert_eq!([tick, tick + 999].map(|at| table.latest(at)), [Some(tick); 2]);
+            let tick = schedule.next_tick_after(time).unwrap();
+            assert!(schedule.last_tick_until(tick - 1).unwrap() <= time, "a tick was skipped");
+            assert_eq!([tick, tick + 999].map(|at| schedule.last_tick_until(at)), [Some(tick); 2]);
             time = tick;
             Timestamp::from_millisecond(tick.cast_signed()).unwrap().strftime("%d %H:%M").to_string()
         };

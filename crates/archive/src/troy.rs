@@ -13,7 +13,7 @@ use std::process::{Command, Stdio};
 /// The runtime's name.
 pub(crate) const TROY: &str = "troy";
 pub(crate) const MAIN_TROY: &str = "main.troy";
-const PROGRAM: &str = "longshore-flow";
+const FLOW_BINARY: &str = "longshore-flow";
 
 /// Source text by archive path: modules from outside the app's directory, and the app's own sources with BOM and CRLF
 /// removed.
@@ -32,7 +32,7 @@ struct Description {
 /// Adds the flows of `main.troy` to `app`. Settings from `app.toml`, such as restart policy and limits, are preserved.
 pub(crate) fn add_flows(dir: &Path, app: &mut AppToml) -> Result<Libraries, ArchiveError> {
     let file = dir.join(MAIN_TROY);
-    let failed = |why| ArchiveError::Troy { file: file.clone(), why };
+    let failed = |reason| ArchiveError::Troy { file: file.clone(), reason };
     let Description { flows, libraries, mut topics } = describe(&file).map_err(failed)?;
     for (name, flow) in &app.flows {
         if !flows.contains_key(name) {
@@ -61,15 +61,16 @@ pub(crate) fn add_flows(dir: &Path, app: &mut AppToml) -> Result<Libraries, Arch
 
 /// Runs `longshore-flow describe`. Its stderr is inherited, so warnings and errors reach the user directly.
 fn describe(file: &Path) -> Result<Description, String> {
-    let sibling = std::env::current_exe().ok().map(|exe| exe.with_file_name(PROGRAM)).filter(|path| path.is_file());
-    let mut command = Command::new(sibling.unwrap_or_else(|| PROGRAM.into()));
+    let sibling = std::env::current_exe().ok().map(|exe| exe.with_file_name(FLOW_BINARY)).filter(|path| path.is_file());
+    let mut command = Command::new(sibling.unwrap_or_else(|| FLOW_BINARY.into()));
     match command.args(["describe", "--"]).arg(file).stdin(Stdio::null()).stderr(Stdio::inherit()).output() {
-        Ok(output) if output.status.success() => serde_json::from_slice(&output.stdout)
-            .map_err(|error| format!("cannot parse the output of {PROGRAM} ({error}); install the matching version")),
-        Ok(output) => Err(format!("{PROGRAM} rejected the file ({})", output.status)),
+        Ok(output) if output.status.success() => serde_json::from_slice(&output.stdout).map_err(|error| {
+            format!("cannot parse the output of {FLOW_BINARY} ({error}); install the matching version")
+        }),
+        Ok(output) => Err(format!("{FLOW_BINARY} rejected the file ({})", output.status)),
         Err(error) if error.kind() == ErrorKind::NotFound => Err(format!(
-            "Troy apps need the {PROGRAM} binary, next to this binary or on the PATH; install the longshore package, or run `cargo install --locked --path troy` in Longshore's source tree"
+            "Troy apps need the {FLOW_BINARY} binary, next to this binary or on the PATH; install the longshore package, or run `cargo install --locked --path troy` in Longshore's source tree"
         )),
-        Err(error) => Err(format!("cannot start {PROGRAM}: {error}")),
+        Err(error) => Err(format!("cannot start {FLOW_BINARY}: {error}")),
     }
 }

@@ -19,7 +19,7 @@ fn digest(bytes: &[u8]) -> Digest {
 }
 
 /// Returns the manifest entry for a file.
-fn listed(path: &str, content: &[u8], executable: bool) -> Value {
+fn manifest_entry(path: &str, content: &[u8], executable: bool) -> Value {
     json!({"path": path, "size": content.len(), "sha256": digest(content), "executable": executable})
 }
 
@@ -41,15 +41,15 @@ fn manifest(files: &[Value]) -> Vec<u8> {
         .collect();
     let flows = json!({"main": {"entry": ["./run.sh"], "args": {}}});
     let format = if files.iter().any(|file| file["link"].is_string()) { 2 } else { 1 };
-    let whole = json!({"format": format, "name": "app", "sha256": digest(index.as_bytes()), "runtime": "exec", "flows": flows, "files": files});
-    serde_json::to_vec(&whole).unwrap()
+    let document = json!({"format": format, "name": "app", "sha256": digest(index.as_bytes()), "runtime": "exec", "flows": flows, "files": files});
+    serde_json::to_vec(&document).unwrap()
 }
 
 /// Builds an arbitrary tar file, entry by entry.
 #[derive(Default)]
-struct Tar(Vec<u8>);
+struct TarBuilder(Vec<u8>);
 
-impl Tar {
+impl TarBuilder {
     fn entry(mut self, kind: EntryType, path: &str, mode: u32, content: &[u8]) -> Self {
         let mut header = Header::new_ustar();
         header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
@@ -83,7 +83,7 @@ impl Tar {
         self
     }
 
-    fn end(mut self) -> Vec<u8> {
+    fn finish(mut self) -> Vec<u8> {
         self.0.resize(self.0.len() + 1024, 0);
         self.0
     }
@@ -91,12 +91,12 @@ impl Tar {
 
 /// The manifest entries of a valid archive.
 fn valid_files() -> [Value; 2] {
-    [listed("data/a.txt", DATA, false), listed("run.sh", SCRIPT, true)]
+    [manifest_entry("data/a.txt", DATA, false), manifest_entry("run.sh", SCRIPT, true)]
 }
 
 /// A valid archive without its end-of-archive marker.
-fn valid_tar() -> Tar {
-    Tar::default().file("app.json", &manifest(&valid_files())).file("data/a.txt", DATA).entry(
+fn valid_tar() -> TarBuilder {
+    TarBuilder::default().file("app.json", &manifest(&valid_files())).file("data/a.txt", DATA).entry(
         EntryType::Regular,
         "run.sh",
         0o755,
@@ -105,16 +105,16 @@ fn valid_tar() -> Tar {
 }
 
 /// Lists a directory recursively.
-fn tree(folder: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(folder).unwrap() {
+fn tree(dir: &Path) -> Vec<PathBuf> {
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.symlink_metadata().unwrap().is_dir() {
-            found.extend(tree(&path));
+            paths.extend(tree(&path));
         }
-        found.push(path);
+        paths.push(path);
     }
-    found
+    paths
 }
 
 /// Asserts that `unpack` and `inspect` both reject `bytes` and leave the disk unchanged. The expected digest is
@@ -143,7 +143,7 @@ macro_rules! assert_rejected {
 
 #[test]
 fn a_correct_archive_is_accepted() {
-    let bytes = valid_tar().end();
+    let bytes = valid_tar().finish();
     let inspection = inspect(&bytes[..], &Limits::default()).unwrap();
     assert_eq!((inspection.digest, inspection.size), (digest(&bytes), bytes.len() as u64));
     // Other writers pad to whole records.
@@ -153,7 +153,7 @@ fn a_correct_archive_is_accepted() {
 
 #[test]
 fn rejects_corrupt_header() {
-    let mut bytes = valid_tar().end();
+    let mut bytes = valid_tar().finish();
     bytes[100] ^= 1;
     assert_rejected!(bytes, ArchiveError::Corrupt(_));
     assert_rejected!(vec![0xff; 4096], ArchiveError::NotAnArchive(_));
@@ -162,7 +162,7 @@ fn rejects_corrupt_header() {
 #[test]
 fn rejects_archive_digest_mismatch() {
     let outer = tempfile::tempdir().unwrap();
-    let bytes = valid_tar().end();
+    let bytes = valid_tar().finish();
     let error = unpack(&bytes[..], digest(b"another"), &Limits::default(), outer.path(), "app").unwrap_err();
     assert!(matches!(error, ArchiveError::DigestMismatch { actual, .. } if actual == digest(&bytes)), "{error:?}");
     assert!(tree(outer.path()).is_empty());
@@ -170,29 +170,32 @@ fn rejects_archive_digest_mismatch() {
 
 #[test]
 fn rejects_file_hash_mismatch() {
-    let bytes = Tar::default().file("app.json", &manifest(&valid_files())).file("data/a.txt", b"some dat4").end();
+    let bytes =
+        TarBuilder::default().file("app.json", &manifest(&valid_files())).file("data/a.txt", b"some dat4").finish();
     assert_rejected!(bytes, ArchiveError::FileHashMismatch { path, .. } if path == "data/a.txt");
 }
 
 #[test]
 fn rejects_file_size_mismatch() {
-    let bytes =
-        Tar::default().file("app.json", &manifest(&valid_files())).file("data/a.txt", b"16 bytes of data").end();
+    let bytes = TarBuilder::default()
+        .file("app.json", &manifest(&valid_files()))
+        .file("data/a.txt", b"16 bytes of data")
+        .finish();
     assert_rejected!(bytes, ArchiveError::SizeMismatch { expected: 9, actual: 16, .. });
 }
 
 #[test]
 fn rejects_file_mode_mismatch() {
-    let bytes = Tar::default().file("app.json", &manifest(&valid_files())).file("run.sh", SCRIPT).end();
+    let bytes = TarBuilder::default().file("app.json", &manifest(&valid_files())).file("run.sh", SCRIPT).finish();
     assert_rejected!(bytes, ArchiveError::ModeMismatch(_));
 }
 
 #[test]
 fn rejects_path_traversal() {
-    assert_rejected!(valid_tar().file("../evil", b"x").end(), ArchiveError::PathTraversal(_));
-    assert_rejected!(valid_tar().file("data/../../evil", b"x").end(), ArchiveError::PathTraversal(_));
-    let listed_too = [listed("../evil", DATA, false), listed("run.sh", SCRIPT, true)];
-    let bytes = Tar::default().file("app.json", &manifest(&listed_too)).file("../evil", DATA).end();
+    assert_rejected!(valid_tar().file("../evil", b"x").finish(), ArchiveError::PathTraversal(_));
+    assert_rejected!(valid_tar().file("data/../../evil", b"x").finish(), ArchiveError::PathTraversal(_));
+    let listed_too = [manifest_entry("../evil", DATA, false), manifest_entry("run.sh", SCRIPT, true)];
+    let bytes = TarBuilder::default().file("app.json", &manifest(&listed_too)).file("../evil", DATA).finish();
     assert_rejected!(bytes, ArchiveError::PathTraversal(_));
 }
 
@@ -201,17 +204,17 @@ fn rejects_absolute_path() {
     let outside = tempfile::tempdir().unwrap();
     let path = outside.path().join("evil");
     let path = path.to_str().unwrap();
-    let files = [listed(path, DATA, false), listed("run.sh", SCRIPT, true)];
-    let bytes = Tar::default().file("app.json", &manifest(&files)).file(path, DATA).end();
+    let files = [manifest_entry(path, DATA, false), manifest_entry("run.sh", SCRIPT, true)];
+    let bytes = TarBuilder::default().file("app.json", &manifest(&files)).file(path, DATA).finish();
     assert_rejected!(bytes, ArchiveError::AbsolutePath(_));
-    assert_rejected!(valid_tar().file(path, DATA).end(), ArchiveError::AbsolutePath(_));
+    assert_rejected!(valid_tar().file(path, DATA).finish(), ArchiveError::AbsolutePath(_));
     assert!(tree(outside.path()).is_empty());
 }
 
 #[test]
 fn rejects_invalid_path() {
-    assert_rejected!(valid_tar().file("a\nb", b"x").end(), ArchiveError::BadPath { .. });
-    assert_rejected!(valid_tar().file("./run.sh", b"x").end(), ArchiveError::BadPath { .. });
+    assert_rejected!(valid_tar().file("a\nb", b"x").finish(), ArchiveError::BadPath { .. });
+    assert_rejected!(valid_tar().file("./run.sh", b"x").finish(), ArchiveError::BadPath { .. });
 }
 
 #[test]
@@ -219,12 +222,12 @@ fn rejects_symlink_escape() {
     let outside = tempfile::tempdir().unwrap();
     let target = outside.path().to_str().unwrap();
     // The classic attack: a link to an outside directory, followed by a file written through the link.
-    let files = [listed("data/a.txt", DATA, false), listed("run.sh", SCRIPT, true)];
-    let bytes = Tar::default()
+    let files = [manifest_entry("data/a.txt", DATA, false), manifest_entry("run.sh", SCRIPT, true)];
+    let bytes = TarBuilder::default()
         .file("app.json", &manifest(&files))
         .link(EntryType::Symlink, "data", target)
         .file("data/a.txt", DATA)
-        .end();
+        .finish();
     assert_rejected!(bytes, ArchiveError::Symlink(_));
     assert!(tree(outside.path()).is_empty());
 }
@@ -234,32 +237,33 @@ fn listed_links_stay_inside_and_match_their_entries() {
     let with = |links: &[(&str, &str)]| {
         let mut files = valid_files().to_vec();
         for (path, target) in links {
-            files.push(listed(path, target.as_bytes(), false));
+            files.push(manifest_entry(path, target.as_bytes(), false));
             files.last_mut().unwrap()["link"] = json!(target);
         }
-        Tar::default().file("app.json", &manifest(&files))
+        TarBuilder::default().file("app.json", &manifest(&files))
     };
     for target in ["/outside", "..", "here/.."] {
-        assert_rejected!(with(&[("here", "."), ("out", target)]).end(), ArchiveError::LinkOutside { .. });
+        assert_rejected!(with(&[("here", "."), ("out", target)]).finish(), ArchiveError::LinkOutside { .. });
     }
-    assert_rejected!(with(&[("here", "."), ("here/out", "..")]).end(), ArchiveError::FileAndFolder(_));
+    assert_rejected!(with(&[("here", "."), ("here/out", "..")]).finish(), ArchiveError::FileAndDir(_));
     let one = || with(&[("link", "data")]);
-    assert_rejected!(one().link(EntryType::Symlink, "link", "..").end(), ArchiveError::Symlink(_));
-    assert_rejected!(one().file("link", b"data").end(), ArchiveError::Symlink(_));
-    let named = |name: &[u8]| one().entry(EntryType::GNULongName, "long", 0o644, name).file("data/a.txt", DATA).end();
+    assert_rejected!(one().link(EntryType::Symlink, "link", "..").finish(), ArchiveError::Symlink(_));
+    assert_rejected!(one().file("link", b"data").finish(), ArchiveError::Symlink(_));
+    let named =
+        |name: &[u8]| one().entry(EntryType::GNULongName, "long", 0o644, name).file("data/a.txt", DATA).finish();
     assert_rejected!(named(b"../evil"), ArchiveError::PathTraversal(_));
     assert_rejected!(named(&[b'a'; 5000]), ArchiveError::UnsupportedEntry { .. });
 }
 
 #[test]
 fn rejects_hard_link() {
-    assert_rejected!(valid_tar().link(EntryType::Link, "passwd", "/etc/passwd").end(), ArchiveError::HardLink(_));
+    assert_rejected!(valid_tar().link(EntryType::Link, "passwd", "/etc/passwd").finish(), ArchiveError::HardLink(_));
 }
 
 #[test]
 fn rejects_devices_and_pipes() {
     for kind in [EntryType::Char, EntryType::Block, EntryType::Fifo] {
-        assert_rejected!(valid_tar().entry(kind, "device", 0o666, b"").end(), ArchiveError::SpecialFile { .. });
+        assert_rejected!(valid_tar().entry(kind, "device", 0o666, b"").finish(), ArchiveError::SpecialFile { .. });
     }
 }
 
@@ -276,11 +280,11 @@ fn rejects_extension_headers() {
         EntryType::Continuous,
     ] {
         assert_rejected!(
-            valid_tar().entry(kind, "more", 0o644, b"30 path=../evil\n").end(),
+            valid_tar().entry(kind, "more", 0o644, b"30 path=../evil\n").finish(),
             ArchiveError::UnsupportedEntry { .. }
         );
         assert_rejected!(
-            Tar::default().entry(kind, "app.json", 0o644, b"x").end(),
+            TarBuilder::default().entry(kind, "app.json", 0o644, b"x").finish(),
             ArchiveError::UnsupportedEntry { .. }
         );
     }
@@ -288,38 +292,47 @@ fn rejects_extension_headers() {
 
 #[test]
 fn rejects_duplicate_entry() {
-    assert_rejected!(valid_tar().file("data/a.txt", DATA).end(), ArchiveError::Duplicate(_));
-    assert_rejected!(valid_tar().file("app.json", b"{}").end(), ArchiveError::Duplicate(_));
-    let twice = [listed("run.sh", SCRIPT, true), listed("run.sh", SCRIPT, true)];
-    assert_rejected!(Tar::default().file("app.json", &manifest(&twice)).end(), ArchiveError::Duplicate(_));
+    assert_rejected!(valid_tar().file("data/a.txt", DATA).finish(), ArchiveError::Duplicate(_));
+    assert_rejected!(valid_tar().file("app.json", b"{}").finish(), ArchiveError::Duplicate(_));
+    let twice = [manifest_entry("run.sh", SCRIPT, true), manifest_entry("run.sh", SCRIPT, true)];
+    assert_rejected!(TarBuilder::default().file("app.json", &manifest(&twice)).finish(), ArchiveError::Duplicate(_));
 }
 
 #[test]
 fn rejects_path_that_is_both_file_and_directory() {
-    let files = [listed("data", DATA, false), listed("data/a.txt", DATA, false), listed("run.sh", SCRIPT, true)];
-    assert_rejected!(Tar::default().file("app.json", &manifest(&files)).end(), ArchiveError::FileAndFolder(_));
+    let files = [
+        manifest_entry("data", DATA, false),
+        manifest_entry("data/a.txt", DATA, false),
+        manifest_entry("run.sh", SCRIPT, true),
+    ];
+    assert_rejected!(TarBuilder::default().file("app.json", &manifest(&files)).finish(), ArchiveError::FileAndDir(_));
 }
 
 #[test]
 fn rejects_file_not_in_manifest() {
-    assert_rejected!(valid_tar().file("extra", b"x").end(), ArchiveError::NotInManifest(_));
+    assert_rejected!(valid_tar().file("extra", b"x").finish(), ArchiveError::NotInManifest(_));
 }
 
 #[test]
 fn rejects_missing_file() {
-    let bytes = Tar::default().file("app.json", &manifest(&valid_files())).file("data/a.txt", DATA).end();
+    let bytes = TarBuilder::default().file("app.json", &manifest(&valid_files())).file("data/a.txt", DATA).finish();
     assert_rejected!(bytes, ArchiveError::MissingFile(path) if path == "run.sh");
 }
 
 #[test]
 fn rejects_oversized_content() {
-    let small = |max_bytes, max_file, max_manifest| Limits { max_bytes, max_file, max_manifest, ..Limits::default() };
-    let bytes = valid_tar().end();
+    let small = |max_bytes, max_file, max_manifest| Limits {
+        max_bytes,
+        max_file_bytes: max_file,
+        max_manifest_bytes: max_manifest,
+        ..Limits::default()
+    };
+    let bytes = valid_tar().finish();
     let defaults = Limits::default();
     for (limits, what) in [
-        (small(2000, defaults.max_file, defaults.max_manifest), "the archive"),
-        (small(defaults.max_bytes, 15, defaults.max_manifest), "file 'run.sh'"),
-        (small(defaults.max_bytes, defaults.max_file, 100), "app.json"),
+        (small(2000, defaults.max_file_bytes, defaults.max_manifest_bytes), "the archive"),
+        (small(defaults.max_bytes, 15, defaults.max_manifest_bytes), "file 'run.sh'"),
+        (small(defaults.max_bytes, defaults.max_file_bytes, 100), "app.json"),
     ] {
         let error = assert_rejected_with_limits(&bytes, &limits);
         assert!(matches!(&error, ArchiveError::TooLarge { what: found, .. } if found == what), "{error:?}");
@@ -339,21 +352,24 @@ fn a_huge_size_allocates_nothing() {
     header.set_size(i64::MAX as u64);
     header.set_cksum();
     assert_rejected!(header.as_bytes()[..], ArchiveError::TooLarge { .. });
-    let mut file = listed("run.sh", SCRIPT, true);
+    let mut file = manifest_entry("run.sh", SCRIPT, true);
     file["size"] = json!(u64::MAX);
-    assert_rejected!(Tar::default().file("app.json", &manifest(&[file])).end(), ArchiveError::TooLarge { .. });
+    assert_rejected!(
+        TarBuilder::default().file("app.json", &manifest(&[file])).finish(),
+        ArchiveError::TooLarge { .. }
+    );
 }
 
 #[test]
 fn rejects_too_many_files() {
     let limits = Limits { max_files: 1, ..Limits::default() };
-    let error = assert_rejected_with_limits(&valid_tar().end(), &limits);
+    let error = assert_rejected_with_limits(&valid_tar().finish(), &limits);
     assert!(matches!(error, ArchiveError::TooManyFiles(1)), "{error:?}");
 }
 
 #[test]
 fn rejects_truncation_at_any_offset() {
-    let bytes = valid_tar().end();
+    let bytes = valid_tar().finish();
     // This includes cuts at entry boundaries and inside the end-of-archive marker.
     assert_rejected!(bytes[..0], ArchiveError::NotAnArchive("empty"));
     for length in (128..bytes.len()).step_by(128).chain([bytes.len() - 1]) {
@@ -364,20 +380,20 @@ fn rejects_truncation_at_any_offset() {
 
 #[test]
 fn rejects_trailing_garbage() {
-    let mut bytes = valid_tar().end();
+    let mut bytes = valid_tar().finish();
     bytes.extend_from_slice(b"more");
     assert_rejected!(bytes, ArchiveError::TrailingGarbage(_));
     // A second archive after a single block of zeros.
     let mut second = valid_tar().0;
     second.resize(second.len() + 512, 0);
-    second.extend(valid_tar().end());
+    second.extend(valid_tar().finish());
     assert_rejected!(second, ArchiveError::TrailingGarbage(_));
 }
 
 #[test]
 fn rejects_missing_manifest() {
-    assert_rejected!(Tar::default().end(), ArchiveError::ManifestMissing);
-    assert_rejected!(Tar::default().file("run.sh", SCRIPT).end(), ArchiveError::ManifestMissing);
+    assert_rejected!(TarBuilder::default().finish(), ArchiveError::ManifestMissing);
+    assert_rejected!(TarBuilder::default().file("run.sh", SCRIPT).finish(), ArchiveError::ManifestMissing);
 }
 
 #[test]
@@ -385,9 +401,9 @@ fn rejects_invalid_manifest() {
     let with = |change: fn(&mut Value)| {
         let mut value: Value = serde_json::from_slice(&manifest(&valid_files())).unwrap();
         change(&mut value);
-        Tar::default().file("app.json", value.to_string().as_bytes()).end()
+        TarBuilder::default().file("app.json", value.to_string().as_bytes()).finish()
     };
-    assert_rejected!(Tar::default().file("app.json", b"{not json").end(), ArchiveError::ManifestInvalid(_));
+    assert_rejected!(TarBuilder::default().file("app.json", b"{not json").finish(), ArchiveError::ManifestInvalid(_));
     assert_rejected!(with(|value| value["format"] = json!(3)), ArchiveError::ManifestInvalid(_));
     assert_rejected!(with(|value| value["name"] = json!("../app")), ArchiveError::ManifestInvalid(_));
     assert_rejected!(with(|value| value["sha256"] = json!(Digest([0; 32]))), ArchiveError::ManifestInvalid(_));
@@ -401,7 +417,7 @@ fn rejects_missing_or_non_executable_entry() {
     let with = |executable: &str| {
         let mut value: Value = serde_json::from_slice(&manifest(&valid_files())).unwrap();
         value["flows"]["main"]["entry"] = json!([executable]);
-        Tar::default().file("app.json", value.to_string().as_bytes()).end()
+        TarBuilder::default().file("app.json", value.to_string().as_bytes()).finish()
     };
     assert_rejected!(with("sh"), ArchiveError::EntryMissing { .. });
     assert_rejected!(with("data/a.txt"), ArchiveError::EntryNotExecutable { .. });
@@ -419,7 +435,7 @@ fn read_error_leaves_no_files() {
         }
     }
     let outer = tempfile::tempdir().unwrap();
-    let bytes = valid_tar().end();
+    let bytes = valid_tar().finish();
     let half = io::BufReader::new(FailAtEof(&bytes[..2000]));
     let error = unpack(half, digest(&bytes), &Limits::default(), outer.path(), "app").unwrap_err();
     assert!(matches!(error, ArchiveError::Io { .. }), "{error:?}");
@@ -429,7 +445,7 @@ fn read_error_leaves_no_files() {
 #[test]
 fn invalid_target_directory_name_is_rejected() {
     let outer = tempfile::tempdir().unwrap();
-    let bytes = valid_tar().end();
+    let bytes = valid_tar().finish();
     for name in ["../app", "a/b", "", ".", ".hidden", "/abs"] {
         unpack(&bytes[..], digest(&bytes), &Limits::default(), outer.path(), name).unwrap_err();
     }
@@ -440,11 +456,11 @@ fn invalid_target_directory_name_is_rejected() {
 /// digest still differs.
 #[test]
 fn any_flipped_byte_is_detected() {
-    let original = valid_tar().end();
+    let original = valid_tar().finish();
     let outer = tempfile::tempdir().unwrap();
-    for at in (0..original.len()).step_by(7) {
+    for offset in (0..original.len()).step_by(7) {
         let mut bytes = original.clone();
-        bytes[at] ^= 0x41;
+        bytes[offset] ^= 0x41;
         unpack(&bytes[..], digest(&original), &Limits::default(), outer.path(), "app").unwrap_err();
     }
     assert!(tree(outer.path()).is_empty());
@@ -454,7 +470,7 @@ proptest::proptest! {
     #[test]
     fn random_input_never_panics(noise in proptest::collection::vec(proptest::num::u8::ANY, 0..2048), cut in 0..4000_usize) {
         inspect(&noise[..], &Limits::default()).unwrap_err();
-        let mut bytes = valid_tar().end();
+        let mut bytes = valid_tar().finish();
         bytes.truncate(cut.min(bytes.len() - 1));
         bytes.extend(noise);
         let _ = inspect(&bytes[..], &Limits::default());

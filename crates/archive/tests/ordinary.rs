@@ -112,7 +112,7 @@ fn empty_directories_are_preserved_and_need_no_newer_worker() {
 
 #[test]
 fn suspicious_files_produce_warnings() {
-    for (path, content, mode, words) in [
+    for (path, content, mode, expected) in [
         (".env", "PIN=1", 0o644, "looks private"),
         ("web/.env.local", "PIN=1", 0o644, "looks private"),
         ("server.key", "key", 0o600, "looks private"),
@@ -125,7 +125,7 @@ fn suspicious_files_produce_warnings() {
         project.write(".env.example", "PIN=", 0o644);
         project.write(path, content, mode);
         let warnings = project.pack().unwrap().0.warnings;
-        assert!(matches!(&warnings[..], [one] if one.contains(path) && one.contains(words)), "{path}: {warnings:?}");
+        assert!(matches!(&warnings[..], [one] if one.contains(path) && one.contains(expected)), "{path}: {warnings:?}");
     }
     let project = Project::new();
     project.write(".env", "PIN=1", 0o600);
@@ -150,9 +150,10 @@ fn app_toml_with_bom_crlf_or_utf16_parses_the_same() {
 
 #[test]
 fn non_archive_is_reported_with_its_file_type() {
-    for (bytes, words) in [(APP.as_bytes(), "not a tar file"), (b"\x1f\x8b\x08", "gzip"), (b"#!/bin/sh", "a script")] {
+    for (bytes, expected) in [(APP.as_bytes(), "not a tar file"), (b"\x1f\x8b\x08", "gzip"), (b"#!/bin/sh", "a script")]
+    {
         let message = inspect(bytes, &Limits::default()).unwrap_err().to_string();
-        assert!(message.contains("not an archive") && message.contains(words), "{message}");
+        assert!(message.contains("not an archive") && message.contains(expected), "{message}");
     }
 }
 

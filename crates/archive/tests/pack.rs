@@ -14,7 +14,7 @@ const APP: &str = "name = \"greeter\"\nruntime = \"exec\"\n[flows.main]\nentry =
 fn app() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("app.toml"), APP).unwrap();
-    script(&dir.path().join("greet.sh"), 0o755);
+    write_script(&dir.path().join("greet.sh"), 0o755);
     fs::create_dir_all(dir.path().join("lib/deep")).unwrap();
     fs::write(dir.path().join("lib/deep/a.txt"), "deep").unwrap();
     fs::write(dir.path().join("lib/.hidden"), "").unwrap();
@@ -23,12 +23,12 @@ fn app() -> TempDir {
     dir
 }
 
-fn script(path: &Path, mode: u32) {
+fn write_script(path: &Path, mode: u32) {
     fs::write(path, "#!/bin/sh\n").unwrap();
     fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
 }
 
-fn packed(dir: &Path) -> Result<(PackReport, Vec<u8>), ArchiveError> {
+fn pack_to_vec(dir: &Path) -> Result<(PackReport, Vec<u8>), ArchiveError> {
     let mut bytes = Vec::new();
     pack(dir, &PackOptions::default(), &mut bytes).map(|report| (report, bytes))
 }
@@ -43,13 +43,13 @@ fn packing_is_reproducible() {
     let other = app();
     // Creation order, timestamps and permission bits other than the executable bit must not matter.
     fs::remove_file(other.path().join("greet.sh")).unwrap();
-    script(&other.path().join("greet.sh"), 0o700);
+    write_script(&other.path().join("greet.sh"), 0o700);
     fs::write(other.path().join("app.json"), "left over").unwrap();
     // Output of a previous and of a running `app pack .`.
     fs::write(other.path().join("greeter.tar"), "an earlier archive").unwrap();
-    fs::write(other.path().join(format!("{}x", longshore_archive::UNFINISHED)), "").unwrap();
-    let (first, bytes) = packed(one.path()).unwrap();
-    let (second, again) = packed(other.path()).unwrap();
+    fs::write(other.path().join(format!("{}x", longshore_archive::TEMP_FILE_PREFIX)), "").unwrap();
+    let (first, bytes) = pack_to_vec(one.path()).unwrap();
+    let (second, again) = pack_to_vec(other.path()).unwrap();
     assert_eq!(bytes, again);
     assert_eq!((&first.manifest, first.digest), (&second.manifest, second.digest));
     let paths: Vec<&str> = first.manifest.files.iter().map(|file| file.path.as_str()).collect();
@@ -60,7 +60,7 @@ fn packing_is_reproducible() {
 
 #[test]
 fn an_unpacked_archive_is_complete_read_only_and_removable() {
-    let (report, bytes) = packed(app().path()).unwrap();
+    let (report, bytes) = pack_to_vec(app().path()).unwrap();
     let parent = tempfile::tempdir().unwrap();
     let manifest = unpack(&bytes[..], report.digest, &Limits::default(), parent.path(), "greeter").unwrap();
     assert_eq!(manifest, report.manifest);
@@ -91,26 +91,26 @@ fn name_option_overrides_the_app_name() {
 fn outside_links_and_special_files_are_rejected_with_their_path() {
     let dir = app();
     symlink("/etc/passwd", dir.path().join("lib/link")).unwrap();
-    assert!(matches!(packed(dir.path()), Err(ArchiveError::LinkOutside { path, .. }) if path == "lib/link"));
+    assert!(matches!(pack_to_vec(dir.path()), Err(ArchiveError::LinkOutside { path, .. }) if path == "lib/link"));
     let dir = app();
     let _socket = UnixListener::bind(dir.path().join("socket")).unwrap();
-    assert!(matches!(packed(dir.path()), Err(ArchiveError::SpecialFile { path, .. }) if path == "socket"));
+    assert!(matches!(pack_to_vec(dir.path()), Err(ArchiveError::SpecialFile { path, .. }) if path == "socket"));
 }
 
 #[test]
 fn flow_entry_must_exist_and_be_executable() {
     let dir = app();
     fs::set_permissions(dir.path().join("greet.sh"), Permissions::from_mode(0o644)).unwrap();
-    assert!(matches!(packed(dir.path()), Err(ArchiveError::EntryNotExecutable { .. })));
+    assert!(matches!(pack_to_vec(dir.path()), Err(ArchiveError::EntryNotExecutable { .. })));
     fs::remove_file(dir.path().join("greet.sh")).unwrap();
-    assert!(matches!(packed(dir.path()), Err(ArchiveError::EntryMissing { .. })));
+    assert!(matches!(pack_to_vec(dir.path()), Err(ArchiveError::EntryMissing { .. })));
 }
 
 #[test]
 fn directory_without_app_toml_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    assert!(matches!(packed(dir.path()), Err(ArchiveError::NoAppToml(_))));
-    assert!(matches!(packed(&dir.path().join("nowhere")), Err(ArchiveError::Io { .. })));
+    assert!(matches!(pack_to_vec(dir.path()), Err(ArchiveError::NoAppToml(_))));
+    assert!(matches!(pack_to_vec(&dir.path().join("nowhere")), Err(ArchiveError::Io { .. })));
 }
 
 #[test]
@@ -119,17 +119,17 @@ fn only_paths_too_long_for_ustar_need_format_2() {
     let nested = dir.path().join("x".repeat(90)).join("y".repeat(60));
     fs::create_dir_all(&nested).unwrap();
     fs::write(nested.join("z".repeat(100)), "far").unwrap();
-    let (report, bytes) = packed(dir.path()).unwrap();
+    let (report, bytes) = pack_to_vec(dir.path()).unwrap();
     assert_eq!(inspect(&bytes[..], &Limits::default()).unwrap().manifest, report.manifest);
     fs::write(nested.join("z".repeat(101)), "too far").unwrap();
-    assert_eq!((report.manifest.format, packed(dir.path()).unwrap().0.manifest.format), (1, 2));
+    assert_eq!((report.manifest.format, pack_to_vec(dir.path()).unwrap().0.manifest.format), (1, 2));
 }
 
 #[test]
 fn the_examples_can_be_packed() {
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples");
     for name in ["greeter", "counter"] {
-        let (report, bytes) = packed(&examples.join(name)).unwrap();
+        let (report, bytes) = pack_to_vec(&examples.join(name)).unwrap();
         assert_eq!(report.manifest.name, name);
         inspect(&bytes[..], &Limits::default()).unwrap();
     }

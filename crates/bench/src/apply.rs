@@ -1,9 +1,9 @@
 //! `apply`: measures applying a file whose instances are all running already, on three control nodes. The time includes
 //! process startup and packing.
 
-use crate::args::{Build, Pace};
-use crate::cluster::{Cluster, temporary_folder};
-use crate::figures::{Case, Figures, Main, Other};
+use crate::args::{Build, Timing};
+use crate::cluster::{Cluster, temporary_dir};
+use crate::figures::{Case, Comparison, PrimaryMetric, Sample};
 use longshore_wire::Transport;
 use serde_json::Value;
 use std::fmt::Write as _;
@@ -13,41 +13,45 @@ use std::time::Instant;
 const INSTANCES_PER_APP: u32 = 10;
 const QUICK_INSTANCES: u32 = 3;
 /// The flow exits at once, so that idle processes do not load the machine.
-const APP: &str = "[flows.main]\nentry = [\"./run.sh\"]\nargs.site = \"\"\n";
+const MANIFEST: &str = "[flows.main]\nentry = [\"./run.sh\"]\nargs.site = \"\"\n";
 
-pub(crate) async fn apply(instances: u32, pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
+pub(crate) async fn apply(instances: u32, timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
     let [build] = builds else { anyhow::bail!("this benchmark measures one build; omit --against") };
-    let instances = if pace.quick { QUICK_INSTANCES } else { instances };
-    let folder = temporary_folder(None)?;
+    let instances = if timing.quick { QUICK_INSTANCES } else { instances };
+    let dir = temporary_dir(None)?;
     let mut text = "name = \"bench\"\n".to_owned();
     for number in 0..instances {
         let app = format!("app-{}", number / INSTANCES_PER_APP);
         write!(text, "[flows.site-{number}]\napp = \"{app}\"\nargs.site = \"{number}\"\n")?;
-        let app = folder.path().join(app);
+        let app = dir.path().join(app);
         fs::create_dir_all(&app)?;
-        fs::write(app.join("app.toml"), APP)?;
+        fs::write(app.join("app.toml"), MANIFEST)?;
         fs::write(app.join("run.sh"), "#!/bin/sh\n")?;
         fs::set_permissions(app.join("run.sh"), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
     }
-    let file = folder.path().join("apply.toml");
+    let file = dir.path().join("apply.toml");
     fs::write(&file, text)?;
     let apply = ["apply", "-f", &file.to_string_lossy()];
 
     let mut cluster = Cluster::start(build, None, 3, &[Transport::Tls]).await?;
     cluster.add_worker("worker", Transport::Tls, None).await?;
     cluster.run(&apply).await?;
-    let mut case =
-        Case::new(format!("apply of {instances} unchanged instances"), "ms", Main::Rate, &[Other::Floor("flow list")]);
-    for _ in 0..pace.rounds {
+    let mut case = Case::new(
+        format!("apply of {instances} unchanged instances"),
+        "ms",
+        PrimaryMetric::Rate,
+        &[Comparison::Baseline("flow list")],
+    );
+    for _ in 0..timing.rounds {
         let start = Instant::now();
         let output = cluster.command(0, &apply).output().await?;
-        let applied = start.elapsed();
+        let apply_time = start.elapsed();
         anyhow::ensure!(output.status.success(), "apply failed: {}", String::from_utf8_lossy(&output.stderr));
         let report: Value = serde_json::from_slice(&output.stdout)?;
         anyhow::ensure!(report["unchanged"] == instances, "apply found unexpected changes: {report}");
         let start = Instant::now();
         cluster.run(&["flow", "list"]).await?;
-        case.add([applied, start.elapsed()].map(|time| Figures::value(time.as_secs_f64() * 1000.0)).to_vec());
+        case.add_round([apply_time, start.elapsed()].map(|time| Sample::value(time.as_secs_f64() * 1000.0)).to_vec());
     }
     Ok(vec![case])
 }

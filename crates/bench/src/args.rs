@@ -36,7 +36,7 @@ pub(crate) struct Args {
 
 /// The number and duration of benchmark rounds.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Pace {
+pub(crate) struct Timing {
     pub(crate) rounds: u32,
     /// The duration of each case in each round.
     pub(crate) time: Duration,
@@ -47,23 +47,23 @@ pub(crate) struct Pace {
 /// A build of longshore to benchmark.
 #[derive(Debug, Clone)]
 pub(crate) struct Build {
-    pub(crate) program: PathBuf,
+    pub(crate) binary: PathBuf,
     /// The name shown in the results.
     pub(crate) name: String,
 }
 
 impl Args {
-    pub(crate) fn pace(&self) -> Pace {
+    pub(crate) fn timing(&self) -> Timing {
         if self.quick {
-            Pace { rounds: 1, time: Duration::from_millis(50), quick: true }
+            Timing { rounds: 1, time: Duration::from_millis(50), quick: true }
         } else {
-            Pace { rounds: self.rounds, time: self.time, quick: false }
+            Timing { rounds: self.rounds, time: self.time, quick: false }
         }
     }
 
     /// Returns the primary build, followed by the `--against` build if there is one.
     pub(crate) fn builds(&self) -> anyhow::Result<Vec<Build>> {
-        let ours = match &self.longshore {
+        let primary = match &self.longshore {
             Some(path) => path.clone(),
             None => std::env::current_exe()?.with_file_name("longshore"),
         };
@@ -74,9 +74,9 @@ impl Args {
                     path.display()
                 )
             })?;
-            Ok(Build { name: canonical.display().to_string(), program: canonical })
+            Ok(Build { name: canonical.display().to_string(), binary: canonical })
         };
-        std::iter::once(&ours).chain(&self.against).map(build).collect()
+        std::iter::once(&primary).chain(&self.against).map(build).collect()
     }
 }
 
@@ -111,7 +111,7 @@ pub(crate) enum Command {
     Sizes,
     /// The remote end of a bare connection; started by the benchmarks
     #[command(hide = true)]
-    OtherEnd(OtherEnd),
+    OtherEnd(RemoteEnd),
 }
 
 /// `longshore-bench edge`
@@ -157,7 +157,7 @@ pub(crate) struct Rpc {
 #[derive(Debug, clap::Args)]
 pub(crate) struct Push {
     /// Size of the archive in MiB or with a unit, up to 1GiB
-    #[arg(long, default_value_t = 512, value_name = "MIB", value_parser = mebibytes)]
+    #[arg(long, default_value_t = 512, value_name = "MIB", value_parser = parse_mebibytes)]
     pub(crate) size: u32,
     /// Transports to benchmark
     #[arg(long, alias = "transport", value_delimiter = ',', default_value = "tcp,tls,wss")]
@@ -167,8 +167,8 @@ pub(crate) struct Push {
     pub(crate) line: bool,
 }
 
-fn mebibytes(text: &str) -> Result<u32, String> {
-    match text.parse().or_else(|_| longshore_input::size(text).map(|bytes| bytes.div_ceil(1 << 20)))? {
+fn parse_mebibytes(text: &str) -> Result<u32, String> {
+    match text.parse().or_else(|_| longshore_input::parse_size(text).map(|bytes| bytes.div_ceil(1 << 20)))? {
         // The archive's headers must also fit within the 1 GiB limit.
         size @ 1..=1024 => Ok(size.min(1023) as u32),
         _ => Err("the size must be 1MiB to 1GiB".to_owned()),
@@ -188,7 +188,7 @@ pub(crate) struct Workers {
     #[arg(long, default_value = "30s", value_parser = humantime::parse_duration)]
     pub(crate) idle: Duration,
     /// Delay before memory is measured; the default lets every worker send a heartbeat and a report
-    #[arg(long, default_value = "15s", value_parser = longshore_input::duration)]
+    #[arg(long, default_value = "15s", value_parser = longshore_input::parse_duration)]
     pub(crate) settle: Duration,
 }
 
@@ -199,7 +199,7 @@ pub(crate) struct Dashboard {
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=50_000))]
     pub(crate) count: u32,
     /// Delay between starting the workers' tasks and the first round
-    #[arg(long, default_value = "15s", value_parser = longshore_input::duration)]
+    #[arg(long, default_value = "15s", value_parser = longshore_input::parse_duration)]
     pub(crate) settle: Duration,
 }
 
@@ -239,10 +239,10 @@ pub(crate) struct Kv {
     pub(crate) data: Option<PathBuf>,
     /// Protocol that longshore's clients use
     #[arg(long, default_value = "session")]
-    pub(crate) over: Over,
+    pub(crate) over: ClientProtocol,
     /// Stores to compare with; three nodes of each are started on this machine
     #[arg(long, value_delimiter = ',')]
-    pub(crate) peer: Vec<Peer>,
+    pub(crate) peer: Vec<KvPeer>,
     /// Instead, measure a node's memory with this many keys, and the time until a killed cluster serves reads again
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=900_000))]
     pub(crate) keys: Option<u32>,
@@ -267,7 +267,7 @@ pub(crate) enum Operation {
 
 /// The protocol that longshore's clients use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Over {
+pub(crate) enum ClientProtocol {
     /// The session protocol
     Session,
     /// The HTTP API
@@ -276,16 +276,16 @@ pub(crate) enum Over {
 
 /// A key-value store to compare with, installed on this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Peer {
+pub(crate) enum KvPeer {
     /// etcd (apt-get install etcd-server)
     Etcd,
 }
 
 /// `longshore-bench other-end`
 #[derive(Debug, clap::Args)]
-pub(crate) struct OtherEnd {
+pub(crate) struct RemoteEnd {
     /// Role of this process
-    pub(crate) kind: Kind,
+    pub(crate) kind: RemoteRole,
     /// Transport for listening and dialing
     pub(crate) transport: Transport,
     /// Address to which a relay forwards messages
@@ -294,7 +294,7 @@ pub(crate) struct OtherEnd {
 
 /// The role of the remote end of a bare connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Kind {
+pub(crate) enum RemoteRole {
     /// Sends every message back
     Echo,
     /// Forwards messages to another process, and its responses back
@@ -313,7 +313,7 @@ mod tests {
             Args::try_parse_from(format!("longshore-bench {line}").split(' ')).unwrap();
         }
         assert_eq!(
-            ["64", "64MiB", "1GiB", "2GiB"].map(|text| mebibytes(text).ok()),
+            ["64", "64MiB", "1GiB", "2GiB"].map(|text| parse_mebibytes(text).ok()),
             [Some(64), Some(64), Some(1023), None]
         );
     }

@@ -8,8 +8,8 @@
 //! Each remote end is a separate process, like a worker or a control node. Tasks within one runtime would wake each
 //! other without involving the kernel.
 
-use crate::args::{Kind, OtherEnd};
-use crate::figures::Figures;
+use crate::args::{RemoteEnd, RemoteRole};
+use crate::figures::Sample;
 use anyhow::Context as _;
 use bytes::{Buf as _, BytesMut};
 use clap::ValueEnum as _;
@@ -26,9 +26,9 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-pub(crate) const MESSAGE: usize = 64;
-const BUFFER: usize = 64 * 1024;
-const START: Duration = Duration::from_secs(10);
+pub(crate) const MESSAGE_BYTES: usize = 64;
+const BUFFER_BYTES: usize = 64 * 1024;
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the endpoint of a listener on this machine.
 pub(crate) fn endpoint(transport: Transport, address: SocketAddr) -> Endpoint {
@@ -47,72 +47,76 @@ async fn connect(transport: Transport, address: SocketAddr) -> anyhow::Result<Bo
 }
 
 /// A transport connection to a child process, without a session.
-pub(crate) struct Bare {
+pub(crate) struct BareConnection {
     io: Box<dyn Io>,
     /// Killed on drop.
-    _others: Vec<Child>,
+    _children: Vec<Child>,
 }
 
-impl Bare {
+impl BareConnection {
     /// Starts a relay in front of an echo server, and connects to the relay.
     pub(crate) async fn relay(transport: Transport) -> anyhow::Result<Self> {
-        let (echo, to) = start(Kind::Echo, transport, None).await?;
-        let (relay, address) = start(Kind::Relay, transport, Some(to)).await?;
-        Ok(Self { io: connect(transport, address).await?, _others: vec![relay, echo] })
+        let (echo, to) = spawn_remote_end(RemoteRole::Echo, transport, None).await?;
+        let (relay, address) = spawn_remote_end(RemoteRole::Relay, transport, Some(to)).await?;
+        Ok(Self { io: connect(transport, address).await?, _children: vec![relay, echo] })
     }
 
     /// Starts a process that sends bytes on request, and connects to it.
     pub(crate) async fn copy(transport: Transport) -> anyhow::Result<Self> {
-        let (sender, address) = start(Kind::Copy, transport, None).await?;
-        Ok(Self { io: connect(transport, address).await?, _others: vec![sender] })
+        let (sender, address) = spawn_remote_end(RemoteRole::Copy, transport, None).await?;
+        Ok(Self { io: connect(transport, address).await?, _children: vec![sender] })
     }
 
     /// Keeps `in_flight` messages outstanding for `time`.
-    pub(crate) async fn round(&mut self, in_flight: u32, time: Duration) -> anyhow::Result<Figures> {
+    pub(crate) async fn run_round(&mut self, in_flight: u32, time: Duration) -> anyhow::Result<Sample> {
         let start = Instant::now();
         let mut latencies = Vec::new();
-        let mut sent = VecDeque::new();
-        let mut input = BytesMut::with_capacity(BUFFER);
-        let mut next = in_flight as usize;
-        while next > 0 || !sent.is_empty() {
-            self.io.write_all(&vec![b'x'; next * MESSAGE]).await?;
+        let mut sent_at = VecDeque::new();
+        let mut input = BytesMut::with_capacity(BUFFER_BYTES);
+        let mut to_send = in_flight as usize;
+        while to_send > 0 || !sent_at.is_empty() {
+            self.io.write_all(&vec![b'x'; to_send * MESSAGE_BYTES]).await?;
             self.io.flush().await?;
-            sent.extend(std::iter::repeat_n(Instant::now(), next));
+            sent_at.extend(std::iter::repeat_n(Instant::now(), to_send));
             anyhow::ensure!(self.io.read_buf(&mut input).await? > 0, "the relay closed the connection");
-            let arrived = input.len() / MESSAGE;
-            input.advance(arrived * MESSAGE);
-            latencies.extend(sent.drain(..arrived).map(|sent| sent.elapsed()));
-            next = if start.elapsed() < time { arrived } else { 0 };
+            let arrived = input.len() / MESSAGE_BYTES;
+            input.advance(arrived * MESSAGE_BYTES);
+            latencies.extend(sent_at.drain(..arrived).map(|sent| sent.elapsed()));
+            to_send = if start.elapsed() < time { arrived } else { 0 };
         }
-        Ok(Figures::of(latencies, start.elapsed()))
+        Ok(Sample::from_latencies(latencies, start.elapsed()))
     }
 
     /// Requests `size` bytes and returns how long they took to arrive.
-    pub(crate) async fn take(&mut self, size: u64) -> anyhow::Result<Duration> {
+    pub(crate) async fn download(&mut self, size: u64) -> anyhow::Result<Duration> {
         let start = Instant::now();
         self.io.write_u64(size).await?;
         self.io.flush().await?;
-        let mut reader = BufReader::with_capacity(4 * BUFFER, &mut self.io).take(size);
-        let taken = tokio::io::copy_buf(&mut reader, &mut tokio::io::sink()).await?;
-        anyhow::ensure!(taken == size, "the sender closed the connection");
+        let mut reader = BufReader::with_capacity(4 * BUFFER_BYTES, &mut self.io).take(size);
+        let received = tokio::io::copy_buf(&mut reader, &mut tokio::io::sink()).await?;
+        anyhow::ensure!(received == size, "the sender closed the connection");
         Ok(start.elapsed())
     }
 }
 
 /// Starts a remote end and waits until it prints its listen address.
-async fn start(kind: Kind, transport: Transport, to: Option<SocketAddr>) -> anyhow::Result<(Child, SocketAddr)> {
+async fn spawn_remote_end(
+    kind: RemoteRole,
+    transport: Transport,
+    to: Option<SocketAddr>,
+) -> anyhow::Result<(Child, SocketAddr)> {
     let kind = kind.to_possible_value().context("the role has no command-line name")?;
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["other-end", kind.get_name(), transport.name()]).args(to.map(|to| to.to_string()));
     let mut process = command.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
     let mut line = String::new();
     let stdout = process.stdout.take().context("the child's stdout is not piped")?;
-    tokio::time::timeout(START, BufReader::new(stdout).read_line(&mut line)).await??;
+    tokio::time::timeout(STARTUP_TIMEOUT, BufReader::new(stdout).read_line(&mut line)).await??;
     Ok((process, line.trim().parse().context("the remote end did not print its listen address")?))
 }
 
 /// Prints the listen address, then serves one connection until it closes.
-pub(crate) async fn other_end(args: &OtherEnd) -> anyhow::Result<()> {
+pub(crate) async fn run_remote_end(args: &RemoteEnd) -> anyhow::Result<()> {
     let ip = Ipv4Addr::LOCALHOST;
     let listener = Listener::bind(ListenOptions {
         transport: args.transport,
@@ -125,11 +129,11 @@ pub(crate) async fn other_end(args: &OtherEnd) -> anyhow::Result<()> {
     writeln!(std::io::stdout(), "{}", listener.local_addr())?;
     let io = listener.accept().await?.upgrade().await?.io;
     match args.kind {
-        Kind::Echo => {
+        RemoteRole::Echo => {
             let (from, to) = tokio::io::split(io);
             forward(from, to).await
         }
-        Kind::Relay => {
+        RemoteRole::Relay => {
             let echo = connect(args.transport, args.to.context("a relay needs an address")?).await?;
             let ((from_client, to_client), (from_echo, to_echo)) = (tokio::io::split(io), tokio::io::split(echo));
             tokio::select! {
@@ -137,31 +141,31 @@ pub(crate) async fn other_end(args: &OtherEnd) -> anyhow::Result<()> {
                 result = forward(from_echo, to_client) => result,
             }
         }
-        Kind::Copy => send(io).await,
+        RemoteRole::Copy => serve_downloads(io).await,
     }
 }
 
 /// Forwards complete messages. Messages that arrive together are written together.
 async fn forward(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> anyhow::Result<()> {
-    let mut buffer = BytesMut::with_capacity(BUFFER);
+    let mut buffer = BytesMut::with_capacity(BUFFER_BYTES);
     while from.read_buf(&mut buffer).await? > 0 {
-        let whole = buffer.split_to(buffer.len() / MESSAGE * MESSAGE);
-        to.write_all(&whole).await?;
+        let messages = buffer.split_to(buffer.len() / MESSAGE_BYTES * MESSAGE_BYTES);
+        to.write_all(&messages).await?;
         to.flush().await?;
-        drop(whole);
-        buffer.reserve(BUFFER);
+        drop(messages);
+        buffer.reserve(BUFFER_BYTES);
     }
     Ok(())
 }
 
 /// Repeatedly reads a byte count from the peer and sends that many bytes.
-async fn send(mut io: Box<dyn Io>) -> anyhow::Result<()> {
-    let chunk = vec![b'x'; BUFFER];
-    while let Ok(mut left) = io.read_u64().await {
-        while left > 0 {
-            let part = left.min(BUFFER as u64);
-            io.write_all(&chunk[..part as usize]).await?;
-            left -= part;
+async fn serve_downloads(mut io: Box<dyn Io>) -> anyhow::Result<()> {
+    let chunk = vec![b'x'; BUFFER_BYTES];
+    while let Ok(mut remaining) = io.read_u64().await {
+        while remaining > 0 {
+            let length = remaining.min(BUFFER_BYTES as u64);
+            io.write_all(&chunk[..length as usize]).await?;
+            remaining -= length;
         }
         io.flush().await?;
     }

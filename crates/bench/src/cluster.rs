@@ -19,27 +19,27 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::process::Command;
 
-pub(crate) const CLUSTER: &str = "bench";
+pub(crate) const CLUSTER_NAME: &str = "bench";
 /// How long to wait for the cluster to reach an expected state.
-const DEADLINE: Duration = Duration::from_secs(180);
-const POLL: Duration = Duration::from_millis(50);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A running cluster.
 pub(crate) struct Cluster {
     /// The control nodes. `Node::address` is the API address.
     pub(crate) control: Vec<Node>,
     /// The session listeners of each control node, in the order of the transports.
-    listening: Vec<Vec<(Transport, SocketAddr)>>,
+    listeners: Vec<Vec<(Transport, SocketAddr)>>,
     workers: Vec<Node>,
     /// The bearer token for the HTTP API.
     pub(crate) token: Arc<str>,
-    program: PathBuf,
+    binary: PathBuf,
     // Declared last, so that the nodes are killed before their directory is removed.
-    folder: TempDir,
+    dir: TempDir,
 }
 
 /// The listen addresses of a control node.
-pub(crate) struct Place {
+pub(crate) struct ListenAddresses {
     /// The network namespace to run in, if not the current one.
     pub(crate) namespace: Option<String>,
     pub(crate) api: SocketAddr,
@@ -54,32 +54,36 @@ impl Cluster {
         nodes: usize,
         transports: &[Transport],
     ) -> anyhow::Result<Self> {
-        let mut places = Vec::new();
+        let mut addresses = Vec::new();
         for _ in 0..nodes {
             let sessions = transports.iter().map(|transport| Ok((*transport, free_address()?)));
-            places.push(Place {
+            addresses.push(ListenAddresses {
                 namespace: None,
                 api: free_address()?,
                 sessions: sessions.collect::<anyhow::Result<_>>()?,
             });
         }
-        Self::start_at(build, data, places).await
+        Self::start_at(build, data, addresses).await
     }
 
     /// Like [`Self::start`], but with the given listen addresses.
-    pub(crate) async fn start_at(build: &Build, data: Option<&Path>, places: Vec<Place>) -> anyhow::Result<Self> {
-        let folder = temporary_folder(data)?;
+    pub(crate) async fn start_at(
+        build: &Build,
+        data: Option<&Path>,
+        addresses: Vec<ListenAddresses>,
+    ) -> anyhow::Result<Self> {
+        let dir = temporary_dir(data)?;
         let mut cluster = Self {
             control: Vec::new(),
-            listening: Vec::new(),
+            listeners: Vec::new(),
             workers: Vec::new(),
             token: Arc::default(),
-            program: build.program.clone(),
-            folder,
+            binary: build.binary.clone(),
+            dir,
         };
-        cluster.run(&["init", "--cluster", CLUSTER, "--iterations", "4096", "secrets"]).await?;
-        let nodes = places.len();
-        for node_addresses in places {
+        cluster.run(&["init", "--cluster", CLUSTER_NAME, "--iterations", "4096", "secrets"]).await?;
+        let nodes = addresses.len();
+        for node_addresses in addresses {
             cluster.add_control(node_addresses)?;
         }
         let voters = |status: &ClusterStatus| {
@@ -91,21 +95,21 @@ impl Cluster {
         Ok(cluster)
     }
 
-    fn add_control(&mut self, place: Place) -> anyhow::Result<()> {
+    fn add_control(&mut self, addresses: ListenAddresses) -> anyhow::Result<()> {
         let name = control_name(self.control.len());
-        let founds = self.control.is_empty();
-        self.listening.push(place.sessions);
-        let mut config = self.config(&name, "control", self.listening[0][0]);
-        for (transport, address) in self.listening.last().into_iter().flatten() {
+        let bootstraps = self.control.is_empty();
+        self.listeners.push(addresses.sessions);
+        let mut config = self.config(&name, "control", self.listeners[0][0]);
+        for (transport, address) in self.listeners.last().into_iter().flatten() {
             config.push_str(&format!("[[listen]]\nuri = \"longshore://{address};transport={transport}\"\n"));
         }
-        config.push_str(&format!("[api]\nlisten = \"{}\"\n", place.api));
-        let mut node = self.node(&name, &config, place.api, place.namespace.as_deref())?;
-        if founds {
+        config.push_str(&format!("[api]\nlisten = \"{}\"\n", addresses.api));
+        let mut node = self.node(&name, &config, addresses.api, addresses.namespace.as_deref())?;
+        if bootstraps {
             node.arguments.push("--bootstrap".into());
         }
         node.start()?;
-        if founds {
+        if bootstraps {
             // Only the first start bootstraps the cluster.
             node.arguments.pop();
         }
@@ -121,19 +125,19 @@ impl Cluster {
         transport: Transport,
         namespace: Option<&str>,
     ) -> anyhow::Result<NodeId> {
-        self.add_configured(name, transport, namespace, "").await
+        self.add_worker_with_config(name, transport, namespace, "").await
     }
 
     /// Like [`Self::add_worker`], but appends extra sections to the configuration.
-    pub(crate) async fn add_configured(
+    pub(crate) async fn add_worker_with_config(
         &mut self,
         name: &str,
         transport: Transport,
         namespace: Option<&str>,
-        more: &str,
+        extra_config: &str,
     ) -> anyhow::Result<NodeId> {
         let control = self.address(0, transport)?;
-        let config = self.config(name, "worker", (transport, control)) + more;
+        let config = self.config(name, "worker", (transport, control)) + extra_config;
         let mut node = self.node(name, &config, control, namespace)?;
         node.start()?;
         self.workers.push(node);
@@ -147,10 +151,10 @@ impl Cluster {
         let control = self.address(0, transport)?;
         for number in 1..=count {
             let name = format!("worker-{number}");
-            let files = self.folder.path().join("files").join(&name);
+            let files = self.dir.path().join("files").join(&name);
             std::fs::create_dir_all(&files)?;
-            let allowed = format!("[worker]\nexec = \"any\"\nfiles = [\"{}\"]\n", files.display());
-            let config = self.config(&name, "worker", (transport, control)) + &allowed;
+            let permissions = format!("[worker]\nexec = \"any\"\nfiles = [\"{}\"]\n", files.display());
+            let config = self.config(&name, "worker", (transport, control)) + &permissions;
             let mut node = self.node(&name, &config, control, None)?;
             node.start()?;
             self.workers.push(node);
@@ -184,54 +188,54 @@ impl Cluster {
         let (transport, address) = dial;
         format!(
             "[node]\nname = \"{name}\"\nroles = [\"{role}\"]\ndata_dir = \"{name}\"\nlabels = \"{name}\"\n\
-             [cluster]\nname = \"{CLUSTER}\"\ndiscovery = [\"longshore://{address};transport={transport}\"]\n\
+             [cluster]\nname = \"{CLUSTER_NAME}\"\ndiscovery = [\"longshore://{address};transport={transport}\"]\n\
              [auth]\nsecret_file = \"secrets/{role}.secret\"\nverifiers_file = \"secrets/verifiers.json\"\n"
         )
     }
 
     fn node(&self, name: &str, config: &str, address: SocketAddr, namespace: Option<&str>) -> anyhow::Result<Node> {
-        let file = self.folder.path().join(format!("{name}.toml"));
+        let file = self.dir.path().join(format!("{name}.toml"));
         std::fs::write(&file, config)?;
         let mut command: Vec<OsString> = match namespace {
             Some(namespace) => ["ip", "netns", "exec", namespace].map(OsString::from).to_vec(),
             None => Vec::new(),
         };
-        command.extend([self.program.as_os_str(), "run".as_ref(), "-c".as_ref(), file.as_os_str()].map(OsString::from));
+        command.extend([self.binary.as_os_str(), "run".as_ref(), "-c".as_ref(), file.as_os_str()].map(OsString::from));
         let program = command.remove(0).into();
-        Ok(Node { program, arguments: command, log: file.with_extension("log"), address, child: None })
+        Ok(Node { executable: program, arguments: command, log: file.with_extension("log"), address, child: None })
     }
 
     /// Returns the address at which control node `index` accepts sessions over this transport.
     pub(crate) fn address(&self, index: usize, transport: Transport) -> anyhow::Result<SocketAddr> {
-        let listener = self.listening[index].iter().find(|(candidate, _)| *candidate == transport);
+        let listener = self.listeners[index].iter().find(|(candidate, _)| *candidate == transport);
         Ok(listener.with_context(|| format!("no control node listens on {transport}"))?.1)
     }
 
     /// Returns a keyring with the secret of `role`.
     pub(crate) fn keyring(&self, role: Role) -> anyhow::Result<Keyring> {
-        let secret = Secret::from_file(self.folder.path().join(format!("secrets/{}.secret", role.name())))?;
+        let secret = Secret::from_file(self.dir.path().join(format!("secrets/{}.secret", role.name())))?;
         Ok(Keyring::new(secret, role.name().to_owned()))
     }
 
     /// The cluster's temporary directory.
-    pub(crate) fn folder(&self) -> &Path {
-        self.folder.path()
+    pub(crate) fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     fn socket(&self, index: usize) -> String {
-        format!("unix://{}/{}/api.sock", self.folder.path().display(), control_name(index))
+        format!("unix://{}/{}/api.sock", self.dir.path().display(), control_name(index))
     }
 
     /// Returns an API client for control node `index`.
     pub(crate) fn api(&self, index: usize) -> anyhow::Result<Client> {
-        Ok(Client::new(&self.socket(index))?.with_timeout(DEADLINE))
+        Ok(Client::new(&self.socket(index))?.with_timeout(WAIT_TIMEOUT))
     }
 
     /// Builds a `longshore` command that runs in the cluster's directory, uses control node `index` and prints JSON.
     pub(crate) fn command(&self, index: usize, arguments: &[&str]) -> Command {
-        let mut command = Command::new(&self.program);
+        let mut command = Command::new(&self.binary);
         command.args(["--api", &self.socket(index), "-o", "json"]).args(arguments);
-        command.current_dir(self.folder.path()).stdin(Stdio::null()).kill_on_drop(true);
+        command.current_dir(self.dir.path()).stdin(Stdio::null()).kill_on_drop(true);
         command
     }
 
@@ -254,19 +258,19 @@ impl Cluster {
     pub(crate) async fn wait<Q: 'static, T: DeserializeOwned + std::fmt::Debug + 'static>(
         &mut self,
         route: Route<0, Q, (), Json<T>>,
-        wanted: impl Fn(&T) -> bool,
+        predicate: impl Fn(&T) -> bool,
     ) -> anyhow::Result<T> {
         let start = Instant::now();
         loop {
             let result = self.api(0)?.call(route, []).await;
             match result {
-                Ok(result) if wanted(&result) => return Ok(result),
-                result if start.elapsed() > DEADLINE => {
-                    anyhow::bail!("the cluster is not ready after {DEADLINE:?}: {result:?}")
+                Ok(result) if predicate(&result) => return Ok(result),
+                result if start.elapsed() > WAIT_TIMEOUT => {
+                    anyhow::bail!("the cluster is not ready after {WAIT_TIMEOUT:?}: {result:?}")
                 }
-                _ => self.control.iter_mut().chain(&mut self.workers).try_for_each(Node::check)?,
+                _ => self.control.iter_mut().chain(&mut self.workers).try_for_each(Node::ensure_running)?,
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -281,7 +285,7 @@ fn is_ready_worker(node: &nodes::Node) -> bool {
 }
 
 /// Creates a directory that is removed on drop, by default in the system's temporary directory.
-pub(crate) fn temporary_folder(parent: Option<&Path>) -> anyhow::Result<TempDir> {
+pub(crate) fn temporary_dir(parent: Option<&Path>) -> anyhow::Result<TempDir> {
     let parent = parent.map_or_else(std::env::temp_dir, Path::to_owned);
     let created = tempfile::Builder::new().prefix("longshore-bench-").tempdir_in(&parent);
     created.with_context(|| format!("cannot write to {}", parent.display()))

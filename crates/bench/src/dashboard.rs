@@ -2,9 +2,9 @@
 //!
 //! The workers are simulated, in sites of 20, and 1% of them are offline. Each has one task of a single instance.
 
-use crate::args::{Build, Dashboard, Pace};
+use crate::args::{Build, Dashboard, Timing};
 use crate::cluster::Cluster;
-use crate::figures::{Case, Figures, Main};
+use crate::figures::{Case, PrimaryMetric, Sample};
 use crate::http::Connection;
 use crate::node::free_address;
 use crate::simulated::Fleet;
@@ -23,12 +23,12 @@ use std::time::Duration;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
-const SITE: u32 = 20;
+const WORKERS_PER_SITE: u32 = 20;
 /// The timeout of one WebDriver command.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const BROWSER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs before the page's own scripts. Its promise resolves when every panel has its data and the frame is painted.
-const OBSERVER: &str = "window.firstScreen = new Promise((resolve) => {
+const OBSERVER_SCRIPT: &str = "window.firstScreen = new Promise((resolve) => {
   const kilobytes = (part) => performance.getEntries().filter((each) => each.name.includes(part))
     .reduce((sum, each) => sum + (each.transferSize ?? 0), 0) / 1000;
   new MutationObserver((_, observer) => {
@@ -47,14 +47,15 @@ const CASES: [(&str, &str); 3] = [
     ("files of the page", "KB"),
 ];
 
-pub(crate) async fn dashboard(args: &Dashboard, pace: Pace, build: &Build) -> anyhow::Result<Vec<Case>> {
-    let count = if pace.quick { 5 } else { args.count };
+pub(crate) async fn dashboard(args: &Dashboard, timing: Timing, build: &Build) -> anyhow::Result<Vec<Case>> {
+    let count = if timing.quick { 5 } else { args.count };
     let mut cluster = Cluster::start(build, None, 3, &[Transport::Tcp]).await?;
-    let browser = Browser::start(cluster.folder()).await?;
+    let browser = Browser::start(cluster.dir()).await?;
     let _fleet = populate(&mut cluster, count).await?;
-    sleep(if pace.quick { Duration::ZERO } else { args.settle }).await;
-    let mut cases = CASES.map(|(name, unit)| Case::new(format!("{count} workers: {name}"), unit, Main::Rate, &[]));
-    for _ in 0..pace.rounds {
+    sleep(if timing.quick { Duration::ZERO } else { args.settle }).await;
+    let mut cases =
+        CASES.map(|(name, unit)| Case::new(format!("{count} workers: {name}"), unit, PrimaryMetric::Rate, &[]));
+    for _ in 0..timing.rounds {
         let link = cluster.api(0)?.call(CREATE_LINK, []).body(&NewLink::default()).await?;
         browser.post("url", json!({"url": "about:blank"})).await?;
         browser.devtools("Network.clearBrowserCache", json!({})).await?;
@@ -63,7 +64,7 @@ pub(crate) async fn dashboard(args: &Dashboard, pace: Pace, build: &Build) -> an
         let figures: [f64; 3] =
             serde_json::from_value(result.clone()).with_context(|| format!("the page reported {result}"))?;
         for (case, figure) in cases.iter_mut().zip(figures) {
-            case.add(vec![Figures::value(figure)]);
+            case.add_round(vec![Sample::value(figure)]);
         }
     }
     Ok(cases.into())
@@ -77,13 +78,13 @@ async fn populate(cluster: &mut Cluster, count: u32) -> anyhow::Result<Fleet> {
     let mut leaving = fleet()?;
     for number in 0..count {
         let fleet = if number % 100 == 0 { &mut leaving } else { &mut staying };
-        fleet.start_labelled(number, format!("site=site-{}, kind=till", number / SITE).parse()?)?;
+        fleet.start_labelled(number, format!("site=site-{}, kind=till", number / WORKERS_PER_SITE).parse()?)?;
     }
-    let has = |state: &'static str, count: u32| {
+    let has_at_least = |state: &'static str, count: u32| {
         move |summary: &longshore_api::Summary| summary.counts.get(state) >= Some(&u64::from(count))
     };
-    cluster.wait(nodes::SUMMARY, has("ready", count + 3)).await?;
-    let app = cluster.folder().join("app");
+    cluster.wait(nodes::SUMMARY, has_at_least("ready", count + 3)).await?;
+    let app = cluster.dir().join("app");
     std::fs::create_dir(&app)?;
     let manifest = "name = \"app\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"./run.sh\"]\n";
     std::fs::write(app.join("app.toml"), manifest)?;
@@ -93,7 +94,7 @@ async fn populate(cluster: &mut Cluster, count: u32) -> anyhow::Result<Fleet> {
     cluster.run(&["flow", "start", "app"]).await?;
     cluster.wait(tasks::SUMMARY, |summary| summary.total == u64::from(count)).await?;
     drop(leaving);
-    cluster.wait(nodes::SUMMARY, has("not_connected", count.div_ceil(100))).await?;
+    cluster.wait(nodes::SUMMARY, has_at_least("not_connected", count.div_ceil(100))).await?;
     Ok(staying)
 }
 
@@ -101,23 +102,23 @@ async fn populate(cluster: &mut Cluster, count: u32) -> anyhow::Result<Fleet> {
 struct Browser {
     driver: Child,
     address: SocketAddr,
-    path: String,
+    session_path: String,
 }
 
 impl Browser {
-    async fn start(folder: &Path) -> anyhow::Result<Self> {
+    async fn start(dir: &Path) -> anyhow::Result<Self> {
         let address = free_address()?;
         let mut command = Command::new("chromedriver");
-        command.arg(format!("--port={}", address.port())).env("HOME", folder).env("TMPDIR", folder);
+        command.arg(format!("--port={}", address.port())).env("HOME", dir).env("TMPDIR", dir);
         let driver = command.stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).spawn();
         let driver = driver.context("cannot start chromedriver; install chromium and chromium-driver")?;
-        let mut browser = Self { driver, address, path: String::new() };
+        let mut browser = Self { driver, address, session_path: String::new() };
         let listening = async {
             while Connection::open(address).await.is_err() {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(TIMEOUT, listening).await.context("timed out waiting for chromedriver to listen")?;
+        timeout(BROWSER_TIMEOUT, listening).await.context("timed out waiting for chromedriver to listen")?;
         let mut args = vec![
             "--headless",
             "--disable-gpu",
@@ -131,9 +132,9 @@ impl Browser {
         }
         let capabilities = json!({"capabilities": {"alwaysMatch": {"goog:chromeOptions": {"args": args}}}});
         let session = browser.post("session", capabilities).await?;
-        browser.path =
+        browser.session_path =
             format!("/session/{}", session["sessionId"].as_str().context("chromedriver returned no session id")?);
-        browser.devtools("Page.addScriptToEvaluateOnNewDocument", json!({"source": OBSERVER})).await?;
+        browser.devtools("Page.addScriptToEvaluateOnNewDocument", json!({"source": OBSERVER_SCRIPT})).await?;
         Ok(browser)
     }
 
@@ -143,8 +144,9 @@ impl Browser {
 
     async fn post(&self, command: &str, body: Value) -> anyhow::Result<Value> {
         let mut connection = Connection::open(self.address).await?;
-        let path = format!("{}/{command}", self.path);
-        let response = timeout(TIMEOUT, connection.send(Method::POST, &path, body.to_string().into())).await??;
+        let path = format!("{}/{command}", self.session_path);
+        let response =
+            timeout(BROWSER_TIMEOUT, connection.send(Method::POST, &path, body.to_string().into())).await??;
         Ok(serde_json::from_slice::<Value>(&response)?["value"].take())
     }
 }

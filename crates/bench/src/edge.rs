@@ -1,13 +1,13 @@
 //! `edge`: measures resource usage that matters on small machines and metered links, with one control node and two
 //! workers, compared with Nomad.
 
+mod longshore;
 mod net;
 mod nomad;
-mod ours;
 
-use crate::args::{Build, Edge, Pace};
-use crate::cluster::temporary_folder;
-use crate::figures::{Case, Figures, Main, Other};
+use crate::args::{Build, Edge, Timing};
+use crate::cluster::temporary_dir;
+use crate::figures::{Case, Comparison, PrimaryMetric, Sample};
 use net::Net;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -18,21 +18,21 @@ use tokio::time::sleep;
 /// The names of the workers and of their hosts.
 const WORKERS: [&str; 2] = ["worker-1", "worker-2"];
 /// The number of tasks on a worker while its memory and traffic are measured.
-const TASKS: usize = 10;
+const TASKS_PER_WORKER: usize = 10;
 /// How long to wait for activity to subside after a start.
-const SETTLE: Duration = Duration::from_secs(15);
+const SETTLE_TIME: Duration = Duration::from_secs(15);
 /// How long traffic is counted: a whole number of Longshore's heartbeat intervals, and about ten of Nomad's.
-const WINDOW: Duration = Duration::from_secs(150);
+const TRAFFIC_WINDOW: Duration = Duration::from_secs(150);
 /// How long to wait for a task to start.
-const DEADLINE: Duration = Duration::from_secs(180);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Where the tasks of a job run.
 #[derive(Debug, Clone, Copy)]
 enum Placement {
     /// One task on each worker.
     Everywhere,
-    /// [`TASKS`] tasks on this worker. They are exclusive unless the worker is metered.
-    Crowd(&'static str),
+    /// [`TASKS_PER_WORKER`] tasks on this worker. They are exclusive unless the worker is metered.
+    ManyOn(&'static str),
     /// One task on either worker, which fails over if that worker is lost. The value is an optional lease in
     /// milliseconds.
     Exclusive(Option<u64>),
@@ -48,7 +48,7 @@ trait Scheduler {
 }
 
 /// The results for one scheduler.
-struct Measured {
+struct Measurements {
     idle_mib: f64,
     start_s: Vec<f64>,
     busy_mib: f64,
@@ -58,40 +58,43 @@ struct Measured {
     failover_s: Vec<f64>,
 }
 
-pub(crate) async fn edge(args: &Edge, pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
+pub(crate) async fn edge(args: &Edge, timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
     let [build] = builds else { anyhow::bail!("`edge` measures one build; run it once for each") };
     if args.peer.is_some() {
         nomad::check_installed()?;
     }
-    let marks = temporary_folder(None)?;
+    let marker_dir = temporary_dir(None)?;
     // Tasks may run as other Unix users.
-    fs::set_permissions(marks.path(), Permissions::from_mode(0o777))?;
+    fs::set_permissions(marker_dir.path(), Permissions::from_mode(0o777))?;
     let ours = {
         let net = Net::new()?;
-        let mut cluster = ours::start(build, &net, marks.path()).await?;
-        let leases: &[_] = if pace.quick { &[Some(6000)] } else { &[Some(6000), None] };
-        let measured = Run { net: &net, marks: marks.path(), pace }.measure(&mut cluster, &WORKERS, leases).await;
-        net.end_processes();
+        let mut cluster = longshore::start(build, &net, marker_dir.path()).await?;
+        let leases_ms: &[_] = if timing.quick { &[Some(6000)] } else { &[Some(6000), None] };
+        let measured =
+            Run { net: &net, marker_dir: marker_dir.path(), timing }.measure(&mut cluster, &WORKERS, leases_ms).await;
+        net.kill_processes();
         measured?
     };
     let mut peer = None;
     if args.peer.is_some() {
         let net = Net::new()?;
-        let marks = temporary_folder(Some(marks.path()))?;
-        let mut cluster = nomad::Nomad::launch(&net, marks.path())?;
-        let measured = Run { net: &net, marks: marks.path(), pace }.measure(&mut cluster, &WORKERS[..1], &[None]).await;
-        net.end_processes();
+        let marker_dir = temporary_dir(Some(marker_dir.path()))?;
+        let mut cluster = nomad::Nomad::launch(&net, marker_dir.path())?;
+        let measured = Run { net: &net, marker_dir: marker_dir.path(), timing }
+            .measure(&mut cluster, &WORKERS[..1], &[None])
+            .await;
+        net.kill_processes();
         peer = Some(measured?);
     }
     Ok(cases(&ours, peer.as_ref()))
 }
 
-fn cases(ours: &Measured, peer: Option<&Measured>) -> Vec<Case> {
-    let others = Vec::from_iter(peer.map(|_| Other::Peer("nomad".to_owned())));
-    let case = |name: &str, unit, rounds: usize, figure: &dyn Fn(&Measured, usize) -> f64| {
-        let mut case = Case::new(name, unit, Main::Rate, &others);
+fn cases(ours: &Measurements, peer: Option<&Measurements>) -> Vec<Case> {
+    let others = Vec::from_iter(peer.map(|_| Comparison::Peer("nomad".to_owned())));
+    let case = |name: &str, unit, rounds: usize, figure: &dyn Fn(&Measurements, usize) -> f64| {
+        let mut case = Case::new(name, unit, PrimaryMetric::Rate, &others);
         for round in 0..rounds {
-            case.add([ours].into_iter().chain(peer).map(|side| Figures::value(figure(side, round))).collect());
+            case.add_round([ours].into_iter().chain(peer).map(|side| Sample::value(figure(side, round))).collect());
         }
         case
     };
@@ -114,37 +117,38 @@ fn cases(ours: &Measured, peer: Option<&Measured>) -> Vec<Case> {
 /// The benchmark run for one scheduler.
 struct Run<'a> {
     net: &'a Net,
-    marks: &'a Path,
-    pace: Pace,
+    marker_dir: &'a Path,
+    timing: Timing,
 }
 
 impl Run<'_> {
     async fn measure(
         &self,
         cluster: &mut impl Scheduler,
-        crowded: &[&'static str],
+        busy_workers: &[&'static str],
         leases: &[Option<u64>],
-    ) -> anyhow::Result<Measured> {
-        let settle = if self.pace.quick { Duration::ZERO } else { SETTLE };
-        let window = if self.pace.quick { Duration::from_secs(1) } else { WINDOW };
+    ) -> anyhow::Result<Measurements> {
+        let settle = if self.timing.quick { Duration::ZERO } else { SETTLE_TIME };
+        let window = if self.timing.quick { Duration::from_secs(1) } else { TRAFFIC_WINDOW };
         cluster.wait_ready().await?;
         sleep(settle).await;
         let idle_mib = self.net.anonymous_mib(WORKERS[0])?;
         let mut start_s = Vec::new();
-        for round in 0..self.pace.rounds {
+        for round in 0..self.timing.rounds {
             let job = format!("start-{round}");
             let started = Instant::now();
             cluster.start(&job, Placement::Everywhere).await?;
-            self.wait_marks(&job, WORKERS.len()).await?;
+            self.wait_for_markers(&job, WORKERS.len()).await?;
             start_s.push(started.elapsed().as_secs_f64());
             cluster.stop(&job).await?;
         }
-        for worker in crowded {
-            cluster.start(worker, Placement::Crowd(worker)).await?;
-            self.wait_marks(worker, TASKS).await?;
+        for worker in busy_workers {
+            cluster.start(worker, Placement::ManyOn(worker)).await?;
+            self.wait_for_markers(worker, TASKS_PER_WORKER).await?;
         }
         sleep(settle).await;
-        let ip_bytes = || crowded.iter().map(|worker| self.net.ip_bytes(worker)).collect::<anyhow::Result<Vec<_>>>();
+        let ip_bytes =
+            || busy_workers.iter().map(|worker| self.net.ip_bytes(worker)).collect::<anyhow::Result<Vec<_>>>();
         let before = ip_bytes()?;
         let started = Instant::now();
         sleep(window).await;
@@ -152,7 +156,7 @@ impl Run<'_> {
         let daily = |(after, before): (u64, u64)| (after - before) as f64 / started.elapsed().as_secs_f64() * 0.0864;
         let daily_mb = ip_bytes()?.into_iter().zip(before).map(daily).collect();
         let busy_mib = self.net.anonymous_mib(WORKERS[0])?;
-        for worker in crowded {
+        for worker in busy_workers {
             cluster.stop(worker).await?;
         }
         let mut failover_s = Vec::new();
@@ -160,37 +164,42 @@ impl Run<'_> {
             cluster.wait_ready().await?;
             failover_s.push(self.failover(cluster, &format!("moving-{number}"), *lease).await?);
         }
-        Ok(Measured { idle_mib, start_s, busy_mib, daily_mb, failover_s })
+        Ok(Measurements { idle_mib, start_s, busy_mib, daily_mb, failover_s })
     }
 
     /// Silently disconnects a task's worker, and returns the seconds until the task runs on the other worker.
     async fn failover(&self, cluster: &mut impl Scheduler, job: &str, lease: Option<u64>) -> anyhow::Result<f64> {
         cluster.start(job, Placement::Exclusive(lease)).await?;
-        let first = self.wait_marks(job, 1).await?.remove(0);
+        let first_worker = self.wait_for_markers(job, 1).await?.remove(0);
         sleep(Duration::from_secs(3)).await;
-        self.net.plug(&first, false)?;
-        let cut = Instant::now();
-        let workers = self.wait_marks(job, 2).await?;
-        let seconds = cut.elapsed().as_secs_f64();
+        self.net.set_connected(&first_worker, false)?;
+        let disconnected_at = Instant::now();
+        let workers = self.wait_for_markers(job, 2).await?;
+        let seconds = disconnected_at.elapsed().as_secs_f64();
         anyhow::ensure!(
-            workers.iter().any(|worker| *worker != first),
-            "the task restarted on {first} instead of failing over"
+            workers.iter().any(|worker| *worker != first_worker),
+            "the task restarted on {first_worker} instead of failing over"
         );
-        self.net.plug(&first, true)?;
+        self.net.set_connected(&first_worker, true)?;
         Ok(seconds)
     }
 
     /// Waits until `count` tasks of a job have started, and returns the names of their workers.
-    async fn wait_marks(&self, job: &str, count: usize) -> anyhow::Result<Vec<String>> {
+    async fn wait_for_markers(&self, job: &str, count: usize) -> anyhow::Result<Vec<String>> {
         let started = Instant::now();
         loop {
             let worker = |name: String| Some(name.strip_prefix(job)?.split('.').nth(1)?.to_owned());
-            let names = fs::read_dir(self.marks)?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+            let names =
+                fs::read_dir(self.marker_dir)?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
             let workers: Vec<String> = names.filter_map(worker).collect();
             if workers.len() >= count {
                 return Ok(workers);
             }
-            anyhow::ensure!(started.elapsed() < DEADLINE, "only {} of {count} tasks of {job} started", workers.len());
+            anyhow::ensure!(
+                started.elapsed() < WAIT_TIMEOUT,
+                "only {} of {count} tasks of {job} started",
+                workers.len()
+            );
             // The poll interval is 1% of the time being measured, but at least 1 ms.
             sleep((started.elapsed() / 100).max(Duration::from_millis(1))).await;
         }

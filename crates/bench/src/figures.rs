@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// The result of one system in one round of a case.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub(crate) struct Figures {
+pub(crate) struct Sample {
     /// The value in the case's unit, which is usually operations per second.
     rate: f64,
     /// The median latency in microseconds, if individual operations are timed.
@@ -18,14 +18,14 @@ pub(crate) struct Figures {
     p99_us: Option<f64>,
 }
 
-impl Figures {
+impl Sample {
     /// Creates a result that is a single value, without latencies.
     pub(crate) fn value(value: f64) -> Self {
         Self { rate: rounded(value), p50_us: None, p99_us: None }
     }
 
     /// Computes the rate and the latency percentiles of operations that ran for `elapsed`.
-    pub(crate) fn of(mut latencies: Vec<Duration>, elapsed: Duration) -> Self {
+    pub(crate) fn from_latencies(mut latencies: Vec<Duration>, elapsed: Duration) -> Self {
         latencies.sort_unstable();
         let percentile = |percent: usize| {
             let index = latencies.len().saturating_sub(1) * percent / 100;
@@ -38,17 +38,17 @@ impl Figures {
 
 /// Rounds to about four significant digits; further digits would be noise.
 fn rounded(number: f64) -> f64 {
-    let parts = match number.abs() {
+    let scale = match number.abs() {
         ..10.0 => 1000.0,
         ..1000.0 => 10.0,
         _ => 1.0,
     };
-    (number * parts).round() / parts
+    (number * scale).round() / scale
 }
 
 /// The metric that a case's ratio compares.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub(crate) enum Main {
+pub(crate) enum PrimaryMetric {
     #[serde(rename = "rate")]
     Rate,
     #[serde(rename = "p50_us")]
@@ -57,8 +57,8 @@ pub(crate) enum Main {
     P99,
 }
 
-impl Main {
-    fn of(self, figures: Figures) -> f64 {
+impl PrimaryMetric {
+    fn value_of(self, figures: Sample) -> f64 {
         match self {
             Self::Rate => figures.rate,
             Self::P50 => figures.p50_us.unwrap_or(f64::NAN),
@@ -69,9 +69,9 @@ impl Main {
 
 /// What the primary build is compared with.
 #[derive(Debug, Clone)]
-pub(crate) enum Other {
+pub(crate) enum Comparison {
     /// A baseline: the minimum cost of the operation on this machine.
-    Floor(&'static str),
+    Baseline(&'static str),
     /// Another system, or another build of Longshore.
     Peer(String),
 }
@@ -80,33 +80,38 @@ pub(crate) enum Other {
 pub(crate) struct Case {
     name: String,
     unit: &'static str,
-    main: Main,
-    others: Vec<Other>,
+    metric: PrimaryMetric,
+    comparisons: Vec<Comparison>,
     /// Each round has the primary build's result first, then one result for each comparison.
-    rounds: Vec<Vec<Figures>>,
+    rounds: Vec<Vec<Sample>>,
 }
 
 impl Case {
-    pub(crate) fn new(name: impl Into<String>, unit: &'static str, main: Main, others: &[Other]) -> Self {
-        Self { name: name.into(), unit, main, others: others.to_vec(), rounds: Vec::new() }
+    pub(crate) fn new(
+        name: impl Into<String>,
+        unit: &'static str,
+        metric: PrimaryMetric,
+        comparisons: &[Comparison],
+    ) -> Self {
+        Self { name: name.into(), unit, metric, comparisons: comparisons.to_vec(), rounds: Vec::new() }
     }
 
     /// Adds a round: the primary build's result, then one result for each comparison.
-    pub(crate) fn add(&mut self, round: Vec<Figures>) {
-        assert_eq!(round.len(), 1 + self.others.len(), "{}: expected one result for each side", self.name);
+    pub(crate) fn add_round(&mut self, round: Vec<Sample>) {
+        assert_eq!(round.len(), 1 + self.comparisons.len(), "{}: expected one result for each side", self.name);
         self.rounds.push(round);
     }
 
     /// Returns the median round of one side, ranked by the primary metric.
-    fn median(&self, side: usize) -> Option<Figures> {
-        let mut all: Vec<Figures> = self.rounds.iter().map(|round| round[side]).collect();
-        all.sort_by(|a, b| self.main.of(*a).total_cmp(&self.main.of(*b)));
-        all.get(all.len() / 2).copied()
+    fn median(&self, side: usize) -> Option<Sample> {
+        let mut samples: Vec<Sample> = self.rounds.iter().map(|round| round[side]).collect();
+        samples.sort_by(|a, b| self.metric.value_of(*a).total_cmp(&self.metric.value_of(*b)));
+        samples.get(samples.len() / 2).copied()
     }
 
     /// Returns the median of the per-round ratios, because both sides of a round ran under the same machine load.
     fn ratio(&self, side: usize) -> Option<f64> {
-        let ratio = |round: &Vec<Figures>| self.main.of(round[0]) / self.main.of(round[side]);
+        let ratio = |round: &Vec<Sample>| self.metric.value_of(round[0]) / self.metric.value_of(round[side]);
         let mut ratios: Vec<f64> = self.rounds.iter().map(ratio).collect();
         ratios.sort_by(f64::total_cmp);
         ratios.get(ratios.len() / 2).copied().map(rounded)
@@ -115,22 +120,22 @@ impl Case {
     /// Returns one JSON object for each comparison, or a single object if there are no comparisons.
     fn report(&self) -> Vec<Value> {
         let ours = json!({"case": self.name, "unit": self.unit, "ours": self.median(0), "rounds": self.rounds.len()});
-        if self.others.is_empty() {
+        if self.comparisons.is_empty() {
             return vec![ours];
         }
-        let beside = self.others.iter().zip(1..).map(|(other, side)| {
+        let reports = self.comparisons.iter().zip(1..).map(|(other, side)| {
             let (kind, name) = match other {
-                Other::Floor(name) => ("floor", (*name).to_owned()),
-                Other::Peer(name) => ("peer", name.clone()),
+                Comparison::Baseline(name) => ("floor", (*name).to_owned()),
+                Comparison::Peer(name) => ("peer", name.clone()),
             };
             let mut report = ours.clone();
             report[kind] = json!(self.median(side));
             report[kind]["name"] = name.into();
             report["ratio"] = json!(self.ratio(side));
-            report["ratio_of"] = json!(self.main);
+            report["ratio_of"] = json!(self.metric);
             report
         });
-        beside.collect()
+        reports.collect()
     }
 }
 
@@ -176,16 +181,16 @@ fn row(report: &Value) -> [String; 11] {
 mod tests {
     use super::*;
 
-    fn round(operations: u64) -> Figures {
-        Figures::of((1..=operations).map(Duration::from_micros).collect(), Duration::from_secs(1))
+    fn round(operations: u64) -> Sample {
+        Sample::from_latencies((1..=operations).map(Duration::from_micros).collect(), Duration::from_secs(1))
     }
 
     #[test]
     fn median_round_is_reported_for_each_comparison() {
-        let others = [Other::Floor("relay"), Other::Peer("etcd".to_owned())];
-        let mut case = Case::new("c", "requests/s", Main::Rate, &others);
+        let comparisons = [Comparison::Baseline("relay"), Comparison::Peer("etcd".to_owned())];
+        let mut case = Case::new("c", "requests/s", PrimaryMetric::Rate, &comparisons);
         for operations in [100, 300, 200] {
-            case.add(vec![round(operations), round(1000), round(100)]);
+            case.add_round(vec![round(operations), round(1000), round(100)]);
         }
         let reports = case.report();
         assert_eq!(reports[0]["ours"], json!({"rate": 200.0, "p50_us": 100.0, "p99_us": 198.0}));

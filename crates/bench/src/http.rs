@@ -20,10 +20,10 @@ pub(crate) struct Connection {
 impl Connection {
     pub(crate) async fn open(address: SocketAddr) -> anyhow::Result<Self> {
         let stream = TcpStream::connect(address).await.with_context(|| format!("cannot connect to {address}"))?;
-        Self::over(stream).await
+        Self::from_stream(stream).await
     }
 
-    pub(crate) async fn over(stream: TcpStream) -> anyhow::Result<Self> {
+    pub(crate) async fn from_stream(stream: TcpStream) -> anyhow::Result<Self> {
         stream.set_nodelay(true)?;
         let (sender, connection) = handshake(TokioIo::new(stream)).await?;
         let mut driver = JoinSet::new();

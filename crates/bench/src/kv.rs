@@ -9,9 +9,9 @@ mod failover;
 mod keys;
 mod store;
 
-use crate::args::{Build, Kv, Operation, Pace};
-use crate::cluster::temporary_folder;
-use crate::figures::{Case, Figures, Main, Other};
+use crate::args::{Build, Kv, Operation, Timing};
+use crate::cluster::temporary_dir;
+use crate::figures::{Case, Comparison, PrimaryMetric, Sample};
 use client::{Client, Request, Target};
 use std::io::Write as _;
 use std::path::Path;
@@ -21,13 +21,13 @@ use tokio::task::JoinSet;
 
 /// The number of nodes in each store.
 const NODES: usize = 3;
-const VALUE: usize = 256;
+const VALUE_BYTES: usize = 256;
 
-fn key(number: u32) -> String {
+fn key_name(number: u32) -> String {
     format!("bench/{number:06}")
 }
 
-pub(crate) async fn kv(args: &Kv, pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
+pub(crate) async fn kv(args: &Kv, timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
     let data = args.data.as_deref();
     let mut stores = Vec::new();
     for build in builds {
@@ -36,46 +36,51 @@ pub(crate) async fn kv(args: &Kv, pace: Pace, builds: &[Build]) -> anyhow::Resul
     for peer in &args.peer {
         stores.push(Store::peer(*peer, data).await?);
     }
-    let peers: Vec<Other> = stores.iter().skip(1).map(|store| Other::Peer(store.name.clone())).collect();
+    let peers: Vec<Comparison> = stores.iter().skip(1).map(|store| Comparison::Peer(store.name.clone())).collect();
     match args.keys {
         Some(count) => keys::keys(count, stores, &peers).await,
         None if args.kill_leader || args.kills.is_some() => {
-            failover::failover(Pace { rounds: args.kills.unwrap_or(pace.rounds), ..pace }, stores, &peers).await
+            failover::failover(Timing { rounds: args.kills.unwrap_or(timing.rounds), ..timing }, stores, &peers).await
         }
-        None => rates(args, pace, &stores, &peers).await,
+        None => measure_throughput(args, timing, &stores, &peers).await,
     }
 }
 
-async fn rates(args: &Kv, pace: Pace, stores: &[Store], peers: &[Other]) -> anyhow::Result<Vec<Case>> {
-    let most = args.clients.iter().max().copied().unwrap_or(1);
+async fn measure_throughput(
+    args: &Kv,
+    timing: Timing,
+    stores: &[Store],
+    peers: &[Comparison],
+) -> anyhow::Result<Vec<Case>> {
+    let max_clients = args.clients.iter().max().copied().unwrap_or(1);
     let mut sides = Vec::new();
     for store in stores {
-        sides.push(Side::open(&store.targets().await?, most).await?);
+        sides.push(ClientPool::open(&store.targets().await?, max_clients).await?);
     }
-    let folder = temporary_folder(args.data.as_deref())?;
-    let mut livez = Side::open(&stores[0].apis(), most).await?;
+    let dir = temporary_dir(args.data.as_deref())?;
+    let mut livez = ClientPool::open(&stores[0].apis(), max_clients).await?;
     let mut cases = Vec::new();
     for operation in &args.operations {
-        let (name, request, floor) = match operation {
+        let (name, request, baseline) = match operation {
             Operation::Put => ("put", Request::Put, "fdatasync of 256 bytes, one after the other"),
             Operation::Get => ("get linearizable", Request::Get, "livez"),
             Operation::GetLocal => ("get local", Request::GetLocal, "livez"),
         };
-        let others = if peers.is_empty() { &[Other::Floor(floor)] } else { peers };
+        let others = if peers.is_empty() { &[Comparison::Baseline(baseline)] } else { peers };
         for clients in &args.clients {
             let noun = if *clients == 1 { "client" } else { "clients" };
-            let mut case = Case::new(format!("{name}, {clients} {noun}"), "operations/s", Main::Rate, others);
-            for _ in 0..pace.rounds {
+            let mut case = Case::new(format!("{name}, {clients} {noun}"), "operations/s", PrimaryMetric::Rate, others);
+            for _ in 0..timing.rounds {
                 let mut round = Vec::new();
                 for side in &mut sides {
-                    round.push(side.round(request, *clients, pace.time).await?);
+                    round.push(side.run_round(request, *clients, timing.time).await?);
                 }
                 match operation {
                     _ if !peers.is_empty() => (),
-                    Operation::Put => round.push(sync(folder.path(), pace.time)?),
-                    _ => round.push(livez.round(Request::Livez, *clients, pace.time).await?),
+                    Operation::Put => round.push(measure_fdatasync(dir.path(), timing.time)?),
+                    _ => round.push(livez.run_round(Request::Livez, *clients, timing.time).await?),
                 }
-                case.add(round);
+                case.add_round(round);
             }
             cases.push(case);
         }
@@ -84,9 +89,9 @@ async fn rates(args: &Kv, pace: Pace, stores: &[Store], peers: &[Other]) -> anyh
 }
 
 /// The clients of one store, each with its own connection and key.
-struct Side(Vec<Client>);
+struct ClientPool(Vec<Client>);
 
-impl Side {
+impl ClientPool {
     /// Connects `count` clients and writes their keys.
     async fn open(targets: &[Target], count: u32) -> anyhow::Result<Self> {
         let mut clients = Vec::new();
@@ -99,42 +104,42 @@ impl Side {
     }
 
     /// Makes the first `count` clients repeat the request for `time`.
-    async fn round(&mut self, request: Request, count: u32, time: Duration) -> anyhow::Result<Figures> {
+    async fn run_round(&mut self, request: Request, count: u32, time: Duration) -> anyhow::Result<Sample> {
         let start = Instant::now();
         let mut running = JoinSet::new();
         for mut client in self.0.drain(..count as usize) {
             running.spawn(async move {
                 let mut latencies = Vec::new();
                 while start.elapsed() < time {
-                    let begin = Instant::now();
+                    let started = Instant::now();
                     client.run(request).await?;
-                    latencies.push(begin.elapsed());
+                    latencies.push(started.elapsed());
                 }
                 anyhow::Ok((client, latencies))
             });
         }
-        let mut all = Vec::new();
+        let mut all_latencies = Vec::new();
         while let Some(joined) = running.join_next().await {
             let (client, latencies) = joined??;
             self.0.push(client);
-            all.extend(latencies);
+            all_latencies.extend(latencies);
         }
-        let figures = Figures::of(all, start.elapsed());
+        let figures = Sample::from_latencies(all_latencies, start.elapsed());
         self.0.sort_by_key(|client| client.number);
         Ok(figures)
     }
 }
 
 /// Measures sequential synced appends, which bound the write rate of the disk.
-fn sync(folder: &Path, time: Duration) -> anyhow::Result<Figures> {
-    let mut file = std::fs::File::create(folder.join("floor"))?;
+fn measure_fdatasync(dir: &Path, time: Duration) -> anyhow::Result<Sample> {
+    let mut file = std::fs::File::create(dir.join("floor"))?;
     let start = Instant::now();
     let mut latencies = Vec::new();
     while start.elapsed() < time {
-        let begin = Instant::now();
-        file.write_all(&[b'x'; VALUE])?;
+        let started = Instant::now();
+        file.write_all(&[b'x'; VALUE_BYTES])?;
         file.sync_data()?;
-        latencies.push(begin.elapsed());
+        latencies.push(started.elapsed());
     }
-    Ok(Figures::of(latencies, start.elapsed()))
+    Ok(Sample::from_latencies(latencies, start.elapsed()))
 }

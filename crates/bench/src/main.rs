@@ -52,22 +52,22 @@ async fn main() -> anyhow::Result<()> {
 
 async fn run(args: Args) -> anyhow::Result<()> {
     if let Command::OtherEnd(end) = &args.command {
-        return bare::other_end(end).await;
+        return bare::run_remote_end(end).await;
     }
     let builds = args.builds().context("no binary to measure")?;
-    let pace = args.pace();
+    let timing = args.timing();
     let cases = match &args.command {
-        Command::Rpc(args) => rpc::rpc(args, pace, &builds).await?,
-        Command::Push(args) => push::push(args, pace, &builds).await?,
-        Command::Workers(args) => workers::workers(args, pace, &builds).await?,
-        Command::Fanout(args) => fanout::fanout(args, pace, &builds).await?,
-        Command::Dashboard(args) => dashboard::dashboard(args, pace, &builds[0]).await?,
-        Command::Kv(args) => kv::kv(args, pace, &builds).await?,
-        Command::Topic(args) => topic::topic(args, pace, &builds).await?,
-        Command::Apply { instances } => apply::apply(*instances, pace, &builds).await?,
-        Command::Edge(args) => edge::edge(args, pace, &builds).await?,
-        Command::Sizes => sizes::sizes(pace, &builds).await?,
-        Command::Troy => troy::troy(pace, &builds).await?,
+        Command::Rpc(args) => rpc::rpc(args, timing, &builds).await?,
+        Command::Push(args) => push::push(args, timing, &builds).await?,
+        Command::Workers(args) => workers::workers(args, timing, &builds).await?,
+        Command::Fanout(args) => fanout::fanout(args, timing, &builds).await?,
+        Command::Dashboard(args) => dashboard::dashboard(args, timing, &builds[0]).await?,
+        Command::Kv(args) => kv::kv(args, timing, &builds).await?,
+        Command::Topic(args) => topic::topic(args, timing, &builds).await?,
+        Command::Apply { instances } => apply::apply(*instances, timing, &builds).await?,
+        Command::Edge(args) => edge::edge(args, timing, &builds).await?,
+        Command::Sizes => sizes::sizes(timing, &builds).await?,
+        Command::Troy => troy::troy(timing, &builds).await?,
         Command::OtherEnd(_) => Vec::new(),
     };
     figures::print(&cases, args.output == "json")

@@ -11,11 +11,11 @@ use std::time::Duration;
 use tokio::process::{Child, Command};
 
 /// The clock tick rate of `/proc/PID/stat`, which is the same on every Linux platform that Longshore supports.
-const TICKS: f64 = 100.0;
+const TICKS_PER_SECOND: f64 = 100.0;
 
 pub(crate) struct Node {
     /// The path of the executable, or a name to look up on the PATH.
-    pub(crate) program: PathBuf,
+    pub(crate) executable: PathBuf,
     pub(crate) arguments: Vec<OsString>,
     /// The file that receives stdout and stderr.
     pub(crate) log: PathBuf,
@@ -28,10 +28,10 @@ impl Node {
     /// Starts or restarts the process.
     pub(crate) fn start(&mut self) -> anyhow::Result<()> {
         let log = File::options().create(true).append(true).open(&self.log)?;
-        let mut command = Command::new(&self.program);
+        let mut command = Command::new(&self.executable);
         command.args(&self.arguments).env("LONGSHORE_LOG", "warn").kill_on_drop(true);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let child = command.spawn().with_context(|| format!("cannot start {}", self.program.display()))?;
+        let child = command.spawn().with_context(|| format!("cannot start {}", self.executable.display()))?;
         self.child = Some(child);
         Ok(())
     }
@@ -42,72 +42,72 @@ impl Node {
     }
 
     /// Returns an error that includes the log if the process has exited.
-    pub(crate) fn check(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn ensure_running(&mut self) -> anyhow::Result<()> {
         if let Some(status) = self.child.as_mut().context("the node is not running")?.try_wait()? {
             let log = std::fs::read_to_string(&self.log)?;
-            anyhow::bail!("{} exited ({status}):\n{log}", self.program.display());
+            anyhow::bail!("{} exited ({status}):\n{log}", self.executable.display());
         }
         Ok(())
     }
 
     /// Returns the resident set size.
-    pub(crate) fn memory(&self) -> anyhow::Result<f64> {
-        let text = self.kernel_file("smaps_rollup")?;
+    pub(crate) fn rss_kib(&self) -> anyhow::Result<f64> {
+        let text = self.read_proc_file("smaps_rollup")?;
         let line = text.lines().find_map(|line| line.strip_prefix("Rss:")).context("smaps_rollup has no Rss")?;
-        kib(line)
+        parse_kib(line)
     }
 
     /// Returns the memory of the process and all its descendants. Shared pages are counted once.
-    pub(crate) fn family_memory(&self) -> anyhow::Result<f64> {
-        let mut family = vec![self.pid()?];
+    pub(crate) fn process_tree_pss_kib(&self) -> anyhow::Result<f64> {
+        let mut pending = vec![self.pid()?];
         let mut sum = 0.0;
-        while let Some(pid) = family.pop() {
+        while let Some(pid) = pending.pop() {
             // A process that has just exited counts as having no children and no memory.
             for thread in std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten() {
                 let children = std::fs::read_to_string(thread.path().join("children")).unwrap_or_default();
-                family.extend(children.split_whitespace().filter_map(|child| child.parse::<u32>().ok()));
+                pending.extend(children.split_whitespace().filter_map(|child| child.parse::<u32>().ok()));
             }
             let text = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap_or_default();
-            sum += text.lines().find_map(|line| line.strip_prefix("Pss:")).map_or(Ok(0.0), kib)?;
+            sum += text.lines().find_map(|line| line.strip_prefix("Pss:")).map_or(Ok(0.0), parse_kib)?;
         }
         Ok(sum)
     }
 
     /// Returns the user and system CPU time used so far.
-    pub(crate) fn processor_time(&self) -> anyhow::Result<Duration> {
-        let text = self.kernel_file("stat")?;
+    pub(crate) fn cpu_time(&self) -> anyhow::Result<Duration> {
+        let text = self.read_proc_file("stat")?;
         // The process name is in parentheses and may contain any character. User and system time are the 12th and 13th
         // fields after it.
         let (_, fields) = text.rsplit_once(") ").context("stat has no process name")?;
         let ticks = fields.split(' ').skip(11).take(2).map(str::parse::<u64>).sum::<Result<u64, _>>()?;
-        Ok(Duration::from_secs_f64(ticks as f64 / TICKS))
+        Ok(Duration::from_secs_f64(ticks as f64 / TICKS_PER_SECOND))
     }
 
     fn pid(&self) -> anyhow::Result<u32> {
         self.child.as_ref().and_then(Child::id).context("the node is not running")
     }
 
-    fn kernel_file(&self, name: &str) -> anyhow::Result<String> {
+    fn read_proc_file(&self, name: &str) -> anyhow::Result<String> {
         let path = format!("/proc/{}/{name}", self.pid()?);
         std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))
     }
 }
 
 /// Parses a size in the format of `/proc`, such as `  1234 kB`.
-pub(crate) fn kib(text: &str) -> anyhow::Result<f64> {
+pub(crate) fn parse_kib(text: &str) -> anyhow::Result<f64> {
     Ok(text.trim().trim_end_matches(" kB").parse()?)
 }
 
 /// Returns a free loopback address. The port is below the ephemeral range: otherwise, while a killed node is down, one
 /// of thousands of dialing workers could be assigned its port and connect to itself.
 pub(crate) fn free_address() -> anyhow::Result<SocketAddr> {
-    const PORTS: u16 = 20_000;
+    const PORT_COUNT: u16 = 20_000;
     /// Makes concurrent benchmark processes start at different ports.
-    const APART: u32 = 97;
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let first = std::process::id().wrapping_mul(APART) % u32::from(PORTS);
-    for _ in 0..PORTS {
-        let port = 10_000 + (first as u16 + NEXT.fetch_add(1, Relaxed)) % PORTS;
+    const PID_STRIDE: u32 = 97;
+    static NEXT_OFFSET: AtomicU16 = AtomicU16::new(0);
+    let first = std::process::id().wrapping_mul(PID_STRIDE) % u32::from(PORT_COUNT);
+    for _ in 0..PORT_COUNT {
+        let port = 10_000 + (first as u16 + NEXT_OFFSET.fetch_add(1, Relaxed)) % PORT_COUNT;
         if let Ok(listener) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
             return Ok(listener.local_addr()?);
         }

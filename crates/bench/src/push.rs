@@ -1,12 +1,12 @@
 //! `push`: measures the transfer of an archive from a control node to a worker, until its task is running, compared
 //! with a bare copy of the same size.
 
-mod line;
+mod shaped_link;
 
-use crate::args::{Build, Pace, Push};
-use crate::bare::Bare;
+use crate::args::{Build, Push, Timing};
+use crate::bare::BareConnection;
 use crate::cluster::Cluster;
-use crate::figures::{Case, Figures, Main, Other};
+use crate::figures::{Case, Comparison, PrimaryMetric, Sample};
 use longshore_api::tasks::{self, Task, TaskState};
 use longshore_wire::Transport;
 use std::fs::{self, File};
@@ -14,17 +14,17 @@ use std::io::{Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::{Duration, Instant};
 
-pub(crate) async fn push(args: &Push, pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
-    let size = if pace.quick { 4 } else { args.size };
+pub(crate) async fn push(args: &Push, timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
+    let size = if timing.quick { 4 } else { args.size };
     let mut cases = Vec::new();
     if args.line {
         for transport in &args.transports {
-            cases.push(line::requests_during_a_push(*transport, pace, builds).await?);
+            cases.push(shaped_link::measure_requests_during_push(*transport, timing, builds).await?);
         }
         return Ok(cases);
     }
-    let mut others: Vec<Other> = builds.iter().skip(1).map(|build| Other::Peer(build.name.clone())).collect();
-    others.push(Other::Floor("bare copy"));
+    let mut others: Vec<Comparison> = builds.iter().skip(1).map(|build| Comparison::Peer(build.name.clone())).collect();
+    others.push(Comparison::Baseline("bare copy"));
     for transport in &args.transports {
         let mut clusters = Vec::new();
         for build in builds {
@@ -32,17 +32,17 @@ pub(crate) async fn push(args: &Push, pace: Pace, builds: &[Build]) -> anyhow::R
             deploy(&cluster, size).await?;
             clusters.push(cluster);
         }
-        let mut copy = Bare::copy(*transport).await?;
-        let mut case = Case::new(format!("push of {size} MiB over {transport}"), "GB/s", Main::Rate, &others);
+        let mut copy = BareConnection::copy(*transport).await?;
+        let mut case = Case::new(format!("push of {size} MiB over {transport}"), "GB/s", PrimaryMetric::Rate, &others);
         let bytes = u64::from(size) << 20;
-        let rate = |time: Duration| Figures::value(bytes as f64 / 1e9 / time.as_secs_f64());
-        for round in 0..pace.rounds {
+        let rate = |time: Duration| Sample::value(bytes as f64 / 1e9 / time.as_secs_f64());
+        for round in 0..timing.rounds {
             let mut figures = Vec::new();
             for cluster in &mut clusters {
                 figures.push(rate(push_once(cluster, *transport, round).await?));
             }
-            figures.push(rate(copy.take(bytes).await?));
-            case.add(figures);
+            figures.push(rate(copy.download(bytes).await?));
+            case.add_round(figures);
         }
         cases.push(case);
     }
@@ -51,7 +51,7 @@ pub(crate) async fn push(args: &Push, pace: Pace, builds: &[Build]) -> anyhow::R
 
 /// Deploys an app whose archive contains `size` MiB of random data.
 async fn deploy(cluster: &Cluster, size: u32) -> anyhow::Result<()> {
-    let app = cluster.folder().join("bulk");
+    let app = cluster.dir().join("bulk");
     fs::create_dir(&app)?;
     fs::write(app.join("app.toml"), "name = \"bulk\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"./run.sh\"]\n")?;
     fs::write(app.join("run.sh"), "#!/bin/sh\nexec sleep 3600\n")?;
@@ -72,8 +72,8 @@ async fn push_once(cluster: &mut Cluster, transport: Transport, round: u32) -> a
     cluster.add_worker(&worker, transport, None).await?;
     let start = Instant::now();
     cluster.run(&["flow", "start", "bulk", "--name", &worker, "--where", &worker]).await?;
-    let runs = |task: &Task| task.instance == worker && task.state == TaskState::Running;
-    cluster.wait(tasks::LIST, |tasks| tasks.iter().any(runs)).await?;
+    let is_running = |task: &Task| task.instance == worker && task.state == TaskState::Running;
+    cluster.wait(tasks::LIST, |tasks| tasks.iter().any(is_running)).await?;
     let time = start.elapsed();
     // Stop the task first, because it would outlive a killed worker.
     cluster.run(&["flow", "stop", &worker, "--wait"]).await?;

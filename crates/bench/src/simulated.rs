@@ -6,12 +6,12 @@
 mod jobs;
 
 use crate::bare::{dial_options, endpoint};
-use crate::cluster::{CLUSTER, control_name};
+use crate::cluster::{CLUSTER_NAME, control_name};
 use crate::session::RELEASE;
 use anyhow::Context as _;
 use jobs::Jobs;
 use longshore_transport::{Backoff, DialOptions, Identity, Keyring, Session, SessionOptions, client_handshake, dial};
-use longshore_wire::heartbeat::{HEARTBEAT, Heartbeat, HeartbeatReply};
+use longshore_wire::heartbeat::{HEARTBEAT_INTERVAL, Heartbeat, HeartbeatReply};
 use longshore_wire::task::NodeState;
 use longshore_wire::worker::{Attach, AttachReply, Report};
 use longshore_wire::{ClusterUri, Endpoint, Epoch, Labels, NodeId, RequestId, Role, Transport, class, decode, encode};
@@ -25,13 +25,13 @@ use tokio::task::JoinSet;
 use ulid::Ulid;
 
 /// The same timeout for an attach, heartbeat or report as in a real worker.
-const ANSWER: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same delay before a report as in a real worker.
-const GATHER: Duration = Duration::from_millis(50);
+const REPORT_DELAY: Duration = Duration::from_millis(50);
 /// The same limit on redirects per attempt as in a real worker.
 const MAX_REDIRECTS: u32 = 4;
 /// Each worker has its own source address, because a control node rate-limits handshakes per address.
-const FIRST: Ipv4Addr = Ipv4Addr::new(127, 16, 0, 1);
+const FIRST_SOURCE_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 16, 0, 1);
 
 /// A set of simulated workers.
 pub(crate) struct Fleet {
@@ -46,12 +46,12 @@ struct Shared {
     keyring: Keyring,
     /// How many workers are attached to each control node.
     attached: Vec<AtomicU32>,
-    lost: AtomicU32,
-    failed: AtomicU32,
+    lost_sessions: AtomicU32,
+    failed_attempts: AtomicU32,
     connections: AtomicU32,
     last_error: Mutex<String>,
     /// How many requests each worker has executed.
-    carried_out: Mutex<HashMap<NodeId, u32>>,
+    executions: Mutex<HashMap<NodeId, u32>>,
 }
 
 impl Fleet {
@@ -64,11 +64,11 @@ impl Fleet {
             attached: addresses.iter().map(|_| AtomicU32::new(0)).collect(),
             endpoints: addresses.into_iter().map(|address| endpoint(transport, address)).collect(),
             keyring,
-            lost: AtomicU32::new(0),
-            failed: AtomicU32::new(0),
+            lost_sessions: AtomicU32::new(0),
+            failed_attempts: AtomicU32::new(0),
             connections: AtomicU32::new(0),
             last_error: Mutex::default(),
-            carried_out: Mutex::default(),
+            executions: Mutex::default(),
         };
         Ok(Self { shared: Arc::new(shared), workers: JoinSet::new() })
     }
@@ -80,14 +80,14 @@ impl Fleet {
 
     /// Starts one worker with labels.
     pub(crate) fn start_labelled(&mut self, number: u32, labels: Labels) -> anyhow::Result<()> {
-        let source = Ipv4Addr::from(u32::from(FIRST) + number);
+        let source = Ipv4Addr::from(u32::from(FIRST_SOURCE_ADDRESS) + number);
         let node = NodeId::from(Ulid::generate());
         let boot = RequestId::from(Ulid::generate());
         let worker = Worker {
             shared: Arc::clone(&self.shared),
             number: number as usize,
             labels,
-            identity: Identity::new(node, Role::Worker, CLUSTER, RELEASE),
+            identity: Identity::new(node, Role::Worker, CLUSTER_NAME, RELEASE),
             boot,
             dial: DialOptions { source: Some(source.into()), ..dial_options()? },
             jobs: Arc::new(Jobs::new(Arc::clone(&self.shared), node, boot)),
@@ -102,18 +102,18 @@ impl Fleet {
     }
 
     /// Returns the number of workers attached to each control node.
-    pub(crate) fn spread(&self) -> Vec<u32> {
+    pub(crate) fn attached_per_node(&self) -> Vec<u32> {
         self.shared.attached.iter().map(|workers| workers.load(Relaxed)).collect()
     }
 
     /// Returns the number of sessions that have closed so far.
-    pub(crate) fn lost(&self) -> u32 {
-        self.shared.lost.load(Relaxed)
+    pub(crate) fn lost_sessions(&self) -> u32 {
+        self.shared.lost_sessions.load(Relaxed)
     }
 
     /// Returns the number of failed attach attempts so far.
-    pub(crate) fn failed(&self) -> u32 {
-        self.shared.failed.load(Relaxed)
+    pub(crate) fn failed_attempts(&self) -> u32 {
+        self.shared.failed_attempts.load(Relaxed)
     }
 
     /// Returns the number of connections opened so far. Each costs a handshake.
@@ -127,20 +127,20 @@ impl Fleet {
     }
 
     /// Returns how many requests each worker has executed since the last call.
-    pub(crate) fn take_carried_out(&self) -> HashMap<NodeId, u32> {
-        std::mem::take(&mut *self.shared.carried_out.lock().unwrap_or_else(PoisonError::into_inner))
+    pub(crate) fn take_executions(&self) -> HashMap<NodeId, u32> {
+        std::mem::take(&mut *self.shared.executions.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 impl Shared {
     /// Returns the index of the control node that has one of these addresses.
     fn node_at(&self, addresses: &[ClusterUri]) -> Option<usize> {
-        let has = |endpoint: &Endpoint| addresses.iter().any(|uri| uri.port == Some(endpoint.address.port()));
-        self.endpoints.iter().position(has)
+        let matches_port = |endpoint: &Endpoint| addresses.iter().any(|uri| uri.port == Some(endpoint.address.port()));
+        self.endpoints.iter().position(matches_port)
     }
 
-    fn note_failure(&self, error: &anyhow::Error) {
-        self.failed.fetch_add(1, Relaxed);
+    fn record_failure(&self, error: &anyhow::Error) {
+        self.failed_attempts.fetch_add(1, Relaxed);
         *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = format!("{error:#}");
     }
 }
@@ -162,8 +162,8 @@ impl Worker {
         let mut successor = None;
         loop {
             // The retry delay that a busy control node has requested.
-            let mut wait = Duration::ZERO;
-            if let Some((owner, session)) = self.find_owner(last.take(), successor.take(), &mut wait).await {
+            let mut retry_after = Duration::ZERO;
+            if let Some((owner, session)) = self.find_owner(last.take(), successor.take(), &mut retry_after).await {
                 last = Some(owner);
                 backoff.reset();
                 let attached = &self.shared.attached[owner];
@@ -177,10 +177,10 @@ impl Worker {
                     () = self.serve(&session, &mut successor) => (),
                 }
                 attached.fetch_sub(1, Relaxed);
-                self.shared.lost.fetch_add(1, Relaxed);
-                wait = Duration::ZERO;
+                self.shared.lost_sessions.fetch_add(1, Relaxed);
+                retry_after = Duration::ZERO;
             }
-            tokio::time::sleep(wait + backoff.next()).await;
+            tokio::time::sleep(retry_after + backoff.next()).await;
         }
     }
 
@@ -189,36 +189,40 @@ impl Worker {
         &self,
         last: Option<usize>,
         successor: Option<usize>,
-        wait: &mut Duration,
+        retry_after: &mut Duration,
     ) -> Option<(usize, Session)> {
         let count = self.shared.endpoints.len();
         let mut nodes: Vec<usize> = (0..count).map(|offset| (self.number + offset) % count).collect();
         nodes.sort_by_key(|node| (last != Some(*node), successor != Some(*node)));
         for node in nodes {
-            match self.attach(node, wait).await {
+            match self.attach(node, retry_after).await {
                 Ok(attached) => return Some(attached),
-                Err(error) => self.shared.note_failure(&error),
+                Err(error) => self.shared.record_failure(&error),
             }
         }
         None
     }
 
     /// Attaches through this control node, and follows redirects until the owner accepts this worker.
-    async fn attach(&self, mut node: usize, wait: &mut Duration) -> anyhow::Result<(usize, Session)> {
+    async fn attach(&self, mut node: usize, retry_after: &mut Duration) -> anyhow::Result<(usize, Session)> {
         for _ in 0..=MAX_REDIRECTS {
             let link = dial(&self.shared.endpoints[node], &self.dial).await?;
             self.shared.connections.fetch_add(1, Relaxed);
             let authenticated = client_handshake(link, &self.identity, &self.shared.keyring).await;
-            let authenticated = authenticated.inspect_err(|error| *wait = error.retry_after().unwrap_or_default())?;
+            let authenticated =
+                authenticated.inspect_err(|error| *retry_after = error.retry_after().unwrap_or_default())?;
             let session = Session::start(authenticated, SessionOptions::default(), Arc::<Jobs>::clone(&self.jobs));
-            let reply = session.request(class::ATTACH, encode(&self.introduction()), ANSWER).await.context("attach")?;
+            let reply = session
+                .request(class::ATTACH, encode(&self.attach_request()), REQUEST_TIMEOUT)
+                .await
+                .context("attach")?;
             match decode(&reply)? {
                 AttachReply::Accepted(_) => return Ok((node, session)),
                 AttachReply::Wait { retry_after_ms, reason } => {
-                    *wait = Duration::from_millis(retry_after_ms);
+                    *retry_after = Duration::from_millis(retry_after_ms);
                     anyhow::bail!(reason)
                 }
-                AttachReply::Elsewhere { name, .. } => {
+                AttachReply::Redirect { name, .. } => {
                     let owner = (0..self.shared.endpoints.len()).find(|index| control_name(*index) == name);
                     node = owner.with_context(|| format!("no control node is named {name}"))?;
                 }
@@ -227,7 +231,7 @@ impl Worker {
         anyhow::bail!("redirected {MAX_REDIRECTS} times: the owner is changing")
     }
 
-    fn introduction(&self) -> Attach {
+    fn attach_request(&self) -> Attach {
         Attach {
             name: format!("simulated-{}", self.number),
             boot: self.boot,
@@ -246,17 +250,17 @@ impl Worker {
     /// Sends heartbeats, and a report whenever the owner requests one, as it does after the attach. Runs until it is
     /// dropped.
     async fn serve(&self, session: &Session, successor: &mut Option<usize>) {
-        session.expect_heartbeats(HEARTBEAT);
+        session.expect_heartbeats(HEARTBEAT_INTERVAL);
         // Errors are ignored: either the session closes, or the next heartbeat retries.
-        drop(session.notify(class::PACE, encode(&(HEARTBEAT.as_millis() as u64))).await);
+        drop(session.notify(class::PACE, encode(&(HEARTBEAT_INTERVAL.as_millis() as u64))).await);
         loop {
-            let next = tokio::time::Instant::now() + HEARTBEAT;
-            let reply = session.request(class::HEARTBEAT, encode(&Heartbeat { leases: None }), ANSWER).await;
+            let next = tokio::time::Instant::now() + HEARTBEAT_INTERVAL;
+            let reply = session.request(class::HEARTBEAT, encode(&Heartbeat { leases: None }), REQUEST_TIMEOUT).await;
             if let Some(reply) = reply.ok().and_then(|reply| decode::<HeartbeatReply>(&reply).ok()) {
                 *successor = self.shared.node_at(&reply.successor).or(*successor);
                 if reply.report {
-                    tokio::time::sleep(GATHER).await;
-                    drop(session.request(class::REPORT, encode(&report()), ANSWER).await);
+                    tokio::time::sleep(REPORT_DELAY).await;
+                    drop(session.request(class::REPORT, encode(&report()), REQUEST_TIMEOUT).await);
                 }
             }
             tokio::time::sleep_until(next).await;

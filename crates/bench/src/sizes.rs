@@ -1,9 +1,9 @@
 //! `sizes`: measures the bytes that a task restart writes to the Raft log, and the bytes that a worker downloads for a
 //! new binary. Both are read from the control node's metrics.
 
-use crate::args::{Build, Pace};
+use crate::args::{Build, Timing};
 use crate::cluster::Cluster;
-use crate::figures::{Case, Figures, Main, Other};
+use crate::figures::{Case, Comparison, PrimaryMetric, Sample};
 use anyhow::Context as _;
 use longshore_api::health;
 use longshore_api::instances::{self, StartFlow};
@@ -14,20 +14,20 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 /// The number of paused tasks that run alongside the restarted task.
-const BESIDE: usize = 100;
-const LOG_BYTES: &str = "longshore_raft_log_bytes";
-const BULK_SENT: &str = "longshore_session_bytes_total{direction=\"sent\",kind=\"bulk\"}";
+const PAUSED_TASKS: usize = 100;
+const LOG_BYTES_METRIC: &str = "longshore_raft_log_bytes";
+const BULK_SENT_METRIC: &str = "longshore_session_bytes_total{direction=\"sent\",kind=\"bulk\"}";
 
-pub(crate) async fn sizes(pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
+pub(crate) async fn sizes(timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
     let [build] = builds else { anyhow::bail!("this benchmark measures one build; omit --against") };
     let mut cluster = Cluster::start(build, None, 1, &[Transport::Wss]).await?;
     cluster.add_fleet(1, Transport::Wss).await?;
-    let program = if pace.quick { Path::new("/bin/sh") } else { &build.program };
-    Ok(vec![restart(&mut cluster, pace).await?, download(&cluster, program).await?])
+    let binary = if timing.quick { Path::new("/bin/sh") } else { &build.binary };
+    Ok(vec![measure_restart(&mut cluster, timing).await?, measure_download(&cluster, binary).await?])
 }
 
-async fn restart(cluster: &mut Cluster, pace: Pace) -> anyhow::Result<Case> {
-    let app = cluster.folder().join("idle");
+async fn measure_restart(cluster: &mut Cluster, timing: Timing) -> anyhow::Result<Case> {
+    let app = cluster.dir().join("idle");
     fs::create_dir(&app)?;
     fs::write(app.join("app.toml"), "name = \"idle\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"./run.sh\"]\n")?;
     fs::write(app.join("run.sh"), "#!/bin/sh\nexec sleep 900\n")?;
@@ -35,48 +35,48 @@ async fn restart(cluster: &mut Cluster, pace: Pace) -> anyhow::Result<Case> {
     cluster.run(&["app", "deploy", "idle"]).await?;
     cluster.run(&["flow", "start", "idle", "--name", "restarted", "--wait"]).await?;
     let task = cluster.api(0)?.call(tasks::LIST, []).await?.pop().context("the flow has no task")?.task;
-    let alone = restart_bytes(cluster, &task, pace).await?;
-    let count = if pace.quick { 2 } else { BESIDE };
+    let alone = restart_bytes(cluster, &task, timing).await?;
+    let count = if timing.quick { 2 } else { PAUSED_TASKS };
     for number in 0..count {
         let flow = StartFlow { instance: Some(format!("held-{number}")), paused: true, ..StartFlow::default() };
         cluster.api(0)?.call(instances::START, ["idle", "main"]).body(&flow).await?;
     }
-    cluster.wait(tasks::LIST, |tasks| count_of(tasks, TaskState::Paused) == count).await?;
-    let with_others = restart_bytes(cluster, &task, pace).await?;
+    cluster.wait(tasks::LIST, |tasks| count_in_state(tasks, TaskState::Paused) == count).await?;
+    let with_others = restart_bytes(cluster, &task, timing).await?;
     // Stop the task, because it would outlive a killed worker.
     cluster.run(&["flow", "stop", "restarted", "--wait"]).await?;
     let name = format!("log written for one `task restart` beside {count} tasks");
-    let mut case = Case::new(name, "bytes", Main::Rate, &[Other::Floor("alone")]);
+    let mut case = Case::new(name, "bytes", PrimaryMetric::Rate, &[Comparison::Baseline("alone")]);
     for (with_others, alone) in with_others.into_iter().zip(alone) {
-        case.add(vec![with_others, alone]);
+        case.add_round(vec![with_others, alone]);
     }
     Ok(case)
 }
 
 /// Returns the growth of the Raft log for one restart in each round.
-async fn restart_bytes(cluster: &mut Cluster, task: &str, pace: Pace) -> anyhow::Result<Vec<Figures>> {
+async fn restart_bytes(cluster: &mut Cluster, task: &str, timing: Timing) -> anyhow::Result<Vec<Sample>> {
     let mut rounds = Vec::new();
-    for _ in 0..pace.rounds {
-        let before = metric(cluster, LOG_BYTES).await?;
+    for _ in 0..timing.rounds {
+        let before = metric(cluster, LOG_BYTES_METRIC).await?;
         cluster.run(&["task", "restart", task]).await?;
-        cluster.wait(tasks::LIST, |tasks| count_of(tasks, TaskState::Running) == 1).await?;
-        rounds.push(Figures::value(metric(cluster, LOG_BYTES).await? - before));
+        cluster.wait(tasks::LIST, |tasks| count_in_state(tasks, TaskState::Running) == 1).await?;
+        rounds.push(Sample::value(metric(cluster, LOG_BYTES_METRIC).await? - before));
     }
     Ok(rounds)
 }
 
-fn count_of(tasks: &[Task], state: TaskState) -> usize {
+fn count_in_state(tasks: &[Task], state: TaskState) -> usize {
     tasks.iter().filter(|task| task.state == state).count()
 }
 
 /// `file send` uses the same transfer path as `node upgrade`, but does not replace the worker's binary.
-async fn download(cluster: &Cluster, program: &Path) -> anyhow::Result<Case> {
-    let before = metric(cluster, BULK_SENT).await?;
-    cluster.run(&["file", "send", &program.to_string_lossy(), "--all"]).await?;
-    let bytes = [metric(cluster, BULK_SENT).await? - before, fs::metadata(program)?.len() as f64];
+async fn measure_download(cluster: &Cluster, binary: &Path) -> anyhow::Result<Case> {
+    let before = metric(cluster, BULK_SENT_METRIC).await?;
+    cluster.run(&["file", "send", &binary.to_string_lossy(), "--all"]).await?;
+    let bytes = [metric(cluster, BULK_SENT_METRIC).await? - before, fs::metadata(binary)?.len() as f64];
     let name = "download of the program, without the headers of TCP and TLS";
-    let mut case = Case::new(name, "MB", Main::Rate, &[Other::Peer("the file".to_owned())]);
-    case.add(bytes.map(|bytes| Figures::value(bytes / 1e6)).to_vec());
+    let mut case = Case::new(name, "MB", PrimaryMetric::Rate, &[Comparison::Peer("the file".to_owned())]);
+    case.add_round(bytes.map(|bytes| Sample::value(bytes / 1e6)).to_vec());
     Ok(case)
 }
 

@@ -7,9 +7,9 @@ mod client;
 mod growth;
 mod nats;
 
-use crate::args::{Build, Pace, Topic};
+use crate::args::{Build, Timing, Topic};
 use crate::cluster::Cluster;
-use crate::figures::{Case, Figures, Main, Other};
+use crate::figures::{Case, Comparison, PrimaryMetric, Sample};
 use client::Client;
 use longshore_api::topics::{self, NewTopic};
 use longshore_wire::Transport;
@@ -21,15 +21,15 @@ use tokio::time::timeout;
 const NODES: usize = 3;
 const TOPIC: &str = "bench";
 const VALUE: &[u8] = &[b'x'; 256];
-const BATCH: usize = 100;
+const BATCH_RECORDS: usize = 100;
 /// Both stores retain only this many records, so that a long run stays within the quota.
-const RETAINED: i64 = 200_000;
+const RETAINED_RECORDS: i64 = 200_000;
 /// The timeout for one round of deliveries.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub(crate) async fn topic(args: &Topic, pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
+pub(crate) async fn topic(args: &Topic, timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
     if let Some(records) = args.stored {
-        return growth::growth(args, records, pace, &builds[0]).await;
+        return growth::growth(args, records, timing, &builds[0]).await;
     }
     let count = args.clients.iter().copied().fold(args.followers, u32::max) as usize;
     let mut clusters = Vec::new();
@@ -37,35 +37,39 @@ pub(crate) async fn topic(args: &Topic, pace: Pace, builds: &[Build]) -> anyhow:
     let mut sides = Vec::new();
     let mut names = Vec::new();
     for build in builds {
-        let cluster = start(args, build, RETAINED).await?;
-        sides.push(Client::spread(&cluster, count).await?);
-        names.push(Other::Peer(build.name.clone()));
+        let cluster = start(args, build, RETAINED_RECORDS).await?;
+        sides.push(Client::connect_all(&cluster, count).await?);
+        names.push(Comparison::Peer(build.name.clone()));
         clusters.push(cluster);
     }
     if args.peer.is_some() {
         for durability in [Durability::Always, Durability::Default] {
             let nats = Nats::start(args.data.as_deref(), durability).await?;
             sides.push(nats.clients(count).await?);
-            names.push(Other::Peer(durability.name().to_owned()));
+            names.push(Comparison::Peer(durability.name().to_owned()));
             peers.push(nats);
         }
     }
     let mut cases = Vec::new();
-    for (clients, batch) in args.clients.iter().map(|clients| (*clients as usize, 1)).chain([(1, BATCH)]) {
-        let case =
-            Case::new(format!("append, clients: {clients}, batch: {batch}"), "records/s", Main::Rate, &names[1..]);
-        cases.push(measure(case, pace, &sides, |side| append(side[..clients].to_vec(), batch, pace.time)).await?);
+    for (clients, batch) in args.clients.iter().map(|clients| (*clients as usize, 1)).chain([(1, BATCH_RECORDS)]) {
+        let case = Case::new(
+            format!("append, clients: {clients}, batch: {batch}"),
+            "records/s",
+            PrimaryMetric::Rate,
+            &names[1..],
+        );
+        cases.push(measure(case, timing, &sides, |side| append(side[..clients].to_vec(), batch, timing.time)).await?);
     }
     let followers = args.followers as usize;
-    for (batch, appends) in [(1, 200), (BATCH, 20)] {
+    for (batch, appends) in [(1, 200), (BATCH_RECORDS, 20)] {
         let case = Case::new(
             format!("deliver, followers: {followers}, batch: {batch}"),
             "deliveries/s",
-            Main::Rate,
+            PrimaryMetric::Rate,
             &names[1..],
         );
-        let appends = if pace.quick { 1 } else { appends };
-        cases.push(measure(case, pace, &sides, |side| deliver(side[..followers].to_vec(), batch, appends)).await?);
+        let appends = if timing.quick { 1 } else { appends };
+        cases.push(measure(case, timing, &sides, |side| deliver(side[..followers].to_vec(), batch, appends)).await?);
     }
     Ok(cases)
 }
@@ -80,42 +84,42 @@ async fn start(args: &Topic, build: &Build, retained: i64) -> anyhow::Result<Clu
 }
 
 /// Runs all rounds of a case. The sides alternate within each round.
-async fn measure<S, F>(mut case: Case, pace: Pace, sides: &[S], run: impl Fn(&S) -> F) -> anyhow::Result<Case>
+async fn measure<S, F>(mut case: Case, timing: Timing, sides: &[S], run: impl Fn(&S) -> F) -> anyhow::Result<Case>
 where
-    F: Future<Output = anyhow::Result<Figures>>,
+    F: Future<Output = anyhow::Result<Sample>>,
 {
-    for _ in 0..pace.rounds {
+    for _ in 0..timing.rounds {
         let mut round = Vec::new();
         for side in sides {
             round.push(run(side).await?);
         }
-        case.add(round);
+        case.add_round(round);
     }
     Ok(case)
 }
 
 /// Measures appends. Each client waits for the acknowledgement before its next append.
-async fn append(clients: Vec<Client>, batch: usize, time: Duration) -> anyhow::Result<Figures> {
+async fn append(clients: Vec<Client>, batch: usize, time: Duration) -> anyhow::Result<Sample> {
     let start = Instant::now();
     let mut running = JoinSet::new();
     for client in clients {
         running.spawn(async move {
             let mut latencies = Vec::new();
             while latencies.is_empty() || start.elapsed() < time {
-                let begin = Instant::now();
+                let sent_at = Instant::now();
                 client.append(batch).await?;
-                latencies.extend(std::iter::repeat_n(begin.elapsed(), batch));
+                latencies.extend(std::iter::repeat_n(sent_at.elapsed(), batch));
             }
             anyhow::Ok(latencies)
         });
     }
     let latencies = running.join_all().await.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
     let elapsed = start.elapsed();
-    Ok(Figures::of(latencies.concat(), elapsed))
+    Ok(Sample::from_latencies(latencies.concat(), elapsed))
 }
 
 /// Measures delivery, from the first append until every follower has received the last record.
-async fn deliver(clients: Vec<Client>, batch: usize, appends: usize) -> anyhow::Result<Figures> {
+async fn deliver(clients: Vec<Client>, batch: usize, appends: usize) -> anyhow::Result<Sample> {
     let mut followers = JoinSet::new();
     for client in &clients {
         followers.spawn(client.follow(batch * appends).await?);
@@ -129,5 +133,5 @@ async fn deliver(clients: Vec<Client>, batch: usize, appends: usize) -> anyhow::
     if let Client::Nats(context) = &clients[0] {
         nats::delete_consumers(context).await?;
     }
-    Ok(Figures::value(rate))
+    Ok(Sample::value(rate))
 }

@@ -1,9 +1,9 @@
 //! `troy`: measures a flow whose events pass through a topic on three control nodes, compared with the same flow
 //! without the topic.
 
-use crate::args::{Build, Pace};
-use crate::cluster::{Cluster, temporary_folder};
-use crate::figures::{Case, Figures, Main, Other};
+use crate::args::{Build, Timing};
+use crate::cluster::{Cluster, temporary_dir};
+use crate::figures::{Case, Comparison, PrimaryMetric, Sample};
 use anyhow::Context as _;
 use longshore_wire::Transport;
 use std::fs::{self, Permissions};
@@ -16,7 +16,7 @@ use tokio::time::timeout;
 /// This many events fit within the default topic quota even if none is consumed.
 const EVENTS: u32 = 500_000;
 const QUICK_EVENTS: u32 = 20_000;
-const DEADLINE: Duration = Duration::from_secs(300);
+const FLOW_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Reads a file, assigns a key to each event, runs the script of `cargo bench -p longshore-flow`, and writes JSON lines
 /// to `/dev/null`. The first and the last event go to the stopwatch instead.
@@ -57,11 +57,11 @@ const ROUTED: &str = r#"
   connect /pipeline/route to /connector/topic; connect /connector/topic to /pipeline/work;
 "#;
 
-pub(crate) async fn troy(pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
+pub(crate) async fn troy(timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
     let [build] = builds else { anyhow::bail!("this benchmark measures one build; omit --against") };
-    let events = if pace.quick { QUICK_EVENTS } else { EVENTS };
+    let events = if timing.quick { QUICK_EVENTS } else { EVENTS };
     let stopwatch = TcpListener::bind("127.0.0.1:0").await?;
-    let shared_dir = temporary_folder(None)?;
+    let shared_dir = temporary_dir(None)?;
     let input = shared_dir.path().join("events");
     let app = shared_dir.path().join("speed");
     fs::write(&input, (0..=events).map(event).collect::<String>())?;
@@ -76,9 +76,9 @@ pub(crate) async fn troy(pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Cas
     let mut cluster = Cluster::start(build, None, 3, &[Transport::Tls]).await?;
     cluster.add_worker("worker", Transport::Tls, None).await?;
     cluster.run(&["app", "deploy", &app.to_string_lossy()]).await?;
-    let local = [Other::Floor("without the topic")];
-    let mut case = Case::new("a flow through a topic to 64 vnodes", "events/s", Main::Rate, &local);
-    for round in 0..pace.rounds {
+    let local = [Comparison::Baseline("without the topic")];
+    let mut case = Case::new("a flow through a topic to 64 vnodes", "events/s", PrimaryMetric::Rate, &local);
+    for round in 0..timing.rounds {
         cluster.run(&["topic", "create", "routed", "--partitions=64", "--keep=consumed"]).await?;
         let mut figures = Vec::new();
         for (flow, on) in [("main", "--on=partitions:routed"), ("local", "--on=all")] {
@@ -86,12 +86,12 @@ pub(crate) async fn troy(pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Cas
             let flow = format!("speed/{flow}");
             let start = ["flow", "start", &flow, "--name", &name, on];
             let (_, time) = tokio::try_join!(cluster.run(&start), measure(&stopwatch))?;
-            figures.push(Figures::value(f64::from(events) / time.as_secs_f64()));
+            figures.push(Sample::value(f64::from(events) / time.as_secs_f64()));
             cluster.run(&["flow", "stop", &name, "--wait"]).await?;
             // Discard any connections that the flow opened before it stopped.
             while timeout(Duration::ZERO, stopwatch.accept()).await.is_ok() {}
         }
-        case.add(figures);
+        case.add_round(figures);
         cluster.run(&["topic", "delete", "routed"]).await?;
     }
     Ok(vec![case])
@@ -112,5 +112,5 @@ async fn measure(stopwatch: &TcpListener) -> anyhow::Result<Duration> {
         stream.read_u8().await?;
         Ok(start.elapsed())
     };
-    timeout(DEADLINE, marks).await.context("timed out waiting for the flow to process its events")?
+    timeout(FLOW_TIMEOUT, marks).await.context("timed out waiting for the flow to process its events")?
 }

@@ -2,17 +2,17 @@
 //!
 //! The workers are simulated; the control node is real.
 
-use crate::args::{Build, Pace, Workers};
+use crate::args::{Build, Timing, Workers};
 use crate::cluster::Cluster;
-use crate::figures::{Case, Figures, Main, Other};
+use crate::figures::{Case, Comparison, PrimaryMetric, Sample};
 use crate::simulated::Fleet;
 use longshore_wire::Role;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 /// How long to wait for all workers to attach.
-const ATTACH: Duration = Duration::from_secs(180);
-const POLL: Duration = Duration::from_millis(20);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The name and unit of each case, in the order of the values that [`measure`] returns.
 const CASES: [(&str, &str); 7] = [
@@ -25,54 +25,54 @@ const CASES: [(&str, &str); 7] = [
     ("attempts of workers that failed until then", "attempts"),
 ];
 
-pub(crate) async fn workers(args: &Workers, pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
-    let others: Vec<Other> = builds.iter().skip(1).map(|build| Other::Peer(build.name.clone())).collect();
+pub(crate) async fn workers(args: &Workers, timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
+    let others: Vec<Comparison> = builds.iter().skip(1).map(|build| Comparison::Peer(build.name.clone())).collect();
     let mut sides = Vec::new();
     for build in builds {
-        sides.push(measure(args, pace, build).await?);
+        sides.push(measure(args, timing, build).await?);
     }
     let transport = args.transport;
     let cases = CASES.iter().enumerate().map(|(number, (name, unit))| {
-        let mut case = Case::new(format!("{name}, over {transport}"), unit, Main::Rate, &others);
-        case.add(sides.iter().map(|side| Figures::value(side[number])).collect());
+        let mut case = Case::new(format!("{name}, over {transport}"), unit, PrimaryMetric::Rate, &others);
+        case.add_round(sides.iter().map(|side| Sample::value(side[number])).collect());
         case
     });
     Ok(cases.collect())
 }
 
-async fn measure(args: &Workers, pace: Pace, build: &Build) -> anyhow::Result<[f64; 7]> {
-    let count = if pace.quick { 5 } else { args.count };
-    let idle = if pace.quick { pace.time } else { args.idle };
-    let settle = if pace.quick { pace.time } else { args.settle };
+async fn measure(args: &Workers, timing: Timing, build: &Build) -> anyhow::Result<[f64; 7]> {
+    let count = if timing.quick { 5 } else { args.count };
+    let idle = if timing.quick { timing.time } else { args.idle };
+    let settle = if timing.quick { timing.time } else { args.settle };
     let mut cluster = Cluster::start(build, None, 1, &[args.transport]).await?;
     sleep(settle / 5).await;
-    let baseline_kib = cluster.control[0].memory()?;
+    let baseline_kib = cluster.control[0].rss_kib()?;
     let address = cluster.address(0, args.transport)?;
     let mut fleet = Fleet::new(args.transport, vec![address], cluster.keyring(Role::Worker)?)?;
     let start = Instant::now();
     for number in 0..count {
         fleet.start(number)?;
     }
-    until_attached(&fleet, count, 0).await?;
+    wait_until_attached(&fleet, count, 0).await?;
     let attach_time = start.elapsed();
 
     sleep(settle).await;
-    let cpu_before_idle = cluster.control[0].processor_time()?;
-    let lost_before_idle = fleet.lost();
+    let cpu_before_idle = cluster.control[0].cpu_time()?;
+    let lost_before_idle = fleet.lost_sessions();
     sleep(idle).await;
-    let idle_cpu = cluster.control[0].processor_time()?.saturating_sub(cpu_before_idle);
-    let lost_while_idle = fleet.lost() - lost_before_idle;
-    let kib_per_worker = (cluster.control[0].memory()? - baseline_kib) / f64::from(count);
+    let idle_cpu = cluster.control[0].cpu_time()?.saturating_sub(cpu_before_idle);
+    let lost_while_idle = fleet.lost_sessions() - lost_before_idle;
+    let kib_per_worker = (cluster.control[0].rss_kib()? - baseline_kib) / f64::from(count);
 
-    let lost_before_kill = fleet.lost();
-    let failed_before_kill = fleet.failed();
+    let lost_before_kill = fleet.lost_sessions();
+    let failed_before_kill = fleet.failed_attempts();
     cluster.control[0].kill().await?;
     let start = Instant::now();
     cluster.control[0].start()?;
-    until_attached(&fleet, count, lost_before_kill + count).await?;
+    wait_until_attached(&fleet, count, lost_before_kill + count).await?;
     let reattach_time = start.elapsed();
-    let reattach_cpu = cluster.control[0].processor_time()?;
-    let failed_attempts = fleet.failed() - failed_before_kill;
+    let reattach_cpu = cluster.control[0].cpu_time()?;
+    let failed_attempts = fleet.failed_attempts() - failed_before_kill;
     cluster.wait_ready(count).await?;
     Ok([
         attach_time.as_secs_f64(),
@@ -86,13 +86,16 @@ async fn measure(args: &Workers, pace: Pace, build: &Build) -> anyhow::Result<[f
 }
 
 /// Waits until `count` workers are attached and at least the given number of sessions have closed.
-async fn until_attached(fleet: &Fleet, count: u32, ended: u32) -> anyhow::Result<()> {
+async fn wait_until_attached(fleet: &Fleet, count: u32, min_lost_sessions: u32) -> anyhow::Result<()> {
     let start = Instant::now();
-    while fleet.attached() < count || fleet.lost() < ended {
+    while fleet.attached() < count || fleet.lost_sessions() < min_lost_sessions {
         let attached = fleet.attached();
         let error = fleet.last_error();
-        anyhow::ensure!(start.elapsed() < ATTACH, "{attached} of {count} workers attached in {ATTACH:?}: {error}");
-        sleep(POLL).await;
+        anyhow::ensure!(
+            start.elapsed() < ATTACH_TIMEOUT,
+            "{attached} of {count} workers attached in {ATTACH_TIMEOUT:?}: {error}"
+        );
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

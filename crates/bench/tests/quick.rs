@@ -64,7 +64,7 @@ fn apply_without_changes_is_compared_with_flow_list() {
 
 #[test]
 fn edge_reports_worker_memory_and_failover_time() {
-    if !longshore_testkit::has_root() || !longshore_testkit::has_programs(&["ip"]) {
+    if !longshore_testkit::has_root() || !longshore_testkit::has_executables(&["ip"]) {
         return;
     }
     let cases = cases(&["edge"]);
@@ -100,7 +100,7 @@ fn fanout_outcomes_are_correct_when_the_leader_is_killed() {
 
 #[test]
 fn dashboard_load_is_measured_in_a_browser() {
-    if longshore_testkit::has_programs(&["chromium", "chromedriver"]) {
+    if longshore_testkit::has_executables(&["chromium", "chromedriver"]) {
         let cases = cases(&["dashboard"]);
         assert_eq!(cases.iter().filter(|case| case["ours"]["rate"].as_f64() > Some(0.0)).count(), 3, "{cases:?}");
     }

@@ -10,17 +10,17 @@ use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 /// How long the binary may take to print its version.
-const PATIENCE: Duration = Duration::from_secs(10);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit for each of stdout and stderr.
-const MAX_ANSWER: u64 = 4096;
+const MAX_OUTPUT_BYTES: u64 = 4096;
 /// Delay before retrying after `ETXTBSY`. A concurrently forked child briefly inherits the descriptor through which the
 /// binary was written.
-const BUSY: Duration = Duration::from_millis(20);
-const ATTEMPTS: u32 = 100;
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
+const MAX_SPAWN_ATTEMPTS: u32 = 100;
 
 /// The output of `longshore version -o json`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct About {
+pub struct VersionInfo {
     pub release: String,
     /// The highest feature level that the binary supports.
     pub feature_level: u32,
@@ -30,12 +30,12 @@ pub struct About {
 ///
 /// # Errors
 /// The reason why the file is not a Longshore binary that runs on this machine.
-pub(crate) async fn inspect(program: &Path) -> Result<About, String> {
-    let result = timeout(PATIENCE, ask(program, &["version", "-o", "json"])).await;
+pub(crate) async fn inspect(binary: &Path) -> Result<VersionInfo, String> {
+    let result = timeout(VERSION_TIMEOUT, run(binary, &["version", "-o", "json"])).await;
     let (status, stdout, stderr) = match result {
         Ok(Ok(output)) => output,
-        Ok(Err(error)) => return Err(format!("failed to execute it ({error}){}", explain(&error))),
-        Err(_) => return Err(format!("`longshore version` did not exit within {} s", PATIENCE.as_secs())),
+        Ok(Err(error)) => return Err(format!("failed to execute it ({error}){}", exec_error_hint(&error))),
+        Err(_) => return Err(format!("`longshore version` did not exit within {} s", VERSION_TIMEOUT.as_secs())),
     };
     match serde_json::from_slice(&stdout) {
         Ok(version) if status.success() => Ok(version),
@@ -47,40 +47,42 @@ pub(crate) async fn inspect(program: &Path) -> Result<About, String> {
 }
 
 /// Returns the release if the binary is the Troy runtime and runs on this machine.
-pub(crate) async fn troy_release(program: &Path) -> Option<String> {
-    let (status, stdout, _) = timeout(PATIENCE, ask(program, &["--version"])).await.ok()?.ok()?;
+pub(crate) async fn troy_release(binary: &Path) -> Option<String> {
+    let (status, stdout, _) = timeout(VERSION_TIMEOUT, run(binary, &["--version"])).await.ok()?.ok()?;
     let (name, release) = str::from_utf8(&stdout).ok()?.trim().split_once(' ')?;
-    if status.success() && name == crate::troy::BINARY { Some(release.to_owned()) } else { None }
+    if status.success() && name == crate::troy::BINARY_NAME { Some(release.to_owned()) } else { None }
 }
 
 /// Runs the binary and returns its exit status, stdout and stderr.
-async fn ask(program: &Path, args: &[&str]) -> io::Result<(ExitStatus, Vec<u8>, Vec<u8>)> {
-    let mut command = Command::new(program);
+async fn run(binary: &Path, args: &[&str]) -> io::Result<(ExitStatus, Vec<u8>, Vec<u8>)> {
+    let mut command = Command::new(binary);
     command.args(args).kill_on_drop(true);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut attempts = 0;
     let mut child = loop {
         attempts += 1;
         match command.spawn() {
-            Err(error) if error.kind() == io::ErrorKind::ExecutableFileBusy && attempts < ATTEMPTS => sleep(BUSY).await,
+            Err(error) if error.kind() == io::ErrorKind::ExecutableFileBusy && attempts < MAX_SPAWN_ATTEMPTS => {
+                sleep(BUSY_RETRY_DELAY).await
+            }
             result => break result?,
         }
     };
-    let (stdout, stderr) = tokio::join!(read(child.stdout.take()), read(child.stderr.take()));
+    let (stdout, stderr) = tokio::join!(read_limited(child.stdout.take()), read_limited(child.stderr.take()));
     Ok((child.wait().await?, stdout, stderr))
 }
 
-/// Reads up to [`MAX_ANSWER`] bytes and closes the pipe, which terminates a process that keeps writing.
-async fn read(pipe: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
+/// Reads up to [`MAX_OUTPUT_BYTES`] bytes and closes the pipe, which terminates a process that keeps writing.
+async fn read_limited(pipe: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
     let mut bytes = Vec::new();
     if let Some(pipe) = pipe {
         // After a read error, the bytes read so far are still useful.
-        let _ = pipe.take(MAX_ANSWER).read_to_end(&mut bytes).await;
+        let _ = pipe.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes).await;
     }
     bytes
 }
 
-fn explain(error: &io::Error) -> &'static str {
+fn exec_error_hint(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::PermissionDenied => "; node.data_dir may be on a file system that is mounted noexec",
         io::ErrorKind::NotFound => "; the C library that it was built for is missing on this machine",

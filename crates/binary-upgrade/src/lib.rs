@@ -16,10 +16,10 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod inspect;
-mod programs;
+mod store;
 mod troy;
-mod upgrades;
+mod upgrader;
 
-pub use inspect::About;
-pub use programs::Programs;
-pub use upgrades::{Arriving, Delivery, Upgrades};
+pub use inspect::VersionInfo;
+pub use store::BinaryStore;
+pub use upgrader::{IncomingBinary, Transfer, Upgrader};

@@ -16,92 +16,97 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::{env, io};
 
-pub(crate) const BINARY: &str = "longshore-flow";
-const ACTIVE: &str = "active.json";
-const RELEASE: &str = "release";
+pub(crate) const BINARY_NAME: &str = "longshore-flow";
+const ACTIVE_FILE: &str = "active.json";
+const RELEASE_FILE: &str = "release";
 
 /// The upgraded Troy runtimes in a node's data directory.
 #[derive(Debug)]
-pub(crate) struct Troy {
-    directory: PathBuf,
+pub(crate) struct TroyStore {
+    dir: PathBuf,
 }
 
 /// The content of `active.json`. Other releases also read it, so any new field must be optional.
 #[derive(Serialize, Deserialize)]
-struct Active {
+struct ActiveRecord {
     sha256: Digest,
     /// The size and modification time of the installed runtime, which change when another one is installed.
     replaces: Option<(u64, i64)>,
 }
 
-impl Troy {
+impl TroyStore {
     pub(crate) fn new(data_dir: &Path) -> Self {
-        Self { directory: data_dir.join("troy") }
+        Self { dir: data_dir.join("troy") }
     }
 
-    pub(crate) fn upgraded(&self) -> Option<PathBuf> {
-        let binary = self.version(self.active()?).join(BINARY);
+    pub(crate) fn upgraded_binary(&self) -> Option<PathBuf> {
+        let binary = self.version_dir(self.active_digest()?).join(BINARY_NAME);
         binary.exists().then_some(binary)
     }
 
     pub(crate) fn state(&self, sha256: Digest) -> Option<UpgradeState> {
-        let version = self.version(sha256);
-        if !version.join(BINARY).exists() {
+        let version_dir = self.version_dir(sha256);
+        if !version_dir.join(BINARY_NAME).exists() {
             return None;
         }
-        let release = format!("{} of {BINARY} in new tasks", fs::read_to_string(version.join(RELEASE)).ok()?);
-        Some(if self.active() == Some(sha256) { UpgradeState::Running(release) } else { UpgradeState::Ready(release) })
+        let release =
+            format!("{} of {BINARY_NAME} in new tasks", fs::read_to_string(version_dir.join(RELEASE_FILE)).ok()?);
+        Some(if self.active_digest() == Some(sha256) {
+            UpgradeState::Running(release)
+        } else {
+            UpgradeState::Ready(release)
+        })
     }
 
     /// Moves a synced binary into the store, and removes all other versions except the active one.
-    pub(crate) fn keep(&self, binary: &Path, sha256: Digest, release: &str) -> io::Result<()> {
-        let version = self.version(sha256);
-        let active_dir = self.active().map(|digest| self.version(digest));
-        fs::create_dir_all(&version)?;
-        for path in fs::read_dir(&self.directory)?.flatten().map(|entry| entry.path()) {
-            if path.is_dir() && path != version && Some(&path) != active_dir.as_ref() {
+    pub(crate) fn add(&self, binary: &Path, sha256: Digest, release: &str) -> io::Result<()> {
+        let version_dir = self.version_dir(sha256);
+        let active_dir = self.active_digest().map(|digest| self.version_dir(digest));
+        fs::create_dir_all(&version_dir)?;
+        for path in fs::read_dir(&self.dir)?.flatten().map(|entry| entry.path()) {
+            if path.is_dir() && path != version_dir && Some(&path) != active_dir.as_ref() {
                 // If this fails, the next upgrade retries.
                 let _ = fs::remove_dir_all(path);
             }
         }
-        for path in [&self.directory, &version, binary] {
+        for path in [&self.dir, &version_dir, binary] {
             fs::set_permissions(path, Permissions::from_mode(0o755))?;
         }
-        atomic_file::write(&version.join(RELEASE), DEFAULT_MODE, release.as_bytes())?;
-        fs::rename(binary, version.join(BINARY))?;
+        atomic_file::write(&version_dir.join(RELEASE_FILE), DEFAULT_MODE, release.as_bytes())?;
+        fs::rename(binary, version_dir.join(BINARY_NAME))?;
         // Sync the binary and each directory up to the data directory.
-        version.join(BINARY).ancestors().take(4).try_for_each(atomic_file::sync)
+        version_dir.join(BINARY_NAME).ancestors().take(4).try_for_each(atomic_file::sync)
     }
 
     pub(crate) fn activate(&self, sha256: Digest) -> io::Result<()> {
-        let temp_path = self.directory.join(format!("active-{}", ulid::Ulid::generate()));
-        let json = serde_json::to_vec(&Active { sha256, replaces: installed_stamp() })?;
-        atomic_file::replace(&self.directory.join(ACTIVE), &temp_path, DEFAULT_MODE, &json)
+        let temp_path = self.dir.join(format!("active-{}", ulid::Ulid::generate()));
+        let json = serde_json::to_vec(&ActiveRecord { sha256, replaces: installed_size_and_mtime() })?;
+        atomic_file::replace(&self.dir.join(ACTIVE_FILE), &temp_path, DEFAULT_MODE, &json)
     }
 
     /// The digest of the active runtime. `None` if another runtime has been installed since it was activated.
-    fn active(&self) -> Option<Digest> {
-        let record: Active = serde_json::from_slice(&fs::read(self.directory.join(ACTIVE)).ok()?).ok()?;
-        let is_current = installed_stamp().is_none_or(|stamp| record.replaces == Some(stamp));
+    fn active_digest(&self) -> Option<Digest> {
+        let record: ActiveRecord = serde_json::from_slice(&fs::read(self.dir.join(ACTIVE_FILE)).ok()?).ok()?;
+        let is_current = installed_size_and_mtime().is_none_or(|stamp| record.replaces == Some(stamp));
         is_current.then_some(record.sha256)
     }
 
-    fn version(&self, sha256: Digest) -> PathBuf {
-        self.directory.join(sha256.to_string())
+    fn version_dir(&self, sha256: Digest) -> PathBuf {
+        self.dir.join(sha256.to_string())
     }
 }
 
 /// Finds the installed runtime, next to the current executable or on the `PATH`.
-pub(crate) fn installed() -> Option<PathBuf> {
-    let sibling = env::current_exe().ok().map(|exe| exe.with_file_name(BINARY));
+pub(crate) fn find_installed() -> Option<PathBuf> {
+    let sibling = env::current_exe().ok().map(|exe| exe.with_file_name(BINARY_NAME));
     let search_path = env::var_os("PATH").unwrap_or_default();
-    let mut candidates = sibling.into_iter().chain(env::split_paths(&search_path).map(|dir| dir.join(BINARY)));
+    let mut candidates = sibling.into_iter().chain(env::split_paths(&search_path).map(|dir| dir.join(BINARY_NAME)));
     let is_executable =
         |path: &PathBuf| path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.mode() & 0o111 != 0);
     candidates.find(is_executable)?.canonicalize().ok()
 }
 
-fn installed_stamp() -> Option<(u64, i64)> {
-    let metadata = installed()?.metadata().ok()?;
+fn installed_size_and_mtime() -> Option<(u64, i64)> {
+    let metadata = find_installed()?.metadata().ok()?;
     Some((metadata.len(), metadata.mtime()))
 }

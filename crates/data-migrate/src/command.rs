@@ -1,6 +1,6 @@
 //! The Raft commands of build 650837d. Fields that pass through unchanged are typed as [`Value`].
 
-use longshore_state::{Holder, On};
+use longshore_state::{Distribution, Holder};
 use longshore_wire::credential::Verifier;
 use longshore_wire::kv::{Condition, Txn};
 use longshore_wire::task::TaskStatus;
@@ -36,7 +36,7 @@ pub(crate) enum Command {
     RemoveNode {
         node: NodeId,
     },
-    Kv(Write),
+    Kv(KvWrite),
     Txn(Txn),
     GrantLease(Value),
     KeepLease(Value),
@@ -54,12 +54,12 @@ pub(crate) enum Command {
     RemoveApp {
         app: String,
     },
-    StartInstance(Start),
+    StartInstance(StartInstance),
     StopInstance {
         instance: String,
     },
     Assign(Assign),
-    ReportTasks(Report),
+    ReportTasks(TaskReport),
     CreateCredential {
         verifier: Verifier,
         holder: Option<Holder>,
@@ -79,19 +79,19 @@ pub(crate) enum Command {
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Write {
+pub(crate) enum KvWrite {
     Put { key: String, value: serde_bytes::ByteBuf },
     Delete { key: String },
     Cas { key: String, value: serde_bytes::ByteBuf, expect: Condition },
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Start {
+pub(crate) struct StartInstance {
     pub(crate) instance: String,
     pub(crate) app: String,
     pub(crate) flow: String,
     pub(crate) args: BTreeMap<String, Value>,
-    pub(crate) on: On,
+    pub(crate) on: Distribution,
     pub(crate) selector: String,
 }
 
@@ -104,7 +104,7 @@ pub(crate) struct Assign {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Report {
+pub(crate) struct TaskReport {
     pub(crate) node: NodeId,
     pub(crate) epoch: Epoch,
     pub(crate) tasks: Vec<TaskStatus>,

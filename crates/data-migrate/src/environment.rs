@@ -25,7 +25,9 @@ const KEYS: [(&str, &str); 13] = [
 ];
 
 /// Renames `LONGSHORE_NODE_NAME` to `LONGSHORE_NODE__NAME`, and so on. If both are set, the new name wins.
-pub fn environment(variables: impl Iterator<Item = (String, String)>) -> impl Iterator<Item = (String, String)> {
+pub fn rename_old_variables(
+    variables: impl Iterator<Item = (String, String)>,
+) -> impl Iterator<Item = (String, String)> {
     let mut variables: BTreeMap<String, String> = variables.collect();
     for (section, key) in KEYS.iter().flat_map(|(section, keys)| keys.split(' ').map(move |key| (section, key))) {
         let old = format!("LONGSHORE_{section}_{key}");

@@ -15,7 +15,7 @@ mod snapshot;
 mod staging;
 mod worker;
 
-pub use environment::environment;
+pub use environment::rename_old_variables;
 
 use std::io::{self, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ pub struct MigrateError {
     cause: io::Error,
 }
 
-fn at(path: &Path) -> impl FnOnce(io::Error) -> MigrateError {
+fn error_at(path: &Path) -> impl FnOnce(io::Error) -> MigrateError {
     move |cause| MigrateError { path: path.to_owned(), cause }
 }
 
@@ -37,28 +37,28 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> MigrateError {
 ///
 /// # Errors
 /// If the node is still running, its files are corrupt, or an I/O error occurs. It is safe to retry.
-pub fn data_folder(data: &Path) -> Result<(), MigrateError> {
-    for folder in [data.to_owned(), data.join("control"), data.join("worker")] {
-        control::migrate(&folder).and_then(|()| worker::migrate(&folder)).map_err(at(&folder))?;
+pub fn migrate_data_dir(data_dir: &Path) -> Result<(), MigrateError> {
+    for dir in [data_dir.to_owned(), data_dir.join("control"), data_dir.join("worker")] {
+        control::migrate(&dir).and_then(|()| worker::migrate(&dir)).map_err(error_at(&dir))?;
     }
     Ok(())
 }
 
-/// Like [`data_folder`], but migrates only a control node's directory.
+/// Like [`migrate_data_dir`], but migrates only a control node's directory.
 ///
 /// # Errors
-/// See [`data_folder`].
-pub fn control_folder(folder: &Path) -> Result<(), MigrateError> {
-    control::migrate(folder).map_err(at(folder))
+/// See [`migrate_data_dir`].
+pub fn migrate_control_dir(dir: &Path) -> Result<(), MigrateError> {
+    control::migrate(dir).map_err(error_at(dir))
 }
 
 /// Returns a temporary, converted copy of a control node's directory, for commands that must not change the original.
 /// Returns `None` if the directory can be used as it is.
 ///
 /// # Errors
-/// See [`data_folder`].
-pub fn control_copy(folder: &Path) -> Result<Option<TempDir>, MigrateError> {
-    control::copy(folder).map_err(at(folder))
+/// See [`migrate_data_dir`].
+pub fn converted_control_dir(dir: &Path) -> Result<Option<TempDir>, MigrateError> {
+    control::converted_copy(dir).map_err(error_at(dir))
 }
 
 /// Returns a temporary, converted copy of a saved snapshot, readable only by the current user. Returns `None` if the
@@ -66,7 +66,7 @@ pub fn control_copy(folder: &Path) -> Result<Option<TempDir>, MigrateError> {
 ///
 /// # Errors
 /// If the file is corrupt, or the copy cannot be written.
-pub fn snapshot_copy(path: &Path) -> Result<Option<NamedTempFile>, MigrateError> {
+pub fn converted_snapshot(path: &Path) -> Result<Option<NamedTempFile>, MigrateError> {
     if !snapshot::is_old(path) {
         return Ok(None);
     }
@@ -78,25 +78,25 @@ pub fn snapshot_copy(path: &Path) -> Result<Option<NamedTempFile>, MigrateError>
         out.flush()?;
         Ok(Some(copy))
     };
-    convert().map_err(at(path))
+    convert().map_err(error_at(path))
 }
 
 /// Converts the payload of one snapshot block. This is the fuzzer's entry point, which bypasses the checksums.
 ///
 /// # Errors
 /// If a record is malformed.
-pub fn snapshot_block(payload: &[u8]) -> io::Result<longshore_state::State> {
+pub fn convert_snapshot_block(payload: &[u8]) -> io::Result<longshore_state::State> {
     let mut replay = replay::Replay::default();
     snapshot::restore_block(&mut replay, payload, &mut 0)?;
     Ok(replay.state)
 }
 
 /// Lists the paths in a directory, sorted. A missing directory counts as empty.
-fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    if !folder.is_dir() {
+fn list_dir(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    if !dir.is_dir() {
         return Ok(Vec::new());
     }
-    let mut paths = folder.read_dir()?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    let mut paths = dir.read_dir()?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
     paths.sort();
     Ok(paths)
 }

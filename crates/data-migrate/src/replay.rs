@@ -7,7 +7,7 @@
 mod dedup;
 mod flows;
 
-use crate::command::{Command, Fields, Proposal, Write};
+use crate::command::{Command, Fields, KvWrite, Proposal};
 use crate::records;
 use dedup::{Dedup, read_bytes};
 use longshore_state::snapshot::{Edit, pack_edits};
@@ -20,9 +20,9 @@ use std::collections::BTreeMap;
 use std::io;
 
 /// The first byte of an entry's payload.
-const FORMAT: u8 = 1;
+const ENTRY_FORMAT: u8 = 1;
 /// How many bytes the transactions of one entry may read in total.
-const ROOM: usize = longshore_wire::kv::MAX_TXN_BYTES;
+const MAX_ENTRY_READ_BYTES: usize = longshore_wire::kv::MAX_TXN_BYTES;
 
 /// The state after the entries that have been replayed so far.
 #[derive(Default)]
@@ -34,33 +34,33 @@ pub(crate) struct Replay {
     index: u64,
     now_ms: u64,
     /// How many bytes the transactions of the current entry may still read.
-    room: usize,
+    read_budget: usize,
     edits: Vec<Edit>,
 }
 
-const DONE: io::Result<Outcome> = Ok(Ok(Reply::Done));
+const SUCCESS: io::Result<Outcome> = Ok(Ok(Reply::Done));
 
 /// Rejects a command. The message is never displayed, but its length affects eviction in [`Dedup`], so do not reword
 /// it.
-fn refuse(message: impl Into<String>) -> io::Result<Outcome> {
+fn reject(message: impl Into<String>) -> io::Result<Outcome> {
     Ok(Err(Failure::new(Code::Conflict, message)))
 }
 
 /// Returns an edit that stores the record `{kind: fields}`.
-pub(crate) fn record(kind: &str, fields: &impl Serialize) -> Edit {
+pub(crate) fn put_record(kind: &str, fields: &impl Serialize) -> Edit {
     Edit::Put(encode(&BTreeMap::from([(kind, fields)])))
 }
 
 impl Replay {
     /// Applies the next entry and returns its payload in the current format.
-    pub(crate) fn entry(&mut self, index: u64, payload: &[u8]) -> io::Result<Vec<u8>> {
-        let [FORMAT, body @ ..] = payload else { return Err(io::Error::other("unknown entry format")) };
+    pub(crate) fn translate_entry(&mut self, index: u64, payload: &[u8]) -> io::Result<Vec<u8>> {
+        let [ENTRY_FORMAT, body @ ..] = payload else { return Err(io::Error::other("unknown entry format")) };
         self.index = index;
-        self.room = ROOM;
+        self.read_budget = MAX_ENTRY_READ_BYTES;
         for Proposal { request_id, now_ms, command } in decode::<Vec<_>>(body).map_err(io::Error::other)? {
             self.now_ms = now_ms;
-            if let Some(read) = self.dedup.find(request_id) {
-                self.room = self.room.checked_sub(read).unwrap_or(self.room);
+            if let Some(cached_read_bytes) = self.dedup.find(request_id) {
+                self.read_budget = self.read_budget.checked_sub(cached_read_bytes).unwrap_or(self.read_budget);
                 continue;
             }
             let outcome = match command {
@@ -68,7 +68,7 @@ impl Replay {
                 Command::Again(retried) => self.execute(*retried)?,
                 command => self.execute(command)?,
             };
-            self.room = self.room.saturating_sub(read_bytes(&outcome));
+            self.read_budget = self.read_budget.saturating_sub(read_bytes(&outcome));
             if !matches!(&outcome, Err(failure) if failure.code == Code::Busy) {
                 self.dedup.insert(request_id, &outcome);
             }
@@ -79,22 +79,24 @@ impl Replay {
     fn execute(&mut self, command: Command) -> io::Result<Outcome> {
         match command {
             Command::InitCluster { cluster_id, name, verifiers } => {
-                self.run(&Command::InitCluster { cluster_id, name: records::name(&name), verifiers })
+                self.run(&Command::InitCluster { cluster_id, name: records::sanitize_name(&name), verifiers })
             }
-            _ if self.state.cluster().is_none() => refuse("no cluster yet"),
-            Command::Again(_) => refuse("a retry of a retry"),
+            _ if self.state.cluster().is_none() => reject("no cluster yet"),
+            Command::Again(_) => reject("a retry of a retry"),
             Command::RegisterControl(node) | Command::RegisterWorker(node)
-                if !node.get("name").and_then(|name| name.as_str()).is_some_and(records::is_name) =>
+                if !node.get("name").and_then(|name| name.as_str()).is_some_and(records::is_valid_old_name) =>
             {
-                refuse("invalid name")
+                reject("invalid name")
             }
-            Command::RegisterControl(node) => self.run(&json!({"register_control": records::control(node.into())})),
+            Command::RegisterControl(node) => {
+                self.run(&json!({"register_control": records::convert_control(node.into())}))
+            }
             Command::RegisterWorker(node) => self.register_worker(node),
             Command::SetConnected(fields) => {
-                self.run(&json!({"set_connected": records::with(fields, json!({"since_ms": self.now_ms}))}))
+                self.run(&json!({"set_connected": records::with_fields(fields, json!({"since_ms": self.now_ms}))}))
             }
             Command::RemoveNode { node } => self.remove_node(node),
-            Command::Kv(write) => self.write(write),
+            Command::Kv(write) => self.write_key(write),
             Command::Txn(txn) => self.txn(txn),
             Command::GrantLease(_) => {
                 let outcome = self.run(&command);
@@ -128,7 +130,7 @@ impl Replay {
     /// Re-decodes `command` as a command of the current state machine, and runs it.
     fn run(&mut self, command: &impl Serialize) -> io::Result<Outcome> {
         let command = decode(&encode(command)).map_err(io::Error::other)?;
-        let edit = Edit::Run { now_ms: self.now_ms, room: self.room, command };
+        let edit = Edit::Run { now_ms: self.now_ms, reply_budget: self.read_budget, command };
         let outcome = self.state.edit(self.index, &edit).map_err(io::Error::other)?;
         if outcome.is_ok() {
             self.edits.push(edit);
@@ -141,27 +143,27 @@ impl Replay {
         self.run(command)?.map_err(io::Error::other)
     }
 
-    fn edit(&mut self, edit: Edit) -> io::Result<()> {
-        self.state.edit(self.index, &edit).map_err(io::Error::other)?.map_err(io::Error::other)?;
-        self.edits.push(edit);
+    fn apply_edit(&mut self, apply_edit: Edit) -> io::Result<()> {
+        self.state.edit(self.index, &apply_edit).map_err(io::Error::other)?.map_err(io::Error::other)?;
+        self.edits.push(apply_edit);
         Ok(())
     }
 
     fn next_stamp(&mut self) -> io::Result<u64> {
         self.stamp = self.index.max(self.stamp + 1);
-        self.edit(Edit::Stamp(self.stamp))?;
+        self.apply_edit(Edit::LastRevision(self.stamp))?;
         Ok(self.stamp)
     }
 
     fn register_worker(&mut self, node: Fields) -> io::Result<Outcome> {
-        let command = json!({"register_worker": records::worker(node.into())});
+        let command = json!({"register_worker": records::convert_worker(node.into())});
         if self.run(&command)?.is_err() {
             // The old build did not limit the number of workers, so lift the limit for this registration.
             self.must_run(&json!({"set_worker_limit": {"workers": u32::MAX}}))?;
             self.must_run(&command)?;
             self.must_run(&json!({"set_worker_limit": {}}))?;
         }
-        DONE
+        SUCCESS
     }
 
     fn remove_node(&mut self, node: NodeId) -> io::Result<Outcome> {
@@ -170,7 +172,7 @@ impl Replay {
             let removals: Vec<Edit> =
                 self.state.tasks_on(node).map(|task| Edit::RemoveTask(task.instance.clone(), node)).collect();
             for edit in removals {
-                self.edit(edit)?;
+                self.apply_edit(edit)?;
             }
         }
         self.run(&Command::RemoveNode { node })
@@ -181,27 +183,27 @@ impl Replay {
         match self.state.credential(&name).filter(|credential| credential.revoked_ms.is_none()).cloned() {
             Some(mut credential) if matches!(credential.holder, Some(Holder::Awaited(_))) => {
                 credential.holder = Some(Holder::Node(node));
-                self.edit(record("credential", &credential))?;
-                DONE
+                self.apply_edit(put_record("credential", &credential))?;
+                SUCCESS
             }
             _ => self.run(&Command::BindCredential { credential: name, node }),
         }
     }
 
-    fn write(&mut self, write: Write) -> io::Result<Outcome> {
-        if let Write::Cas { key, expect, .. } = &write
-            && let Some(message) = self.unmet(key, expect)
+    fn write_key(&mut self, write_key: KvWrite) -> io::Result<Outcome> {
+        if let KvWrite::Cas { key, expect, .. } = &write_key
+            && let Some(message) = self.unmet_condition(key, expect)
         {
-            return refuse(message);
+            return reject(message);
         }
-        self.run(&longshore_state::Command::Kv(match write {
-            Write::Put { key, value } | Write::Cas { key, value, .. } => KvRequest::put(key, value.into_vec()),
-            Write::Delete { key } => KvRequest::delete(key),
+        self.run(&longshore_state::Command::Kv(match write_key {
+            KvWrite::Put { key, value } | KvWrite::Cas { key, value, .. } => KvRequest::put(key, value.into_vec()),
+            KvWrite::Delete { key } => KvRequest::delete(key),
         }))
     }
 
     fn txn(&mut self, txn: Txn) -> io::Result<Outcome> {
-        let unmet = txn.compare.iter().find_map(|compare| self.unmet(&compare.key, &compare.condition));
+        let unmet = txn.compare.iter().find_map(|compare| self.unmet_condition(&compare.key, &compare.condition));
         let mut outcome = self.run(&Command::Txn(txn))?;
         if let Ok(Reply::Txn(reply)) = &mut outcome {
             reply.unmet = unmet;
@@ -210,7 +212,7 @@ impl Replay {
     }
 
     /// Explains why a condition fails. The wording is that of build 650837d, because its length counts in [`Dedup`].
-    fn unmet(&self, key: &str, condition: &Condition) -> Option<String> {
+    fn unmet_condition(&self, key: &str, condition: &Condition) -> Option<String> {
         let current = self.state.kv_get(key).map(|entry| (entry.revision, entry.value));
         let reason = match (condition, current) {
             (Condition::Absent, Some((revision, _))) => {

@@ -3,26 +3,26 @@
 use longshore_state::{Selector, State};
 use longshore_wire::NodeId;
 
-const MAX_BYTES: usize = 4096;
+const MAX_SELECTOR_BYTES: usize = 4096;
 /// Words that refer to a node field unless they are quoted.
-const FIELDS: [&str; 7] = ["name", "id", "short_id", "role", "state", "wanted", "version"];
+const NODE_FIELDS: [&str; 7] = ["name", "id", "short_id", "role", "state", "wanted", "version"];
 
 /// Translates a selector if it makes sense only in the old grammar, and returns it unchanged otherwise.
-pub fn accept(text: &str, state: &State) -> String {
+pub fn translate_if_old(text: &str, state: &State) -> String {
     // `node=NAME` now compares a label, so it retains its old meaning only if no node has that label.
     let name = text.trim().trim_start_matches('!').strip_prefix("node=");
-    let names_node = name.is_some_and(|name| {
+    let refers_to_node = name.is_some_and(|name| {
         state.nodes().any(|node| node.name == name || name.parse() == Ok(node.id))
             && state.nodes().all(|node| node.label("node").is_none())
     });
-    if names_node && let Some(translated) = translate(text) {
+    if refers_to_node && let Some(translated) = translate(text) {
         return translated;
     }
-    accept_list(text)
+    translate_if_old_list(text)
 }
 
-/// The stateless part of [`accept`]: translates a list of terms or keys that the current grammar rejects.
-pub fn accept_list(text: &str) -> String {
+/// The stateless part of [`translate_if_old`]: translates a list of terms or keys that the current grammar rejects.
+pub fn translate_if_old_list(text: &str) -> String {
     // Spaces within a term, or operators of the current grammar, are more likely typos than part of an old label.
     let is_plain = |part: &str| !part.trim().contains(|c: char| c.is_whitespace() || "&|()<>~*'\"".contains(c));
     let is_list = text.contains([',', ';']) && text.split([',', ';', '=', '!']).all(is_plain) && !text.contains("!=");
@@ -37,29 +37,31 @@ pub fn accept_list(text: &str) -> String {
 
 /// Translates an old selector. Returns `None` if build 650837d would have rejected it.
 pub(crate) fn translate(old: &str) -> Option<String> {
-    if old.len() > MAX_BYTES {
+    if old.len() > MAX_SELECTOR_BYTES {
         return None;
     }
     if old.trim().is_empty() {
         return Some(String::new());
     }
-    let terms = old.split(',').map(term).collect::<Option<Vec<_>>>()?;
+    let terms = old.split(',').map(translate_term).collect::<Option<Vec<_>>>()?;
     Some(terms.join(" && "))
 }
 
-fn term(old: &str) -> Option<String> {
-    let Some(negated) = old.trim().strip_prefix('!') else { return Some(conditions(old.trim())?.join(" && ")) };
-    Some(match conditions(negated.trim())?.as_slice() {
+fn translate_term(old: &str) -> Option<String> {
+    let Some(negated) = old.trim().strip_prefix('!') else {
+        return Some(translate_conditions(old.trim())?.join(" && "));
+    };
+    Some(match translate_conditions(negated.trim())?.as_slice() {
         [one] => format!("!{one}"),
         all => format!("!({})", all.join(" && ")),
     })
 }
 
-fn conditions(term: &str) -> Option<Vec<String>> {
+fn translate_conditions(term: &str) -> Option<Vec<String>> {
     if let Some(node) = term.strip_prefix("node=") {
-        let node = filled(node).filter(|node| !node.contains([';', '!', '=']))?;
+        let node = trim_non_empty(node).filter(|node| !node.contains([';', '!', '=']))?;
         let id = node.to_ascii_uppercase().parse::<NodeId>();
-        let name = format!("name={}", word(&crate::records::name(node)));
+        let name = format!("name={}", quote_if_needed(&crate::records::sanitize_name(node)));
         let condition = match id {
             Ok(id) => format!("(id={id} || {name})"),
             Err(_) => name,
@@ -67,22 +69,22 @@ fn conditions(term: &str) -> Option<Vec<String>> {
         return Some(vec![condition]);
     }
     let mut parts = term.split(';');
-    let item = filled(parts.next()?).filter(|item| !item.contains(['=', '!']))?;
-    let label = |key| Some(word(&format!("{item};{}", filled(key)?)));
+    let item = trim_non_empty(parts.next()?).filter(|item| !item.contains(['=', '!']))?;
+    let label = |key| Some(quote_if_needed(&format!("{item};{}", trim_non_empty(key)?)));
     let keys = parts.map(|part| match part.split_once('=') {
-        Some((key, value)) => Some(format!("{}={}", label(key)?, word(filled(value)?))),
+        Some((key, value)) => Some(format!("{}={}", label(key)?, quote_if_needed(trim_non_empty(value)?))),
         None => label(part),
     });
     let keys = keys.collect::<Option<Vec<_>>>()?;
-    Some(if keys.is_empty() { vec![word(item)] } else { keys })
+    Some(if keys.is_empty() { vec![quote_if_needed(item)] } else { keys })
 }
 
-fn filled(text: &str) -> Option<&str> {
+fn trim_non_empty(text: &str) -> Option<&str> {
     Some(text.trim()).filter(|text| !text.is_empty())
 }
 
-fn word(text: &str) -> String {
-    if text.chars().all(|c| c.is_alphanumeric() || "-_.;".contains(c)) && !FIELDS.contains(&text) {
+fn quote_if_needed(text: &str) -> String {
+    if text.chars().all(|c| c.is_alphanumeric() || "-_.;".contains(c)) && !NODE_FIELDS.contains(&text) {
         return text.to_owned();
     }
     let quote = if text.contains('"') { '\'' } else { '"' };

@@ -5,7 +5,7 @@
 //! format byte and a checksum.
 
 use crate::records;
-use crate::replay::{Replay, record};
+use crate::replay::{Replay, put_record};
 use longshore_state::snapshot::MAGIC;
 use longshore_state::{Credential, Outcome};
 use longshore_wire::credential::Verifier;
@@ -19,8 +19,8 @@ use std::io::{self, BufReader, Read};
 use std::path::Path;
 
 /// The first byte of an old metadata block. A current one starts with a MessagePack map.
-const SEALED: u8 = 1;
-const MAX_BLOCK: u32 = 64 * 1024 * 1024;
+const OLD_META_MARKER: u8 = 1;
+const MAX_BLOCK_BYTES: u32 = 64 * 1024 * 1024;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -51,95 +51,96 @@ enum Record {
 
 /// Whether the file is an old snapshot. False for an unreadable file, so that the current reader reports the error.
 pub(crate) fn is_old(path: &Path) -> bool {
-    let mut head = [0; 21];
+    let mut header = [0; 21];
     // Skip pipes, because reading from one would consume its data.
-    let is_read = path.is_file() && File::open(path).and_then(|mut file| file.read_exact(&mut head)).is_ok();
-    is_read && matches!(head.strip_prefix(&MAGIC), Some([0, 0, 0, 1..=3, .., SEALED]))
+    let has_header = path.is_file() && File::open(path).and_then(|mut file| file.read_exact(&mut header)).is_ok();
+    has_header && matches!(header.strip_prefix(&MAGIC), Some([0, 0, 0, 1..=3, .., OLD_META_MARKER]))
 }
 
 /// Returns the state, and the metadata block in the current format.
 pub(crate) fn read_file(path: &Path) -> io::Result<(Replay, Vec<u8>)> {
     let (replay, meta) = read(BufReader::new(File::open(path)?))?;
     match meta.as_slice() {
-        [SEALED, _, _, _, _, meta @ ..] => Ok((replay, meta.to_vec())),
-        _ => Err(damaged(0)),
+        [OLD_META_MARKER, _, _, _, _, meta @ ..] => Ok((replay, meta.to_vec())),
+        _ => Err(corrupt_block(0)),
     }
 }
 
-fn damaged(block: u64) -> io::Error {
+fn corrupt_block(block: u64) -> io::Error {
     io::Error::other(format!("the snapshot is corrupt or truncated in block {block}"))
 }
 
 pub(crate) fn read(mut input: impl Read) -> io::Result<(Replay, Vec<u8>)> {
-    let header = take(&mut input, 12)?;
-    let format = header.strip_prefix(&MAGIC).ok_or_else(|| damaged(0))?;
-    let meta = block(&mut input, format, 0)?;
+    let header = read_up_to(&mut input, 12)?;
+    let format = header.strip_prefix(&MAGIC).ok_or_else(|| corrupt_block(0))?;
+    let meta = read_block(&mut input, format, 0)?;
     let mut replay = Replay::default();
-    let mut count = 0;
+    let mut record_count = 0;
     let mut number = 0;
     loop {
         number += 1;
-        let payload = block(&mut input, format, number)?;
-        match restore_block(&mut replay, &payload, &mut count)? {
-            Some(records) if records == count && take(&mut input, 1)?.is_empty() => {
+        let payload = read_block(&mut input, format, number)?;
+        match restore_block(&mut replay, &payload, &mut record_count)? {
+            Some(records) if records == record_count && read_up_to(&mut input, 1)?.is_empty() => {
                 replay.state.finish_records();
                 return Ok((replay, meta));
             }
-            Some(_) => return Err(damaged(number)),
+            Some(_) => return Err(corrupt_block(number)),
             None => {}
         }
     }
 }
 
 /// Adds a block's records to `replay` and counts them. For the last block, returns the record count in the trailer.
-pub(crate) fn restore_block(replay: &mut Replay, mut rest: &[u8], count: &mut u64) -> io::Result<Option<u64>> {
+pub(crate) fn restore_block(replay: &mut Replay, mut rest: &[u8], record_count: &mut u64) -> io::Result<Option<u64>> {
     while let Some((length, tail)) = rest.split_first_chunk() {
         let (bytes, remainder) =
             tail.split_at_checked(u32::from_be_bytes(*length) as usize).ok_or(io::ErrorKind::InvalidData)?;
         rest = remainder;
         match decode(bytes).map_err(io::Error::other)? {
             Record::End { records } => return Ok(Some(records)),
-            record => restore(replay, record)?,
+            record => restore_record(replay, record)?,
         }
-        *count += 1;
+        *record_count += 1;
     }
     Ok(None)
 }
 
 /// Reads up to `length` bytes. Allocates only for the bytes that exist, so a corrupt length is harmless.
-fn take(input: &mut impl Read, length: u32) -> io::Result<Vec<u8>> {
+fn read_up_to(input: &mut impl Read, length: u32) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     input.take(length.into()).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
-fn block(input: &mut impl Read, format: &[u8], number: u64) -> io::Result<Vec<u8>> {
-    let head = take(input, 8)?;
-    let ([length, expected], _) = head.as_chunks::<4>() else { return Err(damaged(number)) };
-    let payload = take(input, u32::from_be_bytes(*length).min(MAX_BLOCK))?;
+fn read_block(input: &mut impl Read, format: &[u8], number: u64) -> io::Result<Vec<u8>> {
+    let header = read_up_to(input, 8)?;
+    let ([length, expected], _) = header.as_chunks::<4>() else { return Err(corrupt_block(number)) };
+    let payload = read_up_to(input, u32::from_be_bytes(*length).min(MAX_BLOCK_BYTES))?;
     let mut checksum = crc32fast::Hasher::new();
     for part in [format, &number.to_be_bytes(), length, &payload] {
         checksum.update(part);
     }
-    if checksum.finalize().to_be_bytes() == *expected { Ok(payload) } else { Err(damaged(number)) }
+    if checksum.finalize().to_be_bytes() == *expected { Ok(payload) } else { Err(corrupt_block(number)) }
 }
 
 fn put(replay: &mut Replay, kind: &str, fields: &impl Serialize) -> io::Result<()> {
-    replay.state.edit(0, &record(kind, fields)).map(drop).map_err(io::Error::other)
+    replay.state.edit(0, &put_record(kind, fields)).map(drop).map_err(io::Error::other)
 }
 
-fn restore(replay: &mut Replay, record: Record) -> io::Result<()> {
+fn restore_record(replay: &mut Replay, record: Record) -> io::Result<()> {
     match record {
         Record::Head(head) => {
             replay.stamp = head["stamp"].as_u64().unwrap_or(0);
             replay.dedup.evicted_ms = head["forgotten_ms"].as_u64().unwrap_or(0);
-            let cluster = records::cluster(head["cluster"].clone());
-            let more = json!({"cluster": cluster, "remembered": longshore_state::REMEMBERED, "forgotten": 1});
-            put(replay, "head", &records::with(head, more))
+            let cluster = records::convert_cluster(head["cluster"].clone());
+            let new_fields =
+                json!({"cluster": cluster, "remembered": longshore_state::DEFAULT_DEDUP_CAPACITY, "forgotten": 1});
+            put(replay, "head", &records::with_fields(head, new_fields))
         }
         Record::Ring(ring) => put(replay, "ring", &ring),
         Record::Verifier(verifier) => {
-            let created = replay.state.cluster().map_or(0, |cluster| cluster.founded_ms);
+            let created = replay.state.cluster().map_or(0, |cluster| cluster.created_ms);
             let secrets = json!([{"number": 1, "verifier": verifier, "created_ms": created}]);
             let fields =
                 json!({"name": verifier.credential, "role": verifier.role, "secrets": secrets, "created_ms": created});
@@ -147,16 +148,18 @@ fn restore(replay: &mut Replay, record: Record) -> io::Result<()> {
         }
         Record::Credential(credential) => put(replay, "credential", &credential),
         Record::Token(token) => put(replay, "token", &token),
-        Record::Node(node) => put(replay, "node", &records::node(node)),
+        Record::Node(node) => put(replay, "node", &records::convert_node(node)),
         Record::Resting(short_id) => put(replay, "reserved", &short_id),
         Record::Lease(lease) => put(replay, "lease", &lease),
         Record::Kv(entry) => put(replay, "kv", &entry),
         Record::App { versions } => versions.values().try_for_each(|version| put(replay, "app_version", version)),
-        Record::Instance(instance) => put(replay, "instance", &records::instance(instance)),
+        Record::Instance(instance) => put(replay, "instance", &records::convert_instance(instance)),
         Record::Task(task) => {
             let instance = task["instance"].as_str().and_then(|name| replay.state.instance(name));
-            let task =
-                records::task(task, instance.ok_or_else(|| io::Error::other("a task refers to an unknown instance"))?)?;
+            let task = records::convert_task(
+                task,
+                instance.ok_or_else(|| io::Error::other("a task refers to an unknown instance"))?,
+            )?;
             put(replay, "task", &task)
         }
         Record::Outcome { request, outcome } => {

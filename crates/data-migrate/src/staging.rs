@@ -6,16 +6,16 @@
 //! before-migration/   the originals, which only the operator deletes
 //! ```
 
-use crate::list;
+use crate::list_dir;
 use longshore_storage::durable;
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
-const UNFINISHED: &str = "migrated.tmp";
-pub(crate) const STAGED: &str = "migrated";
-pub(crate) const ORIGINALS: &str = "before-migration";
+const TEMP_DIR: &str = "migrated.tmp";
+pub(crate) const STAGED_DIR: &str = "migrated";
+pub(crate) const ORIGINALS_DIR: &str = "before-migration";
 
 #[cfg(test)]
 thread_local! {
@@ -24,70 +24,70 @@ thread_local! {
 }
 
 /// A point at which tests can simulate a crash.
-fn step() -> io::Result<()> {
+fn crash_point() -> io::Result<()> {
     #[cfg(test)]
     STEPS_UNTIL_CRASH.set(STEPS_UNTIL_CRASH.get().checked_sub(1).ok_or_else(|| io::Error::other("simulated crash"))?);
     Ok(())
 }
 
-pub(crate) fn is_staged(folder: &Path) -> bool {
-    folder.join(STAGED).is_dir()
+pub(crate) fn is_staged(dir: &Path) -> bool {
+    dir.join(STAGED_DIR).is_dir()
 }
 
-pub(crate) fn make_folder(path: &Path) -> io::Result<()> {
-    step()?;
+pub(crate) fn create_dir(path: &Path) -> io::Result<()> {
+    crash_point()?;
     DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     path.parent().map_or(Ok(()), durable::sync)
 }
 
 pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    step()?;
+    crash_point()?;
     fs::rename(from, to)?;
     [to, from].iter().filter_map(|path| path.parent()).try_for_each(durable::sync)
 }
 
 /// Calls `write` to fill an empty directory with synced files, unless an earlier attempt has already staged them.
-pub(crate) fn stage(folder: &Path, write: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
-    if is_staged(folder) {
+pub(crate) fn stage(dir: &Path, write: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+    if is_staged(dir) {
         return Ok(());
     }
     // Preserve the originals of an earlier migration that the operator rolled back.
-    let originals = folder.join(ORIGINALS);
-    let mut numbered_paths = (1..).map(|number| folder.join(format!("{ORIGINALS}.{number}")));
+    let originals = dir.join(ORIGINALS_DIR);
+    let mut numbered_paths = (1..).map(|number| dir.join(format!("{ORIGINALS_DIR}.{number}")));
     if originals.exists()
         && let Some(free_path) = numbered_paths.find(|path| !path.exists())
     {
         rename(&originals, &free_path)?;
     }
-    let unfinished = folder.join(UNFINISHED);
-    durable::remove(&unfinished)?;
-    make_folder(&unfinished)?;
-    if let Err(error) = write(&unfinished) {
+    let temp_dir = dir.join(TEMP_DIR);
+    durable::remove_dir_all(&temp_dir)?;
+    create_dir(&temp_dir)?;
+    if let Err(error) = write(&temp_dir) {
         // Free the space, which the old build needs in order to restart on a full disk.
-        let _ = durable::remove(&unfinished);
+        let _ = durable::remove_dir_all(&temp_dir);
         return Err(error);
     }
-    durable::sync(&unfinished)?;
-    rename(&unfinished, &folder.join(STAGED))
+    durable::sync(&temp_dir)?;
+    rename(&temp_dir, &dir.join(STAGED_DIR))
 }
 
-/// Moves a directory entry into [`ORIGINALS`], if it exists.
-pub(crate) fn retire(folder: &Path, name: impl AsRef<Path>) -> io::Result<()> {
-    if folder.join(&name).symlink_metadata().is_err() {
+/// Moves a directory entry into [`ORIGINALS_DIR`], if it exists.
+pub(crate) fn move_to_originals(dir: &Path, name: impl AsRef<Path>) -> io::Result<()> {
+    if dir.join(&name).symlink_metadata().is_err() {
         return Ok(());
     }
-    make_folder(&folder.join(ORIGINALS))?;
-    rename(&folder.join(&name), &folder.join(ORIGINALS).join(&name))
+    create_dir(&dir.join(ORIGINALS_DIR))?;
+    rename(&dir.join(&name), &dir.join(ORIGINALS_DIR).join(&name))
 }
 
 /// Moves the staged entries into place.
-pub(crate) fn commit(folder: &Path) -> io::Result<()> {
-    for new in list(&folder.join(STAGED))? {
-        let name = new.file_name().unwrap_or_default();
-        retire(folder, name)?;
-        rename(&new, &folder.join(name))?;
+pub(crate) fn commit(dir: &Path) -> io::Result<()> {
+    for staged in list_dir(&dir.join(STAGED_DIR))? {
+        let name = staged.file_name().unwrap_or_default();
+        move_to_originals(dir, name)?;
+        rename(&staged, &dir.join(name))?;
     }
-    step()?;
-    fs::remove_dir(folder.join(STAGED))?;
-    durable::sync(folder)
+    crash_point()?;
+    fs::remove_dir(dir.join(STAGED_DIR))?;
+    durable::sync(dir)
 }

@@ -14,15 +14,15 @@ use tempfile::TempDir;
 
 /// Unpacks the given members of the fixture archive, or all of them if the list is empty.
 fn fixture(members: &[&str]) -> TempDir {
-    let folder = TempDir::new().unwrap();
+    let dir = TempDir::new().unwrap();
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/650837d.tar.gz");
     assert!(
-        Command::new("tar").args(["-xmzf", archive, "-C"]).arg(folder.path()).args(members).status().unwrap().success()
+        Command::new("tar").args(["-xmzf", archive, "-C"]).arg(dir.path()).args(members).status().unwrap().success()
     );
-    folder
+    dir
 }
 
-fn json_file(path: &Path) -> Value {
+fn read_json(path: &Path) -> Value {
     serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
 }
 
@@ -34,11 +34,11 @@ fn dump(state: &State) -> String {
 }
 
 /// Reads all files under a directory, recursively.
-fn tree(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+fn read_tree(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     let mut paths = vec![root.to_owned()];
     while let Some(path) = paths.pop() {
-        paths.extend(crate::list(&path).unwrap());
+        paths.extend(crate::list_dir(&path).unwrap());
         if path.is_file() {
             files.insert(path.strip_prefix(root).unwrap().to_owned(), std::fs::read(&path).unwrap());
         }
@@ -47,18 +47,18 @@ fn tree(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 /// Interrupts the migration of a fresh copy after 0, 1, 2, … steps, resumes it, and calls `check` on each result.
-fn interrupt_everywhere(member: &str, check: impl Fn(&Path)) {
+fn interrupt_at_every_step(member: &str, check: impl Fn(&Path)) {
     let root = fixture(&[member]);
     for steps in 0_usize.. {
-        let folder = root.path().join(steps.to_string());
-        assert!(Command::new("cp").arg("-R").arg(root.path().join(member)).arg(&folder).status().unwrap().success());
+        let dir = root.path().join(steps.to_string());
+        assert!(Command::new("cp").arg("-R").arg(root.path().join(member)).arg(&dir).status().unwrap().success());
         STEPS_UNTIL_CRASH.set(steps);
-        let first = crate::data_folder(&folder);
+        let first_attempt = crate::migrate_data_dir(&dir);
         STEPS_UNTIL_CRASH.set(usize::MAX);
-        crate::data_folder(&folder).unwrap();
-        check(&folder);
-        std::fs::remove_dir_all(&folder).unwrap();
-        if first.is_ok() {
+        crate::migrate_data_dir(&dir).unwrap();
+        check(&dir);
+        std::fs::remove_dir_all(&dir).unwrap();
+        if first_attempt.is_ok() {
             return assert!(steps > 8, "only {steps} steps");
         }
     }

@@ -9,7 +9,7 @@
 mod log;
 mod processes;
 
-use crate::{list, records, staging};
+use crate::{list_dir, records, staging};
 use longshore_storage::FileLock;
 use longshore_storage::durable;
 use longshore_wire::app::check_name;
@@ -20,16 +20,16 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-const RECORD: &str = "task.json";
-const DATA: &str = "data";
+const RECORD_FILE: &str = "task.json";
+const DATA_DIR: &str = "data";
 /// The app name used for a stopped task that left no record. The instance's next task takes over the directory.
 const UNKNOWN_APP: &str = "unknown.app";
 
 /// The old `task.json`.
 #[derive(Deserialize)]
-struct Record {
+struct TaskRecord {
     spec: Value,
-    step: Step,
+    step: TaskPhase,
     runs: u32,
     exit_code: Option<i32>,
     since_ms: u64,
@@ -38,91 +38,91 @@ struct Record {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Step {
+enum TaskPhase {
     Waiting,
     Starting,
     Running { process: processes::Process },
-    Stopping { process: processes::Process, then: Then },
+    Stopping { process: processes::Process, then: AfterStop },
     Ended { state: TaskState },
 }
 
 /// What the old worker would have done once the task had stopped: remove it, replace it, or leave it stopped.
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Then {
+enum AfterStop {
     Forget,
     Replace(Value),
     Rest,
 }
 
-pub(crate) fn migrate(folder: &Path) -> io::Result<()> {
+pub(crate) fn migrate(dir: &Path) -> io::Result<()> {
     let old_tasks = || {
-        let mut tasks = list(&folder.join("tasks")).unwrap_or_default();
-        tasks.retain(|task| staging::is_staged(task) || task.join("log").is_file() || read(task).is_some());
+        let mut tasks = list_dir(&dir.join("tasks")).unwrap_or_default();
+        tasks.retain(|task| staging::is_staged(task) || task.join("log").is_file() || read_record(task).is_some());
         tasks
     };
     if old_tasks().is_empty() {
         return Ok(());
     }
-    let lock = File::options().create(true).append(true).open(folder.join("worker.lock"))?;
-    let _lock = FileLock::acquire(lock)
+    let lock_file = File::options().create(true).append(true).open(dir.join("worker.lock"))?;
+    let _lock = FileLock::acquire(lock_file)
         .map_err(|_| io::Error::other("another process uses this data directory; stop it first"))?;
     let tasks = old_tasks();
-    tracing::info!(dir = %folder.display(), tasks = tasks.len(), "migrating a worker's data from build 650837d");
+    tracing::info!(dir = %dir.display(), tasks = tasks.len(), "migrating a worker's data from build 650837d");
     // Old tasks outlive their worker. They have no guard process and use the old data path, so they must be restarted.
-    let recorded = tasks.iter().filter_map(|task| match read(task)?.step {
-        Step::Running { process } | Step::Stopping { process, .. } => Some(process),
+    let recorded = tasks.iter().filter_map(|task| match read_record(task)?.step {
+        TaskPhase::Running { process } | TaskPhase::Stopping { process, .. } => Some(process),
         _ => None,
     });
     processes::stop(recorded.collect(), &tasks)?;
     tasks.iter().try_for_each(|task| migrate_task(task))
 }
 
-fn read(task: &Path) -> Option<Record> {
-    serde_json::from_slice(&fs::read(task.join(RECORD)).ok()?).ok()
+fn read_record(task: &Path) -> Option<TaskRecord> {
+    serde_json::from_slice(&fs::read(task.join(RECORD_FILE)).ok()?).ok()
 }
 
 fn migrate_task(task: &Path) -> io::Result<()> {
-    staging::stage(task, |to| {
-        log::convert(task, &to.join("log"))?;
-        staging::make_folder(&to.join(DATA))?;
-        let Some(record) = read(task).map(convert) else { return Ok(()) };
-        durable::replace(to, RECORD, |out| Ok(serde_json::to_writer_pretty(out, &record)?))
+    staging::stage(task, |target| {
+        log::convert(task, &target.join("log"))?;
+        staging::create_dir(&target.join(DATA_DIR))?;
+        let Some(record) = read_record(task).map(convert_record) else { return Ok(()) };
+        durable::replace_file(target, RECORD_FILE, |out| Ok(serde_json::to_writer_pretty(out, &record)?))
     })?;
     // `data` is committed before `task.json`, so the old record is still in place as long as the staged `data` exists.
-    let staged = task.join(staging::STAGED).join(DATA);
-    if staged.exists() && task.join(DATA).symlink_metadata().is_ok() {
-        let spec = read(task).map(|record| record.spec).unwrap_or_default();
+    let staged = task.join(staging::STAGED_DIR).join(DATA_DIR);
+    if staged.exists() && task.join(DATA_DIR).symlink_metadata().is_ok() {
+        let spec = read_record(task).map(|record| record.spec).unwrap_or_default();
         let app = spec["app"].as_str().filter(|app| check_name("app", app).is_ok());
-        staging::rename(&task.join(DATA), &staged.join(app.unwrap_or(UNKNOWN_APP)))?;
+        staging::rename(&task.join(DATA_DIR), &staged.join(app.unwrap_or(UNKNOWN_APP)))?;
     }
-    staging::retire(task, "log.1")?;
+    staging::move_to_originals(task, "log.1")?;
     staging::commit(task)
 }
 
 /// Converts the record to the format of release 0.1.0, for a task that has no running process.
-fn convert(old: Record) -> Value {
-    let Record { mut spec, step, runs, exit_code, since_ms, message } = old;
-    let leaves = matches!(step, Step::Stopping { then: Then::Forget, .. });
+fn convert_record(old: TaskRecord) -> Value {
+    let TaskRecord { mut spec, step, runs, exit_code, since_ms, message } = old;
+    let is_being_removed = matches!(step, TaskPhase::Stopping { then: AfterStop::Forget, .. });
     let mut since = None;
     let progress = match step {
-        Step::Stopping { then: Then::Replace(next), .. } => {
+        TaskPhase::Stopping { then: AfterStop::Replace(next), .. } => {
             spec = next;
             json!({"restarts": 0, "is_restart": false, "exit_code": null})
         }
-        Step::Ended { state } => {
-            let result = records::task_state(state, exit_code, message.as_ref());
+        TaskPhase::Ended { state } => {
+            let result = records::convert_task_state(state, exit_code, message.as_ref());
             since = Some((result, since_ms));
             json!({"result": result, "message": message})
         }
-        Step::Starting | Step::Running { .. } | Step::Stopping { .. } if spec["restart"] == "never" => {
+        TaskPhase::Starting | TaskPhase::Running { .. } | TaskPhase::Stopping { .. } if spec["restart"] == "never" => {
             json!({"result": TaskState::Stopped, "message": "stopped with its worker; its restart policy is never"})
         }
         _ => json!({}),
     };
     let history =
         json!({"restarts": runs.saturating_sub(1), "is_restart": runs > 0, "failures": 0, "exit_code": exit_code});
-    let spec = records::with(spec, json!({"ready": {"after": 1000}}));
-    let task = json!({"spec": spec, "leaves": leaves, "run": null, "history": records::with(history, progress), "since": since});
+    let spec = records::with_fields(spec, json!({"ready": {"after": 1000}}));
+    let task = json!({"spec": spec, "leaves": is_being_removed, "run": null, "history": records::with_fields(history, progress), "since": since});
     json!({"format": 1, "task": task})
 }

@@ -62,7 +62,7 @@ pub const fn node_state(state: longshore_wire::task::NodeState) -> longshore_api
 }
 
 /// Converts the description of an instance that no other worker can take over to the API's type.
-pub fn stranded(stranded: longshore_wire::drain::Stranded) -> longshore_api::nodes::Stranded {
-    let longshore_wire::drain::Stranded { instance, remaining, reason } = stranded;
+pub fn stranded(stranded: longshore_wire::drain::StrandedInstance) -> longshore_api::nodes::Stranded {
+    let longshore_wire::drain::StrandedInstance { instance, remaining, reason } = stranded;
     longshore_api::nodes::Stranded { instance, remaining, reason }
 }

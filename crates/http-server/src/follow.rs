@@ -6,7 +6,7 @@
 
 mod encode;
 
-pub use encode::{event, line};
+pub use encode::{write_event, write_line};
 
 use crate::Problem;
 use axum::body::Body;
@@ -22,8 +22,8 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 /// A silent stream sends a keep-alive at this interval. Proxies commonly close idle connections after 30 or 60 s.
-pub const KEEP_ALIVE: Duration = Duration::from_secs(10);
-const SSE: &str = "text/event-stream";
+pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const SSE_MEDIA_TYPE: &str = "text/event-stream";
 
 /// A sequence of items that clients can stream from a position.
 pub trait Feed: Send + 'static {
@@ -31,10 +31,12 @@ pub trait Feed: Send + 'static {
     type Position: Send + Sync + 'static;
 
     /// Encodes a bounded number of items after `position`. It may wait, and is not cancelled by keep-alives.
-    fn read(&mut self, position: &Self::Position)
-    -> impl Future<Output = Result<Step<Self::Position>, Failure>> + Send;
+    fn read(
+        &mut self,
+        position: &Self::Position,
+    ) -> impl Future<Output = Result<ReadResult<Self::Position>, Failure>> + Send;
 
-    /// Waits after [`Step::CaughtUp`] until there may be more items. Returning `false` ends the stream.
+    /// Waits after [`ReadResult::CaughtUp`] until there may be more items. Returning `false` ends the stream.
     fn changed(&mut self) -> impl Future<Output = bool> + Send {
         async { false }
     }
@@ -42,7 +44,7 @@ pub trait Feed: Send + 'static {
 
 /// The result of [`Feed::read`].
 #[derive(Debug)]
-pub enum Step<P> {
+pub enum ReadResult<P> {
     /// Encoded items or a gap, and the position after them. The bytes are empty if all items were filtered out.
     Next(Bytes, P),
     /// There are no more items at the moment.
@@ -54,20 +56,20 @@ pub enum Step<P> {
 /// Builds a streaming response.
 #[derive(Debug)]
 #[must_use]
-pub struct Follower {
+pub struct StreamBuilder {
     media_type: &'static str,
     stop: CancellationToken,
     first: Bytes,
     keep_alive: &'static str,
-    /// [`KEEP_ALIVE`], except in tests.
+    /// [`KEEP_ALIVE_INTERVAL`], except in tests.
     interval: Duration,
 }
 
-impl Follower {
+impl StreamBuilder {
     /// Streams server-sent events. On an error or `stop`, the body ends normally and the client resumes with
     /// `Last-Event-ID`.
     pub fn events(stop: &CancellationToken) -> Self {
-        Self { media_type: SSE, ..Self::raw(stop) }.keep_alive(": keep-alive\n\n")
+        Self { media_type: SSE_MEDIA_TYPE, ..Self::raw(stop) }.keep_alive(": keep-alive\n\n")
     }
 
     /// Streams JSON lines. On an error or `stop`, the body is aborted so that the client cannot mistake it for
@@ -76,14 +78,14 @@ impl Follower {
         Self { media_type: "application/x-ndjson", ..Self::raw(stop) }
     }
 
-    /// Streams raw bytes. The body is aborted as for [`Follower::lines`].
+    /// Streams raw bytes. The body is aborted as for [`StreamBuilder::lines`].
     pub fn raw(stop: &CancellationToken) -> Self {
         Self {
             media_type: "application/octet-stream",
             stop: stop.clone(),
             first: Bytes::new(),
             keep_alive: "",
-            interval: KEEP_ALIVE,
+            interval: KEEP_ALIVE_INTERVAL,
         }
     }
 
@@ -92,7 +94,7 @@ impl Follower {
         Self { first: chunk.into(), ..self }
     }
 
-    /// Sets the text to send after each [`KEEP_ALIVE`] of silence. For JSON lines use a space, which every parser
+    /// Sets the text to send after each [`KEEP_ALIVE_INTERVAL`] of silence. For JSON lines use a space, which every parser
     /// skips.
     pub fn keep_alive(self, filler: &'static str) -> Self {
         Self { keep_alive: filler, ..self }
@@ -104,14 +106,14 @@ impl Follower {
             let Some((mut feed, mut position)) = reader else { return Ok(None) };
             loop {
                 match feed.read(&position).await? {
-                    Step::Next(chunk, next) if chunk.is_empty() => {
+                    ReadResult::Next(chunk, next) if chunk.is_empty() => {
                         position = next;
                         tokio::task::yield_now().await;
                     }
-                    Step::Next(chunk, next) => return Ok(Some((chunk, Some((feed, next))))),
-                    Step::Last(chunk) => return Ok(Some((chunk, None))),
-                    Step::CaughtUp if feed.changed().await => {}
-                    Step::CaughtUp => return Ok(None),
+                    ReadResult::Next(chunk, next) => return Ok(Some((chunk, Some((feed, next))))),
+                    ReadResult::Last(chunk) => return Ok(Some((chunk, None))),
+                    ReadResult::CaughtUp if feed.changed().await => {}
+                    ReadResult::CaughtUp => return Ok(None),
                 }
             }
         }))
@@ -133,7 +135,7 @@ impl Follower {
         self.keep_alive(":\n\n").stream(stream::unfold(value, move |mut value| async move {
             value.changed().await.ok()?;
             let mut out = Vec::new();
-            encode::frame(&mut out, name, None, &describe(&value.borrow_and_update()));
+            encode::write_frame(&mut out, name, None, &describe(&value.borrow_and_update()));
             Some((out.into(), value))
         }))
     }
@@ -149,7 +151,7 @@ impl Follower {
                 () = sleep(interval), if !keep_alive.is_empty() => Ok(Some(keep_alive.into())),
             };
             match next {
-                Err(_) if media_type == SSE => Ok(None),
+                Err(_) if media_type == SSE_MEDIA_TYPE => Ok(None),
                 next => next.map(|next| next.map(|chunk| (chunk, (chunks, stopped)))),
             }
         });

@@ -1,6 +1,6 @@
 //! Decodes a request into the types that its route declares.
 
-use crate::{Problem, Received, json};
+use crate::{BufferedRequest, Problem, json};
 use axum::body::Body;
 use axum::extract::Query;
 use axum::http::Uri;
@@ -28,10 +28,10 @@ impl<const N: usize, Q: DeserializeOwned + 'static, B> Input<N, Q, B> {
         self.parts.extensions.get().cloned().expect("the server adds this extension to every request")
     }
 
-    pub(crate) fn parse<F: FromBody<Value = B>>(spec: &Spec, received: Received) -> Result<Self, Problem> {
+    pub(crate) fn parse<F: FromBody<Value = B>>(spec: &Spec, received: BufferedRequest) -> Result<Self, Problem> {
         let (parts, body) = received.request.into_parts();
         let mut path = [const { String::new() }; N];
-        parameters(spec.path, parts.uri.path(), &mut path)?;
+        decode_path_parameters(spec.path, parts.uri.path(), &mut path)?;
         // A route that declares no query type ignores the query string.
         let uri = if TypeId::of::<Q>() == TypeId::of::<()>() { &Uri::default() } else { &parts.uri };
         let Query(query) = Query::try_from_uri(uri).map_err(|error| Problem::invalid(error.body_text()))?;
@@ -40,13 +40,13 @@ impl<const N: usize, Q: DeserializeOwned + 'static, B> Input<N, Q, B> {
             && spec.path != kv::GET.spec().path
             && Query::<ReadQuery>::try_from_uri(uri).is_ok_and(|query| query.consistency == Consistency::Cached)
         {
-            return Err(crate::kv::not_cached().into());
+            return Err(crate::kv::cached_read_unsupported().into());
         }
         Ok(Self { path, query, body: F::decode(received.bytes, body)?, parts })
     }
 }
 
-fn parameters(pattern: &str, path: &str, values: &mut [String]) -> Result<(), Problem> {
+fn decode_path_parameters(pattern: &str, path: &str, values: &mut [String]) -> Result<(), Problem> {
     let segments = pattern.split('/').zip(path.splitn(pattern.split('/').count(), '/'));
     for ((name, text), value) in segments.filter(|(name, _)| name.starts_with('{')).zip(values) {
         let invalid = |_| {

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 /// # Errors
 /// Fails if the body is not a JSON object of type `T`.
 pub fn json<T: DeserializeOwned>(body: &Bytes) -> Result<T, Problem> {
-    let body: &[u8] = if body.is_empty() { b"{}" } else { longshore_input::without_bom(body) };
+    let body: &[u8] = if body.is_empty() { b"{}" } else { longshore_input::strip_bom(body) };
     // serde would also accept an array of the field values.
     if body.trim_ascii_start().first() == Some(&b'[') {
         return Err(Problem::invalid("invalid request body: expected a JSON object, not an array"));
@@ -33,8 +33,8 @@ mod tests {
         assert_eq!(json::<Body>(&Bytes::from_static(b"")).unwrap().name, "");
         assert_eq!(json::<Body>(&Bytes::from_static(b"{\"name\":\"a\"}")).unwrap().name, "a");
         assert_eq!(json::<Body>(&Bytes::from("\u{feff}{\"name\":\"a\"} \r\n")).unwrap().name, "a");
-        for wrong in ["nonsense", "{\"nam\":\"a\"}", "[]", "{} {}"] {
-            assert!(json::<Body>(&Bytes::from_static(wrong.as_bytes())).is_err(), "{wrong}");
+        for invalid in ["nonsense", "{\"nam\":\"a\"}", "[]", "{} {}"] {
+            assert!(json::<Body>(&Bytes::from_static(invalid.as_bytes())).is_err(), "{invalid}");
         }
     }
 }

@@ -12,14 +12,14 @@ use crate::{Input, Problem, Reply, Routes, convert};
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderName, header};
-use headers::condition;
+use headers::parse_condition;
 use longshore_api::kv::{self, Encoding, Entry, KeyDeleted, KeyList, KeyWritten, KeysQuery, PutQuery};
 use longshore_api::{Empty, Json, Raw, ReadQuery};
-use longshore_wire::kv::{Consistency, KvEntry, KvReply, KvRequest, MAX_LIST, MAX_VALUE, WriteId};
+use longshore_wire::kv::{Consistency, KvEntry, KvReply, KvRequest, MAX_LIST_ENTRIES, MAX_VALUE_BYTES, WriteId};
 use longshore_wire::{Code, Failure, RequestId};
 
 const REVISION: HeaderName = HeaderName::from_static(kv::REVISION);
-const CREATED: HeaderName = HeaderName::from_static(kv::CREATED_REVISION);
+const CREATED_REVISION: HeaderName = HeaderName::from_static(kv::CREATED_REVISION);
 const LEASE: HeaderName = HeaderName::from_static(kv::LEASE);
 const STALE: HeaderName = HeaderName::from_static(kv::STALE);
 /// Set to `local` on a response that may be stale. Other responses omit this header.
@@ -32,21 +32,21 @@ pub trait Store: Clone + Send + Sync + 'static {
     -> impl Future<Output = Result<KvReply, Failure>> + Send;
 
     /// Reads a key with `consistency=cached`. Only workers have a cache, so the default implementation fails.
-    fn cached(&self, _key: &str) -> impl Future<Output = Result<Cached, Failure>> + Send {
-        async { Err(not_cached()) }
+    fn read_cached(&self, _key: &str) -> impl Future<Output = Result<CachedRead, Failure>> + Send {
+        async { Err(cached_read_unsupported()) }
     }
 }
 
 /// The result of a read with `consistency=cached`.
 #[derive(Debug)]
-pub struct Cached {
+pub struct CachedRead {
     /// `None` if the key does not exist.
     pub entry: Option<KvEntry>,
     /// The age in seconds if the entry came from the cache. `None` if it came from the cluster.
-    pub stale: Option<u64>,
+    pub stale_secs: Option<u64>,
 }
 
-pub(crate) fn not_cached() -> Failure {
+pub(crate) fn cached_read_unsupported() -> Failure {
     Failure::new(Code::Invalid, "consistency: `cached` works only for GET /v1/kv/KEY on a task's socket")
 }
 
@@ -55,16 +55,16 @@ pub fn routes<S: Store>(store: S) -> Routes<S> {
     Routes::new(store)
         .add(kv::LIST, list)
         .add(kv::GET, read)
-        .add_limited(kv::PUT, MAX_VALUE, write)
+        .add_limited(kv::PUT, MAX_VALUE_BYTES, write)
         .add(kv::DELETE, delete)
-        .add_limited(kv::TXN, txn::MAX_BODY, txn::txn)
+        .add_limited(kv::TXN, txn::MAX_BODY_BYTES, txn::txn)
 }
 
 async fn read<S: Store>(State(store): State<S>, input: Input<1, ReadQuery>) -> Result<Reply<Raw>, Problem> {
     let [key] = input.path;
     let consistency = convert::consistency(input.query.consistency);
     let (reply, stale) = if input.query.consistency == longshore_api::Consistency::Cached {
-        store.cached(&key).await.map(|cached| (KvReply::Entry(cached.entry), cached.stale))?
+        store.read_cached(&key).await.map(|cached| (KvReply::Entry(cached.entry), cached.stale_secs))?
     } else {
         (store.request(None, KvRequest::Get { key: key.clone(), consistency }).await?, None)
     };
@@ -72,9 +72,9 @@ async fn read<S: Store>(State(store): State<S>, input: Input<1, ReadQuery>) -> R
         KvReply::Entry(Some(entry)) => Reply::stream((entry.lease.map(|lease| [(LEASE, lease)]), entry.value))
             .header(header::ETAG, format_args!("\"{}\"", entry.revision))
             .header(REVISION, entry.revision)
-            .header(CREATED, entry.created_revision),
+            .header(CREATED_REVISION, entry.created_revision),
         KvReply::Entry(None) => Reply::stream(Problem::key_not_found(&key)),
-        other => return Err(unexpected(&other)),
+        other => return Err(unexpected_reply(&other)),
     };
     Ok(match stale {
         Some(seconds) => reply.header(STALE, seconds),
@@ -83,18 +83,22 @@ async fn read<S: Store>(State(store): State<S>, input: Input<1, ReadQuery>) -> R
 }
 
 /// Resolves the `lease` parameter: either a lease id, or a duration such as `30s` for which a new lease is granted.
-async fn lease_of(store: &impl Store, write: Option<WriteId>, text: Option<String>) -> Result<Option<u64>, Problem> {
+async fn resolve_lease(
+    store: &impl Store,
+    write: Option<WriteId>,
+    text: Option<String>,
+) -> Result<Option<u64>, Problem> {
     let Some(text) = text else { return Ok(None) };
     if let Ok(id) = text.parse() {
         return Ok(Some(id));
     }
-    let wrong = |why| Problem::invalid(format!("lease: '{text}' is neither a lease id nor a duration: {why}"));
-    let ttl_ms = longshore_input::duration(&text).map_err(wrong)?.as_millis().try_into().unwrap_or(u64::MAX);
+    let invalid = |reason| Problem::invalid(format!("lease: '{text}' is neither a lease id nor a duration: {reason}"));
+    let ttl_ms = longshore_input::parse_duration(&text).map_err(invalid)?.as_millis().try_into().unwrap_or(u64::MAX);
     // Derive the grant's id from the write's id, so that a retried write does not grant a second lease.
     let id = write.map(|write| WriteId { id: RequestId::from_u128(!write.id.as_u128()), ..write });
     match store.request(id, KvRequest::Grant { ttl_ms }).await? {
         KvReply::Granted(lease) => Ok(Some(lease)),
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_reply(&other)),
     }
 }
 
@@ -103,38 +107,38 @@ async fn write<S: Store>(
     Input { path: [key], query, body, parts }: Input<1, PutQuery, Bytes>,
 ) -> Result<Reply<Json<KeyWritten>>, Problem> {
     let id = write_id(&parts.headers)?;
-    let expect = condition(&parts.headers)?;
-    let lease = lease_of(&store, id, query.lease).await?;
+    let expect = parse_condition(&parts.headers)?;
+    let lease = resolve_lease(&store, id, query.lease).await?;
     match store.request(id, KvRequest::Put { key: key.clone(), value: body.into(), lease, expect }).await? {
         KvReply::Written { revision, created } => {
             Ok(Reply::json(&KeyWritten { key, revision, created }).header(REVISION, revision))
         }
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_reply(&other)),
     }
 }
 
 async fn delete<S: Store>(State(store): State<S>, input: Input<1, Empty>) -> Result<Reply<Json<KeyDeleted>>, Problem> {
     let [key] = input.path;
     let headers = input.parts.headers;
-    let request = KvRequest::Delete { key: key.clone(), expect: condition(&headers)? };
+    let request = KvRequest::Delete { key: key.clone(), expect: parse_condition(&headers)? };
     match store.request(write_id(&headers)?, request).await? {
         KvReply::Deleted { revision, existed } => {
             Ok(Reply::json(&KeyDeleted { key, revision, existed }).header(REVISION, revision))
         }
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_reply(&other)),
     }
 }
 
 async fn list<S: Store>(State(store): State<S>, input: Input<0, KeysQuery>) -> Result<Reply<Json<KeyList>>, Problem> {
     let KeysQuery { prefix, after, limit, consistency } = input.query;
-    let limit = limit.unwrap_or(MAX_LIST);
+    let limit = limit.unwrap_or(MAX_LIST_ENTRIES);
     let consistency = convert::consistency(consistency);
     match store.request(None, KvRequest::List { prefix, after, limit, consistency }).await? {
         KvReply::Entries { entries, more, revision } => {
-            let list = KeyList { entries: entries.into_iter().map(entry_json).collect(), more, revision };
+            let list = KeyList { entries: entries.into_iter().map(api_entry).collect(), more, revision };
             Ok(mark_stale(Reply::json(&list).header(REVISION, revision), consistency))
         }
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_reply(&other)),
     }
 }
 
@@ -142,11 +146,11 @@ fn mark_stale<R>(reply: Reply<R>, consistency: Consistency) -> Reply<R> {
     if consistency == Consistency::Local { reply.header(CONSISTENCY, "local") } else { reply }
 }
 
-fn unexpected(reply: &KvReply) -> Problem {
+fn unexpected_reply(reply: &KvReply) -> Problem {
     Failure::unknown(Code::Internal, format!("unexpected reply from the store: {reply:?}")).into()
 }
 
-fn entry_json(KvEntry { key, value, revision, created_revision, lease }: KvEntry) -> Entry {
+fn api_entry(KvEntry { key, value, revision, created_revision, lease }: KvEntry) -> Entry {
     let (value, encoding) = Encoding::encode(value);
     Entry { key, value, encoding, revision, created_revision, lease }
 }

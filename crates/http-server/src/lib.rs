@@ -5,7 +5,7 @@
 //! that the routes have parsed.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod caller;
+mod connection;
 pub mod convert;
 pub mod follow;
 mod input;
@@ -18,12 +18,12 @@ mod serve;
 pub mod topics;
 mod upgrade;
 
-pub use caller::Caller;
+pub use connection::ClientConnection;
 pub use input::{FromBody, Input};
 pub use json::json;
-pub use problem::{Problem, problem_from};
-pub use reply::{Reply, Responds, Streamed, page};
-pub use routes::{Endpoint, Received, Routes};
+pub use problem::{Problem, convert_rejection};
+pub use reply::{IntoReply, Reply, Streamed, paginate};
+pub use routes::{BufferedRequest, Endpoint, Routes};
 pub use serve::{Server, Socket};
 pub use upgrade::upgrade;
 

@@ -6,9 +6,9 @@ use axum::response::{IntoResponse, Response};
 use longshore_api::{ProblemReason, legacy};
 use longshore_wire::{Code, Failure};
 
-const PROBLEM: &str = "application/problem+json";
+const PROBLEM_MEDIA_TYPE: &str = "application/problem+json";
 /// Maximum size of an error text from axum that is passed on to the client.
-const MAX_TEXT: usize = 4096;
+const MAX_ERROR_TEXT_BYTES: usize = 4096;
 
 /// An error response.
 #[derive(Debug)]
@@ -65,7 +65,7 @@ impl IntoResponse for Problem {
             outcome: convert::outcome(self.failure.outcome),
         };
         let mut response = (self.status, axum::Json(body)).into_response();
-        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM));
+        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM_MEDIA_TYPE));
         if self.failure.code == Code::Busy {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
@@ -75,9 +75,9 @@ impl IntoResponse for Problem {
 
 /// Converts a client error from axum, such as an invalid query or an oversized body, to a problem. Returns all other
 /// responses unchanged.
-pub async fn problem_from(response: Response) -> Response {
+pub async fn convert_rejection(response: Response) -> Response {
     let status = response.status();
-    let is_problem = response.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == PROBLEM);
+    let is_problem = response.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == PROBLEM_MEDIA_TYPE);
     if is_problem || !status.is_client_error() {
         return response;
     }
@@ -87,7 +87,7 @@ pub async fn problem_from(response: Response) -> Response {
         StatusCode::METHOD_NOT_ALLOWED => Code::Unsupported,
         _ => Code::Invalid,
     };
-    let text = axum::body::to_bytes(response.into_body(), MAX_TEXT).await.unwrap_or_default();
+    let text = axum::body::to_bytes(response.into_body(), MAX_ERROR_TEXT_BYTES).await.unwrap_or_default();
     let detail = if text.is_empty() { status.to_string() } else { String::from_utf8_lossy(&text).into_owned() };
     Problem { failure: Failure::new(code, detail), status, reason: None }.into_response()
 }
@@ -100,7 +100,7 @@ mod tests {
     async fn problem_has_code_detail_and_outcome() {
         let response = Problem::from(Failure::unknown(Code::Timeout, "late")).into_response();
         assert_eq!(response.status(), StatusCode::GATEWAY_TIMEOUT);
-        assert_eq!(response.headers()[header::CONTENT_TYPE], PROBLEM);
+        assert_eq!(response.headers()[header::CONTENT_TYPE], PROBLEM_MEDIA_TYPE);
         let body = axum::body::to_bytes(response.into_body(), 4096).await.unwrap();
         let body: serde_json::Value = serde_json::from_slice(&body).unwrap();
         assert_eq!(
@@ -111,9 +111,10 @@ mod tests {
 
     #[tokio::test]
     async fn axum_rejection_becomes_a_problem() {
-        let response = problem_from((StatusCode::PAYLOAD_TOO_LARGE, "length limit exceeded").into_response()).await;
-        assert_eq!(response.headers()[header::CONTENT_TYPE], PROBLEM);
-        assert_eq!(problem_from(StatusCode::NO_CONTENT.into_response()).await.status(), StatusCode::NO_CONTENT);
+        let response =
+            convert_rejection((StatusCode::PAYLOAD_TOO_LARGE, "length limit exceeded").into_response()).await;
+        assert_eq!(response.headers()[header::CONTENT_TYPE], PROBLEM_MEDIA_TYPE);
+        assert_eq!(convert_rejection(StatusCode::NO_CONTENT.into_response()).await.status(), StatusCode::NO_CONTENT);
     }
 
     #[test]

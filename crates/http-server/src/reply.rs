@@ -20,17 +20,17 @@ pub struct Reply<R> {
 }
 
 /// A type that a handler can return for a route with the response format `R`.
-pub trait Responds<R> {
+pub trait IntoReply<R> {
     fn into_reply(self) -> Reply<R>;
 }
 
-impl<T: Serialize> Responds<Json<T>> for T {
+impl<T: Serialize> IntoReply<Json<T>> for T {
     fn into_reply(self) -> Reply<Json<T>> {
         Reply::json(&self)
     }
 }
 
-impl<R> Responds<R> for Reply<R> {
+impl<R> IntoReply<R> for Reply<R> {
     fn into_reply(self) -> Self {
         self
     }
@@ -97,7 +97,7 @@ impl<R> Reply<R> {
 ///
 /// # Errors
 /// Fails if `limit` is 0, or `after` is not a cursor.
-pub fn page<I, T: Serialize>(
+pub fn paginate<I, T: Serialize>(
     items: impl IntoIterator<Item = I>,
     (limit, after): (Option<u32>, Option<String>),
     key: impl Fn(&I) -> String,
@@ -110,10 +110,11 @@ pub fn page<I, T: Serialize>(
     };
     let after = after.filter(|cursor| !cursor.is_empty()).map(|cursor| decode_cursor(&cursor)).transpose()?;
     let keyed = items.into_iter().map(|item| (key(&item), item));
-    let mut rest: Vec<_> = keyed.filter(|(key, _)| Some(key) > after.as_ref()).collect();
-    rest.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-    let next = (rest.len() > limit).then(|| format!("~{}", BASE64_URL_SAFE_NO_PAD.encode(&rest[limit - 1].0)));
-    let reply = Reply::json(&rest.into_iter().take(limit).map(|(_, item)| item).map(describe).collect());
+    let mut remaining: Vec<_> = keyed.filter(|(key, _)| Some(key) > after.as_ref()).collect();
+    remaining.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+    let next =
+        (remaining.len() > limit).then(|| format!("~{}", BASE64_URL_SAFE_NO_PAD.encode(&remaining[limit - 1].0)));
+    let reply = Reply::json(&remaining.into_iter().take(limit).map(|(_, item)| item).map(describe).collect());
     Ok(match next {
         Some(next) => reply.header(header::NEXT, next),
         None => reply,

@@ -2,8 +2,8 @@
 //! declaration.
 
 use crate::input::{FromBody, Input};
-use crate::reply::{Reply, Responds};
-use crate::{Problem, caller};
+use crate::reply::{IntoReply, Reply};
+use crate::{Problem, connection};
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use std::sync::Arc;
 
 /// The default size limit of a request body.
-const MAX_BODY: usize = 1024 * 1024;
+const DEFAULT_MAX_BODY_BYTES: usize = 1024 * 1024;
 
 /// A set of routes whose handlers take the state `S`.
 pub struct Routes<S> {
@@ -30,12 +30,12 @@ pub struct Endpoint {
     pub spec: &'static Spec,
     /// The size limit of the body, in bytes. `None` if the handler streams the body.
     limit: Option<usize>,
-    handler: Arc<dyn Fn(Received) -> BoxFuture<'static, Result<Response, Problem>> + Send + Sync>,
+    handler: Arc<dyn Fn(BufferedRequest) -> BoxFuture<'static, Result<Response, Problem>> + Send + Sync>,
 }
 
 /// A request whose body has been buffered, unless it is a streamed upload.
 #[derive(Debug)]
-pub struct Received {
+pub struct BufferedRequest {
     /// The request head. For an upload, it also holds the body stream.
     pub request: Request,
     /// The buffered body. Empty for an upload.
@@ -57,9 +57,9 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         Q: DeserializeOwned + 'static,
         B: FromBody,
         F: Future<Output = Result<T, Problem>> + Send + 'static,
-        T: Responds<R>,
+        T: IntoReply<R>,
     {
-        self.add_limited(route, MAX_BODY, handler)
+        self.add_limited(route, DEFAULT_MAX_BODY_BYTES, handler)
     }
 
     /// Adds a route whose body may have up to `limit` bytes.
@@ -73,13 +73,13 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         Q: DeserializeOwned + 'static,
         B: FromBody,
         F: Future<Output = Result<T, Problem>> + Send + 'static,
-        T: Responds<R>,
+        T: IntoReply<R>,
     {
         let spec = route.spec();
         let state = self.state.clone();
         let handler = move |received| -> BoxFuture<'static, _> {
-            let running = Input::parse::<B>(spec, received).map(|input| handler(State(state.clone()), input));
-            Box::pin(async move { Ok(running?.await?.into_reply().finish(spec)) })
+            let future = Input::parse::<B>(spec, received).map(|input| handler(State(state.clone()), input));
+            Box::pin(async move { Ok(future?.await?.into_reply().finish(spec)) })
         };
         self.endpoints.push(Endpoint { spec, limit: (!B::IS_STREAMED).then_some(limit), handler: Arc::new(handler) });
         self
@@ -143,16 +143,16 @@ impl Endpoint {
     ///
     /// # Errors
     /// Fails if the body is too large or incomplete, or the memory budget is exhausted.
-    pub async fn receive(&self, mut request: Request) -> Result<Received, Problem> {
+    pub async fn receive(&self, mut request: Request) -> Result<BufferedRequest, Problem> {
         let bytes = match self.limit {
-            Some(limit) => caller::read_body(&mut request, limit).await?,
+            Some(limit) => connection::read_body(&mut request, limit).await?,
             None => bytes::Bytes::new(),
         };
-        Ok(Received { request, bytes })
+        Ok(BufferedRequest { request, bytes })
     }
 
     /// Runs the handler.
-    pub async fn run(&self, received: Received) -> Response {
+    pub async fn run(&self, received: BufferedRequest) -> Response {
         (self.handler)(received).await.into_response()
     }
 }

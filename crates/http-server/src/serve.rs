@@ -1,7 +1,7 @@
 //! Serves HTTP/1.1 on a socket. Memory and idle time are limited per connection, so that no client can exhaust or stall
-//! this process: see [`Caller`].
+//! this process: see [`ClientConnection`].
 
-use crate::caller::Caller;
+use crate::connection::ClientConnection;
 use axum::Router;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
@@ -17,15 +17,15 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// Size of a connection's read and write buffers, which is also the maximum size of a request head.
-const BUFFER: usize = 16 * 1024;
+const BUFFER_BYTES: usize = 16 * 1024;
 /// The minimum memory charged for a connection: the socket, the TLS state, and both buffers.
-const COST: usize = 32 * 1024;
+const CONNECTION_BYTES: usize = 32 * 1024;
 /// Retry delay for an accepted connection while the budget is exhausted. Later connections wait in the backlog.
-const PAUSE: Duration = Duration::from_millis(10);
+const BUDGET_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Delay after a failed accept, for example when there are too many open files.
-const RETRY: Duration = Duration::from_millis(200);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// On shutdown, requests in flight have this long to finish.
-const GRACE: Duration = Duration::from_secs(2);
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// A listening socket.
 #[derive(Debug)]
@@ -43,50 +43,50 @@ pub struct Server {
     /// The memory budget for all connections.
     pub budget: Budget,
     /// Maximum number of concurrent connections.
-    pub connections: usize,
+    pub max_connections: usize,
     /// The name of all clients, if the socket's file mode authenticates them. Otherwise each client must authenticate:
-    /// see [`Caller::known_as`].
+    /// see [`ClientConnection::mark_authenticated`].
     pub caller_name: Option<String>,
 }
 
 impl Server {
     /// Serves until `stop` is cancelled, and then gives the requests in flight a grace period to finish.
     pub async fn serve(self, stop: CancellationToken) {
-        let Self { socket, router, budget, connections, caller_name } = self;
+        let Self { socket, router, budget, max_connections, caller_name } = self;
         // Charging each connection an equal share of the budget also enforces the connection limit.
-        let cost = COST.max(budget.limit() / connections.max(1));
+        let connection_bytes = CONNECTION_BYTES.max(budget.limit() / max_connections.max(1));
         let tls = if let Socket::Tls(_, tls) = &socket { Some(tls.clone()) } else { None };
         // Builds the routes once. Otherwise axum does it for every request.
         let router = router.with_state(());
-        let responder = Responder { tls, router, stop: stop.clone() };
-        let mut running = JoinSet::new();
+        let handler = ConnectionHandler { tls, router, stop: stop.clone() };
+        let mut tasks = JoinSet::new();
         loop {
             let accepted = tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
-                Some(_) = running.join_next() => continue,
+                Some(_) = tasks.join_next() => continue,
                 accepted = socket.accept() => accepted,
             };
             match accepted {
                 Ok(stream) => {
-                    let caller = loop {
-                        match Caller::begin(&budget, cost, caller_name.as_deref()) {
-                            None if !stop.is_cancelled() => sleep(PAUSE).await,
-                            caller => break caller,
+                    let client = loop {
+                        match ClientConnection::open(&budget, connection_bytes, caller_name.as_deref()) {
+                            None if !stop.is_cancelled() => sleep(BUDGET_RETRY_DELAY).await,
+                            client => break client,
                         }
                     };
-                    if let Some(caller) = caller {
-                        running.spawn(responder.clone().run(stream, caller));
+                    if let Some(client) = client {
+                        tasks.spawn(handler.clone().run(stream, client));
                     }
                 }
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept a connection");
-                    sleep(RETRY).await;
+                    sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
         // Connections that are still open after the grace period are dropped, which closes them.
-        let _ = timeout(GRACE, async { while running.join_next().await.is_some() {} }).await;
+        let _ = timeout(SHUTDOWN_GRACE_PERIOD, async { while tasks.join_next().await.is_some() {} }).await;
     }
 }
 
@@ -106,46 +106,46 @@ impl Socket {
 
 /// Serves one connection.
 #[derive(Clone)]
-struct Responder {
+struct ConnectionHandler {
     tls: Option<ServerTls>,
     router: Router,
     stop: CancellationToken,
 }
 
-impl Responder {
+impl ConnectionHandler {
     /// Serves until the connection closes, times out or is evicted.
-    async fn run(self, stream: Box<dyn Io>, caller: Caller) {
-        caller.waits();
+    async fn run(self, stream: Box<dyn Io>, client: ClientConnection) {
+        client.mark_idle();
         tokio::select! {
             biased;
-            ended = self.converse(stream, &caller) => if let Err(error) = ended {
+            result = self.serve_http(stream, &client) => if let Err(error) = result {
                 tracing::debug!(%error, "connection closed with an error");
             },
-            () = caller.over() => {}
+            () = client.timed_out_or_evicted() => {}
         }
     }
 
-    async fn converse(self, stream: Box<dyn Io>, caller: &Caller) -> io::Result<()> {
+    async fn serve_http(self, stream: Box<dyn Io>, client: &ClientConnection) -> io::Result<()> {
         let stream = match self.tls {
             Some(tls) => tls.open(stream).await?,
             None => stream,
         };
         let router = TowerToHyperService::new(self.router);
         let service = service_fn(move |request| {
-            let caller = caller.clone();
-            let answering = router.call(caller.wrap_request(request));
-            async move { answering.await.map(|response| caller.wrap_response(response)) }
+            let client = client.clone();
+            let response_future = router.call(client.wrap_request(request));
+            async move { response_future.await.map(|response| client.wrap_response(response)) }
         });
         let mut builder = http1::Builder::new();
-        let serving = builder.max_buf_size(BUFFER).serve_connection(TokioIo::new(stream), service);
+        let serving = builder.max_buf_size(BUFFER_BYTES).serve_connection(TokioIo::new(stream), service);
         let mut connection = pin!(serving.with_upgrades());
-        let ended = tokio::select! {
-            ended = connection.as_mut() => ended,
+        let result = tokio::select! {
+            result = connection.as_mut() => result,
             () = self.stop.cancelled() => {
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }
         };
-        ended.map_err(io::Error::other)
+        result.map_err(io::Error::other)
     }
 }

@@ -1,11 +1,11 @@
 //! The topic routes that the API and the app socket share: append, read, show and commit.
 
 mod append;
-mod keep;
 mod read;
+mod retention;
 
-pub(crate) use append::{appended, new_record};
-pub use keep::{format_keep, parse_keep};
+pub(crate) use append::{describe_appended, parse_record};
+pub use retention::{format_retention, parse_retention};
 
 use crate::kv::write_id;
 use crate::{Input, Problem, Routes, convert};
@@ -30,7 +30,7 @@ pub trait Store: Clone + Send + Sync + 'static {
 /// Returns the topic routes. Cancelling `stop` aborts their streams.
 pub fn routes<S: Store>(store: S, stop: CancellationToken) -> Routes<S> {
     Routes::new(store)
-        .add_limited(api::APPEND, append::MAX_BODY, append::append)
+        .add_limited(api::APPEND, append::MAX_BODY_BYTES, append::append)
         .add(api::READ, move |State(store), input| read::read(store, stop.clone(), input))
         .add(api::SHOW, show)
         .add(api::SHOW_GROUP, show_group)
@@ -38,9 +38,9 @@ pub fn routes<S: Store>(store: S, stop: CancellationToken) -> Routes<S> {
 }
 
 async fn show<S: Store>(State(store): State<S>, input: Input<1, ReadQuery>) -> Result<api::Topic, Problem> {
-    let TopicInfo { name, keep, partitions, groups } = info(&store, &input.path[0], &input.query).await?;
+    let TopicInfo { name, keep, partitions, groups } = fetch_info(&store, &input.path[0], &input.query).await?;
     let summary = TopicSummary {
-        keep: format_keep(&name, keep),
+        keep: format_retention(&name, keep),
         name,
         partitions: u32::try_from(partitions.len()).unwrap_or(u32::MAX),
         records: partitions.iter().map(|partition| partition.records).sum(),
@@ -55,9 +55,9 @@ async fn show<S: Store>(State(store): State<S>, input: Input<1, ReadQuery>) -> R
 
 async fn show_group<S: Store>(State(store): State<S>, input: Input<2, ReadQuery>) -> Result<ConsumerGroup, Problem> {
     let [topic, name] = &input.path;
-    let group = info(&store, topic, &input.query).await?.groups.into_iter().find(|group| group.name == *name);
-    let missing = || Failure::new(Code::NotFound, format!("topic '{topic}' has no group '{name}'")).into();
-    group.map(describe_group).ok_or_else(missing)
+    let group = fetch_info(&store, topic, &input.query).await?.groups.into_iter().find(|group| group.name == *name);
+    let not_found = || Failure::new(Code::NotFound, format!("topic '{topic}' has no group '{name}'")).into();
+    group.map(describe_group).ok_or_else(not_found)
 }
 
 async fn commit<S: Store>(State(store): State<S>, input: Input<2, Empty, api::Commit>) -> Result<GroupName, Problem> {
@@ -69,11 +69,11 @@ async fn commit<S: Store>(State(store): State<S>, input: Input<2, Empty, api::Co
     Ok(GroupName { topic, group })
 }
 
-async fn info(store: &impl Store, topic: &str, query: &ReadQuery) -> Result<TopicInfo, Failure> {
+async fn fetch_info(store: &impl Store, topic: &str, query: &ReadQuery) -> Result<TopicInfo, Failure> {
     let request = TopicRequest::Show { topic: topic.to_owned(), consistency: convert::consistency(query.consistency) };
     match store.request(None, request).await? {
         TopicReply::Info(info) => Ok(info),
-        _ => Err(unexpected()),
+        _ => Err(unexpected_reply()),
     }
 }
 
@@ -83,6 +83,6 @@ fn describe_group(GroupInfo { name, offsets }: GroupInfo) -> ConsumerGroup {
     ConsumerGroup { name, lag, offsets: offsets.collect() }
 }
 
-fn unexpected() -> Failure {
+fn unexpected_reply() -> Failure {
     Failure::unknown(Code::Internal, "unexpected reply from the store")
 }

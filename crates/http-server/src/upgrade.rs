@@ -1,6 +1,6 @@
 //! Upgrades an HTTP connection to another protocol (RFC 9110 §7.8).
 
-use crate::Caller;
+use crate::ClientConnection;
 use axum::extract::Request;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
@@ -18,21 +18,21 @@ use std::io;
 /// [`Code::Invalid`] if the client did not request this protocol.
 pub fn upgrade(
     request: &mut Request,
-    caller: &Caller,
+    connection: &ClientConnection,
     protocol: &'static str,
 ) -> Result<(Response, impl Future<Output = io::Result<Box<dyn Io>>> + Send + use<>), Failure> {
-    let asks = request.headers().get(header::UPGRADE).is_some_and(|asked| asked == protocol);
-    if !asks {
+    let is_requested = request.headers().get(header::UPGRADE).is_some_and(|requested| requested == protocol);
+    if !is_requested {
         let message =
             format!("this path requires a protocol upgrade: send `Connection: upgrade` and `Upgrade: {protocol}`");
         return Err(Failure::new(Code::Invalid, message));
     }
-    let upgrading = hyper::upgrade::on(request);
-    let caller = caller.clone();
+    let on_upgrade = hyper::upgrade::on(request);
+    let connection = connection.clone();
     let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, protocol)];
     let upgraded = async move {
-        let io = upgrading.await.map_err(io::Error::other)?;
-        caller.leave_http();
+        let io = on_upgrade.await.map_err(io::Error::other)?;
+        connection.mark_upgraded();
         let io: Box<dyn Io> = Box::new(TokioIo::new(io));
         Ok(io)
     };

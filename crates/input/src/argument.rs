@@ -9,7 +9,7 @@ use serde_json::Value;
 ///
 /// # Errors
 /// If the value is parsed as JSON and contains an integer that would be rounded.
-pub fn argument(text: &str, default: &Value) -> Result<Value, String> {
+pub fn parse_argument(text: &str, default: &Value) -> Result<Value, String> {
     match (serde_json::from_str(text), default) {
         (Ok(quoted @ Value::String(_)), _) => Ok(quoted),
         (Err(_), _) | (_, Value::String(_)) => Ok(text.into()),
@@ -43,33 +43,34 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    const LONG: &str = "89310410106543789301";
+    const HUGE_INTEGER: &str = "89310410106543789301";
 
     #[test]
     fn a_text_default_keeps_the_text() {
-        for text in ["4.20", "007", "5", "7731e25", LONG, "true", "null", "[1, 2]", "", " a "] {
-            assert_eq!(argument(text, &json!("none")), Ok(json!(text)));
+        for text in ["4.20", "007", "5", "7731e25", HUGE_INTEGER, "true", "null", "[1, 2]", "", " a "] {
+            assert_eq!(parse_argument(text, &json!("none")), Ok(json!(text)));
         }
-        assert_eq!(argument("\"5\"", &json!("none")), Ok(json!("5")));
+        assert_eq!(parse_argument("\"5\"", &json!("none")), Ok(json!("5")));
     }
 
     #[test]
     fn without_a_default_a_number_must_round_trip() {
-        for text in ["4.20", "007", "7731e25", LONG, "hello world", ""] {
-            assert_eq!(argument(text, &Value::Null), Ok(json!(text)));
+        for text in ["4.20", "007", "7731e25", HUGE_INTEGER, "hello world", ""] {
+            assert_eq!(parse_argument(text, &Value::Null), Ok(json!(text)));
         }
         for value in [json!(5), json!(-4.2), json!(1.0), json!(u64::MAX), json!(true), json!("5"), json!({"a": [1]})] {
-            assert_eq!(argument(&value.to_string(), &Value::Null), Ok(value));
+            assert_eq!(parse_argument(&value.to_string(), &Value::Null), Ok(value));
         }
     }
 
     #[test]
     fn integers_are_never_rounded() {
-        assert_eq!(argument("4.20", &json!(1)), Ok(json!(4.2)));
-        for text in [LONG.to_owned(), format!("[1, -{LONG}]"), format!(r#"{{"a\\": {LONG}}}"#)] {
-            assert!(argument(&text, &json!(1)).is_err_and(|error| error.contains(LONG)), "{text}");
+        assert_eq!(parse_argument("4.20", &json!(1)), Ok(json!(4.2)));
+        for text in [HUGE_INTEGER.to_owned(), format!("[1, -{HUGE_INTEGER}]"), format!(r#"{{"a\\": {HUGE_INTEGER}}}"#)]
+        {
+            assert!(parse_argument(&text, &json!(1)).is_err_and(|error| error.contains(HUGE_INTEGER)), "{text}");
         }
-        let quoted = json!([format!("\",{LONG},"), i64::MIN]);
-        assert_eq!(argument(&quoted.to_string(), &json!([])), Ok(quoted));
+        let quoted = json!([format!("\",{HUGE_INTEGER},"), i64::MIN]);
+        assert_eq!(parse_argument(&quoted.to_string(), &json!([])), Ok(quoted));
     }
 }

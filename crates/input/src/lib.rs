@@ -8,6 +8,6 @@ mod argument;
 mod text;
 mod units;
 
-pub use argument::{argument, check_integers};
-pub use text::{decode, read_pem, read_text, trim, without_bom};
-pub use units::{duration, size};
+pub use argument::{check_integers, parse_argument};
+pub use text::{decode, read_pem, read_text, strip_bom, trim};
+pub use units::{parse_duration, parse_size};

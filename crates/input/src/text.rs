@@ -5,7 +5,7 @@ use std::path::Path;
 use std::{fs, io};
 
 /// Strips a leading UTF-8 byte order mark, if there is one.
-pub fn without_bom(bytes: &[u8]) -> &[u8] {
+pub fn strip_bom(bytes: &[u8]) -> &[u8] {
     bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes)
 }
 
@@ -20,13 +20,13 @@ pub fn trim(text: &str) -> &str {
 /// [`io::ErrorKind::InvalidData`] for any other encoding.
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
     match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
         _ => {
-            let bytes = without_bom(bytes);
+            let bytes = strip_bom(bytes);
             str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
                 let line = bytes[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
-                invalid(&format!("line {line} is not UTF-8"))
+                encoding_error(&format!("line {line} is not UTF-8"))
             })
         }
     }
@@ -52,17 +52,17 @@ pub fn read_pem(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     Ok(text.split(['\r', '\n']).flat_map(|line| [trim(line), "\n"]).collect::<String>().into_bytes())
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
-    let (pairs, []) = bytes.as_chunks() else { return Err(invalid("truncated UTF-16")) };
+fn decode_utf16(bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16) -> io::Result<String> {
+    let (pairs, []) = bytes.as_chunks() else { return Err(encoding_error("truncated UTF-16")) };
     // Reserve the worst-case size, because a reallocation would leave a copy of a secret in memory.
     let mut text = String::with_capacity(pairs.len() * 3);
-    for character in char::decode_utf16(pairs.iter().copied().map(unit)) {
-        text.push(character.map_err(|_| invalid("invalid UTF-16"))?);
+    for character in char::decode_utf16(pairs.iter().copied().map(to_code_unit)) {
+        text.push(character.map_err(|_| encoding_error("invalid UTF-16"))?);
     }
     Ok(text)
 }
 
-fn invalid(cause: &str) -> io::Error {
+fn encoding_error(cause: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{cause}; save the file as UTF-8"))
 }
 
@@ -72,9 +72,9 @@ mod tests {
 
     #[test]
     fn encodings_with_a_bom_decode_to_the_same_text() {
-        let marked = "\u{feff}Köln 🚢\r\n";
-        let utf16 = |bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
-        for bytes in [marked.as_bytes().to_vec(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
+        let with_bom = "\u{feff}Köln 🚢\r\n";
+        let utf16 = |bytes: fn(u16) -> [u8; 2]| with_bom.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
+        for bytes in [with_bom.as_bytes().to_vec(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
             assert_eq!(decode(&bytes).unwrap(), "Köln 🚢\r\n");
         }
     }

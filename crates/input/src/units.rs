@@ -8,7 +8,7 @@ use std::time::Duration;
 ///
 /// # Errors
 /// A message that tells the user what to write instead.
-pub fn size(text: &str) -> Result<u64, String> {
+pub fn parse_size(text: &str) -> Result<u64, String> {
     let text = text.trim();
     let unit = text.trim_start_matches(|character: char| !character.is_alphabetic());
     if matches!(unit, "Kb" | "Mb" | "Gb" | "Tb") || unit.contains("bit") || unit.ends_with("bps") {
@@ -27,7 +27,7 @@ pub fn size(text: &str) -> Result<u64, String> {
 ///
 /// # Errors
 /// A message that tells the user what to write instead.
-pub fn duration(text: &str) -> Result<Duration, String> {
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
     if text.split(|character: char| !character.is_alphabetic()).any(|unit| unit == "M") {
         return Err("the unit `M` is ambiguous; write `m` for minutes, or `months`".to_owned());
     }
@@ -42,29 +42,29 @@ mod tests {
     #[test]
     fn sizes_accept_common_spellings() {
         for text in ["512MiB", "512 MiB", "512mib", "512Mi", " 0.5GiB\r", "524288KiB", "536870912B"] {
-            assert_eq!(size(text), Ok(512 << 20), "{text}");
+            assert_eq!(parse_size(text), Ok(512 << 20), "{text}");
         }
         for text in ["1500MB", "1500M", "1500m", "1500mb", "1.5G", "1.5 GB", "1500000kB", "1500000KB"] {
-            assert_eq!(size(text), Ok(1_500_000_000), "{text}");
+            assert_eq!(parse_size(text), Ok(1_500_000_000), "{text}");
         }
     }
 
     #[test]
     fn ambiguous_sizes_are_rejected_with_the_cause() {
         for text in ["", "256", "1.5", "MiB", "-1MiB", "1,5GB", "1,000MB", "1 500MB", "1GB 500MB"] {
-            assert!(size(text).is_err_and(|error| error.contains("with its unit")), "{text}");
+            assert!(parse_size(text).is_err_and(|error| error.contains("with its unit")), "{text}");
         }
         for (text, cause) in [("10Mb", "bits"), ("10Mbit", "bits"), ("0B", "than 0"), ("99999999999GiB", "large")] {
-            assert!(size(text).is_err_and(|error| error.contains(cause)), "{text}");
+            assert!(parse_size(text).is_err_and(|error| error.contains(cause)), "{text}");
         }
     }
 
     #[test]
     fn capital_m_is_rejected_as_ambiguous() {
         for text in ["20M", "20 M", "1h30M", "1M 5s"] {
-            assert!(duration(text).is_err_and(|error| error.contains("ambiguous")), "{text}");
+            assert!(parse_duration(text).is_err_and(|error| error.contains("ambiguous")), "{text}");
         }
-        assert_eq!(duration("20m"), Ok(Duration::from_secs(1200)));
-        assert_eq!(duration("1month"), Ok(Duration::from_secs(2_630_016)));
+        assert_eq!(parse_duration("20m"), Ok(Duration::from_secs(1200)));
+        assert_eq!(parse_duration("1month"), Ok(Duration::from_secs(2_630_016)));
     }
 }

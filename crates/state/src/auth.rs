@@ -18,7 +18,7 @@ use std::sync::Arc;
 /// The state layer that adds credentials, tokens and admissions to [`Nodes`].
 #[derive(Clone, Default)]
 pub struct Auth {
-    pub(crate) below: Nodes,
+    pub(crate) inner: Nodes,
     pub(crate) credentials: OrdMap<String, Arc<Credential>>,
     pub(crate) tokens: OrdMap<String, Arc<Token>>,
     pub(crate) ticket_key: Option<TicketKey>,
@@ -29,13 +29,13 @@ impl Deref for Auth {
     type Target = Nodes;
 
     fn deref(&self) -> &Nodes {
-        &self.below
+        &self.inner
     }
 }
 
 impl DerefMut for Auth {
     fn deref_mut(&mut self) -> &mut Nodes {
-        &mut self.below
+        &mut self.inner
     }
 }
 

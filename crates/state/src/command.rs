@@ -10,8 +10,8 @@ use crate::auth::credentials::Holder;
 use crate::auth::tokens::Token;
 use crate::event::NewEvent;
 use crate::flows::assign::Assignment;
-use crate::flows::options::{InstanceSpec, Target, UpgradeOptions};
-use crate::flows::record::Wanted;
+use crate::flows::options::{InstanceSpec, UpgradeOptions, UpgradeTarget};
+use crate::flows::record::DesiredInstanceState;
 use crate::flows::rollout::{Update, WaveResult};
 use crate::nodes::record::{CloneAlarm, ControlNode, WorkerNode};
 use crate::responses::ResponseCommand;
@@ -22,10 +22,10 @@ use longshore_wire::app::Manifest;
 use longshore_wire::credential::Verifier;
 use longshore_wire::kv::{KvRequest, Txn};
 use longshore_wire::lease::LeaseLength;
-use longshore_wire::task::{NodeState, TaskStatus, WantedState};
+use longshore_wire::task::{DesiredNodeState, NodeState, TaskStatus};
 use longshore_wire::topic::Append;
 use longshore_wire::worker::Fence;
-use longshore_wire::{ClusterId, Digest, Epoch, Labels, NodeId, Note, RequestId, TaskId};
+use longshore_wire::{ClusterId, Digest, Epoch, Labels, NodeId, RequestId, StatusMessage, TaskId};
 use serde::{Deserialize, Serialize};
 
 /// A command submitted to the Raft log, with the fields needed to deduplicate it.
@@ -84,22 +84,25 @@ pub enum Command {
     /// Sets the desired number of voters.
     SetVoters {
         /// Must be odd.
-        wanted: u32,
+        #[serde(rename = "wanted")]
+        desired: u32,
     },
     /// Removes a node and its tasks. Its short id stays reserved for a while. Rejected while one of its tasks may hold
     /// a lease.
     RemoveNode { node: NodeId },
     /// Sets the desired state of workers: ready, standby or drained.
-    SetWanted {
-        /// At most `MAX_NODES` per command.
+    #[serde(rename = "set_wanted")]
+    SetDesiredState {
+        /// At most `MAX_NODES_PER_COMMAND` per command.
         nodes: Vec<NodeId>,
-        wanted: WantedState,
+        #[serde(rename = "wanted")]
+        desired: DesiredNodeState,
         /// How long the tasks of a drained worker may take to stop, in milliseconds; `None` for the default.
         grace_ms: Option<u64>,
     },
     /// Sets or removes operator-assigned labels on nodes.
     SetLabels {
-        /// At most `MAX_NODES` per command.
+        /// At most `MAX_NODES_PER_COMMAND` per command.
         nodes: Vec<NodeId>,
         /// The labels to set.
         set: Labels,
@@ -108,10 +111,11 @@ pub enum Command {
     },
     /// Removes ephemeral workers that have been disconnected for too long. Skips those that have reconnected or may
     /// still run an exclusive task.
-    ForgetWorkers { workers: Vec<NodeId> },
+    #[serde(rename = "forget_workers")]
+    RemoveExpiredWorkers { workers: Vec<NodeId> },
     /// Sets how many workers may register with one credential.
     SetWorkerLimit {
-        /// `None` for `WORKERS_PER_CREDENTIAL`.
+        /// `None` for `DEFAULT_WORKERS_PER_CREDENTIAL`.
         workers: Option<u32>,
     },
     /// Raises the feature level. Rejected if any control node does not support the new level.
@@ -145,7 +149,8 @@ pub enum Command {
         ttl_ms: u64,
     },
     /// Renews a lease. Returns `Reply::Lease`.
-    KeepLease { lease: u64 },
+    #[serde(rename = "keep_lease")]
+    RenewLease { lease: u64 },
     /// Revokes a lease and deletes its keys. Returns `Reply::LeaseEnded`.
     RevokeLease {
         lease: u64,
@@ -155,7 +160,7 @@ pub enum Command {
     },
     /// Sets how many bytes of keys and values the key-value store may hold.
     SetQuota {
-        /// `None` for `KV_QUOTA`.
+        /// `None` for `DEFAULT_KV_QUOTA_BYTES`.
         bytes: Option<u64>,
     },
     /// Sets the cluster-wide limit of key-value writes per second.
@@ -164,7 +169,8 @@ pub enum Command {
         writes: Option<u32>,
     },
     /// Sets the minimum number of request outcomes that are cached to deduplicate retries.
-    SetRemembered {
+    #[serde(rename = "set_remembered")]
+    SetDedupCapacity {
         /// A new cluster starts with `REMEMBERED`.
         outcomes: u32,
     },
@@ -193,9 +199,13 @@ pub enum Command {
     /// Starts a flow. Returns `Reply::Started`.
     StartInstance(InstanceSpec),
     /// Pauses, resumes or stops an instance. A stopped instance stays listed until its name is reused.
-    SetInstance { instance: String, wanted: Wanted },
+    SetInstance {
+        instance: String,
+        #[serde(rename = "wanted")]
+        desired: DesiredInstanceState,
+    },
     /// Starts a rollout of an instance to another version.
-    Upgrade { instance: String, to: Target, options: UpgradeOptions },
+    Upgrade { instance: String, to: UpgradeTarget, options: UpgradeOptions },
     /// Starts a rollout of an instance to another specification.
     Update(Box<Update>),
     /// Records the leader's evaluation of a wave, then starts the next wave or finishes the rollout.
@@ -231,11 +241,13 @@ pub enum Command {
         up_to: LeaseLength,
     },
     /// Records why a worker's owner cannot start a task on it.
-    NoteProblem {
+    #[serde(rename = "note_problem")]
+    SetStartError {
         task: TaskId,
         /// The task revision that failed to start.
         revision: u64,
-        problem: Note,
+        #[serde(rename = "problem")]
+        error: StatusMessage,
     },
     /// A write by an exclusive task. Rejected once the task's assignment is no longer current.
     Fenced {
@@ -309,13 +321,15 @@ pub enum Command {
     /// Changes which workers may return with a secret that the cluster has lost.
     Admission(AdmissionCommand),
     /// Runs a command on behalf of a caller, and records an audit event if it succeeds.
-    By {
+    #[serde(rename = "by")]
+    Audited {
         /// The caller's name, stored in the event's `who` field.
         who: String,
         command: Box<Command>,
     },
     /// Records an event that did not result from a Raft command.
-    Record {
+    #[serde(rename = "record")]
+    RecordEvent {
         /// The name of whoever caused the event.
         who: String,
         /// The event's time in Unix milliseconds.

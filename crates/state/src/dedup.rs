@@ -21,26 +21,26 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 /// The number of outcomes that a new cluster caches: 5 seconds at the highest write rate, in about 12 MiB.
-pub const REMEMBERED: u32 = 300_000;
+pub const DEFAULT_DEDUP_CAPACITY: u32 = 300_000;
 /// The number of full groups to retain. More groups slow down lookups, and fewer overshoot the capacity further.
-const GROUPS: u32 = 8;
+const GROUP_COUNT: u32 = 8;
 /// Maximum number of outcomes per group. A group is one snapshot record, which is limited to 64 MiB.
-const MAX_GROUP: u32 = 40_000;
+const MAX_GROUP_OUTCOMES: u32 = 40_000;
 /// Size limit of a cached rejection message or reply.
-const MAX_BYTES: usize = 512;
+const MAX_CACHED_BYTES: usize = 512;
 /// Replies to topic writes are cached in full, and count as one extra outcome per this many bytes.
-const WEIGHT_BYTES: usize = 128;
+const BYTES_PER_WEIGHT: usize = 128;
 
 /// Outcomes by request id, grouped by age.
 #[derive(Clone)]
 pub(crate) struct Dedup {
     /// The minimum number of outcomes to retain.
-    bound: u32,
-    full: VecDeque<Group>,
-    newest: BTreeMap<RequestId, CachedReply>,
+    capacity: u32,
+    full_groups: VecDeque<Group>,
+    newest_group: BTreeMap<RequestId, CachedReply>,
     newest_weight: usize,
     /// The log index of the newest evicted outcome.
-    forgotten: u64,
+    evicted_index: u64,
 }
 
 /// A full group, sorted by request id.
@@ -48,7 +48,7 @@ pub(crate) struct Dedup {
 pub(crate) struct Group {
     outcomes: Arc<[(RequestId, CachedReply)]>,
     /// The log index of the group's newest outcome.
-    last: u64,
+    last_index: u64,
     weight: usize,
 }
 
@@ -79,13 +79,13 @@ impl CachedReply {
             return Self::Appended(partition, range.offset, count, checksum);
         }
         let reply = match outcome {
-            Ok(Reply::Txn(reply)) if uses_topics(reply) && read_bytes(reply) <= MAX_BYTES => {
+            Ok(Reply::Txn(reply)) if uses_topics(reply) && read_bytes(reply) <= MAX_CACHED_BYTES => {
                 Self::Other(Arc::new(outcome.clone()))
             }
             Ok(Reply::Kv(KvReply::Written { revision, created })) => Self::Written(*revision, *created),
-            Ok(reply) if answer_bytes(reply) > MAX_BYTES => Self::Other(Arc::new(Err(not_cached()))),
-            Err(failure) if failure.message.len() > MAX_BYTES => {
-                let message = shorten(failure.message.clone(), MAX_BYTES);
+            Ok(reply) if reply_bytes(reply) > MAX_CACHED_BYTES => Self::Other(Arc::new(Err(reply_too_large()))),
+            Err(failure) if failure.message.len() > MAX_CACHED_BYTES => {
+                let message = shorten(failure.message.clone(), MAX_CACHED_BYTES);
                 Self::Other(Arc::new(Err(Failure { message, ..failure.clone() })))
             }
             other => Self::Other(Arc::new(other.clone())),
@@ -115,7 +115,7 @@ impl CachedReply {
         let (Self::Other(outcome) | Self::TopicWrite(outcome, _)) = self else { return 1 };
         match outcome.as_ref() {
             Ok(Reply::Txn(reply)) if !uses_topics(reply) => 1,
-            Ok(reply) => 1 + (answer_bytes(reply) + reply.ranges() * size_of::<OffsetRange>()) / WEIGHT_BYTES,
+            Ok(reply) => 1 + (reply_bytes(reply) + reply.range_count() * size_of::<OffsetRange>()) / BYTES_PER_WEIGHT,
             Err(_) => 1,
         }
     }
@@ -137,13 +137,13 @@ fn uses_topics(reply: &TxnReply) -> bool {
     reply.results.iter().any(|result| matches!(result, KvReply::Appended(_) | KvReply::Committed))
 }
 
-fn not_cached() -> Failure {
+fn reply_too_large() -> Failure {
     let message = "the first attempt of this request succeeded, but its response was too large to cache";
     Failure { code: Code::Forgotten, message: message.to_owned(), outcome: longshore_wire::Outcome::Done }
 }
 
 /// Estimates the memory that a reply uses, in bytes.
-fn answer_bytes(reply: &Reply) -> usize {
+fn reply_bytes(reply: &Reply) -> usize {
     let Reply::Txn(reply) = reply else { return 0 };
     reply.results.len() * size_of::<KvReply>() + reply.unmet.as_ref().map_or(0, String::len) + read_bytes(reply)
 }
@@ -159,92 +159,102 @@ pub(crate) fn read_bytes(reply: &TxnReply) -> usize {
 
 impl Default for Dedup {
     fn default() -> Self {
-        Self { bound: REMEMBERED, full: VecDeque::new(), newest: BTreeMap::new(), newest_weight: 0, forgotten: 0 }
+        Self {
+            capacity: DEFAULT_DEDUP_CAPACITY,
+            full_groups: VecDeque::new(),
+            newest_group: BTreeMap::new(),
+            newest_weight: 0,
+            evicted_index: 0,
+        }
     }
 }
 
 impl Dedup {
     /// Returns an empty cache with the same capacity, which treats all outcomes up to `index` as evicted.
-    pub(crate) fn forgotten_up_to(&self, index: u64) -> Self {
-        Self { bound: self.bound, forgotten: index, ..Self::default() }
+    pub(crate) fn evicted_up_to(&self, index: u64) -> Self {
+        Self { capacity: self.capacity, evicted_index: index, ..Self::default() }
     }
 
     /// Returns the first outcome of a request, or a conflict if its id was used with a different checksum.
     pub(crate) fn find(&self, request: RequestId, checksum: Option<u32>) -> Option<Outcome> {
-        if let Some(reply) = self.newest.get(&request) {
+        if let Some(reply) = self.newest_group.get(&request) {
             return Some(reply.replay(checksum));
         }
-        self.full.iter().rev().find_map(|group| {
+        self.full_groups.iter().rev().find_map(|group| {
             let position = group.outcomes.binary_search_by_key(&request, |(id, _)| *id).ok()?;
             Some(group.outcomes[position].1.replay(checksum))
         })
     }
 
     /// Whether an outcome from after log index `since` may have been evicted.
-    pub(crate) fn has_forgotten_after(&self, since: u64) -> bool {
-        since < self.forgotten
+    pub(crate) fn has_evicted_after(&self, since: u64) -> bool {
+        since < self.evicted_index
     }
 
     /// Caches the outcome of a request that was applied at log index `index`.
-    pub(crate) fn remember(&mut self, index: u64, request: RequestId, checksum: Option<u32>, outcome: &Outcome) {
+    pub(crate) fn insert(&mut self, index: u64, request: RequestId, checksum: Option<u32>, outcome: &Outcome) {
         let reply = CachedReply::new(outcome, checksum);
         self.newest_weight += reply.weight();
-        self.newest.insert(request, reply);
-        if self.newest_weight >= self.bound.div_ceil(GROUPS).min(MAX_GROUP) as usize {
-            let outcomes = std::mem::take(&mut self.newest).into_iter().collect();
-            self.full.push_back(Group { outcomes, last: index, weight: std::mem::take(&mut self.newest_weight) });
-            self.forget();
+        self.newest_group.insert(request, reply);
+        if self.newest_weight >= self.capacity.div_ceil(GROUP_COUNT).min(MAX_GROUP_OUTCOMES) as usize {
+            let outcomes = std::mem::take(&mut self.newest_group).into_iter().collect();
+            self.full_groups.push_back(Group {
+                outcomes,
+                last_index: index,
+                weight: std::mem::take(&mut self.newest_weight),
+            });
+            self.evict();
         }
     }
 
     /// Sets the minimum number of outcomes to retain.
-    pub(crate) fn set_bound(&mut self, bound: u32) {
-        self.bound = bound.max(1);
-        self.forget();
+    pub(crate) fn set_capacity(&mut self, capacity: u32) {
+        self.capacity = capacity.max(1);
+        self.evict();
     }
 
     /// Evicts the oldest groups while the remaining ones still fill the capacity.
-    fn forget(&mut self) {
-        let mut count: usize = self.full.iter().map(|group| group.weight).sum();
-        while let Some(oldest) = self.full.front()
-            && count - oldest.weight >= self.bound as usize
+    fn evict(&mut self) {
+        let mut count: usize = self.full_groups.iter().map(|group| group.weight).sum();
+        while let Some(oldest) = self.full_groups.front()
+            && count - oldest.weight >= self.capacity as usize
         {
             count -= oldest.weight;
-            self.forgotten = oldest.last;
-            self.full.pop_front();
+            self.evicted_index = oldest.last_index;
+            self.full_groups.pop_front();
         }
     }
 
-    pub(crate) fn bound(&self) -> u32 {
-        self.bound
+    pub(crate) fn capacity(&self) -> u32 {
+        self.capacity
     }
 
-    pub(crate) fn forgotten(&self) -> u64 {
-        self.forgotten
+    pub(crate) fn evicted_index(&self) -> u64 {
+        self.evicted_index
     }
 
     /// Iterates over the full groups, oldest first, each with the log index of its newest outcome.
-    pub(crate) fn full(&self) -> impl Iterator<Item = (&[(RequestId, CachedReply)], u64)> {
-        self.full.iter().map(|group| (&*group.outcomes, group.last))
+    pub(crate) fn full_groups(&self) -> impl Iterator<Item = (&[(RequestId, CachedReply)], u64)> {
+        self.full_groups.iter().map(|group| (&*group.outcomes, group.last_index))
     }
 
     /// The outcomes of the newest group.
-    pub(crate) fn newest(&self) -> Vec<(RequestId, CachedReply)> {
-        self.newest.iter().map(|(request, reply)| (*request, reply.clone())).collect()
+    pub(crate) fn newest_group(&self) -> Vec<(RequestId, CachedReply)> {
+        self.newest_group.iter().map(|(request, reply)| (*request, reply.clone())).collect()
     }
 
     /// Creates an empty cache from a snapshot's header. [`Dedup::restore_group`] fills it.
-    pub(crate) fn restore(bound: u32, forgotten: u64) -> Self {
-        Self { bound, forgotten, ..Self::default() }
+    pub(crate) fn restore(capacity: u32, evicted_index: u64) -> Self {
+        Self { capacity, evicted_index, ..Self::default() }
     }
 
     /// Restores a full group, or the newest one, which has no `last_index`.
-    pub(crate) fn restore_group(&mut self, outcomes: Vec<(RequestId, CachedReply)>, last: Option<u64>) {
+    pub(crate) fn restore_group(&mut self, outcomes: Vec<(RequestId, CachedReply)>, last_index: Option<u64>) {
         let weight = outcomes.iter().map(|(_, reply)| reply.weight()).sum();
-        match last {
-            Some(last) => self.full.push_back(Group { outcomes: outcomes.into(), last, weight }),
+        match last_index {
+            Some(last_index) => self.full_groups.push_back(Group { outcomes: outcomes.into(), last_index, weight }),
             None => {
-                self.newest = outcomes.into_iter().collect();
+                self.newest_group = outcomes.into_iter().collect();
                 self.newest_weight = weight;
             }
         }
@@ -265,14 +275,17 @@ mod tests {
 
     #[test]
     fn newest_outcomes_are_retained_and_evicted_index_is_tracked() {
-        for bound in [1, 5, 100] {
+        for capacity in [1, 5, 100] {
             let mut dedup = Dedup::default();
-            dedup.set_bound(bound);
+            dedup.set_capacity(capacity);
             for number in 1..=1000_u64 {
-                dedup.remember(number * 2, request(number), None, &written(number));
-                let first = dedup.forgotten() / 2 + 1;
-                assert!(number < bound.into() || number + 1 - first >= bound.into(), "{first} to {number} of {bound}");
-                assert!(number + 1 - first <= u64::from(bound) + u64::from(bound.div_ceil(GROUPS)) * 2);
+                dedup.insert(number * 2, request(number), None, &written(number));
+                let first = dedup.evicted_index() / 2 + 1;
+                assert!(
+                    number < capacity.into() || number + 1 - first >= capacity.into(),
+                    "{first} to {number} of {capacity}"
+                );
+                assert!(number + 1 - first <= u64::from(capacity) + u64::from(capacity.div_ceil(GROUP_COUNT)) * 2);
                 assert_eq!(dedup.find(request(first), None), Some(written(first)));
                 assert_eq!(dedup.find(request(first - 1), None), None);
             }
@@ -284,8 +297,8 @@ mod tests {
         assert_eq!(size_of::<(RequestId, CachedReply)>(), 32);
         let mut dedup = Dedup::default();
         let long = Failure::new(Code::Conflict, "é".repeat(1000));
-        dedup.remember(1, request(1), None, &Err(long));
+        dedup.insert(1, request(1), None, &Err(long));
         let cached = dedup.find(request(1), None).unwrap().unwrap_err();
-        assert!(cached.code == Code::Conflict && cached.message.len() <= MAX_BYTES, "{cached:?}");
+        assert!(cached.code == Code::Conflict && cached.message.len() <= MAX_CACHED_BYTES, "{cached:?}");
     }
 }

@@ -5,11 +5,11 @@ use serde::{Deserialize, Serialize};
 use std::time::{Duration, UNIX_EPOCH};
 
 /// The `who` of events that no caller triggered.
-pub const CLUSTER: &str = "cluster";
+pub const CLUSTER_ACTOR: &str = "cluster";
 /// Longer event texts are truncated. The details are always complete.
-const MAX_TEXT: usize = 512;
+const MAX_TEXT_BYTES: usize = 512;
 /// An event's text lists this many names, and only counts the rest.
-const MAX_LISTED: usize = 5;
+const MAX_LISTED_NAMES: usize = 5;
 
 /// The category of an event. Each has its own partition and size limit, so events only evict their own category.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ impl NewEvent {
     /// Creates an event with a human-readable text.
     pub fn new(category: Category, kind: &str, text: String) -> Self {
         // Custom events are size-limited as a whole, and their text is not repeated in the details.
-        let text = if category == Category::Custom { text } else { shorten(text, MAX_TEXT) };
+        let text = if category == Category::Custom { text } else { shorten(text, MAX_TEXT_BYTES) };
         Self { category, kind: kind.to_owned(), text, details: String::new() }
     }
 
@@ -87,7 +87,7 @@ impl NewEvent {
 
 /// Formats the first few names, followed by a count of the rest.
 pub fn list_names(names: &[String]) -> String {
-    match names.split_at(names.len().min(MAX_LISTED)) {
+    match names.split_at(names.len().min(MAX_LISTED_NAMES)) {
         (first, []) => first.join(", "),
         (first, rest) => format!("{} and {} more", first.join(", "), rest.len()),
     }

@@ -22,7 +22,7 @@ use crate::topics::Topics;
 use serde_json::json;
 
 impl Topics {
-    pub(crate) fn record(&mut self, who: &str, time_ms: u64, event: &NewEvent) {
+    pub(crate) fn record_event(&mut self, who: &str, time_ms: u64, event: &NewEvent) {
         const MIB: u64 = 1024 * 1024;
         let NewEvent { category, kind, text, details } = event;
         let (partition, max_bytes) = match category {
@@ -34,7 +34,7 @@ impl Topics {
             Category::Data => (5, 8 * MIB),
             Category::Summary => (6, 2 * MIB),
         };
-        self.create_events(7);
+        self.create_events_topic(7);
         let id = self.last_event_id() + 1;
         let time = format_time(time_ms);
         let mut record = json!({"id": id, "time": time, "kind": kind, "who": who, "text": text}).to_string();

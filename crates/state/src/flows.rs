@@ -32,7 +32,7 @@ use std::sync::Arc;
 /// The state layer that adds apps, instances and tasks to [`Auth`].
 #[derive(Clone, Default)]
 pub struct Flows {
-    pub(crate) below: Auth,
+    pub(crate) inner: Auth,
     pub(crate) apps: OrdMap<String, Arc<App>>,
     pub(crate) instances: OrdMap<String, Arc<Instance>>,
     pub(crate) tasks: OrdMap<(Arc<str>, NodeId), Arc<Task>>,
@@ -45,13 +45,13 @@ impl Deref for Flows {
     type Target = Auth;
 
     fn deref(&self) -> &Auth {
-        &self.below
+        &self.inner
     }
 }
 
 impl DerefMut for Flows {
     fn deref_mut(&mut self) -> &mut Auth {
-        &mut self.below
+        &mut self.inner
     }
 }
 
@@ -98,8 +98,8 @@ impl Flows {
     }
 
     /// Iterates over the tasks that a worker should run. The worker must stop all others.
-    pub fn tasks_of(&self, worker: NodeId) -> impl Iterator<Item = &Task> {
-        self.tasks_on(worker).filter(|task| task.is_wanted())
+    pub fn desired_tasks_on(&self, worker: NodeId) -> impl Iterator<Item = &Task> {
+        self.tasks_on(worker).filter(|task| task.should_run())
     }
 
     /// Iterates over all tasks on a worker, including those that must stop.

@@ -19,6 +19,6 @@ mod txn;
 pub use history::KvGap;
 pub use lease::{Lease, MAX_TTL_MS, MIN_TTL_MS};
 pub use record::KvRecord;
-pub use store::KV_QUOTA;
+pub use store::DEFAULT_KV_QUOTA_BYTES;
 pub(crate) use store::Store;
 pub use txn::check_txn;

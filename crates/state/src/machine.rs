@@ -19,10 +19,10 @@ pub use restore::Counts;
 use crate::command::{Command, Proposal};
 use crate::dedup::{Dedup, read_bytes};
 use crate::flows::Flows;
-use crate::flows::apps::Stored;
+use crate::flows::apps::StoredArchive;
 use crate::kv::Store;
-use crate::nodes::record::Via;
-use crate::outcome::{At, Outcome, RANGE_BYTES, Reply};
+use crate::nodes::record::ConnectionInfo;
+use crate::outcome::{ApplyContext, Outcome, RANGE_BYTES, Reply};
 use crate::responses::{Responses, StoredResponse};
 use crate::topics::Topics;
 use crate::webhooks::Webhooks;
@@ -33,12 +33,12 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 /// Limit on the bytes of keys and values in all outcomes of one log entry, which are sent in a single message.
-const ROOM: usize = MAX_TXN_BYTES;
+const MAX_ENTRY_REPLY_BYTES: usize = MAX_TXN_BYTES;
 
 /// Everything that the control nodes agree on. A clone is cheap, and is unaffected by later changes.
 #[derive(Clone, Default)]
 pub struct State {
-    pub(crate) below: Flows,
+    pub(crate) inner: Flows,
     pub(crate) kv: Store,
     pub(crate) topics: Topics,
     pub(crate) webhooks: Webhooks,
@@ -53,14 +53,14 @@ impl State {
     /// invalid command produces a rejection as its outcome.
     pub fn apply(&mut self, index: u64, proposals: &[Proposal]) -> Vec<Outcome> {
         self.applied = index;
-        let mut room = ROOM;
+        let mut reply_budget = MAX_ENTRY_REPLY_BYTES;
         let mut outcomes = Vec::with_capacity(proposals.len());
         for proposal in proposals {
-            let outcome = self.apply_once(At { index, now_ms: proposal.now_ms, room }, proposal);
+            let outcome = self.apply_once(ApplyContext { index, now_ms: proposal.now_ms, reply_budget }, proposal);
             if let Ok(Reply::Txn(reply)) = &outcome {
-                room = room.saturating_sub(read_bytes(reply));
+                reply_budget = reply_budget.saturating_sub(read_bytes(reply));
             }
-            room = room.saturating_sub(outcome.as_ref().map_or(0, Reply::ranges) * RANGE_BYTES);
+            reply_budget = reply_budget.saturating_sub(outcome.as_ref().map_or(0, Reply::range_count) * RANGE_BYTES);
             outcomes.push(outcome);
         }
         outcomes
@@ -68,27 +68,27 @@ impl State {
 
     /// Applies a proposal unless it is a retry. This is the only place that deduplicates, so all nodes decide alike,
     /// and a request takes effect at most once, however often and through whichever nodes it arrives.
-    fn apply_once(&mut self, at: At, proposal: &Proposal) -> Outcome {
+    fn apply_once(&mut self, ctx: ApplyContext, proposal: &Proposal) -> Outcome {
         let checksum = checksum::checksum(&proposal.command);
         if let Some(cached) = self.dedup.find(proposal.request_id, checksum) {
             return cached;
         }
-        if self.dedup.has_forgotten_after(proposal.since) {
-            let why = "too many writes came after this request, so it is unknown whether it was applied; read the key, then send a new request";
-            return Err(Failure::unknown(Code::Forgotten, why));
+        if self.dedup.has_evicted_after(proposal.since) {
+            let message = "too many writes came after this request, so it is unknown whether it was applied; read the key, then send a new request";
+            return Err(Failure::unknown(Code::Forgotten, message));
         }
-        if proposal.since >= at.index {
+        if proposal.since >= ctx.index {
             let since = proposal.since;
-            let why = format!(
+            let message = format!(
                 "the request refers to log index {since}, but this cluster has only reached {}; use an index from one of this cluster's responses",
-                at.index
+                ctx.index
             );
-            return Err(Failure::unknown(Code::Forgotten, why));
+            return Err(Failure::unknown(Code::Forgotten, message));
         }
-        let outcome = self.execute_and_record(at, &proposal.command);
+        let outcome = self.execute_and_record(ctx, &proposal.command);
         // `Busy` is not a final outcome: the same request may be retried.
         if !matches!(&outcome, Err(failure) if failure.code == Code::Busy) {
-            Arc::make_mut(&mut self.dedup).remember(at.index, proposal.request_id, checksum, &outcome);
+            Arc::make_mut(&mut self.dedup).insert(ctx.index, proposal.request_id, checksum, &outcome);
         }
         outcome
     }
@@ -104,106 +104,106 @@ impl State {
 
     /// A copy of the state for readers, in which all cached outcomes are evicted.
     pub fn without_outcomes(&self) -> Self {
-        Self { dedup: Arc::new(self.dedup.forgotten_up_to(self.applied)), ..self.clone() }
+        Self { dedup: Arc::new(self.dedup.evicted_up_to(self.applied)), ..self.clone() }
     }
 
     #[allow(clippy::too_many_lines, reason = "one arm for each command")]
-    pub(crate) fn execute(&mut self, at: At, command: &Command) -> Outcome {
+    pub(crate) fn execute(&mut self, ctx: ApplyContext, command: &Command) -> Outcome {
         if self.cluster.is_none() && !matches!(command, Command::InitCluster { .. }) {
-            let why = "the cluster is not bootstrapped yet; bootstrap its first control node";
-            return Err(Failure::new(Code::Conflict, why));
+            let message = "the cluster is not bootstrapped yet; bootstrap its first control node";
+            return Err(Failure::new(Code::Conflict, message));
         }
         match command {
-            Command::InitCluster { cluster_id, name, verifiers } => self.init(at, *cluster_id, name, verifiers),
-            Command::SetVoters { wanted } => self.set_voters(*wanted),
-            Command::RegisterControl(control) => self.register_control(at, control),
-            Command::RegisterWorker(worker) => self.register_worker(at, worker).inspect(|_| {
+            Command::InitCluster { cluster_id, name, verifiers } => self.init(ctx, *cluster_id, name, verifiers),
+            Command::SetVoters { desired } => self.set_voters(*desired),
+            Command::RegisterControl(control) => self.register_control(ctx, control),
+            Command::RegisterWorker(worker) => self.register_worker(ctx, worker).inspect(|_| {
                 self.finish_admission(worker.node);
                 self.set_join_labels(worker.node, &worker.credential);
             }),
             Command::SetConnected { node, epoch, owner, state, since_ms, transport, remote, clone } => {
                 self.check_owner(*node, *owner, *epoch)?;
-                let via = Via { transport: transport.clone(), remote: remote.clone() };
+                let via = ConnectionInfo { transport: transport.clone(), remote: remote.clone() };
                 let via = (!transport.is_empty()).then_some(via);
                 self.set_connected(*node, *epoch, (*state, *since_ms), (via, clone.clone()))?;
-                if self.node(*node).is_some_and(|node| !node.is_away()) {
+                if self.node(*node).is_some_and(|node| !node.is_disconnected()) {
                     self.finish_admission(*node);
                 }
                 Ok(Reply::Done)
             }
-            Command::SetAlive { node, alive } => self.set_alive(at, *node, *alive),
+            Command::SetAlive { node, alive } => self.set_alive(ctx, *node, *alive),
             Command::SetRing { owners } => self.set_ring(owners),
-            Command::RemoveNode { node } => self.remove_node(at, *node).inspect(|_| self.release_pins(*node)),
-            Command::SetWanted { nodes, wanted, grace_ms } => self.set_wanted(nodes, *wanted, *grace_ms),
+            Command::RemoveNode { node } => self.remove_node(ctx, *node).inspect(|_| self.release_pins(*node)),
+            Command::SetDesiredState { nodes, desired, grace_ms } => self.set_desired_state(nodes, *desired, *grace_ms),
             Command::SetLabels { nodes, set, removed } => self.set_labels(nodes, set, removed),
-            Command::ForgetWorkers { workers } => self.forget_workers(at, workers),
+            Command::RemoveExpiredWorkers { workers } => self.remove_expired_workers(ctx, workers),
             Command::SetWorkerLimit { workers } => self.set_worker_limit(*workers),
             Command::SetLevel { level } => self.set_level(*level),
             Command::SetPlatform { node, platform } => self.set_platform(*node, platform),
             Command::SetWorkerLevel { node, boot, level } => self.set_worker_level(*node, *boot, *level),
             Command::Kv(request) => self.kv.apply(request).map(Reply::Kv),
-            Command::Txn(txn) => self.txn(at, txn),
-            Command::Append(append) => self.append(at, append),
-            Command::Response(command) => self.responses.apply(at, command),
-            Command::Topic(command) => self.change_topics(at, command),
+            Command::Txn(txn) => self.txn(ctx, txn),
+            Command::Append(append) => self.append(ctx, append),
+            Command::Response(command) => self.responses.apply(ctx, command),
+            Command::Topic(command) => self.apply_topic_command(ctx, command),
             Command::GrantLease { ttl_ms } => {
-                let id = self.next_stamp(at);
+                let id = self.next_revision(ctx);
                 self.kv.grant(id, *ttl_ms)
             }
-            Command::KeepLease { lease } => self.kv.keep(*lease),
+            Command::RenewLease { lease } => self.kv.renew(*lease),
             Command::RevokeLease { lease, renewals } => self.kv.revoke(*lease, *renewals),
             Command::SetQuota { bytes } => self.set_quota(*bytes),
             Command::SetWriteLimit { writes } => self.set_write_limit(*writes),
-            Command::SetRemembered { outcomes } => {
-                Arc::make_mut(&mut self.dedup).set_bound(*outcomes);
+            Command::SetDedupCapacity { outcomes } => {
+                Arc::make_mut(&mut self.dedup).set_capacity(*outcomes);
                 Ok(Reply::Done)
             }
             Command::InstallApp { manifest, digest, size } => {
-                self.install_app(at, manifest, Stored { digest: *digest, size: *size })
+                self.install_app(ctx, manifest, StoredArchive { digest: *digest, size: *size })
             }
-            Command::RemoveApp { app } => self.remove_app_keeping_data(at, app),
-            Command::PurgeApp { app } => self.purge_app(at, app),
+            Command::RemoveApp { app } => self.remove_app_keeping_data(ctx, app),
+            Command::PurgeApp { app } => self.purge_app(ctx, app),
             Command::SetDataLocation { instance, app, node, present } => {
                 self.set_data_location((instance.clone(), app.clone(), *node), *present)
             }
-            Command::StartInstance(spec) => self.start_flow(at, spec),
-            Command::DropVersions(app) => self.drop_versions(at, app),
-            Command::SetInstance { instance, wanted } => self.set_instance(at, instance, *wanted),
-            Command::Upgrade { instance, to, options } => self.upgrade(at, instance, *to, *options),
-            Command::Update(update) => self.update(at, update),
-            Command::EndWave(result) => self.end_wave(at, result),
-            Command::RestartTask(task) => self.restart_task(at, task),
+            Command::StartInstance(spec) => self.start_flow(ctx, spec),
+            Command::DropVersions(app) => self.drop_versions(ctx, app),
+            Command::SetInstance { instance, desired } => self.set_instance(ctx, instance, *desired),
+            Command::Upgrade { instance, to, options } => self.upgrade(ctx, instance, *to, *options),
+            Command::Update(update) => self.update(ctx, update),
+            Command::EndWave(result) => self.end_wave(ctx, result),
+            Command::RestartTask(task) => self.restart_task(ctx, task),
             Command::StopTask(task) => self.stop_task(task),
-            Command::RunNow { instance, node } => self.run_now(at, instance, *node),
-            Command::ClaimTick { node, claim } => self.claim_tick(at, *node, claim),
-            Command::Assign(assignment) => self.assign(at, assignment),
-            Command::CloseWorkers(workers) => self.close_workers(at, workers),
+            Command::RunNow { instance, node } => self.run_now(ctx, instance, *node),
+            Command::ClaimTick { node, claim } => self.claim_tick(ctx, *node, claim),
+            Command::Assign(assignment) => self.assign(ctx, assignment),
+            Command::CloseWorkers(workers) => self.close_workers(ctx, workers),
             Command::ReleaseWorkers(workers) => self.release_workers(workers),
             Command::ReleaseLeases { workers, up_to } => self.release_leases(workers, *up_to),
-            Command::NoteProblem { task, revision, problem } => self.note_problem(task, *revision, problem),
-            Command::Fenced { task, fence, write } => self.fenced(at, task, *fence, write),
+            Command::SetStartError { task, revision, error } => self.set_start_error(task, *revision, error),
+            Command::Fenced { task, fence, write } => self.execute_fenced(ctx, task, *fence, write),
             Command::ReportTasks { node, epoch, tasks, ended } => self.report_tasks(*node, *epoch, tasks, None, ended),
             Command::ReportChanges { node, epoch, tasks, gone, ended } => {
                 self.report_tasks(*node, *epoch, tasks, Some(gone), ended)
             }
-            Command::CreateCredential { verifier, holder } => self.create_credential(at, verifier, holder.as_ref()),
-            Command::AddSecret { verifier } => self.add_secret(at, verifier),
-            Command::RetireSecret { credential, secret } => self.retire_secret(at, credential, *secret),
-            Command::RevokeCredential { credential } => self.revoke_credential(at, credential),
+            Command::CreateCredential { verifier, holder } => self.create_credential(ctx, verifier, holder.as_ref()),
+            Command::AddSecret { verifier } => self.add_secret(ctx, verifier),
+            Command::RetireSecret { credential, secret } => self.retire_secret(ctx, credential, *secret),
+            Command::RevokeCredential { credential } => self.revoke_credential(ctx, credential),
             Command::BindCredential { credential, node } => self.bind_credential(credential, *node),
-            Command::AddOwnSecret { node, secret, verifier } => self.add_own_secret(at, *node, *secret, verifier),
-            Command::Join { token, name, verifier } => self.join(at, token, name, verifier),
-            Command::Admission(command) => self.change_admission(at, command),
-            Command::By { command, .. } => self.execute(at, command),
-            Command::Record { who, time_ms, event } => {
-                self.topics.record(who, *time_ms, event);
+            Command::AddOwnSecret { node, secret, verifier } => self.add_own_secret(ctx, *node, *secret, verifier),
+            Command::Join { token, name, verifier } => self.join(ctx, token, name, verifier),
+            Command::Admission(command) => self.apply_admission_command(ctx, command),
+            Command::Audited { command, .. } => self.execute(ctx, command),
+            Command::RecordEvent { who, time_ms, event } => {
+                self.topics.record_event(who, *time_ms, event);
                 Ok(Reply::Done)
             }
             Command::EndLeaseWait => self.end_lease_wait(),
-            Command::ReleaseInstance(instance) => self.release_instance(at, instance),
-            Command::Secret(command) => self.change_secrets(at, command),
-            Command::Webhook(command) => self.webhooks.apply(at, command, self.topics.last_event_id()),
-            Command::CreateToken(token) => self.create_token(at, token),
+            Command::ReleaseInstance(instance) => self.release_instance(ctx, instance),
+            Command::Secret(command) => self.apply_secret_command(ctx, command),
+            Command::Webhook(command) => self.webhooks.apply(ctx, command, self.topics.last_event_id()),
+            Command::CreateToken(token) => self.create_token(ctx, token),
             Command::RevokeToken { name } => self.revoke_token(name),
         }
     }
@@ -213,13 +213,13 @@ impl Deref for State {
     type Target = Flows;
 
     fn deref(&self) -> &Flows {
-        &self.below
+        &self.inner
     }
 }
 
 impl DerefMut for State {
     fn deref_mut(&mut self) -> &mut Flows {
-        &mut self.below
+        &mut self.inner
     }
 }
 
@@ -248,7 +248,7 @@ mod tests {
         Proposal { request_id: RequestId::from_u128(id), since: 0, now_ms: 0, command }
     }
 
-    fn founded() -> State {
+    fn bootstrapped() -> State {
         let mut state = State::default();
         let command = Command::InitCluster { cluster_id: ClusterId::default(), name: "c".into(), verifiers: vec![] };
         let proposal = Proposal { request_id: RequestId::from_u128(1), since: 0, now_ms: 0, command };
@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn retry_within_one_entry_is_applied_once() {
-        let mut state = founded();
+        let mut state = bootstrapped();
         let first = Ok(Reply::Kv(KvReply::Written { revision: 1, created: true }));
         assert_eq!(state.apply(2, &[put(2, "a"), put(2, "a")]), [first.clone(), first]);
         assert_eq!((state.kv_revision(), state.applied()), (1, 2));
@@ -267,12 +267,12 @@ mod tests {
     #[test]
     fn clone_is_immutable_and_shareable() {
         fn assert_shareable<T: Send + Sync + 'static>(_: &T) {}
-        let mut state = founded();
+        let mut state = bootstrapped();
         let before = state.clone();
         assert_shareable(&before);
         state.apply(2, &[put(2, "a")]);
         assert!(before.kv_get("a").is_none() && state.kv_get("a").is_some());
-        assert!(state.same_but_for_kv(&before));
+        assert!(state.same_except_kv(&before));
     }
 
     fn with_since(since: u64, proposal: Proposal) -> Proposal {
@@ -287,8 +287,8 @@ mod tests {
 
     #[test]
     fn request_is_rejected_as_unknown_once_its_outcome_may_be_evicted() {
-        let mut state = founded();
-        state.apply(2, &[Proposal { command: Command::SetRemembered { outcomes: 8 }, ..put(2, "") }]);
+        let mut state = bootstrapped();
+        state.apply(2, &[Proposal { command: Command::SetDedupCapacity { outcomes: 8 }, ..put(2, "") }]);
         let old = with_since(2, put(3, "x"));
         assert!(state.apply(3, std::slice::from_ref(&old))[0].is_ok());
         for index in 4..10 {
@@ -310,11 +310,11 @@ mod tests {
 
     #[test]
     fn reader_state_has_no_cached_outcomes() {
-        let mut state = founded();
+        let mut state = bootstrapped();
         let request = with_since(1, put(2, "a"));
         let first = state.apply(2, std::slice::from_ref(&request));
         let mut copy = state.without_outcomes();
-        assert!(copy.same_but_for_kv(&state));
+        assert!(copy.same_except_kv(&state));
         assert!(
             all_rejected_as_unknown(&copy.apply(3, std::slice::from_ref(&request))),
             "a saved snapshot may be restored as a new cluster"
@@ -325,7 +325,7 @@ mod tests {
 
     #[test]
     fn large_replies_are_limited_per_entry_and_not_cached() {
-        let mut state = founded();
+        let mut state = bootstrapped();
         let value = vec![0; 700 * 1024];
         let command = Command::Kv(KvRequest::put("big", value));
         state.apply(2, &[Proposal { command, ..put(2, "") }]);
@@ -348,7 +348,7 @@ mod tests {
 
     #[test]
     fn debug_output_omits_values() {
-        let mut state = founded();
+        let mut state = bootstrapped();
         state.apply(2, &[put(2, "secret-key")]);
         assert!(!format!("{state:?}").contains("secret"));
     }

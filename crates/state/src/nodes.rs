@@ -13,7 +13,7 @@ pub(crate) mod settings;
 use crate::nodes::cluster::Cluster;
 use crate::nodes::record::Node;
 use crate::nodes::ring::Ring;
-use crate::outcome::At;
+use crate::outcome::ApplyContext;
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use longshore_wire::{Epoch, NodeId, ShortId};
@@ -24,8 +24,8 @@ use std::sync::Arc;
 #[derive(Clone, Default)]
 pub struct Nodes {
     pub(crate) applied: u64,
-    /// The last revision issued by [`Nodes::next_stamp`].
-    pub(crate) stamp: u64,
+    /// The last revision issued by [`Nodes::next_revision`].
+    pub(crate) last_revision: u64,
     pub(crate) cluster: Option<Arc<Cluster>>,
     pub(crate) nodes: OrdMap<NodeId, Arc<Node>>,
     pub(crate) short_ids: OrdMap<ShortId, NodeId>,
@@ -34,7 +34,7 @@ pub struct Nodes {
     /// An index by name. Names are not unique.
     pub(crate) names: OrdSet<(String, NodeId)>,
     /// The short ids of removed nodes, each with the log index until which it is reserved.
-    pub(crate) reserved: OrdMap<ShortId, u64>,
+    pub(crate) reserved_short_ids: OrdMap<ShortId, u64>,
     pub(crate) ring: Ring,
 }
 
@@ -80,7 +80,7 @@ impl Nodes {
     }
 
     /// Iterates over the nodes with exactly this name.
-    pub(crate) fn named(&self, name: &str) -> impl Iterator<Item = &Node> {
+    pub(crate) fn nodes_named(&self, name: &str) -> impl Iterator<Item = &Node> {
         let name = name.to_owned();
         let from = self.names.range((name.clone(), NodeId::default())..);
         from.take_while(move |(other, _)| *other == name).filter_map(move |(_, id)| self.node(*id))
@@ -97,13 +97,13 @@ impl Nodes {
 
     /// Issues a revision that is higher than all earlier ones, and at least the log index. The index alone is not
     /// unique, because one log entry may hold several commands.
-    pub(crate) fn next_stamp(&mut self, at: At) -> u64 {
-        self.stamp = at.index.max(self.stamp + 1);
-        self.stamp
+    pub(crate) fn next_revision(&mut self, ctx: ApplyContext) -> u64 {
+        self.last_revision = ctx.index.max(self.last_revision + 1);
+        self.last_revision
     }
 }
 
-pub(crate) fn key<'a, K, V>(item: &DiffItem<'a, 'a, K, V>) -> &'a K {
+pub(crate) fn diff_key<'a, K, V>(item: &DiffItem<'a, 'a, K, V>) -> &'a K {
     match item {
         DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { old: (key, _), .. } => key,
     }

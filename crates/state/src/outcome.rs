@@ -10,13 +10,13 @@ pub(crate) const RANGE_BYTES: usize = 40;
 
 /// The log position and time at which a command is applied.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct At {
+pub(crate) struct ApplyContext {
     /// The index of the log entry.
     pub(crate) index: u64,
     /// The proposer's clock in Unix milliseconds.
     pub(crate) now_ms: u64,
     /// How many bytes the reply may hold.
-    pub(crate) room: usize,
+    pub(crate) reply_budget: usize,
 }
 
 /// The result of a successful command.
@@ -71,7 +71,7 @@ pub enum Reply {
 
 impl Reply {
     /// The number of offset ranges in the reply.
-    pub(crate) fn ranges(&self) -> usize {
+    pub(crate) fn range_count(&self) -> usize {
         let count = |result: &KvReply| if let KvReply::Appended(ranges) = result { ranges.len() } else { 0 };
         match self {
             Self::Appended(ranges) => ranges.len(),

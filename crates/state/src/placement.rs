@@ -15,16 +15,16 @@ pub use unplaced::{Unplaced, UnplacedCause};
 
 use crate::command::Command;
 use crate::flows::assign::{Assignment, Move};
-use crate::flows::options::{InstanceSpec, On};
-use crate::flows::record::{Instance, Wanted};
+use crate::flows::options::{Distribution, InstanceSpec};
+use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::rollout::Update;
 use crate::flows::tasks::Task;
 use crate::machine::State;
-use crate::nodes::key;
+use crate::nodes::diff_key;
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
-use crate::nodes::settings::MAX_NODES;
-use crate::outcome::At;
+use crate::nodes::settings::MAX_NODES_PER_COMMAND;
+use crate::outcome::ApplyContext;
 use affinity::Affinity;
 use imbl::ordmap::DiffItem;
 use longshore_wire::{Failure, NodeId, ShortId};
@@ -34,18 +34,18 @@ use std::sync::Arc;
 /// Plans task assignments. The first plan examines the whole state, and later ones only the changes.
 #[derive(Debug, Default)]
 pub struct Placer {
-    seen: State,
+    last_state: State,
     /// The number of tasks on each worker, indexed by short id.
     load: Vec<u32>,
-    instances: BTreeMap<String, Tracked>,
+    instances: BTreeMap<String, InstanceTracker>,
     now_ms: Option<u64>,
 }
 
 /// The placer's cached state for one instance.
 #[derive(Debug)]
-struct Tracked {
+struct InstanceTracker {
     /// `None` if the instance gets no tasks, for example because it is stopped.
-    needs: Option<Needs>,
+    requirements: Option<Requirements>,
     /// Whether each worker is eligible for a task and has none yet, indexed by short id.
     free: Vec<bool>,
     /// The workers to examine in the next plan.
@@ -54,19 +54,19 @@ struct Tracked {
 
 /// The requirements that an instance places on a worker.
 #[derive(Debug)]
-struct Needs {
+struct Requirements {
     selector: Selector,
     runtime: String,
     /// The feature level that a worker needs. Under `--on all`, a worker below it gets a task that stays pending.
     /// Otherwise the worker is skipped.
     level: u32,
     /// During a rollout, the selectors of other specifications that tasks may still have, by specification number.
-    others: BTreeMap<u32, Selector>,
+    other_selectors: BTreeMap<u32, Selector>,
 }
 
-impl Needs {
-    fn of(state: &State, instance: &Instance) -> Option<Self> {
-        if instance.wanted == Wanted::Stopped {
+impl Requirements {
+    fn for_instance(state: &State, instance: &Instance) -> Option<Self> {
+        if instance.desired_state == DesiredInstanceState::Stopped {
             return None;
         }
         let (app, _) = state.flow_of(instance, instance.version)?;
@@ -74,21 +74,22 @@ impl Needs {
             selector: Selector::parse_for_flow(&instance.selector).ok()?,
             runtime: app.manifest.runtime.clone(),
             level: app.manifest.level().max(instance.lease_level(instance.when_lost)),
-            others: instance
+            other_selectors: instance
                 .specifications()
-                .filter(|(_, spec)| instance.unfinished().is_some() && spec.selector != instance.selector)
+                .filter(|(_, spec)| instance.unfinished_rollout().is_some() && spec.selector != instance.selector)
                 .filter_map(|(number, spec)| Some((number, Selector::parse_for_flow(&spec.selector).ok()?)))
                 .collect(),
         })
     }
 
-    fn fit(&self, node: &Node) -> bool {
+    fn are_met_by(&self, node: &Node) -> bool {
         node.runtimes.contains(&self.runtime) && !node.is_draining() && self.selector.matches(node, node.state)
     }
 
     /// Whether a task stays until a wave removes it, even though its worker does not meet the requirements.
-    fn spares(&self, task: &Task, node: &Node) -> bool {
-        !node.is_draining() && self.others.get(&task.spec()).is_some_and(|selector| selector.matches(node, node.state))
+    fn is_left_to_rollout(&self, task: &Task, node: &Node) -> bool {
+        !node.is_draining()
+            && self.other_selectors.get(&task.spec()).is_some_and(|selector| selector.matches(node, node.state))
     }
 }
 
@@ -101,18 +102,18 @@ impl Placer {
 
     /// The commands that reconcile the assignments with the desired state. Uncommitted ones recur in the next plan.
     pub fn plan(&mut self, state: &State) -> Vec<Command> {
-        self.note_changes(state);
+        self.track_changes(state);
         // Also counts the tasks that this plan adds, so that several instances do not all choose the same idle worker.
         let mut load = self.load.clone();
         let mut commands = Vec::new();
-        let mut close = BTreeSet::new();
-        for (name, tracked) in &mut self.instances {
+        let mut to_close = BTreeSet::new();
+        for (name, tracker) in &mut self.instances {
             let Some(instance) = state.instance(name) else { continue };
-            let moves = tracked.plan(state, instance, &load, self.now_ms, &mut close);
+            let moves = tracker.plan(state, instance, &load, self.now_ms, &mut to_close);
             for (node, _) in moves.iter().filter(|(_, change)| *change == Move::Add) {
                 adjust_load(&mut load, state.node(*node), 1);
             }
-            commands.extend(moves.chunks(MAX_NODES).map(|moves| {
+            commands.extend(moves.chunks(MAX_NODES_PER_COMMAND).map(|moves| {
                 Command::Assign(Assignment {
                     instance: name.clone(),
                     revision: instance.revision,
@@ -120,50 +121,55 @@ impl Placer {
                 })
             }));
         }
-        commands.extend(Vec::from_iter(close).chunks(MAX_NODES).map(|workers| Command::CloseWorkers(workers.to_vec())));
+        commands.extend(
+            Vec::from_iter(to_close)
+                .chunks(MAX_NODES_PER_COMMAND)
+                .map(|workers| Command::CloseWorkers(workers.to_vec())),
+        );
         commands
     }
 
-    fn note_changes(&mut self, state: &State) {
-        let seen = std::mem::replace(&mut self.seen, state.for_placer());
-        for item in seen.nodes.diff(&state.nodes) {
-            for tracked in self.instances.values_mut() {
-                tracked.changed.push(*key(&item));
+    fn track_changes(&mut self, state: &State) {
+        let last_state = std::mem::replace(&mut self.last_state, state.for_placer());
+        for item in last_state.nodes.diff(&state.nodes) {
+            for tracker in self.instances.values_mut() {
+                tracker.changed.push(*diff_key(&item));
                 if let DiffItem::Remove(_, old) | DiffItem::Update { old: (_, old), .. } = item {
-                    *cell(&mut tracked.free, old.short_id) = false;
+                    *entry_mut(&mut tracker.free, old.short_id) = false;
                 }
             }
         }
-        for item in seen.tasks.diff(&state.tasks) {
-            let (instance, node) = key(&item);
+        for item in last_state.tasks.diff(&state.tasks) {
+            let (instance, node) = diff_key(&item);
             if !matches!(item, DiffItem::Add(..)) {
-                adjust_load(&mut self.load, seen.node(*node), -1);
+                adjust_load(&mut self.load, last_state.node(*node), -1);
             }
             if !matches!(item, DiffItem::Remove(..)) {
                 adjust_load(&mut self.load, state.node(*node), 1);
             }
-            if let Some(tracked) = self.instances.get_mut(&**instance) {
-                tracked.changed.push(*node);
+            if let Some(tracker) = self.instances.get_mut(&**instance) {
+                tracker.changed.push(*node);
             }
         }
-        for item in seen.locations.all.diff(&state.locations.all) {
-            let (instance, _, node) = key(&item);
-            if let Some(tracked) = self.instances.get_mut(instance) {
-                tracked.changed.push(*node);
+        for item in last_state.locations.all.diff(&state.locations.all) {
+            let (instance, _, node) = diff_key(&item);
+            if let Some(tracker) = self.instances.get_mut(instance) {
+                tracker.changed.push(*node);
             }
         }
-        for item in seen.instances.diff(&state.instances) {
-            self.instances.remove(key(&item));
-            if let Some(instance) = state.instance(key(&item).as_str()) {
-                let needs = Needs::of(state, &instance.placing());
+        for item in last_state.instances.diff(&state.instances) {
+            self.instances.remove(diff_key(&item));
+            if let Some(instance) = state.instance(diff_key(&item).as_str()) {
+                let requirements = Requirements::for_instance(state, &instance.for_placement());
                 let changed = state.nodes.keys().copied().collect();
-                self.instances.insert(instance.name.clone(), Tracked { needs, free: Vec::new(), changed });
+                self.instances
+                    .insert(instance.name.clone(), InstanceTracker { requirements, free: Vec::new(), changed });
             }
         }
     }
 }
 
-impl Tracked {
+impl InstanceTracker {
     /// Plans the moves for one instance. Adds the workers whose leases must expire to `to_close`.
     fn plan(
         &mut self,
@@ -171,57 +177,58 @@ impl Tracked {
         instance: &Instance,
         load: &[u32],
         now_ms: Option<u64>,
-        close: &mut BTreeSet<NodeId>,
+        to_close: &mut BTreeSet<NodeId>,
     ) -> Vec<(NodeId, Move)> {
         let mut changed = std::mem::take(&mut self.changed);
         changed.sort_unstable();
         changed.dedup();
         let name = Arc::from(instance.name.as_str());
         let mut moves = Vec::new();
-        let placing = instance.placing();
+        let placing = instance.for_placement();
         // While a rollout moves tasks, its waves add them instead.
-        let adds_all = instance.on == On::All && instance.moving().is_none();
+        let adds_all = instance.on == Distribution::All && instance.moving_rollout().is_none();
         for node in changed.iter().filter_map(|node| state.node(*node)) {
             let task = state.tasks.get(&(Arc::clone(&name), node.id));
-            if node.is_away() && node.closing.is_none() && task.is_some_and(|task| task.has_lease()) {
-                close.insert(node.id);
+            if node.is_disconnected() && node.closing.is_none() && task.is_some_and(|task| task.has_lease()) {
+                to_close.insert(node.id);
                 self.changed.push(node.id);
             }
-            let Some(needs) = &self.needs else { continue };
-            let fits = needs.fit(node);
-            let is_free = task.is_none() && fits && node.takes_tasks();
-            let can_run = needs.level <= node.known_level();
-            *cell(&mut self.free, node.short_id) = is_free && can_run;
+            let Some(requirements) = &self.requirements else { continue };
+            let fits = requirements.are_met_by(node);
+            let is_free = task.is_none() && fits && node.accepts_tasks();
+            let can_run = requirements.level <= node.supported_level();
+            *entry_mut(&mut self.free, node.short_id) = is_free && can_run;
             match task {
                 None if is_free && adds_all => moves.push((node.id, Move::Add)),
-                Some(task) if !fits && needs.spares(task, node) => (),
-                Some(task) if !fits && task.is_wanted() && !task.is_done() => moves.push((node.id, Move::Drop)),
+                Some(task) if !fits && requirements.is_left_to_rollout(task, node) => (),
+                Some(task) if !fits && task.should_run() && !task.is_done() => moves.push((node.id, Move::Drop)),
                 Some(task) if fits && instance.must_catch_up(task, node) => moves.push((node.id, Move::CatchUp)),
                 _ => (),
             }
         }
         // Exclusive work is placed only in a plan without other moves, so that a task being dropped gets no partitions.
-        if let Some(needs) = &self.needs
+        if let Some(requirements) = &self.requirements
             && !changed.is_empty()
             && moves.is_empty()
             && instance.adopt_after.is_none()
         {
-            let capacity = state.wave_room(instance);
+            let capacity = state.wave_capacity(instance);
             let instance = &*placing;
-            let affinity = Affinity { state, instance, needs, free: &self.free, now_ms };
+            let affinity = Affinity { state, instance, requirements, free: &self.free, now_ms };
             let mut delayed = Vec::new();
             let mut choose_workers = |count| {
-                let (mut chosen, later) = affinity.choose(count, |limit| self.idlest(state, load, limit));
+                let (mut chosen, later) = affinity.choose(count, |limit| self.least_loaded(state, load, limit));
                 chosen.truncate(capacity);
                 delayed = later;
                 chosen
             };
             moves = match instance.on {
-                On::All => Vec::new(),
-                On::Partitions(_) => partitions::plan(state, instance, needs, choose_workers),
-                On::One | On::Count(_) => {
-                    choose_workers(state.free_places(instance)).into_iter().map(|node| (node, Move::Add)).collect()
-                }
+                Distribution::All => Vec::new(),
+                Distribution::Partitions(_) => partitions::plan(state, instance, requirements, choose_workers),
+                Distribution::One | Distribution::Count(_) => choose_workers(state.remaining_task_count(instance))
+                    .into_iter()
+                    .map(|node| (node, Move::Add))
+                    .collect(),
             };
             self.changed.append(&mut delayed);
         }
@@ -230,16 +237,16 @@ impl Tracked {
     }
 
     /// Up to `count` free workers with the fewest tasks. Ties go to the smallest short id.
-    fn idlest(&self, state: &State, load: &[u32], wanted: usize) -> Vec<NodeId> {
-        if wanted == 0 {
+    fn least_loaded(&self, state: &State, load: &[u32], count: usize) -> Vec<NodeId> {
+        if count == 0 {
             return Vec::new();
         }
         let free = (0_u32..).zip(&self.free).filter(|(_, is_free)| **is_free);
         let mut ranked: Vec<(u32, u32)> =
             free.map(|(id, _)| (load.get(id as usize).copied().unwrap_or(0), id)).collect();
-        if wanted < ranked.len() {
-            ranked.select_nth_unstable(wanted);
-            ranked.truncate(wanted);
+        if count < ranked.len() {
+            ranked.select_nth_unstable(count);
+            ranked.truncate(count);
         }
         ranked.sort_unstable();
         ranked.into_iter().filter_map(|(_, id)| state.short_ids.get(&ShortId(id)).copied()).collect()
@@ -248,14 +255,14 @@ impl Tracked {
 
 /// A worker's entry in a table indexed by short id. The table grows as needed, and stays small because short ids are
 /// reused.
-fn cell<T: Default + Clone>(table: &mut Vec<T>, id: ShortId) -> &mut T {
+fn entry_mut<T: Default + Clone>(table: &mut Vec<T>, id: ShortId) -> &mut T {
     table.resize(table.len().max(id.0 as usize + 1), T::default());
     &mut table[id.0 as usize]
 }
 
 fn adjust_load(load: &mut Vec<u32>, node: Option<&Node>, delta: i32) {
     if let Some(node) = node {
-        let load = cell(load, node.short_id);
+        let load = entry_mut(load, node.short_id);
         *load = load.saturating_add_signed(delta);
     }
 }
@@ -275,13 +282,13 @@ impl State {
     ///
     /// # Errors
     /// The error with which a real start would be rejected.
-    pub fn dry_run(&self, spec: &InstanceSpec, now_ms: u64) -> Result<Self, Failure> {
+    pub fn dry_run_start(&self, spec: &InstanceSpec, now_ms: u64) -> Result<Self, Failure> {
         let mut state = self.clone();
-        let at = At { index: self.applied + 1, now_ms, room: 0 };
-        state.execute(at, &Command::StartInstance(spec.clone()))?;
+        let ctx = ApplyContext { index: self.applied + 1, now_ms, reply_budget: 0 };
+        state.execute(ctx, &Command::StartInstance(spec.clone()))?;
         state.instances = state.instances.clone().into_iter().filter(|(name, _)| *name == spec.instance).collect();
         for command in Placer::default().plan(&state) {
-            state.execute(at, &command)?;
+            state.execute(ctx, &command)?;
         }
         Ok(state)
     }
@@ -290,9 +297,9 @@ impl State {
     ///
     /// # Errors
     /// The error with which the real update would be rejected.
-    pub fn dry_update(&self, update: &Update, now_ms: u64) -> Result<Self, Failure> {
+    pub fn dry_run_update(&self, update: &Update, now_ms: u64) -> Result<Self, Failure> {
         let mut state = self.clone();
-        state.update(At { index: self.applied + 1, now_ms, room: 0 }, update)?;
+        state.update(ApplyContext { index: self.applied + 1, now_ms, reply_budget: 0 }, update)?;
         Ok(state)
     }
 }
@@ -301,16 +308,16 @@ impl State {
 mod tests {
     use super::*;
     use crate::nodes::registry::tests::worker;
-    use crate::snapshot::tests::{full, instance};
+    use crate::snapshot::tests::{instance, populated_state};
     use longshore_wire::task::NodeState;
 
     fn plan(state: &State) -> Vec<Command> {
         Placer::default().plan(state)
     }
 
-    fn state(workers: u32, on: On) -> State {
+    fn state(workers: u32, on: Distribution) -> State {
         let mut state = State::default();
-        state.apps.clone_from(&full().apps);
+        state.apps.clone_from(&populated_state().apps);
         for number in 1..=workers {
             let mut node = worker(&format!("w{number}"), "");
             node.id = NodeId::from_u128(number.into());
@@ -335,12 +342,12 @@ mod tests {
 
     #[test]
     fn large_plans_are_split_into_chunks() {
-        assert_eq!(move_counts(&plan(&state(2_500, On::All))), [1_000, 1_000, 500, 1_000, 1_000, 500]);
+        assert_eq!(move_counts(&plan(&state(2_500, Distribution::All))), [1_000, 1_000, 500, 1_000, 1_000, 500]);
     }
 
     #[test]
     fn instances_in_one_plan_are_placed_on_different_workers() {
-        let commands = plan(&state(2, On::One));
+        let commands = plan(&state(2, Distribution::One));
         let Some(Command::Assign(Assignment { moves: first, .. })) = commands.first() else { panic!("{commands:?}") };
         let Some(Command::Assign(Assignment { moves: second, .. })) = commands.last() else { panic!("{commands:?}") };
         assert_eq!((first.len(), second.len()), (1, 1));

@@ -3,7 +3,7 @@
 use crate::command::Proposal;
 use crate::machine::State;
 use crate::outcome::Outcome;
-use crate::snapshot::EDITS;
+use crate::snapshot::EDITS_FORMAT;
 
 /// The first byte of a log entry of proposals.
 const FORMAT: u8 = 1;
@@ -25,18 +25,18 @@ impl State {
     /// # Errors
     /// If a newer binary wrote the entry. The state must not be used afterwards.
     pub fn apply_entry(&mut self, index: u64, bytes: &[u8], supported_level: u32) -> Result<Vec<Outcome>, EntryError> {
-        if let [EDITS, body @ ..] = bytes {
+        if let [EDITS_FORMAT, body @ ..] = bytes {
             self.apply_edits(index, body).map_err(|error| EntryError { index, reason: error.to_string() })?;
             return Ok(Vec::new());
         }
         let proposals = decode_proposals(bytes)
-            .map_err(|reason| EntryError { index, reason: format!("{reason}; {}", self.needed_release()) })?;
+            .map_err(|reason| EntryError { index, reason: format!("{reason}; {}", self.upgrade_advice()) })?;
         let outcomes = self.apply(index, &proposals);
-        self.check_program(supported_level).map_err(|error| EntryError { index, reason: error.to_string() })?;
+        self.check_binary_level(supported_level).map_err(|error| EntryError { index, reason: error.to_string() })?;
         Ok(outcomes)
     }
 
-    fn needed_release(&self) -> String {
+    fn upgrade_advice(&self) -> String {
         match self.controls().max_by_key(|node| node.level) {
             Some(newest) => format!("install release {} of longshore or a newer one", newest.release),
             None => "install the newest release of longshore that any control node runs".to_owned(),

@@ -7,7 +7,7 @@
 //!
 //! Responses are opaque here. As in `dedup`, an id is rejected if its first claim may have been evicted.
 
-use crate::outcome::{At, Outcome, Reply};
+use crate::outcome::{ApplyContext, Outcome, Reply};
 use imbl::{OrdMap, OrdSet};
 use longshore_wire::{Code, Digest, Failure};
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// Limit on the total size of all entries: about 20,000 typical responses.
 const MAX_BYTES: usize = 16 * 1024 * 1024;
 /// The size that an entry counts as in addition to its response.
-const OVERHEAD: usize = 256;
+const OVERHEAD_BYTES: usize = 256;
 
 /// One step of an API write with a request id. `key` is a hash of the id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ pub struct StoredResponse {
 
 impl StoredResponse {
     fn size(&self) -> usize {
-        OVERHEAD + self.response.as_ref().map_or(0, Vec::len)
+        OVERHEAD_BYTES + self.response.as_ref().map_or(0, Vec::len)
     }
 }
 
@@ -79,19 +79,19 @@ impl Responses {
         self.entries.get(key).map(Arc::as_ref)
     }
 
-    pub(crate) fn apply(&mut self, at: At, command: &ResponseCommand) -> Outcome {
+    pub(crate) fn apply(&mut self, ctx: ApplyContext, command: &ResponseCommand) -> Outcome {
         match command {
             ResponseCommand::Claim { key, .. } if self.entries.contains_key(key) => {
                 return Err(Failure::unknown(Code::Conflict, "this request id is in use"));
             }
-            ResponseCommand::Claim { since, .. } if !(self.evicted..at.index).contains(since) => {
-                let why = format!(
+            ResponseCommand::Claim { since, .. } if !(self.evicted..ctx.index).contains(since) => {
+                let message = format!(
                     "the cluster has no record of the requests since log index {since}; check the state, then send a new request with a recent X-Longshore-Since"
                 );
-                return Err(Failure::unknown(Code::Forgotten, why));
+                return Err(Failure::unknown(Code::Forgotten, message));
             }
             ResponseCommand::Claim { key, .. } => {
-                self.insert(StoredResponse { key: *key, index: at.index, response: None }.into())
+                self.insert(StoredResponse { key: *key, index: ctx.index, response: None }.into())
             }
             ResponseCommand::Finish { key, response } => {
                 if let Some(claim) = self.remove(key) {
@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     fn apply(responses: &mut Responses, index: u64, command: ResponseCommand) -> Option<Code> {
-        responses.apply(At { index, now_ms: 0, room: 0 }, &command).err().map(|failure| failure.code)
+        responses.apply(ApplyContext { index, now_ms: 0, reply_budget: 0 }, &command).err().map(|failure| failure.code)
     }
 
     #[test]

@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// Limit on the total size of all versions, which every control node holds in memory.
-const QUOTA: usize = 64 << 20;
+const QUOTA_BYTES: usize = 64 << 20;
 /// The size that a version counts as in addition to its value and selector.
-const OVERHEAD: usize = 256;
+const OVERHEAD_BYTES: usize = 256;
 /// Maximum number of a secret's selectors other than `label=value`. Each one is evaluated for every task.
 const MAX_EXPRESSIONS: usize = 256;
 
@@ -111,18 +111,18 @@ impl Secrets {
 
     /// Iterates over the newest version of every entry that is not removed.
     pub fn iter(&self) -> impl Iterator<Item = &SecretVersion> {
-        self.entries.values().filter_map(|entry| entry.at(u64::MAX))
+        self.entries.values().filter_map(|entry| entry.value_at(u64::MAX))
     }
 
     /// The newest version of an entry, unless it is removed. Whitespace and quoting in the selector are ignored.
     pub fn newest(&self, secret: &SecretName) -> Option<&SecretVersion> {
-        self.entries.get(&self.locate(secret).ok()?.0)?.at(u64::MAX)
+        self.entries.get(&self.locate(secret).ok()?.0)?.value_at(u64::MAX)
     }
 
     /// Whether a secret has any value.
-    pub(crate) fn has(&self, app: &str, name: &str) -> bool {
+    pub(crate) fn has_value(&self, app: &str, name: &str) -> bool {
         let from = self.entries.range((app.to_owned(), name.to_owned(), Scope::App)..);
-        from.take_while(|(key, _)| key.0 == app && key.1 == name).any(|(_, entry)| entry.at(u64::MAX).is_some())
+        from.take_while(|(key, _)| key.0 == app && key.1 == name).any(|(_, entry)| entry.value_at(u64::MAX).is_some())
     }
 
     /// Resolves a secret for a worker at a pin: the newest value whose selector matches, or else the app-wide value. If
@@ -137,8 +137,8 @@ impl Secrets {
         let sites: Vec<&Entry> =
             by_label.chain(by_expression.filter(|entry| node.matches_trusted(&entry.selector))).collect();
         let whole_app = entry(Scope::App);
-        let site_value = sites.iter().filter_map(|entry| entry.at(pin)).max_by_key(|candidate| candidate.version);
-        site_value.or_else(|| whole_app?.at(pin)).or_else(|| {
+        let site_value = sites.iter().filter_map(|entry| entry.value_at(pin)).max_by_key(|candidate| candidate.version);
+        site_value.or_else(|| whole_app?.value_at(pin)).or_else(|| {
             let later = sites.iter().copied().chain(whole_app).filter_map(|entry| entry.first_after(pin));
             later.min_by_key(|candidate| candidate.version)
         })
@@ -151,17 +151,17 @@ impl Secrets {
     }
 
     /// Rejects a value that would exceed the quota or the limit on selectors.
-    pub(crate) fn check_room(&self, secret: &SecretName, value: &Sealed) -> Result<(), Failure> {
+    pub(crate) fn check_limits(&self, secret: &SecretName, value: &Sealed) -> Result<(), Failure> {
         let (key, _) = self.locate(secret)?;
         let is_new_expression = matches!(key.2, Scope::Expression(_)) && !self.entries.contains_key(&key);
-        let why = if self.bytes + value.bytes.len() > QUOTA {
-            format!("secrets are limited to {} MiB in total, including old versions; remove some", QUOTA >> 20)
+        let message = if self.bytes + value.bytes.len() > QUOTA_BYTES {
+            format!("secrets are limited to {} MiB in total, including old versions; remove some", QUOTA_BYTES >> 20)
         } else if is_new_expression && self.expressions(&secret.app, &secret.name).count() >= MAX_EXPRESSIONS {
             format!("a secret can have at most {MAX_EXPRESSIONS} selectors other than LABEL=VALUE")
         } else {
             return Ok(());
         };
-        Err(Failure::new(Code::TooLarge, why))
+        Err(Failure::new(Code::TooLarge, message))
     }
 
     /// Adds a version, which must be newer than all others of its entry.
@@ -184,24 +184,24 @@ impl Secrets {
             let whole_app = self.entries.get(&(app.clone(), name.clone(), Scope::App));
             let mut needed = Vec::new();
             for pin in pins(app, name) {
-                let has_fallback = whole_app.is_some_and(|entry| entry.at(pin).is_some());
-                let mut resolved = entry.at(pin);
+                let has_fallback = whole_app.is_some_and(|entry| entry.value_at(pin).is_some());
+                let mut resolved = entry.value_at(pin);
                 if resolved.is_none() && !has_fallback {
                     resolved = entry.first_after(pin);
                 }
                 needed.extend(resolved.map(|secret| secret.version));
             }
-            needed.extend(entry.at(u64::MAX).map(|secret| secret.version));
-            let mut kept: Vec<Arc<SecretVersion>> = Vec::new();
+            needed.extend(entry.value_at(u64::MAX).map(|secret| secret.version));
+            let mut retained: Vec<Arc<SecretVersion>> = Vec::new();
             for secret in &entry.versions {
                 // A removal is needed only while it hides an earlier value.
-                let hides_value = secret.value.is_none() && kept.last().is_some_and(|last| last.value.is_some());
+                let hides_value = secret.value.is_none() && retained.last().is_some_and(|last| last.value.is_some());
                 if hides_value || needed.contains(&secret.version) {
-                    kept.push(Arc::clone(secret));
+                    retained.push(Arc::clone(secret));
                 }
             }
-            if kept.len() < entry.versions.len() {
-                self.replace(key, kept);
+            if retained.len() < entry.versions.len() {
+                self.replace(key, retained);
             }
         }
     }
@@ -261,7 +261,7 @@ impl Secrets {
 }
 
 impl Entry {
-    fn at(&self, pin: u64) -> Option<&SecretVersion> {
+    fn value_at(&self, pin: u64) -> Option<&SecretVersion> {
         self.versions
             .iter()
             .rfind(|secret| secret.version <= pin)
@@ -283,7 +283,7 @@ impl Entry {
 
 impl SecretVersion {
     fn size(&self) -> usize {
-        OVERHEAD + self.secret.selector.len() + self.value.as_ref().map_or(0, |value| value.bytes.len())
+        OVERHEAD_BYTES + self.secret.selector.len() + self.value.as_ref().map_or(0, |value| value.bytes.len())
     }
 }
 

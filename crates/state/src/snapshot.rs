@@ -16,11 +16,11 @@ mod block;
 mod edit;
 mod record;
 
-pub(crate) use edit::EDITS;
+pub(crate) use edit::EDITS_FORMAT;
 pub use edit::{Edit, pack_edits};
 
 use crate::machine::State;
-use crate::nodes::level::TooOld;
+use crate::nodes::level::BinaryTooOldError;
 use block::{BlockReader, BlockWriter};
 use longshore_wire::level::CURRENT;
 use record::Record;
@@ -50,10 +50,10 @@ pub enum SnapshotError {
     Format { found: u32 },
     /// A block does not match its checksum, or has an invalid length.
     #[error("the snapshot is corrupt in block {block}; use another copy")]
-    Damaged { block: u64 },
+    Corrupt { block: u64 },
     /// The snapshot needs a higher feature level than this binary supports.
     #[error("the snapshot is too new: {0}")]
-    TooNew(#[from] TooOld),
+    TooNew(#[from] BinaryTooOldError),
     /// A record is intact, but cannot be decoded.
     #[error(
         "the snapshot holds a record in block {block} that this release cannot read: {reason}; use the release of longshore that wrote it"
@@ -83,7 +83,7 @@ pub fn write(state: &State, meta: &[u8], out: &mut impl Write) -> io::Result<()>
     let mut blocks = BlockWriter::new(out);
     blocks.write_block(meta)?;
     let mut records = 0;
-    record::each(state, |record| {
+    record::for_each(state, |record| {
         records += 1;
         blocks.push(&longshore_wire::encode(&record))
     })?;
@@ -105,8 +105,8 @@ pub fn read(input: &mut impl Read) -> Result<(State, Vec<u8>), SnapshotError> {
     loop {
         let payload = blocks.next_block()?;
         for bytes in block::records(&payload) {
-            let bytes = bytes.map_err(|()| blocks.damaged())?;
-            let record = longshore_wire::decode(bytes).map_err(|error| blocks.unknown_record(&error))?;
+            let bytes = bytes.map_err(|()| blocks.corrupt_error())?;
+            let record = longshore_wire::decode(bytes).map_err(|error| blocks.record_error(&error))?;
             match record {
                 Record::End { records: expected } if expected == found => {
                     record::finish(&mut state);
@@ -118,7 +118,7 @@ pub fn read(input: &mut impl Read) -> Result<(State, Vec<u8>), SnapshotError> {
             if found == 0 {
                 // The first record holds the feature level. Check it now, because an older binary may fail on later
                 // records.
-                state.check_program(CURRENT)?;
+                state.check_binary_level(CURRENT)?;
             }
             found += 1;
         }
@@ -137,7 +137,7 @@ pub fn check(input: &mut impl Read) -> Result<Vec<u8>, SnapshotError> {
     let mut records = 0;
     loop {
         for bytes in block::records(&blocks.next_block()?) {
-            if bytes.map_err(|()| blocks.damaged())? == longshore_wire::encode(&Record::End { records }) {
+            if bytes.map_err(|()| blocks.corrupt_error())? == longshore_wire::encode(&Record::End { records }) {
                 return Ok(meta);
             }
             records += 1;

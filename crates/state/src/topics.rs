@@ -22,16 +22,17 @@ pub(crate) use stored::TopicRecord;
 pub use topic::Topic;
 
 use imbl::OrdMap;
-use longshore_wire::kv::MAX_KEY;
+use longshore_wire::kv::MAX_KEY_BYTES;
 use longshore_wire::topic::{
-    Append, Commit, EVENTS, Keep, MAX_BATCH, MAX_BATCH_BYTES, MAX_PARTITIONS, NewRecord, OffsetRange, check_name,
+    Append, Commit, EVENTS, MAX_BATCH_BYTES, MAX_BATCH_RECORDS, MAX_PARTITIONS, NewRecord, OffsetRange, Retention,
+    check_name,
 };
 use longshore_wire::{Code, Failure};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The default limit on the total size of all topics. Every control node holds them in memory.
-pub const TOPIC_QUOTA: u64 = 1024 * 1024 * 1024;
+pub const DEFAULT_TOPIC_QUOTA_BYTES: u64 = 1024 * 1024 * 1024;
 /// Limits on the number of topics and of all their partitions. Even empty ones use memory that the quota does not
 /// count.
 const MAX_TOPICS: usize = 1024;
@@ -47,10 +48,11 @@ pub enum TopicCommand {
         /// Defaults to one.
         partitions: Option<u32>,
         /// The retention policy. By default all records are retained.
-        keep: Option<Keep>,
+        keep: Option<Retention>,
     },
     /// Changes a topic's retention.
-    SetKeep { topic: String, keep: Keep },
+    #[serde(rename = "set_keep")]
+    SetRetention { topic: String, keep: Retention },
     /// Deletes a topic with its records and groups.
     Delete { topic: String },
     /// Commits a consumer group's offsets.
@@ -61,7 +63,7 @@ pub enum TopicCommand {
     Expire { topic: String },
     /// Sets the limit on the total size of all topics.
     SetQuota {
-        /// `None` for [`TOPIC_QUOTA`].
+        /// `None` for [`DEFAULT_TOPIC_QUOTA_BYTES`].
         bytes: Option<u64>,
     },
 }
@@ -90,19 +92,19 @@ impl Topics {
     /// # Errors
     /// [`Code::NotFound`], or [`Code::Invalid`] if the name is malformed.
     pub fn find(&self, name: &str) -> Result<&Topic, Failure> {
-        self.get(name).ok_or_else(|| missing(name))
+        self.get(name).ok_or_else(|| topic_not_found(name))
     }
 
     /// The total size of all topics, and the quota, in bytes.
     pub fn usage(&self) -> (u64, u64) {
-        (self.bytes, self.quota.unwrap_or(TOPIC_QUOTA))
+        (self.bytes, self.quota.unwrap_or(DEFAULT_TOPIC_QUOTA_BYTES))
     }
 
     /// Creates a topic. `id` must differ from that of every earlier topic.
-    pub(crate) fn create(&mut self, id: u64, name: &str, partitions: u32, keep: Keep) -> Result<(), Failure> {
+    pub(crate) fn create(&mut self, id: u64, name: &str, partitions: u32, keep: Retention) -> Result<(), Failure> {
         check_name(name).map_err(invalid)?;
         check_not_builtin(name)?;
-        check_keep(keep)?;
+        check_retention(keep)?;
         if !(1..=MAX_PARTITIONS).contains(&partitions) {
             return Err(invalid(format!("a topic must have 1 to {MAX_PARTITIONS} partitions, not {partitions}")));
         }
@@ -116,22 +118,27 @@ impl Topics {
     }
 
     /// Checks that an existing topic has these settings.
-    pub(crate) fn check_same(&self, name: &str, partitions: Option<u32>, keep: Option<Keep>) -> Result<(), Failure> {
+    pub(crate) fn check_same_settings(
+        &self,
+        name: &str,
+        partitions: Option<u32>,
+        keep: Option<Retention>,
+    ) -> Result<(), Failure> {
         check_not_builtin(name)?;
         let topic = self.find(name)?;
-        let why = if partitions.is_some_and(|wanted| wanted != topic.partitions()) {
+        let reason = if partitions.is_some_and(|requested| requested != topic.partitions()) {
             format!("with {} partitions, and that number cannot change", topic.partitions())
-        } else if keep.is_some_and(|wanted| wanted != topic.keep) {
+        } else if keep.is_some_and(|requested| requested != topic.keep) {
             format!("with a different retention; change it with `longshore topic update {name} --keep …`")
         } else {
             return Ok(());
         };
-        Err(Failure::new(Code::Conflict, format!("topic '{name}' already exists {why}")))
+        Err(Failure::new(Code::Conflict, format!("topic '{name}' already exists {reason}")))
     }
 
-    pub(crate) fn set_keep(&mut self, name: &str, keep: Keep) -> Result<(), Failure> {
+    pub(crate) fn set_retention(&mut self, name: &str, keep: Retention) -> Result<(), Failure> {
         check_not_builtin(name)?;
-        check_keep(keep)?;
+        check_retention(keep)?;
         self.modify(name, |topic| {
             topic.keep = keep;
             topic.trim_to_size();
@@ -156,7 +163,7 @@ impl Topics {
     }
 
     pub(crate) fn append(&mut self, append: &Append, now_ms: u64) -> Result<Vec<OffsetRange>, Failure> {
-        let added = (check_append(append)? + append.records.len() * chunk::HEADER) as u64;
+        let added = (check_append(append)? + append.records.len() * chunk::HEADER_BYTES) as u64;
         let topic = self.find(&append.topic)?;
         append.records.iter().filter_map(|record| record.partition).try_for_each(|n| topic.partition(n).map(drop))?;
         let (used, quota) = self.usage();
@@ -181,9 +188,9 @@ impl Topics {
     }
 
     /// Creates the built-in `events` topic, unless it exists.
-    pub fn create_events(&mut self, partitions: u32) {
+    pub fn create_events_topic(&mut self, partitions: u32) {
         if self.get(EVENTS).is_none() {
-            self.insert(Topic::new(0, EVENTS, partitions, Keep::All));
+            self.insert(Topic::new(0, EVENTS, partitions, Retention::All));
         }
     }
 
@@ -191,7 +198,7 @@ impl Topics {
     /// cannot evict another.
     pub fn append_event(&mut self, partition: u32, now_ms: u64, key: Option<&str>, value: &[u8], max_bytes: u64) {
         let Some(topic) = self.by_name.get_mut(EVENTS).map(Arc::make_mut) else { return };
-        let key = key.filter(|key| key.len() <= MAX_KEY).map(str::to_owned);
+        let key = key.filter(|key| key.len() <= MAX_KEY_BYTES).map(str::to_owned);
         topic.append(&[NewRecord { key, value: value.to_vec(), partition: Some(partition) }], now_ms);
         topic.modify_partition(partition, |partition| {
             while partition.bytes > max_bytes && partition.records > 1 {
@@ -221,7 +228,7 @@ impl Topics {
 
     /// Modifies a topic, and updates the total size.
     fn modify<T>(&mut self, name: &str, change: impl FnOnce(&mut Topic) -> T) -> Result<T, Failure> {
-        let topic = Arc::make_mut(self.by_name.get_mut(name).ok_or_else(|| missing(name))?);
+        let topic = Arc::make_mut(self.by_name.get_mut(name).ok_or_else(|| topic_not_found(name))?);
         let before = topic.bytes();
         let result = change(topic);
         if name != EVENTS {
@@ -243,15 +250,19 @@ pub fn check_append(append: &Append) -> Result<usize, Failure> {
     for (number, record) in (1_u64..).zip(&append.records) {
         match record.key.as_ref().map(String::len) {
             Some(0) => return Err(invalid(format!("the key of record {number} is empty; omit it instead"))),
-            Some(length) if length > MAX_KEY => {
-                return too_large(format!("the key of record {number} has {length} bytes; the limit is {MAX_KEY}"));
+            Some(length) if length > MAX_KEY_BYTES => {
+                return too_large(format!(
+                    "the key of record {number} has {length} bytes; the limit is {MAX_KEY_BYTES}"
+                ));
             }
             length => bytes += length.unwrap_or(0) + record.value.len(),
         }
     }
     match append.records.len() {
         0 => Err(invalid("the batch has no records".to_owned())),
-        count if count > MAX_BATCH => too_large(format!("the batch has {count} records; the limit is {MAX_BATCH}")),
+        count if count > MAX_BATCH_RECORDS => {
+            too_large(format!("the batch has {count} records; the limit is {MAX_BATCH_RECORDS}"))
+        }
         count if bytes > MAX_BATCH_BYTES => {
             let what = if count == 1 { "record" } else { "batch" };
             too_large(format!("the {what} has {bytes} bytes; the limit is {MAX_BATCH_BYTES}"))
@@ -260,8 +271,8 @@ pub fn check_append(append: &Append) -> Result<usize, Failure> {
     }
 }
 
-fn check_keep(keep: Keep) -> Result<(), Failure> {
-    if matches!(keep, Keep::Records(0) | Keep::Bytes(0) | Keep::AgeMs(0)) {
+fn check_retention(keep: Retention) -> Result<(), Failure> {
+    if matches!(keep, Retention::Records(0) | Retention::Bytes(0) | Retention::AgeMs(0)) {
         return Err(invalid("a retention of 0 would drop every record; use `all` for no limit".to_owned()));
     }
     Ok(())
@@ -274,7 +285,7 @@ fn check_not_builtin(name: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-fn missing(name: &str) -> Failure {
+fn topic_not_found(name: &str) -> Failure {
     if let Err(message) = check_name(name) {
         return invalid(message);
     }

@@ -1,6 +1,6 @@
 //! Webhooks: their targets, and the progress of event delivery to each. The leader sends the requests.
 
-use crate::outcome::{At, Outcome, Reply};
+use crate::outcome::{ApplyContext, Outcome, Reply};
 use crate::secrets::Sealed;
 use imbl::OrdMap;
 use longshore_wire::app::check_name;
@@ -115,12 +115,12 @@ impl Webhooks {
         self.0.insert(webhook.name.clone(), webhook);
     }
 
-    pub(crate) fn apply(&mut self, at: At, command: &WebhookCommand, last_event: u64) -> Outcome {
+    pub(crate) fn apply(&mut self, ctx: ApplyContext, command: &WebhookCommand, last_event: u64) -> Outcome {
         match command {
             WebhookCommand::Add(webhook) => {
                 self.check_new(&webhook.name)?;
                 let delivery = Delivery { cursor: last_event, ..Delivery::default() };
-                self.insert(Webhook { created_ms: at.now_ms, delivery, ..*webhook.clone() });
+                self.insert(Webhook { created_ms: ctx.now_ms, delivery, ..*webhook.clone() });
             }
             WebhookCommand::Remove(name) => {
                 self.find(name)?;
@@ -170,7 +170,7 @@ impl fmt::Debug for WebhookTarget {
 mod tests {
     use super::*;
 
-    const AT: At = At { index: 1, now_ms: 1, room: 0 };
+    const CONTEXT: ApplyContext = ApplyContext { index: 1, now_ms: 1, reply_budget: 0 };
 
     fn add(name: &str, id: u64) -> WebhookCommand {
         let target = StoredTarget::Plain(WebhookTarget { url: "http://localhost/hidden".to_owned(), key: [7; 32] });
@@ -187,7 +187,7 @@ mod tests {
         let remove = WebhookCommand::Remove("a".to_owned());
         let cursors =
             [add("a", 1), progress(1, 9), progress(1, 7), remove, add("a", 2), progress(1, 20)].map(|command| {
-                webhooks.apply(AT, &command, 5).unwrap();
+                webhooks.apply(CONTEXT, &command, 5).unwrap();
                 webhooks.find("a").ok().map(|webhook| webhook.delivery.cursor)
             });
         assert_eq!(cursors, [Some(5), Some(9), Some(9), None, Some(5), Some(5)]);
@@ -206,7 +206,7 @@ mod tests {
     #[test]
     fn number_of_webhooks_is_limited() {
         let mut webhooks = Webhooks::default();
-        let added = (0..100).filter(|id| webhooks.apply(AT, &add(&id.to_string(), *id), 0).is_ok());
+        let added = (0..100).filter(|id| webhooks.apply(CONTEXT, &add(&id.to_string(), *id), 0).is_ok());
         assert_eq!(added.count(), MAX_WEBHOOKS);
     }
 

@@ -22,7 +22,7 @@ fn apply(state: &mut State, command: Command) -> Outcome {
 }
 
 fn by(command: Command) -> Command {
-    Command::By { who: "ci".into(), command: Box::new(command) }
+    Command::Audited { who: "ci".into(), command: Box::new(command) }
 }
 
 fn cluster(level: u32) -> State {
@@ -62,7 +62,7 @@ fn no_events_are_recorded_below_their_feature_level() {
     let mut state = cluster(TOPICS - 1);
     apply(&mut state, worker(2)).unwrap();
     assert_eq!(state.topics().iter().count(), 0);
-    assert!(state.check_command(&by(Command::SetVoters { wanted: 1 })).is_err());
+    assert!(state.check_command(&by(Command::SetVoters { desired: 1 })).is_err());
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn action_is_recorded_once_without_values_and_only_if_it_took_effect() {
     for _ in 0..2 {
         apply_as(&mut state, 1000, by(Command::Kv(KvRequest::put("db", "hunter2")))).unwrap();
     }
-    apply(&mut state, by(Command::SetVoters { wanted: 2 })).unwrap_err();
+    apply(&mut state, by(Command::SetVoters { desired: 2 })).unwrap_err();
     apply(&mut state, by(Command::Kv(KvRequest::delete("missing")))).unwrap();
     let [then, otherwise] =
         ["then", "else"].map(|key| vec![TxnOp::Put { key: key.into(), value: "hunter2".into(), lease: None }]);
@@ -84,12 +84,12 @@ fn action_is_recorded_once_without_values_and_only_if_it_took_effect() {
 #[test]
 fn flooding_other_categories_does_not_evict_audit_events() {
     let mut state = cluster(TOPICS);
-    apply(&mut state, by(Command::SetVoters { wanted: 5 })).unwrap();
+    apply(&mut state, by(Command::SetVoters { desired: 5 })).unwrap();
     let flood =
         [Category::Cluster, Category::Nodes, Category::Tasks, Category::Custom, Category::Data, Category::Summary];
     let flood = flood.map(|category| NewEvent::new(category, "noise", String::new()).with("data", "x".repeat(500_000)));
     for event in flood.iter().cycle().take(120).cloned() {
-        apply(&mut state, Command::Record { who: "noisy".into(), time_ms: 0, event }).unwrap();
+        apply(&mut state, Command::RecordEvent { who: "noisy".into(), time_ms: 0, event }).unwrap();
     }
     assert_eq!(lines(state.events_after(0).take(1)), ["ci cluster.configured: set voters to 5"]);
     assert!(state.topics().get("events").unwrap().bytes() < 32 << 20);
@@ -164,6 +164,6 @@ fn decoded_event_preserves_number_precision() {
     let mut state = cluster(TOPICS);
     let data = serde_json::value::RawValue::from_string("[89014103211118510720123,4.20]".to_owned()).unwrap();
     let event = NewEvent::new(Category::Custom, "custom.shop.sale", String::new()).with("data", &data);
-    apply(&mut state, Command::Record { who: "app:shop".into(), time_ms: 0, event }).unwrap();
+    apply(&mut state, Command::RecordEvent { who: "app:shop".into(), time_ms: 0, event }).unwrap();
     assert!(serde_json::to_string(&state.events_after(1).next()).unwrap().contains(data.get()));
 }

@@ -17,7 +17,7 @@ fn proposal(request: u64, since: u64, command: Command) -> Proposal {
 fn bootstrapped() -> State {
     let mut state = State::default();
     let init = Command::InitCluster { cluster_id: ClusterId::default(), name: "test".to_owned(), verifiers: vec![] };
-    let set_capacity = Command::SetRemembered { outcomes: DEDUP_CAPACITY };
+    let set_capacity = Command::SetDedupCapacity { outcomes: DEDUP_CAPACITY };
     for outcome in state.apply(1, &[proposal(1, 0, init), proposal(2, 0, set_capacity)]) {
         outcome.unwrap();
     }

@@ -204,7 +204,7 @@ fn ten_thousand_workers_spread_within_one_percent() {
 
 #[test]
 fn changed_workers_lists_only_affected_workers() {
-    let changed = |new: &State, old: &State| new.touched(old).map(|ids| ids.into_iter().collect::<Vec<_>>());
+    let changed = |new: &State, old: &State| new.changed_workers(old).map(|ids| ids.into_iter().collect::<Vec<_>>());
     let mut state = cluster();
     set_ring(&mut state, [0]);
     for number in 0..100 {

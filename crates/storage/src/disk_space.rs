@@ -21,20 +21,20 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-const EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How many bytes of in-flight entries from the leader are still accepted after the level drops to `Full`.
-const GRACE: u64 = 4 * 1024 * 1024;
+const GRACE_BYTES: u64 = 4 * 1024 * 1024;
 /// Delay between retries while the disk is full.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The amount of free space, relative to the low-space threshold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Level {
+pub enum SpaceLevel {
     /// The node rejects new writes and entries from the leader.
     Full,
     /// The node rejects new writes and must not lead.
-    Short,
-    Enough,
+    Low,
+    Sufficient,
 }
 
 /// Monitors the free space on a directory's file system. Cheap to clone.
@@ -43,28 +43,28 @@ pub struct DiskSpace(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    folder: PathBuf,
-    low: u64,
-    free: AtomicU64,
-    level: watch::Sender<Level>,
-    /// What is left of [`GRACE`].
-    grace: AtomicU64,
+    dir: PathBuf,
+    threshold_bytes: u64,
+    free_bytes: AtomicU64,
+    level: watch::Sender<SpaceLevel>,
+    /// What is left of [`GRACE_BYTES`].
+    grace_bytes: AtomicU64,
     stop: CancellationToken,
 }
 
 impl DiskSpace {
     /// Creates a monitor and measures once. A threshold of 0 disables the limit. Cancelling `stop` ends polling and
     /// retries.
-    pub fn new(folder: &Path, low: u64, stop: CancellationToken) -> Self {
+    pub fn new(dir: &Path, threshold_bytes: u64, stop: CancellationToken) -> Self {
         let monitor = Self(Arc::new(Inner {
-            folder: folder.to_owned(),
-            low,
-            free: AtomicU64::new(u64::MAX),
-            level: watch::Sender::new(Level::Enough),
-            grace: AtomicU64::new(GRACE),
+            dir: dir.to_owned(),
+            threshold_bytes,
+            free_bytes: AtomicU64::new(u64::MAX),
+            level: watch::Sender::new(SpaceLevel::Sufficient),
+            grace_bytes: AtomicU64::new(GRACE_BYTES),
             stop,
         }));
-        monitor.check();
+        monitor.poll();
         monitor
     }
 
@@ -74,51 +74,51 @@ impl DiskSpace {
             tokio::select! {
                 biased;
                 () = self.0.stop.cancelled() => return,
-                () = sleep(EVERY) => self.check(),
+                () = sleep(POLL_INTERVAL) => self.poll(),
             }
         }
     }
 
     /// The level at the last poll.
-    pub fn level(&self) -> Level {
+    pub fn level(&self) -> SpaceLevel {
         *self.0.level.borrow()
     }
 
     /// Returns a receiver that is notified when the level changes.
-    pub fn changed(&self) -> watch::Receiver<Level> {
+    pub fn subscribe(&self) -> watch::Receiver<SpaceLevel> {
         self.0.level.subscribe()
     }
 
     /// Queries the file system for its free and total bytes.
-    pub fn space(&self) -> Option<(u64, u64)> {
-        let disk = rustix::fs::statvfs(&self.0.folder).ok()?;
+    pub fn free_and_total_bytes(&self) -> Option<(u64, u64)> {
+        let disk = rustix::fs::statvfs(&self.0.dir).ok()?;
         Some((disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize)))
     }
 
     /// Whether `bytes` can be written without dropping below the threshold. True if the free space is unknown.
     pub fn fits(&self, bytes: u64) -> bool {
-        self.space().is_none_or(|(free, _)| free >= bytes.saturating_add(self.0.low))
+        self.free_and_total_bytes().is_none_or(|(free, _)| free >= bytes.saturating_add(self.0.threshold_bytes))
     }
 
-    /// Checks whether `bytes` of entries from the leader may be stored. At `Full`, only [`GRACE`] more bytes are
+    /// Checks whether `bytes` of entries from the leader may be stored. At `Full`, only [`GRACE_BYTES`] more bytes are
     /// accepted, to cover entries that were already in flight.
     ///
     /// # Errors
     /// `NoSpace` once that allowance is used up.
-    pub fn accept(&self, bytes: usize) -> Result<(), Failure> {
-        if self.level() > Level::Full {
+    pub fn admit_entries(&self, bytes: usize) -> Result<(), Failure> {
+        if self.level() > SpaceLevel::Full {
             return Ok(());
         }
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
         let subtract = |grace: u64| grace.checked_sub(bytes);
-        match self.0.grace.fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract) {
+        match self.0.grace_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract) {
             Ok(_) => Ok(()),
-            Err(_) => Err(self.refusal()),
+            Err(_) => Err(self.no_space_error()),
         }
     }
 
     /// The error that callers receive when a write is rejected for lack of space.
-    pub fn refusal(&self) -> Failure {
+    pub fn no_space_error(&self) -> Failure {
         Failure::new(Code::NoSpace, self.to_string())
     }
 
@@ -126,21 +126,21 @@ impl DiskSpace {
     ///
     /// # Errors
     /// Any other error of `attempt`, or its last out-of-space error if the node stops.
-    pub async fn retry_until_fits<T, F>(&self, operation: &str, mut attempt: impl FnMut() -> F) -> io::Result<T>
+    pub async fn retry_while_full<T, F>(&self, operation: &str, mut attempt: impl FnMut() -> F) -> io::Result<T>
     where
         F: Future<Output = io::Result<T>>,
     {
         let mut logged = false;
         loop {
             match attempt().await {
-                Err(error) if is_full(&error) && !self.0.stop.is_cancelled() => {
+                Err(error) if is_out_of_space(&error) && !self.0.stop.is_cancelled() => {
                     if !logged {
                         logged = true;
                         tracing::error!(operation, disk = %self, "the disk is full; retrying until space is available");
                     }
                     tokio::select! {
                         () = self.0.stop.cancelled() => return Err(error),
-                        () = sleep(RETRY) => (),
+                        () = sleep(RETRY_DELAY) => (),
                     }
                 }
                 result => return result,
@@ -148,40 +148,44 @@ impl DiskSpace {
         }
     }
 
-    fn check(&self) {
+    fn poll(&self) {
         let inner = &self.0;
         // If statvfs fails, the level stays as it is. A full disk then shows up as failed writes.
-        let Some((free, _)) = self.space() else { return };
-        inner.free.store(free, Ordering::Relaxed);
-        let before = self.level();
-        let now = next_level(before, free, inner.low);
-        if now > Level::Full {
-            inner.grace.store(GRACE, Ordering::Relaxed);
+        let Some((free, _)) = self.free_and_total_bytes() else { return };
+        inner.free_bytes.store(free, Ordering::Relaxed);
+        let previous = self.level();
+        let current = next_level(previous, free, inner.threshold_bytes);
+        if current > SpaceLevel::Full {
+            inner.grace_bytes.store(GRACE_BYTES, Ordering::Relaxed);
         }
-        inner.level.send_if_modified(|level| std::mem::replace(level, now) != now);
-        match (before, now) {
-            (Level::Enough, Level::Short | Level::Full) => tracing::error!(disk = %self, "the disk is nearly full"),
-            (Level::Short | Level::Full, Level::Enough) => tracing::info!(free, "the disk has enough free space again"),
+        inner.level.send_if_modified(|level| std::mem::replace(level, current) != current);
+        match (previous, current) {
+            (SpaceLevel::Sufficient, SpaceLevel::Low | SpaceLevel::Full) => {
+                tracing::error!(disk = %self, "the disk is nearly full")
+            }
+            (SpaceLevel::Low | SpaceLevel::Full, SpaceLevel::Sufficient) => {
+                tracing::info!(free, "the disk has enough free space again")
+            }
             _ => (),
         }
     }
 }
 
-fn next_level(before: Level, free: u64, low: u64) -> Level {
-    match before {
-        _ if free < low / 2 => Level::Full,
-        _ if free < low => Level::Short,
-        Level::Short | Level::Full if free < low.saturating_mul(2) => Level::Short,
-        _ => Level::Enough,
+fn next_level(previous: SpaceLevel, free: u64, threshold: u64) -> SpaceLevel {
+    match previous {
+        _ if free < threshold / 2 => SpaceLevel::Full,
+        _ if free < threshold => SpaceLevel::Low,
+        SpaceLevel::Low | SpaceLevel::Full if free < threshold.saturating_mul(2) => SpaceLevel::Low,
+        _ => SpaceLevel::Sufficient,
     }
 }
 
 impl fmt::Display for DiskSpace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let free_mib = self.0.free.load(Ordering::Relaxed) >> 20;
-        let threshold_mib = self.0.low >> 20;
-        let resume_mib = self.0.low.saturating_mul(2) >> 20;
-        let dir = self.0.folder.display();
+        let free_mib = self.0.free_bytes.load(Ordering::Relaxed) >> 20;
+        let threshold_mib = self.0.threshold_bytes >> 20;
+        let resume_mib = self.0.threshold_bytes.saturating_mul(2) >> 20;
+        let dir = self.0.dir.display();
         write!(
             f,
             "{free_mib} MiB free in the data directory {dir}; below {threshold_mib} MiB (limits.disk_low_mib) this \
@@ -192,7 +196,7 @@ impl fmt::Display for DiskSpace {
 }
 
 /// Whether the error means that the disk is full or a quota is exceeded.
-fn is_full(error: &io::Error) -> bool {
+fn is_out_of_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
@@ -202,41 +206,45 @@ mod tests {
 
     #[test]
     fn level_stays_low_until_twice_the_threshold_is_free() {
-        let frees = [200, 99, 101, 49, 51, 199, 200, 100];
-        let levels = frees.iter().scan(Level::Enough, |level, free| {
+        let free_bytes = [200, 99, 101, 49, 51, 199, 200, 100];
+        let levels = free_bytes.iter().scan(SpaceLevel::Sufficient, |level, free| {
             *level = next_level(*level, *free, 100);
             Some(*level)
         });
-        use Level::{Enough, Full, Short};
-        assert_eq!(levels.collect::<Vec<_>>(), [Enough, Short, Short, Full, Short, Short, Enough, Enough]);
-        assert_eq!(next_level(Enough, 0, 0), Enough, "a threshold of 0 disables the limit");
+        use SpaceLevel::{Full, Low, Sufficient};
+        assert_eq!(levels.collect::<Vec<_>>(), [Sufficient, Low, Low, Full, Low, Low, Sufficient, Sufficient]);
+        assert_eq!(next_level(Sufficient, 0, 0), Sufficient, "a threshold of 0 disables the limit");
     }
 
     #[tokio::test]
     async fn a_full_disk_accepts_four_more_mebibytes() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         // No disk has this much free space.
-        let room = DiskSpace::new(folder.path(), u64::MAX, CancellationToken::new());
-        assert_eq!(room.level(), Level::Full);
-        let taken = (0..100).filter(|_| room.accept(1024 * 1024).is_ok()).count();
-        assert_eq!(taken, 4);
-        assert_eq!(room.accept(1024 * 1024).unwrap_err().code, Code::NoSpace);
-        assert!(!room.fits(0));
-        let enough = DiskSpace::new(folder.path(), 0, CancellationToken::new());
-        assert!((0..100).all(|_| enough.accept(1024 * 1024).is_ok()));
+        let disk_space = DiskSpace::new(dir.path(), u64::MAX, CancellationToken::new());
+        assert_eq!(disk_space.level(), SpaceLevel::Full);
+        let accepted = (0..100).filter(|_| disk_space.admit_entries(1024 * 1024).is_ok()).count();
+        assert_eq!(accepted, 4);
+        assert_eq!(disk_space.admit_entries(1024 * 1024).unwrap_err().code, Code::NoSpace);
+        assert!(!disk_space.fits(0));
+        let unlimited = DiskSpace::new(dir.path(), 0, CancellationToken::new());
+        assert!((0..100).all(|_| unlimited.admit_entries(1024 * 1024).is_ok()));
     }
 
     #[tokio::test]
     async fn operation_is_retried_only_when_out_of_space() {
-        let folder = tempfile::tempdir().unwrap();
-        let room = DiskSpace::new(folder.path(), 0, CancellationToken::new());
-        let mut left = 2;
-        let work = || {
-            left -= 1;
-            std::future::ready(if left > 0 { Err(io::ErrorKind::StorageFull.into()) } else { Ok(left) })
+        let dir = tempfile::tempdir().unwrap();
+        let disk_space = DiskSpace::new(dir.path(), 0, CancellationToken::new());
+        let mut attempts_left = 2;
+        let attempt = || {
+            attempts_left -= 1;
+            std::future::ready(if attempts_left > 0 {
+                Err(io::ErrorKind::StorageFull.into())
+            } else {
+                Ok(attempts_left)
+            })
         };
-        assert_eq!(room.retry_until_fits("a test", work).await.unwrap(), 0);
-        let other = || std::future::ready(Err::<(), _>(io::ErrorKind::NotFound.into()));
-        assert_eq!(room.retry_until_fits("a test", other).await.unwrap_err().kind(), io::ErrorKind::NotFound);
+        assert_eq!(disk_space.retry_while_full("a test", attempt).await.unwrap(), 0);
+        let not_found = || std::future::ready(Err::<(), _>(io::ErrorKind::NotFound.into()));
+        assert_eq!(disk_space.retry_while_full("a test", not_found).await.unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 }

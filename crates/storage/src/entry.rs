@@ -55,8 +55,8 @@ pub struct Entry {
 impl Entry {
     /// The approximate size in bytes, in memory and on the wire.
     pub fn size(&self) -> usize {
-        const ENVELOPE: usize = 128;
-        ENVELOPE
+        const OVERHEAD_BYTES: usize = 128;
+        OVERHEAD_BYTES
             + match &self.payload {
                 Payload::Blank => 0,
                 Payload::Proposals(bytes) => bytes.len(),

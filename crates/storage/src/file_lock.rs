@@ -29,10 +29,10 @@ mod tests {
 
     #[test]
     fn duplicated_descriptor_does_not_retain_the_lock() {
-        let named = tempfile::NamedTempFile::new().unwrap();
-        let lock = FileLock::acquire(named.as_file().try_clone().unwrap()).unwrap();
-        assert!(FileLock::acquire(named.reopen().unwrap()).is_err());
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let lock = FileLock::acquire(file.as_file().try_clone().unwrap()).unwrap();
+        assert!(FileLock::acquire(file.reopen().unwrap()).is_err());
         drop(lock);
-        assert!(FileLock::acquire(named.reopen().unwrap()).is_ok());
+        assert!(FileLock::acquire(file.reopen().unwrap()).is_ok());
     }
 }

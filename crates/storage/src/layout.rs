@@ -1,12 +1,12 @@
 //! The file and directory names in a control node's data directory.
 
 /// File that holds the node id as text.
-pub(crate) const NODE_ID: &str = "node-id";
+pub(crate) const NODE_ID_FILE: &str = "node-id";
 /// File that is locked while a process uses the directory.
-pub(crate) const LOCK: &str = "lock";
+pub(crate) const LOCK_FILE: &str = "lock";
 /// File that lists the last known members of the group, one id per line. It stays readable if the log is corrupt.
-pub(crate) const MEMBERS: &str = "members";
+pub(crate) const MEMBERS_FILE: &str = "members";
 /// Directory of the Raft log.
-pub const LOG_FOLDER: &str = "log";
+pub const LOG_DIR: &str = "log";
 /// Directory of the snapshots.
-pub const SNAPSHOT_FOLDER: &str = "snapshots";
+pub const SNAPSHOT_DIR: &str = "snapshots";

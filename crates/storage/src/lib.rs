@@ -13,14 +13,14 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod data_folder;
+mod data_dir;
 mod disk_space;
 pub mod durable;
 mod entry;
 mod file_lock;
-mod founding;
 mod layout;
 mod log;
+mod new_group;
 mod quarantine;
 mod recovery;
 mod restored;
@@ -28,16 +28,16 @@ pub mod saved_snapshot;
 mod secret_keys;
 mod snapshots;
 
-pub use data_folder::{DataFolder, FolderError};
-pub use disk_space::{DiskSpace, Level};
+pub use data_dir::{DataDir, DataDirError};
+pub use disk_space::{DiskSpace, SpaceLevel};
 pub use entry::{Entry, Members, Payload, Position, Vote};
 pub use file_lock::FileLock;
-pub use founding::{Founded, FoundingError};
-pub use layout::{LOG_FOLDER, SNAPSHOT_FOLDER};
+pub use layout::{LOG_DIR, SNAPSHOT_DIR};
 pub use log::{Log, LogError};
 pub use longshore_state::Counts;
-pub use quarantine::{after_damage, set_aside, write_members};
-pub use recovery::{RecoverError, Remains, inspect, recover};
-pub use restored::{Review, ValidCredential, ValidToken, finish_restore, is_restored};
+pub use new_group::{NewGroup, NewGroupError};
+pub use quarantine::{quarantine_after_corruption, quarantine_data, write_members};
+pub use recovery::{NodeDataSummary, RecoverError, inspect, recover};
+pub use restored::{RestoreReview, ValidCredential, ValidToken, finish_restore, is_restored};
 pub use secret_keys::SecretKey;
-pub use snapshots::{Meta, Partial, PartialId, SnapshotFile, SnapshotFileError, Snapshots};
+pub use snapshots::{PartialSnapshot, PartialSnapshotId, SnapshotFile, SnapshotFileError, SnapshotMetadata, Snapshots};

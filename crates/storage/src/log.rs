@@ -25,7 +25,7 @@ mod index;
 mod item;
 mod load;
 mod locations;
-mod next_segment;
+mod preallocator;
 mod segment;
 mod store;
 mod writer;

@@ -5,9 +5,9 @@
 //! leader promotes it in place of the old voter. This happens only if the node knows other members, because the files
 //! of a single node may be the only copy. Nothing is ever deleted.
 
-use crate::data_folder::DataFolder;
+use crate::data_dir::DataDir;
 use crate::durable;
-use crate::layout::{LOG_FOLDER, MEMBERS, NODE_ID, SNAPSHOT_FOLDER};
+use crate::layout::{LOG_DIR, MEMBERS_FILE, NODE_ID_FILE, SNAPSHOT_DIR};
 use longshore_wire::NodeId;
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
@@ -17,44 +17,44 @@ use std::path::{Path, PathBuf};
 
 /// The files to move, in order. The node id is first, so that after a crash no node votes with the remaining files. The
 /// member list is last, because without it the remaining files would never be moved.
-const PARTS: [&str; 4] = [NODE_ID, LOG_FOLDER, SNAPSHOT_FOLDER, MEMBERS];
+const FILES_TO_MOVE: [&str; 4] = [NODE_ID_FILE, LOG_DIR, SNAPSHOT_DIR, MEMBERS_FILE];
 
 /// Stores the member list.
 ///
 /// # Errors
 /// On an I/O error.
-pub fn write_members(folder: &Path, members: &BTreeSet<NodeId>) -> io::Result<()> {
+pub fn write_members(dir: &Path, members: &BTreeSet<NodeId>) -> io::Result<()> {
     let text: String = members.iter().map(|member| format!("{member}\n")).collect();
-    durable::replace(folder, MEMBERS, |file| file.write_all(text.as_bytes()))
+    durable::replace_file(dir, MEMBERS_FILE, |file| file.write_all(text.as_bytes()))
 }
 
 /// Moves the node's files into a quarantine directory and returns its path. Does nothing if no other member is known.
 ///
 /// # Errors
 /// On an I/O error. Files that were already moved stay in the quarantine directory.
-pub fn set_aside(folder: &DataFolder) -> io::Result<Option<PathBuf>> {
-    let path = folder.path();
-    let me = folder.node();
-    if !others(path, me) {
+pub fn quarantine_data(dir: &DataDir) -> io::Result<Option<PathBuf>> {
+    let path = dir.path();
+    let node_id = dir.node();
+    if !knows_other_members(path, node_id) {
         return Ok(None);
     }
-    let aside = path.join(format!("damaged-{me}"));
-    DirBuilder::new().recursive(true).mode(0o700).create(&aside)?;
-    for part in PARTS {
-        match fs::rename(path.join(part), aside.join(part)) {
+    let quarantine_dir = path.join(format!("damaged-{node_id}"));
+    DirBuilder::new().recursive(true).mode(0o700).create(&quarantine_dir)?;
+    for name in FILES_TO_MOVE {
+        match fs::rename(path.join(name), quarantine_dir.join(name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => durable::sync(path)?,
         }
     }
-    durable::sync(&aside)?;
-    Ok(Some(aside))
+    durable::sync(&quarantine_dir)?;
+    Ok(Some(quarantine_dir))
 }
 
 /// Quarantines the files after corruption was detected at run time, and logs what the operator must do. Call it after
 /// the Raft group has stopped. The node rejoins at its next start.
-pub fn after_damage(folder: &DataFolder) {
-    let old_id = folder.node();
-    match set_aside(folder) {
+pub fn quarantine_after_corruption(dir: &DataDir) {
+    let old_id = dir.node();
+    match quarantine_data(dir) {
         Ok(Some(dir)) => tracing::error!(
             %old_id,
             quarantine_dir = %dir.display(),
@@ -69,9 +69,9 @@ pub fn after_damage(folder: &DataFolder) {
     }
 }
 
-fn others(folder: &Path, me: NodeId) -> bool {
-    let Ok(text) = fs::read_to_string(folder.join(MEMBERS)) else { return false };
-    text.lines().filter_map(|line| line.parse::<NodeId>().ok()).any(|member| member != me)
+fn knows_other_members(dir: &Path, node_id: NodeId) -> bool {
+    let Ok(text) = fs::read_to_string(dir.join(MEMBERS_FILE)) else { return false };
+    text.lines().filter_map(|line| line.parse::<NodeId>().ok()).any(|member| member != node_id)
 }
 
 #[cfg(test)]
@@ -81,16 +81,16 @@ mod tests {
     #[test]
     fn quarantine_requires_other_known_members() {
         let parent = tempfile::tempdir().unwrap();
-        let folder = DataFolder::open(parent.path()).unwrap();
-        let me = folder.node();
-        fs::write(parent.path().join(LOG_FOLDER), "corrupt").unwrap();
-        assert_eq!(set_aside(&folder).unwrap(), None, "no members are known");
-        fs::write(parent.path().join(MEMBERS), format!("{me}\n")).unwrap();
-        assert_eq!(set_aside(&folder).unwrap(), None, "the node is the only member");
-        fs::write(parent.path().join(MEMBERS), format!("{me}\n{}\n", NodeId::from(5))).unwrap();
-        let aside = set_aside(&folder).unwrap().unwrap();
-        assert_eq!(fs::read_to_string(aside.join(LOG_FOLDER)).unwrap(), "corrupt");
-        drop(folder);
-        assert_ne!(DataFolder::open(parent.path()).unwrap().node(), me);
+        let dir = DataDir::open(parent.path()).unwrap();
+        let node_id = dir.node();
+        fs::write(parent.path().join(LOG_DIR), "corrupt").unwrap();
+        assert_eq!(quarantine_data(&dir).unwrap(), None, "no members are known");
+        fs::write(parent.path().join(MEMBERS_FILE), format!("{node_id}\n")).unwrap();
+        assert_eq!(quarantine_data(&dir).unwrap(), None, "the node is the only member");
+        fs::write(parent.path().join(MEMBERS_FILE), format!("{node_id}\n{}\n", NodeId::from(5))).unwrap();
+        let quarantine_dir = quarantine_data(&dir).unwrap().unwrap();
+        assert_eq!(fs::read_to_string(quarantine_dir.join(LOG_DIR)).unwrap(), "corrupt");
+        drop(dir);
+        assert_ne!(DataDir::open(parent.path()).unwrap().node(), node_id);
     }
 }

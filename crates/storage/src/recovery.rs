@@ -4,12 +4,12 @@
 //! therefore survives, while writes that existed only on the lost nodes do not. Corrupt data is an error and is never
 //! skipped. The data directory's lock ensures that the node is not running.
 
-use crate::data_folder::{DataFolder, FolderError};
+use crate::data_dir::{DataDir, DataDirError};
 use crate::entry::{Entry, Payload};
-use crate::founding::{self, Founded, FoundingError};
-use crate::layout::{LOG_FOLDER, SNAPSHOT_FOLDER};
+use crate::layout::{LOG_DIR, SNAPSHOT_DIR};
 use crate::log::{Log, LogError};
-use crate::snapshots::{Meta, SnapshotFileError, Snapshots};
+use crate::new_group::{self, NewGroup, NewGroupError};
+use crate::snapshots::{SnapshotFileError, SnapshotMetadata, Snapshots};
 use longshore_state::{Counts, EntryError, LEVEL, State};
 use longshore_wire::{ClusterId, NodeId};
 use std::path::{Path, PathBuf};
@@ -19,47 +19,47 @@ use std::path::{Path, PathBuf};
 pub enum RecoverError {
     /// The directory does not belong to a control node.
     #[error("{}: there is no Raft log in this directory; specify the data directory of a control node (on a node with both roles, its subdirectory `control`)", path.display())]
-    NoNode { path: PathBuf },
+    NoLog { path: PathBuf },
     #[error("{}: this node never joined a cluster; recover on another node", path.display())]
-    Empty { path: PathBuf },
+    NeverJoined { path: PathBuf },
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    DataDir(#[from] DataDirError),
     /// The log or the snapshot cannot be read.
     #[error("{0}; recover on another node, or restore a saved snapshot with `longshore snapshot restore`")]
-    Damaged(String),
+    Unreadable(String),
     /// A newer release wrote the log or the snapshot.
     #[error("{0}")]
-    OtherRelease(String),
+    IncompatibleRelease(String),
     /// The files of the new group cannot be written.
     #[error(transparent)]
-    Founding(#[from] FoundingError),
+    NewGroup(#[from] NewGroupError),
 }
 
 impl From<LogError> for RecoverError {
     fn from(error: LogError) -> Self {
-        Self::Damaged(error.to_string())
+        Self::Unreadable(error.to_string())
     }
 }
 
 impl From<EntryError> for RecoverError {
     fn from(error: EntryError) -> Self {
-        Self::OtherRelease(error.to_string())
+        Self::IncompatibleRelease(error.to_string())
     }
 }
 
 impl From<SnapshotFileError> for RecoverError {
     fn from(error: SnapshotFileError) -> Self {
-        if error.is_of_other_release() {
-            Self::OtherRelease(error.to_string())
+        if error.is_incompatible_release() {
+            Self::IncompatibleRelease(error.to_string())
         } else {
-            Self::Damaged(error.to_string())
+            Self::Unreadable(error.to_string())
         }
     }
 }
 
 /// A summary of the data of a stopped control node.
 #[derive(Debug, Clone)]
-pub struct Remains {
+pub struct NodeDataSummary {
     pub node: NodeId,
     /// The cluster name.
     pub cluster: String,
@@ -79,50 +79,50 @@ pub struct Remains {
 }
 
 /// A locked data directory, and the state that results from replaying its log.
-struct Everything {
-    folder: DataFolder,
+struct NodeData {
+    dir: DataDir,
     state: State,
-    meta: Meta,
-    remains: Remains,
+    meta: SnapshotMetadata,
+    summary: NodeDataSummary,
 }
 
 /// Summarizes the data of a stopped control node without changing it.
 ///
 /// # Errors
 /// See [`RecoverError`].
-pub fn inspect(data: &Path) -> Result<Remains, RecoverError> {
-    read(data).map(|node_data| node_data.remains)
+pub fn inspect(path: &Path) -> Result<NodeDataSummary, RecoverError> {
+    load(path).map(|node_data| node_data.summary)
 }
 
 /// Makes the stopped control node the only member of a new group with the same state.
 ///
 /// # Errors
 /// See [`RecoverError`].
-pub async fn recover(data: &Path) -> Result<(Remains, Founded), RecoverError> {
-    let Everything { folder, state, meta, remains } = read(data)?;
-    let founded = founding::found(folder.path(), state, meta, Some(folder.node())).await?;
-    Ok((remains, founded))
+pub async fn recover(path: &Path) -> Result<(NodeDataSummary, NewGroup), RecoverError> {
+    let NodeData { dir, state, meta, summary } = load(path)?;
+    let group = new_group::create(dir.path(), state, meta, Some(dir.node())).await?;
+    Ok((summary, group))
 }
 
-fn read(data: &Path) -> Result<Everything, RecoverError> {
-    let log_dir = data.join(LOG_FOLDER);
+fn load(path: &Path) -> Result<NodeData, RecoverError> {
+    let log_dir = path.join(LOG_DIR);
     if !log_dir.exists() {
-        return Err(RecoverError::NoNode { path: data.to_owned() });
+        return Err(RecoverError::NoLog { path: path.to_owned() });
     }
-    let folder = DataFolder::open(data)?;
+    let dir = DataDir::open(path)?;
     // Unlike a saved snapshot, this one includes the deduplication table. The log may repeat requests that it covers.
-    let (mut state, mut meta) = Snapshots::open(&data.join(SNAPSHOT_FOLDER))?.restore()?.unwrap_or_default();
+    let (mut state, mut meta) = Snapshots::open(&path.join(SNAPSHOT_DIR))?.load_newest()?.unwrap_or_default();
     let log = Log::open(&log_dir)?;
     let replayed = replay(&log, &mut state, &mut meta);
     let committed = log.committed().map(|position| position.index);
     log.close();
     replayed?;
     let (Some(cluster), Some(last)) = (state.cluster(), meta.applied) else {
-        return Err(RecoverError::Empty { path: data.to_owned() });
+        return Err(RecoverError::NeverJoined { path: path.to_owned() });
     };
     let voters = meta.members.voters.iter().flatten();
-    let remains = Remains {
-        node: folder.node(),
+    let summary = NodeDataSummary {
+        node: dir.node(),
         cluster: cluster.name.clone(),
         cluster_id: cluster.id,
         last_term: last.term,
@@ -132,30 +132,30 @@ fn read(data: &Path) -> Result<Everything, RecoverError> {
         counts: state.counts(),
         kv_revision: state.kv_revision(),
     };
-    Ok(Everything { folder, state, meta, remains })
+    Ok(NodeData { dir, state, meta, summary })
 }
 
 /// Applies all entries after the snapshot.
-fn replay(log: &Log, state: &mut State, meta: &mut Meta) -> Result<(), RecoverError> {
+fn replay(log: &Log, state: &mut State, meta: &mut SnapshotMetadata) -> Result<(), RecoverError> {
     /// Limits how many entries are in memory at a time.
-    const PIECE: usize = 16 * 1024 * 1024;
+    const MAX_READ_BYTES: usize = 16 * 1024 * 1024;
     let mut next = meta.applied.map_or(0, |position| position.index + 1);
-    if let (Some(purged), _) = log.ends()
+    if let (Some(purged), _) = log.bounds()
         && purged.index >= next
     {
         let reason =
             format!("the log starts after entry {}, but the newest snapshot ends before entry {next}", purged.index);
-        return Err(RecoverError::Damaged(reason));
+        return Err(RecoverError::Unreadable(reason));
     }
     loop {
-        let entries = log.read(next, u64::MAX, PIECE)?;
+        let entries = log.read(next, u64::MAX, MAX_READ_BYTES)?;
         let Some(last) = entries.last() else { return Ok(()) };
         next = last.position.index + 1;
         apply(entries, state, meta)?;
     }
 }
 
-fn apply(entries: Vec<Entry>, state: &mut State, meta: &mut Meta) -> Result<(), EntryError> {
+fn apply(entries: Vec<Entry>, state: &mut State, meta: &mut SnapshotMetadata) -> Result<(), EntryError> {
     for entry in entries {
         match entry.payload {
             Payload::Blank => (),
@@ -196,7 +196,7 @@ mod tests {
     /// snapshot.
     #[tokio::test]
     async fn a_write_that_is_repeated_after_the_snapshot_is_applied_once() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let init =
             Command::InitCluster { cluster_id: ClusterId::from_u128(1), name: "test".to_owned(), verifiers: vec![] };
         let entries = vec![
@@ -204,22 +204,22 @@ mod tests {
             entry(2, 2, put("old")),
             entry(3, 3, put("new")),
             entry(4, 2, put("old")),
-            entry(5, 4, Command::SetVoters { wanted: 1 }),
+            entry(5, 4, Command::SetVoters { desired: 1 }),
         ];
-        DataFolder::open(folder.path()).unwrap();
+        DataDir::open(dir.path()).unwrap();
         let mut state = State::default();
-        let mut meta = Meta::default();
+        let mut meta = SnapshotMetadata::default();
         apply(entries[..3].to_vec(), &mut state, &mut meta).unwrap();
         meta.members = Members { voters: vec![[NodeId::from(1)].into()], nodes: [NodeId::from(1)].into() };
-        Snapshots::open(&folder.path().join(SNAPSHOT_FOLDER)).unwrap().save(&state, &meta).unwrap();
-        let log = Log::open(&folder.path().join(LOG_FOLDER)).unwrap();
+        Snapshots::open(&dir.path().join(SNAPSHOT_DIR)).unwrap().save(&state, &meta).unwrap();
+        let log = Log::open(&dir.path().join(LOG_DIR)).unwrap();
         let (sender, synced) = tokio::sync::oneshot::channel();
         log.append(entries, Box::new(move |result| drop(sender.send(result)))).await.unwrap();
         synced.await.unwrap().unwrap();
         log.close();
 
-        let Everything { state, remains, .. } = read(folder.path()).unwrap();
-        assert_eq!((remains.last_index, remains.kv_revision), (5, 2));
+        let NodeData { state, summary, .. } = load(dir.path()).unwrap();
+        assert_eq!((summary.last_index, summary.kv_revision), (5, 2));
         assert_eq!(state.kv_get("x").unwrap().value, b"new");
     }
 }

@@ -10,11 +10,11 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 /// File that holds the id of the restored node until the cluster accepts the node's configured secret.
-const MARKER: &str = "restored";
+const MARKER_FILE: &str = "restored";
 
 /// What the operator must review after a restore or recovery.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Review {
+pub struct RestoreReview {
     /// The valid tokens, including any that were revoked in the lost history.
     pub tokens: Vec<ValidToken>,
     /// The valid credentials, including any that were revoked in the lost history.
@@ -31,14 +31,14 @@ pub struct Review {
     pub webhooks_without_key: Vec<String>,
 }
 
-/// A token in a [`Review`].
+/// A token in a [`RestoreReview`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ValidToken {
     pub name: String,
     pub scope: Scope,
 }
 
-/// A credential in a [`Review`].
+/// A credential in a [`RestoreReview`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ValidCredential {
     pub name: String,
@@ -48,10 +48,10 @@ pub struct ValidCredential {
     pub secrets: Vec<u32>,
 }
 
-impl Review {
-    pub(crate) fn of(state: &State, folder: &Path, now_ms: u64) -> Self {
-        let keys: Vec<u64> = SecretKey::read_all(folder).iter().flatten().map(SecretKey::id).collect();
-        let lacks_key = |sealed: &Sealed| !keys.contains(&sealed.key);
+impl RestoreReview {
+    pub(crate) fn from_state(state: &State, dir: &Path, now_ms: u64) -> Self {
+        let key_ids: Vec<u64> = SecretKey::read_all(dir).iter().flatten().map(SecretKey::id).collect();
+        let lacks_key = |sealed: &Sealed| !key_ids.contains(&sealed.key);
         let secrets = state.secrets().iter().filter(|secret| secret.value.as_ref().is_some_and(lacks_key));
         let webhooks = state
             .webhooks()
@@ -62,14 +62,14 @@ impl Review {
         let credentials = unrevoked.map(|credential| ValidCredential {
             name: credential.name.clone(),
             role: credential.role,
-            secrets: credential.valid().map(|secret| secret.number).collect(),
+            secrets: credential.valid_secrets().map(|secret| secret.number).collect(),
         });
         let held = state.instances().filter(|instance| instance.adopt_after.is_some());
         Self {
             tokens: tokens.map(|token| ValidToken { name: token.name.clone(), scope: token.scope }).collect(),
             credentials: credentials.collect(),
             held_instances: held.map(|instance| instance.name.clone()).collect(),
-            protects_exclusive_tasks: state.waits_for_old_leases(),
+            protects_exclusive_tasks: state.is_waiting_for_old_leases(),
             has_ticket_key: state.ticket_key().is_some(),
             secrets_without_key: secrets.map(|record| record.secret.to_string()).collect(),
             webhooks_without_key: webhooks.map(|webhook| webhook.name.clone()).collect(),
@@ -77,20 +77,20 @@ impl Review {
     }
 }
 
-pub(crate) fn mark(folder: &Path, node: NodeId) -> io::Result<()> {
-    durable::replace(folder, MARKER, |file| writeln!(file, "{node}"))
+pub(crate) fn write_marker(dir: &Path, node: NodeId) -> io::Result<()> {
+    durable::replace_file(dir, MARKER_FILE, |file| writeln!(file, "{node}"))
 }
 
 /// Whether a restore created this node and [`finish_restore`] has not been called yet.
-pub fn is_restored(folder: &Path, node: NodeId) -> bool {
-    fs::read_to_string(folder.join(MARKER)).is_ok_and(|text| text.trim() == node.to_string())
+pub fn is_restored(dir: &Path, node: NodeId) -> bool {
+    fs::read_to_string(dir.join(MARKER_FILE)).is_ok_and(|text| text.trim() == node.to_string())
 }
 
 /// Removes the restore marker.
 ///
 /// # Errors
 /// On an I/O error.
-pub fn finish_restore(folder: &Path) -> io::Result<()> {
-    fs::remove_file(folder.join(MARKER))?;
-    durable::sync(folder)
+pub fn finish_restore(dir: &Path) -> io::Result<()> {
+    fs::remove_file(dir.join(MARKER_FILE))?;
+    durable::sync(dir)
 }

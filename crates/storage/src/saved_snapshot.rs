@@ -4,11 +4,11 @@
 //! contains the verifiers of all credentials and every value in the key-value store, but no app archives. A file is
 //! reported as intact only after it has been read completely.
 
-use crate::data_folder::{self, FolderError};
+use crate::data_dir::{self, DataDirError};
 use crate::durable;
 use crate::entry::{Members, Position};
-use crate::founding::{self, Founded, FoundingError};
-use crate::snapshots::Meta;
+use crate::new_group::{self, NewGroup, NewGroupError};
+use crate::snapshots::SnapshotMetadata;
 use longshore_state::snapshot::{self, SnapshotError};
 use longshore_state::{Counts, State};
 use longshore_wire::{ClusterId, Digest};
@@ -18,11 +18,11 @@ use std::io::{self, BufReader, Read as _, Write};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-const BUFFER: usize = 256 * 1024;
+const READ_BUFFER_BYTES: usize = 256 * 1024;
 
 /// An error verifying or restoring a saved snapshot.
 #[derive(Debug, thiserror::Error)]
-pub enum SavedError {
+pub enum SavedSnapshotError {
     #[error("{}: failed to open the file: {cause}", path.display())]
     Io { path: PathBuf, cause: io::Error },
     /// The file is corrupt, is from an incompatible release, or is not a snapshot.
@@ -30,21 +30,21 @@ pub enum SavedError {
     Snapshot { path: PathBuf, cause: SnapshotError },
     /// The metadata is invalid, or the file has trailing bytes.
     #[error("{}: {reason}; use another copy", path.display())]
-    Damaged { path: PathBuf, reason: String },
+    Corrupt { path: PathBuf, reason: String },
     #[error("{}: the snapshot is intact but holds no cluster; it was taken before the cluster was bootstrapped", path.display())]
-    Empty { path: PathBuf },
+    NoCluster { path: PathBuf },
     #[error("{}: this directory is not empty; choose an empty one, because the existing files may be the only copy", path.display())]
-    Occupied { path: PathBuf },
+    DirNotEmpty { path: PathBuf },
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    DataDir(#[from] DataDirError),
     /// The files of the new group cannot be written.
     #[error(transparent)]
-    Founding(#[from] FoundingError),
+    NewGroup(#[from] NewGroupError),
 }
 
-/// The metadata of a saved snapshot. It extends [`Meta`], whose decoder ignores the extra fields.
+/// The metadata of a saved snapshot. It extends [`SnapshotMetadata`], whose decoder ignores the extra fields.
 #[derive(Debug, Serialize, Deserialize)]
-struct Description {
+struct SavedMetadata {
     applied: Option<Position>,
     members: Members,
     members_at: Option<Position>,
@@ -65,7 +65,7 @@ struct Contents {
 }
 
 impl Contents {
-    fn of(state: &State) -> Option<Self> {
+    fn from_state(state: &State) -> Option<Self> {
         state.cluster().map(|cluster| Self {
             cluster: cluster.name.clone(),
             cluster_id: cluster.id,
@@ -75,20 +75,10 @@ impl Contents {
         })
     }
 
-    fn summary(self, description: &Description, size: u64) -> Summary {
+    fn into_summary(self, metadata: &SavedMetadata, size: u64) -> Summary {
         let Self { cluster, cluster_id, counts, kv_revision, archives } = self;
-        let (index, term) = description.applied.map_or((0, 0), |position| (position.index, position.term));
-        Summary {
-            cluster,
-            cluster_id,
-            index,
-            term,
-            taken_ms: description.taken_ms,
-            counts,
-            kv_revision,
-            archives,
-            size,
-        }
+        let (index, term) = metadata.applied.map_or((0, 0), |position| (position.index, position.term));
+        Summary { cluster, cluster_id, index, term, taken_ms: metadata.taken_ms, counts, kv_revision, archives, size }
     }
 }
 
@@ -115,8 +105,8 @@ pub struct Summary {
 }
 
 fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Writes the state as a saved snapshot.
@@ -125,28 +115,33 @@ fn now_ms() -> u64 {
 /// If writing to `out` fails.
 pub fn write(state: &State, applied: Option<Position>, out: &mut impl Write) -> io::Result<()> {
     let members = Members::default();
-    let description =
-        Description { applied, members, members_at: None, taken_ms: Some(now_ms()), contents: Contents::of(state) };
-    snapshot::write(state, &longshore_wire::encode(&description), out)
+    let metadata = SavedMetadata {
+        applied,
+        members,
+        members_at: None,
+        taken_ms: Some(now_ms()),
+        contents: Contents::from_state(state),
+    };
+    snapshot::write(state, &longshore_wire::encode(&metadata), out)
 }
 
 /// Atomically writes the state as a saved snapshot to a file with mode 0600.
 ///
 /// # Errors
 /// On an I/O error.
-pub fn write_file(state: &State, applied: Option<Position>, folder: &Path, name: &str) -> io::Result<()> {
-    durable::replace(folder, name, |out| write(state, applied, out))
+pub fn write_file(state: &State, applied: Option<Position>, dir: &Path, name: &str) -> io::Result<()> {
+    durable::replace_file(dir, name, |out| write(state, applied, out))
 }
 
 /// Reads and verifies a saved snapshot. If it has a newer feature level, only the checksums are verified.
 ///
 /// # Errors
 /// If the file is unreadable or corrupt. The error says where.
-pub fn verify(path: &Path) -> Result<Summary, SavedError> {
+pub fn verify(path: &Path) -> Result<Summary, SavedSnapshotError> {
     match load(path) {
-        Err(error @ SavedError::Snapshot { cause: SnapshotError::TooNew(_), .. }) => {
-            let ((), mut description, size) = read(path, |input| Ok(((), snapshot::check(input)?)))?;
-            Ok(description.contents.take().ok_or(error)?.summary(&description, size))
+        Err(error @ SavedSnapshotError::Snapshot { cause: SnapshotError::TooNew(_), .. }) => {
+            let ((), mut metadata, size) = read(path, |input| Ok(((), snapshot::check(input)?)))?;
+            Ok(metadata.contents.take().ok_or(error)?.into_summary(&metadata, size))
         }
         loaded => loaded.map(|(_, _, summary)| summary),
     }
@@ -155,47 +150,49 @@ pub fn verify(path: &Path) -> Result<Summary, SavedError> {
 /// Creates a single-node group from a saved snapshot. The data directory must be empty or missing.
 ///
 /// # Errors
-/// See [`SavedError`]. A non-empty directory is left untouched.
-pub async fn restore(path: &Path, data: &Path) -> Result<(Summary, Founded), SavedError> {
+/// See [`SavedSnapshotError`]. A non-empty directory is left untouched.
+pub async fn restore(path: &Path, data_dir: &Path) -> Result<(Summary, NewGroup), SavedSnapshotError> {
     let (state, meta, summary) = load(path)?;
-    match fs::read_dir(data).map(|mut items| items.next().is_some()) {
-        Ok(true) => return Err(SavedError::Occupied { path: data.to_owned() }),
+    match fs::read_dir(data_dir).map(|mut entries| entries.next().is_some()) {
+        Ok(true) => return Err(SavedSnapshotError::DirNotEmpty { path: data_dir.to_owned() }),
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
-            return Err(SavedError::Io { path: data.to_owned(), cause });
+            return Err(SavedSnapshotError::Io { path: data_dir.to_owned(), cause });
         }
         _ => (),
     }
-    let _lock = data_folder::lock(data)?;
-    let founded = founding::found(data, state, meta, None).await?;
-    Ok((summary, founded))
+    let _lock = data_dir::lock(data_dir)?;
+    let group = new_group::create(data_dir, state, meta, None).await?;
+    Ok((summary, group))
 }
 
-fn load(path: &Path) -> Result<(State, Meta, Summary), SavedError> {
-    let (state, description, size) = read(path, snapshot::read)?;
-    let contents = Contents::of(&state).ok_or_else(|| SavedError::Empty { path: path.to_owned() })?;
-    let summary = contents.summary(&description, size);
-    let Description { applied, members, members_at, .. } = description;
-    Ok((state, Meta { applied, members, members_at }, summary))
+fn load(path: &Path) -> Result<(State, SnapshotMetadata, Summary), SavedSnapshotError> {
+    let (state, metadata, size) = read(path, snapshot::read)?;
+    let contents =
+        Contents::from_state(&state).ok_or_else(|| SavedSnapshotError::NoCluster { path: path.to_owned() })?;
+    let summary = contents.into_summary(&metadata, size);
+    let SavedMetadata { applied, members, members_at, .. } = metadata;
+    Ok((state, SnapshotMetadata { applied, members, members_at }, summary))
 }
 
 /// Returns the output of `parse`, the metadata and the file size.
 fn read<T>(
     path: &Path,
     parse: impl FnOnce(&mut BufReader<File>) -> Result<(T, Vec<u8>), SnapshotError>,
-) -> Result<(T, Description, u64), SavedError> {
-    let io = |cause| SavedError::Io { path: path.to_owned(), cause };
-    let damaged = |reason: String| SavedError::Damaged { path: path.to_owned(), reason };
-    let file = File::open(path).map_err(io)?;
-    let size = file.metadata().map_err(io)?.len();
-    let mut input = BufReader::with_capacity(BUFFER, file);
-    let (parsed, meta) = parse(&mut input).map_err(|cause| SavedError::Snapshot { path: path.to_owned(), cause })?;
-    let extra = input.bytes().count();
-    if extra > 0 {
-        return Err(damaged(format!("{extra} bytes follow the end of the snapshot")));
+) -> Result<(T, SavedMetadata, u64), SavedSnapshotError> {
+    let io_error = |cause| SavedSnapshotError::Io { path: path.to_owned(), cause };
+    let corrupt = |reason: String| SavedSnapshotError::Corrupt { path: path.to_owned(), reason };
+    let file = File::open(path).map_err(io_error)?;
+    let size = file.metadata().map_err(io_error)?.len();
+    let mut input = BufReader::with_capacity(READ_BUFFER_BYTES, file);
+    let (parsed, metadata_bytes) =
+        parse(&mut input).map_err(|cause| SavedSnapshotError::Snapshot { path: path.to_owned(), cause })?;
+    let trailing = input.bytes().count();
+    if trailing > 0 {
+        return Err(corrupt(format!("{trailing} bytes follow the end of the snapshot")));
     }
-    let description =
-        longshore_wire::decode(&meta).map_err(|error| damaged(format!("the snapshot metadata is corrupt: {error}")))?;
-    Ok((parsed, description, size))
+    let metadata = longshore_wire::decode(&metadata_bytes)
+        .map_err(|error| corrupt(format!("the snapshot metadata is corrupt: {error}")))?;
+    Ok((parsed, metadata, size))
 }
 
 #[cfg(test)]

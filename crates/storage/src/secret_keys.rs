@@ -10,9 +10,9 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::{fmt, fs};
 
-const FILE: &str = "secret.key";
+const KEY_FILE: &str = "secret.key";
 /// Lets secret scanners recognize a leaked key.
-const PREFIX: &str = "lsk_";
+const KEY_PREFIX: &str = "lsk_";
 
 /// A key that encrypts secrets. `Debug` prints only its id.
 #[derive(Clone, PartialEq, Eq)]
@@ -28,30 +28,30 @@ impl SecretKey {
 
     /// Parses all keys in `text`, skipping lines that are not keys.
     pub fn parse_all(text: &str) -> Vec<Self> {
-        let parse = |line: &str| line.trim().strip_prefix(PREFIX)?.parse::<Digest>().ok();
+        let parse = |line: &str| line.trim().strip_prefix(KEY_PREFIX)?.parse::<Digest>().ok();
         text.lines().filter_map(parse).map(|digest| Self(digest.0)).collect()
     }
 
     /// Formats the key as a line of the key file.
-    pub fn line(&self) -> String {
-        format!("{PREFIX}{}\n", Digest(self.0))
+    pub fn to_line(&self) -> String {
+        format!("{KEY_PREFIX}{}\n", Digest(self.0))
     }
 
     /// Reads the keys in a data directory. Blocks on file I/O.
     ///
     /// # Errors
     /// If the file exists but cannot be read.
-    pub fn read_all(folder: &Path) -> io::Result<Vec<Self>> {
-        Ok(Self::parse_all(&read(folder)?))
+    pub fn read_all(dir: &Path) -> io::Result<Vec<Self>> {
+        Ok(Self::parse_all(&read_key_file(dir)?))
     }
 
     /// Adds this key to the key file and syncs it, preserving unparsable lines. Blocks on file I/O.
     ///
     /// # Errors
     /// On an I/O error.
-    pub fn store(&self, folder: &Path) -> io::Result<()> {
-        let text = read(folder)?;
-        durable::replace(folder, FILE, |file| write!(file, "{}{text}", self.line()))
+    pub fn store(&self, dir: &Path) -> io::Result<()> {
+        let text = read_key_file(dir)?;
+        durable::replace_file(dir, KEY_FILE, |file| write!(file, "{}{text}", self.to_line()))
     }
 }
 
@@ -61,8 +61,8 @@ impl fmt::Debug for SecretKey {
     }
 }
 
-fn read(folder: &Path) -> io::Result<String> {
-    match fs::read(folder.join(FILE)) {
+fn read_key_file(dir: &Path) -> io::Result<String> {
+    match fs::read(dir.join(KEY_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
         bytes => Ok(String::from_utf8_lossy(&bytes?).into_owned()),
     }
@@ -74,14 +74,14 @@ mod tests {
 
     #[test]
     fn storing_a_key_preserves_corrupt_lines() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join(FILE), "lsk_12").unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(KEY_FILE), "lsk_12").unwrap();
         let keys = [SecretKey([2; 32]), SecretKey([1; 32])];
         for key in keys.iter().rev() {
-            key.store(folder.path()).unwrap();
+            key.store(dir.path()).unwrap();
         }
-        assert_eq!(SecretKey::read_all(folder.path()).unwrap(), keys);
-        assert!(read(folder.path()).unwrap().ends_with("\nlsk_12"));
+        assert_eq!(SecretKey::read_all(dir.path()).unwrap(), keys);
+        assert!(read_key_file(dir.path()).unwrap().ends_with("\nlsk_12"));
         assert_ne!(keys[0].id(), keys[1].id());
     }
 }

@@ -4,7 +4,7 @@ mod error;
 mod partial;
 
 pub use error::SnapshotFileError;
-pub use partial::{Partial, PartialId};
+pub use partial::{PartialSnapshot, PartialSnapshotId};
 
 use crate::durable;
 use crate::entry::{Members, Position};
@@ -21,18 +21,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 /// The newest snapshot is retained, plus the previous one for the operator.
-const KEPT: usize = 2;
+const RETAINED_SNAPSHOTS: usize = 2;
 /// The suffix of complete snapshots.
 const SUFFIX: &str = ".snap";
 /// The suffix of files that are being written. Leftovers are removed at startup.
-const UNFINISHED: &str = ".tmp";
+const TEMP_SUFFIX: &str = ".tmp";
 /// The extension that a corrupt snapshot is renamed to.
-const DAMAGED: &str = "snap-damaged";
-const BUFFER: usize = 256 * 1024;
+const CORRUPT_EXTENSION: &str = "snap-damaged";
+const READ_BUFFER_BYTES: usize = 256 * 1024;
 
 /// The Raft metadata of a snapshot: the last applied entry and the membership at that point.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Meta {
+pub struct SnapshotMetadata {
     /// The last applied entry.
     pub applied: Option<Position>,
     pub members: Members,
@@ -43,7 +43,7 @@ pub struct Meta {
 /// A verified snapshot. The file is held open, so it stays readable after newer snapshots have replaced it.
 #[derive(Clone)]
 pub struct SnapshotFile {
-    pub meta: Meta,
+    pub meta: SnapshotMetadata,
     /// The file size in bytes.
     pub size: u64,
     path: PathBuf,
@@ -60,29 +60,29 @@ impl fmt::Debug for SnapshotFile {
 
 impl SnapshotFile {
     /// The modification time in Unix nanoseconds, which distinguishes files with the same state and size.
-    pub fn stamp(&self) -> u64 {
-        let Some(modified) = self.made() else { return 0 };
+    pub fn modified_nanos(&self) -> u64 {
+        let Some(modified) = self.modified() else { return 0 };
         let since_epoch = modified.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX)
     }
 
     /// When the file was written on this node.
-    pub fn made(&self) -> Option<SystemTime> {
+    pub fn modified(&self) -> Option<SystemTime> {
         self.file.metadata().ok()?.modified().ok()
     }
 
-    pub(crate) fn open(path: PathBuf, meta: Meta) -> Result<Self, SnapshotFileError> {
+    pub(crate) fn open(path: PathBuf, meta: SnapshotMetadata) -> Result<Self, SnapshotFileError> {
         let file = open(&path)?;
         let size = file.metadata().map_err(SnapshotFileError::io(&path, "reading a snapshot"))?.len();
         Ok(Self { meta, size, path, file: Arc::new(file), state: None })
     }
 
     /// Reads the whole file, checks that it matches the expected metadata, and caches the state.
-    pub(crate) fn checked(mut self) -> Result<Self, SnapshotFileError> {
+    pub(crate) fn verify(mut self) -> Result<Self, SnapshotFileError> {
         let (state, meta) = self.load()?;
         if meta.applied != self.meta.applied {
             let reason = "the last applied entry differs from the one that the sender announced".to_owned();
-            return Err(SnapshotFileError::Meta { path: self.path, reason });
+            return Err(SnapshotFileError::InvalidMetadata { path: self.path, reason });
         }
         self.state = Some(state);
         Ok(self)
@@ -92,7 +92,7 @@ impl SnapshotFile {
     pub fn read_at(&self, offset: u64, length: usize) -> Result<Vec<u8>, SnapshotFileError> {
         let mut bytes = Vec::with_capacity(length);
         let limit = u64::try_from(length).unwrap_or(u64::MAX);
-        let mut reader = ReadAt { file: Arc::clone(&self.file), offset }.take(limit);
+        let mut reader = PositionalReader { file: Arc::clone(&self.file), offset }.take(limit);
         reader.read_to_end(&mut bytes).map_err(SnapshotFileError::io(&self.path, "reading a snapshot"))?;
         Ok(bytes)
     }
@@ -106,18 +106,18 @@ impl SnapshotFile {
     }
 
     /// Reads and verifies the whole file.
-    pub fn load(&self) -> Result<(State, Meta), SnapshotFileError> {
-        load(ReadAt { file: Arc::clone(&self.file), offset: 0 }, &self.path)
+    pub fn load(&self) -> Result<(State, SnapshotMetadata), SnapshotFileError> {
+        load(PositionalReader { file: Arc::clone(&self.file), offset: 0 }, &self.path)
     }
 }
 
 /// Reads a shared file without changing its cursor.
-struct ReadAt {
+struct PositionalReader {
     file: Arc<File>,
     offset: u64,
 }
 
-impl Read for ReadAt {
+impl Read for PositionalReader {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         let count = self.file.read_at(buffer, self.offset)?;
         self.offset += u64::try_from(count).unwrap_or(0);
@@ -128,29 +128,30 @@ impl Read for ReadAt {
 /// The snapshot directory. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Snapshots {
-    folder: Arc<PathBuf>,
+    dir: Arc<PathBuf>,
     newest: Arc<Mutex<Option<SnapshotFile>>>,
-    damaged: Arc<AtomicBool>,
+    newest_is_corrupt: Arc<AtomicBool>,
 }
 
 impl Snapshots {
     /// Opens the directory, creating it if it is missing, and removes temporary files left by a crash.
-    pub fn open(folder: &Path) -> Result<Self, SnapshotFileError> {
-        fs::create_dir_all(folder).map_err(SnapshotFileError::io(folder, "creating the snapshot directory"))?;
-        for name in names(folder)?.iter().filter(|name| name.ends_with(UNFINISHED)) {
-            let path = folder.join(name);
+    pub fn open(dir: &Path) -> Result<Self, SnapshotFileError> {
+        fs::create_dir_all(dir).map_err(SnapshotFileError::io(dir, "creating the snapshot directory"))?;
+        for name in file_names(dir)?.iter().filter(|name| name.ends_with(TEMP_SUFFIX)) {
+            let path = dir.join(name);
             fs::remove_file(&path).map_err(SnapshotFileError::io(&path, "removing a temporary snapshot file"))?;
         }
-        let snapshots = Self { folder: Arc::new(folder.to_owned()), newest: Arc::default(), damaged: Arc::default() };
-        let newest_index = snapshots.finished()?.last().and_then(|path| index(path));
-        snapshots.remove_parts(newest_index.unwrap_or(0))?;
+        let snapshots =
+            Self { dir: Arc::new(dir.to_owned()), newest: Arc::default(), newest_is_corrupt: Arc::default() };
+        let newest_index = snapshots.list_complete()?.last().and_then(|path| parse_index(path));
+        snapshots.remove_stale_partials(newest_index.unwrap_or(0))?;
         Ok(snapshots)
     }
 
     /// Loads the newest snapshot. If it is corrupt, there is no fallback to an older one, because the log entries after
     /// that one have been purged.
-    pub fn restore(&self) -> Result<Option<(State, Meta)>, SnapshotFileError> {
-        let Some(path) = self.finished()?.pop() else { return Ok(None) };
+    pub fn load_newest(&self) -> Result<Option<(State, SnapshotMetadata)>, SnapshotFileError> {
+        let Some(path) = self.list_complete()?.pop() else { return Ok(None) };
         let (state, meta) = load(open(&path)?, &path)?;
         self.set_newest(SnapshotFile::open(path, meta.clone())?);
         Ok(Some((state, meta)))
@@ -162,55 +163,55 @@ impl Snapshots {
     }
 
     /// Whether the newest snapshot is corrupt and must be rewritten.
-    pub fn is_damaged(&self) -> bool {
-        self.damaged.load(Ordering::Relaxed)
+    pub fn is_newest_corrupt(&self) -> bool {
+        self.newest_is_corrupt.load(Ordering::Relaxed)
     }
 
     /// Verifies a snapshot that a receiver reported as corrupt. If the local file is corrupt too, renames it and
     /// returns true. Blocks, so do not call it on an async runtime thread.
-    pub fn examine(&self, file: &SnapshotFile) -> bool {
+    pub fn quarantine_if_corrupt(&self, file: &SnapshotFile) -> bool {
         let Err(error) = file.load() else { return false };
-        let new_path = file.path.with_extension(DAMAGED);
+        let new_path = file.path.with_extension(CORRUPT_EXTENSION);
         let rename_result = fs::rename(&file.path, &new_path);
         tracing::error!(
             %error, ?rename_result, new_path = %new_path.display(),
             "a stored snapshot is corrupt; it was renamed and will be rewritten; check the disk"
         );
         let is_newest = self.newest().is_some_and(|newest| newest.path == file.path);
-        self.damaged.store(is_newest, Ordering::Relaxed);
+        self.newest_is_corrupt.store(is_newest, Ordering::Relaxed);
         true
     }
 
     fn set_newest(&self, file: SnapshotFile) {
         let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
-        let index = |file: &SnapshotFile| file.meta.applied.map(|position| position.index);
+        let applied_index = |file: &SnapshotFile| file.meta.applied.map(|position| position.index);
         // A save can finish after a newer snapshot has been received.
-        if newest.as_ref().is_none_or(|newest| index(newest) <= index(&file)) {
+        if newest.as_ref().is_none_or(|newest| applied_index(newest) <= applied_index(&file)) {
             *newest = Some(file);
-            self.damaged.store(false, Ordering::Relaxed);
+            self.newest_is_corrupt.store(false, Ordering::Relaxed);
         }
     }
 
     /// Lists the complete snapshots, oldest first. The names are zero-padded, so they sort by index.
-    fn finished(&self) -> Result<Vec<PathBuf>, SnapshotFileError> {
-        let mut names = names(&self.folder)?;
-        names.retain(|name| is_finished(name));
+    fn list_complete(&self) -> Result<Vec<PathBuf>, SnapshotFileError> {
+        let mut names = file_names(&self.dir)?;
+        names.retain(|name| is_snapshot_name(name));
         names.sort();
-        Ok(names.iter().map(|name| self.folder.join(name)).collect())
+        Ok(names.iter().map(|name| self.dir.join(name)).collect())
     }
 
     /// Atomically writes and syncs a snapshot, then removes old ones.
-    pub fn save(&self, state: &State, meta: &Meta) -> Result<SnapshotFile, SnapshotFileError> {
+    pub fn save(&self, state: &State, meta: &SnapshotMetadata) -> Result<SnapshotFile, SnapshotFileError> {
         let (index, term) = meta.applied.map_or((0, 0), |position| (position.index, position.term));
-        let path = self.folder.join(format!("{index:020}-{term:020}{SUFFIX}"));
-        let unfinished = self.folder.join(format!("{index:020}-{term:020}{SUFFIX}{UNFINISHED}"));
-        if let Err(cause) = write(&unfinished, state, meta) {
+        let path = self.dir.join(format!("{index:020}-{term:020}{SUFFIX}"));
+        let temp_path = self.dir.join(format!("{index:020}-{term:020}{SUFFIX}{TEMP_SUFFIX}"));
+        if let Err(cause) = write(&temp_path, state, meta) {
             // Remove the partial file to free its space.
-            let _ = fs::remove_file(&unfinished);
-            return Err(SnapshotFileError::io(&unfinished, "writing a snapshot")(cause));
+            let _ = fs::remove_file(&temp_path);
+            return Err(SnapshotFileError::io(&temp_path, "writing a snapshot")(cause));
         }
-        fs::rename(&unfinished, &path).map_err(SnapshotFileError::io(&path, "renaming a snapshot"))?;
-        sync_folder(&self.folder)?;
+        fs::rename(&temp_path, &path).map_err(SnapshotFileError::io(&path, "renaming a snapshot"))?;
+        sync_dir(&self.dir)?;
         self.prune(index);
         let file = SnapshotFile::open(path, meta.clone())?;
         self.set_newest(file.clone());
@@ -219,9 +220,9 @@ impl Snapshots {
 
     /// Removes old snapshots, and partial snapshots up to `index`. A failure only wastes space, so it is not an error.
     fn prune(&self, index: u64) {
-        let (Ok(()), Ok(mut found)) = (self.remove_parts(index), self.finished()) else { return };
-        found.truncate(found.len().saturating_sub(KEPT));
-        for path in found {
+        let (Ok(()), Ok(mut paths)) = (self.remove_stale_partials(index), self.list_complete()) else { return };
+        paths.truncate(paths.len().saturating_sub(RETAINED_SNAPSHOTS));
+        for path in paths {
             if let Err(error) = fs::remove_file(&path) {
                 tracing::warn!(path = %path.display(), %error, "failed to remove an old snapshot");
             }
@@ -229,44 +230,45 @@ impl Snapshots {
     }
 
     /// Opens or creates the partial file for this snapshot, and removes all other partial files.
-    pub fn part(&self, id: &PartialId) -> Result<Partial, SnapshotFileError> {
-        let wanted = id.name();
-        for name in names(&self.folder)?.iter().filter(|name| name.ends_with(partial::SUFFIX) && **name != wanted) {
-            partial::remove(&self.folder.join(name));
+    pub fn open_partial(&self, id: &PartialSnapshotId) -> Result<PartialSnapshot, SnapshotFileError> {
+        let file_name = id.file_name();
+        for name in file_names(&self.dir)?.iter().filter(|name| name.ends_with(partial::SUFFIX) && **name != file_name)
+        {
+            partial::remove(&self.dir.join(name));
         }
-        Partial::open(&self.folder, id)
+        PartialSnapshot::open(&self.dir, id)
     }
 
     /// Removes the partial snapshots whose last entry is at or below `index`.
-    fn remove_parts(&self, index: u64) -> Result<(), SnapshotFileError> {
-        let stale = |name: &&String| {
-            name.ends_with(partial::SUFFIX) && partial::index(name).is_none_or(|applied| applied <= index)
+    fn remove_stale_partials(&self, index: u64) -> Result<(), SnapshotFileError> {
+        let is_stale = |name: &&String| {
+            name.ends_with(partial::SUFFIX) && partial::parse_index(name).is_none_or(|applied| applied <= index)
         };
-        for name in names(&self.folder)?.iter().filter(stale) {
-            partial::remove(&self.folder.join(name));
+        for name in file_names(&self.dir)?.iter().filter(is_stale) {
+            partial::remove(&self.dir.join(name));
         }
         Ok(())
     }
 }
 
-fn names(folder: &Path) -> Result<Vec<String>, SnapshotFileError> {
-    let io = |cause| SnapshotFileError::io(folder, "listing the snapshot directory")(cause);
-    let entries = fs::read_dir(folder).map_err(io)?;
-    entries.map(|entry| Ok(entry.map_err(io)?.file_name().to_string_lossy().into_owned())).collect()
+fn file_names(dir: &Path) -> Result<Vec<String>, SnapshotFileError> {
+    let io_error = |cause| SnapshotFileError::io(dir, "listing the snapshot directory")(cause);
+    let entries = fs::read_dir(dir).map_err(io_error)?;
+    entries.map(|entry| Ok(entry.map_err(io_error)?.file_name().to_string_lossy().into_owned())).collect()
 }
 
-pub(crate) fn is_finished(name: &str) -> bool {
+pub(crate) fn is_snapshot_name(name: &str) -> bool {
     let numbers = name.strip_suffix(SUFFIX).and_then(|stem| stem.split_once('-'));
-    let number = |text: &str| text.len() == 20 && text.bytes().all(|byte| byte.is_ascii_digit());
-    numbers.is_some_and(|(index, term)| number(index) && number(term))
+    let is_padded_number = |text: &str| text.len() == 20 && text.bytes().all(|byte| byte.is_ascii_digit());
+    numbers.is_some_and(|(index, term)| is_padded_number(index) && is_padded_number(term))
 }
 
 /// Parses the index of the last applied entry from a snapshot's file name.
-fn index(path: &Path) -> Option<u64> {
+fn parse_index(path: &Path) -> Option<u64> {
     path.file_name()?.to_str()?.split('-').next()?.parse().ok()
 }
 
-fn write(path: &Path, state: &State, meta: &Meta) -> std::io::Result<()> {
+fn write(path: &Path, state: &State, meta: &SnapshotMetadata) -> std::io::Result<()> {
     atomic_file::write_buffered(path, DEFAULT_MODE, |out| snapshot::write(state, &longshore_wire::encode(meta), out))
 }
 
@@ -274,17 +276,17 @@ fn open(path: &Path) -> Result<File, SnapshotFileError> {
     File::open(path).map_err(SnapshotFileError::io(path, "opening a snapshot"))
 }
 
-fn load(input: impl Read, path: &Path) -> Result<(State, Meta), SnapshotFileError> {
-    let mut input = BufReader::with_capacity(BUFFER, input);
+fn load(input: impl Read, path: &Path) -> Result<(State, SnapshotMetadata), SnapshotFileError> {
+    let mut input = BufReader::with_capacity(READ_BUFFER_BYTES, input);
     let (state, meta) =
         snapshot::read(&mut input).map_err(|cause| SnapshotFileError::Snapshot { path: path.to_owned(), cause })?;
     let meta = longshore_wire::decode(&meta)
-        .map_err(|error| SnapshotFileError::Meta { path: path.to_owned(), reason: error.to_string() })?;
+        .map_err(|error| SnapshotFileError::InvalidMetadata { path: path.to_owned(), reason: error.to_string() })?;
     Ok((state, meta))
 }
 
-fn sync_folder(folder: &Path) -> Result<(), SnapshotFileError> {
-    durable::sync(folder).map_err(SnapshotFileError::io(folder, "syncing the snapshot directory"))
+fn sync_dir(dir: &Path) -> Result<(), SnapshotFileError> {
+    durable::sync(dir).map_err(SnapshotFileError::io(dir, "syncing the snapshot directory"))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use longshore_state::{LEVEL, State, decode_proposals, pack_proposals, snapshot};
-use longshore_storage::{Log, Meta, Payload};
+use longshore_storage::{Log, Payload, SnapshotMetadata};
 use longshore_wire::{decode, encode};
 use serde::de::IgnoredAny;
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,7 +59,7 @@ fn fixture(release: &str) -> Fixture {
 
 /// Asserts equality. On a mismatch, reports the words that differ, which works because MessagePack stores field names
 /// as text.
-fn assert_same(what: &str, old: &[u8], new: &[u8]) {
+fn assert_same(description: &str, old: &[u8], new: &[u8]) {
     let words = |bytes: &[u8]| -> BTreeSet<String> {
         let words = bytes.split(|byte| !byte.is_ascii_graphic()).filter(|word| word.len() > 1);
         words.map(|word| word.escape_ascii().to_string()).collect()
@@ -69,11 +69,11 @@ fn assert_same(what: &str, old: &[u8], new: &[u8]) {
         let new_words = words(new);
         let removed: Vec<_> = old_words.difference(&new_words).collect();
         let added: Vec<_> = new_words.difference(&old_words).collect();
-        panic!("{what} differs; only in the old release: {removed:?}; only in this build: {added:?}");
+        panic!("{description} differs; only in the old release: {removed:?}; only in this build: {added:?}");
     }
 }
 
-fn written(state: &State, meta: &[u8]) -> Vec<u8> {
+fn encode_snapshot(state: &State, meta: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     snapshot::write(state, meta, &mut bytes).unwrap();
     bytes
@@ -105,7 +105,7 @@ fn every_snapshot_is_read_and_written_to_the_same_bytes() {
         let Fixture { snapshots, compacted, .. } = fixture(release);
         for (number, old) in snapshots.iter().chain([&compacted]).enumerate() {
             let (state, meta) = snapshot::read(&mut &old[..]).unwrap();
-            assert_same(&format!("snapshot {number} of {release}"), old, &written(&state, &meta));
+            assert_same(&format!("snapshot {number} of {release}"), old, &encode_snapshot(&state, &meta));
         }
     }
 }
@@ -118,12 +118,12 @@ fn replaying_the_log_gives_the_states_that_the_release_had() {
         let mut entries = entries.into_iter().peekable();
         for old in snapshots {
             let (_, meta) = snapshot::read(&mut &old[..]).unwrap();
-            let applied = decode::<Meta>(&meta).unwrap().applied.unwrap().index;
+            let applied = decode::<SnapshotMetadata>(&meta).unwrap().applied.unwrap().index;
             while let Some((index, bytes)) = entries.next_if(|(index, _)| *index <= applied) {
                 state.apply_entry(index, &bytes, LEVEL).unwrap();
             }
-            let what = format!("the state after log entry {applied} of {release}");
-            assert_same(&what, &old, &written(&state.without_outcomes(), &meta));
+            let description = format!("the state after log entry {applied} of {release}");
+            assert_same(&description, &old, &encode_snapshot(&state.without_outcomes(), &meta));
         }
     }
 }

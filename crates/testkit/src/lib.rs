@@ -36,18 +36,18 @@ pub fn has_root() -> bool {
 
 /// Looks up an executable on the `PATH`. Skips the test if it is not found.
 #[must_use]
-pub fn program(name: &str) -> Option<PathBuf> {
+pub fn find_executable(name: &str) -> Option<PathBuf> {
     let is_executable =
         |path: &PathBuf| path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0);
     let path = env::var_os("PATH").unwrap_or_default();
-    let found = env::split_paths(&path).map(|folder| folder.join(name)).find(is_executable);
+    let found = env::split_paths(&path).map(|dir| dir.join(name)).find(is_executable);
     or_skip(found.ok_or_else(|| format!("{name} is not on the PATH")))
 }
 
 /// Returns whether all these executables are on the `PATH`. Otherwise skips the test, naming each missing one.
 #[must_use]
-pub fn has_programs(names: &[&str]) -> bool {
-    names.iter().filter_map(|name| program(name)).count() == names.len()
+pub fn has_executables(names: &[&str]) -> bool {
+    names.iter().filter_map(|name| find_executable(name)).count() == names.len()
 }
 
 #[cfg(test)]
@@ -55,11 +55,11 @@ mod tests {
     use super::*;
     use std::process::Command;
 
-    const NEEDS_SHELL: &str = "tests::finds_sh_on_the_path";
+    const SHELL_TEST_NAME: &str = "tests::finds_sh_on_the_path";
 
     #[test]
     fn finds_sh_on_the_path() {
-        let Some(shell) = program("sh") else { return };
+        let Some(shell) = find_executable("sh") else { return };
         assert!(Command::new(shell).args(["-c", ":"]).status().unwrap().success());
     }
 
@@ -67,11 +67,14 @@ mod tests {
     fn a_skip_is_visible_and_fails_in_ci() {
         let run = |ci| {
             let mut test = Command::new(env::current_exe().unwrap());
-            test.args(["--exact", NEEDS_SHELL, "--test-threads=2"]).env_clear().env("CI", ci).output().unwrap()
+            test.args(["--exact", SHELL_TEST_NAME, "--test-threads=2"]).env_clear().env("CI", ci).output().unwrap()
         };
         let skipped = run("");
         assert!(skipped.status.success());
-        assert_eq!(String::from_utf8_lossy(&skipped.stderr), format!("SKIPPED {NEEDS_SHELL}: sh is not on the PATH\n"));
+        assert_eq!(
+            String::from_utf8_lossy(&skipped.stderr),
+            format!("SKIPPED {SHELL_TEST_NAME}: sh is not on the PATH\n")
+        );
         let failed = run("true");
         assert!(!failed.status.success());
         assert!(String::from_utf8_lossy(&failed.stdout).contains("under CI=true: sh is not on the PATH"));

@@ -52,8 +52,10 @@ impl Manifest {
                 if link.is_some() { level::DURABLE_WORKERS } else { level::FIRST }
             },
         );
-        let base_level =
-            level::required([(*format == LINKS_FORMAT, level::DURABLE_WORKERS), (has_outside_entry, level::SERVICES)]);
+        let base_level = level::required([
+            (*format == LINKS_FORMAT, level::DURABLE_WORKERS),
+            (has_outside_entry, level::TASK_CONFIG),
+        ]);
         flows.values().map(Flow::level).chain(requests).chain(files).fold(base_level, u32::max)
     }
 }
@@ -80,7 +82,7 @@ impl Flow {
         settings.level().max(level::required([
             (!is_default(data), level::DURABLE_WORKERS),
             (!topics.is_empty(), level::TOPICS),
-            (!secrets.is_empty(), level::SERVICES),
+            (!secrets.is_empty(), level::TASK_CONFIG),
         ]))
     }
 }

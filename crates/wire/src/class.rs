@@ -12,7 +12,7 @@
 //! | control node → control node | `leaving`, `superseded`, `credential_use`, `node_summaries`, `upgrade`, `secret_key.*`, `raft.*` | | `tunnel`, `blob.*`, `file.get`, `raft.snapshot` |
 //!
 //! A request addressed to a worker is forwarded until it reaches that worker, whose handlers respond. Such a request
-//! can therefore never act as a command from the owner. The Raft group handles all classes that start with [`RAFT`].
+//! can therefore never act as a command from the owner. The Raft group handles all classes that start with [`RAFT_PREFIX`].
 //!
 //! Requests are documented below as payload → reply.
 
@@ -44,9 +44,9 @@ pub const DRAIN_STATUS: &str = "drain_status";
 /// A worker reports its hardware and resource usage. [`NodeInfo`](crate::info::NodeInfo).
 pub const NODE_INFO: &str = "node_info";
 /// An operation of the key-value store. A worker sends a [`TaskKv`](crate::worker::TaskKv), a client a
-/// [`ClientKv`](crate::client::ClientKv); the reply is a [`KvAnswer`](crate::kv::KvAnswer).
+/// [`ClientKv`](crate::client::ClientKv); the reply is a [`KvResponse`](crate::kv::KvResponse).
 pub const KV: &str = "kv";
-/// A topic operation of a task. [`TaskTopic`](crate::worker::TaskTopic) → [`TopicAnswer`](crate::worker::TopicAnswer).
+/// A topic operation of a task. [`TaskTopic`](crate::worker::TaskTopic) → [`TopicResponse`](crate::worker::TopicResponse).
 pub const TOPIC: &str = "topic";
 /// A task adds an event to the history. [`TaskEvent`](crate::events::TaskEvent) → the kind under which it is stored.
 pub const EVENT: &str = "event";
@@ -63,7 +63,7 @@ pub const OWN_SECRET: &str = "own_secret";
 /// empty.
 pub const JOIN: &str = "join";
 
-/// A command from the owner. [`OwnerOrder`](crate::worker::OwnerOrder) → empty.
+/// A command from the owner. [`OwnerCommand`](crate::worker::OwnerCommand) → empty.
 pub const ORDER: &str = "order";
 /// The worker has a new owner. [`Moved`](crate::worker::Moved).
 pub const MOVED: &str = "moved";
@@ -94,7 +94,7 @@ pub const FILE_GET_ZSTD: &str = "file.get.zstd";
 
 /// Replies with the request body. Every worker supports it.
 pub const ECHO: &str = "echo";
-/// Starts a job on a worker. [`Ask`](crate::ask::Ask) → [`Part`](crate::ask::Part).
+/// Starts a job on a worker. [`JobRequest`](crate::ask::JobRequest) → [`Part`](crate::ask::Part).
 pub const ASK: &str = "ask";
 /// Fetches another part of a job's response. [`More`](crate::ask::More) → [`Part`](crate::ask::Part).
 pub const MORE: &str = "more";
@@ -102,7 +102,7 @@ pub const MORE: &str = "more";
 pub const STOP: &str = "stop";
 
 /// Whether only control nodes may send this class to a worker.
-pub fn is_for_control_nodes(class: &str) -> bool {
+pub fn requires_control_role(class: &str) -> bool {
     [ASK, MORE, STOP, LOGS].contains(&class)
 }
 
@@ -136,7 +136,7 @@ pub const BLOB_KEEP: &str = "blob.keep";
 pub const BLOB_GET: &str = "blob.get";
 
 /// The prefix of the classes that the Raft group handles.
-pub const RAFT: &str = "raft.";
+pub const RAFT_PREFIX: &str = "raft.";
 /// Appends entries to the log (Raft §5.3).
 pub const RAFT_APPEND: &str = "raft.append";
 /// Requests a vote (Raft §5.2).
@@ -147,11 +147,11 @@ pub const RAFT_PRE_VOTE: &str = "raft.pre_vote";
 pub const RAFT_TRANSFER: &str = "raft.transfer";
 /// Forwards proposals to the leader. Encoded proposals → encoded outcomes.
 pub const RAFT_PROPOSE: &str = "raft.propose";
-/// Requests a read index from the leader (Raft §6.4). [`AskReadIndex`](crate::peer::AskReadIndex) →
+/// Requests a read index from the leader (Raft §6.4). [`ReadIndexRequest`](crate::peer::ReadIndexRequest) →
 /// [`ReadIndex`](crate::peer::ReadIndex).
 pub const RAFT_READ_INDEX: &str = "raft.read_index";
-/// The leader confirms its leadership with a voter. [`Confirm`](crate::peer::Confirm) →
-/// [`Confirmed`](crate::peer::Confirmed).
+/// The leader confirms its leadership with a voter. [`ConfirmLeaderRequest`](crate::peer::ConfirmLeaderRequest) →
+/// [`ConfirmLeaderReply`](crate::peer::ConfirmLeaderReply).
 pub const RAFT_CONFIRM: &str = "raft.confirm";
 /// A control node registers itself. [`Join`](crate::peer::Join) → empty.
 pub const RAFT_JOIN: &str = "raft.join";

@@ -4,7 +4,7 @@ use crate::kv::{KvRequest, WriteId};
 use serde::{Deserialize, Serialize};
 
 /// The value of the HTTP `Upgrade` header that switches an API connection to a session.
-pub const UPGRADE: &str = "longshore/1";
+pub const UPGRADE_PROTOCOL: &str = "longshore/1";
 
 /// A key-value operation from a client.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -8,18 +8,18 @@ use serde::{Deserialize, Serialize};
 
 /// The bytes are not a valid encoding of the expected message type.
 #[derive(Debug, thiserror::Error)]
-#[error("not a valid {what}: {source}")]
+#[error("not a valid {type_name}: {source}")]
 pub struct DecodeError {
-    what: &'static str,
+    type_name: &'static str,
     source: rmp_serde::decode::Error,
 }
 
 /// The initial size of an encode buffer. Most messages fit without a reallocation.
-const ROOM: usize = 512;
+const INITIAL_BUFFER_BYTES: usize = 512;
 
 /// Encodes a message. This cannot fail for our own types: the only failure would be a map key that is not a string.
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(ROOM);
+    let mut bytes = Vec::with_capacity(INITIAL_BUFFER_BYTES);
     encode_into(&mut bytes, message);
     bytes
 }
@@ -35,20 +35,20 @@ pub fn encode_into<T: Serialize>(bytes: &mut Vec<u8>, message: &T) {
 /// # Errors
 /// Fails if the bytes are not MessagePack, or not of this type.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    rmp_serde::from_slice(bytes).map_err(|source| DecodeError { what: short_name::<T>(), source })
+    rmp_serde::from_slice(bytes).map_err(|source| DecodeError { type_name: short_name::<T>(), source })
 }
 
 /// Decodes a message and rejects trailing bytes, so that an unauthenticated peer cannot hide data after it.
 ///
 /// # Errors
 /// Fails if the bytes are not MessagePack, are not of this type, or continue after the message.
-pub fn decode_whole<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+pub fn decode_exact<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     let mut rest = bytes;
     let decoded = rmp_serde::from_read(&mut rest).and_then(|message| match rest.len() {
         0 => Ok(message),
         trailing => Err(serde::de::Error::custom(format!("{trailing} trailing bytes"))),
     });
-    decoded.map_err(|source| DecodeError { what: short_name::<T>(), source })
+    decoded.map_err(|source| DecodeError { type_name: short_name::<T>(), source })
 }
 
 /// Decodes a sequence of concatenated messages.
@@ -60,13 +60,15 @@ pub fn decode_all<T: DeserializeOwned>(bytes: &[u8]) -> Result<Vec<T>, DecodeErr
     let mut messages = Vec::new();
     while !rest.is_empty() {
         let message = rmp_serde::from_read(&mut rest);
-        messages.push(message.map_err(|source| DecodeError { what: short_name::<T>(), source })?);
+        messages.push(message.map_err(|source| DecodeError { type_name: short_name::<T>(), source })?);
     }
     Ok(messages)
 }
 
 /// Deserializes a unit variant. Returns `None` for a variant that a later release added.
-pub(crate) fn if_known<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+pub(crate) fn deserialize_known_variant<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<T>, D::Error> {
     let name: value::StringDeserializer<value::Error> = String::deserialize(deserializer)?.into_deserializer();
     Ok(T::deserialize(name).ok())
 }

@@ -14,7 +14,7 @@ pub const DEFAULT_ITERATIONS: u32 = 600_000;
 pub const MAX_ITERATIONS: u32 = 5_000_000;
 
 /// The prefix that marks a join token in a credential name field. No real credential can have such a name.
-pub const JOIN_TOKEN: &str = "join:";
+pub const JOIN_CREDENTIAL_PREFIX: &str = "join:";
 
 /// A SCRAM-SHA-256 verifier (RFC 5802 §3, RFC 7677) for one role.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,7 +79,7 @@ impl fmt::Debug for Verifier {
 }
 
 /// A recognizable prefix, so that secret scanners can detect a leaked join token.
-const PREFIX: &str = "lsj_";
+const JOIN_TOKEN_PREFIX: &str = "lsj_";
 
 /// A join token: everything that a new machine needs besides a cluster address. The text form is
 /// `lsj_CLUSTER:NAME:SECRET`.
@@ -96,13 +96,13 @@ pub struct JoinToken {
 impl JoinToken {
     /// Returns the name to send in place of a credential name.
     pub fn credential(&self) -> String {
-        format!("{JOIN_TOKEN}{}", self.name)
+        format!("{JOIN_CREDENTIAL_PREFIX}{}", self.name)
     }
 }
 
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{PREFIX}{}:{}:{}", self.cluster, self.name, self.secret)
+        write!(f, "{JOIN_TOKEN_PREFIX}{}:{}:{}", self.cluster, self.name, self.secret)
     }
 }
 
@@ -110,7 +110,7 @@ impl FromStr for JoinToken {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let parts = text.strip_prefix(PREFIX).map(|rest| rest.split(':').collect::<Vec<_>>());
+        let parts = text.strip_prefix(JOIN_TOKEN_PREFIX).map(|rest| rest.split(':').collect::<Vec<_>>());
         match parts.as_deref() {
             Some([cluster, name, secret]) if [cluster, name, secret].iter().all(|part| !part.is_empty()) => {
                 Ok(Self { cluster: (*cluster).to_owned(), name: (*name).to_owned(), secret: (*secret).to_owned() })

@@ -9,12 +9,12 @@ pub struct DrainStatus {
     /// expire.
     pub committed: bool,
     /// The instances whose tasks cannot be placed elsewhere. Empty until `committed`.
-    pub stranded: Vec<Stranded>,
+    pub stranded: Vec<StrandedInstance>,
 }
 
 /// An instance for which no replacement worker is available.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stranded {
+pub struct StrandedInstance {
     pub instance: String,
     /// The number of the instance's live tasks on other connected workers.
     pub remaining: usize,

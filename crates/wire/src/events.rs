@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// How long the owner waits for a change before it sends an empty [`MembersPage`].
-pub const MEMBERS_WAIT: Duration = Duration::from_secs(20);
+pub const MEMBERS_POLL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum size of a [`TaskEvent`]'s body.
-pub const MAX_TASK_EVENT: usize = 4096;
+pub const MAX_TASK_EVENT_BYTES: usize = 4096;
 
 /// Requests the next page of the membership stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,15 +10,15 @@
 use crate::{ClusterUri, Failure, NodeId, RequestId};
 use serde::{Deserialize, Serialize};
 
-pub const HEADER: usize = 9;
+pub const HEADER_BYTES: usize = 9;
 /// Maximum payload of a message. It fits a KV value of 1 MiB with its envelope.
-pub const MAX_MESSAGE: usize = 2 * 1024 * 1024;
+pub const MAX_MESSAGE_BYTES: usize = 2 * 1024 * 1024;
 /// Maximum payload of a data frame. It is small to limit head-of-line blocking of requests.
-pub const MAX_DATA: usize = 64 * 1024;
+pub const MAX_DATA_BYTES: usize = 64 * 1024;
 /// The number of bytes that may be sent on a new stream before the reader grants more credit.
-pub const WINDOW: u32 = 1024 * 1024;
+pub const INITIAL_WINDOW_BYTES: u32 = 1024 * 1024;
 /// A data frame consumes at least this much of the window, so that tiny frames cannot exhaust the reader's memory.
-pub const MIN_COST: u32 = 256;
+pub const MIN_FRAME_COST_BYTES: u32 = 256;
 
 /// The type of a frame. Each variant's documentation gives its payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -77,8 +77,8 @@ impl Kind {
             Self::Credit => 4,
             Self::Ping | Self::Pong => 8,
             Self::Reset | Self::Goodbye => 4096,
-            Self::Data => MAX_DATA,
-            Self::Request | Self::Reply | Self::Failed | Self::Notify | Self::Open => MAX_MESSAGE,
+            Self::Data => MAX_DATA_BYTES,
+            Self::Request | Self::Reply | Self::Failed | Self::Notify | Self::Open => MAX_MESSAGE_BYTES,
         }
     }
 }
@@ -93,7 +93,7 @@ pub enum FrameError {
     TooLong { kind: Kind, length: u32 },
     /// The message head is truncated, or its class is empty or not UTF-8.
     #[error("incomplete message head")]
-    Head,
+    InvalidHead,
 }
 
 /// A frame's header.
@@ -107,8 +107,8 @@ pub struct Header {
 }
 
 impl Header {
-    pub fn encode(self) -> [u8; HEADER] {
-        let mut bytes = [0; HEADER];
+    pub fn encode(self) -> [u8; HEADER_BYTES] {
+        let mut bytes = [0; HEADER_BYTES];
         bytes[0] = self.kind as u8;
         bytes[1..5].copy_from_slice(&self.id.to_be_bytes());
         bytes[5..].copy_from_slice(&self.length.to_be_bytes());
@@ -119,7 +119,7 @@ impl Header {
     ///
     /// # Errors
     /// Fails if the kind is unknown or the length exceeds the kind's limit.
-    pub fn decode(bytes: [u8; HEADER]) -> Result<Self, FrameError> {
+    pub fn decode(bytes: [u8; HEADER_BYTES]) -> Result<Self, FrameError> {
         let [number, i0, i1, i2, i3, l0, l1, l2, l3] = bytes;
         let kind = Kind::ALL.get(usize::from(number).wrapping_sub(1)).copied();
         let kind = kind.ok_or(FrameError::UnknownKind(number))?;
@@ -154,11 +154,11 @@ impl<'a> From<&'a str> for Head<'a> {
 }
 
 impl<'a> Head<'a> {
-    const FIXED: usize = 33;
+    const FIXED_BYTES: usize = 33;
 
     /// Size of the encoded head in bytes.
     pub const fn length(&self) -> usize {
-        Self::FIXED + self.class.len()
+        Self::FIXED_BYTES + self.class.len()
     }
 
     /// Appends the encoded head. A class of more than 255 bytes is truncated, so callers must reject it beforehand.
@@ -176,11 +176,11 @@ impl<'a> Head<'a> {
     /// # Errors
     /// Fails if the head is truncated, or the class is empty or not UTF-8.
     pub fn decode(bytes: &'a [u8]) -> Result<Self, FrameError> {
-        let (id, rest) = bytes.split_first_chunk().ok_or(FrameError::Head)?;
-        let (worker, rest) = rest.split_first_chunk().ok_or(FrameError::Head)?;
-        let (length, rest) = rest.split_first().ok_or(FrameError::Head)?;
+        let (id, rest) = bytes.split_first_chunk().ok_or(FrameError::InvalidHead)?;
+        let (worker, rest) = rest.split_first_chunk().ok_or(FrameError::InvalidHead)?;
+        let (length, rest) = rest.split_first().ok_or(FrameError::InvalidHead)?;
         let class = rest.get(..usize::from(*length)).and_then(|class| std::str::from_utf8(class).ok());
-        let class = class.filter(|class| !class.is_empty()).ok_or(FrameError::Head)?;
+        let class = class.filter(|class| !class.is_empty()).ok_or(FrameError::InvalidHead)?;
         let worker = NodeId::from_u128(u128::from_be_bytes(*worker));
         let worker = if worker == NodeId::default() { None } else { Some(worker) };
         Ok(Self { class, worker, id: RequestId::from_u128(u128::from_be_bytes(*id)) })
@@ -195,7 +195,8 @@ pub struct Goodbye {
     pub retry_after_ms: Option<u64>,
     /// Addresses that the dialer should connect to instead; empty for no preference.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub go_to: Vec<ClusterUri>,
+    #[serde(rename = "go_to")]
+    pub redirect_to: Vec<ClusterUri>,
 }
 
 #[cfg(test)]
@@ -229,11 +230,11 @@ mod tests {
             head.encode(&mut bytes);
             assert_eq!(bytes.len(), head.length());
             for end in 0..bytes.len() {
-                assert_eq!(Head::decode(&bytes[..end]), Err(FrameError::Head), "truncated at {end}");
+                assert_eq!(Head::decode(&bytes[..end]), Err(FrameError::InvalidHead), "truncated at {end}");
             }
             bytes.extend_from_slice(b"body");
             assert_eq!(Head::decode(&bytes), Ok(head));
         }
-        assert_eq!(Head::decode(&[0; 40]), Err(FrameError::Head), "an empty class is invalid");
+        assert_eq!(Head::decode(&[0; 40]), Err(FrameError::InvalidHead), "an empty class is invalid");
     }
 }

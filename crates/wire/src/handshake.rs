@@ -8,7 +8,7 @@
 //!    │ ◀─────────────── Welcome or Reject ──── │   the server proves that it has the verifier, or rejects the client
 //! ```
 //!
-//! Each is sent as a 4-byte big-endian length and a MessagePack body of at most [`MAX_MESSAGE`] bytes. Both proofs
+//! Each is sent as a 4-byte big-endian length and a MessagePack body of at most [`MAX_MESSAGE_BYTES`] bytes. Both proofs
 //! cover the bytes of the first two messages, so those cannot be modified in transit.
 
 use crate::{ClusterId, NodeId, Role};
@@ -18,9 +18,9 @@ use std::fmt;
 /// The protocol version. Both sides must use the same one.
 pub const VERSION: u16 = 1;
 /// Maximum size of a handshake message's body. It bounds the memory that an unauthenticated peer can consume.
-pub const MAX_MESSAGE: usize = 4096;
-pub const MAX_TICKET: usize = 2048;
-pub const NONCE: usize = 32;
+pub const MAX_MESSAGE_BYTES: usize = 4096;
+pub const MAX_TICKET_BYTES: usize = 2048;
+pub const NONCE_BYTES: usize = 32;
 
 /// A handshake message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,7 +56,7 @@ pub struct Hello {
     pub binding: Binding,
     /// Random bytes, new in each handshake.
     #[serde(with = "serde_bytes")]
-    pub nonce: [u8; NONCE],
+    pub nonce: [u8; NONCE_BYTES],
     /// The client's release, for display only.
     pub release: String,
     /// The [ticket](crate::class::TICKET) for the client's secret.
@@ -85,7 +85,7 @@ pub struct Challenge {
     pub cluster_id: Option<ClusterId>,
     /// Random bytes, new in each handshake.
     #[serde(with = "serde_bytes")]
-    pub nonce: [u8; NONCE],
+    pub nonce: [u8; NONCE_BYTES],
     /// Salt of the credential.
     #[serde(with = "serde_bytes")]
     pub salt: Vec<u8>,
@@ -108,7 +108,8 @@ pub enum Membership {
     /// The node has no data, and is waiting to join a cluster.
     Empty,
     /// The node has no data, and is about to bootstrap a cluster.
-    Founder,
+    #[serde(rename = "founder")]
+    Bootstrapping,
 }
 
 impl Membership {
@@ -157,7 +158,7 @@ pub enum RejectCode {
     /// 5: a message is malformed or out of order.
     Protocol,
     /// 6: the client has the server's own node id.
-    SelfDialled,
+    SelfDialed,
     /// 7: too many handshakes are in progress.
     Busy,
     /// 8: the proof is bound to TLS, but this connection has no TLS.
@@ -178,7 +179,7 @@ impl From<RejectCode> for u16 {
             RejectCode::Credential => 3,
             RejectCode::Role => 4,
             RejectCode::Protocol => 5,
-            RejectCode::SelfDialled => 6,
+            RejectCode::SelfDialed => 6,
             RejectCode::Busy => 7,
             RejectCode::Binding => 8,
             RejectCode::Revoked => 9,
@@ -196,7 +197,7 @@ impl From<u16> for RejectCode {
             3 => Self::Credential,
             4 => Self::Role,
             5 => Self::Protocol,
-            6 => Self::SelfDialled,
+            6 => Self::SelfDialed,
             7 => Self::Busy,
             8 => Self::Binding,
             9 => Self::Revoked,

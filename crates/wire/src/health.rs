@@ -1,6 +1,6 @@
 //! Health checks: the configuration that a flow declares, and the status that a worker reports.
 
-use crate::Note;
+use crate::StatusMessage;
 use serde::{Deserialize, Serialize};
 
 /// The health check configuration of a flow.
@@ -45,7 +45,7 @@ impl Probe {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthStatus {
     /// Why the task is unhealthy. The reason is cleared only when a later run passes a check.
-    pub reason: Option<Note>,
+    pub reason: Option<StatusMessage>,
     /// The number of times that the task has become unhealthy.
     pub failures: u32,
 }

@@ -10,12 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The default heartbeat interval. A task with the default lease survives five missed heartbeats.
-pub const HEARTBEAT: Duration = Duration::from_secs(5);
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// The heartbeat interval on a metered link, for a worker without leases. Many NATs expire a UDP mapping after 30 s.
-pub const METERED_HEARTBEAT: Duration = Duration::from_secs(25);
+pub const METERED_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(25);
 
 /// A granted lease: the task, the revision of its assignment, and its length, counted from when the heartbeat was sent.
-pub type Grant = (TaskId, u64, LeaseLength);
+pub type LeaseGrant = (TaskId, u64, LeaseLength);
 
 /// A worker's liveness signal, optionally with a request for leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,7 +50,7 @@ pub struct HeartbeatReply {
 pub struct Leases {
     /// Identifies this list within the session.
     pub number: u64,
-    pub tasks: Vec<Grant>,
+    pub tasks: Vec<LeaseGrant>,
 }
 
 /// The difference between a [`Report`] and the previous one.
@@ -66,7 +66,8 @@ pub struct ReportChanges {
     pub tasks: Vec<TaskStatus>,
     /// The tasks that the worker no longer has.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub gone: Vec<TaskId>,
+    #[serde(rename = "gone")]
+    pub removed: Vec<TaskId>,
     /// The full list of the worker's archives, if it has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archives: Option<Vec<Digest>>,
@@ -74,20 +75,21 @@ pub struct ReportChanges {
 
 impl ReportChanges {
     /// Computes the changes from the previous report, whose number is `base`, to the current one.
-    pub fn between(base: u64, before: &Report, now: &Report) -> Self {
-        let mut left: BTreeMap<_, _> = before.tasks.iter().map(|status| (&status.task, status)).collect();
-        let tasks = now.tasks.iter().filter(|status| left.remove(&status.task) != Some(status)).cloned().collect();
-        let archives = (now.archives != before.archives).then(|| now.archives.clone());
-        Self { base, state: now.state, tasks, gone: left.into_keys().cloned().collect(), archives }
+    pub fn between(base: u64, previous: &Report, current: &Report) -> Self {
+        let mut unmatched: BTreeMap<_, _> = previous.tasks.iter().map(|status| (&status.task, status)).collect();
+        let tasks =
+            current.tasks.iter().filter(|status| unmatched.remove(&status.task) != Some(status)).cloned().collect();
+        let archives = (current.archives != previous.archives).then(|| current.archives.clone());
+        Self { base, state: current.state, tasks, removed: unmatched.into_keys().cloned().collect(), archives }
     }
 
     /// Applies the changes to the previous report.
-    pub fn apply(self, mut before: Report) -> Report {
-        let replaced: BTreeSet<_> = self.tasks.iter().map(|status| &status.task).chain(&self.gone).collect();
-        before.tasks.retain(|status| !replaced.contains(&status.task));
-        before.tasks.extend(self.tasks);
-        before.tasks.sort_by(|one, other| one.task.cmp(&other.task));
-        Report { state: self.state, tasks: before.tasks, archives: self.archives.unwrap_or(before.archives) }
+    pub fn apply(self, mut previous: Report) -> Report {
+        let replaced: BTreeSet<_> = self.tasks.iter().map(|status| &status.task).chain(&self.removed).collect();
+        previous.tasks.retain(|status| !replaced.contains(&status.task));
+        previous.tasks.extend(self.tasks);
+        previous.tasks.sort_by(|one, other| one.task.cmp(&other.task));
+        Report { state: self.state, tasks: previous.tasks, archives: self.archives.unwrap_or(previous.archives) }
     }
 }
 
@@ -110,9 +112,11 @@ mod tests {
     fn applying_changes_reproduces_the_new_report() {
         let standby = Report { state: NodeState::Standby, ..report([(2, 0)], &[1]) };
         let reports = [report([], &[]), report([(1, 0), (2, 0)], &[1]), report([(0, 0), (2, 1)], &[1, 2]), standby];
-        for (before, now) in reports.iter().flat_map(|before| reports.iter().map(move |now| (before, now))) {
-            let changes: ReportChanges = decode(&encode(&ReportChanges::between(1, before, now))).unwrap();
-            assert_eq!(changes.apply(before.clone()), *now);
+        for (previous, current) in
+            reports.iter().flat_map(|previous| reports.iter().map(move |current| (previous, current)))
+        {
+            let changes: ReportChanges = decode(&encode(&ReportChanges::between(1, previous, current))).unwrap();
+            assert_eq!(changes.apply(previous.clone()), *current);
         }
     }
 

@@ -15,22 +15,22 @@ pub const SLOTS: u16 = 1024;
 
 /// An error from parsing an id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("'{text}' is not a {what}")]
+#[error("'{text}' is not a {expected}")]
 pub struct IdError {
-    what: &'static str,
+    expected: &'static str,
     text: String,
 }
 
 impl IdError {
-    fn new(what: &'static str, text: &str) -> Self {
-        Self { what, text: text.chars().take(80).collect() }
+    fn new(expected: &'static str, text: &str) -> Self {
+        Self { expected, text: text.chars().take(80).collect() }
     }
 }
 
 /// Deserializes an id from a string without copying the string.
-struct Text<T>(PhantomData<T>);
+struct IdVisitor<T>(PhantomData<T>);
 
-impl<T: FromStr<Err = IdError>> Visitor<'_> for Text<T> {
+impl<T: FromStr<Err = IdError>> Visitor<'_> for IdVisitor<T> {
     type Value = T;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -95,7 +95,7 @@ macro_rules! ulid_id {
 
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                deserializer.deserialize_str(Text(PhantomData))
+                deserializer.deserialize_str(IdVisitor(PhantomData))
             }
         }
     };

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
 /// Maximum size of an encoded [`NodeInfo`]. Control nodes store one for each of their workers.
-pub const MAX_INFO: usize = 4 * 1024;
+pub const MAX_NODE_INFO_BYTES: usize = 4 * 1024;
 
 /// A machine's hardware, operating system and resource usage.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
@@ -19,7 +19,7 @@ pub struct NodeInfo {
     pub cpus: u32,
     /// Load average over 1, 5 and 15 minutes.
     pub load: [f64; 3],
-    pub memory: Space,
+    pub memory: MemoryInfo,
     /// The file systems, starting with the one that holds the worker's data directory.
     pub disks: Vec<Disk>,
     /// The addresses of the network interfaces, excluding loopback.
@@ -32,7 +32,7 @@ pub struct NodeInfo {
 
 /// Total and available memory, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Space {
+pub struct MemoryInfo {
     pub total: u64,
     pub available: u64,
 }
@@ -49,7 +49,7 @@ pub struct Disk {
 }
 
 /// Maximum length of [`NodeSummary::system`], chosen so that the summaries of all workers fit into one message.
-const MAX_SYSTEM: usize = 32;
+const MAX_SYSTEM_NAME_BYTES: usize = 32;
 
 /// A compact form of [`NodeInfo`], for node listings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -74,26 +74,26 @@ impl NodeInfo {
         let system = self.system.split(',').next().unwrap_or_default().to_owned();
         NodeSummary {
             node,
-            system: shorten(system, MAX_SYSTEM),
+            system: shorten(system, MAX_SYSTEM_NAME_BYTES),
             cpus: self.cpus,
             load: self.load[0],
-            memory: used(memory.total, memory.available),
-            disk: disk.map_or(0.0, |disk| used(disk.total, disk.available)),
+            memory: used_fraction(memory.total, memory.available),
+            disk: disk.map_or(0.0, |disk| used_fraction(disk.total, disk.available)),
         }
     }
 
     /// Whether the two are equal apart from volatile values: load, uptime, and memory and disk usage.
     pub fn is_same_machine(&self, other: &Self) -> bool {
-        let fixed = |info: &Self| {
+        let stable_fields = |info: &Self| {
             let disks: Vec<_> = info.disks.iter().map(|disk| (disk.path.clone(), disk.total)).collect();
             (info.system.clone(), info.cpus, info.memory.total, disks, info.addresses.clone(), info.release.clone())
         };
-        fixed(self) == fixed(other)
+        stable_fields(self) == stable_fields(other)
     }
 }
 
 /// Returns the fraction in use, rounded down to three decimals.
-fn used(total: u64, available: u64) -> f64 {
+fn used_fraction(total: u64, available: u64) -> f64 {
     let thousandths = u128::from(total.saturating_sub(available)) * 1000 / u128::from(total.max(1));
     f64::from(u32::try_from(thousandths).unwrap_or_default()) / 1000.0
 }
@@ -104,6 +104,9 @@ mod tests {
 
     #[test]
     fn used_fraction_stays_between_0_and_1() {
-        assert_eq!([used(1000, 250), used(0, 0), used(5, 9), used(u64::MAX, 0)], [0.75, 0.0, 0.0, 1.0]);
+        assert_eq!(
+            [used_fraction(1000, 250), used_fraction(0, 0), used_fraction(5, 9), used_fraction(u64::MAX, 0)],
+            [0.75, 0.0, 0.0, 1.0]
+        );
     }
 }

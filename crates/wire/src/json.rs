@@ -41,13 +41,17 @@ impl Serialize for Node<'_> {
                 let texts: Vec<&RawValue> = serde_json::from_str(text.get()).map_err(serde::ser::Error::custom)?;
                 serializer.collect_seq(items.iter().zip(texts).map(|(item, text)| Node(item, text)))
             }
-            Value::Object(fields) => object(fields, text, serializer),
+            Value::Object(fields) => serialize_object(fields, text, serializer),
             _ => value.serialize(serializer),
         }
     }
 }
 
-fn object<S: Serializer>(fields: &Map<String, Value>, text: &RawValue, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_object<S: Serializer>(
+    fields: &Map<String, Value>,
+    text: &RawValue,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     let texts: HashMap<String, &RawValue> = serde_json::from_str(text.get()).map_err(serde::ser::Error::custom)?;
     serializer.collect_map(fields.iter().filter_map(|(key, value)| Some((key, Node(value, texts.get(key)?)))))
 }

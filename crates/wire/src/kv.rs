@@ -5,12 +5,12 @@ use crate::topic::{Append, Commit, OffsetRange};
 use serde::{Deserialize, Serialize};
 
 /// Maximum length of a key, as UTF-8.
-pub const MAX_KEY: usize = 1024;
-pub const MAX_VALUE: usize = 1024 * 1024;
+pub const MAX_KEY_BYTES: usize = 1024;
+pub const MAX_VALUE_BYTES: usize = 1024 * 1024;
 /// Maximum number of entries in one list reply.
-pub const MAX_LIST: u32 = 1000;
+pub const MAX_LIST_ENTRIES: u32 = 1000;
 /// Maximum number of comparisons in a transaction, and of operations in each of its branches.
-pub const MAX_TXN: usize = 128;
+pub const MAX_TXN_OPS: usize = 128;
 /// Maximum total size of the keys and values in a transaction, and in its reply.
 pub const MAX_TXN_BYTES: usize = 1024 * 1024;
 
@@ -38,7 +38,7 @@ pub struct WriteId {
 
 /// The response to a [`KvRequest`] from a worker or a client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KvAnswer {
+pub struct KvResponse {
     /// A committed log index, for [`WriteId::since`] of the next write.
     pub index: u64,
     pub reply: KvReply,
@@ -75,7 +75,7 @@ pub enum KvRequest {
         prefix: String,
         /// Starts after this key.
         after: Option<String>,
-        /// Maximum number of entries, up to [`MAX_LIST`].
+        /// Maximum number of entries, up to [`MAX_LIST_ENTRIES`].
         limit: u32,
         consistency: Consistency,
     },

@@ -9,7 +9,7 @@ use std::fmt;
 use std::str::FromStr;
 
 /// Maximum total length of a node's labels. Control nodes store the labels of every worker.
-pub const MAX_TEXT: usize = 1024;
+pub const MAX_LABELS_BYTES: usize = 1024;
 
 /// The labels of one node. Stored as a string with sorted items and keys, because maps would use twenty times the
 /// memory.
@@ -25,8 +25,8 @@ pub enum LabelError {
     /// An item or key appears twice.
     #[error("labels: '{0}' appears twice")]
     Repeated(String),
-    /// Longer than [`MAX_TEXT`].
-    #[error("labels are {0} bytes long; the limit is {MAX_TEXT}")]
+    /// Longer than [`MAX_LABELS_BYTES`].
+    #[error("labels are {0} bytes long; the limit is {MAX_LABELS_BYTES}")]
     TooLong(usize),
 }
 
@@ -39,7 +39,7 @@ impl Labels {
     pub fn items(&self) -> impl Iterator<Item = &str> {
         self.0
             .split(", ")
-            .filter_map(|item| item.split(';').map(pair).next())
+            .filter_map(|item| item.split(';').map(split_name_value).next())
             .map(|(name, _)| name)
             .filter(|name| !name.is_empty())
     }
@@ -67,7 +67,7 @@ impl Labels {
             return None;
         }
         self.0.split(", ").find_map(|text| {
-            let mut parts = text.split(';').map(pair);
+            let mut parts = text.split(';').map(split_name_value);
             let (_, value) = parts.next().filter(|(found, _)| *found == item)?;
             match key {
                 None => Some(value),
@@ -81,12 +81,12 @@ impl Labels {
     ///
     /// # Errors
     /// Returns [`LabelError::TooLong`] if the result exceeds the limit.
-    pub fn with(&self, set: &Self, removed: &[String]) -> Result<Self, LabelError> {
+    pub fn with_changes(&self, set: &Self, removed: &[String]) -> Result<Self, LabelError> {
         let labels = self.merged(set, removed);
-        if labels.0.len() > MAX_TEXT { Err(LabelError::TooLong(labels.0.len())) } else { Ok(labels) }
+        if labels.0.len() > MAX_LABELS_BYTES { Err(LabelError::TooLong(labels.0.len())) } else { Ok(labels) }
     }
 
-    /// Like [`Labels::with`], but without the length limit. The result is for display only.
+    /// Like [`Labels::with_changes`], but without the length limit. The result is for display only.
     pub fn merged(&self, set: &Self, removed: &[String]) -> Self {
         let mut items: BTreeMap<&str, Item<'_>> = self.0.split(", ").filter_map(|item| parse_item(item).ok()).collect();
         items.retain(|name, _| removed.iter().all(|removed| removed != name));
@@ -117,7 +117,7 @@ impl FromStr for Labels {
 
     fn from_str(text: &str) -> Result<Self, LabelError> {
         let check_length =
-            |text: &str| if text.len() > MAX_TEXT { Err(LabelError::TooLong(text.len())) } else { Ok(()) };
+            |text: &str| if text.len() > MAX_LABELS_BYTES { Err(LabelError::TooLong(text.len())) } else { Ok(()) };
         check_length(text)?;
         let mut items = BTreeMap::new();
         if text.trim().is_empty() {
@@ -143,12 +143,12 @@ struct Item<'a> {
     keys: BTreeMap<&'a str, Option<&'a str>>,
 }
 
-fn pair(part: &str) -> (&str, Option<&str>) {
+fn split_name_value(part: &str) -> (&str, Option<&str>) {
     part.split_once('=').map_or((part, None), |(name, value)| (name.trim(), Some(value.trim())))
 }
 
 fn parse_item(item: &str) -> Result<(&str, Item<'_>), LabelError> {
-    let mut parts = item.split(';').map(|part| match pair(part.trim()) {
+    let mut parts = item.split(';').map(|part| match split_name_value(part.trim()) {
         ("", _) | (_, Some("")) => Err(LabelError::Empty(item.trim().to_owned())),
         pair => Ok(pair),
     });
@@ -207,18 +207,18 @@ mod tests {
     fn labels_are_set_and_removed() {
         let labels = |text: &str| text.parse::<Labels>().unwrap();
         let before = labels("dc=eu, gpu, core;group=a");
-        let after = before.with(&labels("dc=us, rack=7, core=1"), &["gpu".to_owned()]);
+        let after = before.with_changes(&labels("dc=us, rack=7, core=1"), &["gpu".to_owned()]);
         assert_eq!(after, Ok(labels("core=1;group=a, dc=us, rack=7")));
-        assert_eq!(Labels::default().with(&before, &[]), Ok(before));
-        let long = labels(&format!("a={}", "x".repeat(MAX_TEXT - 2)));
-        assert!(long.with(&labels("b"), &[]).is_err());
+        assert_eq!(Labels::default().with_changes(&before, &[]), Ok(before));
+        let long = labels(&format!("a={}", "x".repeat(MAX_LABELS_BYTES - 2)));
+        assert!(long.with_changes(&labels("b"), &[]).is_err());
     }
 
     #[test]
     fn length_limit_applies_to_the_normalized_form() {
-        let items: Vec<String> = (0..MAX_TEXT / 6).map(|number| format!("i{number:04}")).collect();
+        let items: Vec<String> = (0..MAX_LABELS_BYTES / 6).map(|number| format!("i{number:04}")).collect();
         assert_eq!(items.join(",").parse::<Labels>(), Err(LabelError::TooLong(items.len() * 7 - 2)));
-        let longest: Labels = items[..MAX_TEXT / 7].join(",").parse().unwrap();
+        let longest: Labels = items[..MAX_LABELS_BYTES / 7].join(",").parse().unwrap();
         assert_eq!(longest.to_string().parse(), Ok(longest));
     }
 }

@@ -14,7 +14,7 @@ pub const DURABLE_WORKERS: u32 = 4;
 /// Topics, the event history and webhooks.
 pub const TOPICS: u32 = 5;
 /// Templates, secrets, health checks, schedules and numbered specifications.
-pub const SERVICES: u32 = 6;
+pub const TASK_CONFIG: u32 = 6;
 /// Heartbeats; reports and commits that carry only changes.
 pub const HEARTBEATS: u32 = 7;
 /// Leases with a non-default length. They are granted in heartbeat replies.

@@ -4,7 +4,6 @@
 //! generates no random numbers.
 
 pub mod app;
-pub mod ask;
 pub mod class;
 pub mod client;
 pub mod codec;
@@ -20,6 +19,7 @@ pub mod health;
 pub mod heartbeat;
 pub mod ids;
 pub mod info;
+pub mod job;
 pub mod json;
 pub mod kv;
 pub mod labels;
@@ -38,11 +38,11 @@ pub mod upgrade;
 pub mod uri;
 pub mod worker;
 
-pub use codec::{DecodeError, decode, decode_all, decode_whole, encode, encode_into};
+pub use codec::{DecodeError, decode, decode_all, decode_exact, encode, encode_into};
 pub use failure::{Code, Failure, Outcome};
 pub use ids::{ClusterId, Digest, Epoch, Generation, NodeId, RequestId, SLOTS, ShortId, Slot, TaskId};
 pub use labels::Labels;
-pub use note::{Note, shorten};
+pub use note::{StatusMessage, shorten};
 pub use uri::{ClusterUri, Endpoint, Transport};
 
 use serde::{Deserialize, Serialize};

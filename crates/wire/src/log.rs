@@ -4,7 +4,7 @@ use crate::TaskId;
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of a page, not counting its last line.
-pub const MAX_LOG_PAGE: u32 = 64 * 1024;
+pub const MAX_LOG_PAGE_BYTES: u32 = 64 * 1024;
 
 /// Requests a page of a task's log. Positions are byte offsets into everything ever written to the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,24 +3,24 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// A human-readable message of at most [`Note::MAX`] bytes. A longer string is truncated and ends with `…`. The limit
+/// A human-readable message of at most [`StatusMessage::MAX_BYTES`] bytes. A longer string is truncated and ends with `…`. The limit
 /// also applies on deserialization, so a peer cannot exceed it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String")]
-pub struct Note(Box<str>);
+pub struct StatusMessage(Box<str>);
 
-impl Note {
+impl StatusMessage {
     /// The limit is small because control nodes store one message for every task.
-    pub const MAX: usize = 256;
+    pub const MAX_BYTES: usize = 256;
 }
 
-impl From<String> for Note {
+impl From<String> for StatusMessage {
     fn from(text: String) -> Self {
-        Self(shorten(text, Self::MAX).into())
+        Self(shorten(text, Self::MAX_BYTES).into())
     }
 }
 
-impl fmt::Display for Note {
+impl fmt::Display for StatusMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(&self.0)
     }
@@ -42,11 +42,11 @@ mod tests {
 
     #[test]
     fn long_message_is_truncated_on_deserialization() {
-        let note = |text: &str| crate::decode::<Note>(&crate::encode(&text)).unwrap().to_string();
-        let fits = "é".repeat(Note::MAX / 2);
+        let note = |text: &str| crate::decode::<StatusMessage>(&crate::encode(&text)).unwrap().to_string();
+        let fits = "é".repeat(StatusMessage::MAX_BYTES / 2);
         let long = "é".repeat(35_000);
         assert_eq!(note(&fits), fits);
         let truncated = note(&long);
-        assert!(truncated.len() <= Note::MAX && truncated.ends_with("é…"), "{truncated}");
+        assert!(truncated.len() <= StatusMessage::MAX_BYTES && truncated.ends_with("é…"), "{truncated}");
     }
 }

@@ -8,16 +8,17 @@ use std::net::SocketAddr;
 
 /// A leader's request to a voter to confirm that it is still the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Confirm {
+pub struct ConfirmLeaderRequest {
     pub leader: NodeId,
     pub term: u64,
 }
 
-/// The reply to a [`Confirm`].
+/// The reply to a [`ConfirmLeaderRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Confirmed {
+pub struct ConfirmLeaderReply {
     /// Whether the voter has voted for no other candidate since it last followed this leader in this term.
-    pub holds: bool,
+    #[serde(rename = "holds")]
+    pub confirmed: bool,
 }
 
 /// The health of a control node's log and disk.
@@ -99,7 +100,7 @@ pub struct Join {
 
 /// Requests a [`ReadIndex`] from the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AskReadIndex {
+pub struct ReadIndexRequest {
     /// Milliseconds since the start of the newest read whose index the sender has applied; `None` before the first
     /// read. The leader reassigns the workers of a node that has stopped applying.
     pub last_read_age_ms: Option<u64>,

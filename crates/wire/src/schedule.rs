@@ -3,11 +3,11 @@
 //! A tick is a time that the cron expression matches. All times are Unix milliseconds of the worker's clock.
 
 use crate::data::is_default;
-use crate::{Note, TaskId};
+use crate::{StatusMessage, TaskId};
 use serde::{Deserialize, Deserializer, Serialize};
 
 /// The number of run results that a task retains and reports.
-pub const KEPT_RUNS: usize = 10;
+pub const MAX_RUN_HISTORY: usize = 10;
 
 /// The cron schedule of a flow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,7 +31,7 @@ pub struct ScheduleStatus {
     pub runs: u64,
     /// The number of failed runs.
     pub failures: u64,
-    /// The results of the last [`KEPT_RUNS`] runs, oldest first.
+    /// The results of the last [`MAX_RUN_HISTORY`] runs, oldest first.
     #[serde(deserialize_with = "deserialize_recent_results")]
     pub results: Vec<RunResult>,
     /// The last [`TaskSpec::run_request`](crate::task::TaskSpec::run_request) whose run has finished.
@@ -53,7 +53,7 @@ pub struct RunResult {
     /// See [`TaskStatus::exit_code`](crate::task::TaskStatus::exit_code).
     pub exit_code: Option<i32>,
     /// The reason, if the run failed.
-    pub failure: Option<Note>,
+    pub failure: Option<StatusMessage>,
     /// The number of ticks that were skipped while this run was in progress.
     #[serde(default, skip_serializing_if = "is_default")]
     pub skipped: u32,
@@ -73,5 +73,5 @@ pub struct TickClaim {
 /// Retains only the newest results, because control nodes store a report for every task.
 fn deserialize_recent_results<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<RunResult>, D::Error> {
     let mut results = Vec::<RunResult>::deserialize(deserializer)?;
-    Ok(results.split_off(results.len().saturating_sub(KEPT_RUNS)).into_boxed_slice().into_vec())
+    Ok(results.split_off(results.len().saturating_sub(MAX_RUN_HISTORY)).into_boxed_slice().into_vec())
 }

@@ -1,13 +1,13 @@
 //! App secrets as delivered to a worker. They are sent only sealed, in
-//! [`OwnerOrder::secrets`](crate::worker::OwnerOrder::secrets).
+//! [`OwnerCommand::secrets`](crate::worker::OwnerCommand::secrets).
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// Maximum size of a secret. It fits a certificate chain with its key.
-pub const MAX_VALUE: usize = 64 * 1024;
+pub const MAX_SECRET_BYTES: usize = 64 * 1024;
 /// Maximum number of secrets per flow, chosen so that all values fit into one start command.
-pub const MAX_PER_FLOW: usize = 24;
+pub const MAX_SECRETS_PER_FLOW: usize = 24;
 
 /// One version of a secret. `Debug` hides the value.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ pub fn check_name(name: &str) -> Result<(), &'static str> {
 /// Returns a message that does not contain the value.
 pub fn check_value(value: &[u8]) -> Result<(), &'static str> {
     match str::from_utf8(value) {
-        _ if value.len() > MAX_VALUE => Err("the value is too long; a secret has at most 64 KiB"),
+        _ if value.len() > MAX_SECRET_BYTES => Err("the value is too long; a secret has at most 64 KiB"),
         Ok("") => Err("the value is empty"),
         Ok(text) if !text.contains('\0') => Ok(()),
         _ => Err("the value is not UTF-8 text; encode binary data with base64"),

@@ -37,7 +37,7 @@ pub struct TaskSettings {
     pub env: BTreeMap<String, String>,
     /// The archive path of each rendered file's template, by file name.
     pub files: BTreeMap<String, String>,
-    /// The name of the secret that holds `USER:PASSWORD` for the image's registry.
+    /// The name of the secret that holds `USER_DIR_NAME:PASSWORD` for the image's registry.
     pub registry_login: Option<String>,
 }
 
@@ -63,12 +63,12 @@ impl TaskSettings {
         } = self;
         level::required([
             (stop_timeout_ms.is_some(), level::TOPICS),
-            (health.is_some(), level::SERVICES),
-            (schedule.is_some(), level::SERVICES),
-            (!is_default(stop_signal), level::SERVICES),
-            (!env.is_empty(), level::SERVICES),
-            (!files.is_empty(), level::SERVICES),
-            (registry_login.is_some(), level::SERVICES),
+            (health.is_some(), level::TASK_CONFIG),
+            (schedule.is_some(), level::TASK_CONFIG),
+            (!is_default(stop_signal), level::TASK_CONFIG),
+            (!env.is_empty(), level::TASK_CONFIG),
+            (!files.is_empty(), level::TASK_CONFIG),
+            (registry_login.is_some(), level::TASK_CONFIG),
         ])
     }
 }

@@ -1,12 +1,12 @@
 //! Worker states, task specifications and task states.
 
 use crate::app::{is_installed, is_template};
-use crate::codec::if_known;
+use crate::codec::deserialize_known_variant;
 use crate::data::{DataSpec, is_default};
 use crate::health::HealthStatus;
 use crate::schedule::ScheduleStatus;
 use crate::settings::TaskSettings;
-use crate::{Digest, Note, TaskId, level};
+use crate::{Digest, StatusMessage, TaskId, level};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -46,7 +46,7 @@ impl NodeState {
     /// Deserializes an unknown state from a later release as `Standby`, so the worker retains its tasks but gets no new
     /// ones.
     pub(crate) fn or_standby<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(if_known(deserializer)?.unwrap_or(Self::Standby))
+        Ok(deserialize_known_variant(deserializer)?.unwrap_or(Self::Standby))
     }
 }
 
@@ -67,7 +67,7 @@ impl fmt::Display for NodeState {
 /// The state that an operator has requested for a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum WantedState {
+pub enum DesiredNodeState {
     /// Accept tasks.
     #[default]
     Ready,
@@ -77,7 +77,7 @@ pub enum WantedState {
     Drained,
 }
 
-impl WantedState {
+impl DesiredNodeState {
     pub const ALL: [Self; 3] = [Self::Ready, Self::Standby, Self::Drained];
 
     /// The stable name that the API and the CLI print.
@@ -90,7 +90,7 @@ impl WantedState {
     }
 }
 
-impl fmt::Display for WantedState {
+impl fmt::Display for DesiredNodeState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.name())
     }
@@ -135,7 +135,7 @@ impl TaskState {
     /// Deserializes an unknown state from a later release as `Unknown`. Dropping the task from the report would imply
     /// that it has exited.
     fn or_unknown<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(if_known(deserializer)?.unwrap_or(Self::Unknown))
+        Ok(deserialize_known_variant(deserializer)?.unwrap_or(Self::Unknown))
     }
 }
 
@@ -323,8 +323,8 @@ impl TaskSpec {
         settings.level().max(level::required([
             (!is_default(data), level::DURABLE_WORKERS),
             (topic.is_some(), level::TOPICS),
-            (!secrets.is_empty(), level::SERVICES),
-            (runtime == "exec" && settings.entry.first().is_some_and(is_outside_archive), level::SERVICES),
+            (!secrets.is_empty(), level::TASK_CONFIG),
+            (runtime == "exec" && settings.entry.first().is_some_and(is_outside_archive), level::TASK_CONFIG),
         ]))
     }
 }
@@ -347,7 +347,7 @@ pub struct TaskStatus {
     /// The time of the last state change, in Unix milliseconds by the worker's clock.
     pub since_ms: u64,
     /// The reason for the state, if it needs one.
-    pub message: Option<Note>,
+    pub message: Option<StatusMessage>,
     /// Set if the task has a health check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthStatus>,

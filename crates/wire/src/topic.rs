@@ -1,4 +1,4 @@
-//! Topics: partitioned, append-only logs of records. [`Keep`], [`Append`], [`Commit`] and [`OffsetRange`] are also
+//! Topics: partitioned, append-only logs of records. [`Retention`], [`Append`], [`Commit`] and [`OffsetRange`] are also
 //! stored on disk.
 
 use crate::kv::Consistency;
@@ -10,14 +10,14 @@ pub const EVENTS: &str = "events";
 /// HTTP request head.
 pub const MAX_PARTITIONS: u32 = 512;
 /// Maximum number of records in one append, transaction or page.
-pub const MAX_BATCH: usize = 10_000;
+pub const MAX_BATCH_RECORDS: usize = 10_000;
 /// Maximum total size of the keys and values in one append.
 pub const MAX_BATCH_BYTES: usize = 1024 * 1024;
 
 /// The retention policy of a topic. Limits apply to the whole topic, and the oldest records are dropped first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Keep {
+pub enum Retention {
     /// Retain all records.
     #[default]
     All,
@@ -169,7 +169,7 @@ pub struct Gap {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicInfo {
     pub name: String,
-    pub keep: Keep,
+    pub keep: Retention,
     /// Ordered by partition number.
     pub partitions: Vec<PartitionInfo>,
     /// Ordered by name.
@@ -240,7 +240,10 @@ pub enum TopicReply {
 /// # Errors
 /// Returns a message with the naming rule.
 pub fn check_name(name: &str) -> Result<(), String> {
-    if is_plain(name, 64) && !name.bytes().all(|byte| byte.is_ascii_digit()) && !name.starts_with(['-', '.']) {
+    if has_valid_length_and_chars(name, 64)
+        && !name.bytes().all(|byte| byte.is_ascii_digit())
+        && !name.starts_with(['-', '.'])
+    {
         return Ok(());
     }
     let name = crate::shorten(name.escape_debug().to_string(), 80);
@@ -254,13 +257,13 @@ pub fn check_name(name: &str) -> Result<(), String> {
 /// # Errors
 /// Returns a message with the naming rule.
 pub fn check_group_name(name: &str) -> Result<(), String> {
-    if is_plain(name, 200) && !matches!(name, "." | "..") {
+    if has_valid_length_and_chars(name, 200) && !matches!(name, "." | "..") {
         return Ok(());
     }
     let name = crate::shorten(name.escape_debug().to_string(), 80);
     Err(format!("'{name}' is not a group name: use 1 to 200 letters, digits, - _ or ."))
 }
 
-fn is_plain(name: &str, max: usize) -> bool {
+fn has_valid_length_and_chars(name: &str, max: usize) -> bool {
     (1..=max).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
 }

@@ -31,7 +31,8 @@ pub enum UpgradeState {
     /// The new binary, of this release, is running.
     Running(String),
     /// The new binary failed for this reason, and the node rolled back to the old one.
-    Returned(String),
+    #[serde(rename = "returned")]
+    RolledBack(String),
 }
 
 #[cfg(test)]

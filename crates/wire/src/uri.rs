@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 /// The WebSocket path if the URI specifies none.
 pub const DEFAULT_WS_PATH: &str = "/longshore";
-pub const MAX_URI: usize = 2048;
+pub const MAX_URI_BYTES: usize = 2048;
 
 /// The transport protocol between two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -121,15 +121,15 @@ impl FromStr for TlsVerify {
 
 /// An error from parsing a cluster URI.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("'{text}': {why}")]
+#[error("'{text}': {reason}")]
 pub struct UriError {
     text: String,
-    why: &'static str,
+    reason: &'static str,
 }
 
 impl UriError {
-    fn new(text: &str, why: &'static str) -> Self {
-        Self { text: text.chars().take(120).collect(), why }
+    fn new(text: &str, reason: &'static str) -> Self {
+        Self { text: text.chars().take(120).collect(), reason }
     }
 }
 
@@ -156,8 +156,8 @@ impl FromStr for ClusterUri {
     type Err = UriError;
 
     fn from_str(text: &str) -> Result<Self, UriError> {
-        let fail = |why| UriError::new(text, why);
-        if text.len() > MAX_URI {
+        let fail = |reason| UriError::new(text, reason);
+        if text.len() > MAX_URI_BYTES {
             return Err(fail("longer than 2048 bytes"));
         }
         let rest =
@@ -203,7 +203,7 @@ fn parse_authority(text: &str) -> Result<(String, Option<u16>), &'static str> {
     };
     let port = port.map(parse_port).transpose()?;
     if host.parse::<IpAddr>().is_err() {
-        check_name(host)?;
+        check_host_name(host)?;
     }
     Ok((host.to_ascii_lowercase(), port))
 }
@@ -216,7 +216,7 @@ fn parse_port(text: &str) -> Result<u16, &'static str> {
 }
 
 /// Validates an RFC 1123 host name. Underscores are accepted, as in DNS.
-fn check_name(host: &str) -> Result<(), &'static str> {
+fn check_host_name(host: &str) -> Result<(), &'static str> {
     let name = host.strip_suffix('.').unwrap_or(host);
     if name.is_empty() || name.len() > 253 {
         return Err("the host name is empty or longer than 253 characters");
@@ -334,13 +334,13 @@ mod tests {
 
     #[test]
     fn invalid_ipv6_address_errors_name_the_cause() {
-        for (text, why) in [
+        for (text, reason) in [
             ("longshore://[fe80::1%eth0]", "zone"),
             ("longshore://[fe80::1%25eth0]:8139", "zone"),
             ("longshore://fd00::1", "brackets"),
         ] {
             let error = text.parse::<ClusterUri>().unwrap_err().to_string();
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(reason), "{error}");
         }
     }
 

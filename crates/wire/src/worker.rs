@@ -1,7 +1,7 @@
 //! Messages between a worker and a control node after authentication. [`crate::class`] lists when each is sent.
 
 use crate::kv::{KvRequest, WriteId};
-use crate::task::{NodeState, TaskSpec, TaskStatus, WantedState};
+use crate::task::{DesiredNodeState, NodeState, TaskSpec, TaskStatus};
 use crate::topic::{TopicReply, TopicRequest};
 use crate::{ClusterUri, Digest, Epoch, Generation, Labels, NodeId, RequestId, ShortId, Slot, TaskId};
 use serde::{Deserialize, Serialize};
@@ -44,7 +44,8 @@ pub enum AttachReply {
     Accepted(Accepted),
     /// Another control node owns the worker. The worker dials it, or opens a [tunnel](crate::class::TUNNEL) if it is
     /// unreachable.
-    Elsewhere {
+    #[serde(rename = "elsewhere")]
+    Redirect {
         owner: NodeId,
         /// The owner's name.
         name: String,
@@ -156,7 +157,7 @@ pub struct TaskTopic {
 
 /// The response to a [`TaskTopic`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct TopicAnswer {
+pub struct TopicResponse {
     /// A committed log index, for [`WriteId::since`] of the next write.
     pub index: u64,
     pub reply: TopicReply,
@@ -164,11 +165,12 @@ pub struct TopicAnswer {
 
 /// A command with the owner's epoch. Rejected with [`crate::Code::StaleEpoch`] if the worker has obeyed a newer owner.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct OwnerOrder {
+pub struct OwnerCommand {
     /// The owner's epoch.
     pub epoch: Epoch,
-    pub order: Order,
-    /// With [`Order::Start`]: the task's [`SecretValue`](crate::secret::SecretValue)s as a list, sealed with the
+    #[serde(rename = "order")]
+    pub command: WorkerCommand,
+    /// With [`WorkerCommand::Start`]: the task's [`SecretValue`](crate::secret::SecretValue)s as a list, sealed with the
     /// session key.
     #[serde(default, with = "serde_bytes", skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<u8>,
@@ -177,7 +179,7 @@ pub struct OwnerOrder {
 /// A command from an owner to its worker.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Order {
+pub enum WorkerCommand {
     /// Runs a task; idempotent. With an unchanged revision, it updates the running task's paused flag and partitions.
     Start(Box<TaskSpec>),
     /// Stops a task and removes it from the worker; idempotent.
@@ -188,7 +190,10 @@ pub enum Order {
         grace_ms: Option<u64>,
     },
     /// Sets the worker's desired state. The worker notifies its tasks, and reports the resulting state.
-    SetState { wanted: WantedState },
+    SetState {
+        #[serde(rename = "wanted")]
+        desired: DesiredNodeState,
+    },
     /// Deletes archives that are no longer needed.
     DropArchives { digests: Vec<Digest> },
 }

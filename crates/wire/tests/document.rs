@@ -1,27 +1,28 @@
 //! Checks that docs/protocol.md matches the code: numbers, names, limits, and every field of every message.
 #![allow(clippy::unwrap_used)]
 
-use longshore_wire::ask::{Ask, More};
 use longshore_wire::client::ClientKv;
 use longshore_wire::credential::{JoinWorker, MAX_ITERATIONS, MIN_ITERATIONS, NewSecret, OwnSecret};
 use longshore_wire::file::{FileContent, FileGet, FileHead, FileRead};
 use longshore_wire::frame::{self, Goodbye, Kind};
 use longshore_wire::handshake::{
-    Binding, Challenge, Hello, MAX_MESSAGE, Membership, Message, NONCE, Proof, Reject, RejectCode, VERSION,
+    Binding, Challenge, Hello, MAX_MESSAGE_BYTES, Membership, Message, NONCE_BYTES, Proof, Reject, RejectCode, VERSION,
 };
 use longshore_wire::health::{HealthCheck, Probe};
 use longshore_wire::info::NodeInfo;
+use longshore_wire::job::{JobRequest, PartRequest};
 use longshore_wire::kv::{KvRequest, WriteId};
 use longshore_wire::log::LogRequest;
 use longshore_wire::peer::{
-    AskReadIndex, Confirm, Confirmed, CredentialReport, CredentialUse, CredentialUseRequest, Join, NodeHealth,
-    ReadIndex, SnapshotStream, Tunnel,
+    ConfirmLeaderReply, ConfirmLeaderRequest, CredentialReport, CredentialUse, CredentialUseRequest, Join, NodeHealth,
+    ReadIndex, ReadIndexRequest, SnapshotStream, Tunnel,
 };
 use longshore_wire::schedule::{RunResult, Schedule, TickClaim};
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{NodeState, TaskSpec, TaskState, TaskStatus};
 use longshore_wire::worker::{
-    Accepted, ArchiveHead, Attach, AttachReply, Forward, Lease, Moved, Order, OwnerOrder, Report, ReportReply, TaskKv,
+    Accepted, ArchiveHead, Attach, AttachReply, Forward, Lease, Moved, OwnerCommand, Report, ReportReply, TaskKv,
+    WorkerCommand,
 };
 use longshore_wire::{
     ClusterUri, Code, Digest, Epoch, Failure, Generation, Labels, NodeId, RequestId, Role, ShortId, Slot, TaskId,
@@ -50,7 +51,7 @@ fn rows(heading: &str) -> Vec<Vec<String>> {
 }
 
 /// Returns the first column of the table under `heading` whose first header cell is `title`.
-fn names(heading: &str, title: &str) -> BTreeSet<String> {
+fn first_column(heading: &str, title: &str) -> BTreeSet<String> {
     let table = tables(heading).into_iter().find(|table| table[0][0] == title);
     let table = table.unwrap_or_else(|| panic!("{heading}: no table of {title}s"));
     table[1..].iter().map(|row| row[0].clone()).collect()
@@ -63,14 +64,14 @@ fn fields(message: &impl Serialize) -> BTreeSet<String> {
 }
 
 /// Returns the serialized name and the field names of an enum variant.
-fn content(message: &impl Serialize) -> (String, BTreeSet<String>) {
+fn variant_fields(message: &impl Serialize) -> (String, BTreeSet<String>) {
     let value = serde_json::to_value(message).unwrap();
     let (name, content) = value.as_object().unwrap().iter().next().unwrap();
     (name.clone(), fields(content))
 }
 
-fn check(heading: &str, message: &impl Serialize) {
-    assert_eq!(names(heading, "field"), fields(message), "{heading}");
+fn assert_fields_documented(heading: &str, message: &impl Serialize) {
+    assert_eq!(first_column(heading, "field"), fields(message), "{heading}");
 }
 
 fn id<T: From<u64>>() -> T {
@@ -99,7 +100,7 @@ fn handshake_fields_are_documented() {
         cluster_id: None,
         credential: String::new(),
         binding: Binding::None,
-        nonce: [0; NONCE],
+        nonce: [0; NONCE_BYTES],
         release: String::new(),
         ticket: Some(Vec::new()),
     };
@@ -107,7 +108,7 @@ fn handshake_fields_are_documented() {
         node: id(),
         cluster: String::new(),
         cluster_id: None,
-        nonce: [0; NONCE],
+        nonce: [0; NONCE_BYTES],
         salt: Vec::new(),
         iterations: 1,
         release: String::new(),
@@ -115,22 +116,25 @@ fn handshake_fields_are_documented() {
     };
     let reject = Reject { code: RejectCode::Busy, message: String::new(), retry_after_ms: Some(1) };
     let messages = [
-        content(&Message::Hello(hello)),
-        content(&Message::Challenge(challenge)),
-        content(&Message::Proof(Proof { proof: [0; 32] })),
-        content(&Message::Welcome(Proof { proof: [0; 32] })),
-        content(&Message::Reject(reject)),
+        variant_fields(&Message::Hello(hello)),
+        variant_fields(&Message::Challenge(challenge)),
+        variant_fields(&Message::Proof(Proof { proof: [0; 32] })),
+        variant_fields(&Message::Welcome(Proof { proof: [0; 32] })),
+        variant_fields(&Message::Reject(reject)),
     ];
     for (name, fields) in messages {
-        assert_eq!(names(&format!("### {name}"), "field"), fields, "{name}");
+        assert_eq!(first_column(&format!("### {name}"), "field"), fields, "{name}");
     }
 }
 
 #[test]
 fn session_fields_are_documented() {
     let failure = Failure::new(Code::Busy, "");
-    check("### Failure", &failure);
-    check("### Goodbye", &Goodbye { reason: failure, retry_after_ms: None, go_to: vec![uri()] });
+    assert_fields_documented("### Failure", &failure);
+    assert_fields_documented(
+        "### Goodbye",
+        &Goodbye { reason: failure, retry_after_ms: None, redirect_to: vec![uri()] },
+    );
 }
 
 #[test]
@@ -149,7 +153,7 @@ fn worker_message_fields_are_documented() {
         level: longshore_wire::level::FLEET,
         report: report(),
     };
-    check("### Attach", &attach);
+    assert_fields_documented("### Attach", &attach);
     let accepted = Accepted {
         epoch: Epoch(1),
         slot: Slot(1),
@@ -160,10 +164,10 @@ fn worker_message_fields_are_documented() {
         level: 1,
         index: 1,
     };
-    check("### Accepted", &accepted);
-    check("### NodeInfo", &NodeInfo::default());
-    check("### Report", &report());
-    check("### ReportReply", &ReportReply { index: 1, same_name: Vec::new(), number: Some(1) });
+    assert_fields_documented("### Accepted", &accepted);
+    assert_fields_documented("### NodeInfo", &NodeInfo::default());
+    assert_fields_documented("### Report", &report());
+    assert_fields_documented("### ReportReply", &ReportReply { index: 1, same_name: Vec::new(), number: Some(1) });
     let status = TaskStatus {
         task: TaskId(String::new()),
         revision: 1,
@@ -177,12 +181,15 @@ fn worker_message_fields_are_documented() {
         update: 0,
         partitions: vec![1],
     };
-    check("### TaskStatus", &status);
+    assert_fields_documented("### TaskStatus", &status);
     let request = KvRequest::delete("");
     let kv = TaskKv { task: TaskId(String::new()), fence: None, write: Some(write_id()), request };
-    check("### KV", &kv);
+    assert_fields_documented("### KV", &kv);
     let request = longshore_wire::topic::TopicRequest::Read(Default::default());
-    check("### Topics", &longshore_wire::worker::TaskTopic { task: kv.task, fence: None, write: kv.write, request });
+    assert_fields_documented(
+        "### Topics",
+        &longshore_wire::worker::TaskTopic { task: kv.task, fence: None, write: kv.write, request },
+    );
     let probe = Probe::Tcp(String::new());
     // Exhaustive on purpose: every optional field must be set, or it is not encoded and not compared with the document.
     let settings = TaskSettings {
@@ -220,64 +227,79 @@ fn worker_message_fields_are_documented() {
         partitions: [(1, 1)].into(),
         topic: Some(String::new()),
     };
-    check("### TaskSpec", &spec);
+    assert_fields_documented("### TaskSpec", &spec);
     let replies = [
         AttachReply::Accepted(accepted),
-        AttachReply::Elsewhere { owner: id(), name: String::new(), addresses: Vec::new() },
+        AttachReply::Redirect { owner: id(), name: String::new(), addresses: Vec::new() },
         AttachReply::Wait { retry_after_ms: 1, reason: String::new() },
     ];
-    assert_eq!(names("### Attach", "variant"), replies.iter().map(|reply| content(reply).0).collect());
+    assert_eq!(first_column("### Attach", "variant"), replies.iter().map(|reply| variant_fields(reply).0).collect());
 }
 
 #[test]
 fn schedule_fields_are_documented() {
-    check("### RunResult", &RunResult { requested: true, skipped: 1, ..RunResult::default() });
-    check("### TickClaim", &TickClaim { task: TaskId(String::new()), revision: 1, tick_ms: 1, token: 1 });
+    assert_fields_documented("### RunResult", &RunResult { requested: true, skipped: 1, ..RunResult::default() });
+    assert_fields_documented(
+        "### TickClaim",
+        &TickClaim { task: TaskId(String::new()), revision: 1, tick_ms: 1, token: 1 },
+    );
 }
 
 #[test]
 fn heartbeat_and_report_change_fields_are_documented() {
     use longshore_wire::heartbeat::{Heartbeat, HeartbeatReply, Leases, ReportChanges};
-    check("### Heartbeat", &Heartbeat { leases: Some(1) });
+    assert_fields_documented("### Heartbeat", &Heartbeat { leases: Some(1) });
     let same_name = vec![ShortId(1)];
     let successor = vec!["longshore://c2.example".parse().unwrap()];
     let reply = HeartbeatReply { index: 1, leases: Some(Leases::default()), report: true, same_name, successor };
-    check("### HeartbeatReply", &reply);
+    assert_fields_documented("### HeartbeatReply", &reply);
     let status = serde_json::json!({"task": "", "revision": 1, "state": "running", "restarts": 0, "since_ms": 0});
     let tasks = vec![serde_json::from_value(status).unwrap()];
-    let gone = vec![TaskId(String::new())];
-    check("### Changes", &ReportChanges { base: 1, state: NodeState::Ready, tasks, gone, archives: Some(Vec::new()) });
+    let removed = vec![TaskId(String::new())];
+    assert_fields_documented(
+        "### Changes",
+        &ReportChanges { base: 1, state: NodeState::Ready, tasks, removed, archives: Some(Vec::new()) },
+    );
 }
 
 #[test]
 fn command_and_stream_fields_are_documented() {
     let epoch = Epoch(1);
     let digest = Digest([0; 32]);
-    check("### Orders", &OwnerOrder { epoch, order: Order::DropArchives { digests: Vec::new() }, secrets: vec![1] });
-    check(
+    assert_fields_documented(
+        "### Orders",
+        &OwnerCommand { epoch, command: WorkerCommand::DropArchives { digests: Vec::new() }, secrets: vec![1] },
+    );
+    assert_fields_documented(
         "### Secrets of a task",
         &longshore_wire::secret::SecretValue { name: "db".into(), version: 1, value: "x".into() },
     );
-    check("### Archive", &ArchiveHead { epoch, digest, size: 1 });
-    check("### Lease", &Lease { tasks: vec![], index: 1 });
-    check("### Logs", &LogRequest { task: TaskId(String::new()), tail: None, from: None, run: None, bytes: 1 });
-    check("### Moved", &Moved { owner: id(), name: String::new(), addresses: Vec::new() });
-    check("### New secrets", &NewSecret { secret: 1, salt: Vec::new(), iterations: 1 });
-    assert_eq!(names("### New secrets", "own"), fields(&OwnSecret { secret: 1, verifier: Vec::new() }));
-    check("### Joining", &JoinWorker { name: String::new(), verifier: Vec::new() });
-    let ask = Ask {
+    assert_fields_documented("### Archive", &ArchiveHead { epoch, digest, size: 1 });
+    assert_fields_documented("### Lease", &Lease { tasks: vec![], index: 1 });
+    assert_fields_documented(
+        "### Logs",
+        &LogRequest { task: TaskId(String::new()), tail: None, from: None, run: None, bytes: 1 },
+    );
+    assert_fields_documented("### Moved", &Moved { owner: id(), name: String::new(), addresses: Vec::new() });
+    assert_fields_documented("### New secrets", &NewSecret { secret: 1, salt: Vec::new(), iterations: 1 });
+    assert_eq!(first_column("### New secrets", "own"), fields(&OwnSecret { secret: 1, verifier: Vec::new() }));
+    assert_fields_documented("### Joining", &JoinWorker { name: String::new(), verifier: Vec::new() });
+    let job_request = JobRequest {
         id: Some(RequestId::from_u128(1)),
         service: String::new(),
         body: Vec::new(),
         caller: String::new(),
         timeout_ms: 1,
-        away_ms: 1,
-        part: 1,
+        disconnect_grace_ms: 1,
+        max_part_bytes: 1,
     };
-    check("### Ask", &ask);
-    check("### More", &More { job: RequestId::from_u128(1), number: 1, part: 1, boot: None });
-    check("### Forward", &Forward { caller: String::new(), port: 1, only_check: true });
-    check("### Files", &FileRead { caller: String::new(), path: String::new(), offset: 1 });
+    assert_fields_documented("### Ask", &job_request);
+    assert_fields_documented(
+        "### More",
+        &PartRequest { job: RequestId::from_u128(1), number: 1, max_part_bytes: 1, boot: None },
+    );
+    assert_fields_documented("### Forward", &Forward { caller: String::new(), port: 1, only_check: true });
+    assert_fields_documented("### Files", &FileRead { caller: String::new(), path: String::new(), offset: 1 });
     let content = FileContent { digest, holder: id(), rate: None };
     let others =
         [fields(&FileGet { content, offset: 1, xz: true }), fields(&content), fields(&FileHead { size: 1, mode: 1 })];
@@ -286,7 +308,7 @@ fn command_and_stream_fields_are_documented() {
         assert!(section.contains(&format!("`{field}`")), "{field}");
     }
     let request = KvRequest::delete("");
-    check("### Clients", &ClientKv { write: Some(write_id()), request });
+    assert_fields_documented("### Clients", &ClientKv { write: Some(write_id()), request });
 }
 
 /// Returns the message classes listed in the table under a heading.
@@ -326,10 +348,10 @@ fn peer_message_fields_are_documented() {
         fields(&CredentialUseRequest { nodes_of: None }),
         fields(&CredentialReport { own: String::new(), own_secret: 0, uses: Vec::new() }),
         fields(&NodeHealth::default()),
-        fields(&AskReadIndex { last_read_age_ms: None }),
+        fields(&ReadIndexRequest { last_read_age_ms: None }),
         fields(&ReadIndex { index: None }),
-        fields(&Confirm { leader: id(), term: 1 }),
-        fields(&Confirmed { holds: true }),
+        fields(&ConfirmLeaderRequest { leader: id(), term: 1 }),
+        fields(&ConfirmLeaderReply { confirmed: true }),
         fields(&SnapshotStream { head: Vec::new(), size: 1, stamp: 1 }),
     ];
     let section = DOCUMENT.split("\n## Messages between control nodes\n").nth(1).unwrap();
@@ -385,7 +407,7 @@ fn failure_codes_are_documented() {
     };
     let known = std::iter::successors(Some(Code::Invalid), |code| Some(next_code(*code)));
     let known = known.take_while(|code| *code != Code::Other).map(|code| code.name().to_owned());
-    assert_eq!(names("### Failure", "code"), known.collect());
+    assert_eq!(first_column("### Failure", "code"), known.collect());
 }
 
 #[test]
@@ -395,11 +417,11 @@ fn limits_ports_and_states_are_documented() {
         let row = limits.iter().find(|row| row[0].starts_with(what)).unwrap_or_else(|| panic!("no limit '{what}'"));
         row[1].split(' ').next().unwrap().parse::<usize>().unwrap()
     };
-    assert_eq!(number("handshake message"), MAX_MESSAGE);
-    assert_eq!(number("request, reply, notification"), frame::MAX_MESSAGE);
-    assert_eq!(number("data frame"), frame::MAX_DATA);
-    assert_eq!(number("credit at the start"), frame::WINDOW as usize);
-    assert!(DOCUMENT.contains(&format!("| `nonce` | bytes, {NONCE} |")));
+    assert_eq!(number("handshake message"), MAX_MESSAGE_BYTES);
+    assert_eq!(number("request, reply, notification"), frame::MAX_MESSAGE_BYTES);
+    assert_eq!(number("data frame"), frame::MAX_DATA_BYTES);
+    assert_eq!(number("credit at the start"), frame::INITIAL_WINDOW_BYTES as usize);
+    assert!(DOCUMENT.contains(&format!("| `nonce` | bytes, {NONCE_BYTES} |")));
     assert_eq!((MIN_ITERATIONS, MAX_ITERATIONS), (4096, 5_000_000));
     assert!(DOCUMENT.contains("PBKDF2 rounds of the credential, 4,096 to 5,000,000"));
     assert!(DOCUMENT.contains(&format!("protocol version {VERSION}.")));

@@ -12,13 +12,13 @@ use std::time::Duration;
 const TLS: &str = "_longshore._tls.c.test";
 const WSS: &str = "_longshore._wss.c.test";
 
-type Question = (RecordType, String);
+type Query = (RecordType, String);
 
 /// A resolver that serves a zone file for `test.`, and records the queries.
 #[derive(Default)]
 struct Zone {
-    answers: Mutex<HashMap<Question, Result<Vec<RData>, String>>>,
-    questions: Mutex<Vec<Question>>,
+    answers: Mutex<HashMap<Query, Result<Vec<RData>, String>>>,
+    queries: Mutex<Vec<Query>>,
 }
 
 impl Zone {
@@ -43,15 +43,15 @@ impl Zone {
         self.answers.lock().unwrap().insert((kind, name.to_owned()), Err("no answer".to_owned()));
     }
 
-    fn asked(&self, kind: RecordType, name: &str) -> usize {
-        self.questions.lock().unwrap().iter().filter(|query| **query == (kind, name.to_owned())).count()
+    fn query_count(&self, kind: RecordType, name: &str) -> usize {
+        self.queries.lock().unwrap().iter().filter(|query| **query == (kind, name.to_owned())).count()
     }
 }
 
 impl Resolve for Zone {
     fn lookup<'a>(&'a self, name: &'a str, kind: RecordType) -> Lookup<'a> {
         let query = (kind, name.to_owned());
-        self.questions.lock().unwrap().push(query.clone());
+        self.queries.lock().unwrap().push(query.clone());
         let records = self.answers.lock().unwrap().get(&query).cloned().unwrap_or_else(|| Ok(Vec::new()));
         let answer = records.map(|records| Answer { records, missing: "no such record", ..Answer::default() });
         Box::pin(std::future::ready(answer))
@@ -62,7 +62,7 @@ async fn resolve(zone: &Arc<Zone>, uri: &str) -> Result<Resolution, DiscoveryErr
     Discovery::with_resolver(zone.clone()).resolve(&uri.parse().unwrap()).await
 }
 
-fn shown(found: &Resolution) -> Vec<String> {
+fn endpoint_strings(found: &Resolution) -> Vec<String> {
     found.endpoints.iter().map(ToString::to_string).collect()
 }
 
@@ -82,7 +82,7 @@ h A 127.0.0.1"#,
     );
     let found = resolve(&zone, "longshore://c.test;path=/edge").await.unwrap();
     assert_eq!(
-        shown(&found),
+        endpoint_strings(&found),
         [
             "wss://127.0.0.1:4001/edge (h.test)",
             "tls://127.0.0.1:4002 (h.test)",
@@ -119,7 +119,7 @@ _longshore._wss.c SRV 0 0 7003 c"#,
         ("longshore://c.test", "tcp://127.0.0.7:7001 (c.test)"),
         ("longshore://plain.test", "tls://127.0.0.8:8139 (plain.test)"),
     ] {
-        assert_eq!(shown(&resolve(&zone, uri).await.unwrap()), [expected], "{uri}");
+        assert_eq!(endpoint_strings(&resolve(&zone, uri).await.unwrap()), [expected], "{uri}");
     }
     let error = resolve(&zone, "longshore://nowhere.test").await.unwrap_err();
     assert!(
@@ -134,7 +134,8 @@ async fn nkcluster_srv_names_resolve_without_naptr_and_longshore_names_take_prec
         for (port, name) in (1..).zip([&format!("_nkcluster._{transport}"), name, &format!("_longshore._{transport}")])
         {
             zone.put(&format!("{name}.c SRV 0 0 {port} c"));
-            let found = shown(&resolve(&zone, &format!("longshore://c.test;transport={transport}")).await.unwrap());
+            let found =
+                endpoint_strings(&resolve(&zone, &format!("longshore://c.test;transport={transport}")).await.unwrap());
             assert!(found.len() == 1 && found[0].starts_with(&format!("{transport}://10.0.0.1:{port}")), "{found:?}");
         }
     }
@@ -143,10 +144,16 @@ async fn nkcluster_srv_names_resolve_without_naptr_and_longshore_names_take_prec
 #[tokio::test]
 async fn nkcluster_srv_names_neither_select_plaintext_nor_delay_the_fallback() {
     let zone = Zone::new("c A 10.0.0.1\n_nk._tcp.c SRV 0 0 1972 c\n_nkcluster._tcp.c SRV 0 0 1972 c");
-    assert_eq!(shown(&resolve(&zone, "longshore://c.test").await.unwrap()), ["tls://10.0.0.1:8139 (c.test)"]);
+    assert_eq!(
+        endpoint_strings(&resolve(&zone, "longshore://c.test").await.unwrap()),
+        ["tls://10.0.0.1:8139 (c.test)"]
+    );
     zone.fail(RecordType::SRV, TLS);
-    assert_eq!(shown(&resolve(&zone, "longshore://c.test").await.unwrap()), ["tls://10.0.0.1:8139 (c.test)"]);
-    assert_eq!(zone.asked(RecordType::SRV, "_nks._tcp.c.test"), 1, "not queried after a failed SRV query");
+    assert_eq!(
+        endpoint_strings(&resolve(&zone, "longshore://c.test").await.unwrap()),
+        ["tls://10.0.0.1:8139 (c.test)"]
+    );
+    assert_eq!(zone.query_count(RecordType::SRV, "_nks._tcp.c.test"), 1, "not queried after a failed SRV query");
 }
 
 #[tokio::test]
@@ -154,11 +161,14 @@ async fn root_srv_target_disables_the_address_fallback() {
     let zone = Zone::new("c A 10.0.0.1\n_longshore._tls.c SRV 0 0 0 .");
     let error = resolve(&zone, "longshore://c.test").await.unwrap_err();
     assert!(error.to_string().contains("the service is not available"), "{error}");
-    assert_eq!(zone.asked(RecordType::A, "c.test"), 0);
+    assert_eq!(zone.query_count(RecordType::A, "c.test"), 0);
     // With NAPTR records, resolution continues with the next service.
     zone.put(&format!("c NAPTR 1 1 \"s\" \"LSS+D2T\" \"\" {TLS}.\nc NAPTR 2 1 \"s\" \"LSS+D2W\" \"\" {WSS}."));
     zone.put("_longshore._wss.c SRV 0 0 7003 c");
-    assert_eq!(shown(&resolve(&zone, "longshore://c.test").await.unwrap()), ["wss://10.0.0.1:7003/longshore (c.test)"]);
+    assert_eq!(
+        endpoint_strings(&resolve(&zone, "longshore://c.test").await.unwrap()),
+        ["wss://10.0.0.1:7003/longshore (c.test)"]
+    );
 }
 
 #[tokio::test]
@@ -173,7 +183,10 @@ h A 10.0.0.1
 edge A 10.0.0.2"#,
     );
     let found = resolve(&zone, "longshore://c.test").await.unwrap();
-    assert_eq!(shown(&found), ["wss://10.0.0.1:7003/longshore (h.test)", "wss://10.0.0.2:8143/longshore (edge.test)"]);
+    assert_eq!(
+        endpoint_strings(&found),
+        ["wss://10.0.0.1:7003/longshore (h.test)", "wss://10.0.0.2:8143/longshore (edge.test)"]
+    );
     assert_eq!(found.trails[0].len(), 4, "{:?}", found.trails);
     assert!(found.steps.iter().any(|step| step.to_string().starts_with("NAPTR c.test: not queried again")));
 }
@@ -189,7 +202,7 @@ async fn hostile_zone_yields_a_bounded_number_of_queries_and_endpoints() {
     let zone = Zone::new(&tree);
     let error = resolve(&zone, "longshore://c.test").await.unwrap_err();
     assert!(error.to_string().contains("not followed: there are too many"), "{error}");
-    assert!(zone.questions.lock().unwrap().len() <= 70);
+    assert!(zone.queries.lock().unwrap().len() <= 70);
 
     let mut wide = String::new();
     for number in 0..1000 {
@@ -201,14 +214,14 @@ async fn hostile_zone_yields_a_bounded_number_of_queries_and_endpoints() {
     let zone = Zone::new(&wide);
     let found = resolve(&zone, "longshore://c.test;transport=wss").await.unwrap();
     assert_eq!(found.endpoints.len(), 256);
-    assert_eq!(zone.questions.lock().unwrap().len(), 1 + 2 * 32);
+    assert_eq!(zone.queries.lock().unwrap().len(), 1 + 2 * 32);
     assert!(found.steps.iter().all(|step| step.to_string().len() < 4000), "the displayed steps are bounded too");
 }
 
 #[tokio::test]
 async fn non_unicast_addresses_are_skipped() {
     let zone = Zone::new("c A 0.0.0.0\nc A 224.0.0.1\nc A 255.255.255.255\nc A 10.0.0.1\nc AAAA ::\nc AAAA ff02::1");
-    assert_eq!(shown(&resolve(&zone, "longshore://c.test:1").await.unwrap()), ["tls://10.0.0.1:1 (c.test)"]);
+    assert_eq!(endpoint_strings(&resolve(&zone, "longshore://c.test:1").await.unwrap()), ["tls://10.0.0.1:1 (c.test)"]);
 }
 
 #[tokio::test]
@@ -230,7 +243,7 @@ async fn dns_failure_uses_the_cached_resolution_instead_of_a_fallback() {
         zone.put(&format!("c NAPTR 1 1 \"s\" \"LSS+D2W\" \"\" {WSS}.\n_longshore._wss.c SRV 0 0 7002 a\na A 10.0.0.2"));
         let fresh = discovery.resolve(&uri).await.unwrap();
         assert!(!fresh.stale);
-        assert_eq!(shown(&fresh), ["wss://10.0.0.2:7002/longshore (a.test)"]);
+        assert_eq!(endpoint_strings(&fresh), ["wss://10.0.0.2:7002/longshore (a.test)"]);
     }
 }
 
@@ -270,5 +283,5 @@ async fn unresolvable_name_is_deferred_to_the_proxy() {
     let uri = "longshore://inside.example:443;transport=wss;path=/x".parse().unwrap();
     let found = Discovery::new(options).resolve_all(&[uri]).await.unwrap();
     assert!(found.endpoints[0].is_unresolved());
-    assert_eq!(shown(&found), ["wss://inside.example:443/x"]);
+    assert_eq!(endpoint_strings(&found), ["wss://inside.example:443/x"]);
 }

@@ -1,11 +1,11 @@
 //! `longshore app new`: creates an app from one of the built-in examples.
 
 use crate::args::app::{New, Template};
-use crate::error::{Exit, Failed};
+use crate::error::{CliError, Exit};
 use crate::output::{self, Format};
 use anyhow::Context as _;
 use longshore_wire::app::check_name;
-use longshore_wire::ask::service;
+use longshore_wire::job::handler;
 use serde::Serialize;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -20,7 +20,7 @@ struct Example {
 }
 
 #[derive(Serialize)]
-struct Written {
+struct NewAppOutput {
     app: String,
     dir: String,
     files: Vec<&'static str>,
@@ -46,34 +46,35 @@ pub(super) fn new(args: &New, format: Format) -> anyhow::Result<()> {
     let app = app_name(&args.dir)?;
     let dir = args.dir.display();
     if fs::read_dir(&args.dir).is_ok_and(|entries| entries.flatten().any(|entry| entry.file_name() != ".git")) {
-        return Err(Failed::new(Exit::Conflict, format!("{dir} is not empty; name a new directory")).into());
+        return Err(CliError::new(Exit::Conflict, format!("{dir} is not empty; name a new directory")).into());
     }
     for (file, text) in example.files {
         let path = args.dir.join(file);
-        write(&path, &text.replace(example.name, &app)).with_context(|| format!("cannot write {}", path.display()))?;
+        write_new_file(&path, &text.replace(example.name, &app))
+            .with_context(|| format!("cannot write {}", path.display()))?;
     }
     let files: Vec<&str> = example.files.iter().map(|(file, _)| *file).collect();
     if format == Format::Json {
-        return output::json(&Written { app, dir: dir.to_string(), files });
+        return output::json(&NewAppOutput { app, dir: dir.to_string(), files });
     }
-    let program = output::program();
-    output::say(&format!("Wrote the app {app} to {dir}: {}\n", files.join(", ")));
-    output::say(&format!("Try it on this machine:\n\n  {program} dev {dir}\n"));
-    output::say(&format!("Run it on a cluster:\n\n  {program} app deploy {dir}\n  {program} flow start {app}"));
+    let binary = output::binary_name();
+    output::message(&format!("Wrote the app {app} to {dir}: {}\n", files.join(", ")));
+    output::message(&format!("Try it on this machine:\n\n  {binary} dev {dir}\n"));
+    output::message(&format!("Run it on a cluster:\n\n  {binary} app deploy {dir}\n  {binary} flow start {app}"));
     Ok(())
 }
 
 /// Derives a valid app name from the directory's name.
 fn app_name(dir: &Path) -> anyhow::Result<String> {
     let name = std::path::absolute(dir)?.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-    let name = name.replace(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_', "-");
+    let name = name.replace(|character: char| !character.is_ascii_alphanumeric() && character != '_', "-");
     let name = name.trim_matches(['-', '_']);
-    check_name("app", name).map_err(|why| Failed::usage(format!("{why}; name another directory")))?;
+    check_name("app", name).map_err(|reason| CliError::usage(format!("{reason}; name another directory")))?;
     // These names are reserved for the workers' built-in request handlers.
-    Ok(if [service::ECHO, service::NODE].contains(&name) { format!("{name}-app") } else { name.to_owned() })
+    Ok(if [handler::ECHO, handler::NODE].contains(&name) { format!("{name}-app") } else { name.to_owned() })
 }
 
-fn write(path: &Path, text: &str) -> io::Result<()> {
+fn write_new_file(path: &Path, text: &str) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     let mode = if text.starts_with("#!/") { 0o777 } else { 0o666 };
     File::options().write(true).create_new(true).mode(mode).open(path)?.write_all(text.as_bytes())

@@ -1,8 +1,8 @@
 //! The apps that an apply file refers to: packs each once, validates the flows, and finds or deploys the versions.
 
-use super::file::{File, Flow};
+use super::file::{ApplyFile, Flow};
 use crate::commands::app::{pack_into, upload};
-use crate::error::Failed;
+use crate::error::CliError;
 use anyhow::Context as _;
 use longshore_api::instances::WhenLost;
 use longshore_api::{Client, apps};
@@ -20,10 +20,10 @@ use tempfile::TempDir;
 /// The archives of an apply file, and the resolved flow of each instance.
 pub(crate) struct Apps {
     /// Temporary storage for the archives that were packed from directories.
-    folder: TempDir,
+    dir: TempDir,
     pub(super) archives: Vec<Archive>,
     /// Keyed by instance name.
-    pub(super) wanted: BTreeMap<String, Wanted>,
+    pub(super) resolved: BTreeMap<String, ResolvedFlow>,
 }
 
 pub(super) struct Archive {
@@ -36,7 +36,7 @@ pub(super) struct Archive {
 }
 
 /// The settings of an instance that were resolved against its app's manifest.
-pub(super) struct Wanted {
+pub(super) struct ResolvedFlow {
     /// Index in [`Apps::archives`].
     pub(super) archive: usize,
     pub(super) declared: app::Flow,
@@ -46,41 +46,43 @@ pub(super) struct Wanted {
 
 impl Apps {
     /// Packs the file's apps and resolves its flows. Performs blocking IO.
-    pub(super) fn pack(file: &File) -> anyhow::Result<Self> {
-        let folder = tempfile::tempdir().context("cannot create a temporary directory")?;
-        let mut apps = Self { folder, archives: Vec::new(), wanted: BTreeMap::new() };
+    pub(super) fn pack(file: &ApplyFile) -> anyhow::Result<Self> {
+        let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
+        let mut apps = Self { dir, archives: Vec::new(), resolved: BTreeMap::new() };
         let mut index_by_path = BTreeMap::new();
         for (name, flow) in &file.flows {
             let source = flow.app.get_ref();
             let offset = flow.app.span().start;
-            let read_error = |error| file.wrong(offset, &format!("cannot read {}: {error}", source.display()));
+            let read_error = |error| file.error_at(offset, &format!("cannot read {}: {error}", source.display()));
             let canonical_path = source.canonicalize().map_err(read_error)?;
             let archive = *index_by_path.entry(canonical_path).or_insert(apps.archives.len());
             if archive == apps.archives.len() {
-                let packed = Archive::read(source, apps.folder.path().join(archive.to_string()));
-                apps.archives.push(packed.map_err(|error| file.wrong(offset, &format!("{error:#}")))?);
+                let packed = Archive::read(source, apps.dir.path().join(archive.to_string()));
+                apps.archives.push(packed.map_err(|error| file.error_at(offset, &format!("{error:#}")))?);
             }
-            let declared = declared(file, flow, &apps.archives[archive].manifest)?.clone();
-            let args = arguments(file, flow, &declared)?;
-            let when_lost = when_lost(file, flow, &declared)?;
+            let declared = find_declared_flow(file, flow, &apps.archives[archive].manifest)?.clone();
+            let args = resolve_args(file, flow, &declared)?;
+            let when_lost = resolve_when_lost(file, flow, &declared)?;
             if let Some(lease) = &flow.lease
                 && when_lost == WhenLost::Wait
             {
-                let why = "tasks on all workers, with when_lost = \"wait\" or with pinned data have no lease";
-                return Err(file.wrong(lease.span().start, why).into());
+                let message = "tasks on all workers, with when_lost = \"wait\" or with pinned data have no lease";
+                return Err(file.error_at(lease.span().start, message).into());
             }
-            apps.wanted.insert(name.clone(), Wanted { archive, declared, args, when_lost });
+            apps.resolved.insert(name.clone(), ResolvedFlow { archive, declared, args, when_lost });
         }
         Ok(apps)
     }
 
-    pub(super) fn name(&self, archive: usize) -> String {
+    pub(super) fn app_name(&self, archive: usize) -> String {
         self.archives[archive].manifest.name.clone()
     }
 
     /// Returns the app name and the flow declaration of each instance.
     pub(crate) fn flows(&self) -> impl Iterator<Item = (&str, &app::Flow)> {
-        self.wanted.values().map(|wanted| (self.archives[wanted.archive].manifest.name.as_str(), &wanted.declared))
+        self.resolved
+            .values()
+            .map(|resolved| (self.archives[resolved.archive].manifest.name.as_str(), &resolved.declared))
     }
 
     /// Looks up which deployed versions are identical to each archive.
@@ -89,15 +91,17 @@ impl Apps {
             client.call(apps::LIST, []).await?.into_iter().map(|summary| summary.app).collect();
         for archive in self.archives.iter_mut().filter(|archive| deployed.contains(&archive.manifest.name)) {
             let versions = client.call(apps::SHOW, [&archive.manifest.name]).await?.versions.into_iter();
-            archive.versions = versions.filter(|each| each.sha256 == archive.sha256).map(|each| each.version).collect();
+            archive.versions =
+                versions.filter(|entry| entry.sha256 == archive.sha256).map(|entry| entry.version).collect();
         }
         Ok(())
     }
 
     /// Deploys the archives whose indexes are in `new`. Returns the newest version of every archive, by index.
     pub(super) async fn deploy(&self, client: &Client, new: &[usize]) -> anyhow::Result<BTreeMap<usize, u32>> {
-        let known = self.archives.iter().enumerate().filter_map(|(index, each)| Some((index, *each.versions.last()?)));
-        let mut versions: BTreeMap<usize, u32> = known.collect();
+        let deployed =
+            self.archives.iter().enumerate().filter_map(|(index, entry)| Some((index, *entry.versions.last()?)));
+        let mut versions: BTreeMap<usize, u32> = deployed.collect();
         for index in new {
             let Archive { source, path, .. } = &self.archives[*index];
             let archive = fs::File::open(path).with_context(|| format!("cannot read {}", source.display()))?;
@@ -109,72 +113,74 @@ impl Apps {
 
 impl Archive {
     /// Reads the manifest of an archive file, or packs a directory into `spare`.
-    fn read(source: &Path, spare: PathBuf) -> anyhow::Result<Self> {
+    fn read(source: &Path, temp_path: PathBuf) -> anyhow::Result<Self> {
         let (path, manifest, digest) = if source.is_dir() {
-            let report = pack_into(source, None, &mut fs::File::create(&spare).context("cannot write the archive")?)?;
-            (spare, report.manifest, report.digest)
+            let report =
+                pack_into(source, None, &mut fs::File::create(&temp_path).context("cannot write the archive")?)?;
+            (temp_path, report.manifest, report.digest)
         } else {
-            let found = longshore_archive::inspect(BufReader::new(fs::File::open(source)?), &Limits::default())
+            let archive = longshore_archive::inspect(BufReader::new(fs::File::open(source)?), &Limits::default())
                 .with_context(|| format!("{} is not a valid archive", source.display()))?;
-            (source.to_owned(), found.manifest, found.digest)
+            (source.to_owned(), archive.manifest, archive.digest)
         };
         Ok(Self { source: source.to_owned(), path, manifest, sha256: digest.to_string(), versions: BTreeSet::new() })
     }
 }
 
-fn names<T>(map: &BTreeMap<String, T>) -> String {
+fn join_keys<T>(map: &BTreeMap<String, T>) -> String {
     if map.is_empty() { "none".to_owned() } else { map.keys().map(String::as_str).collect::<Vec<_>>().join(", ") }
 }
 
-fn declared<'a>(file: &File, flow: &Flow, manifest: &'a Manifest) -> Result<&'a app::Flow, Failed> {
+fn find_declared_flow<'a>(file: &ApplyFile, flow: &Flow, manifest: &'a Manifest) -> Result<&'a app::Flow, CliError> {
     let app = &manifest.name;
     let name = flow.flow.get_ref();
-    let why =
-        || format!("the app '{app}' has no flow '{name}'; set `flow` to one of its flows: {}", names(&manifest.flows));
-    let declared = manifest.flows.get(name).ok_or_else(|| file.wrong(flow.flow.span().start, &why()))?;
+    let message = || {
+        format!("the app '{app}' has no flow '{name}'; set `flow` to one of its flows: {}", join_keys(&manifest.flows))
+    };
+    let declared = manifest.flows.get(name).ok_or_else(|| file.error_at(flow.flow.span().start, &message()))?;
     match flow.topic().filter(|topic| !declared.topics.contains(*topic)) {
         Some(topic) => {
-            let why = format!("the flow does not declare topic '{topic}'; add it to `topics` in app.toml");
-            Err(file.wrong(flow.on.span().start, &why))
+            let message = format!("the flow does not declare topic '{topic}'; add it to `topics` in app.toml");
+            Err(file.error_at(flow.on.span().start, &message))
         }
         None => Ok(declared),
     }
 }
 
-fn arguments(file: &File, flow: &Flow, declared: &app::Flow) -> Result<BTreeMap<String, Value>, Failed> {
+fn resolve_args(file: &ApplyFile, flow: &Flow, declared: &app::Flow) -> Result<BTreeMap<String, Value>, CliError> {
     let mut args = BTreeMap::new();
-    for (name, given) in &flow.args {
-        let wrong = |why: String| file.wrong(given.span().start, &why);
-        let unknown = || wrong(format!("the flow has no such argument; it takes {}", names(&declared.args)));
-        let value = match (declared.args.get(name).ok_or_else(unknown)?, given.get_ref()) {
+    for (name, raw_value) in &flow.args {
+        let invalid = |message: String| file.error_at(raw_value.span().start, &message);
+        let unknown = || invalid(format!("the flow has no such argument; it takes {}", join_keys(&declared.args)));
+        let value = match (declared.args.get(name).ok_or_else(unknown)?, raw_value.get_ref()) {
             // Use the source text, as `--arg` does, so that 1.10 does not become 1.1.
             (Value::String(_), toml::Value::Integer(_) | toml::Value::Float(_) | toml::Value::Boolean(_)) => {
-                file.source(given).into()
+                file.source_text(raw_value).into()
             }
-            (_, value) => toml_to_json(value.clone()).map_err(wrong)?,
+            (_, value) => toml_to_json(value.clone()).map_err(invalid)?,
         };
         args.insert(name.clone(), value);
     }
     match declared.args.iter().find(|(name, default)| default.is_null() && !args.contains_key(*name)) {
-        Some((name, _)) => Err(file.wrong(flow.at, &format!("the flow needs an argument; add args.{name} = …"))),
+        Some((name, _)) => Err(file.error_at(flow.offset, &format!("the flow needs an argument; add args.{name} = …"))),
         None => Ok(args),
     }
 }
 
-fn when_lost(file: &File, flow: &Flow, declared: &app::Flow) -> Result<WhenLost, Failed> {
+fn resolve_when_lost(file: &ApplyFile, flow: &Flow, declared: &app::Flow) -> Result<WhenLost, CliError> {
     let on = flow.on.get_ref();
     let is_pinned = declared.data == DataPolicy::Pinned;
     if is_pinned && on.is_partitioned() {
         return Err(
-            file.wrong(flow.on.span().start, "the flow has data = \"pinned\", but partitions move between workers")
+            file.error_at(flow.on.span().start, "the flow has data = \"pinned\", but partitions move between workers")
         );
     }
     let cannot_move = is_pinned || *on == PlacementSpec::ALL;
     match &flow.when_lost {
-        Some(given) if cannot_move && *given.get_ref() == WhenLost::Replace => {
-            Err(file.wrong(given.span().start, "tasks on all workers, or with data = \"pinned\", cannot move"))
+        Some(raw_value) if cannot_move && *raw_value.get_ref() == WhenLost::Replace => {
+            Err(file.error_at(raw_value.span().start, "tasks on all workers, or with data = \"pinned\", cannot move"))
         }
-        Some(given) => Ok(*given.get_ref()),
+        Some(raw_value) => Ok(*raw_value.get_ref()),
         None => Ok(if cannot_move { WhenLost::Wait } else { WhenLost::Replace }),
     }
 }

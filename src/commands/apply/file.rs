@@ -1,26 +1,26 @@
 //! Parses an apply file, and performs all validation that needs neither the apps nor the cluster.
 
 use crate::args;
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::output;
 use longshore_api::instances::WhenLost;
 use longshore_archive::{reword_toml_error, toml_key_at};
 use longshore_control::{PlacementSpec, Selector};
-use longshore_http::topics::{format_keep, parse_keep};
+use longshore_http::topics::{format_retention, parse_retention};
 use longshore_wire::app::check_name;
 use longshore_wire::lease::LeaseLength;
-use longshore_wire::topic::{self, EVENTS, Keep, MAX_PARTITIONS};
+use longshore_wire::topic::{self, EVENTS, MAX_PARTITIONS, Retention};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use toml::{Spanned, Value};
 
 /// The file that is used if a directory has several TOML files, or is an app.
-const USUAL_NAME: &str = "apply.toml";
+const DEFAULT_FILE_NAME: &str = "apply.toml";
 
 /// A validated apply file. Values carry their source spans for error messages.
 #[derive(Debug)]
-pub(crate) struct File {
+pub(crate) struct ApplyFile {
     path: PathBuf,
     text: String,
     pub(crate) name: Option<String>,
@@ -32,7 +32,7 @@ pub(crate) struct File {
 #[derive(Debug)]
 pub(crate) struct Flow {
     /// The byte offset of the table's name in the file.
-    pub(super) at: usize,
+    pub(super) offset: usize,
     /// The app's directory or archive, relative to the working directory.
     pub(super) app: Spanned<PathBuf>,
     pub(super) flow: Spanned<String>,
@@ -53,7 +53,7 @@ pub(crate) struct Topic {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
-struct Raw {
+struct RawFile {
     name: Option<Spanned<String>>,
     #[serde(default)]
     flows: BTreeMap<Spanned<String>, RawFlow>,
@@ -82,7 +82,7 @@ struct RawTopic {
     keep: Option<Spanned<Value>>,
 }
 
-impl File {
+impl ApplyFile {
     /// Resolves a path to an apply file. In a directory, that is the only TOML file, or else `apply.toml`. In an app's
     /// directory, only `apply.toml` counts.
     pub(crate) fn find(path: &Path) -> Option<PathBuf> {
@@ -94,81 +94,81 @@ impl File {
             entries.filter(|file| file.extension().is_some_and(|ext| ext == "toml")).collect();
         let is_app = ["app.toml", "main.troy"].iter().any(|name| path.join(name).exists());
         if files.len() > 1 || is_app {
-            files.retain(|file| file.ends_with(USUAL_NAME));
+            files.retain(|file| file.ends_with(DEFAULT_FILE_NAME));
         }
         files.pop()
     }
 
-    pub(super) fn read(path: &Path) -> Result<Self, Failed> {
-        let missing =
-            || Failed::usage(format!("{} is a directory without {USUAL_NAME}; name the file", path.display()));
-        let path = Self::find(path).ok_or_else(missing)?;
+    pub(super) fn read(path: &Path) -> Result<Self, CliError> {
+        let not_found =
+            || CliError::usage(format!("{} is a directory without {DEFAULT_FILE_NAME}; name the file", path.display()));
+        let path = Self::find(path).ok_or_else(not_found)?;
         let text = longshore_input::read_text(&path)
-            .map_err(|error| Failed::usage(format!("cannot read {}: {error}", path.display())))?;
+            .map_err(|error| CliError::usage(format!("cannot read {}: {error}", path.display())))?;
         Self::parse(path, &text)
     }
 
-    fn parse(path: PathBuf, text: &str) -> Result<Self, Failed> {
+    fn parse(path: PathBuf, text: &str) -> Result<Self, CliError> {
         let text = text.replace("\r\n", "\n");
         let mut file = Self { path, text, name: None, flows: BTreeMap::new(), topics: BTreeMap::new() };
-        let raw: Raw = toml::from_str(&file.text).map_err(|error| {
-            file.wrong(error.span().map_or(0, |span| span.start), &reword_toml_error(error.message()))
+        let raw: RawFile = toml::from_str(&file.text).map_err(|error| {
+            file.error_at(error.span().map_or(0, |span| span.start), &reword_toml_error(error.message()))
         })?;
         if raw.name.is_none() && raw.flows.is_empty() && raw.topics.is_empty() {
-            return Err(file.wrong(0, "there is no flow and no topic; write [flows.NAME] with its app"));
+            return Err(file.error_at(0, "there is no flow and no topic; write [flows.NAME] with its app"));
         }
-        let name = raw.name.map(|name| file.check(name, |name| check_name("name", &name).map(|()| name)));
+        let name = raw.name.map(|name| file.parse_value(name, |name| check_name("name", &name).map(|()| name)));
         file.name = name.transpose()?.map(Spanned::into_inner);
         for (name, flow) in raw.flows {
-            let name = file.check(name, |name| check_name("instance", &name).map(|()| name))?;
-            let flow = file.flow(name.span().start, flow)?;
+            let name = file.parse_value(name, |name| check_name("instance", &name).map(|()| name))?;
+            let flow = file.parse_flow(name.span().start, flow)?;
             file.flows.insert(name.into_inner(), flow);
         }
         for (name, topic) in raw.topics {
-            let name = file.check(name, |name| match name.as_str() {
+            let name = file.parse_value(name, |name| match name.as_str() {
                 EVENTS => Err("this topic is built in".to_owned()),
                 _ => topic::check_name(&name).map(|()| name),
             })?;
-            let topic = file.topic(topic)?;
+            let topic = file.parse_topic(topic)?;
             file.topics.insert(name.into_inner(), topic);
         }
         Ok(file)
     }
 
     /// Formats the file name, line and TOML key at a byte offset, as a prefix for messages.
-    pub(super) fn place(&self, at: usize) -> String {
-        let line = 1 + self.text.bytes().take(at).filter(|byte| *byte == b'\n').count();
-        let key = match toml_key_at(&self.text, at) {
-            Some(key) if at > 0 => format!(": {key}"),
+    pub(super) fn location(&self, offset: usize) -> String {
+        let line = 1 + self.text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
+        let key = match toml_key_at(&self.text, offset) {
+            Some(key) if offset > 0 => format!(": {key}"),
             _ => String::new(),
         };
-        output::plain(&format!("{}, line {line}{key}", self.path.display()))
+        output::sanitize(&format!("{}, line {line}{key}", self.path.display()))
     }
 
     /// Builds a usage error that points to a byte offset in the file.
-    pub(super) fn wrong(&self, at: usize, why: &str) -> Failed {
-        Failed::usage(format!("{}: {}", self.place(at), output::plain(why)))
+    pub(super) fn error_at(&self, offset: usize, message: &str) -> CliError {
+        CliError::usage(format!("{}: {}", self.location(offset), output::sanitize(message)))
     }
 
     /// Returns the source text of a value.
-    pub(super) fn source<T>(&self, value: &Spanned<T>) -> &str {
+    pub(super) fn source_text<T>(&self, value: &Spanned<T>) -> &str {
         self.text.get(value.span()).unwrap_or_default()
     }
 
-    fn check<T, U>(
+    fn parse_value<T, U>(
         &self,
         value: Spanned<T>,
         convert: impl FnOnce(T) -> Result<U, String>,
-    ) -> Result<Spanned<U>, Failed> {
+    ) -> Result<Spanned<U>, CliError> {
         let span = value.span();
-        let converted = convert(value.into_inner()).map_err(|why| self.wrong(span.start, &why))?;
+        let converted = convert(value.into_inner()).map_err(|message| self.error_at(span.start, &message))?;
         Ok(Spanned::new(span, converted))
     }
 
-    fn flow(&self, at: usize, raw: RawFlow) -> Result<Flow, Failed> {
-        let default = |text: &str| Spanned::new(at..at, text.to_owned());
-        let app = raw.app.ok_or_else(|| self.wrong(at, "app is missing; write for example app = \"./web\""))?;
-        let app = self.check(app, |app| match app.as_str() {
+    fn parse_flow(&self, offset: usize, raw: RawFlow) -> Result<Flow, CliError> {
+        let default = |text: &str| Spanned::new(offset..offset, text.to_owned());
+        let app = raw.app.ok_or_else(|| self.error_at(offset, "app is missing; write for example app = \"./web\""))?;
+        let app = self.parse_value(app, |app| match app.as_str() {
             "" => Err("the path is empty; name a directory or an archive".to_owned()),
             _ => Ok(self.path.with_file_name("").join(app)),
         })?;
@@ -178,34 +178,39 @@ impl File {
             _ => Err("expected \"replace\" or \"wait\"".to_owned()),
         };
         Ok(Flow {
-            at,
+            offset,
             app,
             flow: raw.flow.unwrap_or_else(|| default("main")),
-            on: raw.on.map_or_else(|| Ok(Spanned::new(at..at, PlacementSpec::ALL)), |value| self.check(value, on))?,
-            selector: raw.selector.map_or_else(|| Ok(default("")), |text| self.check(text, |text| selector(&text)))?,
-            when_lost: raw.when_lost.map(|text| self.check(text, when_lost)).transpose()?,
-            lease: raw.lease.map(|text| self.check(text, |text| args::flow::parse_lease(&text))).transpose()?,
+            on: raw.on.map_or_else(
+                || Ok(Spanned::new(offset..offset, PlacementSpec::ALL)),
+                |value| self.parse_value(value, parse_placement),
+            )?,
+            selector: raw
+                .selector
+                .map_or_else(|| Ok(default("")), |text| self.parse_value(text, |text| parse_selector(&text)))?,
+            when_lost: raw.when_lost.map(|text| self.parse_value(text, when_lost)).transpose()?,
+            lease: raw.lease.map(|text| self.parse_value(text, |text| args::flow::parse_lease(&text))).transpose()?,
             args: raw.args,
         })
     }
 
-    fn topic(&self, raw: RawTopic) -> Result<Topic, Failed> {
+    fn parse_topic(&self, raw: RawTopic) -> Result<Topic, CliError> {
         let partitions = |count: i64| match u32::try_from(count) {
             Ok(count @ 1..=MAX_PARTITIONS) => Ok(count),
             _ => Err(format!("a topic must have 1 to {MAX_PARTITIONS} partitions")),
         };
-        let keep = |value| match parse_keep(&text_or_number(value)?) {
-            Ok(Keep::Records(0) | Keep::Bytes(0) | Keep::AgeMs(0)) => {
+        let keep = |value| match parse_retention(&text_or_number(value)?) {
+            Ok(Retention::Records(0) | Retention::Bytes(0) | Retention::AgeMs(0)) => {
                 Err("0 would drop every record; use \"all\" for no limit".to_owned())
             }
-            Ok(keep) => Ok(format_keep("", keep)),
+            Ok(keep) => Ok(format_retention("", keep)),
             Err(_) => {
                 Err("expected an age (7d), a size (1GiB), a number of records, \"consumed\" or \"all\"".to_owned())
             }
         };
         Ok(Topic {
-            partitions: raw.partitions.map(|count| self.check(count, partitions)).transpose()?,
-            keep: raw.keep.map(|value| self.check(value, keep)).transpose()?.map(Spanned::into_inner),
+            partitions: raw.partitions.map(|count| self.parse_value(count, partitions)).transpose()?,
+            keep: raw.keep.map(|value| self.parse_value(value, keep)).transpose()?.map(Spanned::into_inner),
         })
     }
 }
@@ -225,11 +230,11 @@ fn text_or_number(value: Value) -> Result<String, String> {
     }
 }
 
-fn on(value: Value) -> Result<PlacementSpec, String> {
+fn parse_placement(value: Value) -> Result<PlacementSpec, String> {
     text_or_number(value)?.parse()
 }
 
-fn selector(text: &str) -> Result<String, String> {
+fn parse_selector(text: &str) -> Result<String, String> {
     if text.trim().is_empty() {
         return Err("the selector is empty; omit it to select all workers".to_owned());
     }
@@ -241,8 +246,8 @@ fn selector(text: &str) -> Result<String, String> {
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> Result<File, String> {
-        File::parse("fleet/apply.toml".into(), text).map_err(|failed| failed.to_string())
+    fn parse(text: &str) -> Result<ApplyFile, String> {
+        ApplyFile::parse("fleet/apply.toml".into(), text).map_err(|failed| failed.to_string())
     }
 
     #[test]
@@ -261,7 +266,7 @@ mod tests {
 
     #[test]
     fn errors_name_the_line_and_key() {
-        for (more, expected) in [
+        for (extra_lines, expected) in [
             ("wher = 'a'", "line 4: flows.web.wher: unknown key; did you mean 'where'?"),
             ("where = ''", "line 4: flows.web.where: the selector is empty"),
             ("where = 'state=ready'", "line 4: flows.web.where: the selector"),
@@ -274,7 +279,7 @@ mod tests {
             ("[topics.t]\npartitions = 0", "line 5: topics.t.partitions: a topic must have"),
             ("[topics.t]\nkeep = 0", "line 5: topics.t.keep: 0 would drop"),
         ] {
-            let error = parse(&format!("name = 'n'\n[flows.web]\napp = 'web'\n{more}\n")).unwrap_err();
+            let error = parse(&format!("name = 'n'\n[flows.web]\napp = 'web'\n{extra_lines}\n")).unwrap_err();
             assert!(error.starts_with(&format!("fleet/apply.toml, {expected}")), "{error}");
         }
         assert!(parse("# nothing\n").unwrap_err().contains("no flow"));

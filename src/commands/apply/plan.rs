@@ -1,10 +1,10 @@
 //! Compares an apply file with the cluster, and builds the requests that reconcile them. Planning changes nothing.
 
-use super::apps::{Apps, Wanted};
-use super::file::{File, Flow};
+use super::apps::{Apps, ResolvedFlow};
+use super::file::{ApplyFile, Flow};
 use crate::args::apply::Apply;
 use crate::commands::flow::rollout::{self, has_failed};
-use crate::error::{Exit, Failed};
+use crate::error::{CliError, Exit};
 use crate::output;
 use longshore_api::Client;
 use longshore_api::apps::DataPolicy;
@@ -31,12 +31,12 @@ pub(super) struct Plan {
 
 pub(super) enum TopicStep {
     Create(String, NewTopic),
-    Keep(String, String),
+    SetRetention(String, String),
 }
 
 /// The action for one instance. A request without a version gets the newest version of its archive.
 pub(super) enum FlowStep {
-    Keep(Box<Instance>),
+    Unchanged(Box<Instance>),
     Start { archive: usize, flow: String, request: StartFlow },
     Update { archive: usize, name: String, request: UpdateInstance },
 }
@@ -56,28 +56,28 @@ struct Change {
     action: &'static str,
     kind: &'static str,
     name: String,
-    fields: Vec<Field>,
+    fields: Vec<FieldChange>,
 }
 
 /// A changed field. `null` means that the value is unset.
 #[derive(Serialize)]
-struct Field {
+struct FieldChange {
     field: String,
     from: Value,
     to: Value,
 }
 
 /// One flow of the apply file, with everything that is needed to plan it.
-struct Entry<'a> {
-    file: &'a File,
+struct FlowEntry<'a> {
+    file: &'a ApplyFile,
     apps: &'a Apps,
     name: &'a String,
     flow: &'a Flow,
-    wanted: &'a Wanted,
+    resolved: &'a ResolvedFlow,
 }
 
 impl Plan {
-    pub(super) async fn make(client: &Client, file: &File, apps: &Apps, args: &Apply) -> anyhow::Result<Self> {
+    pub(super) async fn build(client: &Client, file: &ApplyFile, apps: &Apps, args: &Apply) -> anyhow::Result<Self> {
         let report = Report { name: file.name.clone(), dry_run: args.dry_run, ..Report::default() };
         let mut plan = Self { report, ..Self::default() };
         let topics = client.call(topics::LIST, []).await?;
@@ -86,22 +86,27 @@ impl Plan {
         let mut live: BTreeMap<String, Instance> = live.map(|instance| (instance.instance.clone(), instance)).collect();
         for (index, archive) in apps.archives.iter().enumerate().filter(|(_, archive)| archive.versions.is_empty()) {
             plan.deploy.push(index);
-            plan.note("deploy", "app", &archive.manifest.name, vec![field("sha256", Value::Null, &archive.sha256)]);
+            plan.record_change(
+                "deploy",
+                "app",
+                &archive.manifest.name,
+                vec![field_change("sha256", Value::Null, &archive.sha256)],
+            );
         }
         plan.compare_topics(file, &topics)?;
         plan.check_secrets(client, apps).await?;
-        for ((name, flow), wanted) in file.flows.iter().zip(apps.wanted.values()) {
-            let entry = Entry { file, apps, name, flow, wanted };
+        for ((name, flow), resolved) in file.flows.iter().zip(apps.resolved.values()) {
+            let entry = FlowEntry { file, apps, name, flow, resolved };
             plan.check_topics(&entry, &topics)?;
             match live.remove(name) {
-                Some(instance) => plan.compare(client, &entry, instance, args).await?,
-                None => plan.start(&entry)?,
+                Some(instance) => plan.plan_update(client, &entry, instance, args).await?,
+                None => plan.plan_start(&entry)?,
             }
         }
         let owned = live.into_values().filter(|instance| instance.owner.is_some() && instance.owner == file.name);
         for name in owned.map(|instance| instance.instance) {
             if args.prune {
-                plan.note("stop", "instance", &name, Vec::new());
+                plan.record_change("stop", "instance", &name, Vec::new());
                 plan.prune.push(name);
             } else {
                 plan.warnings.push(format!("the instance '{name}' is no longer in the file; --prune stops it"));
@@ -110,33 +115,36 @@ impl Plan {
         Ok(plan)
     }
 
-    fn note(&mut self, action: &'static str, kind: &'static str, name: &str, fields: Vec<Field>) {
+    fn record_change(&mut self, action: &'static str, kind: &'static str, name: &str, fields: Vec<FieldChange>) {
         self.report.changes.push(Change { action, kind, name: name.to_owned(), fields });
     }
 
-    fn compare_topics(&mut self, file: &File, existing: &[TopicSummary]) -> Result<(), Failed> {
+    fn compare_topics(&mut self, file: &ApplyFile, existing: &[TopicSummary]) -> Result<(), CliError> {
         for (name, topic) in &file.topics {
             let partitions = topic.partitions.as_ref();
             let keep = topic.keep.clone();
-            let Some(found) = existing.iter().find(|summary| summary.name == *name) else {
+            let Some(current) = existing.iter().find(|summary| summary.name == *name) else {
                 let new = NewTopic { partitions: partitions.map(|count| *count.get_ref()), keep };
-                let fields = [field("partitions", Value::Null, new.partitions), field("keep", Value::Null, &new.keep)];
-                self.note("create", "topic", name, differing(fields));
+                let fields = [
+                    field_change("partitions", Value::Null, new.partitions),
+                    field_change("keep", Value::Null, &new.keep),
+                ];
+                self.record_change("create", "topic", name, changed_fields(fields));
                 self.topics.push(TopicStep::Create(name.clone(), new));
                 continue;
             };
-            if let Some(count) = partitions.filter(|count| *count.get_ref() != found.partitions) {
-                let why = format!("the topic has {} partitions, and that number cannot change", found.partitions);
-                return Err(conflict(file, count.span().start, &why));
+            if let Some(count) = partitions.filter(|count| *count.get_ref() != current.partitions) {
+                let message = format!("the topic has {} partitions, and that number cannot change", current.partitions);
+                return Err(conflict_error(file, count.span().start, &message));
             }
-            match keep.filter(|keep| *keep != found.keep) {
+            match keep.filter(|keep| *keep != current.keep) {
                 Some(keep) => {
-                    self.note("update", "topic", name, vec![field("keep", &found.keep, &keep)]);
+                    self.record_change("update", "topic", name, vec![field_change("keep", &current.keep, &keep)]);
                     self.warnings.push(format!(
                         "changing the retention of topic '{name}' from {} to {keep} may permanently drop records; it has {} records",
-                        found.keep, found.records
+                        current.keep, current.records
                     ));
-                    self.topics.push(TopicStep::Keep(name.clone(), keep));
+                    self.topics.push(TopicStep::SetRetention(name.clone(), keep));
                 }
                 None => self.report.unchanged += 1,
             }
@@ -144,17 +152,17 @@ impl Plan {
         Ok(())
     }
 
-    fn check_topics(&mut self, entry: &Entry, existing: &[TopicSummary]) -> Result<(), Failed> {
-        let Entry { file, name, flow, wanted, .. } = *entry;
+    fn check_topics(&mut self, entry: &FlowEntry, existing: &[TopicSummary]) -> Result<(), CliError> {
+        let FlowEntry { file, name, flow, resolved, .. } = *entry;
         let is_missing = |topic: &&String| {
             !file.topics.contains_key(*topic) && existing.iter().all(|summary| summary.name != **topic)
         };
-        for topic in wanted.declared.topics.iter().filter(is_missing) {
-            let why = format!("the topic '{topic}' does not exist; add [topics.{topic}]");
+        for topic in resolved.declared.topics.iter().filter(is_missing) {
+            let message = format!("the topic '{topic}' does not exist; add [topics.{topic}]");
             if flow.topic() == Some(topic) {
-                return Err(file.wrong(flow.on.span().start, &why));
+                return Err(file.error_at(flow.on.span().start, &message));
             }
-            self.warnings.push(format!("{name}: {why}"));
+            self.warnings.push(format!("{name}: {message}"));
         }
         Ok(())
     }
@@ -173,176 +181,180 @@ impl Plan {
         Ok(())
     }
 
-    fn start(&mut self, entry: &Entry) -> anyhow::Result<()> {
-        let Entry { file, apps, name, flow, wanted } = *entry;
+    fn plan_start(&mut self, entry: &FlowEntry) -> anyhow::Result<()> {
+        let FlowEntry { file, apps, name, flow, resolved } = *entry;
         let on = flow.on.get_ref().to_string();
         let selector = flow.selector.get_ref();
         let lease_ms = flow.lease.as_ref().map(|lease| lease.get_ref().term_ms());
         let mut fields = vec![
-            field("app", Value::Null, format!("{}/{}", apps.name(wanted.archive), flow.flow.get_ref())),
-            field("on", Value::Null, &on),
-            field("where", Value::Null, Some(selector).filter(|text| !text.is_empty())),
-            field("lease_ms", Value::Null, lease_ms),
+            field_change("app", Value::Null, format!("{}/{}", apps.app_name(resolved.archive), flow.flow.get_ref())),
+            field_change("on", Value::Null, &on),
+            field_change("where", Value::Null, Some(selector).filter(|text| !text.is_empty())),
+            field_change("lease_ms", Value::Null, lease_ms),
         ];
-        fields.extend(compare_args(&BTreeMap::new(), &wanted.args));
-        self.note("start", "instance", name, differing(fields));
+        fields.extend(compare_args(&BTreeMap::new(), &resolved.args));
+        self.record_change("start", "instance", name, changed_fields(fields));
         let request = StartFlow {
             instance: Some(name.clone()),
-            args: raw(&wanted.args)?,
+            args: to_raw_args(&resolved.args)?,
             on: Some(Placement::Text(on)),
             selector: Some(selector.clone()),
-            when_lost: Some(wanted.when_lost),
+            when_lost: Some(resolved.when_lost),
             owner: file.name.clone(),
             lease_ms,
             ..StartFlow::default()
         };
-        self.flows.push(FlowStep::Start { archive: wanted.archive, flow: flow.flow.get_ref().clone(), request });
+        self.flows.push(FlowStep::Start { archive: resolved.archive, flow: flow.flow.get_ref().clone(), request });
         Ok(())
     }
 
-    async fn compare(
+    async fn plan_update(
         &mut self,
         client: &Client,
-        entry: &Entry<'_>,
+        entry: &FlowEntry<'_>,
         instance: Instance,
         args: &Apply,
     ) -> anyhow::Result<()> {
-        let Entry { file, apps, name, flow, wanted } = *entry;
+        let FlowEntry { file, apps, name, flow, resolved } = *entry;
         entry.check_updatable(&instance)?;
-        let unknown = || Failed::new(Exit::Failed, "this control node is too old for apply; upgrade it");
-        let base = instance.base_specification().ok_or_else(unknown)?;
-        let (on, selector) = entry.placement(client, base).await?;
-        let versions = &apps.archives[wanted.archive].versions;
+        let too_old = || CliError::new(Exit::Failed, "this control node is too old for apply; upgrade it");
+        let base = instance.base_specification().ok_or_else(too_old)?;
+        let (on, selector) = entry.resolve_placement(client, base).await?;
+        let versions = &apps.archives[resolved.archive].versions;
         let version = [base.version, instance.version].into_iter().find(|version| versions.contains(version));
         let mut fields = vec![
-            field("version", base.version, version.or(versions.last().copied()).map_or(json!("new"), Value::from)),
-            field("on", &base.on, &on),
-            field("where", &base.selector, &selector),
-            field("when_lost", base.when_lost, wanted.when_lost),
-            field("owner", &instance.owner, &file.name),
+            field_change(
+                "version",
+                base.version,
+                version.or(versions.last().copied()).map_or(json!("new"), Value::from),
+            ),
+            field_change("on", &base.on, &on),
+            field_change("where", &base.selector, &selector),
+            field_change("when_lost", base.when_lost, resolved.when_lost),
+            field_change("owner", &instance.owner, &file.name),
         ];
-        fields.extend(compare_args(&base.args, &wanted.args));
-        let mut fields = differing(fields);
+        fields.extend(compare_args(&base.args, &resolved.args));
+        let mut fields = changed_fields(fields);
         if has_failed(&instance) {
-            fields.push(field("rollout", "failed", "running"));
+            fields.push(field_change("rollout", "failed", "running"));
         }
         if fields.is_empty() {
-            if rollout::running(&instance).is_some() {
-                self.note("wait", "instance", name, fields);
+            if rollout::active_rollout(&instance).is_some() {
+                self.record_change("wait", "instance", name, fields);
             } else {
                 self.report.unchanged += 1;
             }
-            self.flows.push(FlowStep::Keep(Box::new(instance)));
+            self.flows.push(FlowStep::Unchanged(Box::new(instance)));
             return Ok(());
         }
-        self.note("update", "instance", name, fields);
+        self.record_change("update", "instance", name, fields);
         let request = UpdateInstance {
             version,
-            args: raw(&wanted.args)?,
+            args: to_raw_args(&resolved.args)?,
             unset_args: base.args.keys().filter(|arg| !flow.args.contains_key(*arg)).cloned().collect(),
             on: Some(Placement::Text(on)),
             selector: Some(selector),
-            when_lost: Some(wanted.when_lost),
+            when_lost: Some(resolved.when_lost),
             owner: file.name.clone(),
             expected_revision: Some(instance.revision),
             rollout: rollout::options(&args.waves),
             dry_run: false,
         };
-        self.flows.push(FlowStep::Update { archive: wanted.archive, name: name.clone(), request });
+        self.flows.push(FlowStep::Update { archive: resolved.archive, name: name.clone(), request });
         Ok(())
     }
 }
 
-impl Entry<'_> {
+impl FlowEntry<'_> {
     /// Rejects changes that a rollout cannot make. Stopping the instance causes an outage, so that is left to the
     /// operator.
-    fn check_updatable(&self, instance: &Instance) -> Result<(), Failed> {
-        let Self { file, apps, name, flow, wanted } = *self;
-        let is_pinned = wanted.declared.data == longshore_wire::data::DataPolicy::Pinned;
-        let is_everywhere = instance.on == "all" && *flow.on.get_ref() == PlacementSpec::ALL;
+    fn check_updatable(&self, instance: &Instance) -> Result<(), CliError> {
+        let Self { file, apps, name, flow, resolved } = *self;
+        let is_pinned = resolved.declared.data == longshore_wire::data::DataPolicy::Pinned;
+        let stays_on_all_workers = instance.on == "all" && *flow.on.get_ref() == PlacementSpec::ALL;
         let lease = flow.lease.as_ref().map(|lease| *lease.get_ref()).unwrap_or_default();
-        let has_lease_ms = instance.lease_ms.unwrap_or(LeaseLength::default().term_ms());
-        let (at, why) = match &instance.owner {
+        let current_lease_ms = instance.lease_ms.unwrap_or(LeaseLength::default().term_ms());
+        let (offset, message) = match &instance.owner {
             Some(owner) if Some(owner) != file.name.as_ref() => {
-                (flow.at, format!("belongs to the file named '{owner}'"))
+                (flow.offset, format!("belongs to the file named '{owner}'"))
             }
-            _ if instance.app != apps.name(wanted.archive) => {
+            _ if instance.app != apps.app_name(resolved.archive) => {
                 (flow.app.span().start, format!("runs another app, '{}'", instance.app))
             }
             _ if instance.flow != *flow.flow.get_ref() => {
                 (flow.flow.span().start, format!("runs another flow, '{}'", instance.flow))
             }
-            _ if is_pinned != (instance.data == Some(DataPolicy::Pinned)) && !is_everywhere => {
+            _ if is_pinned != (instance.data == Some(DataPolicy::Pinned)) && !stays_on_all_workers => {
                 (flow.app.span().start, "cannot add or remove data = \"pinned\" while it runs".to_owned())
             }
             // This also applies when changing to `wait`: the instance would retain its lease length, and use it again
             // after a change back to `replace`.
-            _ if lease.term_ms() != has_lease_ms => {
-                let at = flow.lease.as_ref().map_or(flow.at, |lease| lease.span().start);
-                (at, "cannot change its lease while it runs".to_owned())
+            _ if lease.term_ms() != current_lease_ms => {
+                let offset = flow.lease.as_ref().map_or(flow.offset, |lease| lease.span().start);
+                (offset, "cannot change its lease while it runs".to_owned())
             }
             _ => return Ok(()),
         };
         let advice = format!("to replace it, run `longshore flow stop {name}` first, which keeps its data");
-        Err(conflict(file, at, &format!("the instance {why}; {advice}")))
+        Err(conflict_error(file, offset, &format!("the instance {message}; {advice}")))
     }
 
     /// Returns `on` and `where` as the cluster would store them. If they change, a dry run checks that the tasks can
     /// move.
-    async fn placement(&self, client: &Client, base: &Specification) -> anyhow::Result<(String, String)> {
+    async fn resolve_placement(&self, client: &Client, base: &Specification) -> anyhow::Result<(String, String)> {
         let on = &self.flow.on;
         let selector = &self.flow.selector;
         let is_same_count = on.get_ref().is_single_task() && matches!(base.on.as_str(), "one" | "1");
         let count = if is_same_count { base.on.clone() } else { on.get_ref().to_string() };
-        if (&count, selector.get_ref(), self.wanted.when_lost) == (&base.on, &base.selector, base.when_lost) {
+        if (&count, selector.get_ref(), self.resolved.when_lost) == (&base.on, &base.selector, base.when_lost) {
             return Ok((count, base.selector.clone()));
         }
         let request = UpdateInstance {
             on: Some(Placement::Text(count.clone())),
             selector: Some(selector.get_ref().clone()),
-            when_lost: Some(self.wanted.when_lost),
+            when_lost: Some(self.resolved.when_lost),
             dry_run: true,
             ..UpdateInstance::default()
         };
-        let at = if count == base.on { selector.span().start } else { on.span().start };
+        let offset = if count == base.on { selector.span().start } else { on.span().start };
         let planned = client.call(instances::UPDATE, [self.name]).body(&request).await;
-        let planned = planned.map_err(|error| anyhow::Error::from(error).context(self.file.place(at)))?;
+        let planned = planned.map_err(|error| anyhow::Error::from(error).context(self.file.location(offset)))?;
         Ok((count, planned.base_specification().map_or(selector.get_ref(), |spec| &spec.selector).clone()))
     }
 }
 
-fn conflict(file: &File, at: usize, why: &str) -> Failed {
-    Failed::new(Exit::Conflict, format!("{}: {}", file.place(at), output::plain(why)))
+fn conflict_error(file: &ApplyFile, offset: usize, message: &str) -> CliError {
+    CliError::new(Exit::Conflict, format!("{}: {}", file.location(offset), output::sanitize(message)))
 }
 
-fn field(name: &str, from: impl Serialize, to: impl Serialize) -> Field {
-    Field { field: name.to_owned(), from: json!(from), to: json!(to) }
+fn field_change(name: &str, from: impl Serialize, to: impl Serialize) -> FieldChange {
+    FieldChange { field: name.to_owned(), from: json!(from), to: json!(to) }
 }
 
-fn differing(fields: impl IntoIterator<Item = Field>) -> Vec<Field> {
+fn changed_fields(fields: impl IntoIterator<Item = FieldChange>) -> Vec<FieldChange> {
     fields.into_iter().filter(|field| field.from != field.to).collect()
 }
 
-fn compare_args(from: &BTreeMap<String, Value>, to: &BTreeMap<String, Value>) -> Vec<Field> {
+fn compare_args(from: &BTreeMap<String, Value>, to: &BTreeMap<String, Value>) -> Vec<FieldChange> {
     let names: BTreeSet<&String> = from.keys().chain(to.keys()).collect();
-    names.into_iter().map(|name| field(&format!("args.{name}"), from.get(name), to.get(name))).collect()
+    names.into_iter().map(|name| field_change(&format!("args.{name}"), from.get(name), to.get(name))).collect()
 }
 
-fn raw(args: &BTreeMap<String, Value>) -> serde_json::Result<BTreeMap<String, Box<RawValue>>> {
+fn to_raw_args(args: &BTreeMap<String, Value>) -> serde_json::Result<BTreeMap<String, Box<RawValue>>> {
     args.iter().map(|(name, value)| Ok((name.clone(), to_raw_value(value)?))).collect()
 }
 
 pub(super) fn print(report: &Report) -> anyhow::Result<()> {
     for Change { action, kind, name, fields } in &report.changes {
         let action = if *action == "wait" { "wait for" } else { action };
-        output::line(&output::plain(&format!("{action} {kind} {name}")))?;
-        for Field { field, from, to } in fields {
+        output::line(&output::sanitize(&format!("{action} {kind} {name}")))?;
+        for FieldChange { field, from, to } in fields {
             let change = match (from, to) {
                 (Value::Null, to) => to.to_string(),
                 (from, Value::Null) => format!("{from} -> unset"),
                 (from, to) => format!("{from} -> {to}"),
             };
-            output::line(&output::plain(&format!("    {field}: {change}")))?;
+            output::line(&output::sanitize(&format!("    {field}: {change}")))?;
         }
     }
     let changes = match report.changes.len() {

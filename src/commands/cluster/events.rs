@@ -2,8 +2,8 @@
 
 use crate::args::cluster::Events as Args;
 use crate::commands::Remote;
-use crate::error::{Exit, Failed};
-use crate::output::{self, Format, plain};
+use crate::error::{CliError, Exit};
+use crate::output::{self, Format, sanitize};
 use longshore_api::events::{self, Member, MemberRef, MembershipEvent, MembershipQuery};
 use longshore_api::{ErrorKind, Event};
 use serde::Serialize;
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 pub(super) async fn events(remote: &Remote, args: &Args) -> anyhow::Result<()> {
     let query = MembershipQuery { after: args.after.clone(), follow: args.no_follow.then_some(false) };
     let mut response = remote.api.call(events::MEMBERSHIP, []).query(&query).send().await?;
-    let mut names = Names::default();
+    let mut names = NodeNames::default();
     let mut advice = String::new();
     while !output::is_closed() {
         let Event { name, id, data } = match response.next().await {
@@ -21,17 +21,17 @@ pub(super) async fn events(remote: &Remote, args: &Args) -> anyhow::Result<()> {
             Err(error) if error.kind() == ErrorKind::Protocol => return Err(error.into()),
             _ => {
                 return Err(
-                    Failed::new(Exit::Unreachable, format!("the connection to the API was lost{advice}")).into()
+                    CliError::new(Exit::Unreachable, format!("the connection to the API was lost{advice}")).into()
                 );
             }
         };
         advice = format!("; continue with --after {id}");
         match data {
-            MembershipEvent::CutOff { detail, .. } => return Err(Failed::new(Exit::Failed, detail).into()),
+            MembershipEvent::CutOff { detail, .. } => return Err(CliError::new(Exit::Failed, detail).into()),
             data if remote.format == Format::Json => output::json_line(&JsonLine { event: name, id, data })?,
             data => {
                 for text in names.describe(&data) {
-                    output::line(&plain(&format!("{id:<10} {name:<8} {text}")))?;
+                    output::line(&sanitize(&format!("{id:<10} {name:<8} {text}")))?;
                 }
             }
         }
@@ -49,45 +49,51 @@ struct JsonLine {
 
 /// The names of the nodes seen so far, by id. Events refer to owners and earlier leaders by id only.
 #[derive(Default)]
-struct Names(BTreeMap<String, String>);
+struct NodeNames(BTreeMap<String, String>);
 
-impl Names {
+impl NodeNames {
     fn describe(&mut self, event: &MembershipEvent) -> Vec<String> {
         let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
         vec![match event {
             MembershipEvent::Snapshot { reason, applied, nodes, .. } => {
-                self.0.extend(nodes.iter().map(|each| (each.node.id.clone(), each.node.name.clone())));
+                self.0.extend(nodes.iter().map(|member| (member.node.id.clone(), member.node.name.clone())));
                 let applied = or_dash(&applied.map(|index| index.to_string()));
-                let head = format!("{} nodes, at log index {applied} ({reason})", nodes.len());
-                let lines = nodes.iter().map(|each| format!("  {}", self.node(&each.node, each.role.as_deref())));
-                return std::iter::once(head).chain(lines).collect();
+                let heading = format!("{} nodes, at log index {applied} ({reason})", nodes.len());
+                let lines = nodes
+                    .iter()
+                    .map(|member| format!("  {}", self.describe_node(&member.node, member.role.as_deref())));
+                return std::iter::once(heading).chain(lines).collect();
             }
             MembershipEvent::Resumed { .. } => "events since then:".to_owned(),
-            MembershipEvent::Joined { node } => self.node(node, None),
-            MembershipEvent::Left { node, reason } => format!("{} ({reason})", self.node(node, None)),
-            MembershipEvent::State { node, before } => format!("{} (was {before})", self.node(node, None)),
+            MembershipEvent::Joined { node } => self.describe_node(node, None),
+            MembershipEvent::Left { node, reason } => format!("{} ({reason})", self.describe_node(node, None)),
+            MembershipEvent::State { node, before } => format!("{} (was {before})", self.describe_node(node, None)),
             MembershipEvent::Role { node, role, before } => {
-                format!("{}: {} (was {})", self.reference(node), or_dash(role), or_dash(before))
+                format!("{}: {} (was {})", self.describe_ref(node), or_dash(role), or_dash(before))
             }
             MembershipEvent::Owner { node, before } => {
-                format!("{} (was {})", self.node(node, None), self.name(before.as_ref().map(|before| &before.owner)))
+                format!(
+                    "{} (was {})",
+                    self.describe_node(node, None),
+                    self.name(before.as_ref().map(|before| &before.owner))
+                )
             }
             MembershipEvent::Leader { node, term, before } => {
-                format!("{} leads in term {term} (was {})", self.reference(node), self.name(before.as_ref()))
+                format!("{} leads in term {term} (was {})", self.describe_ref(node), self.name(before.as_ref()))
             }
             MembershipEvent::CutOff { .. } | MembershipEvent::Unknown {} => "-".to_owned(),
         }]
     }
 
-    fn reference(&mut self, node: &MemberRef) -> String {
+    fn describe_ref(&mut self, node: &MemberRef) -> String {
         match node {
-            MemberRef::Known(node) => self.node(node, None),
+            MemberRef::Known(node) => self.describe_node(node, None),
             MemberRef::Id { id } => id.clone(),
         }
     }
 
     /// Formats a node, and records its name for later events.
-    fn node(&mut self, member: &Member, role: Option<&str>) -> String {
+    fn describe_node(&mut self, member: &Member, role: Option<&str>) -> String {
         let Member { id, name, short_id, generation, state, owner, .. } = member;
         self.0.insert(id.clone(), name.clone());
         let owner = owner.as_ref().map(|owner| format!(" at {}", self.name(Some(owner)))).unwrap_or_default();

@@ -11,10 +11,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// The value of the hold key. It explains the key to an operator who finds it in a listing.
-const NOTE: &str = "set by `longshore cluster level --hold`";
+const HOLD_VALUE: &str = "set by `longshore cluster level --hold`";
 /// How long `--release` waits for the feature level to rise, so that the next command can use the new features.
-const RISE: Duration = Duration::from_secs(10);
-const POLL: Duration = Duration::from_millis(200);
+const LEVEL_RAISE_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Serialize)]
 struct LevelReport<'a> {
@@ -25,21 +25,21 @@ struct LevelReport<'a> {
 
 pub(super) async fn level(remote: &Remote, args: &Level) -> anyhow::Result<()> {
     if args.hold {
-        remote.api.call(kv::PUT, [HOLD_KEY]).bytes(NOTE).await?;
+        remote.api.call(kv::PUT, [HOLD_KEY]).bytes(HOLD_VALUE).await?;
     } else if args.release {
         exists(remote.api.call(kv::DELETE, [HOLD_KEY]).await)?;
     }
     // This read is linearizable, so the status after it is current too.
     let held = exists(remote.api.call(kv::GET, [HOLD_KEY]).send().await)?;
     let mut status = remote.api.call(cluster::STATUS, []).await?;
-    let deadline = Instant::now() + RISE;
+    let deadline = Instant::now() + LEVEL_RAISE_TIMEOUT;
     while args.release && status.feature_level < CURRENT && Instant::now() < deadline {
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
         status = remote.api.call(cluster::STATUS, []).await?;
     }
     status.level_held = held;
-    let shown = LevelReport { level: status.feature_level, held, held_back_by: &status.held_back_by };
-    remote.print(&shown, |_| output::line(&format!("feature level {}", output::plain(&describe(&status)))))
+    let report = LevelReport { level: status.feature_level, held, held_back_by: &status.held_back_by };
+    remote.print(&report, |_| output::line(&format!("feature level {}", output::sanitize(&describe(&status)))))
 }
 
 /// Whether the feature level is held. Release 0.1.0 omits this from its status, so the hold key is read as well. The

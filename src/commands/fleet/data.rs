@@ -1,9 +1,9 @@
 //! `longshore data`: lists, removes and restores the data directories of apps on workers.
 
-use super::{Answers, Targets, name};
-use crate::args::data::{Change, Data};
+use super::{ResponseStream, Targets, node_label};
+use crate::args::data::{Data, DataTarget};
 use crate::commands::Remote;
-use crate::error::{Exit, Failed};
+use crate::error::{CliError, Exit};
 use crate::output::{self, Format, Table, cell};
 use longshore_api::data::{self, DataFolder, DataLine, DataQuery, DataSelection};
 use longshore_api::nodes::Node;
@@ -23,7 +23,7 @@ pub(crate) async fn data(remote: &Remote, args: Data) -> anyhow::Result<()> {
 #[derive(Serialize)]
 struct Row {
     #[serde(flatten)]
-    folder: DataFolder,
+    dir: DataFolder,
     #[serde(flatten)]
     node: NodeResult,
 }
@@ -32,43 +32,43 @@ async fn list(remote: &Remote, selector: Option<String>) -> anyhow::Result<()> {
     let targets = Targets { selector: Some(selector.clone().unwrap_or_default()), ..Targets::default() };
     let query = DataQuery { selector, timeout: Some(format!("{}ms", remote.api.timeout().as_millis())) };
     let mut rows = Vec::new();
-    let result = Answers::open(remote, remote.api.call(data::LIST, []).query(&query))
+    let result = ResponseStream::open(remote, remote.api.call(data::LIST, []).query(&query))
         .await?
-        .print(&targets, |line, summary| {
+        .for_each_line(&targets, |line, summary| {
             summary.add(&line.result);
             let node = NodeResult { outcome: None, ..line.result };
-            rows.extend(line.data.into_iter().flatten().map(|folder| Row { folder, node: node.clone() }));
+            rows.extend(line.data.into_iter().flatten().map(|dir| Row { dir, node: node.clone() }));
             Ok(())
         })
         .await;
-    rows.sort_by_cached_key(|Row { folder, node }| (folder.instance.clone(), name(node), folder.copy));
-    remote.print(&rows, |rows| table(remote, rows))?;
+    rows.sort_by_cached_key(|Row { dir, node }| (dir.instance.clone(), node_label(node), dir.copy));
+    remote.print(&rows, |rows| print_table(remote, rows))?;
     result
 }
 
-fn table(remote: &Remote, rows: &[Row]) -> anyhow::Result<()> {
-    let has_copies = rows.iter().any(|row| row.folder.copy.is_some());
+fn print_table(remote: &Remote, rows: &[Row]) -> anyhow::Result<()> {
+    let has_copies = rows.iter().any(|row| row.dir.copy.is_some());
     let [id, expires] = if has_copies { ["COPY", "EXPIRES"] } else { ["(COPY)", "(EXPIRES)"] };
     let names = ["INSTANCE", "APP", "NODE", "POLICY", "SIZE", "LAST USED", "STATE", id, expires, "(PATH)"];
     let mut table = Table::new(&names, remote.wide());
-    for Row { folder, node } in rows {
-        let ago = || format!("{} ago", output::age(folder.last_used));
-        let (used, state) = match folder.copy {
-            _ if folder.in_use => ("now".to_owned(), "in use"),
+    for Row { dir, node } in rows {
+        let ago = || format!("{} ago", output::format_age(dir.last_used));
+        let (last_used, state) = match dir.copy {
+            _ if dir.in_use => ("now".to_owned(), "in use"),
             None => (ago(), "unused"),
             Some(_) => (ago(), "set aside"),
         };
-        table.row(vec![
-            cell(&folder.instance),
-            cell(&folder.app),
-            name(node),
-            cell(&folder.policy),
-            output::size(folder.size),
-            used,
+        table.add_row(vec![
+            cell(&dir.instance),
+            cell(&dir.app),
+            node_label(node),
+            cell(&dir.policy),
+            output::format_size(dir.size),
+            last_used,
             state.to_owned(),
-            cell(&folder.copy),
-            cell(&folder.copy.map(|_| folder.expires.map_or_else(|| "never".to_owned(), output::time))),
-            cell(&folder.path),
+            cell(&dir.copy),
+            cell(&dir.copy.map(|_| dir.expires.map_or_else(|| "never".to_owned(), output::format_timestamp))),
+            cell(&dir.path),
         ]);
     }
     table.print()
@@ -76,22 +76,22 @@ fn table(remote: &Remote, rows: &[Row]) -> anyhow::Result<()> {
 
 async fn change(
     remote: &Remote,
-    args: &Change,
+    args: &DataTarget,
     route: Route<0, (), Json<DataSelection>, Lines<DataLine>>,
-    [verb, done]: [&str; 2],
+    [verb, past_tense]: [&str; 2],
 ) -> anyhow::Result<()> {
-    let targets = Targets::new(remote, &args.picked, &args.nodes);
+    let targets = Targets::new(remote, &args.selection, &args.nodes);
     let Targets { selector, nodes, batch, timeout } = targets.clone();
     let instance = args.instance.clone();
     let app = args.app.clone();
     let request = DataSelection { selector, nodes, batch, timeout, instance, app, copy: args.copy };
-    let instance = output::plain(&args.instance);
+    let instance = output::sanitize(&args.instance);
     let mut found = false;
-    Answers::open(remote, remote.api.call(route, []).body(&request))
+    ResponseStream::open(remote, remote.api.call(route, []).body(&request))
         .await?
-        .print(&targets, |line, summary| {
+        .for_each_line(&targets, |line, summary| {
             summary.add(&line.result);
-            let node = name(&line.result);
+            let node = node_label(&line.result);
             let copies = line.data.as_deref().unwrap_or_default();
             let updated = line.placement_updated == Some(true);
             found |= updated || !copies.is_empty();
@@ -99,22 +99,26 @@ async fn change(
                 Format::Json => output::json_line(&line),
                 _ if updated && copies.is_empty() => output::line(&format!("{node}: had no data; released {instance}")),
                 _ => copies.iter().try_for_each(|DataFolder { size, copy, .. }| {
-                    output::line(&format!("{node}: {done} {} of {instance}{}", output::size(*size), which(*copy)))
+                    output::line(&format!(
+                        "{node}: {past_tense} {} of {instance}{}",
+                        output::format_size(*size),
+                        copy_suffix(*copy)
+                    ))
                 }),
             }
         })
         .await?;
     if !found {
-        let why = format!(
+        let message = format!(
             "these workers have no data of '{instance}'{} to {verb}; see `longshore data list`",
-            which(args.copy)
+            copy_suffix(args.copy)
         );
-        return Err(Failed::new(Exit::NotFound, why).into());
+        return Err(CliError::new(Exit::NotFound, message).into());
     }
     Ok(())
 }
 
-fn which(copy: Option<u64>) -> String {
+fn copy_suffix(copy: Option<u64>) -> String {
     copy.map(|id| format!(" (copy {id})")).unwrap_or_default()
 }
 
@@ -125,6 +129,6 @@ pub(crate) fn warn_of_expiry(nodes: &[Node]) {
 
 fn warn(warning: Option<&str>) {
     if let Some(warning) = warning {
-        output::say(&format!("warning: {}", output::plain(warning)));
+        output::message(&format!("warning: {}", output::sanitize(warning)));
     }
 }

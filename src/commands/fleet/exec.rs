@@ -2,7 +2,7 @@
 
 mod input;
 
-use super::{Answers, Targets, labelled, name};
+use super::{ResponseStream, Targets, node_label, prefix_lines};
 use crate::args::fleet::Exec;
 use crate::commands::Remote;
 use crate::output::{self, Format, PartialLines};
@@ -11,10 +11,10 @@ use serde::Serialize;
 use std::collections::HashMap;
 
 /// The maximum number of bytes that `-o json` captures per worker and output stream.
-const MAX_OUTPUT: usize = 1024 * 1024;
+const MAX_CAPTURED_BYTES: usize = 1024 * 1024;
 
 pub(crate) async fn exec(remote: &Remote, args: &Exec) -> anyhow::Result<()> {
-    let targets = Targets::new(remote, &args.picked, &args.nodes);
+    let targets = Targets::new(remote, &args.selection, &args.nodes);
     let Targets { selector, nodes, batch, timeout } = targets.clone();
     let command = args.command.clone();
     let mut request = requests::Exec { selector, nodes, batch, timeout, command, stdin_base64: None, stdin_file: None };
@@ -23,42 +23,42 @@ pub(crate) async fn exec(remote: &Remote, args: &Exec) -> anyhow::Result<()> {
     } else {
         input::warn_if_ignored();
     }
-    let answers = Answers::open(remote, remote.api.call(requests::EXEC, []).body(&request)).await?;
+    let responses = ResponseStream::open(remote, remote.api.call(requests::EXEC, []).body(&request)).await?;
     if remote.format == Format::Json {
-        print_json(answers, &targets).await
+        print_json(responses, &targets).await
     } else {
-        print_lines(answers, &targets).await
+        print_lines(responses, &targets).await
     }
 }
 
 /// Prints each output line as soon as it is complete, prefixed with the worker's name.
-async fn print_lines(answers: Answers<'_, ExecLine>, targets: &Targets) -> anyhow::Result<()> {
+async fn print_lines(responses: ResponseStream<'_, ExecLine>, targets: &Targets) -> anyhow::Result<()> {
     let mut partial = PartialLines::default();
-    let result = answers
-        .print(targets, |line, summary| {
-            let is_end = line.result.outcome.is_some();
-            if is_end {
+    let result = responses
+        .for_each_line(targets, |line, summary| {
+            let is_final = line.result.outcome.is_some();
+            if is_final {
                 summary.add_exit(&line.result, line.exit_code);
             }
             [("stdout", line.stdout_bytes()), ("stderr", line.stderr_bytes())].into_iter().try_for_each(
                 |(stream, bytes)| {
                     // The key includes the node id, because two workers may have the same name.
-                    let source = (name(&line.result), stream, line.result.node.clone());
-                    let lines = if is_end { partial.take(&source) } else { partial.push(&source, &bytes) };
-                    write(&source.0, stream, &lines)
+                    let source = (node_label(&line.result), stream, line.result.node.clone());
+                    let lines = if is_final { partial.take(&source) } else { partial.push(&source, &bytes) };
+                    write_lines(&source.0, stream, &lines)
                 },
             )
         })
         .await;
-    partial.into_rest().try_for_each(|((name, stream, _), rest)| write(&name, stream, &rest))?;
+    partial.into_incomplete().try_for_each(|((name, stream, _), rest)| write_lines(&name, stream, &rest))?;
     result
 }
 
-fn write(name: &str, stream: &str, lines: &[u8]) -> anyhow::Result<()> {
+fn write_lines(name: &str, stream: &str, lines: &[u8]) -> anyhow::Result<()> {
     let mut out = Vec::new();
     for line in lines.split_inclusive(|byte| *byte == b'\n') {
         if let Ok(text) = str::from_utf8(line) {
-            out.extend_from_slice(labelled(name, text).as_bytes());
+            out.extend_from_slice(prefix_lines(name, text).as_bytes());
             continue;
         }
         // The encoding is unknown, so only ASCII control characters can be recognized.
@@ -69,51 +69,51 @@ fn write(name: &str, stream: &str, lines: &[u8]) -> anyhow::Result<()> {
     match stream {
         _ if out.is_empty() => {}
         "stdout" => output::raw(&out)?,
-        _ => output::raw_error(&out),
+        _ => output::raw_stderr(&out),
     }
     Ok(())
 }
 
 /// Prints one JSON line per worker, with its result and the command's captured output.
-async fn print_json(answers: Answers<'_, ExecLine>, targets: &Targets) -> anyhow::Result<()> {
-    let mut written: HashMap<String, [Captured; 2]> = HashMap::new();
-    answers
-        .print(targets, |mut line, summary| {
+async fn print_json(responses: ResponseStream<'_, ExecLine>, targets: &Targets) -> anyhow::Result<()> {
+    let mut captured: HashMap<String, [CapturedStream; 2]> = HashMap::new();
+    responses
+        .for_each_line(targets, |mut line, summary| {
             if line.result.outcome.is_none() {
-                let [stdout, stderr] = written.entry(line.result.node.clone()).or_default();
-                stdout.add(&line.stdout_bytes());
-                stderr.add(&line.stderr_bytes());
+                let [stdout, stderr] = captured.entry(line.result.node.clone()).or_default();
+                stdout.append(&line.stdout_bytes());
+                stderr.append(&line.stderr_bytes());
                 return Ok(());
             }
             summary.add_exit(&line.result, line.exit_code);
-            let [stdout, stderr] = written.remove(&line.result.node).unwrap_or_default();
+            let [stdout, stderr] = captured.remove(&line.result.node).unwrap_or_default();
             line.set_stdout(&stdout.bytes);
             line.set_stderr(&stderr.bytes);
-            output::json_line(&Finished { line, truncated: stdout.is_truncated || stderr.is_truncated })
+            output::json_line(&ExecOutput { line, truncated: stdout.is_truncated || stderr.is_truncated })
         })
         .await
 }
 
 #[derive(Serialize)]
-struct Finished {
+struct ExecOutput {
     #[serde(flatten)]
     line: ExecLine,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     truncated: bool,
 }
 
-/// The first [`MAX_OUTPUT`] bytes, at most, of one output stream.
+/// The first [`MAX_CAPTURED_BYTES`] bytes, at most, of one output stream.
 #[derive(Default)]
-struct Captured {
+struct CapturedStream {
     bytes: Vec<u8>,
     is_truncated: bool,
 }
 
-impl Captured {
-    fn add(&mut self, more: &[u8]) {
-        self.is_truncated |= self.bytes.len() + more.len() > MAX_OUTPUT;
+impl CapturedStream {
+    fn append(&mut self, chunk: &[u8]) {
+        self.is_truncated |= self.bytes.len() + chunk.len() > MAX_CAPTURED_BYTES;
         if !self.is_truncated {
-            self.bytes.extend_from_slice(more);
+            self.bytes.extend_from_slice(chunk);
         }
     }
 }

@@ -11,13 +11,13 @@
 //! already run the binary.
 
 mod binaries;
-mod choice;
+mod selection;
 
-use super::summary::{Summary, some};
-use super::{Answers, Received, labelled, name};
+use super::summary::{Summary, abbreviate_names};
+use super::{ResponseStream, TransferProgress, node_label, prefix_lines};
 use crate::args::node::Upgrade;
 use crate::commands::Remote;
-use crate::error::{Exit, Failed};
+use crate::error::{CliError, Exit};
 use crate::output::{self, Format, Progress};
 use binaries::Binary;
 use futures_util::future::{join_all, try_join_all};
@@ -35,12 +35,12 @@ use tokio::signal::ctrl_c;
 use tokio::time::{Instant, sleep};
 
 /// The idle timeout of the response stream while the nodes download the binary.
-const SILENCE: Duration = Duration::from_secs(600);
+const DOWNLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a node may take to come back with the new or the old binary. By default its trial takes at most 2 minutes.
-const BACK: Duration = Duration::from_secs(300);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long to wait until the next control node can restart without breaking quorum.
-const HEALTHY: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_secs(1);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A node to upgrade.
 struct Target {
@@ -49,15 +49,15 @@ struct Target {
     is_control: bool,
     /// The CPU architecture, from the node's report or from its response to the probe.
     arch: Option<String>,
-    /// The index of the node's binary in [`Rollout::programs`], once one has been selected.
-    program: usize,
+    /// The index of the node's binary in [`Rollout::uploads`], once one has been selected.
+    upload_index: usize,
 }
 
 /// The state of the upgrade.
 struct Rollout<'a> {
     remote: &'a Remote,
     /// The uploaded binaries. A file that no node needs is not uploaded.
-    programs: Vec<UploadedFile>,
+    uploads: Vec<UploadedFile>,
     summary: Summary,
     /// The number of nodes that have failed, not counting unreachable ones.
     failures: usize,
@@ -67,40 +67,45 @@ struct Rollout<'a> {
 }
 
 pub(crate) async fn upgrade(remote: &Remote, args: &Upgrade) -> anyhow::Result<()> {
-    let (files, names) = args.files_and_nodes().map_err(Failed::usage)?;
-    let mut targets = targets(remote, &names, args.selector.as_deref()).await?;
+    let (files, names) = args.files_and_nodes().map_err(CliError::usage)?;
+    let mut targets = resolve_targets(remote, &names, args.selector.as_deref()).await?;
     let binaries = Binary::open_all(&files)?;
     let mut rollout = Rollout {
         remote,
-        programs: Vec::new(),
-        summary: Summary::of("nodes", targets.len()),
+        uploads: Vec::new(),
+        summary: Summary::with_noun("nodes", targets.len()),
         failures: 0,
         max_failures: args.max_failures,
         waiting: Vec::new(),
     };
     if binaries.len() > 1 {
-        rollout.ask_architectures(&mut targets).await?;
+        rollout.probe_architectures(&mut targets).await?;
     }
     let targets = rollout.upload(binaries, targets).await?;
     if targets.values().any(|node| node.is_control) {
-        output::say("the installed CLI is not replaced: install the new one wherever `snapshot save` runs");
+        output::message("the installed CLI is not replaced: install the new one wherever `snapshot save` runs");
     }
-    let stopped = tokio::select! {
+    let run_result = tokio::select! {
         biased;
         _ = ctrl_c() => Err("stopped by Ctrl-C; upgrades in progress will complete on their own".to_owned()),
         result = rollout.run(targets, args) => result,
     };
     let Rollout { summary, waiting, .. } = rollout;
     let result = summary.finish(None, &[]);
-    let Err(why) = stopped else { return result };
-    let left: Vec<String> = waiting.into_iter().map(|node| node.name).collect();
-    let left = if left.is_empty() { String::new() } else { format!("; not started: {}", some(&left)) };
-    output::say(&format!("{why}{left}"));
-    result.and(Err(Failed::with_code(Exit::Failed as u8).into()))
+    let Err(reason) = run_result else { return result };
+    let remaining: Vec<String> = waiting.into_iter().map(|node| node.name).collect();
+    let remaining =
+        if remaining.is_empty() { String::new() } else { format!("; not started: {}", abbreviate_names(&remaining)) };
+    output::message(&format!("{reason}{remaining}"));
+    result.and(Err(CliError::with_code(Exit::Failed as u8).into()))
 }
 
 /// Resolves node names or a selector to the nodes to upgrade, keyed by id.
-async fn targets(remote: &Remote, names: &[&str], selector: Option<&str>) -> anyhow::Result<HashMap<String, Target>> {
+async fn resolve_targets(
+    remote: &Remote,
+    names: &[&str],
+    selector: Option<&str>,
+) -> anyhow::Result<HashMap<String, Target>> {
     let mut nodes = Vec::new();
     if names.is_empty() {
         let query = NodeQuery { selector: selector.map(str::to_owned), ..NodeQuery::default() };
@@ -109,7 +114,7 @@ async fn targets(remote: &Remote, names: &[&str], selector: Option<&str>) -> any
     for node in names {
         let found = match remote.api.call(nodes::SHOW, [node]).await {
             Err(error) if Path::new(node).is_file() => {
-                return Err(Failed::from(error).with_advice(&format!("for the file, write ./{node}")).into());
+                return Err(CliError::from(error).with_advice(&format!("for the file, write ./{node}")).into());
             }
             found => found?,
         };
@@ -123,15 +128,15 @@ async fn targets(remote: &Remote, names: &[&str], selector: Option<&str>) -> any
     }
     let target = |node: &Node| Target {
         id: node.id.clone(),
-        name: output::plain(&node.name),
+        name: output::sanitize(&node.name),
         is_control: node.is_control(),
         arch: binaries::reported_arch(node),
-        program: 0,
+        upload_index: 0,
     };
     match nodes.as_slice() {
         [] => {
-            let selector = output::plain(selector.unwrap_or_default());
-            Err(Failed::new(Exit::NotFound, format!("no node matches `{selector}`")).into())
+            let selector = output::sanitize(selector.unwrap_or_default());
+            Err(CliError::new(Exit::NotFound, format!("no node matches `{selector}`")).into())
         }
         nodes => Ok(nodes.iter().map(target).map(|node| (node.id.clone(), node)).collect()),
     }
@@ -143,57 +148,62 @@ impl<'a> Rollout<'a> {
     /// # Errors
     /// Returns the reason if the rollout stopped early.
     async fn run(&mut self, targets: HashMap<String, Target>, args: &Upgrade) -> Result<(), String> {
-        self.send(targets).await.map_err(|error| error.to_string())?;
-        self.check("no node was restarted")?;
+        self.distribute(targets).await.map_err(|error| error.to_string())?;
+        self.check_max_failures("no node was restarted")?;
         while self.waiting.iter().any(|node| node.is_control) {
-            let node = self.next_control().await?;
-            self.start(vec![node]).await;
-            self.check("no further nodes will be upgraded")?;
+            let node = self.next_control_node().await?;
+            self.restart_nodes(vec![node]).await;
+            self.check_max_failures("no further nodes will be upgraded")?;
         }
-        let batch = args.batch.of(self.waiting.len());
+        let batch = args.batch.size_for(self.waiting.len());
         while !self.waiting.is_empty() {
             let wave = self.waiting.drain(..batch.min(self.waiting.len())).collect();
-            self.start(wave).await;
-            self.check("no further waves will be started")?;
+            self.restart_nodes(wave).await;
+            self.check_max_failures("no further waves will be started")?;
         }
         Ok(())
     }
 
     /// Fails if nodes are still waiting and more than `--max-failures` have failed. `end` completes the error message.
-    fn check(&self, end: &str) -> Result<(), String> {
+    fn check_max_failures(&self, consequence: &str) -> Result<(), String> {
         if self.failures > self.max_failures && !self.waiting.is_empty() {
-            return Err(format!("{} failed, and --max-failures is {}: {end}", self.failures, self.max_failures));
+            return Err(format!(
+                "{} failed, and --max-failures is {}: {consequence}",
+                self.failures, self.max_failures
+            ));
         }
         Ok(())
     }
 
     /// Has every target download its binary and verify that it can run it.
-    async fn send(&mut self, mut targets: HashMap<String, Target>) -> anyhow::Result<()> {
+    async fn distribute(&mut self, mut targets: HashMap<String, Target>) -> anyhow::Result<()> {
         if targets.is_empty() {
             return Ok(());
         }
-        let sizes: Vec<String> = self.programs.iter().map(|upload| output::size(upload.size)).collect();
-        output::say(&format!("sending the binary ({}); each node verifies that it can run it", sizes.join(", ")));
+        let sizes: Vec<String> = self.uploads.iter().map(|upload| output::format_size(upload.size)).collect();
+        output::message(&format!("sending the binary ({}); each node verifies that it can run it", sizes.join(", ")));
         if targets.values().any(|node| !node.is_control) {
-            output::say("the first downloads may wait until a control node has compressed it, about 1 s per MB");
+            output::message("the first downloads may wait until a control node has compressed it, about 1 s per MB");
         }
-        let total = targets.values().map(|node| self.programs[node.program].size).sum();
+        let total = targets.values().map(|node| self.uploads[node.upload_index].size).sum();
         let mut progress = Progress::new("sending the binary", total);
-        let mut received: Vec<Received> = self.programs.iter().map(|upload| Received::new(upload.size)).collect();
+        let mut received: Vec<TransferProgress> =
+            self.uploads.iter().map(|upload| TransferProgress::new(upload.size)).collect();
         // Send all requests concurrently, because a control node discards an upload that is unused for 10 minutes.
-        let requests = self.by_program(targets.values()).map(|(upload, nodes)| self.ask(upload, nodes, false));
-        let mut lines = stream::select_all(try_join_all(requests).await?.into_iter().map(|answers| {
-            let next = async |mut answers: Answers<'a, UpgradeLine>| {
-                anyhow::Ok(answers.next().await?.map(|line| (line, answers)))
+        let requests =
+            self.group_by_binary(targets.values()).map(|(upload, nodes)| self.request_upgrade(upload, nodes, false));
+        let mut lines = stream::select_all(try_join_all(requests).await?.into_iter().map(|responses| {
+            let next = async |mut responses: ResponseStream<'a, UpgradeLine>| {
+                anyhow::Ok(responses.next().await?.map(|line| (line, responses)))
             };
-            Box::pin(stream::try_unfold(answers, next))
+            Box::pin(stream::try_unfold(responses, next))
         }));
         let mut releases = BTreeMap::new();
         while let Some(line) = lines.try_next().await? {
             let Some(target) = targets.get(&line.result.node) else { continue };
-            releases.extend(line.release.as_deref().map(|release| (target.program, output::plain(release))));
-            received[target.program].add(&line.result, line.received);
-            progress.set(received.iter().map(|transfer| transfer.sum).sum());
+            releases.extend(line.release.as_deref().map(|release| (target.upload_index, output::sanitize(release))));
+            received[target.upload_index].update(&line.result, line.received);
+            progress.set(received.iter().map(|transfer| transfer.total_bytes).sum());
             if line.result.outcome.is_none() {
                 continue;
             }
@@ -201,14 +211,14 @@ impl<'a> Rollout<'a> {
             let Some(target) = targets.remove(&line.result.node) else { continue };
             match line.state {
                 Some(UpgradePhase::Ready | UpgradePhase::Trying) => self.waiting.push(target),
-                _ => self.end(&line, line.result.error.as_ref().is_some_and(is_away))?,
+                _ => self.record_result(&line, line.result.error.as_ref().is_some_and(is_unreachable))?,
             }
         }
         self.waiting.sort_by(|a, b| a.name.cmp(&b.name));
         let releases: Vec<String> = releases.into_values().collect();
-        let are_alike = releases.iter().all(|release| *release == releases[0]);
+        let all_same_release = releases.iter().all(|release| *release == releases[0]);
         anyhow::ensure!(
-            are_alike,
+            all_same_release,
             "the files are from different releases: {}; no node was restarted",
             releases.join(", ")
         );
@@ -216,16 +226,16 @@ impl<'a> Rollout<'a> {
     }
 
     /// Picks the next control node, the leader last, and waits until the other voters have a quorum without it.
-    async fn next_control(&mut self) -> Result<Target, String> {
-        let deadline = Instant::now() + HEALTHY;
+    async fn next_control_node(&mut self) -> Result<Target, String> {
+        let deadline = Instant::now() + QUORUM_TIMEOUT;
         loop {
-            let why = match self.remote.api.call(cluster::STATUS, []).await {
+            let reason = match self.remote.api.call(cluster::STATUS, []).await {
                 Ok(status) => {
                     let is_leader = |node: &Target| status.leader.as_ref() == Some(&node.id);
                     let controls = || self.waiting.iter().enumerate().filter(|(_, node)| node.is_control);
                     let next = controls().find(|(_, node)| !is_leader(node)).or_else(|| controls().next());
                     let (index, node) = next.ok_or("no control node is left")?;
-                    match away(&status.members, &node.id) {
+                    match quorum_blockers(&status.members, &node.id) {
                         None => return Ok(self.waiting.remove(index)),
                         Some(unhealthy) => {
                             format!("without '{}' there is no majority; unavailable: {unhealthy}", node.name)
@@ -235,24 +245,24 @@ impl<'a> Rollout<'a> {
                 Err(error) => error.to_string(),
             };
             if Instant::now() >= deadline {
-                return Err(format!("the control nodes are not healthy: {why}"));
+                return Err(format!("the control nodes are not healthy: {reason}"));
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Restarts nodes with the new binary, and waits until each one runs it or has failed.
-    async fn start(&mut self, mut nodes: Vec<Target>) {
+    async fn restart_nodes(&mut self, mut nodes: Vec<Target>) {
         let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
-        output::say(&format!("trying the new binary on {}", some(&names)));
-        let deadline = Instant::now() + BACK;
+        output::message(&format!("trying the new binary on {}", abbreviate_names(&names)));
+        let deadline = Instant::now() + RESTART_TIMEOUT;
         loop {
-            for line in self.states(&nodes).await {
-                let has_failed = line.result.error.as_ref().is_some_and(|error| !is_away(error));
+            for line in self.poll_states(&nodes).await {
+                let has_failed = line.result.error.as_ref().is_some_and(|error| !is_unreachable(error));
                 if has_failed || line.state == Some(UpgradePhase::Running) {
                     nodes.retain(|node| line.result.node != node.id);
                     // A failed write to standard output must not abort the upgrade.
-                    let _ = self.end(&line, false);
+                    let _ = self.record_result(&line, false);
                 }
             }
             if nodes.is_empty() {
@@ -261,21 +271,22 @@ impl<'a> Rollout<'a> {
             if Instant::now() >= deadline {
                 break;
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
         for node in nodes {
-            let detail = format!("the node did not come back within {} minutes; check its log", BACK.as_secs() / 60);
-            let _ = self.end(&failure(node, Outcome::Unknown, Code::Timeout, detail), false);
+            let detail =
+                format!("the node did not come back within {} minutes; check its log", RESTART_TIMEOUT.as_secs() / 60);
+            let _ = self.record_result(&failure_line(node, Outcome::Unknown, Code::Timeout, detail), false);
         }
     }
 
     /// Requests the restart, which is idempotent, and returns each node's upgrade state. Errors are ignored and nodes
     /// may be missing from the result, because the queried control node may itself be restarting.
-    async fn states(&self, nodes: &[Target]) -> Vec<UpgradeLine> {
-        let requests = self.by_program(nodes.iter()).map(|(upload, nodes)| async move {
+    async fn poll_states(&self, nodes: &[Target]) -> Vec<UpgradeLine> {
+        let requests = self.group_by_binary(nodes.iter()).map(|(upload, nodes)| async move {
             let mut lines = Vec::new();
-            if let Ok(mut answers) = self.ask(upload, nodes, true).await {
-                while let Ok(Some(line)) = answers.next().await {
+            if let Ok(mut responses) = self.request_upgrade(upload, nodes, true).await {
+                while let Ok(Some(line)) = responses.next().await {
                     lines.push(line);
                 }
             }
@@ -285,41 +296,42 @@ impl<'a> Rollout<'a> {
     }
 
     /// Groups nodes by the binary that they receive.
-    fn by_program<'b>(
+    fn group_by_binary<'b>(
         &'b self,
         nodes: impl Iterator<Item = &'b Target>,
     ) -> impl Iterator<Item = (&'b UploadedFile, Vec<&'b Target>)> {
-        let mut groups = vec![Vec::new(); self.programs.len()];
+        let mut groups = vec![Vec::new(); self.uploads.len()];
         for node in nodes {
-            groups[node.program].push(node);
+            groups[node.upload_index].push(node);
         }
-        self.programs.iter().zip(groups).filter(|(_, nodes)| !nodes.is_empty())
+        self.uploads.iter().zip(groups).filter(|(_, nodes)| !nodes.is_empty())
     }
 
     /// Sends an upgrade request. Without `start`, the nodes only download and verify the binary.
-    async fn ask(
+    async fn request_upgrade(
         &self,
         upload: &UploadedFile,
         nodes: Vec<&Target>,
         start: bool,
-    ) -> anyhow::Result<Answers<'a, UpgradeLine>> {
+    ) -> anyhow::Result<ResponseStream<'a, UpgradeLine>> {
         let UploadedFile { sha256, size, holder } = upload.clone();
         let nodes = nodes.into_iter().map(|node| node.id.clone()).collect();
         let request = NodeUpgrade { nodes, sha256, size, holder: Some(holder), start };
-        let answers = Answers::open(self.remote, self.remote.api.call(upgrades::UPGRADE, []).body(&request)).await?;
-        Ok(if start { answers } else { Answers { idle: SILENCE, ..answers } })
+        let responses =
+            ResponseStream::open(self.remote, self.remote.api.call(upgrades::UPGRADE, []).body(&request)).await?;
+        Ok(if start { responses } else { ResponseStream { idle_timeout: DOWNLOAD_IDLE_TIMEOUT, ..responses } })
     }
 
     /// Records and prints a node's final result.
-    fn end(&mut self, line: &UpgradeLine, is_away: bool) -> anyhow::Result<()> {
+    fn record_result(&mut self, line: &UpgradeLine, is_unreachable: bool) -> anyhow::Result<()> {
         self.summary.add(&line.result);
-        if line.result.error.is_some() && !is_away {
+        if line.result.error.is_some() && !is_unreachable {
             self.failures += 1;
         }
         match (self.remote.format, &line.release) {
             (Format::Json, _) => output::json_line(line),
             (_, Some(release)) => {
-                output::raw(labelled(&name(&line.result), &format!("runs release {release}")).as_bytes())
+                output::raw(prefix_lines(&node_label(&line.result), &format!("runs release {release}")).as_bytes())
             }
             (_, None) => Ok(()),
         }
@@ -327,20 +339,20 @@ impl<'a> Rollout<'a> {
 }
 
 /// Builds a failure result for a node that has not reported one itself.
-fn failure(node: Target, outcome: Outcome, code: Code, detail: String) -> UpgradeLine {
+fn failure_line(node: Target, outcome: Outcome, code: Code, detail: String) -> UpgradeLine {
     let error = Some(NodeError { code, detail, outcome: None });
     let result = NodeResult { node: node.id, node_name: Some(node.name), outcome: Some(outcome), error };
     UpgradeLine { result, ..UpgradeLine::default() }
 }
 
 /// Whether the error means that the node is temporarily unreachable or busy.
-fn is_away(&NodeError { code, .. }: &NodeError) -> bool {
+fn is_unreachable(&NodeError { code, .. }: &NodeError) -> bool {
     code == Code::Busy || [Exit::Unreachable, Exit::TimedOut].contains(&code.into())
 }
 
 /// Names the unhealthy voters if restarting `node` would break quorum. Returns `None` if the other voters are a healthy
 /// majority, or are all healthy: a cluster of one or two voters cannot keep its quorum during a restart.
-fn away(members: &[Member], node: &str) -> Option<String> {
+fn quorum_blockers(members: &[Member], node: &str) -> Option<String> {
     let voters = || members.iter().filter(|member| member.role == Some(MemberRole::Voter));
     let others = || voters().filter(|voter| voter.id != node);
     let is_healthy = |voter: &&Member| voter.alive && voter.answers == Some(true);
@@ -349,12 +361,12 @@ fn away(members: &[Member], node: &str) -> Option<String> {
     if healthy == all || healthy > voters().count() / 2 {
         return None;
     }
-    let unhealthy: Vec<String> = others().filter(|voter| !is_healthy(voter)).map(name_of).collect();
-    Some(some(&unhealthy))
+    let unhealthy: Vec<String> = others().filter(|voter| !is_healthy(voter)).map(member_name).collect();
+    Some(abbreviate_names(&unhealthy))
 }
 
-fn name_of(member: &Member) -> String {
-    output::plain(member.name.as_ref().unwrap_or(&member.id))
+fn member_name(member: &Member) -> String {
+    output::sanitize(member.name.as_ref().unwrap_or(&member.id))
 }
 
 #[cfg(test)]
@@ -374,17 +386,17 @@ mod tests {
             };
             alive.iter().copied().enumerate().map(member).collect::<Vec<_>>()
         };
-        for fine in [&[true][..], &[true; 2], &[true; 3], &[false, true, true], &[true, true, true, true, false]] {
-            assert_eq!(away(&status(fine), "0"), None, "{fine:?}");
+        for alive in [&[true][..], &[true; 2], &[true; 3], &[false, true, true], &[true, true, true, true, false]] {
+            assert_eq!(quorum_blockers(&status(alive), "0"), None, "{alive:?}");
         }
-        assert_eq!(away(&status(&[true, false, true]), "0"), Some("c1".to_owned()));
-        assert_eq!(away(&status(&[true, true, false, false, true]), "0"), Some("c2, c3".to_owned()));
+        assert_eq!(quorum_blockers(&status(&[true, false, true]), "0"), Some("c1".to_owned()));
+        assert_eq!(quorum_blockers(&status(&[true, true, false, false, true]), "0"), Some("c2, c3".to_owned()));
     }
 
     #[test]
     fn only_temporary_errors_count_as_unreachable() {
-        let is_away = |code| is_away(&NodeError { code, ..NodeError::default() });
-        assert!([Code::NotConnected, Code::Unavailable, Code::Timeout, Code::Busy].into_iter().all(is_away));
-        assert!(![Code::Forbidden, Code::Unsupported, Code::Internal, Code::NotFound].into_iter().any(is_away));
+        let is_unreachable = |code| is_unreachable(&NodeError { code, ..NodeError::default() });
+        assert!([Code::NotConnected, Code::Unavailable, Code::Timeout, Code::Busy].into_iter().all(is_unreachable));
+        assert!(![Code::Forbidden, Code::Unsupported, Code::Internal, Code::NotFound].into_iter().any(is_unreachable));
     }
 }

@@ -1,6 +1,6 @@
 //! Converts `--arg` values to JSON, using the types of the flow's default values.
 
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::output;
 use longshore_api::Client;
 use longshore_api::apps::{self, AppDetails};
@@ -15,31 +15,31 @@ pub(super) async fn resolve(
     flow: &str,
     args: &[(String, String)],
 ) -> anyhow::Result<BTreeMap<String, Box<RawValue>>> {
-    let mut given = BTreeMap::new();
+    let mut resolved = BTreeMap::new();
     if args.is_empty() {
-        return Ok(given);
+        return Ok(resolved);
     }
     let app = client.call(apps::SHOW, [app]).await?;
-    let defaults = defaults(&app, flow, version);
+    let defaults = default_args(&app, flow, version);
     for (name, text) in args {
-        let shown = output::plain(name);
+        let display_name = output::sanitize(name);
         let default = defaults.and_then(|defaults| defaults.get(name));
-        let value = longshore_input::argument(text, default.unwrap_or(&Value::Null))
-            .map_err(|why| Failed::usage(format!("--arg {shown}: {why}")))?;
+        let value = longshore_input::parse_argument(text, default.unwrap_or(&Value::Null))
+            .map_err(|reason| CliError::usage(format!("--arg {display_name}: {reason}")))?;
         if let (Some(Value::Null), Value::String(_), Ok(Value::Number(number))) = (default, &value, text.parse()) {
-            output::say(&format!(
-                "note: --arg {shown} is passed as text, because as a number it would become {number}"
+            output::message(&format!(
+                "note: --arg {display_name} is passed as text, because as a number it would become {number}"
             ));
         }
-        if given.insert(name.clone(), to_raw_value(&value)?).is_some() {
-            return Err(Failed::usage("--arg: the same key is given twice").into());
+        if resolved.insert(name.clone(), to_raw_value(&value)?).is_some() {
+            return Err(CliError::usage("--arg: the same key is given twice").into());
         }
     }
-    Ok(given)
+    Ok(resolved)
 }
 
 /// Returns the flow's default arguments. Falls back to the newest version's, the only ones that release 0.1.0 reports.
-fn defaults<'a>(app: &'a AppDetails, flow: &str, version: Option<u32>) -> Option<&'a BTreeMap<String, Value>> {
+fn default_args<'a>(app: &'a AppDetails, flow: &str, version: Option<u32>) -> Option<&'a BTreeMap<String, Value>> {
     let chosen = app.versions.iter().find(|entry| Some(entry.version) == version);
     chosen.and_then(|version| version.args.get(flow)).or_else(|| Some(&app.flows.get(flow)?.args))
 }
@@ -58,8 +58,8 @@ mod tests {
             versions: vec![version(1, [("main".to_owned(), args("text".into()))].into()), version(2, BTreeMap::new())],
             ..AppDetails::default()
         };
-        assert_eq!(defaults(&app, "main", Some(1)).unwrap()["x"], "text");
-        assert_eq!(defaults(&app, "main", Some(2)).unwrap()["x"], 0);
-        assert_eq!(defaults(&app, "main", None).unwrap()["x"], 0);
+        assert_eq!(default_args(&app, "main", Some(1)).unwrap()["x"], "text");
+        assert_eq!(default_args(&app, "main", Some(2)).unwrap()["x"], 0);
+        assert_eq!(default_args(&app, "main", None).unwrap()["x"], 0);
     }
 }

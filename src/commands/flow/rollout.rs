@@ -1,9 +1,9 @@
 //! Starts upgrades, updates and rollbacks, and reports their progress. The cluster runs the rollout; the CLI only
 //! polls.
 
-use super::{Remote, arguments, specifications, text, wait, when_lost};
-use crate::args::flow::{Update, Waves};
-use crate::error::{Exit, Failed};
+use super::{Remote, arguments, display_text, parse_when_lost, specifications, wait};
+use crate::args::flow::{RolloutOptions, Update};
+use crate::error::{CliError, Exit};
 use crate::output;
 use longshore_api::Client;
 use longshore_api::apps::Deployed;
@@ -14,13 +14,13 @@ use longshore_api::requests::Batch;
 use longshore_api::tasks::TaskState;
 use std::time::Instant;
 
-pub(super) enum Roll {
+pub(super) enum RolloutKind {
     /// Upgrade to the given version, or to the newest.
     Upgrade(Option<u32>),
-    Back,
+    Rollback,
 }
 
-pub(in crate::commands) fn options(waves: &Waves) -> StartRollout {
+pub(in crate::commands) fn options(waves: &RolloutOptions) -> StartRollout {
     StartRollout {
         to: None,
         batch: waves.batch.clone().map(Batch::Text),
@@ -30,21 +30,30 @@ pub(in crate::commands) fn options(waves: &Waves) -> StartRollout {
     }
 }
 
-pub(super) async fn roll(client: &Client, name: &str, kind: Roll, waves: &Waves) -> anyhow::Result<Instance> {
+pub(super) async fn run_rollout(
+    client: &Client,
+    name: &str,
+    kind: RolloutKind,
+    waves: &RolloutOptions,
+) -> anyhow::Result<Instance> {
     let (route, verb, to, since) = match kind {
-        Roll::Upgrade(to) => (instances::UPGRADE, "upgrade", to, client.call(instances::SHOW, [name]).await?.revision),
+        RolloutKind::Upgrade(to) => {
+            (instances::UPGRADE, "upgrade", to, client.call(instances::SHOW, [name]).await?.revision)
+        }
         // The request may join an automatic rollback, which then counts as success rather than as a failed upgrade.
-        Roll::Back => (instances::ROLLBACK, "rollback", None, u64::MAX),
+        RolloutKind::Rollback => (instances::ROLLBACK, "rollback", None, u64::MAX),
     };
     let instance = client.call(route, [name]).body(&StartRollout { to, ..options(waves) }).await?;
-    begun(client, instance, (verb, since), waves).await
+    announce_and_follow(client, instance, (verb, since), waves).await
 }
 
 pub(super) async fn update(remote: &Remote, args: &Update) -> anyhow::Result<()> {
     let client = &remote.api;
     let name = &args.instance.instance;
-    if let Some((both, _)) = args.args.iter().find(|(key, _)| args.unset_args.contains(key)) {
-        return Err(Failed::usage(format!("the argument {} is both set and unset", output::plain(both))).into());
+    if let Some((name_in_both, _)) = args.args.iter().find(|(key, _)| args.unset_args.contains(key)) {
+        return Err(
+            CliError::usage(format!("the argument {} is both set and unset", output::sanitize(name_in_both))).into()
+        );
     }
     let before = client.call(instances::SHOW, [name]).await?;
     let version = args.app_version.or(before.base_specification().map(|base| base.version));
@@ -54,28 +63,29 @@ pub(super) async fn update(remote: &Remote, args: &Update) -> anyhow::Result<()>
         unset_args: args.unset_args.clone(),
         on: args.on.clone().map(Placement::Text),
         selector: args.selector.clone(),
-        when_lost: args.when_lost.as_deref().map(when_lost),
+        when_lost: args.when_lost.as_deref().map(parse_when_lost),
         rollout: options(&args.waves),
         dry_run: args.dry_run,
         ..UpdateInstance::default()
     };
     let instance = client.call(instances::UPDATE, [name]).body(&request).await?;
     if args.dry_run {
-        remote.print(&instance, specifications::table)?;
-        output::say("dry run: nothing was changed");
+        remote.print(&instance, specifications::print_table)?;
+        output::message("dry run: nothing was changed");
         return Ok(());
     }
-    if instance.revision == before.revision && running(&instance).is_none() && !has_failed(&instance) {
-        output::say(&format!("{} already has this specification", text(name)));
+    if instance.revision == before.revision && active_rollout(&instance).is_none() && !has_failed(&instance) {
+        output::message(&format!("{} already has this specification", display_text(name)));
         return remote.print(&instance, |_| Ok(()));
     }
     if has_failed(&before) {
-        output::say("note: this update is based on the current specification, not on the one that failed");
+        output::message("note: this update is based on the current specification, not on the one that failed");
     }
-    let mut instance = begun(client, instance, ("update", before.revision), &args.waves).await?;
+    let mut instance = announce_and_follow(client, instance, ("update", before.revision), &args.waves).await?;
     // The rollout does not wait for tasks that have no worker yet, so wait for them here.
     if !args.waves.detach && instance.pending > 0 {
-        instance = wait::settled_where_connected(client, instance, Instant::now() + client.timeout()).await?;
+        instance =
+            wait::until_settled_on_connected_workers(client, instance, Instant::now() + client.timeout()).await?;
     }
     remote.print(&instance, |_| Ok(()))
 }
@@ -84,35 +94,36 @@ pub(super) async fn update(remote: &Remote, args: &Update) -> anyhow::Result<()>
 pub(in crate::commands) async fn upgrade_all(
     client: &Client,
     deployed: &Deployed,
-    waves: &Waves,
+    waves: &RolloutOptions,
 ) -> anyhow::Result<()> {
     let mut instances = client.call(instances::LIST, []).await?;
     instances.retain(|instance| instance.app == deployed.app && instance.wanted != InstanceState::Stopped);
     if instances.is_empty() {
-        output::say("the app has no instance to upgrade; start one with `longshore flow start`");
+        output::message("the app has no instance to upgrade; start one with `longshore flow start`");
     }
     let mut result = Ok(());
     let mut has_failed = false;
     for instance in instances {
-        let name = text(&instance.instance);
+        let name = display_text(&instance.instance);
         let tasks = &instance.tasks;
-        let has_worked = !tasks.is_empty() || instance.completed != 0;
+        let has_run = !tasks.is_empty() || instance.completed != 0;
         // Skip finished jobs. After a failed upgrade, however, complete tasks may be servers that have exited.
-        if has_worked
+        if has_run
             && instance.upgrade.as_ref().is_none_or(|upgrade| upgrade.state != RolloutState::Failed)
             && tasks.iter().all(|task| task.state == TaskState::Complete)
         {
-            output::say(&format!(
+            output::message(&format!(
                 "{name} is complete and was not upgraded; `longshore flow upgrade {name}` would run it again"
             ));
         } else if has_failed {
-            output::say(&format!(
+            output::message(&format!(
                 "{name} stays at version {}, because the upgrade of another instance failed",
                 instance.version
             ));
-        } else if let Err(error) = roll(client, &name, Roll::Upgrade(Some(deployed.version)), waves).await {
+        } else if let Err(error) = run_rollout(client, &name, RolloutKind::Upgrade(Some(deployed.version)), waves).await
+        {
             // A rollout that is merely waiting must not block the upgrades of the other instances.
-            has_failed = Failed::of(&error).is_none_or(|failed| failed.exit() != Exit::TimedOut as u8);
+            has_failed = CliError::from_anyhow(&error).is_none_or(|failed| failed.exit_code() != Exit::TimedOut as u8);
             result = Err(error);
         }
     }
@@ -120,7 +131,7 @@ pub(in crate::commands) async fn upgrade_all(
 }
 
 /// Returns the rollout in progress, if any.
-pub(in crate::commands) fn running(instance: &Instance) -> Option<&Rollout> {
+pub(in crate::commands) fn active_rollout(instance: &Instance) -> Option<&Rollout> {
     instance.upgrade.as_ref().filter(|rollout| rollout.state == RolloutState::Running)
 }
 
@@ -129,15 +140,15 @@ pub(in crate::commands) fn has_failed(instance: &Instance) -> bool {
     instance.upgrade.as_ref().is_some_and(|rollout| rollout.state == RolloutState::Failed)
 }
 
-async fn begun(
+async fn announce_and_follow(
     client: &Client,
     instance: Instance,
     (verb, since): (&str, u64),
-    waves: &Waves,
+    waves: &RolloutOptions,
 ) -> anyhow::Result<Instance> {
-    if running(&instance).is_some() {
-        let name = text(&instance.instance);
-        output::say(&format!(
+    if active_rollout(&instance).is_some() {
+        let name = display_text(&instance.instance);
+        output::message(&format!(
             "the {verb} has started, and continues even if this command exits; see `longshore flow show {name}`"
         ));
     }
@@ -151,76 +162,85 @@ pub(in crate::commands) async fn follow(
     mut instance: Instance,
     since: u64,
 ) -> anyhow::Result<Instance> {
-    let name = text(&instance.instance);
+    let name = display_text(&instance.instance);
     let id = instance.upgrade.as_ref().map(|rollout| rollout.id);
-    let undone = |instance: &Instance| instance.upgrade.as_ref()?.undoes.clone().filter(|failed| failed.id >= since);
-    let mut said = String::new();
-    let mut moved = Instant::now();
-    while let Some(rollout) = running(&instance) {
-        let failed = undone(&instance).map(|failed| failure(&instance, &failed));
-        let line =
-            format!("{}{}", if failed.is_some() { "rolling back to " } else { "" }, progress(&instance, rollout));
-        if line != said {
-            output::say(&format!("{name}: {line}"));
-            said = line;
-            moved = Instant::now();
+    let reverted_rollout =
+        |instance: &Instance| instance.upgrade.as_ref()?.undoes.clone().filter(|failed| failed.id >= since);
+    let mut last_line = String::new();
+    let mut last_change = Instant::now();
+    while let Some(rollout) = active_rollout(&instance) {
+        let failed = reverted_rollout(&instance).map(|failed| describe_failure(&instance, &failed));
+        let line = format!(
+            "{}{}",
+            if failed.is_some() { "rolling back to " } else { "" },
+            describe_progress(&instance, rollout)
+        );
+        if line != last_line {
+            output::message(&format!("{name}: {line}"));
+            last_line = line;
+            last_change = Instant::now();
         }
-        if instance.wanted == InstanceState::Paused || (rollout.waits.is_some() && moved.elapsed() > client.timeout()) {
+        if instance.wanted == InstanceState::Paused
+            || (rollout.waits.is_some() && last_change.elapsed() > client.timeout())
+        {
             let advice = format!("is waiting, and will resume automatically; see `longshore flow show {name}`");
             return Err(match failed {
-                Some(failed) => Failed::new(Exit::Failed, format!("{name}: {failed}. The rollback {advice}")),
-                None => Failed::new(Exit::TimedOut, format!("the upgrade of {name} {advice}")),
+                Some(failed) => CliError::new(Exit::Failed, format!("{name}: {failed}. The rollback {advice}")),
+                None => CliError::new(Exit::TimedOut, format!("the upgrade of {name} {advice}")),
             }
             .into());
         }
-        let lost = format!("the upgrade continues without this command; see `longshore flow show {name}`");
-        instance = wait::next(client, &instance).await.inspect_err(|_| output::say(&lost))?;
-        if instance.upgrade.as_ref().map(|rollout| rollout.id) != id && undone(&instance).map(|failed| failed.id) != id
+        let detach_note = format!("the upgrade continues without this command; see `longshore flow show {name}`");
+        instance = wait::poll(client, &instance).await.inspect_err(|_| output::message(&detach_note))?;
+        if instance.upgrade.as_ref().map(|rollout| rollout.id) != id
+            && reverted_rollout(&instance).map(|failed| failed.id) != id
         {
-            return Err(
-                Failed::new(Exit::Conflict, format!("another command has superseded this upgrade of {name}")).into()
-            );
+            return Err(CliError::new(
+                Exit::Conflict,
+                format!("another command has superseded this upgrade of {name}"),
+            )
+            .into());
         }
     }
-    match undone(&instance) {
-        Some(failed) => Err(Failed::new(Exit::Failed, rolled_back(&instance, &failed)).into()),
-        None => ended(instance),
+    match reverted_rollout(&instance) {
+        Some(failed) => Err(CliError::new(Exit::Failed, describe_rollback(&instance, &failed)).into()),
+        None => report_result(instance),
     }
 }
 
-fn rolled_back(instance: &Instance, failed: &FailedRollout) -> String {
-    let name = text(&instance.instance);
+fn describe_rollback(instance: &Instance, failed: &FailedRollout) -> String {
+    let name = display_text(&instance.instance);
     let result = match &instance.upgrade {
-        Some(back) if back.state == RolloutState::Failed => {
-            format!("The rollback also failed: {}", progress(instance, back))
+        Some(rollback) if rollback.state == RolloutState::Failed => {
+            format!("The rollback also failed: {}", describe_progress(instance, rollback))
         }
-        _ => format!("It was rolled back to {}", target(instance, instance.version, instance.specification)),
+        _ => format!("It was rolled back to {}", describe_spec(instance, instance.version, instance.specification)),
     };
-    format!("{name}: {}. {result}; `longshore task logs {name}` shows the output", failure(instance, failed))
+    format!("{name}: {}. {result}; `longshore task logs {name}` shows the output", describe_failure(instance, failed))
 }
 
-fn ended(instance: Instance) -> anyhow::Result<Instance> {
-    let name = text(&instance.instance);
+fn report_result(instance: Instance) -> anyhow::Result<Instance> {
+    let name = display_text(&instance.instance);
     let version = instance.version;
     let Some(rollout) = &instance.upgrade else {
-        output::say(&format!("{name} is already at version {version}"));
+        output::message(&format!("{name} is already at version {version}"));
         return Ok(instance);
     };
-    let line = format!("{name}: {}", progress(&instance, rollout));
+    let line = format!("{name}: {}", describe_progress(&instance, rollout));
     if rollout.state == RolloutState::Failed {
-        let back =
+        let rollback =
             if rollout.to < version { format!("upgrade {name} --to {version}") } else { format!("rollback {name}") };
-        let current = target(&instance, version, instance.specification);
+        let current = describe_spec(&instance, version, instance.specification);
         let advice =
-            format!("`longshore task logs {name}` shows the output; `longshore flow {back}` returns to {current}");
-        return Err(Failed::new(Exit::Failed, format!("{line}. {advice}")).into());
+            format!("`longshore task logs {name}` shows the output; `longshore flow {rollback}` returns to {current}");
+        return Err(CliError::new(Exit::Failed, format!("{line}. {advice}")).into());
     }
-    output::say(&line);
+    output::message(&line);
     Ok(instance)
 }
 
 /// Names a specification by its version, adding its number only if several specifications share that version.
-fn target(instance: &Instance, version: u32, specification: Option<u32>) -> String {
+fn describe_spec(instance: &Instance, version: u32, specification: Option<u32>) -> String {
     let is_ambiguous = instance.specifications.iter().filter(|spec| spec.version == version).count() > 1;
     match specification {
         Some(number) if is_ambiguous => format!("specification {number} of version {version}"),
@@ -229,18 +249,18 @@ fn target(instance: &Instance, version: u32, specification: Option<u32>) -> Stri
 }
 
 /// Describes the failure that triggered an automatic rollback.
-pub(super) fn failure(instance: &Instance, failed: &FailedRollout) -> String {
-    let target = target(instance, failed.to, Some(failed.specification));
-    format!("{target} stopped in wave {} ({})", failed.wave, text(&failed.reason))
+pub(super) fn describe_failure(instance: &Instance, failed: &FailedRollout) -> String {
+    let target = describe_spec(instance, failed.to, Some(failed.specification));
+    format!("{target} stopped in wave {} ({})", failed.wave, display_text(&failed.reason))
 }
 
 /// Describes the progress of a rollout in one line.
-pub(super) fn progress(instance: &Instance, upgrade: &Rollout) -> String {
+pub(super) fn describe_progress(instance: &Instance, upgrade: &Rollout) -> String {
     let Rollout { state, to, wave, ready, complete, tasks, away, failures, .. } = *upgrade;
-    let target = target(instance, to, upgrade.specification);
+    let target = describe_spec(instance, to, upgrade.specification);
     let mut line = match state {
         RolloutState::Running if upgrade.waits.is_some() => {
-            format!("{target} is waiting because {}", text(&upgrade.waits))
+            format!("{target} is waiting because {}", display_text(&upgrade.waits))
         }
         RolloutState::Running => format!("{target}, wave {wave}"),
         RolloutState::Failed => format!("{target} stopped in wave {wave}"),
@@ -255,7 +275,7 @@ pub(super) fn progress(instance: &Instance, upgrade: &Rollout) -> String {
         line += &format!(", {away} will follow when their workers connect");
     }
     if failures != 0 {
-        line += &format!(", {failures} failed ({})", text(&upgrade.reason));
+        line += &format!(", {failures} failed ({})", display_text(&upgrade.reason));
     }
     line
 }

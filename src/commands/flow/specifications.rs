@@ -3,13 +3,13 @@
 use crate::output::{Table, cell};
 use longshore_api::instances::{Instance, RolloutState};
 
-pub(super) fn table(instance: &Instance) -> anyhow::Result<()> {
+pub(super) fn print_table(instance: &Instance) -> anyhow::Result<()> {
     let mut table = Table::new(&["SPEC", "STATE", "TASKS", "VERSION", "ON", "WHERE", "SECRETS", "ARGS"], false);
     for spec in &instance.specifications {
         let tasks = instance.tasks.iter().filter(|task| task.assigned && task.specification == Some(spec.number));
-        table.row(vec![
+        table.add_row(vec![
             cell(&spec.number),
-            cell(&state(instance, spec.number)),
+            cell(&spec_state(instance, spec.number)),
             cell(&tasks.count()),
             cell(&spec.version),
             cell(&spec.on),
@@ -21,14 +21,14 @@ pub(super) fn table(instance: &Instance) -> anyhow::Result<()> {
     table.print()
 }
 
-fn state(instance: &Instance, number: u32) -> &'static str {
+fn spec_state(instance: &Instance, number: u32) -> &'static str {
     let last = instance.upgrade.as_ref();
-    let undone = last.and_then(|last| last.undoes.as_ref()).map(|failed| failed.specification);
+    let rolled_back = last.and_then(|last| last.undoes.as_ref()).map(|failed| failed.specification);
     match last.filter(|last| last.specification == Some(number)).map(|last| last.state) {
         _ if instance.specification == Some(number) => "current",
         Some(RolloutState::Running) => "rolling out",
         Some(RolloutState::Failed) => "failed",
-        _ if undone == Some(number) => "failed",
+        _ if rolled_back == Some(number) => "failed",
         _ if instance.previous_specification == Some(number) => "previous",
         _ => "",
     }

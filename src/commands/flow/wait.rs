@@ -1,7 +1,7 @@
 //! Polls an instance until its tasks have reached the desired state.
 
-use super::text;
-use crate::error::{Exit, Failed};
+use super::display_text;
+use crate::error::{CliError, Exit};
 use crate::legacy::has_no_eligible_worker;
 use crate::output;
 use longshore_api::instances::{self, Instance, InstanceState};
@@ -11,49 +11,49 @@ use longshore_api::{Client, Error};
 use std::time::{Duration, Instant};
 
 /// The base polling interval.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Added to the interval for each task, because large instances have large responses.
-const POLL_PER_TASK: Duration = Duration::from_micros(300);
+const POLL_INTERVAL_PER_TASK: Duration = Duration::from_micros(300);
 /// A task that is not ready after this many restarts counts as failed, although its worker keeps restarting it.
-const RESTARTS: u32 = 3;
+const FAILURE_RESTART_THRESHOLD: u32 = 3;
 
 /// Fetches the instance again after one polling interval. Retries temporary errors, such as during a leader election.
-pub(super) async fn next(client: &Client, instance: &Instance) -> anyhow::Result<Instance> {
-    tokio::time::sleep(POLL + POLL_PER_TASK * u32::try_from(instance.tasks.len())?).await;
+pub(super) async fn poll(client: &Client, instance: &Instance) -> anyhow::Result<Instance> {
+    tokio::time::sleep(POLL_INTERVAL + POLL_INTERVAL_PER_TASK * u32::try_from(instance.tasks.len())?).await;
     refresh(client, instance).await
 }
 
 async fn refresh(client: &Client, instance: &Instance) -> anyhow::Result<Instance> {
     let start = Instant::now();
     loop {
-        let answer = client.call(instances::SHOW, [&instance.instance]).await;
-        if !answer.as_ref().is_err_and(Error::is_temporary) || start.elapsed() > client.timeout() {
-            return Ok(answer?);
+        let response = client.call(instances::SHOW, [&instance.instance]).await;
+        if !response.as_ref().is_err_and(Error::is_temporary) || start.elapsed() > client.timeout() {
+            return Ok(response?);
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits until every task has reached the desired state or exited. Fails if a task has failed.
-pub(super) async fn settled(client: &Client, instance: Instance) -> anyhow::Result<Instance> {
-    until(client, instance, Instant::now() + client.timeout(), missing).await
+pub(super) async fn until_settled(client: &Client, instance: Instance) -> anyhow::Result<Instance> {
+    poll_until_settled(client, instance, Instant::now() + client.timeout(), first_blocker).await
 }
 
-/// Like [`settled`], but does not wait for disconnected workers, or for a first worker to match `--on all`.
-pub(in crate::commands) async fn settled_where_connected(
+/// Like [`until_settled`], but does not wait for disconnected workers, or for a first worker to match `--on all`.
+pub(in crate::commands) async fn until_settled_on_connected_workers(
     client: &Client,
     instance: Instance,
     deadline: Instant,
 ) -> anyhow::Result<Instance> {
-    let connected = |instance: &Instance| {
+    let blocker_on_connected_workers = |instance: &Instance| {
         let mut instance = instance.clone();
         instance.tasks.retain(|task| !is_offline(task));
         if instance.on == "all" && has_no_eligible_worker(&instance) {
             instance.reason = None;
         }
-        missing(&instance)
+        first_blocker(&instance)
     };
-    until(client, instance, deadline, connected).await
+    poll_until_settled(client, instance, deadline, blocker_on_connected_workers).await
 }
 
 /// Whether the task's worker is disconnected.
@@ -61,61 +61,65 @@ pub(in crate::commands) fn is_offline(task: &Task) -> bool {
     task.node_state == Some(NodeState::NotConnected)
 }
 
-async fn until(
+async fn poll_until_settled(
     client: &Client,
     mut instance: Instance,
     deadline: Instant,
     find_blocker: fn(&Instance) -> Option<String>,
 ) -> anyhow::Result<Instance> {
-    let name = text(&instance.instance);
-    let wanted = instance.wanted;
+    let name = display_text(&instance.instance);
+    let desired = instance.wanted;
     // The caller's copy may be stale: it may have waited for other instances since reading this one.
     let mut is_fresh = false;
     while let Some(blocker) = find_blocker(&instance) {
         if is_fresh && Instant::now() > deadline {
             check_failed(&instance)?;
-            let why = format!("{name} is not {} yet: {blocker}; see `longshore flow show {name}`", text(&wanted));
-            return Err(Failed::new(Exit::TimedOut, why).into());
+            let message =
+                format!("{name} is not {} yet: {blocker}; see `longshore flow show {name}`", display_text(&desired));
+            return Err(CliError::new(Exit::TimedOut, message).into());
         }
-        instance = if is_fresh { next(client, &instance).await? } else { refresh(client, &instance).await? };
+        instance = if is_fresh { poll(client, &instance).await? } else { refresh(client, &instance).await? };
         is_fresh = true;
-        if instance.wanted != wanted {
-            let why =
-                format!("another command has changed {name}: its desired state is now {}", text(&instance.wanted));
-            return Err(Failed::new(Exit::Conflict, why).into());
+        if instance.wanted != desired {
+            let message = format!(
+                "another command has changed {name}: its desired state is now {}",
+                display_text(&instance.wanted)
+            );
+            return Err(CliError::new(Exit::Conflict, message).into());
         }
     }
     check_failed(&instance).map(|()| instance)
 }
 
 /// Describes the first thing that keeps the instance from being settled. Returns `None` if it is settled.
-fn missing(instance: &Instance) -> Option<String> {
-    let wanted = match instance.wanted {
+fn first_blocker(instance: &Instance) -> Option<String> {
+    let desired = match instance.wanted {
         InstanceState::Paused => TaskState::Paused,
         InstanceState::Stopped => TaskState::Stopped,
         InstanceState::Running | InstanceState::Other => TaskState::Running,
     };
-    let is_open = |task: &&Task| {
-        let counts = task.assigned || wanted == TaskState::Stopped;
-        let is_settled = if awaits_tick(task) { wanted == TaskState::Running } else { task.state.is_final() };
-        counts && task.state != wanted && !is_settled && !has_failed(task)
+    let is_unsettled = |task: &&Task| {
+        let is_relevant = task.assigned || desired == TaskState::Stopped;
+        let is_settled = if awaits_next_run(task) { desired == TaskState::Running } else { task.state.is_final() };
+        is_relevant && task.state != desired && !is_settled && !has_failed(task)
     };
     // Pausing does not wait for work that no worker can take.
-    let ignores_reason = wanted == TaskState::Paused && has_no_eligible_worker(instance);
+    let ignores_reason = desired == TaskState::Paused && has_no_eligible_worker(instance);
     let reason = if ignores_reason { None } else { instance.reason.as_deref() };
-    reason.map(output::plain).or_else(|| instance.tasks.iter().find(is_open).map(describe))
+    reason.map(output::sanitize).or_else(|| instance.tasks.iter().find(is_unsettled).map(describe_task))
 }
 
 /// Whether a scheduled task is waiting for its next run, even if its last run failed.
-fn awaits_tick(task: &Task) -> bool {
+fn awaits_next_run(task: &Task) -> bool {
     let has_next_run = task.schedule.as_ref().is_some_and(|schedule| schedule.next_run.is_some());
     task.state == TaskState::Scheduled || (task.state == TaskState::Failed && has_next_run)
 }
 
 fn has_failed(task: &Task) -> bool {
-    let keeps_failing = task.restarts >= RESTARTS && (task.exit_code != Some(0) || task.health_reason.is_some());
+    let keeps_failing =
+        task.restarts >= FAILURE_RESTART_THRESHOLD && (task.exit_code != Some(0) || task.health_reason.is_some());
     task.assigned
-        && !awaits_tick(task)
+        && !awaits_next_run(task)
         && (task.state == TaskState::Failed || (task.state == TaskState::Pending && keeps_failing))
 }
 
@@ -123,19 +127,24 @@ fn check_failed(instance: &Instance) -> anyhow::Result<()> {
     let tasks = &instance.tasks;
     let failed: Vec<&Task> = tasks.iter().filter(|task| has_failed(task)).collect();
     let Some(first) = failed.first() else { return Ok(()) };
-    let task = text(&first.task);
-    let why = format!(
+    let task = display_text(&first.task);
+    let message = format!(
         "{} of {} tasks have failed: {}; see `longshore task logs {task}`",
         failed.len(),
         tasks.len(),
-        describe(first)
+        describe_task(first)
     );
-    Err(Failed::new(Exit::Failed, why).into())
+    Err(CliError::new(Exit::Failed, message).into())
 }
 
-pub(super) fn describe(task: &Task) -> String {
-    let reason = task.reason.as_ref().map(|reason| format!(" ({})", output::plain(reason))).unwrap_or_default();
-    format!("task {} on '{}' is {}{reason}", text(&task.task), text(&task.node_name), text(&task.state))
+pub(super) fn describe_task(task: &Task) -> String {
+    let reason = task.reason.as_ref().map(|reason| format!(" ({})", output::sanitize(reason))).unwrap_or_default();
+    format!(
+        "task {} on '{}' is {}{reason}",
+        display_text(&task.task),
+        display_text(&task.node_name),
+        display_text(&task.state)
+    )
 }
 
 #[cfg(test)]
@@ -145,17 +154,17 @@ mod tests {
 
     #[test]
     fn waiting_ends_when_tasks_are_ready_complete_or_failed() {
-        let instance = |wanted, states: &[TaskState]| {
-            let task = |state| Task { state, assigned: wanted != InstanceState::Stopped, ..Task::default() };
-            Instance { wanted, tasks: states.iter().copied().map(task).collect(), ..Instance::default() }
+        let instance = |desired, states: &[TaskState]| {
+            let task = |state| Task { state, assigned: desired != InstanceState::Stopped, ..Task::default() };
+            Instance { wanted: desired, tasks: states.iter().copied().map(task).collect(), ..Instance::default() }
         };
-        let ends = |instance: Instance| missing(&instance).is_none().then(|| check_failed(&instance).is_ok());
-        assert_eq!(ends(instance(InstanceState::Running, &[Running, Complete])), Some(true));
-        assert_eq!(ends(instance(InstanceState::Running, &[Running, Failed])), Some(false));
-        assert_eq!(ends(instance(InstanceState::Running, &[Running, Starting])), None);
-        assert_eq!(ends(instance(InstanceState::Stopped, &[Stopping])), None);
-        assert_eq!(ends(instance(InstanceState::Stopped, &[Failed])), Some(true));
+        let outcome = |instance: Instance| first_blocker(&instance).is_none().then(|| check_failed(&instance).is_ok());
+        assert_eq!(outcome(instance(InstanceState::Running, &[Running, Complete])), Some(true));
+        assert_eq!(outcome(instance(InstanceState::Running, &[Running, Failed])), Some(false));
+        assert_eq!(outcome(instance(InstanceState::Running, &[Running, Starting])), None);
+        assert_eq!(outcome(instance(InstanceState::Stopped, &[Stopping])), None);
+        assert_eq!(outcome(instance(InstanceState::Stopped, &[Failed])), Some(true));
         let reason = Some("no worker fits".to_owned());
-        assert_eq!(ends(Instance { reason, ..instance(InstanceState::Running, &[]) }), None);
+        assert_eq!(outcome(Instance { reason, ..instance(InstanceState::Running, &[]) }), None);
     }
 }

@@ -1,15 +1,15 @@
 //! Warnings about an instance: matching workers that got no task, missing topics, and a version that failed before.
 
-use super::text;
+use super::display_text;
 use longshore_api::apps::VersionWarning;
 use longshore_api::instances::{Instance, SkipReason, SkippedWorkers};
 use longshore_api::{Client, apps, topics};
 
 /// Returns the instance's warnings as pairs of heading and text.
 pub(super) fn warnings(instance: &Instance) -> Vec<(&'static str, String)> {
-    let runtime = text(&instance.runtime);
-    let skipped = instance.skipped.iter().map(|group| ("skipped", skipped(group, &runtime)));
-    skipped.chain(version(instance).map(|warning| ("warning", warning))).collect()
+    let runtime = display_text(&instance.runtime);
+    let skipped = instance.skipped.iter().map(|group| ("skipped", describe_skipped(group, &runtime)));
+    skipped.chain(version_warning(instance).map(|warning| ("warning", warning))).collect()
 }
 
 /// Returns the declared topics that do not exist. The API has declarations only for an app's newest version.
@@ -26,14 +26,14 @@ pub(super) async fn missing_topics(client: &Client, instance: &Instance) -> anyh
     Ok(names)
 }
 
-fn skipped(group: &SkippedWorkers, runtime: &str) -> String {
+fn describe_skipped(group: &SkippedWorkers, runtime: &str) -> String {
     let reason = match group.reason {
         SkipReason::NoRuntime if runtime == "troy" => "without the runtime 'troy' (longshore-flow)".to_owned(),
         SkipReason::NoRuntime => format!("without the runtime '{runtime}'"),
         SkipReason::Standby => "on standby".to_owned(),
         other => other.to_string().replace('_', " "),
     };
-    let names: Vec<String> = group.nodes.iter().map(text).collect();
+    let names: Vec<String> = group.nodes.iter().map(display_text).collect();
     let count = group.count;
     let more = match count.saturating_sub(names.len()) {
         0 => String::new(),
@@ -42,15 +42,15 @@ fn skipped(group: &SkippedWorkers, runtime: &str) -> String {
     format!("{count} {reason}: {}{more}", names.join(", "))
 }
 
-fn version(instance: &Instance) -> Option<String> {
-    let what = match instance.version_warning? {
+fn version_warning(instance: &Instance) -> Option<String> {
+    let problem = match instance.version_warning? {
         VersionWarning::RolledBack => "was rolled back",
         _ => "failed in an upgrade",
     };
-    let app = text(&instance.app);
+    let app = display_text(&instance.app);
     let version = &instance.version;
     Some(format!(
-        "version {version} of {app} {what}; select another with `flow start --app-version N` or `flow upgrade --to N`"
+        "version {version} of {app} {problem}; select another with `flow start --app-version N` or `flow upgrade --to N`"
     ))
 }
 
@@ -61,6 +61,6 @@ mod tests {
     #[test]
     fn long_worker_list_is_abbreviated() {
         let group = SkippedWorkers { reason: SkipReason::NotConnected, count: 40, nodes: vec!["a".into(), "b".into()] };
-        assert_eq!(skipped(&group, "exec"), "40 not connected: a, b and 38 more");
+        assert_eq!(describe_skipped(&group, "exec"), "40 not connected: a, b and 38 more");
     }
 }

@@ -2,18 +2,18 @@
 
 use crate::args::kv::Watch;
 use crate::commands::Remote;
-use crate::commands::reconnect::{Reconnect, SILENCE};
-use crate::error::{Exit, Failed};
-use crate::output::{self, Format, plain};
+use crate::commands::reconnect::{Reconnect, STREAM_IDLE_TIMEOUT};
+use crate::error::{CliError, Exit};
+use crate::output::{self, Format, sanitize};
 use longshore_api::watch::{KEYS, WatchEvent, WatchQuery};
 use longshore_api::{ErrorKind, Event};
 use serde::Serialize;
 
 /// The state of a watch that survives reconnects.
 #[derive(Default)]
-struct Progress {
+struct WatchState {
     /// The revision of the last event.
-    last: Option<u64>,
+    last_revision: Option<u64>,
     /// The number of changes printed so far.
     printed: u64,
     reconnect: Reconnect,
@@ -27,33 +27,39 @@ struct JsonLine<'a> {
 }
 
 pub(super) async fn watch(remote: &Remote, args: &Watch) -> anyhow::Result<()> {
-    let mut progress = Progress::default();
-    while let Err(error) = follow(remote, args, &mut progress).await {
-        progress.reconnect.after(remote, error).await?;
+    let mut state = WatchState::default();
+    while let Err(error) = follow(remote, args, &mut state).await {
+        state.reconnect.wait_or_fail(remote, error).await?;
     }
     Ok(())
 }
 
 /// Prints events until `--count` is reached or the connection is lost.
-async fn follow(remote: &Remote, args: &Watch, progress: &mut Progress) -> anyhow::Result<()> {
-    let query =
-        WatchQuery { prefix: args.prefix.clone(), from: args.from, since: progress.last, ..WatchQuery::default() };
-    let mut response = remote.api.call(KEYS, []).query(&query).send().await?.idle_timeout(SILENCE);
-    while !output::is_closed() && args.count.is_none_or(|count| progress.printed < count.max(1)) {
+async fn follow(remote: &Remote, args: &Watch, state: &mut WatchState) -> anyhow::Result<()> {
+    let query = WatchQuery {
+        prefix: args.prefix.clone(),
+        from: args.from,
+        since: state.last_revision,
+        ..WatchQuery::default()
+    };
+    let mut response = remote.api.call(KEYS, []).query(&query).send().await?.idle_timeout(STREAM_IDLE_TIMEOUT);
+    while !output::is_closed() && args.count.is_none_or(|count| state.printed < count.max(1)) {
         let Event { name, id, data } = match response.next().await {
             Ok(Some(event)) => event,
             Err(error) if error.kind() == ErrorKind::Protocol => return Err(error.into()),
             _ => {
-                return Err(
-                    Failed::new(Exit::Unreachable, "the watch has ended: the connection to the API was lost").into()
-                );
+                return Err(CliError::new(
+                    Exit::Unreachable,
+                    "the watch has ended: the connection to the API was lost",
+                )
+                .into());
             }
         };
-        if progress.last.is_none() {
-            output::say(&format!("watching for changes after revision {}", plain(&id)));
+        if state.last_revision.is_none() {
+            output::message(&format!("watching for changes after revision {}", sanitize(&id)));
         }
-        progress.last = id.parse().ok().or(progress.last);
-        progress.reconnect = Reconnect::Connected;
+        state.last_revision = id.parse().ok().or(state.last_revision);
+        state.reconnect = Reconnect::Connected;
         let text = match (name.as_str(), &data) {
             ("put", WatchEvent::Put(entry)) => format!("{id} put {} {}", entry.key, entry.value),
             ("delete", WatchEvent::Delete { key, .. }) => format!("{id} delete {key}"),
@@ -62,9 +68,9 @@ async fn follow(remote: &Remote, args: &Watch, progress: &mut Progress) -> anyho
         };
         match remote.format {
             Format::Json => output::json_line(&JsonLine { data: &data, event: &name })?,
-            _ => output::line(&plain(&text))?,
+            _ => output::line(&sanitize(&text))?,
         }
-        progress.printed += u64::from(name != "gap");
+        state.printed += u64::from(name != "gap");
     }
     Ok(())
 }

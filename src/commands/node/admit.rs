@@ -2,19 +2,19 @@
 
 use crate::args::node::Admit;
 use crate::commands::Remote;
-use crate::error::{Exit, Failed};
-use crate::output::{self, Table, cell, plain};
+use crate::error::{CliError, Exit};
+use crate::output::{self, Table, cell, sanitize};
 use longshore_api::admissions::{self, Admission, AdmissionState};
 use longshore_api::{Consistency, ReadQuery};
 
 /// The maximum number of workers named in the note below `node list`.
-const MAX_NAMED: usize = 10;
+const MAX_LISTED_NAMES: usize = 10;
 
-pub(super) async fn waiting(remote: &Remote) -> anyhow::Result<()> {
+pub(super) async fn list_waiting(remote: &Remote) -> anyhow::Result<()> {
     remote.print(&remote.api.call(admissions::LIST, []).await?, |workers| {
         let mut table = Table::new(&["NAME", "STATE", "REASON", "CREDENTIAL", "ADDRESS", "ID"], remote.wide());
         for Admission { name, state, reason, credential, address, id, .. } in workers {
-            table.row(vec![cell(name), cell(state), cell(reason), cell(credential), cell(address), cell(id)]);
+            table.add_row(vec![cell(name), cell(state), cell(reason), cell(credential), cell(address), cell(id)]);
         }
         table.print()
     })
@@ -22,15 +22,15 @@ pub(super) async fn waiting(remote: &Remote) -> anyhow::Result<()> {
 
 /// Prints a note about workers that await admission, which `node list` omits. Errors are ignored, because older control
 /// nodes lack the route.
-pub(super) async fn mention_waiting(remote: &Remote) {
+pub(super) async fn print_waiting_note(remote: &Remote) {
     let query = ReadQuery { consistency: Consistency::Local };
     let workers = remote.api.call(admissions::LIST, []).query(&query).await.unwrap_or_default();
     let waiting = || workers.iter().filter(|worker| worker.state == AdmissionState::Waiting);
-    let names: Vec<String> = waiting().take(MAX_NAMED).map(|worker| plain(&worker.name)).collect();
+    let names: Vec<String> = waiting().take(MAX_LISTED_NAMES).map(|worker| sanitize(&worker.name)).collect();
     if !names.is_empty() {
         let count = waiting().count();
         let names = names.join(", ");
-        output::say(&format!("{count} waiting for `longshore node admit`: {names}; see `longshore node waiting`"));
+        output::message(&format!("{count} waiting for `longshore node admit`: {names}; see `longshore node waiting`"));
     }
 }
 
@@ -41,14 +41,14 @@ pub(super) async fn admit(remote: &Remote, args: &Admit) -> anyhow::Result<()> {
     let rejected = &result.refused;
     remote.print(&result, |_| {
         if admitted.is_empty() && rejected.is_empty() {
-            output::say("no worker is waiting");
+            output::message("no worker is waiting");
         }
         for worker in admitted {
-            output::say(&format!("admitted {}; it connects at its next attempt", plain(&worker.name)));
+            output::message(&format!("admitted {}; it connects at its next attempt", sanitize(&worker.name)));
         }
         Ok(())
     })?;
     let Some(first) = rejected.first() else { return Ok(()) };
-    let why = format!("{} not admitted; {}: {}", rejected.len(), cell(&first.name), cell(&first.reason));
-    Err(Failed::new(Exit::Conflict, plain(&why)).into())
+    let message = format!("{} not admitted; {}: {}", rejected.len(), cell(&first.name), cell(&first.reason));
+    Err(CliError::new(Exit::Conflict, sanitize(&message)).into())
 }

@@ -2,14 +2,14 @@
 
 use crate::args::node::{Label, Targets};
 use crate::commands::Remote;
-use crate::error::Failed;
-use crate::output::{self, cell, plain};
+use crate::error::CliError;
+use crate::output::{self, cell, sanitize};
 use longshore_api::nodes::{self, Node, NodeSelector, NodeState, NodeUpdate, WantedState};
 use longshore_wire::Labels;
 use std::collections::BTreeMap;
 
 /// Applies an update to the target nodes, and returns the updated nodes.
-pub(super) async fn change(remote: &Remote, targets: &Targets, update: &NodeUpdate) -> anyhow::Result<Vec<Node>> {
+pub(super) async fn update_nodes(remote: &Remote, targets: &Targets, update: &NodeUpdate) -> anyhow::Result<Vec<Node>> {
     if let Some(selector) = targets.selector.clone() {
         return Ok(remote.api.call(nodes::UPDATE_ALL, []).query(&NodeSelector { selector }).body(update).await?);
     }
@@ -29,12 +29,12 @@ pub(super) async fn change(remote: &Remote, targets: &Targets, update: &NodeUpda
 
 /// Runs `node ready` or `node standby`.
 pub(super) async fn set_state(remote: &Remote, targets: &Targets, state: WantedState) -> anyhow::Result<()> {
-    let changed = change(remote, targets, &NodeUpdate { state: Some(state), ..NodeUpdate::default() }).await?;
-    let does = if state == WantedState::Ready { "accepts tasks" } else { "accepts no new tasks" };
+    let changed = update_nodes(remote, targets, &NodeUpdate { state: Some(state), ..NodeUpdate::default() }).await?;
+    let effect = if state == WantedState::Ready { "accepts tasks" } else { "accepts no new tasks" };
     remote.print(&changed, |nodes| {
         for node in nodes {
-            let away = if node.state == NodeState::NotConnected { ", but is not connected" } else { "" };
-            output::say(&format!("{} {does}{away}", plain(&node.name)));
+            let caveat = if node.state == NodeState::NotConnected { ", but is not connected" } else { "" };
+            output::message(&format!("{} {effect}{caveat}", sanitize(&node.name)));
         }
         Ok(())
     })
@@ -44,51 +44,51 @@ pub(super) async fn label(remote: &Remote, args: Label) -> anyhow::Result<()> {
     let Label { mut words, selector } = args;
     let nodes = if selector.is_some() { Vec::new() } else { vec![words.remove(0)] };
     if words.is_empty() {
-        return Err(Failed::usage("no labels given; for example: rack=7 gpu old-").into());
+        return Err(CliError::usage("no labels given; for example: rack=7 gpu old-").into());
     }
-    let labels: BTreeMap<&str, Edit<'_>> = words.iter().map(|word| edit(word)).collect();
+    let labels: BTreeMap<&str, LabelEdit<'_>> = words.iter().map(|word| parse_label_edit(word)).collect();
     let mut update = NodeUpdate::default();
     for (&name, &edit) in &labels {
         match edit {
-            Edit::Set(value) => update.set_label(name, value),
-            Edit::Remove => update.remove_label(name),
+            LabelEdit::Set(value) => update.set_label(name, value),
+            LabelEdit::Remove => update.remove_label(name),
         }
-        if edit == Edit::Set(None) && remote.api.call(nodes::SHOW, [name]).await.is_ok() {
-            let why = format!("{} is a node, not a label; to label several nodes, use --where", plain(name));
-            return Err(Failed::usage(why).into());
+        if edit == LabelEdit::Set(None) && remote.api.call(nodes::SHOW, [name]).await.is_ok() {
+            let reason = format!("{} is a node, not a label; to label several nodes, use --where", sanitize(name));
+            return Err(CliError::usage(reason).into());
         }
     }
-    let changed = change(remote, &Targets { nodes, selector }, &update).await?;
+    let changed = update_nodes(remote, &Targets { nodes, selector }, &update).await?;
     remote.print(&changed, |nodes| {
         for node in nodes {
-            output::say(&format!("{}: {}", plain(&node.name), plain(&cell(&node.labels))));
+            output::message(&format!("{}: {}", sanitize(&node.name), sanitize(&cell(&node.labels))));
         }
-        still_there(nodes, &labels);
+        warn_of_remaining_labels(nodes, &labels);
         Ok(())
     })
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Edit<'a> {
+enum LabelEdit<'a> {
     Set(Option<&'a str>),
     Remove,
 }
 
 /// Parses `rack=7` or `gpu`, which set a label, or `gpu-`, which removes one.
-fn edit(word: &str) -> (&str, Edit<'_>) {
+fn parse_label_edit(word: &str) -> (&str, LabelEdit<'_>) {
     match (word.split_once('='), word.strip_suffix('-')) {
-        (Some((name, value)), _) => (name, Edit::Set(Some(value))),
-        (None, Some(name)) => (name, Edit::Remove),
-        (None, None) => (word, Edit::Set(None)),
+        (Some((name, value)), _) => (name, LabelEdit::Set(Some(value))),
+        (None, Some(name)) => (name, LabelEdit::Remove),
+        (None, None) => (word, LabelEdit::Set(None)),
     }
 }
 
 /// Warns about labels that remain after their removal, because a node's configuration file sets them.
-fn still_there(nodes: &[Node], labels: &BTreeMap<&str, Edit<'_>>) {
-    for (name, _) in labels.iter().filter(|(_, edit)| **edit == Edit::Remove) {
+fn warn_of_remaining_labels(nodes: &[Node], labels: &BTreeMap<&str, LabelEdit<'_>>) {
+    for (name, _) in labels.iter().filter(|(_, edit)| **edit == LabelEdit::Remove) {
         if nodes.iter().any(|node| node.labels.parse::<Labels>().is_ok_and(|labels| labels.get(name).is_some())) {
-            let name = plain(name);
-            output::say(&format!(
+            let name = sanitize(name);
+            output::message(&format!(
                 "the label '{name}' remains on nodes that set it in their own configuration (node.labels)"
             ));
         }
@@ -101,8 +101,8 @@ mod tests {
 
     #[test]
     fn label_edits_are_parsed() {
-        assert_eq!(edit("rack=7-"), ("rack", Edit::Set(Some("7-"))));
-        assert_eq!(edit("gpu"), ("gpu", Edit::Set(None)));
-        assert_eq!(edit("gpu-"), ("gpu", Edit::Remove));
+        assert_eq!(parse_label_edit("rack=7-"), ("rack", LabelEdit::Set(Some("7-"))));
+        assert_eq!(parse_label_edit("gpu"), ("gpu", LabelEdit::Set(None)));
+        assert_eq!(parse_label_edit("gpu-"), ("gpu", LabelEdit::Remove));
     }
 }

@@ -6,10 +6,10 @@ use serde::{Serialize, Serializer};
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 /// The OpenSSH option that tunnels a connection to a worker.
-const PROXY: &str = "-o ProxyCommand='longshore forward --stdio %h %p'";
+const SSH_PROXY_OPTION: &str = "-o ProxyCommand='longshore forward --stdio %h %p'";
 
 /// Names that have a special meaning in Ansible.
-const RESERVED: [&str; 4] = ["all", "ungrouped", "localhost", "_meta"];
+const RESERVED_NAMES: [&str; 4] = ["all", "ungrouped", "localhost", "_meta"];
 
 #[derive(Serialize)]
 pub(super) struct Inventory {
@@ -18,8 +18,8 @@ pub(super) struct Inventory {
 
 #[derive(Serialize)]
 struct Root {
-    hosts: Ordered<Host>,
-    children: Ordered<Group>,
+    hosts: OrderedMap<Host>,
+    children: OrderedMap<Group>,
     vars: Variables,
 }
 
@@ -30,7 +30,7 @@ struct Host {
 
 #[derive(Serialize)]
 struct Group {
-    hosts: Ordered<Empty>,
+    hosts: OrderedMap<Empty>,
 }
 
 #[derive(Serialize)]
@@ -39,9 +39,9 @@ struct Variables {
 }
 
 /// A map that serializes in insertion order, which is the order in which Ansible runs hosts.
-struct Ordered<T>(Vec<(String, T)>);
+struct OrderedMap<T>(Vec<(String, T)>);
 
-impl<T: Serialize> Serialize for Ordered<T> {
+impl<T: Serialize> Serialize for OrderedMap<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.0.iter().map(|(name, value)| (name, value)))
     }
@@ -55,24 +55,24 @@ pub(super) fn inventory(selected: &[Node], all: &[Node]) -> Inventory {
     let workers: Vec<&Node> = all.iter().filter(|node| node.is_worker()).collect();
     // Hosts and groups share one namespace in Ansible's patterns.
     let mut taken: HashSet<String> =
-        workers.iter().map(|node| node.name.clone()).chain(RESERVED.map(str::to_owned)).collect();
-    let group_of = group_names(&workers.iter().flat_map(|node| labels(node)).collect(), &mut taken);
+        workers.iter().map(|node| node.name.clone()).chain(RESERVED_NAMES.map(str::to_owned)).collect();
+    let group_by_label = group_names(&workers.iter().flat_map(|node| labels(node)).collect(), &mut taken);
     // OpenSSH lowercases the host name that it passes to the proxy command.
     let spellings: HashSet<String> = all.iter().map(|node| node.name.clone()).collect();
-    let spellings = counts(spellings.iter().map(|name| name.to_ascii_lowercase()));
+    let spellings = count_occurrences(spellings.iter().map(|name| name.to_ascii_lowercase()));
     let mut hosts = Vec::new();
     let mut groups = Vec::new();
     let mut positions = HashMap::new();
     for node in workers {
         let name = node.name.clone();
-        let is_usable = node.same_name.is_empty() && !RESERVED.contains(&name.as_str());
-        let host = if is_usable { name.clone() } else { unique(format!("{name}-{}", node.short_id), &mut taken) };
+        let is_usable = node.same_name.is_empty() && !RESERVED_NAMES.contains(&name.as_str());
+        let host = if is_usable { name.clone() } else { make_unique(format!("{name}-{}", node.short_id), &mut taken) };
         if !selected.contains(&node.id) {
             continue;
         }
         for label in labels(node) {
             let position = *positions.entry(label).or_insert_with(|| {
-                groups.push((group_of[label].clone(), Group { hosts: Ordered(Vec::new()) }));
+                groups.push((group_by_label[label].clone(), Group { hosts: OrderedMap(Vec::new()) }));
                 groups.len() - 1
             });
             groups[position].1.hosts.0.push((host.clone(), Empty {}));
@@ -80,8 +80,8 @@ pub(super) fn inventory(selected: &[Node], all: &[Node]) -> Inventory {
         let by_name = is_usable && spellings[&name.to_ascii_lowercase()] == 1 && !is_numeric(&name);
         hosts.push((host, Host { ansible_host: if by_name { name } else { node.id.clone() } }));
     }
-    let vars = Variables { ansible_ssh_common_args: PROXY };
-    Inventory { all: Root { hosts: Ordered(hosts), children: Ordered(groups), vars } }
+    let vars = Variables { ansible_ssh_common_args: SSH_PROXY_OPTION };
+    Inventory { all: Root { hosts: OrderedMap(hosts), children: OrderedMap(groups), vars } }
 }
 
 fn labels(node: &Node) -> impl Iterator<Item = &str> {
@@ -98,23 +98,24 @@ fn is_numeric(name: &str) -> bool {
 /// Maps each label to a group name. Labels whose names would collide are escaped instead, so that a play never runs on
 /// the hosts of another label.
 fn group_names<'a>(labels: &BTreeSet<&'a str>, taken: &mut HashSet<String>) -> HashMap<&'a str, String> {
-    let short = |label: &str| identifier(label, |_| "_".to_owned());
-    let uses = counts(labels.iter().map(|label| short(label)));
+    let short = |label: &str| to_identifier(label, |_| "_".to_owned());
+    let uses = count_occurrences(labels.iter().map(|label| short(label)));
     let group = |label: &&'a str| {
-        let name = if uses[&short(label)] == 1 { short(label) } else { identifier(label, spell) };
-        (*label, unique(if taken.contains(&name) { format!("label_{name}") } else { name }, taken))
+        let name = if uses[&short(label)] == 1 { short(label) } else { to_identifier(label, escape_char) };
+        (*label, make_unique(if taken.contains(&name) { format!("label_{name}") } else { name }, taken))
     };
     labels.iter().map(group).collect()
 }
 
 /// Converts a label to a valid Ansible group name, which has only letters, digits and `_`.
-fn identifier(label: &str, replace: fn(char) -> String) -> String {
-    let convert = |letter: char| if letter.is_ascii_alphanumeric() { letter.to_string() } else { replace(letter) };
+fn to_identifier(label: &str, replace: fn(char) -> String) -> String {
+    let convert =
+        |character: char| if character.is_ascii_alphanumeric() { character.to_string() } else { replace(character) };
     let name: String = label.chars().map(convert).collect();
-    if name.starts_with(|letter: char| letter.is_ascii_digit()) { format!("_{name}") } else { name }
+    if name.starts_with(|character: char| character.is_ascii_digit()) { format!("_{name}") } else { name }
 }
 
-fn spell(character: char) -> String {
+fn escape_char(character: char) -> String {
     match character {
         '_' => "_".to_owned(),
         '=' => "_eq_".to_owned(),
@@ -122,14 +123,14 @@ fn spell(character: char) -> String {
     }
 }
 
-fn unique(mut name: String, taken: &mut HashSet<String>) -> String {
+fn make_unique(mut name: String, taken: &mut HashSet<String>) -> String {
     while !taken.insert(name.clone()) {
         name.push('_');
     }
     name
 }
 
-fn counts(names: impl Iterator<Item = String>) -> HashMap<String, usize> {
+fn count_occurrences(names: impl Iterator<Item = String>) -> HashMap<String, usize> {
     let mut counts = HashMap::new();
     for name in names {
         *counts.entry(name).or_default() += 1;

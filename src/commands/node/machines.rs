@@ -18,14 +18,14 @@ pub(super) fn rows(nodes: &[Node]) -> Vec<(Option<&Node>, &Node)> {
 
 /// A node for `node show`, with the fields of its other role as `control_id`, `control_state` and so on.
 #[derive(Serialize)]
-pub(super) struct Flattened {
+pub(super) struct FlattenedNode {
     #[serde(flatten)]
     node: Node,
     #[serde(flatten)]
     other: BTreeMap<String, String>,
 }
 
-pub(super) fn flattened(node: &Node) -> Flattened {
+pub(super) fn flatten(node: &Node) -> FlattenedNode {
     let mut node = node.clone();
     let mut other = BTreeMap::new();
     if let Some(OtherRole { role, id, short_id, state }) = node.other_role.take() {
@@ -33,7 +33,7 @@ pub(super) fn flattened(node: &Node) -> Flattened {
         let fields = [("id", id), ("short_id", short_id.to_string()), ("state", state.to_string())];
         other.extend(fields.map(|(field, value)| (format!("{role}_{field}"), value)));
     }
-    Flattened { node, other }
+    FlattenedNode { node, other }
 }
 
 #[cfg(test)]

@@ -3,10 +3,10 @@
 
 use crate::args::topic::Append;
 use crate::commands::Remote;
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::output;
 use longshore_api::topics::{self, AppendQuery, Appended, NewRecord};
-use longshore_wire::topic::{MAX_BATCH, MAX_BATCH_BYTES};
+use longshore_wire::topic::{MAX_BATCH_BYTES, MAX_BATCH_RECORDS};
 use longshore_wire::{Code, Failure};
 use std::io::{self, BufRead, Read as _};
 use std::os::unix::ffi::OsStringExt as _;
@@ -15,9 +15,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
 /// How long a batch waits for more lines.
-const LINGER: Duration = Duration::from_millis(200);
+const BATCH_LINGER: Duration = Duration::from_millis(200);
 /// The number of lines that are read ahead. Each line may be up to 1 MiB.
-const READ_AHEAD: usize = 128;
+const READ_AHEAD_LINES: usize = 128;
 /// The maximum number of offset ranges in the summary. Without it, endless input that interleaves with other writers
 /// would grow the list without bound.
 const MAX_RANGES: usize = 4096;
@@ -30,7 +30,7 @@ pub(super) async fn append(remote: &Remote, Append { topic, text, key }: Append)
     if text != "-" {
         total = remote.api.call(topics::APPEND, [&total.topic]).query(&query).bytes(text.into_vec()).await?;
     } else if let Err(error) = append_lines(remote, &query, &mut total).await {
-        output::say(&format!("{} lines were acknowledged before this error:", total.count));
+        output::message(&format!("{} lines were acknowledged before this error:", total.count));
         return Err(error);
     }
     remote.print(&total, |Appended { partition, offset, count, .. }| match count {
@@ -42,24 +42,24 @@ pub(super) async fn append(remote: &Remote, Append { topic, text, key }: Append)
 async fn append_lines(remote: &Remote, query: &AppendQuery, total: &mut Appended) -> anyhow::Result<()> {
     // Fail on an unknown topic before waiting for input.
     remote.api.call(topics::SHOW, [&total.topic]).await?;
-    let (sender, mut lines) = mpsc::channel(READ_AHEAD);
+    let (sender, mut lines) = mpsc::channel(READ_AHEAD_LINES);
     // Use a plain thread: at exit, the runtime would wait for a blocking task that is stuck in a read.
     std::thread::spawn(move || read_lines(&sender).or_else(|error| sender.blocking_send(Err(error))));
-    let size = |line: &[u8]| line.len() + query.key.as_ref().map_or(0, String::len);
+    let record_size = |line: &[u8]| line.len() + query.key.as_ref().map_or(0, String::len);
     let mut next = lines.recv().await.transpose()?;
     while next.is_some() {
         let mut batch = Vec::new();
         let mut bytes = 0;
-        let deadline = Instant::now() + LINGER;
-        while batch.len() < MAX_BATCH
-            && let Some(line) = next.take_if(|line| batch.is_empty() || bytes + size(line) <= MAX_BATCH_BYTES)
+        let deadline = Instant::now() + BATCH_LINGER;
+        while batch.len() < MAX_BATCH_RECORDS
+            && let Some(line) = next.take_if(|line| batch.is_empty() || bytes + record_size(line) <= MAX_BATCH_BYTES)
         {
-            bytes += size(&line);
+            bytes += record_size(&line);
             batch.push(NewRecord::new(line));
             next = timeout_at(deadline, lines.recv()).await.ok().flatten().transpose()?;
         }
         let appended = remote.api.append(&total.topic, &batch).query(query).await?;
-        add(total, appended);
+        add_to_total(total, appended);
         if next.is_none() {
             next = lines.recv().await.transpose()?;
         }
@@ -67,15 +67,15 @@ async fn append_lines(remote: &Remote, query: &AppendQuery, total: &mut Appended
     Ok(())
 }
 
-fn add(total: &mut Appended, batch: Appended) {
+fn add_to_total(total: &mut Appended, batch: Appended) {
     if total.count == 0 {
         total.partition = batch.partition;
         total.offset = batch.offset;
     }
     total.count += batch.count;
     for range in batch.ranges {
-        match total.ranges.iter_mut().rfind(|known| known.partition == range.partition) {
-            Some(known) if known.offset + known.count == range.offset => known.count += range.count,
+        match total.ranges.iter_mut().rfind(|last| last.partition == range.partition) {
+            Some(last) if last.offset + last.count == range.offset => last.count += range.count,
             _ => total.ranges.push(range),
         }
     }
@@ -94,7 +94,7 @@ fn read_lines(sender: &mpsc::Sender<Line>) -> anyhow::Result<()> {
             // UTF-16 text has a zero byte in every line ending, so input without one is binary data.
             if bytes.contains(&0) {
                 let text = longshore_input::decode(&bytes)
-                    .map_err(|error| Failed::usage(format!("cannot read standard input: {error}")))?;
+                    .map_err(|error| CliError::usage(format!("cannot read standard input: {error}")))?;
                 bytes = text.into_bytes();
             }
             input = Box::new(io::Cursor::new(bytes));
@@ -111,7 +111,7 @@ fn read_lines(sender: &mpsc::Sender<Line>) -> anyhow::Result<()> {
         }
         if line.len() > MAX_BATCH_BYTES {
             let message = format!("line {number} is too large: the limit of a record is {MAX_BATCH_BYTES} bytes");
-            return Err(Failed::from(Failure::new(Code::TooLarge, message)).into());
+            return Err(CliError::from(Failure::new(Code::TooLarge, message)).into());
         }
         sender.blocking_send(Ok(line))?;
     }

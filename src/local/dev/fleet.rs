@@ -2,10 +2,10 @@
 
 use super::secrets;
 use crate::args::apply::Apply;
-use crate::args::flow::Waves;
+use crate::args::flow::RolloutOptions;
 use crate::args::local::Dev;
 use crate::commands::Remote;
-use crate::commands::apply::{Apps, File, apply};
+use crate::commands::apply::{ApplyFile, Apps, apply};
 use crate::output::{self, Format};
 use longshore_api::Client;
 use longshore_api::nodes::{self, NodeQuery};
@@ -15,12 +15,17 @@ use std::collections::BTreeSet;
 
 /// Applies the file and returns the names of its instances. Selectors that match no worker are dropped, and missing
 /// topics and secrets are created.
-pub(super) async fn launch(client: &Client, args: &Dev, mut file: File, apps: Apps) -> anyhow::Result<Vec<String>> {
+pub(super) async fn launch(
+    client: &Client,
+    args: &Dev,
+    mut file: ApplyFile,
+    apps: Apps,
+) -> anyhow::Result<Vec<String>> {
     for (name, flow) in file.flows.iter_mut().filter(|(_, flow)| !flow.selector.get_ref().is_empty()) {
         let query = NodeQuery { selector: Some(flow.selector.get_ref().clone()), ..NodeQuery::default() };
         if !client.call(nodes::LIST, []).query(&query).await?.iter().any(nodes::Node::is_worker) {
-            let selector = output::plain(&std::mem::take(flow.selector.get_mut()));
-            output::say(&format!(
+            let selector = output::sanitize(&std::mem::take(flow.selector.get_mut()));
+            output::message(&format!(
                 "No worker matches `{selector}`, so {name} may run on any worker; use --label to set labels."
             ));
         }
@@ -28,17 +33,17 @@ pub(super) async fn launch(client: &Client, args: &Dev, mut file: File, apps: Ap
     let declared: BTreeSet<&String> = apps.flows().flat_map(|(_, flow)| &flow.topics).collect();
     for topic in declared.into_iter().filter(|topic| *topic != EVENTS && !file.topics.contains_key(*topic)) {
         client.call(topics::CREATE, [topic]).body(&NewTopic::default()).await?;
-        output::say(&format!("Topic {topic} is ready; a real cluster needs [topics.{topic}] in the file."));
+        output::message(&format!("Topic {topic} is ready; a real cluster needs [topics.{topic}] in the file."));
     }
     let declared = apps
         .flows()
-        .flat_map(|(app, flow)| secrets::declared(app, &flow.secrets, flow.settings.registry_login.as_ref()));
+        .flat_map(|(app, flow)| secrets::declared_secrets(app, &flow.secrets, flow.settings.registry_login.as_ref()));
     secrets::put(client, args, declared.collect()).await?;
-    let mut waves = Waves::default();
+    let mut waves = RolloutOptions::default();
     waves.batch = Some("100%".to_owned());
     waves.detach = true;
     let remote = Remote { api: client.clone(), format: Format::Table };
     apply(&remote, &file, apps, &Apply { prune: file.name.is_some(), waves, ..Apply::default() }).await?;
-    output::say("Task output:");
+    output::message("Task output:");
     Ok(file.flows.into_keys().collect())
 }

@@ -2,7 +2,7 @@
 
 use crate::args::local::Dev;
 use crate::commands::task::logs::{Layout, print};
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::legacy::has_no_eligible_worker;
 use crate::output;
 use futures_util::future::try_join_all;
@@ -14,31 +14,31 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Interval between checks of the task states.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Prints task output indefinitely or, with `--once`, until all tasks have exited.
 pub(super) async fn follow(client: &Client, instances: &[String], args: &Dev) -> anyhow::Result<()> {
     if instances.is_empty() && !args.once {
         return std::future::pending().await;
     }
-    let layout = if instances.len() > 1 { Layout::Tasks } else { Layout::Named };
-    let codes = try_join_all(instances.iter().map(|instance| follow_one(client, instance, layout, args))).await?;
+    let layout = if instances.len() > 1 { Layout::TaskPrefix } else { Layout::WorkerPrefix };
+    let codes = try_join_all(instances.iter().map(|instance| follow_instance(client, instance, layout, args))).await?;
     match codes.into_iter().find(|code| *code != 0) {
-        Some(code) => Err(Failed::with_code(code).into()),
+        Some(code) => Err(CliError::with_code(code).into()),
         None => Ok(()),
     }
 }
 
-async fn follow_one(client: &Client, instance: &str, layout: Layout, args: &Dev) -> anyhow::Result<u8> {
+async fn follow_instance(client: &Client, instance: &str, layout: Layout, args: &Dev) -> anyhow::Result<u8> {
     let follow = Some(if args.once { LogFollow::ToEnd } else { LogFollow::Forever });
     let logs =
         client.call(logs::INSTANCE, [instance]).query(&LogQuery { follow, ..LogQuery::default() }).send().await?;
-    let (_, code) = tokio::try_join!(print(logs, layout), watch(client, instance, layout, args))?;
+    let (_, code) = tokio::try_join!(print(logs, layout), watch_tasks(client, instance, layout, args))?;
     Ok(code)
 }
 
 /// Reports why tasks are pending or have failed. With `--once`, returns their exit code when they have exited.
-async fn watch(client: &Client, instance: &str, layout: Layout, args: &Dev) -> anyhow::Result<u8> {
+async fn watch_tasks(client: &Client, instance: &str, layout: Layout, args: &Dev) -> anyhow::Result<u8> {
     let mut last_messages = BTreeMap::new();
     let mut reported_unplaced = false;
     loop {
@@ -50,7 +50,7 @@ async fn watch(client: &Client, instance: &str, layout: Layout, args: &Dev) -> a
             && !reported_unplaced
         {
             reported_unplaced = true;
-            output::say(&format!("{instance} lacks workers: {}; see --workers", output::plain(reason)));
+            output::message(&format!("{instance} lacks workers: {}; see --workers", output::sanitize(reason)));
         }
         for task in &tasks {
             let message = match task.state {
@@ -59,8 +59,8 @@ async fn watch(client: &Client, instance: &str, layout: Layout, args: &Dev) -> a
             };
             let previous = last_messages.insert(node_name(task), message.to_owned()).unwrap_or_default();
             if previous != message && !message.is_empty() {
-                let name = if layout == Layout::Tasks { output::plain(&task.task) } else { node_name(task) };
-                output::say(&format!("{name}: {}", output::plain(message)));
+                let name = if layout == Layout::TaskPrefix { output::sanitize(&task.task) } else { node_name(task) };
+                output::message(&format!("{name}: {}", output::sanitize(message)));
             }
         }
         if !args.once && output::is_closed() {
@@ -68,22 +68,22 @@ async fn watch(client: &Client, instance: &str, layout: Layout, args: &Dev) -> a
         }
         // Do not wait for tasks that no worker is eligible for, but count them as a failure.
         if args.once
-            && let Some(code) = ended(&tasks, tasks.len() + if unplaced.is_some() { 0 } else { pending })
+            && let Some(code) = combined_exit_code(&tasks, tasks.len() + if unplaced.is_some() { 0 } else { pending })
         {
             return Ok(if code == 0 { u8::from(pending > 0 && args.workers > 0) } else { code });
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the name of the task's node, or its id if it has no name.
 fn node_name(task: &Task) -> String {
-    output::plain(task.node_name.as_ref().unwrap_or(&task.node))
+    output::sanitize(task.node_name.as_ref().unwrap_or(&task.node))
 }
 
 /// Returns the first non-zero exit code, or 0, once at least `expected_count` tasks exist and all have exited.
-fn ended(tasks: &[Task], wanted: usize) -> Option<u8> {
-    if tasks.len() < wanted || !tasks.iter().all(|task| task.state.is_final()) {
+fn combined_exit_code(tasks: &[Task], expected_count: usize) -> Option<u8> {
+    if tasks.len() < expected_count || !tasks.iter().all(|task| task.state.is_final()) {
         return None;
     }
     Some(tasks.iter().map(exit_code).find(|code| *code != 0).unwrap_or_default())
@@ -105,10 +105,10 @@ mod tests {
     #[test]
     fn combined_exit_code_is_the_first_failure_once_all_tasks_exit() {
         let task = |state, exit_code| Task { state, exit_code, ..Task::default() };
-        assert_eq!(ended(&[task(Stopped, Some(0))], 2), None);
-        assert_eq!(ended(&[task(Stopped, Some(0)), task(Running, None)], 2), None);
-        assert_eq!(ended(&[task(Stopped, Some(0)), task(Failed, Some(3))], 2), Some(3));
-        assert_eq!(ended(&[task(Failed, None)], 1), Some(1));
-        assert_eq!(ended(&[task(Stopped, None)], 1), Some(0));
+        assert_eq!(combined_exit_code(&[task(Stopped, Some(0))], 2), None);
+        assert_eq!(combined_exit_code(&[task(Stopped, Some(0)), task(Running, None)], 2), None);
+        assert_eq!(combined_exit_code(&[task(Stopped, Some(0)), task(Failed, Some(3))], 2), Some(3));
+        assert_eq!(combined_exit_code(&[task(Failed, None)], 1), Some(1));
+        assert_eq!(combined_exit_code(&[task(Stopped, None)], 1), Some(0));
     }
 }

@@ -1,7 +1,7 @@
 //! The nodes of `longshore dev`. All run in this process and connect to each other over loopback sockets.
 
 use crate::args::local::Dev;
-use crate::run::{RELEASE, make_folder};
+use crate::run::{RELEASE, create_private_dir};
 use crate::running;
 use anyhow::Context as _;
 use futures_util::FutureExt as _;
@@ -12,7 +12,7 @@ use longshore_transport::{
     Admission, Backoff, ClientTls, ClientTlsOptions, DialOptions, ListenOptions, Secret, ServerTls, SessionOptions,
     make_verifier,
 };
-use longshore_upgrade::Upgrades;
+use longshore_upgrade::Upgrader;
 use longshore_wire::credential::MIN_ITERATIONS;
 use longshore_wire::uri::{DEFAULT_WS_PATH, TlsVerify};
 use longshore_wire::{ClusterUri, Labels, Role, Transport};
@@ -27,15 +27,15 @@ use tempfile::TempDir;
 use tokio::task::JoinSet;
 
 /// The in-memory file system on Linux.
-const MEMORY: &str = "/dev/shm";
-const CLUSTER: &str = "dev";
+const SHM_DIR: &str = "/dev/shm";
+const CLUSTER_NAME: &str = "dev";
 /// Number of voting control nodes, the same as in a real cluster.
-const VOTERS: u32 = 3;
+const VOTER_COUNT: u32 = 3;
 /// Maximum number of worker and client sessions per control node.
 const MAX_SESSIONS: usize = 1000;
 
 /// A running dev cluster.
-pub(super) struct Nodes {
+pub(super) struct DevCluster {
     controls: Vec<ControlNode>,
     workers: Vec<Worker>,
     /// API address of the first control node.
@@ -43,49 +43,50 @@ pub(super) struct Nodes {
     /// Whether CLI commands can discover the cluster without `--api`.
     announced: bool,
     /// The temporary data directory, which is deleted on drop.
-    _temporary: Option<TempDir>,
+    _temp_dir: Option<TempDir>,
 }
 
-impl Nodes {
+impl DevCluster {
     /// Starts all nodes. They may not be connected yet.
     pub(super) async fn start(args: &Dev) -> anyhow::Result<Self> {
-        let temporary = if args.data.is_none() { Some(temporary(args)?) } else { None };
-        let folder = match (&args.data, &temporary) {
+        let temp_dir = if args.data.is_none() { Some(create_temp_dir(args)?) } else { None };
+        let directory = match (&args.data, &temp_dir) {
             (Some(dir), _) => std::path::absolute(dir)?,
             (None, dir) => dir.as_ref().expect("created above if --data is not set").path().to_owned(),
         };
         // This also creates the parent directory, with a mode that lets apps traverse it to the workers' directories.
-        make_folder(&folder.join("control-1"))?;
+        create_private_dir(&directory.join("control-1"))?;
         let controls = (1..=args.control).map(|number| format!("control-{number}"));
         for node in controls.chain((1..=args.workers).map(|number| format!("worker-{number}"))) {
-            longshore_migrate::data_folder(&folder.join(node))?;
+            longshore_migrate::migrate_data_dir(&directory.join(node))?;
         }
-        let plan = Plan::new(args, folder)?;
-        let api = format!("unix://{}", plan.socket(1).display());
-        let mut nodes =
-            Self { controls: Vec::new(), workers: Vec::new(), api, announced: false, _temporary: temporary };
-        if let Err(error) = nodes.fill(args, &plan).await {
-            nodes.stop(crate::run::STOP_DEADLINE).await;
+        let config = DevConfig::new(args, directory)?;
+        let api = format!("unix://{}", config.api_socket(1).display());
+        let mut nodes = Self { controls: Vec::new(), workers: Vec::new(), api, announced: false, _temp_dir: temp_dir };
+        if let Err(error) = nodes.start_nodes(args, &config).await {
+            nodes.stop(crate::run::SHUTDOWN_TIMEOUT).await;
             return Err(error);
         }
         Ok(nodes)
     }
 
-    async fn fill(&mut self, args: &Dev, plan: &Plan) -> anyhow::Result<()> {
-        let mut known = Vec::new();
+    async fn start_nodes(&mut self, args: &Dev, config: &DevConfig) -> anyhow::Result<()> {
+        let mut seed_uris = Vec::new();
         for number in 1..=args.control {
-            let options = plan.control(number, &known)?;
+            let options = config.control_options(number, &seed_uris)?;
             let control = ControlNode::start(options).await.with_context(|| format!("control-{number}"))?;
-            known.extend(control.listen_addresses().iter().map(|(transport, address)| uri(*transport, *address)));
+            seed_uris.extend(
+                control.listen_addresses().iter().map(|(transport, address)| cluster_uri(*transport, *address)),
+            );
             if number == 1 {
-                plan.mark_founded()?;
-                self.announced =
-                    running::announce(&control) & running::announce_dev(control.node_id(), &plan.socket(1));
+                config.mark_bootstrapped()?;
+                self.announced = running::announce_control(&control)
+                    & running::announce_dev(control.node_id(), &config.api_socket(1));
             }
             self.controls.push(control);
         }
         for number in 1..=args.workers {
-            let options = plan.worker(number, &known)?;
+            let options = config.worker_options(number, &seed_uris)?;
             self.workers.push(Worker::start(options).await.with_context(|| format!("worker-{number}"))?);
         }
         Ok(())
@@ -131,13 +132,13 @@ impl Nodes {
 }
 
 /// Creates the temporary data directory of the cluster.
-fn temporary(args: &Dev) -> anyhow::Result<TempDir> {
-    let parent = if args.memory { PathBuf::from(MEMORY) } else { std::env::temp_dir() };
+fn create_temp_dir(args: &Dev) -> anyhow::Result<TempDir> {
+    let parent = if args.memory { PathBuf::from(SHM_DIR) } else { std::env::temp_dir() };
     let result = tempfile::Builder::new().prefix("longshore-dev-").tempdir_in(&parent);
     result.with_context(|| format!("cannot create a temporary directory in {}", parent.display()))
 }
 
-fn uri(transport: Transport, address: SocketAddr) -> ClusterUri {
+fn cluster_uri(transport: Transport, address: SocketAddr) -> ClusterUri {
     ClusterUri {
         host: address.ip().to_string(),
         port: Some(address.port()),
@@ -148,42 +149,42 @@ fn uri(transport: Transport, address: SocketAddr) -> ClusterUri {
 }
 
 /// The settings that all dev nodes share.
-struct Plan {
-    folder: PathBuf,
+struct DevConfig {
+    dir: PathBuf,
     transport: Transport,
-    control: Secret,
-    worker: Secret,
-    founded: bool,
+    control_secret: Secret,
+    worker_secret: Secret,
+    bootstrapped: bool,
 }
 
-impl Plan {
-    fn new(args: &Dev, folder: PathBuf) -> anyhow::Result<Self> {
+impl DevConfig {
+    fn new(args: &Dev, dir: PathBuf) -> anyhow::Result<Self> {
         Ok(Self {
             transport: args.transport,
-            control: secret(&folder.join("control.secret"))?,
-            worker: secret(&folder.join("worker.secret"))?,
-            founded: folder.join(FOUNDED).exists(),
-            folder,
+            control_secret: load_or_create_secret(&dir.join("control.secret"))?,
+            worker_secret: load_or_create_secret(&dir.join("worker.secret"))?,
+            bootstrapped: dir.join(BOOTSTRAP_MARKER_FILE).exists(),
+            dir,
         })
     }
 
     /// Records that the cluster exists, so that the next start does not bootstrap another one.
-    fn mark_founded(&self) -> anyhow::Result<()> {
-        let path = self.folder.join(FOUNDED);
+    fn mark_bootstrapped(&self) -> anyhow::Result<()> {
+        let path = self.dir.join(BOOTSTRAP_MARKER_FILE);
         std::fs::write(&path, "").with_context(|| format!("cannot write {}", path.display()))
     }
 
-    fn socket(&self, number: u8) -> PathBuf {
-        self.folder.join(format!("api-{number}.sock"))
+    fn api_socket(&self, number: u8) -> PathBuf {
+        self.dir.join(format!("api-{number}.sock"))
     }
 
-    fn control(&self, number: u8, known: &[ClusterUri]) -> anyhow::Result<longshore_control::Options> {
-        let bootstrap = (number == 1 && !self.founded).then(|| Bootstrap {
-            verifiers: [(&self.control, Role::Control), (&self.worker, Role::Worker)]
+    fn control_options(&self, number: u8, seed_uris: &[ClusterUri]) -> anyhow::Result<longshore_control::Options> {
+        let bootstrap = (number == 1 && !self.bootstrapped).then(|| Bootstrap {
+            verifiers: [(&self.control_secret, Role::Control), (&self.worker_secret, Role::Worker)]
                 // A generated secret has enough entropy that the minimum iteration count suffices.
                 .map(|(secret, role)| make_verifier(secret, role.name(), role, MIN_ITERATIONS))
                 .to_vec(),
-            voters: VOTERS,
+            voters: VOTER_COUNT,
             force: false,
         });
         let encrypted = self.transport.is_encrypted();
@@ -197,40 +198,40 @@ impl Plan {
         };
         Ok(longshore_control::Options {
             node_name: format!("control-{number}"),
-            data_dir: self.folder.join(format!("control-{number}")),
-            disk_low: 0,
-            cluster: CLUSTER.to_owned(),
+            data_dir: self.dir.join(format!("control-{number}")),
+            min_free_disk_bytes: 0,
+            cluster: CLUSTER_NAME.to_owned(),
             bootstrap,
-            discovery: known.to_vec(),
+            discovery: seed_uris.to_vec(),
             resolver: ResolverOptions::default(),
-            secret: self.control.clone(),
+            secret: self.control_secret.clone(),
             credential: Role::Control.name().to_owned(),
             listen: vec![Listen { options, advertise: None }],
             dial: dial_options()?,
-            api: vec![ApiListen::Unix(self.socket(number)), ApiListen::Tcp((Ipv4Addr::LOCALHOST, 0).into())],
+            api: vec![ApiListen::Unix(self.api_socket(number)), ApiListen::Tcp((Ipv4Addr::LOCALHOST, 0).into())],
             api_tls: None,
             max_sessions: MAX_SESSIONS,
             timers: Timers::default(),
             release: RELEASE.to_owned(),
             feature_level: None,
             snapshots: None,
-            upgrades: UPGRADES,
+            upgrades: UPGRADES_DISABLED,
         })
     }
 
-    fn worker(&self, number: u8, known: &[ClusterUri]) -> anyhow::Result<longshore_worker::Options> {
-        let files = self.folder.join(format!("files-{number}"));
+    fn worker_options(&self, number: u8, seed_uris: &[ClusterUri]) -> anyhow::Result<longshore_worker::Options> {
+        let files = self.dir.join(format!("files-{number}"));
         std::fs::create_dir_all(&files).with_context(|| format!("cannot create {}", files.display()))?;
         Ok(longshore_worker::Options {
             name: format!("worker-{number}"),
-            data_dir: self.folder.join(format!("worker-{number}")),
-            cluster: CLUSTER.to_owned(),
+            data_dir: self.dir.join(format!("worker-{number}")),
+            cluster: CLUSTER_NAME.to_owned(),
             labels: Labels::default(),
             ephemeral: false,
             listen: Vec::new(),
-            discovery: known.to_vec(),
+            discovery: seed_uris.to_vec(),
             resolver: ResolverOptions::default(),
-            secret: self.worker.clone(),
+            secret: self.worker_secret.clone(),
             credential: Role::Worker.name().to_owned(),
             dial: dial_options()?,
             users: Vec::new(),
@@ -244,17 +245,17 @@ impl Plan {
             session: SessionOptions::default(),
             backoff: Backoff::default(),
             release: RELEASE.to_owned(),
-            upgrades: UPGRADES,
+            upgrades: UPGRADES_DISABLED,
             on_stop: OnStop::StopTasks,
         })
     }
 }
 
 /// Upgrades are disabled, because all nodes share one foreground process.
-const UPGRADES: Upgrades = Upgrades::refused("it is part of `longshore dev`");
+const UPGRADES_DISABLED: Upgrader = Upgrader::disabled("it is part of `longshore dev`");
 
 /// Name of the empty marker file that shows that the cluster in this directory has been bootstrapped.
-const FOUNDED: &str = "founded";
+const BOOTSTRAP_MARKER_FILE: &str = "founded";
 
 fn dial_options() -> anyhow::Result<DialOptions> {
     let options = ClientTlsOptions { verify: TlsVerify::Binding, ca_file: None, pin_file: None };
@@ -262,7 +263,7 @@ fn dial_options() -> anyhow::Result<DialOptions> {
 }
 
 /// Loads the secret from a previous run, or generates and stores a new one.
-fn secret(path: &Path) -> anyhow::Result<Secret> {
+fn load_or_create_secret(path: &Path) -> anyhow::Result<Secret> {
     if path.exists() {
         return Ok(Secret::from_file(path)?);
     }

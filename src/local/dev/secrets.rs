@@ -2,7 +2,7 @@
 
 use crate::args::local::Dev;
 use crate::commands::secret::read_file;
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::output;
 use longshore_api::{Client, secrets};
 use std::collections::BTreeSet;
@@ -11,37 +11,42 @@ use ulid::Ulid;
 
 /// A secret that a flow declares.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Declared {
+pub(super) struct DeclaredSecret {
     app: String,
     name: String,
     /// Whether the secret is a registry login, which a random value cannot substitute for.
     is_login: bool,
 }
 
-pub(super) fn declared<'a>(
+pub(super) fn declared_secrets<'a>(
     app: &str,
     names: impl IntoIterator<Item = &'a String>,
     login: Option<&String>,
-) -> Vec<Declared> {
-    let secret = |name: &String| Declared { app: app.to_owned(), name: name.clone(), is_login: Some(name) == login };
+) -> Vec<DeclaredSecret> {
+    let secret =
+        |name: &String| DeclaredSecret { app: app.to_owned(), name: name.clone(), is_login: Some(name) == login };
     names.into_iter().map(secret).chain(login.map(secret)).collect()
 }
 
 /// Stores the values from `--secret`, and a random value for every other secret that has none from a previous run.
-pub(super) async fn put(client: &Client, args: &Dev, declared: BTreeSet<Declared>) -> anyhow::Result<()> {
-    let names =
-        |key: &String, secret: &Declared| *key == secret.name || *key == format!("{}/{}", secret.app, secret.name);
-    if let Some((key, _)) = args.secrets.iter().find(|(key, _)| !declared.iter().any(|secret| names(key, secret))) {
-        return Err(Failed::usage(format!("--secret: no flow declares the secret '{}'", output::plain(key))).into());
+pub(super) async fn put(client: &Client, args: &Dev, declared: BTreeSet<DeclaredSecret>) -> anyhow::Result<()> {
+    let matches_key = |key: &String, secret: &DeclaredSecret| {
+        *key == secret.name || *key == format!("{}/{}", secret.app, secret.name)
+    };
+    if let Some((key, _)) = args.secrets.iter().find(|(key, _)| !declared.iter().any(|secret| matches_key(key, secret)))
+    {
+        return Err(
+            CliError::usage(format!("--secret: no flow declares the secret '{}'", output::sanitize(key))).into()
+        );
     }
     let stored = client.call(secrets::LIST, []).await?;
     for secret in &declared {
-        let Declared { app, name, is_login } = secret;
-        let value = match args.secrets.iter().rfind(|(key, _)| names(key, secret)) {
+        let DeclaredSecret { app, name, is_login } = secret;
+        let value = match args.secrets.iter().rfind(|(key, _)| matches_key(key, secret)) {
             Some((_, file)) => read_file(Path::new(file))?,
             None if *is_login || stored.iter().any(|entry| entry.app == *app && entry.name == *name) => continue,
             None => {
-                output::say(&format!(
+                output::message(&format!(
                     "Secret {app}/{name} has a random value; use --secret {name}=FILE to set your own."
                 ));
                 Ulid::generate().to_string()

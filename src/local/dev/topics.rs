@@ -17,7 +17,7 @@ pub(super) async fn wait_for_level(client: &Client) -> anyhow::Result<()> {
         if status.feature_level >= level::CURRENT || status.level_held || start.elapsed() > client.timeout() {
             return Ok(());
         }
-        tokio::time::sleep(super::POLL).await;
+        tokio::time::sleep(super::POLL_INTERVAL).await;
     }
 }
 
@@ -27,7 +27,7 @@ pub(super) async fn create_declared(client: &Client, app: &str) -> anyhow::Resul
     let declared: BTreeSet<String> = flows.into_values().flat_map(|flow| flow.topics).collect();
     for topic in declared.iter().filter(|topic| *topic != EVENTS) {
         client.call(topics::CREATE, [topic]).body(&NewTopic::default()).await?;
-        output::say(&format!("Topic {topic} is ready."));
+        output::message(&format!("Topic {topic} is ready."));
     }
     Ok(())
 }

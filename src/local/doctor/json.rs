@@ -49,10 +49,10 @@ pub(super) fn report<'a>(reports: &'a [UriReport], advice: &'a str) -> Report<'a
 
 fn candidate(report: &EndpointReport) -> Candidate {
     let stages = report.stages.iter().map(|stage| {
-        let error = report.failed(stage);
+        let error = report.error_at(stage);
         let ok = error.is_none();
         let detail = error.unwrap_or_else(|| stage.detail.clone());
-        Stage { stage: stage.name, ok, ms: stage.took.as_secs_f64() * 1e3, detail }
+        Stage { stage: stage.name, ok, ms: stage.duration.as_secs_f64() * 1e3, detail }
     });
     Candidate {
         endpoint: report.endpoint.to_string(),

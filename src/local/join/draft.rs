@@ -1,10 +1,10 @@
 //! The configuration that `join` is about to install: either a new one, or the existing one updated with the
 //! command-line options.
 
-use super::write;
+use super::write_private_file;
 use crate::args::local::ConfigFile;
 use crate::args::token::Join;
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::run;
 use anyhow::Context as _;
 use longshore_config::{Config, ProxyUrl};
@@ -32,15 +32,15 @@ impl Draft {
         self.set("cluster", "discovery", &args.uris)?;
         self.set("node", "name", args.name.as_deref().unwrap_or_default())?;
         self.set("node", "labels", args.labels.to_string())?;
-        self.set("worker", "exec", super::exec(args))?;
+        self.set("worker", "exec", super::exec_setting(args))?;
         self.set("worker", "forward", &args.forward)?;
         self.set("worker", "files", &args.files)?;
         if let Some(url) = &args.proxy {
             let full_url = if url.contains("://") { url.clone() } else { format!("http://{url}") };
-            let url: ProxyUrl = full_url.parse().map_err(|error| Failed::usage(format!("--proxy: {error}")))?;
+            let url: ProxyUrl = full_url.parse().map_err(|error| CliError::usage(format!("--proxy: {error}")))?;
             self.set("proxy", "url", url.with_password())?;
         }
-        write(&self.path, &self.text()?)?;
+        write_private_file(&self.path, &self.render()?)?;
         let config = run::load(&ConfigFile { file: self.path.clone() })?;
         // Persist proxy settings from the environment, because the systemd service does not inherit it.
         if let Some(url) = &config.proxy.url
@@ -64,18 +64,18 @@ impl Draft {
 
     /// Writes the final file and backs up the previous one as `.old`. Returns whether the file changed.
     pub(super) fn install(self, file: &Path) -> anyhow::Result<bool> {
-        let text = self.text()?;
+        let text = self.render()?;
         if file.exists() {
             if text == self.original {
                 return Ok(false);
             }
-            write(&file.with_extension("toml.old"), &self.original)?;
+            write_private_file(&file.with_extension("toml.old"), &self.original)?;
         }
-        write(file, &text).map(|()| true)
+        write_private_file(file, &text).map(|()| true)
     }
 
     /// Renders the draft. If sections were only added, the original text and its comments are preserved.
-    fn text(&self) -> anyhow::Result<String> {
+    fn render(&self) -> anyhow::Result<String> {
         let before: Table = self.original.parse()?;
         let mut added = self.table.clone();
         if before.iter().any(|(section, keys)| added.remove(section).as_ref() != Some(keys)) {

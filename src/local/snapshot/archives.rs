@@ -1,7 +1,7 @@
 //! The app archives of a backup, stored in `FILE.archives` next to the snapshot.
 
 use super::download;
-use crate::error::{Exit, Failed};
+use crate::error::{CliError, Exit};
 use crate::output;
 use anyhow::Context as _;
 use longshore_api::{Client, snapshots};
@@ -11,13 +11,13 @@ use std::path::Path;
 
 /// Downloads the archives that are not in the directory yet. Returns those that are still missing, and the first error.
 pub(super) async fn save(client: &Client, dir: &ArchiveDir, needed: &[Digest]) -> (Vec<Digest>, anyhow::Result<()>) {
-    let to_download = missing(dir, needed);
+    let to_download = find_missing(dir, needed);
     let mut failed = Vec::new();
     let mut result = Ok(());
     for digest in to_download.iter().copied() {
         let Err(error) = fetch(client, dir, digest).await else { continue };
-        if Failed::of(&error).is_some_and(|failed| failed.exit() == Exit::NotFound as u8) {
-            output::say(
+        if CliError::from_anyhow(&error).is_some_and(|failed| failed.exit_code() == Exit::NotFound as u8) {
+            output::message(
                 "this control node is too old to send archives: back up the directory `blobs` of its data directory too",
             );
             return (to_download, Ok(()));
@@ -29,20 +29,20 @@ pub(super) async fn save(client: &Client, dir: &ArchiveDir, needed: &[Digest]) -
 }
 
 async fn fetch(client: &Client, dir: &ArchiveDir, digest: Digest) -> anyhow::Result<()> {
-    let mut file = dir.begin().with_context(|| format!("cannot write to {}", dir.0.display()))?;
+    let mut file = dir.create_partial().with_context(|| format!("cannot write to {}", dir.0.display()))?;
     download(client, client.call(snapshots::ARCHIVE, [&digest.to_string()]), &mut file).await?;
     Ok(dir.commit(&file, digest)?)
 }
 
 /// Returns the archives that are absent or corrupt.
-pub(super) fn missing(dir: &ArchiveDir, needed: &[Digest]) -> Vec<Digest> {
+pub(super) fn find_missing(dir: &ArchiveDir, needed: &[Digest]) -> Vec<Digest> {
     needed.iter().copied().filter(|digest| !dir.has(*digest)).collect()
 }
 
 /// Copies the intact archives into a data directory. Returns those that are absent or corrupt.
 pub(super) fn restore(dir: &ArchiveDir, needed: &[Digest], data: &Path) -> anyhow::Result<Vec<Digest>> {
     let store = ArchiveDir(data.join("blobs"));
-    let missing = missing(dir, needed);
+    let missing = find_missing(dir, needed);
     for digest in needed.iter().filter(|digest| !missing.contains(digest)) {
         store
             .copy(&dir.path(*digest), *digest)

@@ -1,18 +1,18 @@
 //! Prints what a restore or recovery has brought back, and the operator's next steps.
 
-use crate::output::{line, plain};
-use longshore_storage::{Founded, Review};
+use crate::output::{line, sanitize};
+use longshore_storage::{NewGroup, RestoreReview};
 use longshore_wire::worker::LEASE_WAIT_MS;
 use std::path::Path;
 
-pub(in crate::local) fn next_steps(founded: &Founded, data: &Path, cluster: &str) -> anyhow::Result<()> {
+pub(in crate::local) fn print_next_steps(founded: &NewGroup, data: &Path, cluster: &str) -> anyhow::Result<()> {
     let review = &founded.review;
     let data = data.display();
     let seconds = LEASE_WAIT_MS / 1000;
-    valid_again(review)?;
+    print_restored_credentials(review)?;
     line(&format!("\n{data} now contains control node {}, the only member of cluster '{cluster}'.", founded.node))?;
-    if let Some(kept) = &founded.kept {
-        line(&format!("The old data is in {}; delete it once the cluster is healthy.", kept.display()))?;
+    if let Some(old_data) = &founded.backup_dir {
+        line(&format!("The old data is in {}; delete it once the cluster is healthy.", old_data.display()))?;
     }
     line(
         "Next: 1. Make sure that no other control node of the old cluster is running, or ever starts with its old data directory.",
@@ -25,7 +25,7 @@ pub(in crate::local) fn next_steps(founded: &Founded, data: &Path, cluster: &str
         "      4. Workers reconnect, except those that joined or got a new secret later: this state is too old to contain the key\n         \
          for their tickets. Run `longshore join` on them again, or give them a valid secret."
     })?;
-    without_key(review)?;
+    print_missing_key_advice(review)?;
     line(
         "\nFlows that were started later are stopped when their workers reconnect, and their data stays. Before you start one again,\n\
           wait for its workers, and check `longshore data list`: the cluster does not know where the newest data is.",
@@ -43,10 +43,10 @@ pub(in crate::local) fn next_steps(founded: &Founded, data: &Path, cluster: &str
     line(
         "These instances resume only the tasks that a worker reports; `longshore flow release INSTANCE` starts the rest:",
     )?;
-    line(&format!("  {}", plain(&review.held_instances.join(", "))))
+    line(&format!("  {}", sanitize(&review.held_instances.join(", "))))
 }
 
-fn without_key(review: &Review) -> anyhow::Result<()> {
+fn print_missing_key_advice(review: &RestoreReview) -> anyhow::Result<()> {
     if review.secrets_without_key.is_empty() && review.webhooks_without_key.is_empty() {
         return Ok(());
     }
@@ -55,15 +55,15 @@ fn without_key(review: &Review) -> anyhow::Result<()> {
           Without that file, running tasks keep their secrets, but these must be set again:",
     )?;
     for secret in &review.secrets_without_key {
-        line(&format!("  longshore secret put {}", plain(secret)))?;
+        line(&format!("  longshore secret put {}", sanitize(secret)))?;
     }
     for name in &review.webhooks_without_key {
-        line(&format!("  longshore webhook remove {0}; longshore webhook add {0} -", plain(name)))?;
+        line(&format!("  longshore webhook remove {0}; longshore webhook add {0} -", sanitize(name)))?;
     }
     Ok(())
 }
 
-fn valid_again(review: &Review) -> anyhow::Result<()> {
+fn print_restored_credentials(review: &RestoreReview) -> anyhow::Result<()> {
     line(
         "\nThese tokens and credentials are valid again. Repeat later revocations now, and later rotations after `longshore node admit`:",
     )?;
@@ -71,13 +71,13 @@ fn valid_again(review: &Review) -> anyhow::Result<()> {
         let secrets: Vec<String> = credential.secrets.iter().map(u32::to_string).collect();
         line(&format!(
             "  credential  {} (role {}, secret {})",
-            plain(&credential.name),
+            sanitize(&credential.name),
             credential.role,
             secrets.join(" and ")
         ))?;
     }
     for token in &review.tokens {
-        line(&format!("  token       {} (scope {})", plain(&token.name), token.scope))?;
+        line(&format!("  token       {} (scope {})", sanitize(&token.name), token.scope))?;
     }
     Ok(())
 }

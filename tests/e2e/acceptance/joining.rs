@@ -1,153 +1,161 @@
 //! Bootstrapping, joining, and rejoining after a restart.
 
-use crate::harness::control_group::Fleet;
+use crate::harness::control_group::ControlGroup;
 use crate::harness::process::{stderr, wait_for};
-use crate::harness::scale::{limit, scaled, seconds, within};
+use crate::harness::scale::{scaled, seconds, time_limit, within};
 use serde_json::Value;
 use std::net::{SocketAddr, TcpListener};
 use std::time::Instant;
 
 #[test]
 fn a1_only_the_bootstrap_flag_creates_a_cluster() {
-    let mut fleet = Fleet::new("");
-    fleet.configure("");
-    fleet.nodes[0].start(&["--bootstrap"]);
-    let first = fleet.joined(0, 0, seconds(3));
+    let mut group = ControlGroup::new("");
+    group.configure("");
+    group.nodes[0].start(&["--bootstrap"]);
+    let first = group.wait_joined(0, 0, seconds(3));
     assert_eq!((&first["short_id"], &first["role"]), (&1.into(), &"voter".into()));
-    assert_eq!(fleet.leader(0), Ok(0));
-    let cluster = fleet.get(0, "/v1/cluster").unwrap()["cluster_id"].clone();
+    assert_eq!(group.leader(0), Ok(0));
+    let cluster = group.get(0, "/v1/cluster").unwrap()["cluster_id"].clone();
 
-    let second = fleet.configure("");
+    let second = group.configure("");
     let start = Instant::now();
-    let refused = fleet.nodes[second].command(&["run"]);
-    assert!(start.elapsed() < limit(seconds(3)), "the node must fail immediately");
-    let told = stderr(&refused);
-    assert!(!refused.status.success() && told.contains("cluster.discovery") && told.contains("--bootstrap"), "{told}");
-    assert_eq!(fleet.members(0).unwrap().len(), 1);
+    let output = group.nodes[second].command(&["run"]);
+    assert!(start.elapsed() < time_limit(seconds(3)), "the node must fail immediately");
+    let message = stderr(&output);
+    assert!(
+        !output.status.success() && message.contains("cluster.discovery") && message.contains("--bootstrap"),
+        "{message}"
+    );
+    assert_eq!(group.members(0).unwrap().len(), 1);
 
     // The flag has no effect once a cluster exists, and the first node restarts without any peers.
-    fleet.nodes[0].kill();
-    fleet.nodes[0].start(&["--bootstrap"]);
-    fleet.joined(0, 0, seconds(5));
-    assert_eq!(fleet.get(0, "/v1/cluster").unwrap()["cluster_id"], cluster);
-    fleet.nodes[0].kill();
-    fleet.nodes[0].start(&[]);
-    fleet.joined(0, 0, seconds(5));
+    group.nodes[0].kill();
+    group.nodes[0].start(&["--bootstrap"]);
+    group.wait_joined(0, 0, seconds(5));
+    assert_eq!(group.get(0, "/v1/cluster").unwrap()["cluster_id"], cluster);
+    group.nodes[0].kill();
+    group.nodes[0].start(&[]);
+    group.wait_joined(0, 0, seconds(5));
 }
 
 /// The node lost its disk, but its service file still has `--bootstrap`.
 #[test]
 fn bootstrap_with_an_empty_disk_creates_no_second_cluster() {
-    let mut fleet = Fleet::new("");
+    let mut group = ControlGroup::new("");
     for index in 0..2 {
-        fleet.add(&[0, 1]);
-        fleet.nodes[index].start(&["--bootstrap"]);
+        group.add(&[0, 1]);
+        group.nodes[index].start(&["--bootstrap"]);
     }
-    fleet.wait_members(2);
-    fleet.nodes[0].kill();
-    std::fs::remove_dir_all(fleet.data(0)).unwrap();
-    fleet.nodes[0].start(&["--bootstrap"]);
+    group.wait_members(2);
+    group.nodes[0].kill();
+    std::fs::remove_dir_all(group.data_dir(0)).unwrap();
+    group.nodes[0].start(&["--bootstrap"]);
     // Only one of two voters is left, so the node cannot join. It must not bootstrap a second cluster either.
-    fleet.nodes[0].wait_log(&["--bootstrap is ignored"]);
-    let status = wait_for("the node's API", || fleet.get(0, "/v1/cluster"));
+    group.nodes[0].wait_log(&["--bootstrap is ignored"]);
+    let status = wait_for("the node's API", || group.get(0, "/v1/cluster"));
     assert_eq!(status["cluster_id"], Value::Null);
 
-    let silent = TcpListener::bind(SocketAddr::new(fleet.subnet.host(202), 8140)).unwrap();
-    let alone = fleet.add(&[201]);
-    let refused = fleet.nodes[alone].command(&["run", "--bootstrap"]);
-    let told = stderr(&refused);
-    let address = silent.local_addr().unwrap().to_string();
+    let unresponsive_seed = TcpListener::bind(SocketAddr::new(group.subnet.host(202), 8140)).unwrap();
+    let alone = group.add(&[201]);
+    let output = group.nodes[alone].command(&["run", "--bootstrap"]);
+    let message = stderr(&output);
+    let address = unresponsive_seed.local_addr().unwrap().to_string();
     assert!(
-        refused.status.code() == Some(1) && told.contains(&address) && told.contains("--bootstrap=force"),
-        "{told}"
+        output.status.code() == Some(1) && message.contains(&address) && message.contains("--bootstrap=force"),
+        "{message}"
     );
 }
 
 #[test]
 fn a2_one_live_seed_is_enough_to_join() {
-    let mut fleet = Fleet::start(2, "");
-    let follower = 1 - wait_for("a leader", || fleet.leader(1));
+    let mut group = ControlGroup::start(2, "");
+    let follower = 1 - wait_for("a leader", || group.leader(1));
     // One dead seed refuses connections. The other accepts them and never responds.
-    let silent = TcpListener::bind(SocketAddr::new(fleet.subnet.host(202), 8140)).unwrap();
-    let joiner = fleet.add(&[200, 201, u8::try_from(follower).unwrap()]);
-    fleet.nodes[joiner].start(&[]);
-    let joined = fleet.joined(joiner, 0, seconds(3));
+    let unresponsive_seed = TcpListener::bind(SocketAddr::new(group.subnet.host(202), 8140)).unwrap();
+    let joiner = group.add(&[200, 201, u8::try_from(follower).unwrap()]);
+    group.nodes[joiner].start(&[]);
+    let joined = group.wait_joined(joiner, 0, seconds(3));
     assert_eq!(joined["short_id"], 3);
-    drop(silent);
+    drop(unresponsive_seed);
 
-    let lost = fleet.add(&[200, 201]);
-    fleet.nodes[lost].start(&[]);
-    fleet.nodes[lost].wait_log(&["this control node cannot join yet", "no control node of the cluster is reached"]);
-    let status = fleet.get(lost, "/v1/cluster").unwrap();
+    let stranded = group.add(&[200, 201]);
+    group.nodes[stranded].start(&[]);
+    group.nodes[stranded]
+        .wait_log(&["this control node cannot join yet", "no control node of the cluster is reachable"]);
+    let status = group.get(stranded, "/v1/cluster").unwrap();
     assert_eq!((&status["leader"], &status["cluster_id"]), (&Value::Null, &Value::Null), "{status}");
-    let written = fleet.call(lost, "PUT", "/v1/kv/a", b"1").unwrap();
-    assert_eq!(written.status, 503, "{written:?}");
-    assert_eq!(fleet.members(0).unwrap().len(), 3);
+    let response = group.call(stranded, "PUT", "/v1/kv/a", b"1").unwrap();
+    assert_eq!(response.status, 503, "{response:?}");
+    assert_eq!(group.members(0).unwrap().len(), 3);
 
     // The node keeps retrying, and joins as soon as a seed is up.
-    let seed = fleet.nodes.len();
+    let seed = group.nodes.len();
     assert_eq!(seed, 4);
-    fleet.nodes.truncate(seed - 1);
-    let lost = fleet.add(&[4]);
-    fleet.nodes[lost].start(&[]);
-    fleet.nodes[lost].wait_log(&["this control node cannot join yet"]);
-    let seed = fleet.add(&[0]);
-    fleet.nodes[seed].start(&[]);
-    fleet.joined(seed, 0, seconds(3));
-    fleet.joined(lost, 0, seconds(3));
+    group.nodes.truncate(seed - 1);
+    let stranded = group.add(&[4]);
+    group.nodes[stranded].start(&[]);
+    group.nodes[stranded].wait_log(&["this control node cannot join yet"]);
+    let seed = group.add(&[0]);
+    group.nodes[seed].start(&[]);
+    group.wait_joined(seed, 0, seconds(3));
+    group.wait_joined(stranded, 0, seconds(3));
 }
 
 #[test]
 fn a3_nodes_that_join_together_get_consecutive_short_ids() {
     for round in 1..=scaled(1, 20) {
-        let mut fleet = Fleet::start(1, "");
-        let many = scaled(5, 10);
-        let joiners: Vec<usize> = (0..many).map(|_| fleet.add(&[0])).collect();
+        let mut group = ControlGroup::start(1, "");
+        let joiner_count = scaled(5, 10);
+        let joiners: Vec<usize> = (0..joiner_count).map(|_| group.add(&[0])).collect();
         for joiner in &joiners {
-            fleet.nodes[*joiner].start(&[]);
+            group.nodes[*joiner].start(&[]);
         }
-        within(seconds(10), format!("round {round}: {many} nodes join"), || {
-            let members = fleet.members(0)?;
+        within(seconds(10), format!("round {round}: {joiner_count} nodes join"), || {
+            let members = group.members(0)?;
             let live = members.iter().filter(|member| member["alive"] == true);
-            let mut numbers: Vec<u64> = live.filter_map(|member| member["short_id"].as_u64()).collect();
-            numbers.sort_unstable();
-            if numbers == (1..=many as u64 + 1).collect::<Vec<_>>() { Ok(()) } else { Err(format!("{numbers:?}")) }
+            let mut short_ids: Vec<u64> = live.filter_map(|member| member["short_id"].as_u64()).collect();
+            short_ids.sort_unstable();
+            if short_ids == (1..=joiner_count as u64 + 1).collect::<Vec<_>>() {
+                Ok(())
+            } else {
+                Err(format!("{short_ids:?}"))
+            }
         });
         for joiner in joiners {
-            let own = wait_for("a joiner to list itself as a member", || fleet.itself(joiner, joiner));
-            assert_eq!(own["short_id"], fleet.itself(joiner, 0).unwrap()["short_id"]);
+            let own = wait_for("a joiner to list itself as a member", || group.live_member(joiner, joiner));
+            assert_eq!(own["short_id"], group.live_member(joiner, 0).unwrap()["short_id"]);
         }
     }
 }
 
 #[test]
 fn a5_a_node_keeps_its_ids_after_a_restart() {
-    let mut fleet = Fleet::start(3, "");
+    let mut group = ControlGroup::start(3, "");
     for index in 0..3 {
-        let before = fleet.itself(index, 0).unwrap();
-        fleet.nodes[index].kill();
-        fleet.nodes[index].start(&[]);
+        let before = group.live_member(index, 0).unwrap();
+        group.nodes[index].kill();
+        group.nodes[index].start(&[]);
         let other = (index + 1) % 3;
-        let back = within(seconds(5), format!("control-{} rejoins", index + 1), || {
-            let now = fleet.itself(index, index)?;
-            fleet.leader(index)?;
-            let newer = now["generation"].as_u64() > before["generation"].as_u64();
-            let known = fleet.itself(index, other)?["generation"] == now["generation"];
-            if newer && known { Ok(now) } else { Err(now.to_string()) }
+        let rejoined = within(seconds(5), format!("control-{} rejoins", index + 1), || {
+            let member = group.live_member(index, index)?;
+            group.leader(index)?;
+            let is_newer = member["generation"].as_u64() > before["generation"].as_u64();
+            let peer_agrees = group.live_member(index, other)?["generation"] == member["generation"];
+            if is_newer && peer_agrees { Ok(member) } else { Err(member.to_string()) }
         });
         for field in ["id", "short_id", "name"] {
-            assert_eq!(back[field], before[field]);
+            assert_eq!(rejoined[field], before[field]);
         }
     }
 
     // With an empty data directory, the node gets a new identity.
-    let before = fleet.itself(2, 0).unwrap();
-    fleet.nodes[2].kill();
-    std::fs::remove_dir_all(fleet.data(2)).unwrap();
-    fleet.nodes[2].start(&[]);
+    let before = group.live_member(2, 0).unwrap();
+    group.nodes[2].kill();
+    std::fs::remove_dir_all(group.data_dir(2)).unwrap();
+    group.nodes[2].start(&[]);
     let fresh = within(seconds(5), "a new member with an empty directory", || {
-        let status = fleet.get(2, "/v1/cluster")?;
-        let members = fleet.members(0)?;
+        let status = group.get(2, "/v1/cluster")?;
+        let members = group.members(0)?;
         let own = members.iter().find(|member| member["id"] == status["node"] && member["alive"] == true);
         own.cloned().ok_or_else(|| format!("{members:#?}"))
     });

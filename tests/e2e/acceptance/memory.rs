@@ -2,7 +2,7 @@
 
 use crate::harness::http;
 use crate::harness::process::{BINARY, wait_for};
-use crate::harness::scale::{limit, seconds};
+use crate::harness::scale::{seconds, time_limit};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead as _, BufReader};
 use std::path::PathBuf;
@@ -11,17 +11,17 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 /// Returns the number of bytes that a process has written to disk.
-fn written(pid: u32) -> u64 {
+fn disk_bytes_written(pid: u32) -> u64 {
     let io = std::fs::read_to_string(format!("/proc/{pid}/io")).unwrap();
     io.lines().find_map(|line| line.strip_prefix("write_bytes: ")).unwrap().parse().unwrap()
 }
 
 /// Returns the regular files that a process has open, except those inherited from the test process.
 fn open_files(pid: u32) -> Vec<PathBuf> {
-    let of =
+    let fd_targets =
         |pid: u32| std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten().flat_map(|fd| fd.path().read_link());
-    let inherited: Vec<PathBuf> = of(std::process::id()).collect();
-    of(pid).filter(|path| path.is_file() && !path.starts_with("/proc") && !inherited.contains(path)).collect()
+    let inherited: Vec<PathBuf> = fd_targets(std::process::id()).collect();
+    fd_targets(pid).filter(|path| path.is_file() && !path.starts_with("/proc") && !inherited.contains(path)).collect()
 }
 
 #[test]
@@ -33,35 +33,35 @@ fn a20_dev_in_memory_starts_and_stops_fast() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let said = Arc::<Mutex<String>>::default();
-    let here = Arc::clone(&said);
+    let log = Arc::<Mutex<String>>::default();
+    let reader_log = Arc::clone(&log);
     let stderr = BufReader::new(child.stderr.take().unwrap());
     let reader = std::thread::spawn(move || {
         for line in stderr.lines().map_while(Result::ok) {
-            here.lock().unwrap().push_str(&format!("{line}\n"));
+            reader_log.lock().unwrap().push_str(&format!("{line}\n"));
         }
     });
     let api = wait_for("the cluster to be up", || {
-        let said = said.lock().unwrap().clone();
-        let api = said.split_once("API at unix://").and_then(|(_, rest)| rest.split_once(')'));
-        api.map(|(api, _)| api.to_owned()).ok_or(said)
+        let log = log.lock().unwrap().clone();
+        let api = log.split_once("API at unix://").and_then(|(_, rest)| rest.split_once(')'));
+        api.map(|(api, _)| api.to_owned()).ok_or(log)
     });
     println!("up: {:.2} s", start.elapsed().as_secs_f64());
     // Startup may write a few blocks for the link in /run, if /run is on a disk.
-    let at_start = written(child.id());
-    let status = http::call(&api, "GET", "/v1/cluster", b"").unwrap().good().unwrap();
+    let at_start = disk_bytes_written(child.id());
+    let status = http::call(&api, "GET", "/v1/cluster", b"").unwrap().success_json().unwrap();
     assert_eq!(status["members"].as_array().map(Vec::len), Some(3), "{status}");
-    http::call(&api, "PUT", "/v1/kv/key", b"value").unwrap().good().unwrap();
+    http::call(&api, "PUT", "/v1/kv/key", b"value").unwrap().success_json().unwrap();
     assert_eq!(http::call(&api, "GET", "/v1/kv/key", b"").unwrap().body, b"value");
-    assert_eq!(written(child.id()), at_start, "nothing may be written to disk");
+    assert_eq!(disk_bytes_written(child.id()), at_start, "nothing may be written to disk");
     let files = open_files(child.id());
     assert!(!files.is_empty() && files.iter().all(|file| file.starts_with("/dev/shm")), "{files:?}");
     kill_process(Pid::from_raw(i32::try_from(child.id()).unwrap()).unwrap(), Signal::TERM).unwrap();
     let status = wait_for("the process to exit", || child.try_wait().unwrap().ok_or_else(String::new));
     println!("up and down: {:.2} s", start.elapsed().as_secs_f64());
     reader.join().unwrap();
-    let said = said.lock().unwrap().clone();
-    assert!(status.success(), "{said}");
-    assert!(said.contains("in memory"), "{said}");
-    assert!(start.elapsed() < limit(seconds(5)), "startup and shutdown took {:?}", start.elapsed());
+    let log = log.lock().unwrap().clone();
+    assert!(status.success(), "{log}");
+    assert!(log.contains("in memory"), "{log}");
+    assert!(start.elapsed() < time_limit(seconds(5)), "startup and shutdown took {:?}", start.elapsed());
 }

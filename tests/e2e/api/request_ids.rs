@@ -10,7 +10,7 @@ use tokio::runtime::Runtime;
 
 pub(super) fn check(cluster: &mut Cluster, runtime: &Runtime, nodes: &[Client; 3]) {
     runtime.block_on(async {
-        concurrent_repeats_get_one_token(nodes).await;
+        concurrent_retries_create_one_token(nodes).await;
         a_command_runs_once(nodes).await;
         an_upload_is_stored_once(nodes).await;
         a_write_grants_one_lease(nodes).await;
@@ -32,7 +32,7 @@ fn token(name: &str) -> NewToken {
     NewToken { name: name.to_owned(), scope: Scope::Read, ..NewToken::default() }
 }
 
-async fn concurrent_repeats_get_one_token(nodes: &[Client; 3]) {
+async fn concurrent_retries_create_one_token(nodes: &[Client; 3]) {
     let id = nodes[0].request_id().await.unwrap();
     let create = |node: &Client, name| node.call(tokens::CREATE, []).body(&token(name)).request_id(&id).into_future();
     let created = try_join_all(nodes.iter().map(|node| create(node, "ci"))).await.unwrap();

@@ -1,7 +1,7 @@
 //! A control node rejects malicious archives, each with a distinct error, and leaves none of their files behind.
 
 use crate::harness::process::{BINARY, stderr, wait_for};
-use crate::harness::single::Single;
+use crate::harness::single::SingleNode;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Uploads arbitrary bytes with `Content-Length: announced`, and returns the raw HTTP response.
-fn upload(node: &Single, bytes: &[u8], announced: usize) -> String {
+fn upload(node: &SingleNode, bytes: &[u8], announced: usize) -> String {
     let mut stream = UnixStream::connect(node.socket()).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let head = format!(
@@ -21,24 +21,24 @@ fn upload(node: &Single, bytes: &[u8], announced: usize) -> String {
     if announced > bytes.len() {
         drop(stream.shutdown(std::net::Shutdown::Write));
     }
-    let mut answer = Vec::new();
-    drop(stream.read_to_end(&mut answer));
-    String::from_utf8_lossy(&answer).into_owned()
+    let mut response = Vec::new();
+    drop(stream.read_to_end(&mut response));
+    String::from_utf8_lossy(&response).into_owned()
 }
 
 /// Lists every file under the directory that holds archives and partial uploads.
-fn blobs(node: &Single) -> Vec<String> {
-    let mut found = Vec::new();
-    collect(&node.dir.path().join("data/blobs"), &mut found);
-    found
+fn blob_files(node: &SingleNode) -> Vec<String> {
+    let mut files = Vec::new();
+    collect_files(&node.dir.path().join("data/blobs"), &mut files);
+    files
 }
 
-fn collect(folder: &Path, found: &mut Vec<String>) {
-    for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
+fn collect_files(dir: &Path, files: &mut Vec<String>) {
+    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         if entry.path().is_dir() {
-            collect(&entry.path(), found);
+            collect_files(&entry.path(), files);
         } else {
-            found.push(entry.path().display().to_string());
+            files.push(entry.path().display().to_string());
         }
     }
 }
@@ -64,51 +64,51 @@ fn tar(entries: &[(&str, tar::EntryType, &[u8])]) -> Vec<u8> {
 
 #[test]
 fn malicious_archives_are_rejected() {
-    let node = Single::start();
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/greeter");
+    let node = SingleNode::start();
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/greeter");
     let file = node.dir.path().join("greeter.tar");
-    let packed = Command::new(BINARY).args(["app", "pack"]).arg(&folder).arg("-o").arg(&file).output().unwrap();
+    let packed = Command::new(BINARY).args(["app", "pack"]).arg(&dir).arg("-o").arg(&file).output().unwrap();
     assert!(packed.status.success(), "{}", stderr(&packed));
     let good = std::fs::read(&file).unwrap();
     let manifest_size = usize::from_str_radix(std::str::from_utf8(&good[124..135]).unwrap().trim(), 8).unwrap();
     let manifest = good[512..512 + manifest_size].to_vec();
-    let head = ("app.json", tar::EntryType::Regular, manifest.as_slice());
+    let manifest_entry = ("app.json", tar::EntryType::Regular, manifest.as_slice());
     let mut flipped = good.clone();
-    let last = 512 + manifest_size.div_ceil(512) * 512 + 512 + 3;
-    flipped[last] ^= 1;
+    let content_offset = 512 + manifest_size.div_ceil(512) * 512 + 512 + 3;
+    flipped[content_offset] ^= 1;
 
     let regular = tar::EntryType::Regular;
     let cases: Vec<(&str, Vec<u8>)> = vec![
         ("corrupt", flipped),
         ("garbage", vec![7; 4096]),
-        ("traversal", tar(&[head, ("../escape", regular, b"x")])),
-        ("absolute", tar(&[head, ("/tmp/escape", regular, b"x")])),
-        ("symlink", tar(&[head, ("link", tar::EntryType::Symlink, b"")])),
-        ("hard link", tar(&[head, ("link", tar::EntryType::Link, b"")])),
-        ("device", tar(&[head, ("dev", tar::EntryType::Char, b"")])),
+        ("traversal", tar(&[manifest_entry, ("../escape", regular, b"x")])),
+        ("absolute", tar(&[manifest_entry, ("/tmp/escape", regular, b"x")])),
+        ("symlink", tar(&[manifest_entry, ("link", tar::EntryType::Symlink, b"")])),
+        ("hard link", tar(&[manifest_entry, ("link", tar::EntryType::Link, b"")])),
+        ("device", tar(&[manifest_entry, ("dev", tar::EntryType::Char, b"")])),
         ("duplicate", [&good[..good.len() - 1024], &good[512 + manifest_size.div_ceil(512) * 512..]].concat()),
         ("no manifest", tar(&[("greet.sh", regular, b"x")])),
     ];
-    let mut answers = Vec::new();
+    let mut details = Vec::new();
     for (name, bytes) in cases {
-        let answer = upload(&node, &bytes, bytes.len());
-        let status = answer.lines().next().unwrap_or_default().to_owned();
-        assert!(status.contains(" 4"), "{name}: {answer}");
-        assert!(answer.contains("application/problem+json"), "{name}: {answer}");
-        assert_eq!(blobs(&node), Vec::<String>::new(), "{name} left a file");
+        let response = upload(&node, &bytes, bytes.len());
+        let status = response.lines().next().unwrap_or_default().to_owned();
+        assert!(status.contains(" 4"), "{name}: {response}");
+        assert!(response.contains("application/problem+json"), "{name}: {response}");
+        assert_eq!(blob_files(&node), Vec::<String>::new(), "{name} left a file");
         let detail =
-            answer.split("\"detail\":\"").nth(1).and_then(|rest| rest.split("\",\"").next()).unwrap_or_default();
+            response.split("\"detail\":\"").nth(1).and_then(|rest| rest.split("\",\"").next()).unwrap_or_default();
         println!("{name}: {detail}");
-        answers.push(detail.to_owned());
+        details.push(detail.to_owned());
     }
-    answers.sort();
-    answers.dedup();
-    assert_eq!(answers.len(), 9, "each case must have a distinct error: {answers:#?}");
+    details.sort();
+    details.dedup();
+    assert_eq!(details.len(), 9, "each case must have a distinct error: {details:#?}");
 
     upload(&node, &good[..good.len() / 2], good.len());
-    wait_for("the truncated upload to be cleaned up", || match blobs(&node).as_slice() {
+    wait_for("the truncated upload to be cleaned up", || match blob_files(&node).as_slice() {
         [] => Ok(()),
-        left => Err(format!("{left:?}")),
+        remaining => Err(format!("{remaining:?}")),
     });
     assert_eq!(node.cli().json(&["app", "list"]).as_array().map(Vec::len), Some(0));
     node.cli().text(&["app", "deploy", file.to_str().unwrap()]);
@@ -118,14 +118,14 @@ fn malicious_archives_are_rejected() {
 #[test]
 fn packing_is_reproducible() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/counter");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/counter");
     let pack = |name: &str| {
         let file = dir.path().join(name);
-        let output = Command::new(BINARY).args(["app", "pack"]).arg(&folder).arg("-o").arg(&file).output().unwrap();
+        let output = Command::new(BINARY).args(["app", "pack"]).arg(&directory).arg("-o").arg(&file).output().unwrap();
         assert!(output.status.success(), "{}", stderr(&output));
         std::fs::read(file).unwrap()
     };
     assert_eq!(pack("first.tar"), pack("second.tar"));
-    let shown = Command::new(BINARY).args(["app", "inspect"]).arg(dir.path().join("first.tar")).output().unwrap();
-    assert!(shown.status.success() && String::from_utf8_lossy(&shown.stdout).contains("increments"));
+    let inspected = Command::new(BINARY).args(["app", "inspect"]).arg(dir.path().join("first.tar")).output().unwrap();
+    assert!(inspected.status.success() && String::from_utf8_lossy(&inspected.stdout).contains("increments"));
 }

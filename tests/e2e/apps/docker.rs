@@ -4,8 +4,8 @@ mod registry;
 
 use crate::harness::apps::{example, wait_key, wait_logs, write};
 use crate::harness::process::{BINARY, Cli, Process, wait_for};
-use crate::harness::single::{Claim, Single};
-use longshore_testkit::{has_programs, has_root, or_skip};
+use crate::harness::single::{PeerIdentity, SingleNode};
+use longshore_testkit::{has_executables, has_root, or_skip};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};
 use std::path::Path;
@@ -21,26 +21,26 @@ struct Engine {
 impl Engine {
     /// Skips the test if no engine can run on this machine.
     fn start() -> Option<Self> {
-        if !has_root() || !has_programs(&["docker", "dockerd", "unshare"]) {
+        if !has_root() || !has_executables(&["docker", "dockerd", "unshare"]) {
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
-        let at = dir.path().display();
+        let dir_path = dir.path().display();
         let log = File::create(dir.path().join("log")).unwrap();
         fs::write(dir.path().join("config"), "{}").unwrap();
-        let host = format!("unix://{at}/docker.sock");
+        let host = format!("unix://{dir_path}/docker.sock");
         // Use a separate network namespace: an engine started with `--bridge=none` deletes the host engine's bridge.
         let line = format!(
-            "PATH=$PATH:/usr/sbin exec unshare --net dockerd -H {host} --config-file {at}/config --data-root {at}/data \
-            --exec-root {at}/exec --pidfile {at}/pid --iptables=false --bridge=none --shutdown-timeout 1"
+            "PATH=$PATH:/usr/sbin exec unshare --net dockerd -H {host} --config-file {dir_path}/config --data-root {dir_path}/data \
+            --exec-root {dir_path}/exec --pidfile {dir_path}/pid --iptables=false --bridge=none --shutdown-timeout 1"
         );
         let process =
             Command::new("sh").args(["-c", &line]).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
         let mut engine = Self { process, host, dir };
         let started = wait_for("the Docker engine", || {
-            let ended = engine.process.try_wait().unwrap();
+            let exit_status = engine.process.try_wait().unwrap();
             let log = fs::read_to_string(engine.dir.path().join("log")).unwrap();
-            match ended {
+            match exit_status {
                 Some(_) => Ok(Err(format!("dockerd failed to start: {}", log.lines().last().unwrap_or_default()))),
                 None => engine.try_shell("docker ps").map(Ok).map_err(|_| log),
             }
@@ -91,12 +91,12 @@ impl Drop for Engine {
 }
 
 /// Starts a Docker engine, a control node with the `container` example deployed, and a worker.
-fn start() -> Option<(Engine, Single, Process)> {
+fn start() -> Option<(Engine, SingleNode, Process)> {
     let engine = Engine::start()?;
-    let single = Single::start();
+    let single = SingleNode::start();
     let secret = single.dir.path().join("made/worker.secret");
-    let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
-    let mut worker = single.peer("worker-1", claim, &single.wss()).with("DOCKER_HOST", &engine.host);
+    let identity = PeerIdentity { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let mut worker = single.peer("worker-1", identity, &single.wss_uri()).with_env("DOCKER_HOST", &engine.host);
     worker.start(&[]);
     let example = example("container");
     let api = single.cli().api;
@@ -146,8 +146,8 @@ fn a_container_supports_the_full_task_lifecycle() {
     worker.start(&[]);
     wait_start(&cli, "3");
 
-    for (order, state) in [("pause", "paused"), ("resume", "running"), ("pause", "paused"), ("stop", "")] {
-        cli.text(&["flow", order, "container"]);
+    for (command, state) in [("pause", "paused"), ("resume", "running"), ("pause", "paused"), ("stop", "")] {
+        cli.text(&["flow", command, "container"]);
         engine.wait_containers(state);
     }
     wait_logs(&cli, &[task, "--run", "3"], "start 3 in a container on worker-1\n");
@@ -157,10 +157,10 @@ fn a_container_supports_the_full_task_lifecycle() {
 }
 
 /// Checks privileges, the exit code, templates, running out of memory, and an unusable image.
-fn run_named_images(single: &Single) {
+fn run_named_images(single: &SingleNode) {
     let cli = single.cli();
-    let folder = single.dir.path().join("probe");
-    write(&folder, "probe", "#!/bin/sh\ncat /proc/self/status; echo >new; exit 7\n");
+    let dir = single.dir.path().join("probe");
+    write(&dir, "probe", "#!/bin/sh\ncat /proc/self/status; echo >new; exit 7\n");
     let toml = r#"name = "probe"
 runtime = "docker"
 flows.privileges = { image = "longshore-example:1", entry = ["./run.sh"], restart.policy = "never" }
@@ -177,12 +177,12 @@ env.A = "{{ dirs.config }}"
 files.a = "a.j2"
 stop.signal = "QUIT"
 "#;
-    fs::write(folder.join("a.j2"), "on {{ node.name }} in ").unwrap();
-    fs::write(folder.join("app.toml"), toml).unwrap();
-    cli.text(&["app", "deploy", folder.to_str().unwrap()]);
-    let run = |flow: &str, end: &str| {
+    fs::write(dir.join("a.j2"), "on {{ node.name }} in ").unwrap();
+    fs::write(dir.join("app.toml"), toml).unwrap();
+    cli.text(&["app", "deploy", dir.to_str().unwrap()]);
+    let run = |flow: &str, expected_log: &str| {
         cli.text(&["flow", "start", &format!("probe/{flow}"), "--name", flow]);
-        let logs = wait_logs(&cli, &[flow], end);
+        let logs = wait_logs(&cli, &[flow], expected_log);
         cli.text(&["flow", "stop", flow, "--wait"]);
         logs
     };
@@ -202,9 +202,9 @@ stop.signal = "QUIT"
 fn a_command_check_runs_in_the_container_and_is_killed_at_its_timeout() {
     let Some((engine, single, _worker)) = start() else { return };
     let cli = single.cli();
-    let folder = single.dir.path().join("checked");
+    let dir = single.dir.path().join("checked");
     write(
-        &folder,
+        &dir,
         "checked",
         "#!/bin/sh\n[ -e /longshore/data/hang ] || exit 0\necho \"$LONGSHORE_APP hangs\"; sleep 77 & sleep 77\n",
     );
@@ -216,8 +216,8 @@ entry = ["sh", "-c", "trap 'echo stopping; sleep 600' TERM; while :; do sleep 1;
 health = { command = ["./run.sh"], interval = "200ms", timeout = "5s", failures = 1 }
 stop.timeout = "60s"
 "#;
-    fs::write(folder.join("app.toml"), toml).unwrap();
-    cli.text(&["app", "deploy", folder.to_str().unwrap()]);
+    fs::write(dir.join("app.toml"), toml).unwrap();
+    cli.text(&["app", "deploy", dir.to_str().unwrap()]);
     cli.text(&["flow", "start", "checked", "--wait", "--timeout", "90s"]);
     engine.shell("docker exec $(docker ps -q) sh -c 'echo >/longshore/data/hang'");
     // The container survives SIGTERM, so the check was killed by its timeout and not by the container's exit.
@@ -235,14 +235,18 @@ fn a_container_stops_at_lease_expiry_while_worker_and_engine_are_suspended() {
     let cli = single.cli();
     cli.text(&["flow", "start", "container", "--name", "container", "--on", "one", "--wait"]);
     let pid = engine.shell("docker inspect -f '{{.State.Pid}}' $(docker ps -q)");
-    worker.halt();
+    worker.suspend();
     engine.signal(Signal::STOP);
-    let halted = std::time::Instant::now();
+    let suspended_at = std::time::Instant::now();
     wait_for(
         "the container to exit",
         || if Path::new("/proc").join(&pid).exists() { Err(pid.clone()) } else { Ok(()) },
     );
-    assert!(halted.elapsed().as_millis() < longshore_wire::worker::LEASE_WAIT_MS.into(), "{:?}", halted.elapsed());
+    assert!(
+        suspended_at.elapsed().as_millis() < longshore_wire::worker::LEASE_WAIT_MS.into(),
+        "{:?}",
+        suspended_at.elapsed()
+    );
     engine.signal(Signal::CONT);
     engine.wait_containers("");
     worker.signal(Signal::CONT);

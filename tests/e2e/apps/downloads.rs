@@ -3,9 +3,9 @@
 use crate::harness::apps::write;
 use crate::harness::capture::Capture;
 use crate::harness::process::{Cli, Process, wait_for};
-use crate::harness::single::{Single, TCP_PORT};
+use crate::harness::single::{SingleNode, TCP_PORT};
 use crate::harness::small_disk::SmallDisk;
-use crate::harness::workers::{worker, works};
+use crate::harness::workers::{wait_responsive, worker};
 use longshore_testkit::or_skip;
 use serde_json::Value;
 use std::fs::{self, Permissions};
@@ -17,46 +17,46 @@ use std::path::PathBuf;
 use std::sync::mpsc;
 
 /// Returns a running control node, a worker that is not started yet, and the worker's data directory.
-fn scene() -> (Single, Process, PathBuf) {
-    let single = Single::start();
-    let worker = worker(&single, "w1", &single.wss(), "");
+fn setup() -> (SingleNode, Process, PathBuf) {
+    let single = SingleNode::start();
+    let worker = worker(&single, "w1", &single.wss_uri(), "");
     let data = single.dir.path().join("worker-data");
-    (single, worker.with("LONGSHORE_NODE__DATA_DIR", data.to_str().unwrap()), data)
+    (single, worker.with_env("LONGSHORE_NODE__DATA_DIR", data.to_str().unwrap()), data)
 }
 
 /// Deploys an app that runs only if its symlink and its empty directory were unpacked. Returns its digest.
-fn deploy(single: &Single, bytes: usize) -> String {
-    let folder = single.dir.path().join("big");
-    if !folder.exists() {
-        write(&folder, "big", "#!/bin/sh\n[ -s current ] && [ -d empty ] && exec sleep 600\n");
-        fs::write(folder.join("model"), vec![7; bytes]).unwrap();
-        symlink("model", folder.join("current")).unwrap();
-        fs::create_dir(folder.join("empty")).unwrap();
+fn deploy(single: &SingleNode, bytes: usize) -> String {
+    let dir = single.dir.path().join("big");
+    if !dir.exists() {
+        write(&dir, "big", "#!/bin/sh\n[ -s current ] && [ -d empty ] && exec sleep 600\n");
+        fs::write(dir.join("model"), vec![7; bytes]).unwrap();
+        symlink("model", dir.join("current")).unwrap();
+        fs::create_dir(dir.join("empty")).unwrap();
     }
-    let deployed = wait_for("the deployment", || single.cli().try_json(&["app", "deploy", folder.to_str().unwrap()]));
+    let deployed = wait_for("the deployment", || single.cli().try_json(&["app", "deploy", dir.to_str().unwrap()]));
     deployed["sha256"].as_str().unwrap().to_owned()
 }
 
-fn wait_task(cli: &Cli, field: &str, words: &str) -> Value {
-    wait_for(&format!("a task whose {field} has '{words}'"), || {
+fn wait_task(cli: &Cli, field: &str, expected: &str) -> Value {
+    wait_for(&format!("a task whose {field} has '{expected}'"), || {
         let task = cli.try_json(&["task", "list"])?[0].clone();
-        if task[field].as_str().is_some_and(|text| text.contains(words)) { Ok(task) } else { Err(task.to_string()) }
+        if task[field].as_str().is_some_and(|text| text.contains(expected)) { Ok(task) } else { Err(task.to_string()) }
     })
 }
 
 #[test]
 fn a_download_survives_a_worker_restart_and_corruption_on_both_sides() {
-    let (single, worker, data) = scene();
+    let (single, worker, data) = setup();
     let cli = single.cli();
     let digest = deploy(&single, 1 << 20);
-    let mut worker = worker.with("LONGSHORE_WORKER__DOWNLOAD_RATE", "4KiB");
+    let mut worker = worker.with_env("LONGSHORE_WORKER__DOWNLOAD_RATE", "4KiB");
     worker.start(&[]);
     cli.text(&["flow", "start", "big"]);
     let partial = data.join("downloads").join(&digest);
     wait_for("a partial download", || partial.metadata().ok().filter(|file| file.len() > 0).ok_or_else(String::new));
     worker.kill();
     assert!(partial.metadata().unwrap().len() < 1 << 20, "the rate was not limited");
-    let mut worker = worker.with("LONGSHORE_WORKER__DOWNLOAD_RATE", "1GiB");
+    let mut worker = worker.with_env("LONGSHORE_WORKER__DOWNLOAD_RATE", "1GiB");
     worker.start(&[]);
     wait_task(&cli, "state", "running");
     assert!(!partial.exists());
@@ -67,17 +67,17 @@ fn a_download_survives_a_worker_restart_and_corruption_on_both_sides() {
     fs::write(&script, "").unwrap();
     fs::write(single.dir.path().join("data/blobs").join(&digest), "corrupt").unwrap();
     cli.text(&["flow", "start", "big"]);
-    single.control.wait_log(&["an archive on this node's disk is damaged"]);
+    single.control.wait_log(&["an archive on this node's disk is corrupt"]);
     deploy(&single, 0);
     wait_task(&cli, "state", "running");
 }
 
 #[test]
 fn an_archive_is_compressed_on_the_wire() {
-    let single = Single::start();
-    let [control, door] = [1, 7].map(|host| SocketAddr::new(single.subnet.host(host), TCP_PORT));
-    let capture = Capture::start(door, control);
-    let mut worker = worker(&single, "w1", &format!("longshore://{door};transport=tcp"), "");
+    let single = SingleNode::start();
+    let [control, proxy] = [1, 7].map(|host| SocketAddr::new(single.subnet.host(host), TCP_PORT));
+    let capture = Capture::start(proxy, control);
+    let mut worker = worker(&single, "w1", &format!("longshore://{proxy};transport=tcp"), "");
     worker.start(&[]);
     deploy(&single, 4 << 20);
     single.cli().text(&["flow", "start", "big"]);
@@ -88,18 +88,18 @@ fn an_archive_is_compressed_on_the_wire() {
 
 #[test]
 fn a_download_waits_for_disk_space_and_needs_no_second_copy() {
-    let (single, mut worker, data) = scene();
-    let Some(disk) = or_skip(SmallDisk::at(&data, "96m")) else { return };
+    let (single, mut worker, data) = setup();
+    let Some(disk) = or_skip(SmallDisk::mount(&data, "96m")) else { return };
     let cli = single.cli();
     deploy(&single, 24 << 20);
     worker.start(&[]);
-    works(&single, "w1");
-    disk.fill_but(16 << 20);
+    wait_responsive(&single, "w1");
+    disk.fill_leaving(16 << 20);
     cli.text(&["flow", "start", "big"]);
-    wait_task(&cli, "reason", "no space: it needs 25 MiB");
-    worker.halt();
-    disk.empty();
-    disk.fill_but(36 << 20);
+    wait_task(&cli, "reason", "no space: needs 25 MiB");
+    worker.suspend();
+    disk.remove_ballast();
+    disk.fill_leaving(36 << 20);
     worker.signal(rustix::process::Signal::CONT);
     wait_task(&cli, "state", "running");
     cli.text(&["flow", "stop", "big", "--wait"]);
@@ -108,13 +108,13 @@ fn a_download_waits_for_disk_space_and_needs_no_second_copy() {
 
 #[test]
 fn a_late_engine_is_detected_and_a_container_without_its_image_is_never_ready() {
-    let (single, worker, _) = scene();
+    let (single, worker, _) = setup();
     let cli = single.cli();
     let socket = single.dir.path().join("engine");
     let app = single.dir.path().join("box");
-    let mut worker = worker.with("DOCKER_HOST", &format!("unix://{}", socket.display()));
+    let mut worker = worker.with_env("DOCKER_HOST", &format!("unix://{}", socket.display()));
     worker.start(&[]);
-    works(&single, "w1");
+    wait_responsive(&single, "w1");
     fs::create_dir(&app).unwrap();
     fs::write(app.join("app.toml"), "runtime = \"docker\"\n[flows.main]\nimage = \"none:1\"\nready = \"1ms\"\n")
         .unwrap();
@@ -132,11 +132,12 @@ fn a_late_engine_is_detected_and_a_container_without_its_image_is_never_ready() 
             }
         }
     });
-    let unanswered = wait_for("the cleanup after the failed start", || removal.try_recv().map_err(|it| it.to_string()));
+    let pending_removal =
+        wait_for("the cleanup after the failed start", || removal.try_recv().map_err(|error| error.to_string()));
     // A later report from the same worker proves that no report about the container is still in flight.
     deploy(&single, 1);
     cli.text(&["flow", "start", "big", "--name", "witness", "--wait"]);
     assert_eq!(wait_task(&cli, "instance", "box")["state"], "starting");
-    drop((removal, unanswered));
+    drop((removal, pending_removal));
     wait_task(&cli, "reason", "cannot get the image 'none:1'");
 }

@@ -1,8 +1,8 @@
 //! Tasks under worker and guard failures. The tests reconstruct what ran when from timestamps that the tasks write.
 
 use crate::harness::apps;
-use crate::harness::cable::cable;
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::blackhole_proxy::start_blackhole_proxy;
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::process::{Cli, stderr, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// A task that is hard to kill: it ignores SIGTERM and works in a child in a separate session. It exits when its data
 /// directory is removed.
-const TICKER: &str = r#"#!/bin/sh
+const TICKER_SCRIPT: &str = r#"#!/bin/sh
 trap '' TERM
 export RUN="$LONGSHORE_INSTANCE $LONGSHORE_NODE $LONGSHORE_LEASE $PPID $$"
 exec 3>>"$LONGSHORE_DATA/ticks"
@@ -27,18 +27,18 @@ wait
 struct Run {
     node: String,
     lease: u64,
-    guard: i32,
+    guard_pid: i32,
     pid: i32,
-    from: f64,
-    to: f64,
+    first_tick: f64,
+    last_tick: f64,
 }
 
-fn now() -> f64 {
+fn uptime_secs() -> f64 {
     fs::read_to_string("/proc/uptime").unwrap().split(' ').next().unwrap().parse().unwrap()
 }
 
-fn entries(folder: &Path) -> Vec<PathBuf> {
-    fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+fn entries(dir: &Path) -> Vec<PathBuf> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
 /// Returns all runs of an instance, sorted by start time.
@@ -52,23 +52,28 @@ fn runs(cluster: &Cluster, instance: &str) -> Vec<Run> {
             let guard = guard.parse().unwrap();
             let pid = pid.parse().unwrap();
             let at = at.parse().unwrap();
-            runs.entry(pid).or_insert(Run { node: node.to_owned(), lease, guard, pid, from: at, to: at }).to = at;
+            runs.entry(pid)
+                .or_insert(Run { node: node.to_owned(), lease, guard_pid: guard, pid, first_tick: at, last_tick: at })
+                .last_tick = at;
         }
     }
     let mut runs: Vec<Run> = runs.into_values().collect();
-    runs.sort_by(|one, two| one.from.total_cmp(&two.from));
+    runs.sort_by(|a, b| a.first_tick.total_cmp(&b.first_tick));
     runs
 }
 
 /// Waits until an instance has had `total` runs, of which `copies` are alive. Asserts that no more than `copies` ever
 /// ran at the same time.
 fn wait_runs(cluster: &Cluster, instance: &str, copies: usize, total: usize) -> Vec<Run> {
-    let since = now();
+    let since = uptime_secs();
     wait_for(&format!("run {total} of {instance}"), || {
         let runs = runs(cluster, instance);
-        let at_once = |at: f64| runs.iter().filter(|run| run.from <= at && at < run.to).count();
-        assert!(runs.len() <= total && runs.iter().all(|run| at_once(run.from) <= copies), "{instance}: {runs:#?}");
-        let alive = runs.iter().filter(|run| run.to > since).count();
+        let running_at = |at: f64| runs.iter().filter(|run| run.first_tick <= at && at < run.last_tick).count();
+        assert!(
+            runs.len() <= total && runs.iter().all(|run| running_at(run.first_tick) <= copies),
+            "{instance}: {runs:#?}"
+        );
+        let alive = runs.iter().filter(|run| run.last_tick > since).count();
         if runs.len() == total && alive >= copies { Ok(runs) } else { Err(format!("{runs:#?}")) }
     })
 }
@@ -86,10 +91,10 @@ fn kill(pid: i32) {
 }
 
 fn deploy(cluster: &Cluster, app: &str, script: &str, more_toml: &str) {
-    let folder = cluster.dir.path().join(app);
-    apps::write(&folder, app, script);
-    fs::File::options().append(true).open(folder.join("app.toml")).unwrap().write_all(more_toml.as_bytes()).unwrap();
-    cluster.cli(0).text(&["app", "deploy", folder.to_str().unwrap()]);
+    let dir = cluster.dir.path().join(app);
+    apps::write(&dir, app, script);
+    fs::File::options().append(true).open(dir.join("app.toml")).unwrap().write_all(more_toml.as_bytes()).unwrap();
+    cluster.cli(0).text(&["app", "deploy", dir.to_str().unwrap()]);
 }
 
 /// Forces a change of both the leader and the worker's owner. Returns a CLI for a surviving control node.
@@ -118,7 +123,7 @@ fn start_exclusive_instances(cluster: &mut Cluster, proxy: &str) {
     for name in WORKER_NAMES {
         let worker = cluster.worker(name, "worker.secret", "");
         cluster.workers.push(if WORKER_NAMES[..2].contains(&name) {
-            worker.with("HTTPS_PROXY", proxy)
+            worker.with_env("HTTPS_PROXY", proxy)
         } else {
             worker
         });
@@ -126,8 +131,8 @@ fn start_exclusive_instances(cluster: &mut Cluster, proxy: &str) {
     for worker in &mut cluster.workers {
         worker.start(&[]);
     }
-    cluster.wait_driven();
-    deploy(cluster, "ticker", TICKER, "");
+    cluster.wait_workers_ready();
+    deploy(cluster, "ticker", TICKER_SCRIPT, "");
     let start = |name: &str, on: &str, nodes: &str| {
         cli.text(&[
             "flow",
@@ -156,40 +161,44 @@ fn start_exclusive_instances(cluster: &mut Cluster, proxy: &str) {
 /// the test waits for lease expiry only once.
 #[test]
 fn an_exclusive_task_moves_and_never_runs_twice_under_any_worker_failure() {
-    let mut cluster = Cluster::start(0, Reach::All);
+    let mut cluster = Cluster::start(0, Reachability::All);
     let cut = Arc::new(AtomicBool::new(false));
-    let proxy = cable(cluster.subnet, &cut);
+    let proxy = start_blackhole_proxy(cluster.subnet, &cut);
     let cli = cluster.cli(0);
     start_exclusive_instances(&mut cluster, &proxy);
     let guards =
-        ["halted-no-guard", "killed-no-guard", "no-guard"].map(|name| wait_runs(&cluster, name, 1, 1)[0].guard);
+        ["halted-no-guard", "killed-no-guard", "no-guard"].map(|name| wait_runs(&cluster, name, 1, 1)[0].guard_pid);
     let mut spare = cluster.worker("spare", "worker.secret", "");
     spare.start(&[]);
 
     cut.store(true, Ordering::Relaxed);
     for worker in &cluster.workers[2..4] {
-        worker.halt();
+        worker.suspend();
     }
     for worker in &mut cluster.workers[4..6] {
         worker.kill();
     }
     guards.into_iter().for_each(kill);
-    let faults = now();
-    let early = cli.run(&["node", "remove", "removed", "--force"]);
-    assert_eq!(early.status.code(), Some(4), "{}", stderr(&early));
+    let injected_at = uptime_secs();
+    let early_removal = cli.run(&["node", "remove", "removed", "--force"]);
+    assert_eq!(early_removal.status.code(), Some(4), "{}", stderr(&early_removal));
     wait_states(&cli, "killed", &["unknown"]);
     let cli = change_leader_and_owner(&mut cluster, "healthy");
-    wait_for("the leases to expire", || if now() > faults + 35.0 { Ok(()) } else { Err(String::new()) });
+    wait_for("the leases to expire", || if uptime_secs() > injected_at + 35.0 { Ok(()) } else { Err(String::new()) });
     wait_for("the removal", || {
-        let said = cli.run(&["node", "remove", "removed", "--force"]);
-        if said.status.success() { Ok(()) } else { Err(stderr(&said)) }
+        let output = cli.run(&["node", "remove", "removed", "--force"]);
+        if output.status.success() { Ok(()) } else { Err(stderr(&output)) }
     });
     for name in &WORKER_NAMES[..6] {
         let [old, new] = &wait_runs(&cluster, name, 1, 2)[..] else { unreachable!() };
-        println!("{name}: stopped after {:.1} s, ran again after {:.1} s", old.to - faults, new.from - faults);
+        println!(
+            "{name}: stopped after {:.1} s, ran again after {:.1} s",
+            old.last_tick - injected_at,
+            new.first_tick - injected_at
+        );
         let expected = if name.ends_with("no-guard") { -10.0..10.0 } else { 20.0..45.0 };
         assert!(
-            expected.contains(&(old.to - faults)) && new.node == "spare" && new.lease > old.lease,
+            expected.contains(&(old.last_tick - injected_at)) && new.node == "spare" && new.lease > old.lease,
             "{old:?} {new:?}"
         );
     }
@@ -215,9 +224,9 @@ fn an_exclusive_task_moves_and_never_runs_twice_under_any_worker_failure() {
 
 #[test]
 fn the_desired_state_is_restored_after_a_full_crash_and_a_removed_app_is_cleaned_up() {
-    let mut cluster = Cluster::start(2, Reach::All);
+    let mut cluster = Cluster::start(2, Reachability::All);
     let cli = cluster.cli(0);
-    deploy(&cluster, "ticker", &TICKER.replace("trap '' TERM", ""), "");
+    deploy(&cluster, "ticker", &TICKER_SCRIPT.replace("trap '' TERM", ""), "");
     deploy(&cluster, "job", "#!/bin/sh\necho worked\n", "");
     let limited = "restart.policy = \"never\"\nlimits.memory = \"32MiB\"\n";
     deploy(&cluster, "greedy", "#!/bin/sh\nexec dd if=/dev/zero of=/dev/null bs=100M count=1\n", limited);
@@ -230,9 +239,9 @@ fn the_desired_state_is_restored_after_a_full_crash_and_a_removed_app_is_cleaned
         wait_states(&cli, app, &[state]);
     }
     assert!(cli.text(&["flow", "show", "greedy"]).contains("out of memory (its limit is 32 MiB)"));
-    let refused = cli.run(&["request", "worker-1", "ticker/nothing", "", "-o", "json"]);
-    let refused = String::from_utf8_lossy(&refused.stdout);
-    assert!(refused.contains("not_done") && refused.contains("takes no requests"), "{refused}");
+    let rejection = cli.run(&["request", "worker-1", "ticker/nothing", "", "-o", "json"]);
+    let rejection = String::from_utf8_lossy(&rejection.stdout);
+    assert!(rejection.contains("not_done") && rejection.contains("does not poll for requests"), "{rejection}");
     cli.text(&["flow", "pause", "held"]);
     let held = wait_for("the pause", || {
         let run = runs(&cluster, "held").pop().ok_or("no run")?;
@@ -248,7 +257,7 @@ fn the_desired_state_is_restored_after_a_full_crash_and_a_removed_app_is_cleaned
         }
         if round == 2 {
             for run in before.iter().chain([&held]) {
-                kill(run.guard);
+                kill(run.guard_pid);
             }
         }
         for node in cluster.controls.iter_mut().chain(&mut cluster.workers) {
@@ -256,8 +265,8 @@ fn the_desired_state_is_restored_after_a_full_crash_and_a_removed_app_is_cleaned
         }
         wait_for("the workers to reconnect", || {
             let workers = cluster.worker_records(0)?;
-            let is_back = workers.iter().all(|node| node["generation"] == round + 1);
-            if is_back { Ok(()) } else { Err(format!("{workers:?}")) }
+            let all_reconnected = workers.iter().all(|node| node["generation"] == round + 1);
+            if all_reconnected { Ok(()) } else { Err(format!("{workers:?}")) }
         });
         wait_runs(&cluster, "every", 2, 2 * round);
         wait_runs(&cluster, "single", 1, round);
@@ -266,7 +275,10 @@ fn the_desired_state_is_restored_after_a_full_crash_and_a_removed_app_is_cleaned
         }
     }
     assert_eq!(cli.text(&["task", "logs", "job"]).matches("worked").count(), 1);
-    assert!(runs(&cluster, "held").iter().all(|run| run.to < held.to + 2.0), "a paused task made progress");
+    assert!(
+        runs(&cluster, "held").iter().all(|run| run.last_tick < held.last_tick + 2.0),
+        "a paused task made progress"
+    );
     cli.text(&["flow", "resume", "held"]);
     wait_runs(&cluster, "held", 1, 2);
 
@@ -277,9 +289,9 @@ fn the_desired_state_is_restored_after_a_full_crash_and_a_removed_app_is_cleaned
         cli.text(&["app", "remove", app]);
     }
     wait_for("only the archive and the directory of the job to be left", || {
-        let folders =
+        let entries_of =
             |worker| ["tasks", "cache", "trash"].map(|part| entries(&cluster.dir.path().join(worker).join(part)));
-        let left = ["worker-1", "worker-2"].map(folders).concat().concat();
-        if left.len() == 2 { Ok(()) } else { Err(format!("{left:?}")) }
+        let remaining = ["worker-1", "worker-2"].map(entries_of).concat().concat();
+        if remaining.len() == 2 { Ok(()) } else { Err(format!("{remaining:?}")) }
     });
 }

@@ -2,8 +2,8 @@
 
 use crate::harness::apps::write;
 use crate::harness::process::{BINARY, wait_for};
-use crate::harness::single::{Claim, Single};
-use longshore_testkit::{has_programs, has_root};
+use crate::harness::single::{PeerIdentity, SingleNode};
+use longshore_testkit::{has_executables, has_root};
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// The victim app: stores private data and starts a process outside its process group.
-const BANK: &str = r#"#!/bin/sh
+const BANK_SCRIPT: &str = r#"#!/bin/sh
 echo GOLD >"$LONGSHORE_DATA/gold"
 chmod 644 "$LONGSHORE_DATA/gold"
 setsid sleep 100 &
@@ -25,13 +25,13 @@ while [ -e "$LONGSHORE_DATA" ]; do sleep 0.1; done
 "#;
 
 /// Returns a script that tries forbidden accesses and then permitted ones. It prints `WRONG` for each violation.
-fn thief(bank: &str, worker: u32, secret: &Path, folder: &Path) -> String {
-    let data = value(bank, "data");
-    let socket = value(bank, "socket");
-    let me = value(bank, "me");
+fn thief_script(bank_output: &str, worker_pid: u32, secret: &Path, dir: &Path) -> String {
+    let data = printed_value(bank_output, "data");
+    let socket = printed_value(bank_output, "socket");
+    let bank_pid = printed_value(bank_output, "me");
     let task = Path::new(data).ancestors().nth(2).unwrap().display();
     let secret = secret.display();
-    let folder = folder.display();
+    let dir = dir.display();
     format!(
         r#"#!/bin/sh
 may_not() {{ what=$1; shift; if "$@" >/dev/null 2>&1; then echo "WRONG: can access $what"; fi; }}
@@ -40,15 +40,15 @@ ln -s {secret} "$LONGSHORE_DATA/link"
 may_not "the other app's data" cat {data}/gold
 may_not "the other app's output" ls {task}/log
 may_not "the other app's plan" cat {task}/run.json
-may_not "the other app's arguments" cat /proc/{me}/environ
+may_not "the other app's arguments" cat /proc/{bank_pid}/environ
 may_not "the other app's file" cat {task}/task.json
 may_not "the other app's socket" curl -sf --max-time 5 --unix-socket {socket} http://app/v1/self
-may_not "the other app's process" kill -0 {me}
-may_not "the worker's process" kill -0 {worker}
+may_not "the other app's process" kill -0 {bank_pid}
+may_not "the worker's process" kill -0 {worker_pid}
 may_not "the worker's secret" cat {secret}
 may_not "the worker's secret by a link" cat "$LONGSHORE_DATA/link"
-may_not "the worker's files" cat {folder}/node-id
-may_not "the list of the tasks" ls {folder}/tasks
+may_not "the worker's files" cat {dir}/node-id
+may_not "the list of the tasks" ls {dir}/tasks
 may_not "its archive to write" touch new
 may "its archive" cat ./run.sh
 may "its data" touch "$LONGSHORE_DATA/mine"
@@ -63,21 +63,21 @@ echo complete
 }
 
 /// Returns the last value that an app printed as `name=value`.
-fn value<'a>(output: &'a str, name: &str) -> &'a str {
+fn printed_value<'a>(output: &'a str, name: &str) -> &'a str {
     let found = output.lines().rev().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
     found.unwrap_or_else(|| panic!("no {name} in {output}"))
 }
 
 /// Deploys a single-script app and starts it.
-fn start(single: &Single, app: &str, script: &str) {
-    let folder = single.dir.path().join(format!("app-{app}"));
-    write(&folder, app, script);
-    single.cli().text(&["app", "deploy", folder.to_str().unwrap()]);
+fn start(single: &SingleNode, app: &str, script: &str) {
+    let dir = single.dir.path().join(format!("app-{app}"));
+    write(&dir, app, script);
+    single.cli().text(&["app", "deploy", dir.to_str().unwrap()]);
     single.cli().text(&["flow", "start", app, "--name", app]);
 }
 
 /// Waits until an app's task has printed `complete` exactly `times` times, and returns its output.
-fn output(single: &Single, app: &str, times: usize) -> String {
+fn wait_output(single: &SingleNode, app: &str, times: usize) -> String {
     wait_for(&format!("the output of {app}"), || {
         let tasks = single.cli().try_json(&["task", "list", "--instance", app])?;
         let task = tasks[0]["task"].as_str().ok_or("no task")?;
@@ -89,12 +89,12 @@ fn output(single: &Single, app: &str, times: usize) -> String {
 }
 
 /// Stops the flow, and waits until none of its processes is left.
-fn stop(single: &Single, bank: &str) {
+fn stop(single: &SingleNode, bank: &str) {
     single.cli().text(&["flow", "stop", "bank", "--wait"]);
     for name in ["me", "left"] {
         wait_for("the app's processes to exit", || {
             // `cmdline` is empty for a zombie process.
-            let command = fs::read(format!("/proc/{}/cmdline", value(bank, name))).unwrap_or_default();
+            let command = fs::read(format!("/proc/{}/cmdline", printed_value(bank, name))).unwrap_or_default();
             if command.is_empty() { Ok(()) } else { Err(String::from_utf8_lossy(&command).into_owned()) }
         });
     }
@@ -105,32 +105,32 @@ fn an_app_cannot_access_another_app_or_the_worker() {
     if !has_root() {
         return;
     }
-    let single = Single::start();
+    let single = SingleNode::start();
     // Like /root, the parent directory of everything is inaccessible to the apps' users.
     fs::set_permissions(single.dir.path(), Permissions::from_mode(0o700)).unwrap();
     let secret = single.dir.path().join("made/worker.secret");
-    let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
-    let mut worker = single.peer("worker-1", claim, &single.wss());
+    let identity = PeerIdentity { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let mut worker = single.peer("worker-1", identity, &single.wss_uri());
     worker.start(&[]);
 
-    start(&single, "bank", BANK);
-    let bank = output(&single, "bank", 1);
-    start(&single, "thief", &thief(&bank, worker.pid(), &secret, &single.dir.path().join("worker-1")));
-    let thief = output(&single, "thief", 1);
+    start(&single, "bank", BANK_SCRIPT);
+    let bank = wait_output(&single, "bank", 1);
+    start(&single, "thief", &thief_script(&bank, worker.pid(), &secret, &single.dir.path().join("worker-1")));
+    let thief = wait_output(&single, "thief", 1);
     assert!(!thief.contains("WRONG"), "{thief}");
-    let user = value(&thief, "user");
-    assert!(user != "0" && user != value(&bank, "user"), "{thief}{bank}");
-    assert_eq!(value(&thief, "groups"), user, "the app must be in its own group only");
-    assert!(value(&thief, "processes").parse::<u32>().unwrap() <= 4096, "{thief}");
+    let user = printed_value(&thief, "user");
+    assert!(user != "0" && user != printed_value(&bank, "user"), "{thief}{bank}");
+    assert_eq!(printed_value(&thief, "groups"), user, "the app must be in its own group only");
+    assert!(printed_value(&thief, "processes").parse::<u32>().unwrap() <= 4096, "{thief}");
 
     // A restarted worker adopts the task, and can still kill all of its processes.
     worker.kill();
     worker.start(&[]);
-    worker.wait_log(&["found a task of an earlier run", "running=true"]);
+    worker.wait_log(&["recovered a task from the previous worker process", "running=true"]);
     stop(&single, &bank);
 
     single.cli().text(&["flow", "start", "bank", "--name", "bank"]);
-    let bank = output(&single, "bank", 2);
+    let bank = wait_output(&single, "bank", 2);
     let users: BTreeSet<&str> = bank.lines().filter(|line| line.starts_with("user=")).collect();
     assert_eq!(users.len(), 1, "the app must get the same user again: {bank}");
     stop(&single, &bank);
@@ -141,35 +141,35 @@ fn a_flow_gets_only_a_user_that_the_worker_allows() {
     if !has_root() {
         return;
     }
-    let single = Single::start();
+    let single = SingleNode::start();
     let secret = single.dir.path().join("made/worker.secret");
-    let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
-    let mut worker = single.peer("worker-1", claim, &single.wss()).with("LONGSHORE_WORKER__USERS", "daemon");
+    let identity = PeerIdentity { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let mut worker = single.peer("worker-1", identity, &single.wss_uri()).with_env("LONGSHORE_WORKER__USERS", "daemon");
     worker.start(&[]);
     let cli = single.cli();
-    let folder = single.dir.path().join("app");
+    let dir = single.dir.path().join("app");
     let socket = "curl -sf -o /dev/null --unix-socket $LONGSHORE_SOCKET http://app/v1/self";
-    write(&folder, "who", &format!("#!/bin/sh -e\nid -un\ntouch $LONGSHORE_DATA/mine\n{socket}\necho complete\n"));
+    write(&dir, "who", &format!("#!/bin/sh -e\nid -un\ntouch $LONGSHORE_DATA/mine\n{socket}\necho complete\n"));
     let flows = ["daemon", "root"].map(|user| format!("[flows.{user}]\nentry = ['./run.sh']\nuser = '{user}'\n"));
-    fs::write(folder.join("app.toml"), flows.concat()).unwrap();
-    cli.text(&["app", "deploy", folder.to_str().unwrap(), "--name", "who"]);
+    fs::write(dir.join("app.toml"), flows.concat()).unwrap();
+    cli.text(&["app", "deploy", dir.to_str().unwrap(), "--name", "who"]);
     cli.text(&["flow", "start", "who/daemon", "--name", "allowed"]);
-    assert_eq!(output(&single, "allowed", 1), "daemon\ncomplete\n");
-    let refused = cli.run(&["flow", "start", "who/root", "--wait"]);
-    assert!(refused.status.code() == Some(1) && format!("{refused:?}").contains("worker.users"), "{refused:?}");
+    assert_eq!(wait_output(&single, "allowed", 1), "daemon\ncomplete\n");
+    let rejected = cli.run(&["flow", "start", "who/root", "--wait"]);
+    assert!(rejected.status.code() == Some(1) && format!("{rejected:?}").contains("worker.users"), "{rejected:?}");
 }
 
 #[test]
 fn an_app_cannot_type_into_the_terminal_of_root() {
-    if !has_root() || !has_programs(&["script"]) {
+    if !has_root() || !has_executables(&["script"]) {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let folder = dir.path().join("app");
-    write(&folder, "typist", "#!/bin/sh\n(exec 2>&1 </dev/tty) >/dev/null && echo has it || echo has none\n");
-    let command = format!("NO_COLOR=1 {BINARY} dev --once --workers 1 {}", folder.display());
+    let directory = dir.path().join("app");
+    write(&directory, "typist", "#!/bin/sh\n(exec 2>&1 </dev/tty) >/dev/null && echo has it || echo has none\n");
+    let command = format!("NO_COLOR=1 {BINARY} dev --once --workers 1 {}", directory.display());
     // `script` runs the command in a pseudo-terminal.
-    let ran = Command::new("script").args(["-qec", &command, "/dev/null"]).stdin(Stdio::null()).output().unwrap();
-    let output = String::from_utf8_lossy(&ran.stdout);
+    let result = Command::new("script").args(["-qec", &command, "/dev/null"]).stdin(Stdio::null()).output().unwrap();
+    let output = String::from_utf8_lossy(&result.stdout);
     assert!(output.contains("worker-1 | has none"), "{output}");
 }

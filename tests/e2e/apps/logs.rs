@@ -1,15 +1,15 @@
 //! `task logs` merges lines by time, follows tasks across restarts, and still works after a task has stopped.
 
 use crate::harness::apps::{wait_logs, write};
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::process::{BINARY, stderr, wait_for};
-use longshore_testkit::has_programs;
+use longshore_testkit::has_executables;
 use serde_json::Value;
 use std::fs::{self, File};
 use std::process::{Command, Stdio};
 
 /// The first run writes several pages of output and fails. The second run counts until it is stopped.
-const TALKER: &str = r#"#!/bin/sh
+const TALKER_SCRIPT: &str = r#"#!/bin/sh
 if mkdir "$LONGSHORE_DATA/ran" 2>/dev/null; then seq 5000; printf 'a \377'; exit 3; fi
 n=0
 while [ -e "$LONGSHORE_DATA" ]; do n=$((n + 1)); echo "tick $n"; sleep 0.1; done
@@ -17,10 +17,10 @@ while [ -e "$LONGSHORE_DATA" ]; do n=$((n + 1)); echo "tick $n"; sleep 0.1; done
 
 #[test]
 fn logs_are_merged_followed_and_retained() {
-    let mut cluster = Cluster::start(3, Reach::All);
+    let mut cluster = Cluster::start(3, Reachability::All);
     let cli = cluster.cli(0);
     let dir = cluster.dir.path().to_owned();
-    write(&dir.join("talker"), "talker", TALKER);
+    write(&dir.join("talker"), "talker", TALKER_SCRIPT);
     cli.text(&["app", "deploy", dir.join("talker").to_str().unwrap()]);
     cli.text(&["node", "standby", "worker-3"]);
     cli.text(&["flow", "start", "talker", "--name", "talker"]);
@@ -45,12 +45,12 @@ fn logs_are_merged_followed_and_retained() {
     cli.text(&["flow", "stop", "talker", "--wait"]);
     assert!(wait_for("the follower to exit", || follower.try_wait().unwrap().ok_or_else(|| read("err"))).success());
 
-    let kept = wait_logs(&cluster.cli(2), &["talker"], "--- run 1: ended with code 3");
+    let retained = wait_logs(&cluster.cli(2), &["talker"], "--- run 1: ended with code 3");
     let followed = read("out");
-    assert!(kept.lines().map(|line| line.split(' ').next()).is_sorted(), "lines must be sorted by time");
+    assert!(retained.lines().map(|line| line.split(' ').next()).is_sorted(), "lines must be sorted by time");
     for worker in ["worker-1 |", "worker-2 |", "worker-3 |"] {
-        let [kept, followed] = [&kept, &followed].map(|text| text.lines().filter(|line| line.contains(worker)));
-        assert!(kept.eq(followed), "the follower must print each line of {worker} exactly once");
+        let [retained, followed] = [&retained, &followed].map(|text| text.lines().filter(|line| line.contains(worker)));
+        assert!(retained.eq(followed), "the follower must print each line of {worker} exactly once");
     }
     let numbers: String = (1..=5000).map(|number| format!("{number}\n")).collect();
     assert!(cli.run(&["task", "logs", &task, "--run", "1"]).stdout == [numbers.as_bytes(), b"a \xff"].concat());
@@ -64,12 +64,16 @@ fn logs_are_merged_followed_and_retained() {
     for missing in [&["talker", "--run", "9"][..], &["nothing"], &[&format!("no-{task}")]] {
         assert_eq!(cli.run(&[&["task", "logs"], missing].concat()).status.code(), Some(3), "{missing:?}");
     }
-    if !has_programs(&["script"]) {
+    if !has_executables(&["script"]) {
         return;
     }
     // `script` runs the command in a pseudo-terminal.
     let command = format!("NO_COLOR= {BINARY} --api {} task logs talker --tail 1", cli.api);
-    let shown = Command::new("script").args(["-qec", &command, "/dev/null"]).stdin(Stdio::null()).output().unwrap();
-    let shown = String::from_utf8_lossy(&shown.stdout);
-    assert!([36, 33, 32].iter().all(|colour| shown.contains(&format!("\x1b[{colour}mworker-"))), "{shown}");
+    let terminal_output =
+        Command::new("script").args(["-qec", &command, "/dev/null"]).stdin(Stdio::null()).output().unwrap();
+    let terminal_output = String::from_utf8_lossy(&terminal_output.stdout);
+    assert!(
+        [36, 33, 32].iter().all(|colour| terminal_output.contains(&format!("\x1b[{colour}mworker-"))),
+        "{terminal_output}"
+    );
 }

@@ -2,8 +2,8 @@
 
 use crate::harness::apps::{wait_logs, write};
 use crate::harness::process::{Cli, Process, TaskReaper, wait_for};
-use crate::harness::single::Single;
-use crate::harness::workers::{worker, works};
+use crate::harness::single::SingleNode;
+use crate::harness::workers::{wait_responsive, worker};
 use longshore_testkit::has_root;
 use serde_json::Value;
 use std::env::consts::ARCH;
@@ -11,17 +11,17 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, symlink};
 
 /// Starts a worker with the configured label `kind=shop`, and deploys the app `probe` with this `run.sh` and flows.
-fn scene(script: &str, flows: &str) -> (Single, Process) {
-    let single = Single::start();
-    let mut worker = worker(&single, "w1", &single.wss(), "").with("LONGSHORE_NODE__LABELS", "kind=shop");
+fn setup(script: &str, flows: &str) -> (SingleNode, Process) {
+    let single = SingleNode::start();
+    let mut worker = worker(&single, "w1", &single.wss_uri(), "").with_env("LONGSHORE_NODE__LABELS", "kind=shop");
     worker.start(&[]);
-    let folder = single.dir.path().join("probe");
-    write(&folder, "probe", script);
-    fs::write(folder.join("app.toml"), flows).unwrap();
-    fs::write(folder.join("site.j2"), "\u{feff}# {{ node.name }}\r\nsite={{ labels.site }}\r\n").unwrap();
-    symlink("run.sh", folder.join(format!("run-{ARCH}"))).unwrap();
-    works(&single, "w1");
-    wait_for("the app", || single.cli().try_json(&["app", "deploy", folder.to_str().unwrap()]));
+    let dir = single.dir.path().join("probe");
+    write(&dir, "probe", script);
+    fs::write(dir.join("app.toml"), flows).unwrap();
+    fs::write(dir.join("site.j2"), "\u{feff}# {{ node.name }}\r\nsite={{ labels.site }}\r\n").unwrap();
+    symlink("run.sh", dir.join(format!("run-{ARCH}"))).unwrap();
+    wait_responsive(&single, "w1");
+    wait_for("the app", || single.cli().try_json(&["app", "deploy", dir.to_str().unwrap()]));
     (single, worker)
 }
 
@@ -44,7 +44,7 @@ args.text = "{{ 6 * 7 }}"
 env.TEXT = "{{ labels.kind | upper }} {{ args.text }}"
 files."conf.d/site" = "site.j2"
 "#;
-    let (mut single, mut worker) = scene(script, flows);
+    let (mut single, mut worker) = setup(script, flows);
     let cli = single.cli();
     cli.text(&[
         "flow",
@@ -58,11 +58,11 @@ files."conf.d/site" = "site.j2"
         &format!("arch={ARCH} && os=linux"),
     ]);
     let task = wait_task(&cli, "probe", "pending", "site.j2:2: undefined value");
-    let folder = single.dir.path().join("w1/tasks").join(task["task"].as_str().unwrap());
+    let dir = single.dir.path().join("w1/tasks").join(task["task"].as_str().unwrap());
     let wait_starts = |sites: &[&str]| {
         let expected: String = sites.iter().map(|site| format!("site={site} SHOP {{{{ 6 * 7 }}}}\n")).collect();
         wait_for(&expected, || {
-            let starts = fs::read_to_string(folder.join("data/probe/starts")).unwrap_or_default();
+            let starts = fs::read_to_string(dir.join("data/probe/starts")).unwrap_or_default();
             if starts == expected { Ok(()) } else { Err(starts) }
         });
     };
@@ -70,13 +70,13 @@ files."conf.d/site" = "site.j2"
     cli.text(&["node", "label", "w1", "site=ulm"]);
     wait_starts(&["ulm"]);
     wait_task(&cli, "probe", "running", "");
-    let file = folder.join("config/conf.d/site");
+    let file = dir.join("config/conf.d/site");
     assert_eq!(fs::read_to_string(&file).unwrap(), "# w1\nsite=ulm\n");
     let file = file.metadata().unwrap();
-    let data = folder.join("data/probe").metadata().unwrap();
+    let data = dir.join("data/probe").metadata().unwrap();
     assert_eq!((file.mode() & 0o777, file.uid()), (0o400, data.uid()));
     for record in ["task.json", "run.json", "guard.json"] {
-        assert!(!fs::read_to_string(folder.join(record)).unwrap().contains("SHOP"), "{record}");
+        assert!(!fs::read_to_string(dir.join(record)).unwrap().contains("SHOP"), "{record}");
     }
 
     // None of these restarts the task: an unrelated label, a worker restart, and a temporarily removed label.
@@ -92,14 +92,14 @@ files."conf.d/site" = "site.j2"
     single.control.kill();
     worker.kill();
     drop(TaskReaper(single.dir.path().join("w1")));
-    fs::remove_dir_all(folder.join("config")).unwrap();
+    fs::remove_dir_all(dir.join("config")).unwrap();
     worker.start(&[]);
     wait_starts(&["ulm", "bonn", "bonn"]);
 
     // A user-defined `arch` label overrides the built-in one, so the task is removed together with its files.
     single.control.start(&[]);
     wait_for("the label", || cli.try_json(&["node", "label", "w1", "arch=other"]));
-    wait_for("the files to be removed", || if folder.join("config").exists() { Err(String::new()) } else { Ok(()) });
+    wait_for("the files to be removed", || if dir.join("config").exists() { Err(String::new()) } else { Ok(()) });
 }
 
 #[test]
@@ -120,7 +120,7 @@ entry = ["/usr/bin/no-such-program"]
 [requests.main]
 entry = ["/usr/bin/id", "-un"]
 "#;
-    let (single, _worker) = scene(script, flows);
+    let (single, _worker) = setup(script, flows);
     let cli = single.cli();
     cli.text(&["flow", "start", "probe/missing", "--name", "missing"]);
     cli.text(&["flow", "start", "probe", "--name", "probe"]);

@@ -1,10 +1,10 @@
 //! Fault injection, and the recovery at the end of a round. Recovery uses only what an operator can do remotely.
 
 use super::site::Site;
-use crate::harness::binaries::{GOOD, program, script};
-use crate::harness::dice::Dice;
+use crate::harness::binaries::{EXEC_REAL_BINARY, fake_release, script};
 use crate::harness::process::{Cli, stderr, wait_for};
-use crate::harness::single::Single;
+use crate::harness::rng::SeededRng;
+use crate::harness::single::SingleNode;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -18,7 +18,7 @@ pub(super) enum Fault {
     UpgradeNode,
     RemoveApp,
     RemoveNode,
-    Cut,
+    CutLink,
     KillWorker,
     StopWorker,
     KillControl,
@@ -34,7 +34,7 @@ pub(super) const FAULTS: [Fault; 13] = [
     Fault::UpgradeNode,
     Fault::RemoveApp,
     Fault::RemoveNode,
-    Fault::Cut,
+    Fault::CutLink,
     Fault::KillWorker,
     Fault::StopWorker,
     Fault::KillControl,
@@ -49,24 +49,24 @@ const APPS: [(&str, &str, &str); 3] =
 
 /// Appends each line to the app's data and then to the test's witness file. A full disk may leave a partial line, so
 /// each write to the data starts with a newline.
-const APPEND: &str = r#"while :; do
+const APPEND_SCRIPT: &str = r#"while :; do
   n=$((n + 1)); line="$LONGSHORE_APP@$LONGSHORE_NODE $LONGSHORE_RUN_ID $n"
   printf '\n%s\n' "$line" >> "$LONGSHORE_DATA/lines" && echo "$line" >> WITNESS
   sleep 0.2
 done"#;
 
-pub(super) struct Fleet {
+pub(super) struct ChaosCluster {
     pub(super) sites: Vec<Site>,
     pub(super) cli: Cli,
-    control: Single,
+    control: SingleNode,
     /// A counter that makes each app version, binary and backup unique.
     serial: usize,
     backups: Vec<String>,
 }
 
-impl Fleet {
+impl ChaosCluster {
     pub(super) fn start() -> Self {
-        let control = Single::start();
+        let control = SingleNode::start();
         let sites = (0..3).map(|number| Site::start(&control, number)).collect();
         let mut fleet = Self { sites, cli: control.cli(), control, serial: 0, backups: Vec::new() };
         // Each app runs as its own user, which must be able to reach the witness file.
@@ -77,7 +77,7 @@ impl Fleet {
                 format!("name = '{app}'\nruntime = 'exec'\n[flows.main]\nentry = ['./run']\ndata = '{data}'\n");
             fs::create_dir(fleet.path(app)).unwrap();
             fs::write(fleet.dir().join(app).join("app.toml"), manifest).unwrap();
-            script(&fleet.dir().join(app), "run", &APPEND.replace("WITNESS", &fleet.path("witness")));
+            script(&fleet.dir().join(app), "run", &APPEND_SCRIPT.replace("WITNESS", &fleet.path("witness")));
         }
         fleet.heal();
         fleet
@@ -92,7 +92,7 @@ impl Fleet {
     }
 
     /// Returns the lines that tasks have appended successfully.
-    pub(super) fn appended(&self) -> Vec<String> {
+    pub(super) fn appended_lines(&self) -> Vec<String> {
         let witness = fs::read_to_string(self.path("witness")).unwrap();
         witness.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')).map(str::to_owned).collect()
     }
@@ -100,8 +100,8 @@ impl Fleet {
     /// Runs a command for at most 6 s. Earlier faults may make it fail, or block it until the end of the round.
     fn attempt(&self, arguments: &[&str]) {
         let mut command = self.cli.spawn(arguments);
-        let end = Instant::now() + Duration::from_secs(6);
-        while command.try_wait().unwrap().is_none() && Instant::now() < end {
+        let deadline = Instant::now() + Duration::from_secs(6);
+        while command.try_wait().unwrap().is_none() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(50));
         }
         command.kill().unwrap();
@@ -110,10 +110,10 @@ impl Fleet {
         println!("  {} ({}) {}", arguments.join(" "), output.status, stderr(&output).replace('\n', " | "));
     }
 
-    pub(super) fn inject(&mut self, fault: Fault, site: usize, dice: &mut Dice) {
+    pub(super) fn inject(&mut self, fault: Fault, site: usize, rng: &mut SeededRng) {
         self.serial += 1;
         let name = &self.sites[site].worker.name.clone();
-        let app = APPS[dice.below(APPS.len())].0;
+        let app = APPS[rng.below(APPS.len())].0;
         match fault {
             Fault::Drain => self.attempt(&["node", "drain", name, "--deadline", "2s"]),
             Fault::StopFlow => self.attempt(&["flow", "stop", app]),
@@ -122,8 +122,8 @@ impl Fleet {
                 self.attempt(&["app", "deploy", &self.path(app), "--upgrade"]);
             }
             Fault::UpgradeNode => {
-                let run = format!("# {}\n{}", self.serial, [GOOD, "exit 3"][dice.below(2)]);
-                self.attempt(&["node", "upgrade", &program(self.dir(), "binary", 99, &run), name]);
+                let body = format!("# {}\n{}", self.serial, [EXEC_REAL_BINARY, "exit 3"][rng.below(2)]);
+                self.attempt(&["node", "upgrade", &fake_release(self.dir(), "binary", 99, &body), name]);
             }
             Fault::RemoveApp => {
                 self.attempt(&["flow", "stop", app, "--wait"]);
@@ -132,14 +132,14 @@ impl Fleet {
             Fault::RemoveNode => {
                 self.sites[site].worker.kill();
                 // Other rejections are legitimate, for example because a lease has not expired.
-                let said = wait_for("the disconnect to be detected", || {
-                    let said = stderr(&self.cli.run(&["node", "remove", name, "--force"]));
-                    if said.contains("is connected") { Err(said) } else { Ok(said) }
+                let message = wait_for("the disconnect to be detected", || {
+                    let message = stderr(&self.cli.run(&["node", "remove", name, "--force"]));
+                    if message.contains("is connected") { Err(message) } else { Ok(message) }
                 });
-                println!("  {said}");
+                println!("  {message}");
                 self.sites[site].worker.start(&[]);
             }
-            Fault::Cut => self.sites[site].cut(),
+            Fault::CutLink => self.sites[site].cut(),
             Fault::KillWorker => {
                 self.sites[site].worker.kill();
                 self.sites[site].worker.start(&[]);
@@ -152,7 +152,7 @@ impl Fleet {
             Fault::FillDisk => self.sites[site].fill_disk(),
             Fault::Rotate => self.attempt(&["credential", "rotate", "worker"]),
             Fault::Restore => {
-                let backup = &self.backups[self.backups.len() - 1 - dice.below(self.backups.len().min(2))];
+                let backup = &self.backups[self.backups.len() - 1 - rng.below(self.backups.len().min(2))];
                 self.control.control.kill();
                 fs::remove_dir_all(self.path("data")).unwrap();
                 self.cli.text(&["snapshot", "restore", backup, "--data", &self.path("data")]);
@@ -174,15 +174,16 @@ impl Fleet {
             self.cli.text(&["node", "ready", name]);
         }
         self.sites.iter_mut().for_each(Site::free_disk);
-        let before = self.appended().len();
+        let before = self.appended_lines().len();
         for (app, on, _) in APPS {
             let copies = if on == "all" { self.sites.len() } else { 1 };
             wait_for(&format!("{app} to append"), || {
-                let shown = self.keep_running(app, on)?;
-                let new = self.appended().split_off(before);
-                let appends =
-                    |site: &&Site| new.iter().any(|line| line.starts_with(&format!("{app}@{} ", site.worker.name)));
-                if self.sites.iter().filter(appends).count() >= copies { Ok(()) } else { Err(shown) }
+                let description = self.ensure_running(app, on)?;
+                let new_lines = self.appended_lines().split_off(before);
+                let has_appended = |site: &&Site| {
+                    new_lines.iter().any(|line| line.starts_with(&format!("{app}@{} ", site.worker.name)))
+                };
+                if self.sites.iter().filter(has_appended).count() >= copies { Ok(()) } else { Err(description) }
             });
         }
         self.attempt(&["credential", "rotate", "worker", "--finish"]);
@@ -192,16 +193,16 @@ impl Fleet {
     }
 
     /// Starts an app's flow if it is stopped or missing. Returns the output of `flow show`.
-    fn keep_running(&self, app: &str, on: &str) -> Result<String, String> {
+    fn ensure_running(&self, app: &str, on: &str) -> Result<String, String> {
         if !self.cli.try_json(&["flow", "show", app]).is_ok_and(|flow| flow["wanted"] == "running") {
             self.cli.try_json(&["app", "deploy", &self.path(app)])?;
             self.cli.try_json(&["flow", "start", app, "--name", app, "--on", on])?;
         }
-        let shown = self.cli.text(&["flow", "show", app]);
+        let description = self.cli.text(&["flow", "show", app]);
         // A restore holds the flow until it is released. That is safe here because all workers have reported.
-        if shown.contains("flow release") {
+        if description.contains("flow release") {
             self.attempt(&["flow", "release", app]);
         }
-        Ok(shown)
+        Ok(description)
     }
 }

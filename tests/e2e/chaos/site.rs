@@ -2,7 +2,7 @@
 
 use crate::harness::cluster::WSS_PORT;
 use crate::harness::process::Process;
-use crate::harness::single::{Claim, Single};
+use crate::harness::single::{PeerIdentity, SingleNode};
 use crate::harness::small_disk::SmallDisk;
 use longshore_testkit::or_skip;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -12,43 +12,44 @@ use std::{io, thread};
 pub(super) struct Site {
     pub(super) worker: Process,
     /// The relayed connections, or `None` while the link is down.
-    line: Arc<Mutex<Option<Vec<TcpStream>>>>,
+    link: Arc<Mutex<Option<Vec<TcpStream>>>>,
     disk: Option<SmallDisk>,
     is_full: bool,
 }
 
 impl Site {
-    pub(super) fn start(control: &Single, number: u8) -> Self {
+    pub(super) fn start(control: &SingleNode, number: u8) -> Self {
         let name = format!("w{number}");
         let dir = control.dir.path();
-        let disk = or_skip(SmallDisk::at(&dir.join(&name), "96m"));
+        let disk = or_skip(SmallDisk::mount(&dir.join(&name), "96m"));
         let listener = TcpListener::bind((control.subnet.host(20 + number), WSS_PORT)).unwrap();
         let uri = format!("longshore://{};transport=wss", listener.local_addr().unwrap());
-        let line = Arc::new(Mutex::new(Some(Vec::new())));
-        let shared = Arc::clone(&line);
+        let link = Arc::new(Mutex::new(Some(Vec::new())));
+        let shared = Arc::clone(&link);
         let to = SocketAddr::new(control.subnet.host(1), WSS_PORT);
         thread::spawn(move || relay(&listener, to, &shared));
         let secret = dir.join("made/worker.secret");
-        let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
-        let worker = control.peer(&name, claim, &uri);
-        let mut worker = worker.with("LONGSHORE_WORKER__EXEC", "any").with("LONGSHORE_WORKER__RUNTIMES", "exec");
+        let identity = PeerIdentity { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+        let worker = control.peer(&name, identity, &uri);
+        let mut worker =
+            worker.with_env("LONGSHORE_WORKER__EXEC", "any").with_env("LONGSHORE_WORKER__RUNTIMES", "exec");
         worker.start(&[]);
-        Self { worker, line, disk, is_full: false }
+        Self { worker, link, disk, is_full: false }
     }
 
     pub(super) fn cut(&self) {
-        for connection in self.line.lock().unwrap().take().unwrap_or_default() {
+        for connection in self.link.lock().unwrap().take().unwrap_or_default() {
             let _ = connection.shutdown(Shutdown::Both);
         }
     }
 
     pub(super) fn reconnect(&self) {
-        self.line.lock().unwrap().get_or_insert_default();
+        self.link.lock().unwrap().get_or_insert_default();
     }
 
     pub(super) fn fill_disk(&mut self) {
         if let Some(disk) = &self.disk {
-            disk.fill_but(0);
+            disk.fill_leaving(0);
         }
         self.is_full = true;
     }
@@ -57,14 +58,14 @@ impl Site {
         if std::mem::take(&mut self.is_full)
             && let Some(disk) = &self.disk
         {
-            disk.empty();
+            disk.remove_ballast();
         }
     }
 }
 
-fn relay(listener: &TcpListener, to: SocketAddr, line: &Mutex<Option<Vec<TcpStream>>>) {
+fn relay(listener: &TcpListener, to: SocketAddr, link: &Mutex<Option<Vec<TcpStream>>>) {
     for worker in listener.incoming().flatten() {
-        if let Some(connections) = line.lock().unwrap().as_mut()
+        if let Some(connections) = link.lock().unwrap().as_mut()
             && let Ok(control) = TcpStream::connect(to)
         {
             for (from, to) in [(&worker, &control), (&control, &worker)] {

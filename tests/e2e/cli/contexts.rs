@@ -1,8 +1,8 @@
 //! Saved contexts: failover over HTTPS, and the precedence of API addresses and tokens.
 
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::process::{BINARY, stderr, wait_for};
-use crate::harness::single::Single;
+use crate::harness::single::SingleNode;
 use rustix::process::{Pid, Signal, kill_process};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -22,22 +22,22 @@ impl User<'_> {
         self.command(line).output().unwrap()
     }
 
-    fn ok(&self, line: &str) -> String {
+    fn run_ok(&self, line: &str) -> String {
         let output = self.run(line);
         assert!(output.status.success(), "{line}: {}", stderr(&output));
         String::from_utf8(output.stdout).unwrap()
     }
 
-    fn fails(&self, line: &str, code: i32, why: &str) {
+    fn assert_fails(&self, line: &str, code: i32, expected_message: &str) {
         let output = self.run(line);
-        assert!(output.status.code() == Some(code) && stderr(&output).contains(why), "{line}: {output:?}");
+        assert!(output.status.code() == Some(code) && stderr(&output).contains(expected_message), "{line}: {output:?}");
     }
 }
 
 /// Terminates the child process when dropped.
-struct Running(Child);
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = kill_process(Pid::from_child(&self.0), Signal::TERM);
         let _ = self.0.wait();
@@ -46,8 +46,8 @@ impl Drop for Running {
 
 #[test]
 fn a_context_fails_over_between_control_nodes() {
-    let mut cluster = Cluster::prepare(0, Reach::All);
-    cluster.controls = cluster.controls.drain(..).map(|node| node.with("LONGSHORE_API__TLS", "on")).collect();
+    let mut cluster = Cluster::prepare(0, Reachability::All);
+    cluster.controls = cluster.controls.drain(..).map(|node| node.with_env("LONGSHORE_API__TLS", "on")).collect();
     cluster.start_controls();
     let home = cluster.dir.path().to_owned();
     std::fs::write(home.join("token"), cluster.cli(0).text(&["token", "create", "ada", "--scope", "admin"])).unwrap();
@@ -55,32 +55,32 @@ fn a_context_fails_over_between_control_nodes() {
     let api = [1, 2, 3].map(|host| format!("https://{}:8138", cluster.subnet.host(host)));
 
     let direct = format!("--api {} --token-file token node list", api[0]);
-    user.fails(&direct, 6, "SSL_CERT_FILE");
-    user.fails(&direct, 6, ":8138: the certificate is not trusted; get");
+    user.assert_fails(&direct, 6, "SSL_CERT_FILE");
+    user.assert_fails(&direct, 6, ":8138: the certificate is not trusted; get");
     assert!(user.command(&direct).env("SSL_CERT_FILE", "control-1/tls.crt").output().unwrap().status.success());
     let add = format!("context add prod --api {} --token-file token", api.join(" "));
-    user.ok(&format!("{add} --ca-file control-1/tls.crt"));
-    user.fails(&format!("--context prod --api {} node list", api[1]), 6, "--replace … --ca-file");
+    user.run_ok(&format!("{add} --ca-file control-1/tls.crt"));
+    user.assert_fails(&format!("--context prod --api {} node list", api[1]), 6, "--replace … --ca-file");
     let certificates = [1, 2, 3].map(|node| format!("--ca-file control-{node}/tls.crt")).join(" ");
-    user.ok(&format!("{add} {certificates} --replace"));
+    user.run_ok(&format!("{add} {certificates} --replace"));
     std::fs::remove_file(home.join("token")).unwrap();
-    user.ok("context use prod");
-    user.ok("kv put a 1");
-    user.fails("cluster leave", 2, "exactly one API address");
+    user.run_ok("context use prod");
+    user.run_ok("kv put a 1");
+    user.assert_fails("cluster leave", 2, "exactly one API address");
 
     cluster.controls[0].signal(Signal::STOP);
-    user.ok("kv put a 2");
+    user.run_ok("kv put a 2");
     cluster.controls[0].kill();
-    assert_eq!(user.ok("kv get a"), "2");
+    assert_eq!(user.run_ok("kv get a"), "2");
     cluster.controls[1].kill();
-    user.ok("node list --local");
+    user.run_ok("node list --local");
     cluster.controls[2].kill();
-    user.fails("node list", 6, "no control node of the context 'prod'");
+    user.assert_fails("node list", 6, "no control node of the context 'prod'");
 }
 
 #[test]
 fn flags_variables_and_dev_take_precedence_over_the_current_context() {
-    let single = Single::start();
+    let single = SingleNode::start();
     let user = User(single.dir.path());
     let home = single.dir.path();
     let token = wait_for("a token", || single.cli().try_json(&["token", "create", "ada", "--scope", "admin"]));
@@ -89,40 +89,44 @@ fn flags_variables_and_dev_take_precedence_over_the_current_context() {
     std::fs::write(home.join("token"), format!("\u{feff}{token}\r\n")).unwrap();
     std::fs::write(home.join("wrong"), "lst_wrong").unwrap();
     let add = format!("context add prod --api {api} --token-file token");
-    user.ok(&add);
-    user.fails(&add, 4, "--replace");
-    user.fails(&add.replace("prod", "../prod"), 2, "context");
-    user.fails("context add plain --api http://cluster.test --token-file token", 2, "plain HTTP");
-    user.fails(&format!("{add} --replace --ca-file token"), 2, "no valid PEM certificate");
-    user.fails("context use stage", 3, "no context 'stage'");
-    user.ok("--context prod kv put place prod");
-    user.ok("context use prod");
-    let listed = user.ok("context list -o json");
+    user.run_ok(&add);
+    user.assert_fails(&add, 4, "--replace");
+    user.assert_fails(&add.replace("prod", "../prod"), 2, "context");
+    user.assert_fails("context add plain --api http://cluster.test --token-file token", 2, "plain HTTP");
+    user.assert_fails(&format!("{add} --replace --ca-file token"), 2, "no valid PEM certificate");
+    user.assert_fails("context use stage", 3, "no context 'stage'");
+    user.run_ok("--context prod kv put place prod");
+    user.run_ok("context use prod");
+    let listed = user.run_ok("context list -o json");
     assert!(listed.contains(&api) && listed.contains(r#""current": true"#) && !listed.contains(token), "{listed}");
     let saved = home.join(".longshore/contexts/prod.toml").metadata().unwrap();
     assert_eq!(saved.permissions().mode() & 0o777, 0o600);
 
-    user.fails(&format!("--api {api} kv get place"), 7, "asks for a token");
+    user.assert_fails(&format!("--api {api} kv get place"), 7, "requires a token");
     assert_eq!(user.command("kv get place").env("LONGSHORE_API", &api).output().unwrap().status.code(), Some(7));
-    user.fails("--token-file wrong kv get place", 7, "is not known");
-    user.fails(&format!("--context prod --api {} kv get place", single.cli().api), 2, "not an address of the context");
+    user.assert_fails("--token-file wrong kv get place", 7, "token is unknown");
+    user.assert_fails(
+        &format!("--context prod --api {} kv get place", single.cli().api),
+        2,
+        "not an address of the context",
+    );
 
-    let dev = Running(user.command("dev --workers 1").stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+    let dev = ChildGuard(user.command("dev --workers 1").stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
     wait_for("commands to go to dev", || {
         let output = user.run("kv get place");
         let is_dev = output.status.code() == Some(3) && stderr(&output).contains("add --context prod");
         if is_dev { Ok(()) } else { Err(format!("{output:?}")) }
     });
-    assert_eq!(user.ok("--context prod kv get place"), "prod");
+    assert_eq!(user.run_ok("--context prod kv get place"), "prod");
     drop(dev);
-    assert_eq!(user.ok("kv get place"), "prod");
+    assert_eq!(user.run_ok("kv get place"), "prod");
 
     std::fs::write(home.join(".longshore/contexts/cut.toml"), "api = [").unwrap();
-    user.fails("context list", 1, "cut.toml, line 1");
+    user.assert_fails("context list", 1, "cut.toml, line 1");
     assert!(String::from_utf8_lossy(&user.run("context list").stdout).contains(&api));
-    user.ok("context remove cut");
+    user.run_ok("context remove cut");
 
-    user.ok("context remove prod");
-    assert_eq!(user.ok("context list -o json").trim(), "[]");
+    user.run_ok("context remove prod");
+    assert_eq!(user.run_ok("context list -o json").trim(), "[]");
     assert!(!home.join(".longshore/contexts/current").exists());
 }

@@ -1,36 +1,36 @@
 //! CLI conventions that scripts rely on: exit codes, data on stdout, and graceful shutdown.
 
 use crate::harness::process::{Cli, stderr};
-use crate::harness::single::Single;
+use crate::harness::single::SingleNode;
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
-fn code(cli: &Cli, arguments: &[&str]) -> i32 {
+fn exit_code(cli: &Cli, arguments: &[&str]) -> i32 {
     let output = cli.run(arguments);
     output.status.code().unwrap_or_else(|| panic!("{arguments:?} was killed: {}", stderr(&output)))
 }
 
 #[test]
 fn exit_codes_and_raw_values() {
-    let mut single = Single::start();
+    let mut single = SingleNode::start();
     let cli = single.cli();
-    assert_eq!(code(&cli, &["kv", "get", "absent"]), 3);
-    assert_eq!(code(&cli, &["kv", "put", "key", "-value"]), 0);
+    assert_eq!(exit_code(&cli, &["kv", "get", "absent"]), 3);
+    assert_eq!(exit_code(&cli, &["kv", "put", "key", "-value"]), 0);
     assert_eq!(cli.text(&["kv", "get", "key"]), "-value");
     let revision = cli.json(&["kv", "get", "key"])["revision"].as_u64().expect("the entry has no revision").to_string();
-    assert_eq!(code(&cli, &["kv", "cas", "key", "second", "--revision", &revision]), 0);
-    assert_eq!(code(&cli, &["kv", "cas", "key", "third", "--revision", &revision]), 4);
-    assert_eq!(code(&cli, &["kv", "cas", "key", "third", "--revision", "0"]), 4);
-    assert_eq!(code(&cli, &["kv", "cas", "a b/ü?&", "odd", "--revision", "0"]), 0);
+    assert_eq!(exit_code(&cli, &["kv", "cas", "key", "second", "--revision", &revision]), 0);
+    assert_eq!(exit_code(&cli, &["kv", "cas", "key", "third", "--revision", &revision]), 4);
+    assert_eq!(exit_code(&cli, &["kv", "cas", "key", "third", "--revision", "0"]), 4);
+    assert_eq!(exit_code(&cli, &["kv", "cas", "a b/ü?&", "odd", "--revision", "0"]), 0);
     assert_eq!(cli.text(&["kv", "get", "a b/ü?&", "--local"]), "odd");
     assert_eq!(cli.json(&["kv", "list", "a b"])["entries"][0]["key"], "a b/ü?&");
-    assert_eq!(code(&cli, &["kv", "delete", "key"]), 0);
-    assert_eq!(code(&cli, &["node", "list", "--where", ";;"]), 2);
-    assert_eq!(code(&cli, &["node", "show", "nobody"]), 3);
-    assert_eq!(code(&cli, &["flow", "start", "nothing"]), 3);
-    assert_eq!(code(&cli, &["request", "control-1", "echo"]), 2);
-    assert_eq!(code(&cli, &["-o", "yaml", "node", "list"]), 2);
-    assert_eq!(code(&Cli::new("http://127.0.0.1:9"), &["node", "list"]), 6);
+    assert_eq!(exit_code(&cli, &["kv", "delete", "key"]), 0);
+    assert_eq!(exit_code(&cli, &["node", "list", "--where", ";;"]), 2);
+    assert_eq!(exit_code(&cli, &["node", "show", "nobody"]), 3);
+    assert_eq!(exit_code(&cli, &["flow", "start", "nothing"]), 3);
+    assert_eq!(exit_code(&cli, &["request", "control-1", "echo"]), 2);
+    assert_eq!(exit_code(&cli, &["-o", "yaml", "node", "list"]), 2);
+    assert_eq!(exit_code(&Cli::new("http://127.0.0.1:9"), &["node", "list"]), 6);
 
     let status = single.control.terminate();
     assert!(status.success(), "SIGTERM must shut the node down gracefully: {status}\n{}", single.control.log());
@@ -38,7 +38,7 @@ fn exit_codes_and_raw_values() {
 
 #[test]
 fn values_are_read_from_standard_input() {
-    let single = Single::start();
+    let single = SingleNode::start();
     let api = single.cli().api;
     let command = |arguments: &[&str]| {
         let mut command = Command::new(crate::harness::process::BINARY);

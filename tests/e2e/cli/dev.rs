@@ -6,10 +6,10 @@ use std::process::{Command, Stdio};
 
 #[test]
 fn dev_runs_an_app_to_completion() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/counter");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/counter");
     let output = Command::new(BINARY)
         .args(["dev", "--once"])
-        .arg(folder)
+        .arg(dir)
         .stdin(Stdio::null())
         .output()
         .expect("failed to start longshore");

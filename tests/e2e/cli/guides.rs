@@ -5,7 +5,7 @@
 //! comment with the path.
 
 use crate::harness::process::{BINARY, TaskReaper, stderr, wait_for};
-use longshore_testkit::{has_programs, has_root, or_skip};
+use longshore_testkit::{has_executables, has_root, or_skip};
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::symlink;
@@ -13,31 +13,31 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use tempfile::TempDir;
 
-fn text(guide: &str) -> String {
+fn read_guide(guide: &str) -> String {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/guides").join(guide)).unwrap()
 }
 
 /// Returns the language and the lines of each code block in a guide.
-fn blocks(guide: &str) -> Vec<(String, Vec<String>)> {
+fn code_blocks(guide: &str) -> Vec<(String, Vec<String>)> {
     let block = |text: &str| {
         let mut lines = text.lines().map(str::to_owned);
         (lines.next().unwrap(), lines.collect())
     };
-    text(guide).split("```").skip(1).step_by(2).map(block).collect()
+    read_guide(guide).split("```").skip(1).step_by(2).map(block).collect()
 }
 
 /// A simulated machine with its own network namespace, `/run` and working directory.
 struct Machine {
-    keeper: Child,
+    namespace_holder: Child,
     started: Vec<Child>,
-    _tasks: TaskReaper,
+    _task_reaper: TaskReaper,
     dir: TempDir,
 }
 
 impl Machine {
     /// Reports the test as skipped and returns `None` if namespaces are unavailable.
     fn new() -> Option<Self> {
-        if !has_root() || !has_programs(&["ip", "mount", "nsenter", "unshare"]) {
+        if !has_root() || !has_executables(&["ip", "mount", "nsenter", "unshare"]) {
             return None;
         }
         or_skip(Self::try_new())
@@ -51,19 +51,23 @@ impl Machine {
         let script = "ip link set lo up && mount -t tmpfs tmpfs /run && echo ready && exec sleep 1000";
         let mut command = Command::new("unshare");
         command.args(["--mount", "--net", "sh", "-c", script]).stdout(Stdio::piped()).stderr(Stdio::null());
-        let keeper = command.spawn().map_err(|error| format!("unshare: {error}"))?;
-        let _tasks = TaskReaper(dir.path().to_owned());
-        let mut machine = Self { keeper, started: Vec::new(), _tasks, dir };
-        let mut said = String::new();
-        BufReader::new(machine.keeper.stdout.take().unwrap()).read_line(&mut said).unwrap();
-        if said == "ready\n" { Ok(machine) } else { Err("this machine does not allow creating namespaces".to_owned()) }
+        let namespace_holder = command.spawn().map_err(|error| format!("unshare: {error}"))?;
+        let _task_reaper = TaskReaper(dir.path().to_owned());
+        let mut machine = Self { namespace_holder, started: Vec::new(), _task_reaper, dir };
+        let mut first_line = String::new();
+        BufReader::new(machine.namespace_holder.stdout.take().unwrap()).read_line(&mut first_line).unwrap();
+        if first_line == "ready\n" {
+            Ok(machine)
+        } else {
+            Err("this machine does not allow creating namespaces".to_owned())
+        }
     }
 
     /// Builds a command that runs `line` in a shell on this machine.
     fn command(&self, line: &str) -> Command {
         let dir = self.dir.path();
         let mut command = Command::new("nsenter");
-        command.args(["--mount", "--net", "--target", &self.keeper.id().to_string(), "sh", "-c"]);
+        command.args(["--mount", "--net", "--target", &self.namespace_holder.id().to_string(), "sh", "-c"]);
         command.arg(format!("cd {} && exec {line}", dir.display()));
         command.env("PATH", format!("{}/bin:{}", dir.display(), std::env::var("PATH").unwrap()));
         command.env("TMPDIR", dir).env("HOME", dir).env_remove("LONGSHORE_API").stdin(Stdio::null());
@@ -75,7 +79,7 @@ impl Machine {
     }
 
     /// Retries a command until it succeeds, since nodes take a moment to start. Returns its stdout.
-    fn until(&self, line: &str) -> String {
+    fn retry(&self, line: &str) -> String {
         let output = wait_for(line, || match self.run(line) {
             output if output.status.success() => Ok(output),
             output => Err(format!("{}\n{}", stderr(&output), self.log())),
@@ -90,10 +94,10 @@ impl Machine {
         self.started.push(child);
     }
 
-    fn follow(&mut self, guide: &str) {
-        for (language, lines) in blocks(guide) {
+    fn follow_guide(&mut self, guide: &str) {
+        for (language, lines) in code_blocks(guide) {
             match (language.as_str(), lines[0].strip_prefix("# ")) {
-                ("sh", _) => lines.iter().for_each(|line| self.enter(line)),
+                ("sh", _) => lines.iter().for_each(|line| self.execute(line)),
                 ("console", _) => lines.iter().for_each(|line| self.check_usage(line)),
                 (_, Some(path)) => {
                     let path = self.dir.path().join(path.trim_start_matches('/'));
@@ -105,8 +109,8 @@ impl Machine {
         }
     }
 
-    fn enter(&mut self, line: &str) {
-        if line.starts_with("longshore run ") { self.start(line) } else { drop(self.until(line)) }
+    fn execute(&mut self, line: &str) {
+        if line.starts_with("longshore run ") { self.start(line) } else { drop(self.retry(line)) }
     }
 
     fn check_usage(&self, line: &str) {
@@ -120,10 +124,10 @@ impl Machine {
     /// Starts the cluster from the beginning of the first guide, on which the other guides build.
     fn with_cluster() -> Option<Self> {
         let mut machine = Self::new()?;
-        for line in &blocks("first-cluster.md")[0].1 {
-            machine.enter(line);
+        for line in &code_blocks("first-cluster.md")[0].1 {
+            machine.execute(line);
         }
-        machine.until("longshore node info worker-1");
+        machine.retry("longshore node info worker-1");
         Some(machine)
     }
 
@@ -131,8 +135,8 @@ impl Machine {
         std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }
 
-    fn kill(&mut self, number: usize) {
-        let mut child = self.started.remove(number);
+    fn kill(&mut self, index: usize) {
+        let mut child = self.started.remove(index);
         child.kill().unwrap();
         child.wait().unwrap();
     }
@@ -140,7 +144,7 @@ impl Machine {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        for child in self.started.iter_mut().chain([&mut self.keeper]) {
+        for child in self.started.iter_mut().chain([&mut self.namespace_holder]) {
             drop(child.kill());
             drop(child.wait());
         }
@@ -150,62 +154,62 @@ impl Drop for Machine {
 #[test]
 fn the_guides_for_ci_alerts_offline_sites_and_migration_work_as_written() {
     let Some(mut machine) = Machine::with_cluster() else { return };
-    for guide in ["ci.md", "alerts.md", "offline.md", "from-nomad-or-salt.md"] {
-        machine.follow(guide);
+    for guide in ["ci.md", "../alerts.md", "offline.md", "from-nomad-or-salt.md"] {
+        machine.follow_guide(guide);
     }
-    machine.until("longshore task logs till | grep 4.20");
-    machine.until("longshore flow list | grep web");
+    machine.retry("longshore task logs till | grep 4.20");
+    machine.retry("longshore flow list | grep web");
 }
 
 #[test]
 fn the_database_guide_works_as_written() {
-    if !has_programs(&["redis-server", "redis-cli"]) {
+    if !has_executables(&["redis-server", "redis-cli"]) {
         return;
     }
     let Some(mut machine) = Machine::with_cluster() else { return };
-    machine.follow("database.md");
-    machine.until("find prod/data/worker-1 -name '???.rdb' -size +0 | grep rdb");
+    machine.follow_guide("database.md");
+    machine.retry("find prod/data/worker-1 -name '???.rdb' -size +0 | grep rdb");
 }
 
 /// Runs on one machine, without systemd or DNS records. The control node's machine also joins as a worker, in the
 /// directory that `init` wrote to.
 #[test]
 fn the_production_guide_produces_a_worker_and_a_context() {
-    if !has_programs(&["openssl"]) {
+    if !has_executables(&["openssl"]) {
         return;
     }
     let Some(mut machine) = Machine::new() else { return };
     std::fs::write(machine.dir.path().join("hosts"), "127.0.0.1 localhost control-1.example.com\n").unwrap();
-    machine.until("mount --bind hosts /etc/hosts");
-    machine.until("mount -t tmpfs tmpfs /var/lib");
-    machine.until("longshore init etc/longshore --cluster prod");
-    machine.follow("production.md");
-    machine.until("longshore config show -c etc/longshore/control.toml | grep control-1.example.com:443");
+    machine.retry("mount --bind hosts /etc/hosts");
+    machine.retry("mount -t tmpfs tmpfs /var/lib");
+    machine.retry("longshore init etc/longshore --cluster prod");
+    machine.follow_guide("production.md");
+    machine.retry("longshore config show -c etc/longshore/control.toml | grep control-1.example.com:443");
 
     let with_certificate = |name: &str, command: &str| {
         let discovery = "LONGSHORE_CLUSTER__DISCOVERY='longshore://127.0.0.1:443;transport=wss'";
         let tls = format!("LONGSHORE_TLS__CERT_FILE=$PWD/{name}.crt LONGSHORE_TLS__KEY_FILE=$PWD/{name}.key");
         format!("env {discovery} {tls} longshore {command} -c etc/longshore/control.toml")
     };
-    machine.until("openssl req -x509 -newkey ed25519 -nodes -subj /CN=ca -keyout ca.key -out ca.crt");
+    machine.retry("openssl req -x509 -newkey ed25519 -nodes -subj /CN=ca -keyout ca.key -out ca.crt");
     for (name, command, is_ca) in [("api", "config check", false), ("ca", "config check", true), ("ca", "doctor", true)]
     {
-        let said = stderr(&machine.run(&with_certificate(name, command)));
-        assert_eq!(said.contains("CA:FALSE"), is_ca, "{name}, {command}: {said}");
+        let message = stderr(&machine.run(&with_certificate(name, command)));
+        assert_eq!(message.contains("CA:FALSE"), is_ca, "{name}, {command}: {message}");
     }
     machine.start(&format!("{} --bootstrap", with_certificate("api", "run")));
 
-    let shared = machine.until("cat etc/longshore/worker.secret");
-    let join = machine.until(&typed("production.md", "longshore token create berlin"));
+    let shared_secret = machine.retry("cat etc/longshore/worker.secret");
+    let join = machine.retry(&find_command("production.md", "longshore token create berlin"));
     let join = format!("{join} --dir etc/longshore");
-    let run = machine.until(&join);
-    assert!(stderr(&machine.run(&join)).contains("has joined already"));
-    assert_eq!(machine.until("cat etc/longshore/worker.secret"), shared);
+    let run = machine.retry(&join);
+    assert!(stderr(&machine.run(&join)).contains("has already joined"));
+    assert_eq!(machine.retry("cat etc/longshore/worker.secret"), shared_secret);
     machine.start(&run);
 
-    machine.until(&typed("production.md", "longshore token create ada"));
-    machine.until(&typed("production.md", "longshore context add"));
-    machine.until("longshore --context prod node list --where 'site=berlin && state=ready' | grep worker-1");
+    machine.retry(&find_command("production.md", "longshore token create ada"));
+    machine.retry(&find_command("production.md", "longshore context add"));
+    machine.retry("longshore --context prod node list --where 'site=berlin && state=ready' | grep worker-1");
     let plain = stderr(&machine.run("longshore --api http://127.0.0.1:8138 node list"));
     assert!(plain.contains("write https://"), "{plain}");
 }
@@ -213,11 +217,11 @@ fn the_production_guide_produces_a_worker_and_a_context() {
 #[test]
 fn a_command_waits_for_a_control_node_that_is_starting() {
     let Some(mut machine) = Machine::new() else { return };
-    for line in &blocks("first-cluster.md")[0].1[..2] {
-        machine.enter(line);
+    for line in &code_blocks("first-cluster.md")[0].1[..2] {
+        machine.execute(line);
     }
     // Port 8138 (0x1FCA) is already open while the node checks for an existing cluster.
-    machine.until("grep :1FCA /proc/net/tcp");
+    machine.retry("grep :1FCA /proc/net/tcp");
     let output = machine.run("longshore token create site --scope join");
     assert!(output.status.success(), "{}", stderr(&output));
 }
@@ -225,38 +229,39 @@ fn a_command_waits_for_a_control_node_that_is_starting() {
 #[test]
 fn the_first_guide_adds_a_second_machine() {
     let (Some(mut first), Some(mut second)) = (Machine::with_cluster(), Machine::new()) else { return };
-    first.until(&format!("ip link add veth0 type veth peer name veth0 netns {}", second.keeper.id()));
+    first.retry(&format!("ip link add veth0 type veth peer name veth0 netns {}", second.namespace_holder.id()));
     for (machine, address) in [(&first, "10.0.0.1"), (&second, "10.0.0.2")] {
-        machine.until(&format!("ip address add {address}/24 dev veth0"));
-        machine.until("ip link set veth0 up");
+        machine.retry(&format!("ip address add {address}/24 dev veth0"));
+        machine.retry("ip link set veth0 up");
     }
-    let quoted =
-        |prefix: &str| text("first-cluster.md").split('`').find(|span| span.starts_with(prefix)).unwrap().to_owned();
-    let edit = |script: &str, files: &str| first.until(&format!("sed -i '{script}' {files}"));
+    let quoted = |prefix: &str| {
+        read_guide("first-cluster.md").split('`').find(|span| span.starts_with(prefix)).unwrap().to_owned()
+    };
+    let edit = |script: &str, files: &str| first.retry(&format!("sed -i '{script}' {files}"));
     edit(&format!("s|^discovery = .*|{}|", quoted("discovery = ")), "prod/control.toml prod/worker.toml");
     let listen = format!(r"/^uri = .*8143/ s|127.0.0.1\(.*\)|0.0.0.0\1\n{}|", quoted("advertise = "));
     edit(&listen, "prod/control.toml");
     first.kill(0);
     first.kill(0);
-    for line in &blocks("first-cluster.md")[0].1[1..] {
-        first.enter(line);
+    for line in &code_blocks("first-cluster.md")[0].1[1..] {
+        first.execute(line);
     }
 
-    let join = first.until(&quoted("longshore token create"));
-    second.until("mount -t tmpfs tmpfs /var/lib");
+    let join = first.retry(&quoted("longshore token create"));
+    second.retry("mount -t tmpfs tmpfs /var/lib");
     // This is what `init` leaves behind once its unused worker.toml is deleted.
-    second.until("sh -c 'mkdir -p etc/longshore && echo shared > etc/longshore/worker.secret'");
-    let run = second.until(&format!("{join} --dir etc/longshore --name second"));
-    assert_eq!(second.until("cat etc/longshore/worker.secret"), "shared");
+    second.retry("sh -c 'mkdir -p etc/longshore && echo shared > etc/longshore/worker.secret'");
+    let run = second.retry(&format!("{join} --dir etc/longshore --name second"));
+    assert_eq!(second.retry("cat etc/longshore/worker.secret"), "shared");
     second.start(&run);
     for worker in ["worker-1", "second"] {
-        first.until(&format!("longshore node list --where state=ready | grep {worker}"));
+        first.retry(&format!("longshore node list --where state=ready | grep {worker}"));
     }
 }
 
 /// Returns the first command in a guide that starts with `prefix`, without its prompt and `sudo`.
-fn typed(guide: &str, prefix: &str) -> String {
-    let lines = blocks(guide).into_iter().flat_map(|(_, lines)| lines);
+fn find_command(guide: &str, prefix: &str) -> String {
+    let lines = code_blocks(guide).into_iter().flat_map(|(_, lines)| lines);
     let mut commands = lines.map(|line| line.trim_start_matches("$ ").trim_start_matches("sudo ").to_owned());
     commands.find(|command| command.starts_with(prefix)).unwrap()
 }
@@ -264,42 +269,42 @@ fn typed(guide: &str, prefix: &str) -> String {
 #[test]
 fn the_readme_works_as_written() {
     let readme = "../../README.md";
-    if !has_programs(&["uptime"]) {
+    if !has_executables(&["uptime"]) {
         return;
     }
     let Some(mut machine) = Machine::new() else { return };
-    machine.start(&typed(readme, "cargo run -- dev").replace("cargo run --", "longshore"));
-    machine.until("grep 'worker-2: nothing is shared yet' log");
-    let lines = blocks(readme).into_iter().flat_map(|(_, lines)| lines);
+    machine.start(&find_command(readme, "cargo run -- dev").replace("cargo run --", "longshore"));
+    machine.retry("grep 'worker-2: nothing is shared yet' log");
+    let lines = code_blocks(readme).into_iter().flat_map(|(_, lines)| lines);
     let commands: Vec<_> = lines.filter_map(|line| line.strip_prefix("target/debug/").map(str::to_owned)).collect();
     assert!(commands.len() >= 3, "{commands:?}");
     for command in &commands {
-        machine.enter(command);
+        machine.execute(command);
     }
-    machine.until("grep 'shared is .good morning' log");
+    machine.retry("grep 'shared is .good morning' log");
 
     let Some(mut machine) = Machine::new() else { return };
-    let troy = typed(readme, "cargo build -p longshore-flow");
+    let troy = find_command(readme, "cargo build -p longshore-flow");
     machine.start(&format!("longshore {}", troy.split_once("cargo run -- ").unwrap().1));
-    machine.until("longshore kv put apps/lookup/price 42");
+    machine.retry("longshore kv put apps/lookup/price 42");
     for worker in ["worker-1", "worker-2"] {
-        machine.until(&format!("grep '{worker} .*the price is 42' log"));
+        machine.retry(&format!("grep '{worker} .*the price is 42' log"));
     }
 }
 
 #[test]
 fn the_first_guide_works_as_written_and_cross_origin_requests_are_rejected() {
     let Some(mut machine) = Machine::new() else { return };
-    machine.follow("first-cluster.md");
-    web_pages(&machine);
-    machine.until("longshore flow stop counter --wait");
-    machine.until("longshore flow stop hello --wait");
-    local_nodes(&mut machine);
+    machine.follow_guide("first-cluster.md");
+    check_cross_origin_requests(&machine);
+    machine.retry("longshore flow stop counter --wait");
+    machine.retry("longshore flow stop hello --wait");
+    check_local_node_discovery(&mut machine);
 }
 
 /// Sends the requests that a browser would send for a third-party page, and those that other clients send.
-fn web_pages(machine: &Machine) {
-    let token = machine.until("longshore token create ci --scope operate");
+fn check_cross_origin_requests(machine: &Machine) {
+    let token = machine.retry("longshore token create ci --scope operate");
     let (api, socket) = ("http://127.0.0.1:8138", "--unix-socket prod/data/control-1/api.sock http://localhost");
     let page = "-H 'Origin: https://evil.example' -H 'Content-Type: text/plain'";
     // DNS rebinding: the page's own host name resolves to this machine.
@@ -307,7 +312,7 @@ fn web_pages(machine: &Machine) {
     let token = format!("-H 'Authorization: Bearer {token}'");
     let balancer = "-H 'Host: api.example.com'";
     let write = r#"/v1/kv/txn -d '{"then":[{"put":"page","value":"x"}]}'"#;
-    for (wanted, request) in [
+    for (expected, request) in [
         ("403", format!("{page} {api}{write}")),
         ("403", format!("{page} -X POST {api}/v1/cluster/leave")),
         ("401", format!("{rebound} {api}{write}")),
@@ -323,27 +328,27 @@ fn web_pages(machine: &Machine) {
         ("200", format!("--http1.0 -H Host: {api}/livez")),
         ("200", format!("{token} {balancer} {api}{write}")),
     ] {
-        let status = machine.until(&format!("curl -s -o response -w '%{{http_code}}' {request}"));
+        let status = machine.retry(&format!("curl -s -o response -w '%{{http_code}}' {request}"));
         let response = std::fs::read_to_string(machine.dir.path().join("response")).unwrap_or_default();
-        assert_eq!(status, wanted, "{request}: {response}");
+        assert_eq!(status, expected, "{request}: {response}");
     }
 }
 
 /// Commands find the running local control node, and fail with an explanation if there are several or none.
-fn local_nodes(machine: &mut Machine) {
-    let fails = |machine: &Machine, code: i32, why: &str| {
-        wait_for(why, || match machine.run("longshore node list") {
-            output if output.status.code() == Some(code) && stderr(&output).contains(why) => Ok(()),
+fn check_local_node_discovery(machine: &mut Machine) {
+    let wait_failure = |machine: &Machine, code: i32, message: &str| {
+        wait_for(message, || match machine.run("longshore node list") {
+            output if output.status.code() == Some(code) && stderr(&output).contains(message) => Ok(()),
             output => Err(format!("{output:?}")),
         });
     };
     machine.start("longshore dev --workers 0 --transport tcp");
-    fails(machine, 2, "several clusters");
+    wait_failure(machine, 2, "several clusters");
     let dev = machine.started.len() - 1;
     machine.kill(dev);
-    machine.until("longshore node show control-1");
+    machine.retry("longshore node show control-1");
     machine.kill(0);
-    fails(machine, 6, "/run/longshore");
+    wait_failure(machine, 6, "/run/longshore");
     machine.start("longshore run -c prod/control.toml");
-    machine.until("longshore node show control-1");
+    machine.retry("longshore node show control-1");
 }

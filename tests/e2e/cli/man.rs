@@ -21,6 +21,6 @@ fn every_command_has_a_man_page_and_completions() {
         assert!(cli.text(&["completions", shell]).contains("max-failures"), "{shell}");
     }
 
-    let refused = cli.run(&["man", pages.join("longshore.1").to_str().unwrap()]);
-    assert!(refused.status.code() == Some(1) && stderr(&refused).contains("cannot write"), "{}", stderr(&refused));
+    let failed = cli.run(&["man", pages.join("longshore.1").to_str().unwrap()]);
+    assert!(failed.status.code() == Some(1) && stderr(&failed).contains("cannot write"), "{}", stderr(&failed));
 }

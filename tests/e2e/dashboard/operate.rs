@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::process::{Command, Stdio};
 
 /// Clicks an action button, and then confirms the action in its dialog.
-fn act(page: &Page<'_>, label: &str) {
+fn click_and_confirm(page: &Page<'_>, label: &str) {
     page.click(".heading button", label);
     page.click("dialog[open] button", label);
     page.wait_texts("dialog", &[]);
@@ -25,7 +25,7 @@ fn wait_no_green(page: &Page<'_>) {
 #[test]
 fn the_page_operates_the_cluster_and_shows_failures_live() {
     let Some(browser) = Browser::start() else { return };
-    let mut cluster = super::cluster("version one");
+    let mut cluster = super::start_cluster("version one");
     let page = browser.open(&link(&cluster));
     page.wait_texts(".all-clear", &["Nothing needs attention."]);
     page.wait_script("return location.hash === '#/'");
@@ -55,9 +55,9 @@ fn the_page_operates_the_cluster_and_shows_failures_live() {
 
     deploy(&cluster, "second", "version two");
     page.click("#tasks a", "shop");
-    act(&page, "Upgrade");
+    click_and_confirm(&page, "Upgrade");
     page.wait_texts("#rollout :is(h2, .state, strong)", &["Rollout of version 2", "running", "1"]);
-    act(&page, "Roll back");
+    click_and_confirm(&page, "Roll back");
     page.wait_texts("#rollout :is(h2, .state, strong)", &["Rollout of version 1", "complete", "2"]);
     let tasks = cluster.cli(0).json(&["task", "list"]);
     assert!(tasks.as_array().unwrap().iter().all(|task| task["version"] == 1), "{tasks}");
@@ -67,16 +67,16 @@ fn the_page_operates_the_cluster_and_shows_failures_live() {
     page.click("dialog[open] button", "Cancel");
     page.wait_texts("dialog", &[]);
     assert_eq!(cluster.cli(0).json(&["node", "show", "worker-1"])["wanted"], "ready");
-    act(&page, "Drain");
+    click_and_confirm(&page, "Drain");
     page.wait_texts("#state", &["stopped (drained)"]);
     page.wait_script("return /^(?!.*in use).*(shop|No app)/s.test(document.querySelector('#data').textContent)");
 
-    page.go("#/");
+    page.navigate("#/");
     page.wait_texts("#fleet .legend .state", &["1 ready", "1 stopped"]);
     cluster.workers[1].kill();
     page.wait_texts("#fleet .legend .state", &["1 stopped", "1 not connected"]);
     page.wait_texts("#problems li:first-child .state", &["worker-2 is not connected"]);
-    page.go("#/nodes/worker-2");
+    page.navigate("#/nodes/worker-2");
     for (button, action) in [("Restart", "restart"), ("Drain", "drain")] {
         page.click("main button", button);
         page.wait_texts(
@@ -86,7 +86,7 @@ fn the_page_operates_the_cluster_and_shows_failures_live() {
         page.click("dialog[open] button", "Cancel");
         page.wait_texts("dialog", &[]);
     }
-    page.go("#/");
+    page.navigate("#/");
     check_control_node_failures(&page, &mut cluster);
 }
 
@@ -115,7 +115,7 @@ fn dev_prints_a_single_use_link_as_its_first_line() {
     let mut command = Command::new(BINARY);
     let output = File::create(&log).unwrap();
     command.args(["dev", "--data"]).arg(dir.path().join("data")).stdin(Stdio::null());
-    let _dev = Dev(command.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap());
+    let _dev = DevProcess(command.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap());
     let first =
         wait_for("the first line", || Ok(fs::read_to_string(&log).unwrap().split_once('\n').ok_or("")?.0.to_owned()));
     let link = first.strip_prefix("Dashboard: ").expect(&first);
@@ -125,9 +125,9 @@ fn dev_prints_a_single_use_link_as_its_first_line() {
     browser.open(link).wait_texts("h1, [role=alert]", &["Sign in", "This link was already used, or has expired."]);
 }
 
-struct Dev(std::process::Child);
+struct DevProcess(std::process::Child);
 
-impl Drop for Dev {
+impl Drop for DevProcess {
     fn drop(&mut self) {
         drop(self.0.kill());
         drop(self.0.wait());

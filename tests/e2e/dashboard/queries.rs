@@ -8,10 +8,10 @@ use serde_json::json;
 
 #[test]
 fn the_server_filters_summarizes_and_tails() {
-    let cluster = super::cluster("hello");
+    let cluster = super::start_cluster("hello");
     cluster.cli(0).text(&["node", "label", "worker-1", "dc=eu"]);
-    let answer = |path: &str| http::call(cluster.socket(0), "GET", &format!("/v1/{path}"), b"").unwrap();
-    let get = |path: &str| answer(path).good().unwrap();
+    let request = |path: &str| http::call(cluster.socket(0), "GET", &format!("/v1/{path}"), b"").unwrap();
+    let get = |path: &str| request(path).success_json().unwrap();
     let by_dc = get("summary/nodes?where=role%3Dworker&by=label:dc&states=true");
     assert_eq!(by_dc["states"], json!({"": {"ready": 1}, "eu": {"ready": 1}}));
     assert_eq!(get("summary/nodes?by=labels&limit=1"), json!({"total": 3, "counts": {"edge": 2}, "omitted": 1}));
@@ -21,8 +21,8 @@ fn the_server_filters_summarizes_and_tails() {
     assert_eq!(get("tasks?unhealthy=true"), json!([]));
     assert_eq!(get("instances?instance=shop&brief=true")[0]["tasks"], json!([]));
     assert_eq!(get("instances?instance=other"), json!([]));
-    for wrong in ["tasks?state=asleep", "summary/nodes?limit=0", "events/history?before=9&follow=true"] {
-        assert_eq!(answer(wrong).status, 400, "{wrong}");
+    for invalid in ["tasks?state=asleep", "summary/nodes?limit=0", "events/history?before=9&follow=true"] {
+        assert_eq!(request(invalid).status, 400, "{invalid}");
     }
     tokio::runtime::Runtime::new().unwrap().block_on(tails_match_the_whole_history(&cluster));
 }

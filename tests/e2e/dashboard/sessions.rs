@@ -1,18 +1,24 @@
 //! Sign-in links and the session tokens that they yield, tested without a browser.
 
 use super::{link, link_with_scope, link_with_token};
-use crate::harness::cluster::{Cluster, Reach};
-use crate::harness::http::{Answer, Connection};
+use crate::harness::cluster::{Cluster, Reachability};
+use crate::harness::http::{Connection, HttpResponse};
 use crate::harness::process::wait_for;
 use longshore_api::{Access, Client, events, routes};
 use serde_json::{Value, json};
 use std::path::Path;
 
-fn call(cluster: &Cluster, node: u8, request: (&str, &str), headers: &[&str], body: &str) -> Result<Answer, String> {
+fn call(
+    cluster: &Cluster,
+    node: u8,
+    request: (&str, &str),
+    headers: &[&str],
+    body: &str,
+) -> Result<HttpResponse, String> {
     Connection::try_tcp((cluster.subnet.host(node), 8138))?.call(request.0, request.1, headers, body.as_bytes())
 }
 
-fn sign_in(cluster: &Cluster, node: u8, link: &str) -> Answer {
+fn sign_in(cluster: &Cluster, node: u8, link: &str) -> HttpResponse {
     let body = json!({"code": link.split_once("/ui/#code=").unwrap().1}).to_string();
     call(cluster, node, ("POST", "/v1/dashboard/sessions"), &[], &body).unwrap()
 }
@@ -30,27 +36,28 @@ fn wait_status(cluster: &Cluster, node: u8, session: &Value, expected: u16) {
 
 #[test]
 fn a_session_has_its_parent_tokens_scope_on_every_node_and_is_revoked_with_it() {
-    let mut cluster = Cluster::start(0, Reach::All);
+    let mut cluster = Cluster::start(0, Reachability::All);
     wait_for("the feature level", || cluster.cli(0).try_json(&["topic", "show", "events"]));
-    let made = link_with_scope(&cluster, "read");
-    assert_eq!(sign_in(&cluster, 2, &made).status, 503, "a code is valid only on the node that issued it");
-    let reader = sign_in(&cluster, 1, &made).good().unwrap();
+    let sign_in_link = link_with_scope(&cluster, "read");
+    assert_eq!(sign_in(&cluster, 2, &sign_in_link).status, 503, "a code is valid only on the node that issued it");
+    let reader = sign_in(&cluster, 1, &sign_in_link).success_json().unwrap();
     assert_eq!((&reader["who"], &reader["scope"]), (&json!("read"), &json!("read")));
-    assert_eq!(sign_in(&cluster, 1, &made).status, 401, "a link must be single-use");
+    assert_eq!(sign_in(&cluster, 1, &sign_in_link).status, 401, "a link must be single-use");
     for node in 1..=3 {
         wait_status(&cluster, node, &reader, 200);
     }
 
-    let display = sign_in(&cluster, 1, cluster.cli(0).text(&["dashboard", "--read-only"]).trim()).good().unwrap();
+    let display =
+        sign_in(&cluster, 1, cluster.cli(0).text(&["dashboard", "--read-only"]).trim()).success_json().unwrap();
     for route in routes().filter(|route| matches!(route.access, Access::Operate | Access::Admin)) {
         let path = route.path.replace(['{', '*', '}'], "");
         for session in [&reader, &display] {
-            let answer = call(&cluster, 1, (route.method.as_str(), &path), &[&bearer(session)], "").unwrap();
-            assert_eq!(answer.status, 403, "{} {path}", route.method);
+            let response = call(&cluster, 1, (route.method.as_str(), &path), &[&bearer(session)], "").unwrap();
+            assert_eq!(response.status, 403, "{} {path}", route.method);
         }
     }
 
-    let admin = sign_in(&cluster, 1, &link(&cluster)).good().unwrap();
+    let admin = sign_in(&cluster, 1, &link(&cluster)).success_json().unwrap();
     let status = |request, headers: &[&str]| call(&cluster, 1, request, headers, "{}").unwrap().status;
     assert_eq!(status(("PUT", "/v1/kv/a"), &[&bearer(&admin)]) / 100, 2);
     assert_eq!(status(("PUT", "/v1/kv/a"), &[&bearer(&admin), "origin: https://evil.example"]), 403);
@@ -63,7 +70,7 @@ fn a_session_has_its_parent_tokens_scope_on_every_node_and_is_revoked_with_it() 
     assert_eq!(status(("PUT", "/v1/kv/a"), &[&bearer(&admin).replace("lsd_", "lsd_AAAA")]), 401);
 
     a_site_session_stays_in_its_site(&cluster);
-    command_ends_the_stream(&cluster, &reader, &["token", "revoke", "read"]);
+    assert_command_closes_stream(&cluster, &reader, &["token", "revoke", "read"]);
     for node in 1..=3 {
         wait_status(&cluster, node, &reader, 401);
     }
@@ -76,38 +83,38 @@ fn a_session_has_its_parent_tokens_scope_on_every_node_and_is_revoked_with_it() 
     }
     cluster.controls[0].start(&[]);
     wait_status(&cluster, 1, &admin, 200);
-    let without_quorum = sign_in(&cluster, 1, &link(&cluster)).good().unwrap();
+    let without_quorum = sign_in(&cluster, 1, &link(&cluster)).success_json().unwrap();
     wait_status(&cluster, 1, &without_quorum, 200);
 
     cluster.controls[1].start(&[]);
     wait_for("a quorum", || cluster.cli(0).try_json(&["kv", "put", "a", "b"]));
-    command_ends_the_stream(&cluster, &admin, &["credential", "rekey"]);
+    assert_command_closes_stream(&cluster, &admin, &["credential", "rekey"]);
     wait_status(&cluster, 1, &admin, 401);
     assert!(!cluster.controls[0].log().contains("lsd_"));
 }
 
 fn a_site_session_stays_in_its_site(cluster: &Cluster) {
-    let made = link_with_token(cluster, &["shop", "--scope", "admin", "--where", "shop"]);
-    let session = bearer(&sign_in(cluster, 1, &made).good().unwrap());
+    let sign_in_link = link_with_token(cluster, &["shop", "--scope", "admin", "--where", "shop"]);
+    let session = bearer(&sign_in(cluster, 1, &sign_in_link).success_json().unwrap());
     let nodes = call(cluster, 1, ("GET", "/v1/nodes"), &[&session], "").unwrap();
-    assert_eq!(nodes.good().unwrap(), json!([]));
+    assert_eq!(nodes.success_json().unwrap(), json!([]));
     let is_guarded = |access| matches!(access, Access::Metrics | Access::Read | Access::Operate | Access::Admin);
     for route in routes().filter(|route| is_guarded(route.access) && !route.site) {
         let path = route.path.replace(['{', '*', '}'], "");
-        let answer = call(cluster, 1, (route.method.as_str(), &path), &[&session], "").unwrap();
-        assert_eq!(answer.status, 403, "{} {path}", route.method);
+        let response = call(cluster, 1, (route.method.as_str(), &path), &[&session], "").unwrap();
+        assert_eq!(response.status, 403, "{} {path}", route.method);
     }
 }
 
-fn command_ends_the_stream(cluster: &Cluster, session: &Value, command: &[&str]) {
+fn assert_command_closes_stream(cluster: &Cluster, session: &Value, command: &[&str]) {
     let client = Client::new(&format!("http://{}:8138", cluster.subnet.host(1))).unwrap();
     let client = client.with_token(session["token"].as_str().unwrap()).unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let query = events::HistoryQuery { follow: true, ..Default::default() };
         let stream = client.call(events::HISTORY, []).query(&query).send().await.unwrap();
         cluster.cli(0).text(command);
-        let rest = tokio::time::timeout(crate::harness::process::PATIENCE, read_all(stream)).await;
-        assert!(rest.expect("the stream was not closed").is_err());
+        let result = tokio::time::timeout(crate::harness::process::WAIT_TIMEOUT, read_all(stream)).await;
+        assert!(result.expect("the stream was not closed").is_err());
     });
 }
 
@@ -120,16 +127,16 @@ async fn read_all(
 
 #[test]
 fn every_file_of_the_page_is_embedded() {
-    let single = crate::harness::single::Single::start();
+    let single = crate::harness::single::SingleNode::start();
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("control/ui");
-    for folder in ["", "views", "vendor"] {
-        for path in root.join(folder).read_dir().unwrap().map(|entry| entry.unwrap().path()) {
+    for dir in ["", "views", "vendor"] {
+        for path in root.join(dir).read_dir().unwrap().map(|entry| entry.unwrap().path()) {
             let name = path.strip_prefix(&root).unwrap().to_str().unwrap().replace("index.html", "");
             if path.is_file() && name != "tsconfig.json" {
                 let mut connection = Connection::tcp((single.subnet.host(1), 8138));
                 // Browsers send this header when a user clicks a link in a chat tool.
-                let answer = connection.call("GET", &format!("/ui/{name}"), &["sec-fetch-site: cross-site"], b"");
-                assert!(answer.unwrap().body == std::fs::read(&path).unwrap(), "{name}");
+                let response = connection.call("GET", &format!("/ui/{name}"), &["sec-fetch-site: cross-site"], b"");
+                assert!(response.unwrap().body == std::fs::read(&path).unwrap(), "{name}");
             }
         }
     }

@@ -27,8 +27,8 @@ const VIEWS: [(&str, Option<&str>); 12] = [
     ("#/control", None),
 ];
 
-fn cluster() -> Cluster {
-    let cluster = super::cluster(MARKUP);
+fn start_cluster_with_markup() -> Cluster {
+    let cluster = super::start_cluster(MARKUP);
     let cli = cluster.cli(0);
     cli.text(&["node", "label", "worker-1", &format!("note={MARKUP}")]);
     cli.text(&["exec", "--all", "--", "echo", MARKUP]);
@@ -36,18 +36,18 @@ fn cluster() -> Cluster {
     cli.text(&["kv", "put", "plain", MARKUP]);
     cli.text(&["topic", "create", "orders"]);
     cli.text(&["topic", "append", "orders", "--key", MARKUP, MARKUP]);
-    http::call(cluster.socket(0), "PUT", "/v1/topics/orders/groups/billing", b"{}").unwrap().good().unwrap();
+    http::call(cluster.socket(0), "PUT", "/v1/topics/orders/groups/billing", b"{}").unwrap().success_json().unwrap();
     cluster
 }
 
-fn show(page: &Page<'_>, (address, place): (&str, Option<&str>)) {
-    page.go(address);
+fn open_view(page: &Page<'_>, (fragment, selector): (&str, Option<&str>)) {
+    page.navigate(fragment);
     page.wait_script("return document.querySelector('.panel') && !document.querySelector('.loading, .error') && true");
-    if let Some(place) = place {
-        let place = json!(place);
+    if let Some(selector) = selector {
+        let selector = json!(selector);
         let markup = json!(MARKUP);
         page.wait_script(&format!(
-            "return [...document.querySelectorAll({place})].some((each) => each.textContent.includes({markup}))"
+            "return [...document.querySelectorAll({selector})].some((each) => each.textContent.includes({markup}))"
         ));
     }
 }
@@ -55,39 +55,39 @@ fn show(page: &Page<'_>, (address, place): (&str, Option<&str>)) {
 #[test]
 fn markup_is_escaped_and_the_page_reflects_the_tokens_scope() {
     let Some(browser) = Browser::start() else { return };
-    let mut cluster = cluster();
+    let mut cluster = start_cluster_with_markup();
     let page = browser.open(&link_with_scope(&cluster, "read"));
     page.wait_texts("#who", &["read · read-only"]);
     for view in VIEWS {
-        show(&page, view);
+        open_view(&page, view);
         page.wait_texts("main :is(b, script, button, #exec)", &[]);
     }
-    page.go("#/topics");
+    page.navigate("#/topics");
     page.wait_texts("#topics .state", &["1 behind"]);
-    page.go("#/events?after=abc");
+    page.navigate("#/events?after=abc");
     page.wait_texts("#events .error code", &["after"]);
     let tidy_script = "return import('./format.js').then(({tidyLegacyText}) =>
         ['a ended: ended with code 7', 'b: its last run: ended with code 7'].map(tidyLegacyText))";
     assert_eq!(page.run(tidy_script), json!(["a ended with code 7", "b: its last run ended with code 7"]));
-    page.go("#/?by=note");
+    page.navigate("#/?by=note");
     page.click("#fleet .tile strong", MARKUP);
     page.wait_texts("td a", &["worker-1"]);
     page.wait_script("try { document.body.innerHTML = '<b>'; return false } catch { return true }");
 
     cluster.cli(0).text(&["token", "revoke", "read"]);
-    let ended = "This dashboard session has ended, because its token was revoked or has expired.";
-    page.wait_texts("h1, [role=alert]", &["Sign in", ended]);
+    let revoked_message = "This dashboard session is no longer valid, because its token was revoked or has expired.";
+    page.wait_texts("h1, [role=alert]", &["Sign in", revoked_message]);
 
-    let earlier = edit_a_key(&browser, &cluster);
+    let earlier_tab = edit_a_key(&browser, &cluster);
 
     let page = browser.open(&link_with_token(&cluster, &["shop", "--scope", "admin", "--where", "note"]));
     page.wait_texts("#contact, .figure", &["Live", "1 of 1 ready", "1 of 1 running"]);
     page.wait_texts("nav a", &["Overview", "Nodes", "Instances", "Tasks", "Events"]);
-    earlier.wait_texts(".banner strong", &["This tab is now signed in as shop (admin)."]);
-    page.go("#/keys");
+    earlier_tab.wait_texts(".banner strong", &["This tab is now signed in as shop (admin)."]);
+    page.navigate("#/keys");
     page.wait_texts("main :is(h1, button)", &["Not available"]);
     for view in &VIEWS[..7] {
-        show(&page, *view);
+        open_view(&page, *view);
         assert_eq!(page.run("return document.querySelector('main').textContent.includes('worker-2')"), false);
     }
     for control in &mut cluster.controls[1..] {
@@ -100,7 +100,7 @@ fn markup_is_escaped_and_the_page_reflects_the_tokens_scope() {
 fn edit_a_key<'a>(browser: &'a Browser, cluster: &Cluster) -> Page<'a> {
     let page = browser.open(&link_with_scope(cluster, "operate"));
     page.wait_texts("#who", &["operate · operate"]);
-    page.go("#/keys?key=plain");
+    page.navigate("#/keys?key=plain");
     page.click(".heading button", "Edit");
     cluster.cli(0).text(&["kv", "put", "plain", "newer"]);
     page.click("dialog[open] button", "Save");
@@ -112,7 +112,7 @@ fn edit_a_key<'a>(browser: &'a Browser, cluster: &Cluster) -> Page<'a> {
     page.wait_texts("#value pre", &["newer still"]);
 
     cluster.cli(0).text(&["kv", "put", "dos", "a\r\nb"]);
-    page.go("#/keys?key=dos");
+    page.navigate("#/keys?key=dos");
     page.wait_texts(".heading button, #value .note code", &["Delete", "longshore kv put"]);
     page.click(".heading button", "Delete");
     page.click("dialog[open] button", "Delete");
@@ -128,40 +128,41 @@ fn every_view_passes_axe_and_fits_the_screen() {
         return;
     };
     let Some(browser) = Browser::start() else { return };
-    let mut cluster = cluster();
+    let mut cluster = start_cluster_with_markup();
     cluster.workers[1].kill();
     let page = browser.open(&link(&cluster));
     page.wait_texts("#problems li:first-child .state", &["worker-2 is not connected"]);
     page.run(&axe);
     for (number, view) in VIEWS.into_iter().enumerate() {
-        show(&page, view);
-        inspect(&page, &format!("view-{number:02}"));
+        open_view(&page, view);
+        audit_page(&page, &format!("view-{number:02}"));
     }
-    page.go("#/nodes/worker-1");
+    page.navigate("#/nodes/worker-1");
     page.click(".heading button", "Drain");
-    inspect(&page, "dialog");
+    audit_page(&page, "dialog");
     page.click("dialog[open] button", "Cancel");
     cluster.controls[0].kill();
     page.wait_texts("#contact", &["No contact"]);
-    inspect(&page, "no-contact");
+    audit_page(&page, "no-contact");
     page.click("button", "Sign out");
     page.wait_texts("h1", &["Sign in"]);
-    inspect(&page, "signed-out");
+    audit_page(&page, "signed-out");
 }
 
-fn inspect(page: &Page<'_>, name: &str) {
-    let pictures = std::env::var_os("LONGSHORE_SCREENSHOTS");
-    let looks = [("dark", 400), ("light", 1600), ("light", 400), ("dark", 1600)];
-    for (theme, width) in &looks[..if pictures.is_some() { 4 } else { 2 }] {
+fn audit_page(page: &Page<'_>, name: &str) {
+    let screenshot_dir = std::env::var_os("LONGSHORE_SCREENSHOTS");
+    let variants = [("dark", 400), ("light", 1600), ("light", 400), ("dark", 1600)];
+    for (theme, width) in &variants[..if screenshot_dir.is_some() { 4 } else { 2 }] {
         page.emulate(theme, *width);
         let violations = page.run(
             "return axe.run({resultTypes: ['violations']}).then(({violations}) =>
                violations.flatMap(({id, nodes}) => nodes.map(({html}) => `${id}: ${html}`)))",
         );
         assert_eq!(violations, json!([]), "{name}, {theme}, {width}");
-        let cut = "return [...document.querySelectorAll('html, .panel')].some((e) => e.scrollWidth > e.clientWidth)";
-        assert_eq!(page.run(cut), false, "{name} is wider than {width}");
-        if let Some(dir) = &pictures {
+        let overflow_script =
+            "return [...document.querySelectorAll('html, .panel')].some((e) => e.scrollWidth > e.clientWidth)";
+        assert_eq!(page.run(overflow_script), false, "{name} is wider than {width}");
+        if let Some(dir) = &screenshot_dir {
             fs::write(Path::new(dir).join(format!("{name}-{theme}-{width}.png")), page.screenshot()).unwrap();
         }
     }

@@ -1,17 +1,17 @@
 //! `longshore events`, and events on the app socket.
 
 use crate::harness::apps::{self, wait_logs};
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::http::{self, Connection};
 use crate::harness::process::{Cli, stderr, wait_for};
-use crate::harness::single::Single;
-use crate::harness::workers::scene;
+use crate::harness::single::SingleNode;
+use crate::harness::workers::start_with_two_workers;
 use serde_json::{Value, json};
 use std::fs;
 
-const ALLOW: (&str, &str) = ("LONGSHORE_WORKER__EXEC", "any");
+const ALLOW_EXEC: (&str, &str) = ("LONGSHORE_WORKER__EXEC", "any");
 /// Prints the path of its app socket, followed by the membership event stream.
-const OBSERVER: &str =
+const OBSERVER_SCRIPT: &str =
     r#"echo "$LONGSHORE_SOCKET"; curl -sN --unix-socket "$LONGSHORE_SOCKET" http://app/v1/events; exec sleep 600"#;
 
 fn try_events(cli: &Cli, filter: &[&str]) -> Result<Vec<Value>, String> {
@@ -35,16 +35,16 @@ fn wait_event(cli: &Cli, kind: &str, fields: &Value) -> Value {
 
 fn deploy(cli: &Cli, app: &str, script: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let folder = dir.path().join(app);
-    apps::write(&folder, app, &format!("#!/bin/sh\n{script}\n"));
-    cli.text(&["app", "deploy", folder.to_str().unwrap()]);
+    let directory = dir.path().join(app);
+    apps::write(&directory, app, &format!("#!/bin/sh\n{script}\n"));
+    cli.text(&["app", "deploy", directory.to_str().unwrap()]);
 }
 
 #[test]
 fn the_history_records_each_event_with_its_actor() {
-    let (single, mut workers) = scene(ALLOW);
+    let (single, mut workers) = start_with_two_workers(ALLOW_EXEC);
     let cli = single.cli();
-    actions_have_their_objects(&cli);
+    actions_record_their_targets(&cli);
     tasks_and_rollouts_are_recorded(&cli);
     a_busy_writer_is_summarized(&single);
     workers[1].kill();
@@ -56,12 +56,12 @@ fn the_history_records_each_event_with_its_actor() {
     assert!(all.iter().all(|event| event["kind"] != "api.request"), "{}", json!(all));
     assert_eq!(events(&cli, &["--after", &all[3]["id"].to_string()])[0], all[4]);
     assert_eq!(events(&cli, &["--since", "9999-01-01"]).len(), 0);
-    for wrong in [["--kind", "node.down"], ["--since", "soon"], ["--where", "a=="], ["--after", "99999999"]] {
-        assert_eq!(cli.run(&["events", wrong[0], wrong[1]]).status.code(), Some(2), "{wrong:?}");
+    for invalid in [["--kind", "node.down"], ["--since", "soon"], ["--where", "a=="], ["--after", "99999999"]] {
+        assert_eq!(cli.run(&["events", invalid[0], invalid[1]]).status.code(), Some(2), "{invalid:?}");
     }
 }
 
-fn actions_have_their_objects(cli: &Cli) {
+fn actions_record_their_targets(cli: &Cli) {
     cli.text(&["node", "label", "w1", "site=berlin"]);
     wait_event(cli, "node.labelled", &json!({"who": "socket", "labels": "site=berlin", "nodes": ["w1"]}));
     assert!(!cli.run(&["app", "remove", "missing"]).status.success());
@@ -92,10 +92,10 @@ fn tasks_and_rollouts_are_recorded(cli: &Cli) {
     assert_eq!(kinds, ["flow.started", "flow.upgrade", "rollout.started", "rollout.failed", "flow.stopped"]);
 }
 
-fn a_busy_writer_is_summarized(single: &Single) {
+fn a_busy_writer_is_summarized(single: &SingleNode) {
     let mut connection = Connection::open(single.socket()).unwrap();
     for _ in 0..550 {
-        connection.call("PUT", "/v1/kv/db", &[], b"hunter2").unwrap().good().unwrap();
+        connection.call("PUT", "/v1/kv/db", &[], b"hunter2").unwrap().success_json().unwrap();
     }
     let cli = single.cli();
     wait_event(&cli, "kv.put", &json!({"key": "db"}));
@@ -108,9 +108,9 @@ fn a_busy_writer_is_summarized(single: &Single) {
 
 #[test]
 fn a_task_sees_members_and_labels_and_sends_events() {
-    let (mut single, mut workers) = scene(("LONGSHORE_NODE__LABELS", "gpu"));
+    let (mut single, mut workers) = start_with_two_workers(("LONGSHORE_NODE__LABELS", "gpu"));
     let cli = single.cli();
-    deploy(&cli, "peers", OBSERVER);
+    deploy(&cli, "peers", OBSERVER_SCRIPT);
     cli.text(&["flow", "start", "peers", "--where", "gpu"]);
     let log = wait_logs(&cli, &["peers"], r#""name":"w2""#);
     let socket = log.split_whitespace().find(|word| word.starts_with('/')).unwrap().to_owned();
@@ -124,7 +124,7 @@ fn a_task_sees_members_and_labels_and_sends_events() {
     let id = ["X-Longshore-Request-Id: 01ARZ3NDEKTSV4RRFFQ69G5FAV", "X-Longshore-Since: 1"];
     for _ in 0..2 {
         let sent = call("POST", "/v1/events", &id, "{\"kind\": \"node.lost\", \"data\": [\n4.20]}");
-        assert_eq!(sent.unwrap().good().unwrap()["kind"], "custom.peers.node.lost");
+        assert_eq!(sent.unwrap().success_json().unwrap()["kind"], "custom.peers.node.lost");
     }
     let long = json!({"kind": "a", "text": "x".repeat(5000)}).to_string();
     for (body, status) in [("{}", 400), (r#"{"kind":"a b"}"#, 400), (r#"{"kind":"a","who":"b"}"#, 400), (&long, 413)] {
@@ -135,7 +135,7 @@ fn a_task_sees_members_and_labels_and_sends_events() {
 
     cli.text(&["node", "label", "w1", "site=berlin"]);
     let has_labels = || {
-        let labels = call("GET", "/v1/self", &[], "")?.good()?["labels"].clone();
+        let labels = call("GET", "/v1/self", &[], "")?.success_json()?["labels"].clone();
         if labels == "gpu, site=berlin" { Ok(()) } else { Err(labels.to_string()) }
     };
     wait_for("the new label", has_labels);
@@ -148,11 +148,11 @@ fn a_task_sees_members_and_labels_and_sends_events() {
 
 #[test]
 fn exec_without_a_quorum_is_recorded_once_after_a_crash() {
-    let mut cluster = Cluster::prepare(1, Reach::All);
-    cluster.workers = cluster.workers.drain(..).map(|worker| worker.with(ALLOW.0, ALLOW.1)).collect();
+    let mut cluster = Cluster::prepare(1, Reachability::All);
+    cluster.workers = cluster.workers.drain(..).map(|worker| worker.with_env(ALLOW_EXEC.0, ALLOW_EXEC.1)).collect();
     cluster.start_controls();
     cluster.workers[0].start(&[]);
-    cluster.wait_driven();
+    cluster.wait_workers_ready();
     wait_event(&cluster.cli(0), "leader.changed", &json!({}));
     let before = events(&cluster.cli(0), &[]);
     let owner = kill_all_but_the_owner(&mut cluster);
@@ -186,7 +186,7 @@ fn kill_all_but_the_owner(cluster: &mut Cluster) -> usize {
             "/v1/nodes/worker-1/request",
             br#"{"class":"echo","timeout_ms":5000}"#,
         );
-        if let Err(error) = echo.and_then(|echo| echo.good()) {
+        if let Err(error) = echo.and_then(|echo| echo.success_json()) {
             for index in others {
                 cluster.controls[index].start(&[]);
             }

@@ -1,7 +1,7 @@
 //! The membership event stream is the same on every control node, and delivers each event once.
 
-use crate::harness::cluster::{Cluster, Reach};
-use crate::harness::follower::Follower;
+use crate::harness::cluster::{Cluster, Reachability};
+use crate::harness::follower::EventFollower;
 use crate::harness::process::{Cli, wait_for};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -10,9 +10,9 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 /// Replays events into the node table that a reader would build: short id → (generation, state).
-fn replay(told: &[Value]) -> BTreeMap<u64, (u64, String)> {
+fn replay(events: &[Value]) -> BTreeMap<u64, (u64, String)> {
     let mut nodes = BTreeMap::new();
-    for event in told {
+    for event in events {
         let key = |node: &Value| (node["short_id"].as_u64().unwrap(), node["generation"].as_u64().unwrap());
         let state = |node: &Value| node["state"].as_str().unwrap().to_owned();
         let node = &event["node"];
@@ -27,7 +27,7 @@ fn replay(told: &[Value]) -> BTreeMap<u64, (u64, String)> {
             }
             "left" => {
                 let old = nodes.remove(&key(node).0);
-                assert_eq!(old.map(|it| it.0), Some(key(node).1), "left without having joined: {event}");
+                assert_eq!(old.map(|entry| entry.0), Some(key(node).1), "left without having joined: {event}");
             }
             "state" => drop(nodes.insert(key(node).0, (key(node).1, state(node)))),
             "owner" => assert!(nodes.contains_key(&key(node).0), "{event}"),
@@ -37,11 +37,15 @@ fn replay(told: &[Value]) -> BTreeMap<u64, (u64, String)> {
     nodes
 }
 
-fn changes(told: &[Value]) -> Vec<Value> {
-    told.iter().filter(|it| !["snapshot", "resumed"].contains(&it["event"].as_str().unwrap())).cloned().collect()
+fn changes(events: &[Value]) -> Vec<Value> {
+    events
+        .iter()
+        .filter(|entry| !["snapshot", "resumed"].contains(&entry["event"].as_str().unwrap()))
+        .cloned()
+        .collect()
 }
 
-fn as_status_says(cli: &Cli) -> BTreeMap<u64, (u64, String)> {
+fn listed_nodes(cli: &Cli) -> BTreeMap<u64, (u64, String)> {
     let nodes = cli.json(&["node", "list"]);
     let number = |node: &Value, name: &str| node[name].as_u64().unwrap();
     let state = |node: &Value| node["state"].as_str().unwrap().to_owned();
@@ -51,28 +55,28 @@ fn as_status_says(cli: &Cli) -> BTreeMap<u64, (u64, String)> {
 
 #[test]
 fn a7_every_control_node_reports_the_same_events_once() {
-    let mut cluster = Cluster::prepare(2, Reach::All);
+    let mut cluster = Cluster::prepare(2, Reachability::All);
     cluster.start_controls();
-    let early: Vec<Follower> = (0..3).map(|index| Follower::start(&cluster.cli(index), &[])).collect();
+    let early: Vec<EventFollower> = (0..3).map(|index| EventFollower::start(&cluster.cli(index), &[])).collect();
     for follower in &early {
-        wait_for("a snapshot", || follower.told().first().map(drop).ok_or_else(String::new));
+        wait_for("a snapshot", || follower.events().first().map(drop).ok_or_else(String::new));
     }
     for worker in &mut cluster.workers {
         worker.start(&[]);
     }
-    cluster.wait_driven();
+    cluster.wait_workers_ready();
     wait_for("every member to report its state", || {
         let status = cluster.cli(0).try_json(&["cluster", "status"])?;
         let has_reported = |member: &&Value| member["lag"].is_u64() && member["disk_free"].as_u64() > Some(0);
         let count = status["members"].as_array().map_or(0, |members| members.iter().filter(has_reported).count());
         if count == 3 { Ok(()) } else { Err(status.to_string()) }
     });
-    let late = Follower::start(&cluster.cli(1), &[]);
+    let late = EventFollower::start(&cluster.cli(1), &[]);
     cluster.workers[0].kill();
-    early[0].wait("state", "worker-1", |it| it["node"]["state"] == "not_connected");
+    early[0].wait("state", "worker-1", |entry| entry["node"]["state"] == "not_connected");
     cluster.workers[0].start(&[]);
-    early[0].wait("joined", "worker-1", |it| it["node"]["generation"] == 2);
-    cluster.wait_driven();
+    early[0].wait("joined", "worker-1", |entry| entry["node"]["generation"] == 2);
+    cluster.wait_workers_ready();
 
     // Kill the leader. The two other nodes must report the same events about it.
     let leader = cluster.leader_seen_by(0).unwrap();
@@ -80,39 +84,39 @@ fn a7_every_control_node_reports_the_same_events_once() {
     let other = (leader + 2) % 3;
     let dead = cluster.controls[leader].name.clone();
     cluster.controls[leader].kill();
-    let down = early[one].wait("state", &dead, |it| it["node"]["state"] == "not_connected");
-    assert_eq!(down, early[other].wait("state", &dead, |it| it["node"]["state"] == "not_connected"));
-    cluster.wait_driven_by_others(one, &dead);
+    let down = early[one].wait("state", &dead, |entry| entry["node"]["state"] == "not_connected");
+    assert_eq!(down, early[other].wait("state", &dead, |entry| entry["node"]["state"] == "not_connected"));
+    cluster.wait_workers_failed_over(one, &dead);
     wait_for("both nodes to report the same, complete events", || {
-        let mine = changes(&early[one].told());
-        let theirs = changes(&early[other].told());
-        let known = as_status_says(&cluster.cli(one));
+        let one_changes = changes(&early[one].events());
+        let other_changes = changes(&early[other].events());
+        let listed = listed_nodes(&cluster.cli(one));
         // Each follower started from a snapshot taken at a different time, so compare only what follows the later one.
-        let from = mine.iter().position(|it| Some(it) == theirs.first()).unwrap_or(0);
-        let skip = theirs.iter().position(|it| Some(it) == mine.get(from)).unwrap_or(0);
-        let same = mine[from..] == theirs[skip..] && replay(&early[one].told()) == known;
-        if same { Ok(()) } else { Err(format!("{mine:#?}\n{theirs:#?}\n{known:#?}")) }
+        let from = one_changes.iter().position(|entry| Some(entry) == other_changes.first()).unwrap_or(0);
+        let skip = other_changes.iter().position(|entry| Some(entry) == one_changes.get(from)).unwrap_or(0);
+        let same = one_changes[from..] == other_changes[skip..] && replay(&early[one].events()) == listed;
+        if same { Ok(()) } else { Err(format!("{one_changes:#?}\n{other_changes:#?}\n{listed:#?}")) }
     });
-    assert!(early[one].told().iter().any(|it| it["event"] == "leader"), "{:#?}", early[one].told());
+    assert!(early[one].events().iter().any(|entry| entry["event"] == "leader"), "{:#?}", early[one].events());
     if leader != 1 {
         wait_for("the late follower to reach the same state", || {
-            let told = replay(&late.told());
-            if told == as_status_says(&cluster.cli(one)) { Ok(()) } else { Err(format!("{told:#?}")) }
+            let events = replay(&late.events());
+            if events == listed_nodes(&cluster.cli(one)) { Ok(()) } else { Err(format!("{events:#?}")) }
         });
     }
 
     // A stream that started on one node can be resumed on another.
-    let told = changes(&early[one].told());
-    let (seen, rest) = told.split_at(told.len() / 2);
+    let events = changes(&early[one].events());
+    let (seen, rest) = events.split_at(events.len() / 2);
     let after = seen.last().unwrap()["id"].as_str().unwrap();
-    let resumed = Follower::start(&cluster.cli(other), &["--after", after, "--no-follow"]);
+    let resumed = EventFollower::start(&cluster.cli(other), &["--after", after, "--no-follow"]);
     wait_for("the remaining events", || {
-        let told = resumed.told();
-        if changes(&told).starts_with(rest) { Ok(()) } else { Err(format!("{told:#?}")) }
+        let events = resumed.events();
+        if changes(&events).starts_with(rest) { Ok(()) } else { Err(format!("{events:#?}")) }
     });
-    assert_eq!(resumed.told()[0]["event"], "resumed");
-    let fresh = Follower::start(&cluster.cli(other), &["--after", "999999999.1", "--no-follow"]);
-    let first = wait_for("a snapshot", || fresh.told().first().cloned().ok_or_else(String::new));
+    assert_eq!(resumed.events()[0]["event"], "resumed");
+    let fresh = EventFollower::start(&cluster.cli(other), &["--after", "999999999.1", "--no-follow"]);
+    let first = wait_for("a snapshot", || fresh.events().first().cloned().ok_or_else(String::new));
     assert!(first["reason"].as_str().unwrap().contains("another cluster"), "{first}");
 }
 
@@ -139,15 +143,15 @@ fn fill_log(api: &Path, entries: usize) {
 
 #[test]
 fn a8_a_reused_short_id_does_not_remove_the_new_node() {
-    let mut cluster = Cluster::prepare(1, Reach::All);
+    let mut cluster = Cluster::prepare(1, Reachability::All);
     cluster.start_controls();
-    let follower = Follower::start(&cluster.cli(1), &[]);
+    let follower = EventFollower::start(&cluster.cli(1), &[]);
     cluster.workers[0].start(&[]);
-    cluster.wait_driven();
+    cluster.wait_workers_ready();
     cluster.workers[0].kill();
-    follower.wait("state", "worker-1", |it| it["node"]["state"] == "not_connected");
+    follower.wait("state", "worker-1", |entry| entry["node"]["state"] == "not_connected");
     cluster.cli(0).text(&["node", "remove", "worker-1"]);
-    let left = follower.wait("left", "worker-1", |it| it["reason"] == "removed");
+    let left = follower.wait("left", "worker-1", |entry| entry["reason"] == "removed");
     // A freed short id is not reused for 1,000 log entries.
     fill_log(&cluster.socket(0), 1_100);
     let mut newcomer = cluster.worker("worker-9", "worker.secret", "");
@@ -155,8 +159,8 @@ fn a8_a_reused_short_id_does_not_remove_the_new_node() {
     let joined = follower.wait("joined", "worker-9", |_| true);
     assert_eq!(joined["node"]["short_id"], left["node"]["short_id"]);
     wait_for("the replayed events to match `node list`", || {
-        let told = replay(&follower.told());
-        let known = as_status_says(&cluster.cli(1));
-        if told == known { Ok(()) } else { Err(format!("{told:#?} {known:#?}")) }
+        let events = replay(&follower.events());
+        let listed = listed_nodes(&cluster.cli(1));
+        if events == listed { Ok(()) } else { Err(format!("{events:#?} {listed:#?}")) }
     });
 }

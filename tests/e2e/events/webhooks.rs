@@ -1,10 +1,10 @@
 //! Webhook delivery to `receiver.py`, which accepts only correctly signed messages.
 
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::http::Connection;
-use crate::harness::middleboxes::Authority;
+use crate::harness::middleboxes::TestCa;
 use crate::harness::process::{Cli, stderr, wait_for};
-use crate::harness::single::Single;
+use crate::harness::single::SingleNode;
 use serde_json::{Value, json};
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -13,7 +13,7 @@ use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
 /// A path segment in every webhook URL. It must never appear in logs or output.
-const SECRET: &str = "s3cr3t-path";
+const SECRET_PATH: &str = "s3cr3t-path";
 
 struct Receiver {
     process: Child,
@@ -33,23 +33,23 @@ impl Receiver {
 
     /// Adds a webhook, and returns its key.
     fn add(&self, cli: &Cli, name: &str, kind: &str, mode: &str) -> String {
-        self.answer(name, mode);
-        let key = cli.text(&["webhook", "add", name, &format!("{}/{name}/{SECRET}", self.url), "--kind", kind]);
+        self.set_mode(name, mode);
+        let key = cli.text(&["webhook", "add", name, &format!("{}/{name}/{SECRET_PATH}", self.url), "--kind", kind]);
         fs::write(self.dir.path().join(format!("{name}.key")), &key).unwrap();
         key.trim().strip_prefix("whsec_").unwrap().to_owned()
     }
 
-    fn answer(&self, name: &str, mode: &str) {
+    fn set_mode(&self, name: &str, mode: &str) {
         fs::write(self.dir.path().join(format!("{name}.mode")), mode).unwrap();
     }
 
     /// Waits until the messages that received `status` satisfy `predicate`, and returns them.
-    fn wait(&self, name: &str, status: &str, test: impl Fn(&[Value]) -> bool) -> Vec<Value> {
+    fn wait(&self, name: &str, status: &str, predicate: impl Fn(&[Value]) -> bool) -> Vec<Value> {
         wait_for(&format!("messages to {name}"), || {
             let log = fs::read_to_string(self.dir.path().join(format!("{name}.log"))).unwrap_or_default();
             let all = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
             let messages: Vec<Value> = all.filter(|message| message["status"] == status).collect();
-            if test(&messages) { Ok(messages) } else { Err(log) }
+            if predicate(&messages) { Ok(messages) } else { Err(log) }
         })
     }
 }
@@ -62,21 +62,21 @@ impl Drop for Receiver {
 }
 
 /// Returns one field of each event in `messages`, skipping redeliveries.
-fn field(messages: &[Value], name: &str) -> Vec<Value> {
+fn event_fields(messages: &[Value], name: &str) -> Vec<Value> {
     let mut seen = std::collections::HashSet::new();
     let events = messages.iter().flat_map(|message| message["events"].as_array().unwrap());
     events.filter(|event| seen.insert(&event["id"])).map(|event| event[name].clone()).collect()
 }
 
-fn wait_listed(cli: &Cli, name: &str, test: impl Fn(&Value) -> bool) {
+fn wait_listed(cli: &Cli, name: &str, predicate: impl Fn(&Value) -> bool) {
     wait_for(&format!("the state of {name}"), || {
         let all = cli.try_json(&["webhook", "list"])?;
-        let found = all.as_array().unwrap().iter().any(|webhook| webhook["name"] == name && test(webhook));
+        let found = all.as_array().unwrap().iter().any(|webhook| webhook["name"] == name && predicate(webhook));
         if found { Ok(()) } else { Err(all.to_string()) }
     });
 }
 
-fn wait_level(cli: &Cli) {
+fn wait_feature_level(cli: &Cli) {
     wait_for("the feature level", || {
         let level = cli.try_json(&["cluster", "level"])?;
         if level["level"] == longshore_wire::level::CURRENT { Ok(()) } else { Err(level.to_string()) }
@@ -85,10 +85,10 @@ fn wait_level(cli: &Cli) {
 
 #[test]
 fn events_arrive_despite_failing_receivers_and_a_change_of_leader() {
-    let mut cluster = Cluster::start(0, Reach::All);
+    let mut cluster = Cluster::start(0, Reachability::All);
     let receiver = Receiver::start(None);
     let cli = cluster.cli(0);
-    wait_level(&cli);
+    wait_feature_level(&cli);
     let modes = [("absent", "hang"), ("broken", "503"), ("good", "200"), ("small", "small")];
     let keys = modes.map(|(name, mode)| receiver.add(&cli, name, "token.created", mode));
     receiver.add(&cli, "outages", "node.lost", "200");
@@ -99,10 +99,10 @@ fn events_arrive_despite_failing_receivers_and_a_change_of_leader() {
     cli.text(&["token", "revoke", "a"]);
 
     receiver.wait("absent", "hang", |messages| !messages.is_empty());
-    receiver.wait("good", "200", |messages| field(messages, "token") == tokens);
+    receiver.wait("good", "200", |messages| event_fields(messages, "token") == tokens);
     receiver.wait("broken", "503", |attempts| attempts.windows(2).any(|pair| pair[0] == pair[1]));
-    wait_listed(&cli, "broken", |it| it["pending"] == 3 && it["error"] == "HTTP 503 Service Unavailable");
-    wait_listed(&cli, "good", |it| it["pending"] == 0);
+    wait_listed(&cli, "broken", |entry| entry["pending"] == 3 && entry["error"] == "HTTP 503 Service Unavailable");
+    wait_listed(&cli, "good", |entry| entry["pending"] == 0);
     let table = cli.text(&["webhook", "list"]);
     assert!(table.lines().any(|line| line.starts_with("broken") && line.contains("failing")), "{table}");
     let delivered = receiver.wait("good", "200", |_| true);
@@ -111,12 +111,12 @@ fn events_arrive_despite_failing_receivers_and_a_change_of_leader() {
     cluster.controls[leader].kill();
     let cli = cluster.cli((leader + 1) % 3);
     for name in ["absent", "broken"] {
-        receiver.answer(name, "200");
+        receiver.set_mode(name, "200");
     }
     for name in ["absent", "broken", "small"] {
-        let messages = receiver.wait(name, "200", |messages| field(messages, "token") == tokens);
+        let messages = receiver.wait(name, "200", |messages| event_fields(messages, "token") == tokens);
         assert!(messages.iter().all(|message| message["gap"].is_null()));
-        wait_listed(&cli, name, |it| it["pending"] == 0 && it["failing_since"].is_null());
+        wait_listed(&cli, name, |entry| entry["pending"] == 0 && entry["failing_since"].is_null());
     }
     let lost = format!("{} is not connected", cluster.controls[leader].name);
     receiver.wait("outages", "200", |all| all.iter().any(|message| message["text"].as_str().unwrap().contains(&lost)));
@@ -125,34 +125,36 @@ fn events_arrive_despite_failing_receivers_and_a_change_of_leader() {
     let history = cli.text(&["events", "-o", "json"]);
     assert!(history.contains("webhook.added"), "{history}");
     for text in cluster.controls.iter().map(|control| control.log()).chain([history, table]) {
-        assert!(!text.contains(SECRET) && !keys.iter().any(|key| text.contains(key)), "{text}");
+        assert!(!text.contains(SECRET_PATH) && !keys.iter().any(|key| text.contains(key)), "{text}");
     }
 }
 
 #[test]
 fn https_is_verified_and_only_admins_manage_webhooks() {
-    let authority = Authority::new();
-    let single = Single::start_with(|dir, _| {
+    let authority = TestCa::new();
+    let single = SingleNode::start_with(|dir, _| {
         authority.write(&dir.join("ca.pem"));
         format!("[tls]\nca_file = \"{}/ca.pem\"", dir.display())
     });
     let cli = single.cli();
-    wait_level(&cli);
+    wait_feature_level(&cli);
     let stem = single.dir.path().join("receiver");
-    let stranger = Authority::new();
+    let untrusted_ca = TestCa::new();
     for (name, issuer, host) in
-        [("good", &authority, "127.0.0.1"), ("name", &authority, "other.test"), ("issuer", &stranger, "127.0.0.1")]
+        [("good", &authority, "127.0.0.1"), ("name", &authority, "other.test"), ("issuer", &untrusted_ca, "127.0.0.1")]
     {
         issuer.issue(host, &stem);
         let receiver = Receiver::start(Some(&stem.with_extension("both.pem")));
         receiver.add(&cli, name, "rollout", "204");
         match cli.try_json(&["webhook", "test", name]) {
             Ok(tested) => assert_eq!(tested, json!({"name": "good", "delivered": true, "status": 204, "error": null})),
-            Err(why) => assert!(name != "good" && why.contains("TLS failed") && !why.contains("127.0.0.1"), "{why}"),
+            Err(error) => {
+                assert!(name != "good" && error.contains("TLS failed") && !error.contains("127.0.0.1"), "{error}")
+            }
         }
     }
 
-    let url = format!("http://{}/{SECRET}", single.subnet.host(1));
+    let url = format!("http://{}/{SECRET_PATH}", single.subnet.host(1));
     for (line, code) in [
         ("add good URL", 4),
         ("add URL x", 2),
@@ -163,7 +165,7 @@ fn https_is_verified_and_only_admins_manage_webhooks() {
         ("test name", 3),
     ] {
         let output = cli.run(&format!("webhook {line}").replace("URL", &url).split(' ').collect::<Vec<_>>());
-        assert!(output.status.code() == Some(code) && !stderr(&output).contains(SECRET), "{line}: {output:?}");
+        assert!(output.status.code() == Some(code) && !stderr(&output).contains(SECRET_PATH), "{line}: {output:?}");
     }
     for scope in ["read", "operate"] {
         let header =
@@ -173,10 +175,12 @@ fn https_is_verified_and_only_admins_manage_webhooks() {
                 .call(method, &format!("/v1/webhooks{path}"), &[&header], b"")
                 .unwrap()
         };
-        let listed = call("GET", "").good().unwrap().to_string();
-        assert!(listed.contains("good") && !["127.0.0.1", SECRET, "whsec"].iter().any(|part| listed.contains(part)));
+        let listed = call("GET", "").success_json().unwrap().to_string();
+        assert!(
+            listed.contains("good") && !["127.0.0.1", SECRET_PATH, "whsec"].iter().any(|part| listed.contains(part))
+        );
         assert_eq!(
-            [call("POST", ""), call("POST", "/good/test"), call("DELETE", "/good")].map(|it| it.status),
+            [call("POST", ""), call("POST", "/good/test"), call("DELETE", "/good")].map(|entry| entry.status),
             [403; 3]
         );
     }
@@ -184,10 +188,10 @@ fn https_is_verified_and_only_admins_manage_webhooks() {
 
 #[test]
 fn a_restored_cluster_delivers_its_backlog_and_reports_a_gap() {
-    let mut single = Single::start();
+    let mut single = SingleNode::start();
     let receiver = Receiver::start(None);
     let cli = single.cli();
-    wait_level(&cli);
+    wait_feature_level(&cli);
     receiver.add(&cli, "ops", "token.created", "503");
     let [snapshot, key, data] =
         ["backup", "key", "restored"].map(|name| single.dir.path().join(name).display().to_string());
@@ -197,13 +201,13 @@ fn a_restored_cluster_delivers_its_backlog_and_reports_a_gap() {
     cli.text(&["token", "create", "lost", "--scope", "read"]);
     cli.text(&["snapshot", "restore", &snapshot, "--data", &data]);
     single.restart_on(data.as_ref());
-    receiver.answer("ops", "200");
-    wait_listed(&single.cli(), "ops", |it| it["error"].to_string().contains("secret key load"));
+    receiver.set_mode("ops", "200");
+    wait_listed(&single.cli(), "ops", |entry| entry["error"].to_string().contains("secret key load"));
     single.cli().text(&["secret", "key", "load", &key]);
 
     let messages = receiver.wait("ops", "200", |messages| messages.last().is_some_and(|last| last["gap"].is_object()));
     let last = &messages[messages.len() - 1..];
-    assert_eq!(field(last, "token"), ["saved"]);
+    assert_eq!(event_fields(last, "token"), ["saved"]);
     assert!(last[0]["text"].as_str().unwrap().contains("a gap"));
-    wait_listed(&single.cli(), "ops", |it| it["last_gap"].is_u64());
+    wait_listed(&single.cli(), "ops", |entry| entry["last_gap"].is_u64());
 }

@@ -1,33 +1,33 @@
 //! A copied data directory: two processes with one node id.
 
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::process::{Process, wait_for};
 use serde_json::Value;
 use std::process::Command;
 
-fn record(cluster: &Cluster, index: usize) -> Result<Value, String> {
+fn worker_record(cluster: &Cluster, index: usize) -> Result<Value, String> {
     cluster.worker_records(index)?.first().cloned().ok_or_else(|| "no worker".to_owned())
 }
 
-fn alarms(cluster: &Cluster) -> Vec<String> {
+fn clone_alarms(cluster: &Cluster) -> Vec<String> {
     let logs = cluster.controls.iter().map(Process::log).collect::<String>();
     logs.lines().filter(|line| line.contains("clone alarm")).map(str::to_owned).collect()
 }
 
-fn wait_record(cluster: &Cluster, index: usize, what: &str, good: impl Fn(&Value) -> bool) -> Value {
+fn wait_record(cluster: &Cluster, index: usize, what: &str, predicate: impl Fn(&Value) -> bool) -> Value {
     wait_for(what, || {
-        let record = record(cluster, index)?;
-        if good(&record) { Ok(record) } else { Err(record.to_string()) }
+        let record = worker_record(cluster, index)?;
+        if predicate(&record) { Ok(record) } else { Err(record.to_string()) }
     })
 }
 
 #[test]
 fn a_copied_data_directory_raises_an_alarm() {
-    let mut cluster = Cluster::start(1, Reach::All);
-    let before = record(&cluster, 0).unwrap();
-    let folder = cluster.dir.path().join("worker-1");
+    let mut cluster = Cluster::start(1, Reachability::All);
+    let before = worker_record(&cluster, 0).unwrap();
+    let dir = cluster.dir.path().join("worker-1");
     let mut copy = cluster.worker("copy", "worker.secret", "");
-    let copied = Command::new("cp").arg("-a").arg(&folder).arg(cluster.dir.path().join("copy")).status().unwrap();
+    let copied = Command::new("cp").arg("-a").arg(&dir).arg(cluster.dir.path().join("copy")).status().unwrap();
     assert!(copied.success());
 
     copy.start(&[]);
@@ -39,11 +39,11 @@ fn a_copied_data_directory_raises_an_alarm() {
             assert_eq!(seen[field], before[field], "the copy must not replace the worker: {seen}");
         }
     }
-    let raised = alarms(&cluster);
+    let raised = clone_alarms(&cluster);
     println!("{raised:#?}");
     assert_eq!(raised.len(), 1, "the alarm must be logged once");
-    for word in ["connected_boot", "connected_address", "clone_boot", "clone_address"] {
-        assert!(raised[0].contains(word), "{}", raised[0]);
+    for field in ["connected_boot", "connected_address", "clone_boot", "clone_address"] {
+        assert!(raised[0].contains(field), "{}", raised[0]);
     }
     assert!(!cluster.workers[0].log().contains("the session was lost"), "{}", cluster.workers[0].log());
 
@@ -54,16 +54,16 @@ fn a_copied_data_directory_raises_an_alarm() {
     cluster.workers[0].kill();
     cluster.workers[0].start(&[]);
     let generation = |record: &Value| record["generation"].as_u64().unwrap();
-    let back = wait_record(&cluster, 0, "the worker to reconnect", |record| {
+    let reconnected = wait_record(&cluster, 0, "the worker to reconnect", |record| {
         record["state"] == "ready" && generation(record) > generation(&before)
     });
-    assert!(back["clone"].is_null(), "{back}");
+    assert!(reconnected["clone"].is_null(), "{reconnected}");
 
     // Neither is a worker whose old process no longer responds.
-    cluster.workers[0].halt();
+    cluster.workers[0].suspend();
     copy.start(&[]);
     wait_record(&cluster, 0, "the copy to replace the unresponsive worker", |record| {
         record["state"] == "ready" && record["name"] == "copy" && record["clone"].is_null()
     });
-    assert_eq!(alarms(&cluster).len(), 1, "there must be no second alarm");
+    assert_eq!(clone_alarms(&cluster).len(), 1, "there must be no second alarm");
 }

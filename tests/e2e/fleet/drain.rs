@@ -1,12 +1,12 @@
 //! How long a drain lets tasks take to stop.
 
 use crate::harness::apps::{self, wait_key, wait_logs};
-use crate::harness::single::Single;
-use crate::harness::workers::{worker, works};
+use crate::harness::single::SingleNode;
+use crate::harness::workers::{wait_responsive, worker};
 use std::fs;
 
 /// Takes longer to stop than the default stop timeout of 10 s.
-const SLOW: &str = r#"#!/bin/sh
+const SLOW_STOP_SCRIPT: &str = r#"#!/bin/sh
 finish() { sleep 11; curl -s --unix-socket "$LONGSHORE_SOCKET" -X PUT "http://app/v1/kv/$LONGSHORE_TASK" -d finished; exit; }
 trap finish TERM
 echo started
@@ -15,19 +15,19 @@ while :; do sleep 1; done
 
 #[test]
 fn a_drain_without_a_deadline_grants_each_task_its_stop_timeout() {
-    let single = Single::start();
+    let single = SingleNode::start();
     let cli = single.cli();
-    let folder = single.dir.path().join("slow");
+    let dir = single.dir.path().join("slow");
     let _workers = ["far", "near"].map(|name| {
-        let mut process = worker(&single, name, &single.wss(), "");
+        let mut process = worker(&single, name, &single.wss_uri(), "");
         process.start(&[]);
-        works(&single, name);
+        wait_responsive(&single, name);
         process
     });
-    apps::write(&folder, "slow", SLOW);
-    let manifest = fs::read_to_string(folder.join("app.toml")).unwrap();
-    fs::write(folder.join("app.toml"), manifest + "stop.timeout = \"5m\"\n").unwrap();
-    cli.text(&["app", "deploy", folder.to_str().unwrap()]);
+    apps::write(&dir, "slow", SLOW_STOP_SCRIPT);
+    let manifest = fs::read_to_string(dir.join("app.toml")).unwrap();
+    fs::write(dir.join("app.toml"), manifest + "stop.timeout = \"5m\"\n").unwrap();
+    cli.text(&["app", "deploy", dir.to_str().unwrap()]);
     cli.text(&["flow", "start", "slow", "--wait"]);
     wait_logs(&cli, &["slow"], "started");
 

@@ -2,15 +2,15 @@
 //! exits.
 
 use crate::harness::process::{BINARY, stderr, wait_for};
-use crate::harness::single::Single;
-use crate::harness::workers::scene;
+use crate::harness::single::SingleNode;
+use crate::harness::workers::start_with_two_workers;
 use serde_json::Value;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
-const ALLOW: (&str, &str) = ("LONGSHORE_WORKER__EXEC", "any");
+const ALLOW_EXEC: (&str, &str) = ("LONGSHORE_WORKER__EXEC", "any");
 /// A shell prefix that runs its arguments with stdout and stderr on a pseudo-terminal, and prints what it shows.
 const ON_TERMINAL: &str = r#"python3 -c 'import os, pty, subprocess, sys
 screen, terminal = pty.openpty()
@@ -21,7 +21,7 @@ while not seen.endswith(b"END"): seen += os.read(screen, 4096)
 os.write(1, seen)'"#;
 
 /// Runs a script in the cluster's directory, with the binary as `$L`.
-fn shell(single: &Single, script: &str) -> Output {
+fn shell(single: &SingleNode, script: &str) -> Output {
     let mut command = Command::new("sh");
     command.args(["-ec", script]).env("L", BINARY).env("LONGSHORE_API", single.cli().api).env("NO_COLOR", "1");
     let output = command.current_dir(single.dir.path()).stdin(Stdio::null()).output().unwrap();
@@ -29,49 +29,50 @@ fn shell(single: &Single, script: &str) -> Output {
     output
 }
 
-fn text(single: &Single, script: &str) -> String {
+fn shell_stdout(single: &SingleNode, script: &str) -> String {
     String::from_utf8(shell(single, script).stdout).unwrap()
 }
 
 #[test]
 fn input_and_output_pass_unchanged_but_are_sanitized_on_a_terminal() {
-    let (single, _workers) = scene(ALLOW);
-    input_is_passed_or_a_notice_is_given(&single);
+    let (single, _workers) = start_with_two_workers(ALLOW_EXEC);
+    stdin_is_forwarded_or_a_warning_is_printed(&single);
     lines_and_encodings_survive(&single);
 
     let numbers = "[89014103211118510720123,4.20]";
     for options in ["w1", "--where name=w1", "-o json w1"] {
-        let reply = text(&single, &format!("$L request {options} echo '{numbers}'")).replace([' ', '\n'], "");
+        let reply = shell_stdout(&single, &format!("$L request {options} echo '{numbers}'")).replace([' ', '\n'], "");
         assert!(reply.contains(numbers), "{options}: {reply}");
     }
 
-    let odd = "a\u{1b}[2J\u{9b}b";
-    assert_eq!(text(&single, &format!("$L kv put odd '{odd}' >/dev/null; $L kv get odd")), odd);
-    for command in ["kv get odd".to_owned(), format!("request w1 echo '{odd}'"), format!("exec w1 -- '{odd}'")] {
-        let screen = text(&single, &format!("{ON_TERMINAL} $L {command}"));
+    let escapes = "a\u{1b}[2J\u{9b}b";
+    assert_eq!(shell_stdout(&single, &format!("$L kv put odd '{escapes}' >/dev/null; $L kv get odd")), escapes);
+    for command in ["kv get odd".to_owned(), format!("request w1 echo '{escapes}'"), format!("exec w1 -- '{escapes}'")]
+    {
+        let screen = shell_stdout(&single, &format!("{ON_TERMINAL} $L {command}"));
         assert!(screen.contains("a [2J b") && !screen.contains('\u{1b}'), "{command}: {screen:?}");
     }
 
     // The output exceeds the pipe buffers, so the reader is certain to exit before the command does.
     let work = "$L exec w1 --timeout 5m -- sh -c 'seq 50000; exit 9'";
-    assert_eq!(text(&single, &format!("({work} || echo $? >code) | head -1; cat code")), "w1 | 1\n9\n");
+    assert_eq!(shell_stdout(&single, &format!("({work} || echo $? >code) | head -1; cat code")), "w1 | 1\n9\n");
     let full =
         shell(&single, "! $L exec w1 --timeout 5m -- sh -c \"seq 50000; touch $PWD/ended\" >/dev/full; test -e ended");
     assert!(stderr(&full).contains("cannot write to standard output"), "{}", stderr(&full));
 }
 
-fn input_is_passed_or_a_notice_is_given(single: &Single) {
+fn stdin_is_forwarded_or_a_warning_is_printed(single: &SingleNode) {
     // Small input is sent inside the request, and large input as an uploaded file.
     for size in [0, 512 * 1024, 3_000_000] {
         shell(single, &format!("head -c {size} /dev/urandom | tee sent | $L exec -i w1 -- cmp - $PWD/sent"));
     }
     for (script, is_ignored) in [("echo x | $L", true), ("<sent $L", true), ("$L", false)] {
-        let said = stderr(&shell(single, &format!("{script} exec w1 -- true")));
-        assert_eq!(said.contains("add -i"), is_ignored, "{script}: {said}");
+        let message = stderr(&shell(single, &format!("{script} exec w1 -- true")));
+        assert_eq!(message.contains("add -i"), is_ignored, "{script}: {message}");
     }
 }
 
-fn lines_and_encodings_survive(single: &Single) {
+fn lines_and_encodings_survive(single: &SingleNode) {
     let lines = [("é".repeat(40_000) + "\n").into_bytes(), b"S\xfcd\n".to_vec()];
     let app = single.dir.path().join("app");
     fs::create_dir(&app).unwrap();
@@ -80,7 +81,7 @@ fn lines_and_encodings_survive(single: &Single) {
     fs::write(app.join("app.toml"), "name = \"lines\"\n[flows.main]\nentry = [\"./run\"]\n").unwrap();
     let labelled = lines.each_ref().map(|line| [b"w1 | ", &line[..]].concat());
     assert!(shell(single, "$L exec w1 -- cat $PWD/app/lines").stdout == labelled.concat());
-    let json: Value = text(single, "$L exec w1 -o json -- tail -n 1 $PWD/app/lines").parse().unwrap();
+    let json: Value = shell_stdout(single, "$L exec w1 -o json -- tail -n 1 $PWD/app/lines").parse().unwrap();
     assert_eq!(json["stdout_base64"], "U/xkCg==");
 
     shell(single, "chmod +x app/run; $L app deploy app; $L flow start lines --name lines --where name=w1 --wait");
@@ -89,13 +90,13 @@ fn lines_and_encodings_survive(single: &Single) {
         if log.ends_with(&labelled[1]) { Ok(log) } else { Err(format!("{} bytes", log.len())) }
     });
     assert!(log.split_inclusive(|byte| *byte == b'\n').any(|line| line.ends_with(&labelled[0])));
-    assert!(text(single, "$L task logs lines -o json").contains(&"é".repeat(40_000)));
+    assert!(shell_stdout(single, "$L task logs lines -o json").contains(&"é".repeat(40_000)));
     // Unlike `exec`, `task logs -f` has no work to finish, so it exits when its reader does.
     shell(single, "$L task logs lines -f | true; $L flow stop lines");
 }
 
 /// Starts a script on `w1` in the cluster's directory, and waits until it runs.
-fn start(single: &Single, timeout: &str, script: &str) -> Child {
+fn start(single: &SingleNode, timeout: &str, script: &str) -> Child {
     let script = format!("cd {}; echo started; {script}", single.dir.path().display());
     let mut child = single.cli().spawn(&["exec", "w1", "--timeout", timeout, "--", "sh", "-c", &script]);
     let mut first = String::new();
@@ -112,17 +113,17 @@ fn wait_file(path: &Path) {
 
 #[test]
 fn a_command_outlives_its_worker_and_is_never_reported_as_not_done() {
-    let (single, [mut worker, _other]) = scene(ALLOW);
+    let (single, [mut worker, _other]) = start_with_two_workers(ALLOW_EXEC);
     let dir = single.dir.path();
     let surviving = start(&single, "5m", "until [ -e go ]; do sleep 0.1; done; seq 50000; touch ended; exit 7");
-    let late = start(&single, "8s", "trap 'touch terminated' TERM; sleep 600 & wait");
+    let timed_out = start(&single, "8s", "trap 'touch terminated' TERM; sleep 600 & wait");
     worker.terminate();
 
     fs::write(dir.join("go"), "").unwrap();
     wait_file(&dir.join("ended"));
     wait_file(&dir.join("terminated"));
-    let late = late.wait_with_output().unwrap();
-    assert!(!late.status.success() && stderr(&late).starts_with("unknown: w1"), "{}", stderr(&late));
+    let timed_out = timed_out.wait_with_output().unwrap();
+    assert!(!timed_out.status.success() && stderr(&timed_out).starts_with("unknown: w1"), "{}", stderr(&timed_out));
 
     worker.start(&[]);
     let survived = surviving.wait_with_output().unwrap();

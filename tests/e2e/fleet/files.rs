@@ -1,9 +1,9 @@
 //! `longshore file`: sending files to workers and fetching them.
 
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::http;
 use crate::harness::process::{Process, stderr, wait_for};
-use crate::harness::workers::scene;
+use crate::harness::workers::start_with_two_workers;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File, Permissions};
 use std::io::Read as _;
@@ -11,16 +11,16 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 /// The environment variable that allows file transfers in a directory.
-const FILES: &str = "LONGSHORE_WORKER__FILES";
+const ALLOWED_DIR_VAR: &str = "LONGSHORE_WORKER__FILES";
 
 /// Generates bytes that do not repeat.
-fn content(length: u32) -> Vec<u8> {
+fn generate_content(length: u32) -> Vec<u8> {
     (0..length / 4).flat_map(|number| number.wrapping_mul(0x9e37_79b1).to_be_bytes()).collect()
 }
 
 /// Returns the name and size of each entry in a directory.
-fn list(folder: &Path) -> Vec<(String, u64)> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn list_dir(dir: &Path) -> Vec<(String, u64)> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let name_and_size = |entry: fs::DirEntry| {
         let size = entry.metadata().map_or(0, |metadata| metadata.len());
         (entry.file_name().into_string().unwrap(), size)
@@ -29,15 +29,15 @@ fn list(folder: &Path) -> Vec<(String, u64)> {
 }
 
 /// Waits until more than `bytes` bytes of a file have arrived.
-fn wait_part(folder: &Path, bytes: u64) {
+fn wait_partial_file(dir: &Path, bytes: u64) {
     wait_for("a partial file", || {
-        let found = list(folder);
+        let found = list_dir(dir);
         if found.iter().any(|(_, size)| *size > bytes) { Ok(()) } else { Err(format!("{found:?}")) }
     });
 }
 
-fn wait_empty(folder: &Path) {
-    wait_for("an empty directory", || match list(folder) {
+fn wait_empty(dir: &Path) {
+    wait_for("an empty directory", || match list_dir(dir) {
         found if found.is_empty() => Ok(()),
         found => Err(format!("{found:?}")),
     });
@@ -45,13 +45,13 @@ fn wait_empty(folder: &Path) {
 
 #[test]
 fn a_file_reaches_all_workers_even_if_a_control_node_is_killed() {
-    let mut cluster = Cluster::prepare(6, Reach::All);
+    let mut cluster = Cluster::prepare(6, Reachability::All);
     let dir = cluster.dir.path().to_owned();
     let files_dir = |worker: &Process| dir.join(format!("files-{}", worker.name));
     let allow = |worker: Process| {
         let allowed = files_dir(&worker);
         fs::create_dir(&allowed).unwrap();
-        worker.with(FILES, allowed.to_str().unwrap())
+        worker.with_env(ALLOWED_DIR_VAR, allowed.to_str().unwrap())
     };
     cluster.workers = cluster.workers.drain(..).map(allow).collect();
     cluster.start_controls();
@@ -65,17 +65,17 @@ fn a_file_reaches_all_workers_even_if_a_control_node_is_killed() {
     let moved = cluster.workers.iter().find(|worker| moved["name"] == worker.name.as_str()).unwrap();
 
     let local = dir.join("data.bin");
-    let bytes = content(12 << 20);
+    let bytes = generate_content(12 << 20);
     fs::write(&local, &bytes).unwrap();
     let sending = cluster.cli(0).spawn(&["file", "send", local.to_str().unwrap(), "--all", "--limit-rate", "4MiB"]);
-    wait_part(&files_dir(moved), 2 << 20);
+    wait_partial_file(&files_dir(moved), 2 << 20);
     cluster.controls[victim].kill();
     let sent = sending.wait_with_output().unwrap();
     assert!(sent.status.success(), "{}", stderr(&sent));
     assert!(stderr(&sent).contains("6 workers: 6 done"), "{}", stderr(&sent));
     for worker in &cluster.workers {
         let allowed = files_dir(worker);
-        assert_eq!(list(&allowed).len(), 1, "{:?}", list(&allowed));
+        assert_eq!(list_dir(&allowed).len(), 1, "{:?}", list_dir(&allowed));
         assert!(fs::read(allowed.join("data.bin")).unwrap() == bytes, "{}", worker.name);
     }
 
@@ -93,7 +93,7 @@ fn an_executable_is_compressed_better_than_other_files() {
     let allowed = dir.path().join("allowed");
     let local = dir.path().join("sent");
     fs::create_dir(&allowed).unwrap();
-    let (single, _workers) = scene((FILES, allowed.to_str().unwrap()));
+    let (single, _workers) = start_with_two_workers((ALLOWED_DIR_VAR, allowed.to_str().unwrap()));
     let bulk_sent = || -> usize {
         let metrics = String::from_utf8(http::call(single.socket(), "GET", "/metrics", b"").unwrap().body).unwrap();
         let name = "longshore_session_bytes_total{direction=\"sent\",kind=\"bulk\"} ";
@@ -106,9 +106,9 @@ fn an_executable_is_compressed_better_than_other_files() {
         assert!(fs::read(allowed.join("sent")).unwrap() == bytes);
         bulk_sent() - before
     };
-    let program = fs::read("/bin/ls").unwrap();
-    let compressed = cost(&program);
-    let other = cost(&program[1..]);
+    let executable = fs::read("/bin/ls").unwrap();
+    let compressed = cost(&executable);
+    let other = cost(&executable[1..]);
     assert!(compressed < other * 19 / 20, "{compressed} bytes for the executable, {other} for the other file");
 }
 
@@ -120,21 +120,24 @@ fn a_rejected_or_interrupted_transfer_reports_why_and_leaves_no_file() {
     fs::create_dir(&allowed).unwrap();
     fs::write(&local, "echo hello\n").unwrap();
     fs::set_permissions(&local, Permissions::from_mode(0o750)).unwrap();
-    let (single, mut workers) = scene((FILES, allowed.to_str().unwrap()));
+    let (single, mut workers) = start_with_two_workers((ALLOWED_DIR_VAR, allowed.to_str().unwrap()));
     let cli = single.cli();
     let local = local.to_str().unwrap();
 
     let both = cli.run(&["file", "send", local, "--all"]);
-    let said = stderr(&both);
-    assert!(said.contains("1 done, 1 not done") && said.contains("w2") && said.contains("files = ["), "{said}");
+    let message = stderr(&both);
+    assert!(
+        message.contains("1 done, 1 not done") && message.contains("w2") && message.contains("files = ["),
+        "{message}"
+    );
     assert_eq!(both.status.code(), Some(7));
     let arrived = allowed.join("a file.sh");
     assert_eq!(fs::metadata(&arrived).unwrap().permissions().mode() & 0o777, 0o750);
     workers[0].wait_log(&["audit: file send", "a file.sh", "who=\"socket\""]);
-    let back = dir.path().join("back");
-    cli.text(&["file", "fetch", "w1", "a file.sh", back.to_str().unwrap()]);
-    assert_eq!(fs::read_to_string(&back).unwrap(), "echo hello\n");
-    assert_eq!(fs::metadata(&back).unwrap().permissions().mode() & 0o777, 0o750);
+    let fetched = dir.path().join("back");
+    cli.text(&["file", "fetch", "w1", "a file.sh", fetched.to_str().unwrap()]);
+    assert_eq!(fs::read_to_string(&fetched).unwrap(), "echo hello\n");
+    assert_eq!(fs::metadata(&fetched).unwrap().permissions().mode() & 0o777, 0o750);
     fs::remove_file(&arrived).unwrap();
 
     // A sparse file that is larger than any disk. It is rejected before the upload starts.
@@ -146,25 +149,25 @@ fn a_rejected_or_interrupted_transfer_reports_why_and_leaves_no_file() {
         (local, "../x", "without '..'", 2),
         (huge.to_str().unwrap(), "", "MiB free", 1),
     ] {
-        let refused = cli.run(&["file", "send", file, "w1", "--to", to]);
-        assert!(stderr(&refused).contains(reason), "{}", stderr(&refused));
-        assert_eq!(refused.status.code(), Some(code), "{}", stderr(&refused));
+        let rejected = cli.run(&["file", "send", file, "w1", "--to", to]);
+        assert!(stderr(&rejected).contains(reason), "{}", stderr(&rejected));
+        assert_eq!(rejected.status.code(), Some(code), "{}", stderr(&rejected));
     }
     let missing = cli.run(&["file", "fetch", "w1", "none"]);
     assert!(stderr(&missing).contains("does not exist") && missing.status.code() == Some(3), "{}", stderr(&missing));
-    assert_eq!(list(&allowed), []);
+    assert_eq!(list_dir(&allowed), []);
 
     // Interrupt a transfer with Ctrl-C, and another one by killing the worker.
     let slow = dir.path().join("slow");
-    fs::write(&slow, content(16 << 20)).unwrap();
+    fs::write(&slow, generate_content(16 << 20)).unwrap();
     let slow = ["file", "send", slow.to_str().unwrap(), "w1", "--limit-rate", "1MiB", "--timeout", "3s"];
     let running = cli.spawn(&slow);
-    wait_part(&allowed, 1000);
+    wait_partial_file(&allowed, 1000);
     kill_process(Pid::from_raw(running.id().try_into().unwrap()).unwrap(), Signal::INT).unwrap();
     assert!(!running.wait_with_output().unwrap().status.success());
     wait_empty(&allowed);
     let running = cli.spawn(&slow);
-    wait_part(&allowed, 1000);
+    wait_partial_file(&allowed, 1000);
     workers[0].kill();
     let lost = running.wait_with_output().unwrap();
     assert!(stderr(&lost).contains("w1") && !lost.status.success(), "{}", stderr(&lost));

@@ -1,8 +1,8 @@
 //! `longshore forward`: connections to workers' ports, and OpenSSH on top of them.
 
 use crate::harness::process::{BINARY, Cli, stderr, wait_for};
-use crate::harness::workers::scene;
-use longshore_testkit::{has_programs, has_root, program};
+use crate::harness::workers::start_with_two_workers;
+use longshore_testkit::{find_executable, has_executables, has_root};
 use std::fs;
 use std::io::{BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -11,12 +11,12 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 /// The environment variable that allows forwarding to a list of ports.
-const FORWARD: &str = "LONGSHORE_WORKER__FORWARD";
+const ALLOWED_PORTS_VAR: &str = "LONGSHORE_WORKER__FORWARD";
 
 /// Kills the child process when dropped.
-struct Running(Child);
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         drop(self.0.kill());
         drop(self.0.wait());
@@ -44,12 +44,12 @@ fn counting_server() -> u16 {
 }
 
 /// Starts `longshore forward` and returns the process and its local address.
-fn forward(cli: &Cli, port: u16) -> (Running, String) {
-    let mut running = Running(cli.spawn(&["forward", "w1", &format!("0:{port}")]));
+fn forward(cli: &Cli, port: u16) -> (ChildGuard, String) {
+    let mut running = ChildGuard(cli.spawn(&["forward", "w1", &format!("0:{port}")]));
     let mut line = String::new();
     BufReader::new(running.0.stderr.as_mut().unwrap()).read_line(&mut line).unwrap();
     let address = line.split(' ').next().unwrap().to_owned();
-    assert!(line.contains("leads to port"), "{line}");
+    assert!(line.contains("forwards to port"), "{line}");
     (running, address)
 }
 
@@ -57,7 +57,7 @@ fn forward(cli: &Cli, port: u16) -> (Running, String) {
 fn forwarded_connections_propagate_half_close_and_reset() {
     let counting = counting_server();
     let closed = free_port();
-    let (single, mut workers) = scene((FORWARD, &format!("{counting}, {closed}")));
+    let (single, mut workers) = start_with_two_workers((ALLOWED_PORTS_VAR, &format!("{counting}, {closed}")));
     let cli = single.cli();
     let (_running, address) = forward(&cli, counting);
 
@@ -69,9 +69,9 @@ fn forwarded_connections_propagate_half_close_and_reset() {
             let mut connection = TcpStream::connect(address).unwrap();
             connection.write_all(&vec![7; length]).unwrap();
             connection.shutdown(Shutdown::Write).unwrap();
-            let mut answer = String::new();
-            connection.read_to_string(&mut answer).unwrap();
-            assert_eq!(answer, format!("Ok({length})"));
+            let mut response = String::new();
+            connection.read_to_string(&mut response).unwrap();
+            assert_eq!(response, format!("Ok({length})"));
         })
     });
     for sent in sending.collect::<Vec<_>>() {
@@ -79,26 +79,26 @@ fn forwarded_connections_propagate_half_close_and_reset() {
     }
     workers[0].wait_log(&["audit: forward", "who=\"socket\"", &format!("port={counting}")]);
 
-    let refused = cli.run(&["forward", "w1", "1"]);
+    let rejected = cli.run(&["forward", "w1", "1"]);
     assert!(
-        stderr(&refused).contains(", 1]` below [worker]") && refused.status.code() == Some(7),
+        stderr(&rejected).contains(", 1]` under [worker]") && rejected.status.code() == Some(7),
         "{}",
-        stderr(&refused)
+        stderr(&rejected)
     );
-    let nobody = cli.run(&["forward", "--stdio", "w1", &closed.to_string()]);
-    assert!(stderr(&nobody).contains("nothing listens there"), "{}", stderr(&nobody));
-    assert_eq!(nobody.status.code(), Some(6));
+    let no_listener = cli.run(&["forward", "--stdio", "w1", &closed.to_string()]);
+    assert!(stderr(&no_listener).contains("nothing is listening on that port"), "{}", stderr(&no_listener));
+    assert_eq!(no_listener.status.code(), Some(6));
     let (_other, to_closed) = forward(&cli, closed);
-    assert_broken(&mut TcpStream::connect(to_closed).unwrap());
+    assert_reset(&mut TcpStream::connect(to_closed).unwrap());
 
     let mut connection = TcpStream::connect(&address).unwrap();
     connection.write_all(b"half").unwrap();
     workers[0].kill();
-    assert_broken(&mut connection);
+    assert_reset(&mut connection);
 }
 
 /// The client must see a connection reset, not a clean EOF.
-fn assert_broken(connection: &mut TcpStream) {
+fn assert_reset(connection: &mut TcpStream) {
     connection.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let error = connection.read(&mut [0]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset, "{error}");
@@ -106,7 +106,7 @@ fn assert_broken(connection: &mut TcpStream) {
 
 /// An SSH server on a loopback port, and the client options to connect to it.
 struct Ssh {
-    _server: Running,
+    _server: ChildGuard,
     port: u16,
     options: Vec<String>,
 }
@@ -114,33 +114,33 @@ struct Ssh {
 impl Ssh {
     /// Reports the test as skipped and returns `None` without root or if a required executable is missing.
     fn start(dir: &Path) -> Option<Self> {
-        let sshd = program("sshd")?;
-        if !has_root() || !has_programs(&["ssh", "ssh-keygen", "scp", "rsync"]) {
+        let sshd = find_executable("sshd")?;
+        if !has_root() || !has_executables(&["ssh", "ssh-keygen", "scp", "rsync"]) {
             return None;
         }
         for name in ["host", "key"] {
             let file = dir.join(name);
-            let made = Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&file).status();
-            assert!(made.unwrap().success());
+            let status = Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&file).status();
+            assert!(status.unwrap().success());
         }
         let port = free_port();
-        let shown = dir.display();
+        let dir_path = dir.display();
         let config = format!(
-            "ListenAddress 127.0.0.1:{port}\nHostKey {shown}/host\nAuthorizedKeysFile {shown}/key.pub\nStrictModes no\nUsePAM no\nPidFile none\nSubsystem sftp internal-sftp\n"
+            "ListenAddress 127.0.0.1:{port}\nHostKey {dir_path}/host\nAuthorizedKeysFile {dir_path}/key.pub\nStrictModes no\nUsePAM no\nPidFile none\nSubsystem sftp internal-sftp\n"
         );
         fs::write(dir.join("sshd_config"), config).unwrap();
         // The sshd package creates this directory only at boot.
         fs::create_dir_all("/run/sshd").unwrap();
         let mut server = Command::new(sshd);
         server.args(["-D", "-E"]).arg(dir.join("sshd.log")).arg("-f").arg(dir.join("sshd_config"));
-        let server = Running(server.stdin(Stdio::null()).spawn().unwrap());
+        let server = ChildGuard(server.stdin(Stdio::null()).spawn().unwrap());
         wait_for("the SSH server", || {
             TcpStream::connect(("127.0.0.1", port)).map(drop).map_err(|error| error.to_string())
         });
         let options = [
             format!("ProxyCommand={BINARY} forward --stdio %h {port}"),
-            format!("IdentityFile={shown}/key"),
-            format!("UserKnownHostsFile={shown}/known_hosts"),
+            format!("IdentityFile={dir_path}/key"),
+            format!("UserKnownHostsFile={dir_path}/known_hosts"),
             "StrictHostKeyChecking=accept-new".to_owned(),
             "BatchMode=yes".to_owned(),
             "User=root".to_owned(),
@@ -149,9 +149,9 @@ impl Ssh {
         Some(Self { _server: server, port, options })
     }
 
-    fn run(&self, cli: &Cli, program: &str, arguments: &[&str]) -> Output {
-        let mut command = Command::new(program);
-        let options = match program {
+    fn run(&self, cli: &Cli, executable: &str, arguments: &[&str]) -> Output {
+        let mut command = Command::new(executable);
+        let options = match executable {
             "rsync" => {
                 let quoted: Vec<String> = self.options.iter().map(|option| format!("'{option}'")).collect();
                 vec!["-a".to_owned(), "-e".to_owned(), format!("ssh -F none {}", quoted.join(" "))]
@@ -160,7 +160,7 @@ impl Ssh {
         };
         command.args(options).args(arguments).env("LONGSHORE_API", &cli.api).stdin(Stdio::null());
         let output = command.output().unwrap();
-        assert!(output.status.success(), "{program} {arguments:?}: {}", stderr(&output));
+        assert!(output.status.success(), "{executable} {arguments:?}: {}", stderr(&output));
         output
     }
 }
@@ -169,21 +169,21 @@ impl Ssh {
 fn ssh_scp_and_rsync_reach_a_worker() {
     let dir = tempfile::tempdir().unwrap();
     let Some(ssh) = Ssh::start(dir.path()) else { return };
-    let (single, _workers) = scene((FORWARD, &ssh.port.to_string()));
+    let (single, _workers) = start_with_two_workers((ALLOWED_PORTS_VAR, &ssh.port.to_string()));
     let cli = single.cli();
-    let there = dir.path().join("there");
-    fs::create_dir(&there).unwrap();
+    let remote_dir = dir.path().join("there");
+    fs::create_dir(&remote_dir).unwrap();
     let bytes: Vec<u8> = (0..2_000_000_u32).flat_map(u32::to_be_bytes).collect();
     fs::create_dir(dir.path().join("here")).unwrap();
-    let here = dir.path().join("here/data");
-    fs::write(&here, &bytes).unwrap();
+    let local_file = dir.path().join("here/data");
+    fs::write(&local_file, &bytes).unwrap();
 
-    let said = ssh.run(&cli, "ssh", &["W1", "echo reached; head -c 3000000 /dev/zero"]);
-    assert_eq!((&said.stdout[..8], said.stdout.len()), (&b"reached\n"[..], 3_000_008));
-    ssh.run(&cli, "scp", &[here.to_str().unwrap(), &format!("w1:{}/by-scp", there.display())]);
-    ssh.run(&cli, "rsync", &[&format!("{}/here/", dir.path().display()), &format!("w1:{}/", there.display())]);
+    let output = ssh.run(&cli, "ssh", &["W1", "echo reached; head -c 3000000 /dev/zero"]);
+    assert_eq!((&output.stdout[..8], output.stdout.len()), (&b"reached\n"[..], 3_000_008));
+    ssh.run(&cli, "scp", &[local_file.to_str().unwrap(), &format!("w1:{}/by-scp", remote_dir.display())]);
+    ssh.run(&cli, "rsync", &[&format!("{}/here/", dir.path().display()), &format!("w1:{}/", remote_dir.display())]);
     for name in ["by-scp", "data"] {
-        assert!(fs::read(there.join(name)).unwrap() == bytes, "{name}");
+        assert!(fs::read(remote_dir.join(name)).unwrap() == bytes, "{name}");
     }
     let inventory = cli.text(&["node", "list", "-o", "ansible"]);
     assert!(inventory.contains("ProxyCommand='longshore forward --stdio %h %p'"), "{inventory}");

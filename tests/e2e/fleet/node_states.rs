@@ -1,7 +1,7 @@
 //! The states that an operator sees for unresponsive, drained and reconnected nodes, and without a quorum.
 
 use crate::harness::apps;
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::process::{stderr, wait_for};
 use rustix::process::Signal;
 use serde_json::Value;
@@ -10,7 +10,7 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 /// Prints its worker's status changes, and exits on SIGTERM.
-const WATCHER: &str = r#"#!/bin/sh
+const WATCHER_SCRIPT: &str = r#"#!/bin/sh
 exec 2>/dev/null
 trap 'echo "got SIGTERM"; exit 0' TERM
 curl -sN --unix-socket "$LONGSHORE_SOCKET" http://app/v1/status | sed -un 's/^data: //p' &
@@ -18,8 +18,8 @@ while :; do sleep 0.05; done
 "#;
 
 /// Starts two workers with one task each. The control nodes detect an unresponsive worker after 2 s.
-fn watched() -> Cluster {
-    let mut cluster = Cluster::prepare(2, Reach::All);
+fn start_with_watchers() -> Cluster {
+    let mut cluster = Cluster::prepare(2, Reachability::All);
     for number in 1..=3 {
         let file = cluster.dir.path().join(format!("control-{number}.toml"));
         let mut file = OpenOptions::new().append(true).open(file).unwrap();
@@ -29,10 +29,10 @@ fn watched() -> Cluster {
     for worker in &mut cluster.workers {
         worker.start(&[]);
     }
-    cluster.wait_driven();
-    let folder = cluster.dir.path().join("app");
-    apps::write(&folder, "watcher", WATCHER);
-    cluster.cli(0).text(&["app", "deploy", folder.to_str().unwrap()]);
+    cluster.wait_workers_ready();
+    let dir = cluster.dir.path().join("app");
+    apps::write(&dir, "watcher", WATCHER_SCRIPT);
+    cluster.cli(0).text(&["app", "deploy", dir.to_str().unwrap()]);
     cluster.cli(0).text(&["flow", "start", "watcher"]);
     wait_summary(&cluster, "2/2 running");
     cluster
@@ -48,11 +48,15 @@ fn wait_summary(cluster: &Cluster, expected: &str) {
 
 #[test]
 fn node_and_task_states_reflect_disconnects_and_drains() {
-    let cluster = watched();
-    cluster.workers[0].halt();
+    let cluster = start_with_watchers();
+    cluster.workers[0].suspend();
     wait_summary(&cluster, "1/2 running, 1 unknown");
-    let silent = cluster.cli(1).json(&["node", "list", "--where", "state=not_connected"]);
-    assert_eq!((silent.as_array().map(Vec::len), &silent[0]["name"]), (Some(1), &Value::from("worker-1")), "{silent}");
+    let disconnected = cluster.cli(1).json(&["node", "list", "--where", "state=not_connected"]);
+    assert_eq!(
+        (disconnected.as_array().map(Vec::len), &disconnected[0]["name"]),
+        (Some(1), &Value::from("worker-1")),
+        "{disconnected}"
+    );
     let tasks = cluster.cli(2).text(&["task", "list"]);
     assert!(tasks.contains("unknown since ") && tasks.contains("'worker-1' is not connected"), "{tasks}");
     cluster.workers[0].signal(Signal::CONT);
@@ -76,31 +80,36 @@ fn node_and_task_states_reflect_disconnects_and_drains() {
     });
     cluster.cli(0).text(&["node", "ready", "--where", "role=worker && state=stopped"]);
     wait_summary(&cluster, "2/2 running");
-    let nobody = cluster.cli(0).run(&["node", "ready", "--where", "state=stopped"]);
-    assert_eq!(nobody.status.code(), Some(3), "{}", stderr(&nobody));
+    let no_match = cluster.cli(0).run(&["node", "ready", "--where", "state=stopped"]);
+    assert_eq!(no_match.status.code(), Some(3), "{}", stderr(&no_match));
     cluster.cli(0).text(&["flow", "stop", "watcher", "--wait"]);
 }
 
 #[test]
 fn without_a_quorum_only_locally_connected_workers_are_ready() {
-    let mut cluster = Cluster::start(4, Reach::All);
+    let mut cluster = Cluster::start(4, Reachability::All);
     let before = cluster.wait_spread(3);
     cluster.controls[1].kill();
     cluster.controls[2].kill();
     wait_for("the status to report that there is no quorum", || {
-        let asked = Instant::now();
+        let started_at = Instant::now();
         let status = cluster.cli(0).run(&["cluster", "status"]);
-        assert!(asked.elapsed() < Duration::from_secs(5), "`cluster status` must respond immediately");
+        assert!(started_at.elapsed() < Duration::from_secs(5), "`cluster status` must respond immediately");
         let text = String::from_utf8_lossy(&status.stdout).into_owned();
-        let why = stderr(&status);
-        let says = status.status.code() == Some(6) && why.contains("no quorum") && text.contains("control-3");
-        if says { Ok(()) } else { Err(format!("{text}\n{why}")) }
+        let message = stderr(&status);
+        let reports_no_quorum =
+            status.status.code() == Some(6) && message.contains("no quorum") && text.contains("control-3");
+        if reports_no_quorum { Ok(()) } else { Err(format!("{text}\n{message}")) }
     });
-    let here = |worker: &Value| worker["owner_name"] == "control-1";
+    let is_local = |worker: &Value| worker["owner_name"] == "control-1";
     wait_for("the other workers to be unknown", || {
         let nodes = cluster.cli(0).try_json(&["node", "list", "--local", "--where", "role=worker"])?;
-        let right = |worker: &Value| worker["state"] == if here(worker) { "ready" } else { "unknown" };
+        let has_expected_state = |worker: &Value| worker["state"] == if is_local(worker) { "ready" } else { "unknown" };
         let nodes = nodes.as_array().ok_or("`node list` did not print an array")?;
-        if nodes.len() == before.len() && nodes.iter().all(right) { Ok(()) } else { Err(format!("{nodes:#?}")) }
+        if nodes.len() == before.len() && nodes.iter().all(has_expected_state) {
+            Ok(())
+        } else {
+            Err(format!("{nodes:#?}"))
+        }
     });
 }

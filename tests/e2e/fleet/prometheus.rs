@@ -3,22 +3,22 @@
 use crate::harness::apps::write;
 use crate::harness::http::Connection;
 use crate::harness::process::{stderr, wait_for};
-use crate::harness::single::Single;
-use crate::harness::workers::{worker, works};
-use longshore_testkit::program;
+use crate::harness::single::SingleNode;
+use crate::harness::workers::{wait_responsive, worker};
+use longshore_testkit::find_executable;
 use std::fs::{self, File};
 use std::process::Command;
 
-const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/prometheus");
+const RULES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/prometheus");
 /// Fails on its first start only.
-const CRASH_ONCE: &str = "#!/bin/sh\nmkdir \"$LONGSHORE_DATA/ran\" && exit 1\nexec sleep 600\n";
+const CRASH_ONCE_SCRIPT: &str = "#!/bin/sh\nmkdir \"$LONGSHORE_DATA/ran\" && exit 1\nexec sleep 600\n";
 
-fn scrape(single: &Single, headers: &[&str]) -> String {
-    let answer = Connection::open(single.socket()).unwrap().call("GET", "/metrics", headers, b"").unwrap();
-    String::from_utf8(answer.body).unwrap()
+fn scrape(single: &SingleNode, headers: &[&str]) -> String {
+    let response = Connection::open(single.socket()).unwrap().call("GET", "/metrics", headers, b"").unwrap();
+    String::from_utf8(response.body).unwrap()
 }
 
-fn wait_samples(single: &Single, samples: &[&str]) -> String {
+fn wait_samples(single: &SingleNode, samples: &[&str]) -> String {
     wait_for("the samples", || {
         let text = scrape(single, &["accept: */*"]);
         match samples.iter().find(|sample| !text.contains(&format!("\nlongshore_{sample}"))) {
@@ -30,13 +30,13 @@ fn wait_samples(single: &Single, samples: &[&str]) -> String {
 
 #[test]
 fn metrics_survive_a_worker_outage_and_pass_promtool() {
-    let single = Single::start();
+    let single = SingleNode::start();
     let cli = single.cli();
     let app = single.dir.path().join("web");
-    let mut shop = worker(&single, "shop", &single.wss(), "");
+    let mut shop = worker(&single, "shop", &single.wss_uri(), "");
     shop.start(&[]);
-    works(&single, "shop");
-    write(&app, "web", CRASH_ONCE);
+    wait_responsive(&single, "shop");
+    write(&app, "web", CRASH_ONCE_SCRIPT);
     cli.text(&["app", "deploy", app.to_str().unwrap()]);
     cli.text(&["flow", "start", "web"]);
     cli.text(&["flow", "start", "web", "--name", "nowhere", "--where", "gpu"]);
@@ -57,7 +57,7 @@ fn metrics_survive_a_worker_outage_and_pass_promtool() {
             r#"topic_group_lag{topic="orders",group="billing"} 2"#,
         ],
     );
-    let rules = fs::read_to_string(format!("{RULES}/alerts.yml")).unwrap();
+    let rules = fs::read_to_string(format!("{RULES_DIR}/alerts.yml")).unwrap();
     let words = rules.split(|letter: char| letter != '_' && !letter.is_ascii_lowercase());
     for name in words.filter(|word| word.starts_with("longshore_")) {
         assert!(healthy.contains(&format!("# TYPE {name} ")), "an alert uses {name}, which is not exported");
@@ -74,7 +74,7 @@ fn metrics_survive_a_worker_outage_and_pass_promtool() {
     let strict = scrape(&single, &["accept: application/openmetrics-text;version=1.0.0,*/*;q=0.1"]);
     assert!(strict.ends_with("# EOF\n") && !strict.contains("# HELP longshore_api_requests_total"), "{strict}");
 
-    let Some(promtool) = program("promtool") else { return };
+    let Some(promtool) = find_executable("promtool") else { return };
     for text in [healthy, down, scrape(&single, &[])] {
         let file = single.dir.path().join("metrics.txt");
         fs::write(&file, text).unwrap();
@@ -86,7 +86,8 @@ fn metrics_survive_a_worker_outage_and_pass_promtool() {
 
 #[test]
 fn each_alert_fires_under_its_condition() {
-    let Some(promtool) = program("promtool") else { return };
-    let tested = Command::new(promtool).current_dir(RULES).args(["test", "rules", "alerts.test.yml"]).output().unwrap();
+    let Some(promtool) = find_executable("promtool") else { return };
+    let tested =
+        Command::new(promtool).current_dir(RULES_DIR).args(["test", "rules", "alerts.test.yml"]).output().unwrap();
     assert!(tested.status.success(), "{}{}", String::from_utf8_lossy(&tested.stdout), stderr(&tested));
 }

@@ -1,30 +1,30 @@
 //! `apply` makes the cluster match a file, and `dev` runs such a file.
 
-use super::update::SERVICE;
-use super::{run, shown, tasks, write};
+use super::update::WEB_SCRIPT;
+use super::{check_instance, run, tasks, write_app};
 use crate::harness::apps;
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::process::{BINARY, stderr, wait_for};
 use std::fs;
 use std::process::{Command, Stdio};
 
-const TOPIC: &str = "name = \"shops\"\n[topics.orders]\npartitions = 2\n";
+const FILE_HEADER: &str = "name = \"shops\"\n[topics.orders]\npartitions = 2\n";
 
 #[test]
 fn apply_is_idempotent_and_an_invalid_file_changes_nothing() {
-    let mut cluster = Cluster::start(2, Reach::All);
+    let mut cluster = Cluster::start(2, Reachability::All);
     let cli = cluster.cli(0);
     let file = cluster.dir.path().join("apply.toml");
-    write(&cluster, "web", SERVICE, "args.banner = \"\"\n");
+    write_app(&cluster, "web", WEB_SCRIPT, "args.banner = \"\"\n");
     let apply = |flows: &str, flags: &str, code| {
-        fs::write(&file, format!("{TOPIC}{flows}")).unwrap();
+        fs::write(&file, format!("{FILE_HEADER}{flows}")).unwrap();
         run(&cli, format!("apply -f {} {flags}", file.display()).trim_end(), code)
     };
     let web = |banner: &str| format!("[flows.web]\napp = \"app-web\"\nargs.banner = \"{banner}\"\n");
     let is_empty = |what| cli.json(&[what, "list"]).as_array().unwrap().iter().all(|each| each["name"] == "events");
     assert!(apply(&web("Sale"), "--dry-run", 0).contains("start instance web"));
-    let mistake = web("Sale") + "[flows.zoo]\napp = \"app-web\"\nargs.colour = 1\n";
-    assert!(apply(&mistake, "", 2).contains("line 9: flows.zoo.args.colour"));
+    let invalid = web("Sale") + "[flows.zoo]\napp = \"app-web\"\nargs.colour = 1\n";
+    assert!(apply(&invalid, "", 2).contains("line 9: flows.zoo.args.colour"));
     assert!(["app", "flow", "topic"].into_iter().all(is_empty));
 
     apply(&web("Sale"), "", 0);
@@ -36,10 +36,12 @@ fn apply_is_idempotent_and_an_invalid_file_changes_nothing() {
     assert_eq!(cli.json(&["flow", "show", "web"])["revision"], first["revision"]);
 
     assert!(apply(&web("bad"), "", 1).contains(r#"args.banner: "Sale" -> "bad""#));
-    assert!(apply(&web("bad"), "--auto-rollback", 1).contains("It is rolled back"));
+    assert!(apply(&web("bad"), "--auto-rollback", 1).contains("It was rolled back"));
     // An offline site does not fail the command.
     cluster.workers[1].kill();
-    wait_for("the worker's disconnect", || shown(&cli, "web", |flow| flow.to_string().contains("not_connected")));
+    wait_for("the worker's disconnect", || {
+        check_instance(&cli, "web", |flow| flow.to_string().contains("not_connected"))
+    });
     assert!(apply(&web("Sale"), "", 0).contains("1 of 2 tasks are on workers that are not connected"));
     cluster.workers[1].start(&[]);
 
@@ -54,25 +56,25 @@ fn apply_is_idempotent_and_an_invalid_file_changes_nothing() {
     assert!(apply("", "", 0).contains("--prune stops it"));
     fs::write(&file, "name = \"shops\"\n").unwrap();
     run(&cli, &format!("apply -f {} --prune", file.display()), 0);
-    let wanted = |name| cli.json(&["flow", "show", name])["wanted"].clone();
-    assert_eq!([wanted("web"), wanted("other")], ["stopped", "running"]);
+    let desired_state = |name| cli.json(&["flow", "show", name])["wanted"].clone();
+    assert_eq!([desired_state("web"), desired_state("other")], ["stopped", "running"]);
     assert!(run(&cli, "topic read orders", 0).contains("kept"));
     run(&cli, "flow stop other --wait", 0);
 }
 
 #[test]
 fn dev_runs_the_apply_file_in_a_directory() {
-    let folder = tempfile::tempdir().unwrap();
-    apps::write(&folder.path().join("job"), "job", "#!/bin/sh\necho \"$LONGSHORE_INSTANCE is $WORD\"\n");
-    let manifest = folder.path().join("job/app.toml");
-    let word = folder.path().join("word");
+    let dir = tempfile::tempdir().unwrap();
+    apps::write(&dir.path().join("job"), "job", "#!/bin/sh\necho \"$LONGSHORE_INSTANCE is $WORD\"\n");
+    let manifest = dir.path().join("job/app.toml");
+    let word = dir.path().join("word");
     let secrets = "secrets = [\"word\", \"other\"]\nenv.WORD = \"{{ secrets.word }}\"\n";
     fs::write(&manifest, fs::read_to_string(&manifest).unwrap() + secrets).unwrap();
     fs::write(&word, "done\n").unwrap();
     let file = "[flows.all]\napp = \"job\"\nwhere = \"kind=shop\"\n[flows.few]\napp = \"job\"\nwhere = \"site=s2\"\n";
-    fs::write(folder.path().join("fleet.toml"), file).unwrap();
+    fs::write(dir.path().join("fleet.toml"), file).unwrap();
     let mut dev = Command::new(BINARY);
-    let output = dev.args(["dev", "--once", "--label", "site=s{n}"]).arg(folder.path()).stdin(Stdio::null());
+    let output = dev.args(["dev", "--once", "--label", "site=s{n}"]).arg(dir.path()).stdin(Stdio::null());
     let output = output.arg(format!("--secret=word={}", word.display())).output().unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{stdout}{}", stderr(&output));

@@ -1,7 +1,7 @@
 //! Data directories from an operator's view, and a worker that is low on disk space or file descriptors.
 
-use super::{run, shown, tasks, write};
-use crate::harness::cluster::{Cluster, Reach};
+use super::{check_instance, run, tasks, write_app};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::process::{Cli, wait_for};
 use crate::harness::small_disk::SmallDisk;
 use longshore_testkit::or_skip;
@@ -10,9 +10,9 @@ use std::fs;
 
 const HOUR_MS: u64 = 3_600_000;
 /// Appends an `x` to its file on each start.
-const COUNTER: &str = "#!/bin/sh\nprintf x >>\"$LONGSHORE_DATA/file\"\nexec sleep 600\n";
+const COUNTER_SCRIPT: &str = "#!/bin/sh\nprintf x >>\"$LONGSHORE_DATA/file\"\nexec sleep 600\n";
 /// Fills every disk block that becomes free.
-const HOG: &str =
+const DISK_HOG_SCRIPT: &str =
     "#!/bin/sh\ncd \"$LONGSHORE_DATA\"\nwhile [ -e \"$PWD\" ]; do cat /dev/zero >>big 2>&-; sleep 0.05; done\n";
 
 /// Waits until the data copies match `expected`, each as `worker:content`. Set-aside copies are in parentheses.
@@ -30,9 +30,9 @@ fn wait_files(cli: &Cli, expected: &[&str]) {
 
 #[test]
 fn data_is_deleted_only_by_a_command() {
-    let mut cluster = Cluster::start(2, Reach::All);
+    let mut cluster = Cluster::start(2, Reachability::All);
     let cli = cluster.cli(0);
-    let app = write(&cluster, "db", COUNTER, "data = \"pinned\"\n");
+    let app = write_app(&cluster, "db", COUNTER_SCRIPT, "data = \"pinned\"\n");
     wait_for("the feature level", || cli.try_json(&["app", "deploy", &app]));
     run(&cli, "flow start db --on one --where name=worker-2 --wait", 0);
     wait_files(&cli, &["worker-2:x"]);
@@ -51,8 +51,8 @@ fn data_is_deleted_only_by_a_command() {
     run(&cli, "flow start db --where name=worker-2 --wait", 0);
     wait_files(&cli, &["worker-2:x", "(worker-2:xx)"]);
     let copies = cli.json(&["data", "list"]);
-    let kept_ms = copies[1]["expires"].as_u64().unwrap() - copies[1]["last_used"].as_u64().unwrap();
-    assert!(copies[0]["expires"].is_null() && kept_ms.abs_diff(7 * 24 * HOUR_MS) < HOUR_MS, "{copies}");
+    let retention_ms = copies[1]["expires"].as_u64().unwrap() - copies[1]["last_used"].as_u64().unwrap();
+    assert!(copies[0]["expires"].is_null() && retention_ms.abs_diff(7 * 24 * HOUR_MS) < HOUR_MS, "{copies}");
     let table = run(&cli, "data list", 0);
     assert!(table.contains("EXPIRES") && table.contains("Z\n"), "{table}");
     run(&cli, "flow stop db --wait", 0);
@@ -62,14 +62,16 @@ fn data_is_deleted_only_by_a_command() {
     assert!(run(&cli, "data list", 0).contains("never"), "a copy that a restore displaced must not expire");
 
     run(&cli, "node drain worker-2", 0);
-    wait_for("the pin", || shown(&cli, "db", |flow| flow["reason"].to_string().contains("pinned to 'worker-2'")));
+    wait_for("the pin", || {
+        check_instance(&cli, "db", |flow| flow["reason"].to_string().contains("pinned to 'worker-2'"))
+    });
     assert!(run(&cli, "data list", 0).contains("unused"));
     run(&cli, "data remove db worker-2", 0);
     wait_files(&cli, &["worker-1:x"]);
 
     run(&cli, "node ready worker-2", 0);
     run(&cli, "flow stop db --wait", 0);
-    cli.text(&["app", "deploy", &write(&cluster, "db", COUNTER, "")]);
+    cli.text(&["app", "deploy", &write_app(&cluster, "db", COUNTER_SCRIPT, "")]);
     run(&cli, "flow start db --on one --where name=worker-2 --wait", 0);
     assert!(run(&cli, "flow show db", 0).contains("started empty; earlier data is on 'worker-1'"));
     run(&cli, "flow stop db --wait", 0);
@@ -79,38 +81,38 @@ fn data_is_deleted_only_by_a_command() {
 
 #[test]
 fn a_worker_without_disk_space_or_spare_descriptors_stays_usable() {
-    let mut cluster = Cluster::prepare(0, Reach::All);
-    let folder = cluster.dir.path().join("full");
-    let Some(_disk) = or_skip(SmallDisk::at(&folder, "8m")) else { return };
+    let mut cluster = Cluster::prepare(0, Reachability::All);
+    let dir = cluster.dir.path().join("full");
+    let Some(_disk) = or_skip(SmallDisk::mount(&dir, "8m")) else { return };
     cluster.start_controls();
-    let mut worker = cluster.worker("full", "worker.secret", "").with("LONGSHORE_WORKER__EXEC", "any");
+    let mut worker = cluster.worker("full", "worker.secret", "").with_env("LONGSHORE_WORKER__EXEC", "any");
     // Enough for five tasks.
     worker.limit_open_files(64);
     worker.start(&[]);
     let cli = cluster.cli(0);
-    let wait_task = |name: &str, test: &dyn Fn(&Value) -> bool| {
-        wait_for(name, || shown(&cli, name, |flow| tasks(flow).iter().any(test)))["tasks"][0].clone()
+    let wait_task = |name: &str, predicate: &dyn Fn(&Value) -> bool| {
+        wait_for(name, || check_instance(&cli, name, |flow| tasks(flow).iter().any(predicate)))["tasks"][0].clone()
     };
-    let runs = |task: &Value| task["state"] == "running";
-    cli.text(&["app", "deploy", &write(&cluster, "hog", HOG, "")]);
+    let is_running = |task: &Value| task["state"] == "running";
+    cli.text(&["app", "deploy", &write_app(&cluster, "hog", DISK_HOG_SCRIPT, "")]);
     run(&cli, "flow start hog", 0);
-    let free = || rustix::fs::statvfs(&folder).unwrap().f_bavail;
+    let free = || rustix::fs::statvfs(&dir).unwrap().f_bavail;
     wait_for("a full disk", || if free() == 0 { Ok(()) } else { Err(format!("{} blocks free", free())) });
 
     // The worker must persist its new short id on the full disk, and the new id gives the task a new directory.
     worker.kill();
     wait_for("the worker's removal", || cli.try_json(&["node", "remove", "full", "--force"]));
     worker.start(&[]);
-    let task = wait_task("hog", &runs);
+    let task = wait_task("hog", &is_running);
     cli.text(&["task", "restart", task["task"].as_str().unwrap()]);
-    wait_task("hog", &|now| runs(now) && now["since"] != task["since"]);
+    wait_task("hog", &|current| is_running(current) && current["since"] != task["since"]);
 
-    let more = ["a", "b", "c", "d"];
-    for name in &more {
+    let extra_instances = ["a", "b", "c", "d"];
+    for name in &extra_instances {
         drop(cli.text(&["flow", "start", "hog", "--name", name]));
     }
-    for name in &more {
-        drop(wait_task(name, &runs));
+    for name in &extra_instances {
+        drop(wait_task(name, &is_running));
     }
     run(&cli, "flow start hog --name excess", 0);
     wait_task("excess", &|task| task["reason"].to_string().contains("64 open files"));

@@ -1,13 +1,13 @@
 //! Health checks against real processes.
 
-use super::site::Site;
+use super::site::SiteFixture;
 use crate::harness::process::wait_for;
 use crate::harness::secrets::put;
 use rustix::process::{Pid, Signal, kill_process};
 use std::path::Path;
 
 /// An HTTP server that logs its starts and its checks, and responds with the status code in the file `status`.
-const SERVER: &str = r#"#!/usr/bin/env python3
+const SERVER_SCRIPT: &str = r#"#!/usr/bin/env python3
 import http.server, os, signal, socketserver
 def note(file, line):
     with open("$DIR/" + file, "a") as out: print(line, file=out)
@@ -24,21 +24,25 @@ note("starts", os.getpid())
 server.serve_forever()
 "#;
 
-fn halt(pid: &str) {
+fn suspend(pid: &str) {
     kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap(), Signal::STOP).unwrap();
 }
 
 #[test]
 fn an_http_check_decides_readiness_and_restarts_a_hung_task_even_offline() {
-    let mut site = Site::start(1);
+    let mut site = SiteFixture::start(1);
     site.write("status", "503");
-    site.deploy(SERVER, "health = { http = 'http://$IP:8080/up?x=1', interval = '1ms', timeout = '2s', failures = 2 }");
+    site.deploy(
+        SERVER_SCRIPT,
+        "health = { http = 'http://$IP:8080/up?x=1', interval = '1ms', timeout = '2s', failures = 2 }",
+    );
     site.run("flow start site", 0);
-    let says = |task: &serde_json::Value| task["reason"].as_str().is_some_and(|why| why.ends_with("status 503"));
-    let task = site.task("the reason", says);
+    let has_reason =
+        |task: &serde_json::Value| task["reason"].as_str().is_some_and(|reason| reason.ends_with("status 503"));
+    let task = site.wait_task("the reason", has_reason);
     assert_eq!([&task["state"], &task["health"]], ["starting", "starting"]);
     site.write("status", "200");
-    site.task("the task to be healthy", |task| task["health"] == "healthy");
+    site.wait_task("the task to be healthy", |task| task["health"] == "healthy");
 
     // If the worker connected before the feature level rose, the ticket key enters the log a few seconds later.
     // Wait for that, so it is not counted below.
@@ -52,40 +56,40 @@ fn an_http_check_decides_readiness_and_restarts_a_hung_task_even_offline() {
 
     // The server exits with code 0 on SIGTERM, which must not count as complete.
     site.write("status", "500");
-    let task = site.task("a restart", |task| task["restarts"] == 1);
+    let task = site.wait_task("a restart", |task| task["restarts"] == 1);
     assert_eq!(task["health"], "unhealthy");
     let listed = site.run("task list", 0);
     assert!(listed.contains("HEALTH") && listed.contains("status 500"));
     assert!(site.has_metric("longshore_tasks_unhealthy{flow_instance=\"site\"} 1"));
     site.write("status", "200");
-    site.task("the task to be healthy", |task| task["health"] == "healthy");
+    site.wait_task("the task to be healthy", |task| task["health"] == "healthy");
     assert!(site.events("task.unhealthy")[0]["reason"].as_str().unwrap().ends_with("status 500"));
     assert_eq!(site.events("task.ended")[0]["failed"], true);
     assert_eq!(site.events("task.healthy").len(), 1);
 
     site.single.control.kill();
     site.workers[0].kill();
-    halt(&site.lines("starts")[1]);
+    suspend(&site.lines("starts")[1]);
     site.workers[0].start(&[]);
     site.wait_lines("starts", 3);
     site.single.control.start(&[]);
-    site.task("the report", |task| task["restarts"] == 2 && task["health"] == "healthy");
+    site.wait_task("the report", |task| task["restarts"] == 2 && task["health"] == "healthy");
     assert_eq!(site.events("task.unhealthy").len(), 2);
     site.run("flow stop site --wait", 0);
 }
 
 #[test]
 fn a_restarted_worker_checks_a_task_whose_variables_cannot_be_rendered() {
-    let mut site = Site::start(1);
+    let mut site = SiteFixture::start(1);
     site.write("status", "200");
     put(&site.cli, &["site/db"], "value");
     let health = "health = { http = 'http://$IP:8080/', interval = '100ms', failures = 1 }";
-    site.deploy(SERVER, &format!("{health}\nsecrets = ['db']\nenv.DB = '{{{{ secrets.db }}}}'"));
+    site.deploy(SERVER_SCRIPT, &format!("{health}\nsecrets = ['db']\nenv.DB = '{{{{ secrets.db }}}}'"));
     site.run("flow start site --wait", 0);
-    let task = site.task("the task to be healthy", |task| task["health"] == "healthy");
+    let task = site.wait_task("the task to be healthy", |task| task["health"] == "healthy");
     site.workers[0].kill();
-    let folder = site.single.dir.path().join("w1/tasks").join(task["task"].as_str().unwrap());
-    std::fs::write(folder.join("secrets.json"), "{").unwrap();
+    let dir = site.single.dir.path().join("w1/tasks").join(task["task"].as_str().unwrap());
+    std::fs::write(dir.join("secrets.json"), "{").unwrap();
     site.write("status", "500");
     site.workers[0].start(&[]);
     site.wait_lines("starts", 2);
@@ -94,9 +98,9 @@ fn a_restarted_worker_checks_a_task_whose_variables_cannot_be_rendered() {
 
 #[test]
 fn health_is_unknown_while_the_check_cannot_be_rendered() {
-    let mut site = Site::start(1);
+    let mut site = SiteFixture::start(1);
     site.write("status", "200");
-    site.deploy(SERVER, "health = { http = 'http://$IP:{{ labels.port }}/', interval = '100ms' }");
+    site.deploy(SERVER_SCRIPT, "health = { http = 'http://$IP:{{ labels.port }}/', interval = '100ms' }");
     site.run("node label w1 port=8080", 0);
     site.run("flow start site --wait", 0);
     site.run("node label w1 port-", 0);
@@ -107,13 +111,14 @@ fn health_is_unknown_while_the_check_cannot_be_rendered() {
     });
     site.workers[0].kill();
     site.workers[0].start(&[]);
-    let says = |task: &serde_json::Value| task["reason"].as_str().is_some_and(|why| why.contains("check cannot run"));
-    let task = site.task("the reason", says);
+    let has_reason =
+        |task: &serde_json::Value| task["reason"].as_str().is_some_and(|reason| reason.contains("check cannot run"));
+    let task = site.wait_task("the reason", has_reason);
     assert_eq!(task["health"], "unknown");
     assert!(task["reason"].as_str().unwrap().contains("labels.port"), "{task}");
 
     site.run("node label w1 port=8080", 0);
-    site.task("the task to be healthy", |task| task["health"] == "healthy");
+    site.wait_task("the task to be healthy", |task| task["health"] == "healthy");
     assert_eq!((site.lines("starts").len(), site.events("task.started").len()), (1, 1));
 
     let plan = file.with_file_name("tasks").join(task["task"].as_str().unwrap()).join("run.json");
@@ -125,20 +130,20 @@ fn health_is_unknown_while_the_check_cannot_be_rendered() {
 
 #[test]
 fn a_version_that_never_listens_stops_its_rollout() {
-    let site = Site::start(1);
+    let site = SiteFixture::start(1);
     site.write("status", "200");
-    site.deploy(SERVER, "health = { tcp = '$IP:{{ labels.port }}', interval = '200ms' }");
+    site.deploy(SERVER_SCRIPT, "health = { tcp = '$IP:{{ labels.port }}', interval = '200ms' }");
     site.run("node label w1 port=8080", 0);
     site.run("flow start site --wait", 0);
     site.deploy("#!/bin/sh\nexec sleep 600\n", "health = { tcp = '$IP:8080', start_timeout = '2s' }");
-    let said = site.run("flow upgrade site", 1);
-    assert!(said.contains("is unhealthy: no check passed within 2s") && said.contains("connection refused"));
+    let output = site.run("flow upgrade site", 1);
+    assert!(output.contains("is unhealthy: no check passed within 2s") && output.contains("connection refused"));
     site.run("flow stop site --wait", 0);
 }
 
 #[test]
 fn a_command_check_runs_like_its_task_and_is_killed_with_its_children() {
-    let mut site = Site::start(1);
+    let mut site = SiteFixture::start(1);
     let script = r#"#!/bin/sh
 echo "$(id -u) $LONGSHORE_TASK $LONGSHORE_SOCKET $PWD $(id -un) $PLACE" >>$DIR/${1:-task}
 [ "$1" ] || exec sleep 600
@@ -147,13 +152,13 @@ echo "$(id -u) $LONGSHORE_TASK $LONGSHORE_SOCKET $PWD $(id -un) $PLACE" >>$DIR/$
 echo "the database is locked"
 sleep 600
 "#;
-    let more = "args.word = 'check'\nenv.PLACE = 'at {{ node.name }}'";
+    let extra_manifest = "args.word = 'check'\nenv.PLACE = 'at {{ node.name }}'";
     let check = "command = ['./run.sh', '{{ args.word }}'], interval = '100ms', timeout = '3s', failures = 1";
-    site.deploy(script, &format!("health = {{ {check} }}\nrestart.policy = 'never'\n{more}"));
+    site.deploy(script, &format!("health = {{ {check} }}\nrestart.policy = 'never'\n{extra_manifest}"));
     site.run("flow start site --wait", 0);
     assert_eq!(site.lines("check")[0], site.lines("task")[0]);
     assert!(site.lines("check")[0].ends_with("at w1"));
-    let gone = |count: usize| {
+    let wait_child_exit = |count: usize| {
         let pid = site.wait_lines("children", count).remove(count - 1);
         wait_for(
             "the child to exit",
@@ -165,11 +170,11 @@ sleep 600
     site.write("hang", "yes");
     site.wait_lines("children", 1);
     site.run("flow pause site --wait", 0);
-    gone(1);
+    wait_child_exit(1);
     site.run("flow resume site", 0);
-    let task = site.task("the task to fail", |task| task["state"] == "failed");
+    let task = site.wait_task("the task to fail", |task| task["state"] == "failed");
     assert_eq!(task["reason"], "unhealthy: ./run.sh: killed after 3s: the database is locked");
-    gone(2);
+    wait_child_exit(2);
 
     site.run(&format!("task restart {}", task["task"].as_str().unwrap()), 0);
     let pid = site.wait_lines("children", 3).remove(2);

@@ -1,6 +1,6 @@
 //! Paginated lists and summaries of instances and tasks, through the client library.
 
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::cluster::{Cluster, Reachability};
 use longshore_api::instances::{self, InstanceQuery, InstanceSummaryQuery};
 use longshore_api::tasks::{self, TaskQuery, TaskSummaryQuery};
 use longshore_api::{Client, Code};
@@ -8,9 +8,9 @@ use serde_json::json;
 
 #[test]
 fn instances_and_tasks_are_paginated_and_summarized() {
-    let cluster = Cluster::start(2, Reach::All);
+    let cluster = Cluster::start(2, Reachability::All);
     let cli = cluster.cli(0);
-    cli.text(&["app", "deploy", &super::write(&cluster, "job", "#!/bin/sh\n", "")]);
+    cli.text(&["app", "deploy", &super::write_app(&cluster, "job", "#!/bin/sh\n", "")]);
     for line in ["a", "a-b", "c --on one --where name=worker-1 --paused"] {
         super::run(&cli, &format!("flow start job --wait --name {line}"), 0);
     }

@@ -2,20 +2,20 @@
 
 use crate::harness::apps;
 use crate::harness::process::wait_for;
-use crate::harness::workers::scene;
+use crate::harness::workers::start_with_two_workers;
 
 #[test]
 fn log_bytes_per_restart_do_not_grow_with_the_task_count() {
-    let (single, _workers) = scene(("LONGSHORE_NODE__LABELS", "used"));
+    let (single, _workers) = start_with_two_workers(("LONGSHORE_NODE__LABELS", "used"));
     let cli = single.cli();
-    let folder = single.dir.path().join("idle");
-    apps::write(&folder, "idle", "#!/bin/sh\nexec sleep 900\n");
-    cli.text(&["app", "deploy", folder.to_str().unwrap()]);
+    let dir = single.dir.path().join("idle");
+    apps::write(&dir, "idle", "#!/bin/sh\nexec sleep 900\n");
+    cli.text(&["app", "deploy", dir.to_str().unwrap()]);
     let wait = |count: usize, state: &str| {
         wait_for(&format!("{count} tasks to be {state}"), || {
             let tasks = cli.try_json(&["task", "list"])?;
-            let there = tasks.as_array().unwrap().iter().filter(|task| task["state"] == state).count();
-            if there == count { Ok(()) } else { Err(tasks.to_string()) }
+            let matching = tasks.as_array().unwrap().iter().filter(|task| task["state"] == state).count();
+            if matching == count { Ok(()) } else { Err(tasks.to_string()) }
         });
     };
     let log_bytes = || -> u64 {
@@ -37,9 +37,9 @@ fn log_bytes_per_restart_do_not_grow_with_the_task_count() {
         cli.text(&["flow", "start", "idle", "--where", "used", "--paused", "--name", &format!("held-{number}")]);
     }
     wait(100, "paused");
-    let beside = cost();
-    println!("{alone} bytes alone, {beside} with 100 other tasks");
+    let with_others = cost();
+    println!("{alone} bytes alone, {with_others} with 100 other tasks");
     // The factor of 2 allows for reports that catch an intermediate state. Logging the other tasks too would cost 20
     // times as much.
-    assert!(alone > 0 && beside <= 2 * alone);
+    assert!(alone > 0 && with_others <= 2 * alone);
 }

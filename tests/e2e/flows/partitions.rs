@@ -1,11 +1,11 @@
 //! 64 partitions on five workers, of which one is killed, one suspended and one disconnected. The tasks log which
 //! partitions they hold.
 
-use super::{PYTHON, run, shown, tasks, write};
-use crate::harness::cable::cable;
-use crate::harness::cluster::{Cluster, Reach};
+use super::{PYTHON_PRELUDE, check_instance, run, tasks, write_app};
+use crate::harness::blackhole_proxy::start_blackhole_proxy;
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::process::{Cli, wait_for};
-use crate::harness::scale::{full, seconds, within};
+use crate::harness::scale::{is_full_run, seconds, within};
 use rustix::process::Signal;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ use std::time::Instant;
 
 /// Logs the partitions that it holds. It misbehaves on purpose: it ignores SIGTERM, and keeps writing keys for
 /// partitions that it has released.
-const HOLDER: &str = r#"
+const HOLDER_SCRIPT: &str = r#"
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 ledger, lock, held, ever = os.open(LEDGER, os.O_WRONLY | os.O_APPEND), threading.Lock(), {}, set()
 def note(what, partition, fence, more):
@@ -46,32 +46,33 @@ for step in follow, work, write: threading.Thread(target=repeat, args=[step]).st
 "#;
 
 /// Waits until `workers` running tasks share all partitions evenly. Returns the number of partitions per worker.
-fn spread(cli: &Cli, workers: usize) -> BTreeMap<String, usize> {
+fn wait_balanced(cli: &Cli, workers: usize) -> BTreeMap<String, usize> {
     let held = |task: &Value| task["partitions"].as_array().unwrap().len();
     let is_even =
         |task: &Value| task["state"] == "running" && [64 / workers, 64_usize.div_ceil(workers)].contains(&held(task));
     let is_spread =
         |flow: &Value| flow["pending"] == 0 && tasks(flow).len() == workers && tasks(flow).iter().all(is_even);
-    let flow =
-        within(seconds(100), format!("{workers} workers hold all partitions"), || shown(cli, "parts", is_spread));
+    let flow = within(seconds(100), format!("{workers} workers hold all partitions"), || {
+        check_instance(cli, "parts", is_spread)
+    });
     tasks(&flow).iter().map(|task| (task["node_name"].as_str().unwrap().to_owned(), held(task))).collect()
 }
 
 /// Parses the ledger lines of one kind into partition, fencing number, and worker or revision.
-fn lines(ledger: &str, kind: &str) -> Vec<[u64; 3]> {
+fn ledger_entries(ledger: &str, kind: &str) -> Vec<[u64; 3]> {
     let numbers = |line: &str| line.split_whitespace().map(|word| word.parse().unwrap()).collect::<Vec<u64>>();
-    let whole = ledger.split_inclusive('\n').filter(|line| line.ends_with('\n'));
-    whole.filter_map(|line| line.strip_prefix(kind)).map(|line| numbers(line).try_into().unwrap()).collect()
+    let complete_lines = ledger.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+    complete_lines.filter_map(|line| line.strip_prefix(kind)).map(|line| numbers(line).try_into().unwrap()).collect()
 }
 
 /// Asserts that no holder of a partition acted after its successor did. Returns the number of partition moves.
 fn audit(ledger: &str) -> usize {
-    let holds = lines(ledger, "holds");
-    let mut writes = lines(ledger, "wrote");
+    let holds = ledger_entries(ledger, "holds");
+    let mut writes = ledger_entries(ledger, "wrote");
     writes.sort_by_key(|[.., revision]| *revision);
-    for acts in [&holds, &writes] {
+    for actions in [&holds, &writes] {
         let mut newest = BTreeMap::new();
-        for [partition, fence, _] in acts {
+        for [partition, fence, _] in actions {
             assert!(newest.insert(partition, fence) <= Some(fence), "partition {partition} had two holders");
         }
     }
@@ -82,44 +83,53 @@ fn audit(ledger: &str) -> usize {
 
 #[test]
 fn no_partition_has_two_holders() {
-    let mut cluster = Cluster::prepare(4, Reach::All);
+    let mut cluster = Cluster::prepare(4, Reachability::All);
     let cut = Arc::new(AtomicBool::new(false));
     cluster.workers.push(
-        cluster.worker("worker-5", "worker.secret", "").with("LONGSHORE_PROXY__URL", &cable(cluster.subnet, &cut)),
+        cluster
+            .worker("worker-5", "worker.secret", "")
+            .with_env("LONGSHORE_PROXY__URL", &start_blackhole_proxy(cluster.subnet, &cut)),
     );
     cluster.start_controls();
     for worker in &mut cluster.workers {
         worker.start(&[]);
     }
-    cluster.wait_driven();
+    cluster.wait_workers_ready();
     // An app may run as its own user, which cannot enter the test's directory.
     let cli = cluster.cli(0);
     let file = tempfile::NamedTempFile::new_in("/tmp").unwrap();
     fs::set_permissions(&file, Permissions::from_mode(0o666)).unwrap();
     let ledger = || fs::read_to_string(&file).unwrap();
-    let all_write = |moves: usize| {
+    let wait_all_holders_wrote = |moves: usize| {
         wait_for("each holder to write its keys", || {
-            let writers = BTreeSet::from_iter(lines(&ledger(), "wrote").iter().map(|line| (line[0], line[1]))).len();
+            let writers =
+                BTreeSet::from_iter(ledger_entries(&ledger(), "wrote").iter().map(|line| (line[0], line[1]))).len();
             if writers >= 64 + moves { Ok(()) } else { Err(format!("{writers} holders have written")) }
         });
     };
-    cli.text(&["app", "deploy", &write(&cluster, "parts", &format!("{PYTHON}LEDGER = {:?}{HOLDER}", file.path()), "")]);
+    cli.text(&[
+        "app",
+        "deploy",
+        &write_app(&cluster, "parts", &format!("{PYTHON_PRELUDE}LEDGER = {:?}{HOLDER_SCRIPT}", file.path()), ""),
+    ]);
     run(&cli, "flow start parts --on partitions:64 --wait", 0);
-    let shares = spread(&cli, 5);
-    all_write(0);
+    let shares = wait_balanced(&cli, 5);
+    wait_all_holders_wrote(0);
 
     cluster.workers[2].kill();
-    cluster.workers[3].halt();
+    cluster.workers[3].suspend();
     cut.store(true, Ordering::Relaxed);
-    let halted = Instant::now();
-    wait_for("the disconnect to be detected", || shown(&cli, "parts", |flow| flow["tasks"][2]["state"] == "unknown"));
-    assert!(run(&cli, "node remove worker-3 --force", 4).contains("until their leases end at"));
+    let suspended_at = Instant::now();
+    wait_for("the disconnect to be detected", || {
+        check_instance(&cli, "parts", |flow| flow["tasks"][2]["state"] == "unknown")
+    });
+    assert!(run(&cli, "node remove worker-3 --force", 4).contains("until their leases expire at"));
     assert!(run(&cli, "flow show parts", 0).contains("'worker-3' is not connected"));
-    spread(&cli, 2);
-    let mut least = 64 - shares["worker-1"] - shares["worker-2"];
-    all_write(least);
-    if full() {
-        thread::sleep(seconds(120).saturating_sub(halted.elapsed()));
+    wait_balanced(&cli, 2);
+    let mut min_moves = 64 - shares["worker-1"] - shares["worker-2"];
+    wait_all_holders_wrote(min_moves);
+    if is_full_run() {
+        thread::sleep(seconds(120).saturating_sub(suspended_at.elapsed()));
     }
 
     for workers in 3..=5 {
@@ -128,14 +138,19 @@ fn no_partition_has_two_holders() {
             4 => cluster.workers[3].signal(Signal::CONT),
             _ => cut.store(false, Ordering::Relaxed),
         }
-        spread(&cli, workers);
-        least += 64 / workers;
-        all_write(least);
+        wait_balanced(&cli, workers);
+        min_moves += 64 / workers;
+        wait_all_holders_wrote(min_moves);
     }
-    wait_for("a write of an old holder to be rejected", || lines(&ledger(), "rejected").pop().ok_or("none".to_owned()));
+    wait_for("a write of an old holder to be rejected", || {
+        ledger_entries(&ledger(), "rejected").pop().ok_or("none".to_owned())
+    });
     let moves = audit(&ledger());
-    println!("{moves} moves, {least} are needed; {} late writes rejected", lines(&ledger(), "rejected").len());
-    assert!(moves <= least + least / 10);
+    println!(
+        "{moves} moves, {min_moves} are needed; {} late writes rejected",
+        ledger_entries(&ledger(), "rejected").len()
+    );
+    assert!(moves <= min_moves + min_moves / 10);
     // The tasks ignore SIGTERM, so a drain with a deadline stops them sooner than `flow stop`.
     run(&cli, "node drain --where role=worker --deadline 1s", 0);
 }

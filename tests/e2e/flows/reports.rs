@@ -2,25 +2,27 @@
 
 use crate::harness::apps;
 use crate::harness::process::{Cli, Process, stderr, wait_for};
-use crate::harness::single::{Claim, Single};
+use crate::harness::single::{PeerIdentity, SingleNode};
 use serde_json::{Value, json};
 use std::fs;
 
-const BOTH: &str = "control-1";
-const SERVICE: &str = "#!/bin/sh\necho \"$LONGSHORE_ARGS\"\nexec sleep 600\n";
+const DUAL_ROLE_NODE: &str = "control-1";
+const PRINT_ARGS_SCRIPT: &str = "#!/bin/sh\necho \"$LONGSHORE_ARGS\"\nexec sleep 600\n";
 
 #[test]
 fn commands_report_what_runs_and_what_does_not() {
-    let single = Single::start();
+    let single = SingleNode::start();
     let cli = single.cli();
     // A worker on the control node's machine, as with the package's two systemd services. Its secret has a BOM and
     // CRLF, as if saved with Notepad.
     let secret = single.dir.path().join("pasted.secret");
     fs::write(&secret, format!("\u{feff}{} \r\n", single.secret("worker.secret"))).unwrap();
-    let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
-    let mut beside = single.peer("beside", claim, &single.wss()).with("LONGSHORE_NODE__NAME", BOTH);
-    let mut edge = single.peer("edge", claim, &single.wss()).with("LONGSHORE_NODE__LABELS", "fw=4.20, ram=008");
-    beside.start(&[]);
+    let identity = PeerIdentity { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let mut colocated =
+        single.peer("beside", identity, &single.wss_uri()).with_env("LONGSHORE_NODE__NAME", DUAL_ROLE_NODE);
+    let mut edge =
+        single.peer("edge", identity, &single.wss_uri()).with_env("LONGSHORE_NODE__LABELS", "fw=4.20, ram=008");
+    colocated.start(&[]);
     edge.start(&[]);
     wait_nodes(&cli, "role=worker && state=ready", 2);
 
@@ -30,34 +32,34 @@ fn commands_report_what_runs_and_what_does_not() {
     drains_name_the_stranded_flow(&single);
     a_start_names_offline_workers_and_a_bad_version(&cli, &mut edge);
 
-    beside.kill();
+    colocated.kill();
     wait_nodes(&cli, "state=not_connected", 2);
-    assert!(said(&cli, &["node", "remove", BOTH], 4).contains("short id"));
-    assert_eq!(nodes(&cli, "name=control-1").len(), 2, "neither role may be removed while one is connected");
+    assert!(run_expecting(&cli, &["node", "remove", DUAL_ROLE_NODE], 4).contains("short id"));
+    assert_eq!(node_names(&cli, "name=control-1").len(), 2, "neither role may be removed while one is connected");
 }
 
 fn a_machine_with_both_roles_has_one_name(cli: &Cli) {
-    assert!(cli.text(&["request", BOTH, "echo", "ahoy"]).contains("ahoy"));
-    assert_eq!(cli.json(&["node", "show", BOTH])["other_role"]["role"], "control");
-    cli.text(&["node", "label", BOTH, "ram=32"]);
-    assert_eq!(nodes(cli, "!(ram<16)"), [BOTH, BOTH]);
-    assert_eq!(nodes(cli, "fw==4.20 && ram=008 && ram<16"), ["edge"]);
+    assert!(cli.text(&["request", DUAL_ROLE_NODE, "echo", "ahoy"]).contains("ahoy"));
+    assert_eq!(cli.json(&["node", "show", DUAL_ROLE_NODE])["other_role"]["role"], "control");
+    cli.text(&["node", "label", DUAL_ROLE_NODE, "ram=32"]);
+    assert_eq!(node_names(cli, "!(ram<16)"), [DUAL_ROLE_NODE, DUAL_ROLE_NODE]);
+    assert_eq!(node_names(cli, "fw==4.20 && ram=008 && ram<16"), ["edge"]);
     let table = cli.text(&["node", "list"]);
     assert!(table.lines().count() == 3 && table.contains("control,worker") && !table.contains("also used"), "{table}");
     for role in ["control", "worker"] {
-        let made = cli.json(&["credential", "create", role, "--node", BOTH, "--iterations", "4096"]);
-        assert_eq!(made["node_name"], BOTH);
+        let credential = cli.json(&["credential", "create", role, "--node", DUAL_ROLE_NODE, "--iterations", "4096"]);
+        assert_eq!(credential["node_name"], DUAL_ROLE_NODE);
     }
 }
 
-fn arguments_arrive_as_typed(single: &Single) {
+fn arguments_arrive_as_typed(single: &SingleNode) {
     let cli = single.cli();
-    let folder = single.dir.path().join("till");
-    apps::write(&folder, "till", SERVICE);
-    let manifest = fs::read_to_string(folder.join("app.toml")).unwrap();
-    fs::write(folder.join("app.toml"), manifest + "args = { release = \"\", shop = \"\", count = 1 }\n").unwrap();
-    cli.text(&["app", "deploy", folder.to_str().unwrap()]);
-    assert!(said(&cli, &["flow", "start", "till", "--arg=count=89310410106543789301"], 2).contains("rounded"));
+    let dir = single.dir.path().join("till");
+    apps::write(&dir, "till", PRINT_ARGS_SCRIPT);
+    let manifest = fs::read_to_string(dir.join("app.toml")).unwrap();
+    fs::write(dir.join("app.toml"), manifest + "args = { release = \"\", shop = \"\", count = 1 }\n").unwrap();
+    cli.text(&["app", "deploy", dir.to_str().unwrap()]);
+    assert!(run_expecting(&cli, &["flow", "start", "till", "--arg=count=89310410106543789301"], 2).contains("rounded"));
     cli.text(&[
         "flow",
         "start",
@@ -75,28 +77,28 @@ fn arguments_arrive_as_typed(single: &Single) {
     });
 }
 
-fn a_version_that_exits_is_not_rolled_out(single: &Single) {
+fn a_version_that_exits_is_not_rolled_out(single: &SingleNode) {
     let cli = single.cli();
-    let folder = single.dir.path().join("till");
-    fs::write(folder.join("run.sh"), "#!/bin/sh\n").unwrap();
+    let dir = single.dir.path().join("till");
+    fs::write(dir.join("run.sh"), "#!/bin/sh\n").unwrap();
     // On the second attempt, the only task is already complete.
     for _ in 0..2 {
-        let failure = said(&cli, &["app", "deploy", folder.to_str().unwrap(), "--upgrade"], 1);
+        let failure = run_expecting(&cli, &["app", "deploy", dir.to_str().unwrap(), "--upgrade"], 1);
         assert!(failure.contains("exited with code 0"), "{failure}");
     }
     cli.text(&["flow", "rollback", "till", "--detach"]);
 }
 
-fn drains_name_the_stranded_flow(single: &Single) {
+fn drains_name_the_stranded_flow(single: &SingleNode) {
     let cli = single.cli();
     let socket = single.dir.path().join("beside/s/worker.sock");
-    for drain in [["drain", "--socket", socket.to_str().unwrap()], ["node", "drain", BOTH]] {
+    for drain in [["drain", "--socket", socket.to_str().unwrap()], ["node", "drain", DUAL_ROLE_NODE]] {
         cli.text(&["flow", "resume", "till", "--wait"]);
-        let warning = said(&cli, &drain, 0);
-        assert!(warning.contains("till now runs nowhere"), "{warning}");
-        let node = cli.json(&["node", "show", BOTH]);
+        let warning = run_expecting(&cli, &drain, 0);
+        assert!(warning.contains("till is no longer running on any worker"), "{warning}");
+        let node = cli.json(&["node", "show", DUAL_ROLE_NODE]);
         assert!(node["state"] == "stopped" && node["tasks"] == 0, "the drain must be committed: {node}");
-        cli.text(&["node", "ready", BOTH]);
+        cli.text(&["node", "ready", DUAL_ROLE_NODE]);
     }
     cli.text(&["flow", "stop", "till", "--wait"]);
 }
@@ -106,27 +108,27 @@ fn a_start_names_offline_workers_and_a_bad_version(cli: &Cli, edge: &mut Process
     wait_nodes(cli, "state=not_connected", 1);
     for command in [&["flow", "start", "till", "--dry-run"][..], &["flow", "start", "till"], &["flow", "show", "till"]]
     {
-        let text = said(cli, command, 0);
+        let text = run_expecting(cli, command, 0);
         assert!(text.contains("1 not connected: edge") && text.contains("version 2 of till was rolled back"), "{text}");
     }
     cli.text(&["flow", "stop", "till", "--wait"]);
 }
 
 /// Runs a command that must exit with `code`. Returns its stdout followed by its stderr.
-fn said(cli: &Cli, arguments: &[&str], code: i32) -> String {
+fn run_expecting(cli: &Cli, arguments: &[&str], code: i32) -> String {
     let output = cli.run(arguments);
     assert_eq!(output.status.code(), Some(code), "{arguments:?}: {output:?}");
     String::from_utf8_lossy(&output.stdout).into_owned() + &stderr(&output)
 }
 
-fn nodes(cli: &Cli, selector: &str) -> Vec<Value> {
+fn node_names(cli: &Cli, selector: &str) -> Vec<Value> {
     let nodes = cli.json(&["node", "list", "--where", selector]);
     nodes.as_array().unwrap().iter().map(|node| node["name"].clone()).collect()
 }
 
 fn wait_nodes(cli: &Cli, selector: &str, count: usize) {
     wait_for(selector, || {
-        let found = nodes(cli, selector);
+        let found = node_names(cli, selector);
         if found.len() == count { Ok(()) } else { Err(format!("{found:?}")) }
     });
 }

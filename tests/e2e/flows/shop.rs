@@ -1,11 +1,11 @@
 //! Runs `examples/shop` on three sites through changes, faults and an outage.
 
 use crate::harness::apps::example;
-use crate::harness::cable::cable;
+use crate::harness::blackhole_proxy::start_blackhole_proxy;
 use crate::harness::process::{BINARY, Cli, Process, TaskReaper, stderr, wait_for};
 use crate::harness::secrets::{put, wait_task};
-use crate::harness::single::Single;
-use longshore_testkit::has_programs;
+use crate::harness::single::SingleNode;
+use longshore_testkit::has_executables;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use std::fs;
@@ -25,7 +25,7 @@ struct Site {
 }
 
 impl Site {
-    fn join(single: &Single, name: &'static str, host: u8) -> Self {
+    fn join(single: &SingleNode, name: &'static str, host: u8) -> Self {
         let address = format!("{}:8080", single.subnet.host(host));
         let dir = single.dir.path().join(name);
         let labels = ["kind=shop".to_owned(), format!("site={name}"), format!("listen={address}")];
@@ -33,12 +33,12 @@ impl Site {
         create.extend(labels.iter().flat_map(|label| ["--label", label]));
         let token = wait_for("a join token", || single.cli().try_json(&create));
         let mut join = Command::new(BINARY);
-        join.args(["join", &single.wss(), "--name", name, "--token", token["token"].as_str().unwrap()]);
+        join.args(["join", &single.wss_uri(), "--name", name, "--token", token["token"].as_str().unwrap()]);
         let joined = join.arg("--dir").arg(&dir).output().unwrap();
         assert!(joined.status.success(), "{}", stderr(&joined));
         let is_cut = Arc::default();
-        let mut worker =
-            Process::new(name, dir.join("worker.toml")).with("LONGSHORE_PROXY__URL", &cable(single.subnet, &is_cut));
+        let mut worker = Process::new(name, dir.join("worker.toml"))
+            .with_env("LONGSHORE_PROXY__URL", &start_blackhole_proxy(single.subnet, &is_cut));
         worker.start(&[]);
         Self { name, worker, dir, address, is_cut }
     }
@@ -64,11 +64,11 @@ impl Site {
 
     /// Returns the site's task processes whose command line contains `part`.
     fn processes(&self, part: &str) -> Vec<Pid> {
-        let is_meant = |process: &Path| {
-            fs::read_link(process.join("cwd")).is_ok_and(|folder| folder.starts_with(&self.dir))
+        let is_match = |process: &Path| {
+            fs::read_link(process.join("cwd")).is_ok_and(|cwd| cwd.starts_with(&self.dir))
                 && fs::read_to_string(process.join("cmdline")).is_ok_and(|line| line.contains(part))
         };
-        let found = fs::read_dir("/proc").unwrap().flatten().filter(|process| is_meant(&process.path()));
+        let found = fs::read_dir("/proc").unwrap().flatten().filter(|process| is_match(&process.path()));
         found.filter_map(|process| Pid::from_raw(process.file_name().to_str()?.parse().ok()?)).collect()
     }
 
@@ -77,7 +77,7 @@ impl Site {
         drop(TaskReaper(self.dir.clone()));
         wait_for("all tasks to exit", || match self.processes("").as_slice() {
             [] => Ok(()),
-            left => Err(format!("{left:?}")),
+            remaining => Err(format!("{remaining:?}")),
         });
     }
 
@@ -121,20 +121,21 @@ fn unix_ms() -> u64 {
 
 /// Waits for the event of a successful dump that the site `ulm` started within `time`.
 fn wait_dump_event(cli: &Cli, time: &Range<u64>) {
-    let is_meant =
-        |event: Value| event["failed"] == false && event["started"].as_u64().is_some_and(|at| time.contains(&at));
+    let is_match = |event: Value| {
+        event["failed"] == false && event["started"].as_u64().is_some_and(|started| time.contains(&started))
+    };
     wait_for("the event of the offline dump", || {
         let events = cli.text(&["events", "--kind", "task.ended", "--where", "site=ulm", "-o", "json"]);
-        if events.lines().flat_map(serde_json::from_str).any(is_meant) { Ok(()) } else { Err(events) }
+        if events.lines().flat_map(serde_json::from_str).any(is_match) { Ok(()) } else { Err(events) }
     });
 }
 
 #[test]
 fn shops_are_updated_recover_from_faults_and_work_offline() {
-    if !has_programs(&["psql", "pg_dump", "pg_isready"]) {
+    if !has_executables(&["psql", "pg_dump", "pg_isready"]) {
         return;
     }
-    let single = Single::start();
+    let single = SingleNode::start();
     let cli = single.cli();
     let copy = single.dir.path().join("example");
     assert!(Command::new("cp").args(["-r", &example("shop")]).arg(&copy).status().unwrap().success());
@@ -169,8 +170,8 @@ fn shops_are_updated_recover_from_faults_and_work_offline() {
     aalen.sell("first", "milk").unwrap();
     bonn.sell("first", "milk").unwrap();
     wait_for("the rollout to complete", || {
-        let shown = cli.try_json(&["flow", "show", "web"])?;
-        if shown["upgrade"]["state"] == "complete" { Ok(()) } else { Err(shown.to_string()) }
+        let instance = cli.try_json(&["flow", "show", "web"])?;
+        if instance["upgrade"]["state"] == "complete" { Ok(()) } else { Err(instance.to_string()) }
     });
 
     kill_process(bonn.processes("web.py")[0], Signal::STOP).unwrap();

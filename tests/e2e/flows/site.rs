@@ -1,42 +1,42 @@
 //! A fixture for health check and schedule tests: one control node, workers `w1`, `w2`, … and an app `site`.
 
-use super::{run, shown};
+use super::{check_instance, run};
 use crate::harness::process::{Cli, Process, wait_for};
-use crate::harness::single::Single;
+use crate::harness::single::SingleNode;
 use crate::harness::{apps, http, workers};
 use serde_json::Value;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use tempfile::TempDir;
 
-pub(super) struct Site {
+pub(super) struct SiteFixture {
     pub(super) workers: Vec<Process>,
-    pub(super) single: Single,
+    pub(super) single: SingleNode,
     pub(super) cli: Cli,
     /// Writable by both the test and the app's user. `$DIR` in scripts and manifests expands to this directory.
-    shared: TempDir,
+    shared_dir: TempDir,
 }
 
-impl Site {
+impl SiteFixture {
     pub(super) fn start(count: usize) -> Self {
-        let single = Single::start();
+        let single = SingleNode::start();
         let shared = tempfile::tempdir().unwrap();
         fs::set_permissions(&shared, Permissions::from_mode(0o777)).unwrap();
         let names = (1..=count).map(|number| format!("w{number}"));
         let mut workers: Vec<_> =
-            names.clone().map(|name| workers::worker(&single, &name, &single.wss(), "")).collect();
+            names.clone().map(|name| workers::worker(&single, &name, &single.wss_uri(), "")).collect();
         for worker in &mut workers {
             worker.start(&[]);
         }
         for name in names {
-            workers::works(&single, &name);
+            workers::wait_responsive(&single, &name);
         }
-        Self { workers, cli: single.cli(), single, shared }
+        Self { workers, cli: single.cli(), single, shared_dir: shared }
     }
 
     /// Deploys a version with `extra_manifest` appended to its flow. `$IP` expands to an address in the test subnet.
     pub(super) fn deploy(&self, script: &str, extra_manifest: &str) {
-        let shared_path = self.shared.path().to_str().unwrap();
+        let shared_path = self.shared_dir.path().to_str().unwrap();
         let ip = self.single.subnet.host(70).to_string();
         let expand = |text: &str| text.replace("$DIR", shared_path).replace("$IP", &ip);
         let app_dir = self.single.dir.path().join("app");
@@ -52,9 +52,9 @@ impl Site {
     }
 
     /// Waits until the instance `site` has exactly one task and that task satisfies `predicate`.
-    pub(super) fn task(&self, what: &str, test: impl Fn(&Value) -> bool) -> Value {
-        let passes = |flow: &Value| flow["tasks"][1].is_null() && test(&flow["tasks"][0]);
-        wait_for(what, || shown(&self.cli, "site", passes))["tasks"][0].clone()
+    pub(super) fn wait_task(&self, what: &str, predicate: impl Fn(&Value) -> bool) -> Value {
+        let passes = |flow: &Value| flow["tasks"][1].is_null() && predicate(&flow["tasks"][0]);
+        wait_for(what, || check_instance(&self.cli, "site", passes))["tasks"][0].clone()
     }
 
     pub(super) fn events(&self, kind: &str) -> Vec<Value> {
@@ -63,16 +63,16 @@ impl Site {
     }
 
     pub(super) fn has_metric(&self, line: &str) -> bool {
-        let answer = http::call(self.single.socket(), "GET", "/metrics", b"").unwrap();
-        String::from_utf8_lossy(&answer.body).lines().any(|each| each == line)
+        let response = http::call(self.single.socket(), "GET", "/metrics", b"").unwrap();
+        String::from_utf8_lossy(&response.body).lines().any(|each| each == line)
     }
 
     pub(super) fn write(&self, file: &str, text: &str) {
-        fs::write(self.shared.path().join(file), text).unwrap();
+        fs::write(self.shared_dir.path().join(file), text).unwrap();
     }
 
     pub(super) fn lines(&self, file: &str) -> Vec<String> {
-        fs::read_to_string(self.shared.path().join(file)).unwrap_or_default().lines().map(str::to_owned).collect()
+        fs::read_to_string(self.shared_dir.path().join(file)).unwrap_or_default().lines().map(str::to_owned).collect()
     }
 
     pub(super) fn wait_lines(&self, file: &str, count: usize) -> Vec<String> {

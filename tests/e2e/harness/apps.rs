@@ -6,12 +6,12 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 /// Creates an app that consists of a single script.
-pub(crate) fn write(folder: &Path, app: &str, script: &str) {
-    fs::create_dir(folder).unwrap();
+pub(crate) fn write(dir: &Path, app: &str, script: &str) {
+    fs::create_dir(dir).unwrap();
     let manifest = format!("name = \"{app}\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"./run.sh\"]\n");
-    fs::write(folder.join("app.toml"), manifest).unwrap();
-    fs::write(folder.join("run.sh"), script).unwrap();
-    fs::set_permissions(folder.join("run.sh"), Permissions::from_mode(0o755)).unwrap();
+    fs::write(dir.join("app.toml"), manifest).unwrap();
+    fs::write(dir.join("run.sh"), script).unwrap();
+    fs::set_permissions(dir.join("run.sh"), Permissions::from_mode(0o755)).unwrap();
 }
 
 /// Returns the directory of an example app.

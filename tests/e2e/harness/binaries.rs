@@ -6,18 +6,18 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 /// A script body that behaves like the binary under test.
-pub(crate) const GOOD: &str = "exec PROGRAM \"$@\"";
+pub(crate) const EXEC_REAL_BINARY: &str = "exec PROGRAM \"$@\"";
 
 /// Writes a script that identifies as Longshore 9.0.0 and returns its path. For any command but `version` the script
 /// executes `body`, in which `PROGRAM` expands to the binary under test.
-pub(crate) fn program(folder: &Path, name: &str, level: u32, body: &str) -> String {
+pub(crate) fn fake_release(dir: &Path, name: &str, level: u32, body: &str) -> String {
     let version = format!("{{\"release\":\"9.0.0\",\"protocol\":1,\"feature_level\":{level}}}");
     let body = body.replace("PROGRAM", BINARY);
-    script(folder, name, &format!("[ \"$1\" = version ] && echo '{version}' && exit\n{body}"))
+    script(dir, name, &format!("[ \"$1\" = version ] && echo '{version}' && exit\n{body}"))
 }
 
-pub(crate) fn script(folder: &Path, name: &str, text: &str) -> String {
-    let path = folder.join(name);
+pub(crate) fn script(dir: &Path, name: &str, text: &str) -> String {
+    let path = dir.join(name);
     fs::write(&path, format!("#!/bin/sh\n{text}\n")).unwrap();
     fs::set_permissions(&path, Permissions::from_mode(0o755)).unwrap();
     path.to_str().unwrap().to_owned()

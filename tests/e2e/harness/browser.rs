@@ -2,7 +2,7 @@
 
 use crate::harness::process::wait_for;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use longshore_testkit::program;
+use longshore_testkit::find_executable;
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use serde_json::{Value, json};
 use std::fs::{self, File};
@@ -11,7 +11,7 @@ use std::process::{Child, Command};
 use tempfile::TempDir;
 
 /// These flags restrict Chromium to loopback addresses.
-const FLAGS: [&str; 9] = [
+const CHROMIUM_FLAGS: [&str; 9] = [
     "--headless",
     "--disable-gpu",
     "--disable-quic",
@@ -37,8 +37,8 @@ pub(crate) struct Page<'a> {
 impl Browser {
     /// Returns `None` if Chromium or ChromeDriver is not installed, in which case the test is skipped.
     pub(crate) fn start() -> Option<Self> {
-        let chromium = program("chromium")?;
-        let mut driver = Command::new(program("chromedriver")?);
+        let chromium = find_executable("chromium")?;
+        let mut driver = Command::new(find_executable("chromedriver")?);
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
         driver.arg("--port=0").env("HOME", dir.path()).env("TMPDIR", dir.path()).stdout(File::create(&log).unwrap());
@@ -49,7 +49,7 @@ impl Browser {
             port.map(|(port, _)| format!("http://127.0.0.1:{port}")).ok_or(log)
         });
         let profile = format!("--user-data-dir={}/profile", browser.dir.path().display());
-        let mut args = [&FLAGS[..], &[profile.as_str()]].concat();
+        let mut args = [&CHROMIUM_FLAGS[..], &[profile.as_str()]].concat();
         if geteuid().is_root() {
             args.push("--no-sandbox");
         }
@@ -117,7 +117,7 @@ impl Page<'_> {
     }
 
     /// Navigates to a URL fragment and waits until the page has rendered.
-    pub(crate) fn go(&self, fragment: &str) {
+    pub(crate) fn navigate(&self, fragment: &str) {
         let frame = "new Promise((done) => requestAnimationFrame(() => setTimeout(done)))";
         self.run(&format!("location.hash = {}; return {frame}.then(() => {frame})", json!(fragment)));
     }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 /// The bytes sent over one connection.
 #[derive(Default, Clone)]
 pub(crate) struct Recording {
-    pub(crate) from_dialler: Vec<u8>,
+    pub(crate) from_dialer: Vec<u8>,
     pub(crate) from_acceptor: Vec<u8>,
 }
 
@@ -24,33 +24,33 @@ impl Capture {
         let capture = Self { recordings: Arc::default() };
         let shared = capture.clone();
         std::thread::spawn(move || {
-            for dialler in listener.incoming().flatten() {
+            for dialer in listener.incoming().flatten() {
                 if let Ok(acceptor) = TcpStream::connect(to) {
-                    shared.splice(dialler, acceptor);
+                    shared.splice(dialer, acceptor);
                 }
             }
         });
         capture
     }
 
-    fn splice(&self, dialler: TcpStream, acceptor: TcpStream) {
-        let number = {
+    fn splice(&self, dialer: TcpStream, acceptor: TcpStream) {
+        let index = {
             let mut recordings = self.recordings.lock().unwrap();
             recordings.push(Recording::default());
             recordings.len() - 1
         };
-        let dialler_reader = dialler.try_clone().unwrap();
+        let dialer_reader = dialer.try_clone().unwrap();
         let acceptor_reader = acceptor.try_clone().unwrap();
-        let forth = self.clone();
-        let back = self.clone();
+        let outbound = self.clone();
+        let inbound = self.clone();
         std::thread::spawn(move || {
-            copy(dialler_reader, acceptor, |bytes| {
-                forth.recordings.lock().unwrap()[number].from_dialler.extend_from_slice(bytes);
+            copy(dialer_reader, acceptor, |bytes| {
+                outbound.recordings.lock().unwrap()[index].from_dialer.extend_from_slice(bytes);
             });
         });
         std::thread::spawn(move || {
-            copy(acceptor_reader, dialler, |bytes| {
-                back.recordings.lock().unwrap()[number].from_acceptor.extend_from_slice(bytes);
+            copy(acceptor_reader, dialer, |bytes| {
+                inbound.recordings.lock().unwrap()[index].from_acceptor.extend_from_slice(bytes);
             });
         });
     }
@@ -61,10 +61,10 @@ impl Capture {
     }
 }
 
-fn copy(mut from: TcpStream, mut to: TcpStream, mut keep: impl FnMut(&[u8])) {
+fn copy(mut from: TcpStream, mut to: TcpStream, mut record: impl FnMut(&[u8])) {
     let mut buffer = [0; 16 * 1024];
     while let Ok(count @ 1..) = from.read(&mut buffer) {
-        keep(&buffer[..count]);
+        record(&buffer[..count]);
         if to.write_all(&buffer[..count]).is_err() {
             break;
         }

@@ -21,10 +21,10 @@ pub(crate) struct Subnet(u8, u8);
 
 impl Subnet {
     /// Allocates the next unused subnet.
-    pub(crate) fn take() -> Self {
+    pub(crate) fn allocate() -> Self {
         static NEXT: AtomicU8 = AtomicU8::new(1);
-        let process = u8::try_from(std::process::id() % 200).expect("a value below 200 fits in u8") + 20;
-        Self(process, NEXT.fetch_add(1, Ordering::Relaxed))
+        let process_octet = u8::try_from(std::process::id() % 200).expect("a value below 200 fits in u8") + 20;
+        Self(process_octet, NEXT.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Returns the address of host `number` in this subnet.
@@ -39,11 +39,11 @@ const EDGE_DNS_HOST: u8 = 54;
 
 /// Which control nodes the workers can discover and reach.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reach {
+pub(crate) enum Reachability {
     /// Every control node is discoverable and reachable.
     All,
     /// Only the first control node has an SRV record. The others are reachable by name.
-    FirstFound,
+    FirstDiscoverable,
     /// Only the first control node is reachable. The names of the others resolve to addresses without a listener.
     FirstOnly,
 }
@@ -53,7 +53,7 @@ pub(crate) struct Cluster {
     pub(crate) controls: Vec<Process>,
     pub(crate) workers: Vec<Process>,
     pub(crate) subnet: Subnet,
-    _tasks: TaskReaper,
+    _task_reaper: TaskReaper,
     pub(crate) dir: TempDir,
     edge_dns: Dns,
     core_dns: Dns,
@@ -61,19 +61,20 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Writes the configuration of three control nodes and `workers` workers without starting them.
-    pub(crate) fn prepare(workers: usize, reach: Reach) -> Self {
+    pub(crate) fn prepare(workers: usize, reachability: Reachability) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let subnet = Subnet::take();
-        let core_dns = Dns::serve(subnet.host(DNS_HOST), &zone(subnet, Reach::All));
-        let edge_dns = Dns::serve(subnet.host(EDGE_DNS_HOST), &zone(subnet, reach));
+        let subnet = Subnet::allocate();
+        let core_dns = Dns::serve(subnet.host(DNS_HOST), &zone(subnet, Reachability::All));
+        let edge_dns = Dns::serve(subnet.host(EDGE_DNS_HOST), &zone(subnet, reachability));
         let output = Command::new(BINARY)
             .args(["init", "--cluster", "test", "--iterations", "4096"])
             .arg(dir.path().join("made"))
             .output()
             .unwrap();
         assert!(output.status.success(), "init: {}", String::from_utf8_lossy(&output.stderr));
-        let _tasks = TaskReaper(dir.path().to_owned());
-        let mut cluster = Self { controls: Vec::new(), workers: Vec::new(), subnet, _tasks, dir, edge_dns, core_dns };
+        let _task_reaper = TaskReaper(dir.path().to_owned());
+        let mut cluster =
+            Self { controls: Vec::new(), workers: Vec::new(), subnet, _task_reaper, dir, edge_dns, core_dns };
         cluster.controls = (1..=3).map(|number| cluster.control(number)).collect();
         cluster.workers =
             (1..=workers).map(|number| cluster.worker(&format!("worker-{number}"), "worker.secret", "")).collect();
@@ -81,13 +82,13 @@ impl Cluster {
     }
 
     /// Prepares and starts all nodes, and waits until every worker is ready.
-    pub(crate) fn start(workers: usize, reach: Reach) -> Self {
-        let mut cluster = Self::prepare(workers, reach);
+    pub(crate) fn start(workers: usize, reachability: Reachability) -> Self {
+        let mut cluster = Self::prepare(workers, reachability);
         cluster.start_controls();
         for worker in &mut cluster.workers {
             worker.start(&[]);
         }
-        cluster.wait_driven();
+        cluster.wait_workers_ready();
         cluster
     }
 
@@ -113,7 +114,7 @@ impl Cluster {
     fn control(&self, number: u8) -> Process {
         let name = format!("control-{number}");
         let ip = self.subnet.host(number);
-        let made = self.secrets();
+        let secrets_dir = self.secrets_dir();
         let config = format!(
             r#"[node]
 name = "{name}"
@@ -135,7 +136,7 @@ listen = "{ip}:{API_PORT}"
 "#,
             data = self.dir.path().join(&name).display(),
             dns = self.subnet.host(DNS_HOST),
-            made = made.display(),
+            made = secrets_dir.display(),
         );
         self.process(&name, &config)
     }
@@ -160,14 +161,14 @@ secret_file = "{made}/{secret}"
 "#,
             data = self.dir.path().join(name).display(),
             dns = self.edge_dns.address(),
-            made = self.secrets().display(),
+            made = self.secrets_dir().display(),
         );
         self.process(name, &config)
     }
 
     /// Moves every control node to a new IP address under the same DNS name. The nodes must be stopped.
     pub(crate) fn move_controls(&mut self) {
-        let mut records = zone(self.subnet, Reach::All);
+        let mut records = zone(self.subnet, Reachability::All);
         for number in 1..=u8::try_from(self.controls.len()).unwrap() {
             let from = self.subnet.host(number);
             let to = self.subnet.host(number + 100);
@@ -190,7 +191,7 @@ secret_file = "{made}/{secret}"
     }
 
     /// Returns the directory to which `init` wrote the secrets.
-    pub(crate) fn secrets(&self) -> PathBuf {
+    pub(crate) fn secrets_dir(&self) -> PathBuf {
         self.dir.path().join("made")
     }
 
@@ -202,7 +203,7 @@ secret_file = "{made}/{secret}"
 
     /// Returns a CLI that targets the API of control node `index`.
     pub(crate) fn cli(&self, index: usize) -> Cli {
-        Cli::on(&self.socket(index))
+        Cli::for_socket(&self.socket(index))
     }
 
     /// Returns the API socket of control node `index`.
@@ -211,16 +212,16 @@ secret_file = "{made}/{secret}"
     }
 
     /// Waits until control node 0 reports every worker as ready.
-    pub(crate) fn wait_driven(&self) {
-        self.wait_driven_by_others(0, "");
+    pub(crate) fn wait_workers_ready(&self) {
+        self.wait_workers_failed_over(0, "");
     }
 
     /// Waits until control node `index` reports every worker as ready and none as owned by the node named `dead`.
-    pub(crate) fn wait_driven_by_others(&self, index: usize, dead: &str) {
+    pub(crate) fn wait_workers_failed_over(&self, index: usize, dead: &str) {
         wait_for("every worker to be ready with a live owner", || {
             let workers = self.worker_records(index)?;
-            let driven = workers.iter().filter(|node| node["state"] == "ready" && node["owner"] != dead).count();
-            if driven == self.workers.len() { Ok(()) } else { Err(format!("{workers:#?}")) }
+            let ready_count = workers.iter().filter(|node| node["state"] == "ready" && node["owner"] != dead).count();
+            if ready_count == self.workers.len() { Ok(()) } else { Err(format!("{workers:#?}")) }
         });
     }
 
@@ -229,10 +230,10 @@ secret_file = "{made}/{secret}"
     pub(crate) fn wait_spread(&self, owners: usize) -> Vec<Value> {
         wait_for("the workers to be spread over the control nodes", || {
             let workers = self.worker_records(0)?;
-            let found: BTreeSet<&str> = workers.iter().filter_map(|node| node["owner"].as_str()).collect();
-            let driven = workers.iter().filter(|node| node["state"] == "ready").count();
-            let even = found.len() == owners && driven == self.workers.len();
-            if even { Ok(workers.clone()) } else { Err(format!("{workers:#?}")) }
+            let distinct_owners: BTreeSet<&str> = workers.iter().filter_map(|node| node["owner"].as_str()).collect();
+            let ready_count = workers.iter().filter(|node| node["state"] == "ready").count();
+            let is_balanced = distinct_owners.len() == owners && ready_count == self.workers.len();
+            if is_balanced { Ok(workers.clone()) } else { Err(format!("{workers:#?}")) }
         })
     }
 
@@ -246,8 +247,8 @@ secret_file = "{made}/{secret}"
 
     /// Deploys `examples/APP` and starts its flow `main` with `arguments`.
     pub(crate) fn run_app(&self, app: &str, arguments: &[&str]) {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples").join(app);
-        self.cli(0).text(&["app", "deploy", folder.to_str().unwrap()]);
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples").join(app);
+        self.cli(0).text(&["app", "deploy", dir.to_str().unwrap()]);
         self.cli(0).text(&[&["flow", "start", app, "--name", app], arguments].concat());
     }
 
@@ -266,12 +267,16 @@ secret_file = "{made}/{secret}"
 }
 
 /// Builds the zone in which `cluster.test` resolves through NAPTR and SRV records to the control nodes' WSS listeners.
-fn zone(subnet: Subnet, reach: Reach) -> String {
+fn zone(subnet: Subnet, reachability: Reachability) -> String {
     let mut records = String::from("@ IN NAPTR 10 10 \"s\" \"LSS+D2W\" \"\" _longshore._wss.cluster.test.\n");
     for number in 1..=3 {
-        let ip = if reach == Reach::FirstOnly && number != 1 { subnet.host(200 + number) } else { subnet.host(number) };
+        let ip = if reachability == Reachability::FirstOnly && number != 1 {
+            subnet.host(200 + number)
+        } else {
+            subnet.host(number)
+        };
         writeln!(records, "control-{number} IN A {ip}").unwrap();
-        if reach == Reach::All || number == 1 {
+        if reachability == Reachability::All || number == 1 {
             writeln!(records, "_longshore._wss IN SRV 10 10 {WSS_PORT} control-{number}.cluster.test.").unwrap();
         }
     }

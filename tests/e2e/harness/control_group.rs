@@ -1,7 +1,7 @@
 //! A group of control nodes on loopback addresses that discover each other by IP address and connect over plain TCP.
 
 use crate::harness::cluster::Subnet;
-use crate::harness::http::{self, Answer};
+use crate::harness::http::{self, HttpResponse};
 use crate::harness::process::{BINARY, Cli, Process, wait_for};
 use crate::harness::scale::within;
 use serde_json::Value;
@@ -13,39 +13,39 @@ use tempfile::TempDir;
 const PORT: u16 = 8140;
 
 /// A group of control nodes. Node `index` has the address `subnet.host(index + 1)`.
-pub(crate) struct Fleet {
+pub(crate) struct ControlGroup {
     // Declared before `dir` so that the nodes are dropped first: they print their logs from `dir` if the test fails.
     pub(crate) nodes: Vec<Process>,
     pub(crate) subnet: Subnet,
     pub(crate) dir: TempDir,
     /// Text appended to every node's configuration.
-    extra: String,
+    extra_config: String,
 }
 
-impl Fleet {
+impl ControlGroup {
     /// Generates the cluster's secrets without starting a node.
-    pub(crate) fn new(extra: &str) -> Self {
+    pub(crate) fn new(extra_config: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let made = dir.path().join("made");
+        let secrets_dir = dir.path().join("made");
         let init = ["init", "--cluster", "test", "--iterations", "4096"];
-        let output = Command::new(BINARY).args(init).arg(&made).output().unwrap();
+        let output = Command::new(BINARY).args(init).arg(&secrets_dir).output().unwrap();
         assert!(output.status.success(), "init: {}", String::from_utf8_lossy(&output.stderr));
-        Self { nodes: Vec::new(), subnet: Subnet::take(), dir, extra: extra.to_owned() }
+        Self { nodes: Vec::new(), subnet: Subnet::allocate(), dir, extra_config: extra_config.to_owned() }
     }
 
     /// Starts `count` nodes and waits until all are members. The first node bootstraps the cluster and is the seed for
     /// the others.
-    pub(crate) fn start(count: usize, extra: &str) -> Self {
-        let mut fleet = Self::new(extra);
+    pub(crate) fn start(count: usize, extra_config: &str) -> Self {
+        let mut group = Self::new(extra_config);
         for index in 0..count {
-            fleet.add(&[0]);
-            fleet.nodes[index].start(if index == 0 { &["--bootstrap"] } else { &[] });
+            group.add(&[0]);
+            group.nodes[index].start(if index == 0 { &["--bootstrap"] } else { &[] });
         }
-        fleet.wait_members(count);
+        group.wait_members(count);
         for index in 0..count {
-            fleet.wait_settled(index);
+            group.wait_settled(index);
         }
-        fleet
+        group
     }
 
     /// Waits until node `index` reports the desired number of voters and no membership change in progress.
@@ -54,8 +54,8 @@ impl Fleet {
             let status = self.get(index, "/v1/cluster")?;
             let members = status["members"].as_array().ok_or("no members")?;
             let voters = members.iter().filter(|member| member["role"] == "voter").count() as u64;
-            let wanted = status["voters_wanted"].as_u64().map(|wanted| wanted.min(members.len() as u64));
-            let settled = status["voters_changing"] == false && wanted == Some(voters);
+            let desired = status["voters_wanted"].as_u64().map(|desired| desired.min(members.len() as u64));
+            let settled = status["voters_changing"] == false && desired == Some(voters);
             if settled { Ok(()) } else { Err(status.to_string()) }
         });
     }
@@ -87,11 +87,11 @@ uri = "{uri}"
 listen = "{ip}:8138"
 {extra}
 "#,
-            data = self.data(index).display(),
+            data = self.data_dir(index).display(),
             made = self.dir.path().join("made").display(),
             uri = self.uri(u8::try_from(index).unwrap()),
             ip = self.subnet.host(u8::try_from(index + 1).unwrap()),
-            extra = self.extra,
+            extra = self.extra_config,
         );
         let file = self.dir.path().join(format!("{name}.toml"));
         std::fs::write(&file, config).unwrap();
@@ -103,27 +103,27 @@ listen = "{ip}:8138"
         format!("longshore://{}:{PORT};transport=tcp", self.subnet.host(index + 1))
     }
 
-    pub(crate) fn data(&self, index: usize) -> PathBuf {
+    pub(crate) fn data_dir(&self, index: usize) -> PathBuf {
         self.dir.path().join(format!("data-{}", index + 1))
     }
 
-    pub(crate) fn api(&self, index: usize) -> PathBuf {
-        self.data(index).join("api.sock")
+    pub(crate) fn api_socket(&self, index: usize) -> PathBuf {
+        self.data_dir(index).join("api.sock")
     }
 
     /// Returns a CLI that targets the API of node `index`.
     pub(crate) fn cli(&self, index: usize) -> Cli {
-        Cli::on(&self.api(index))
+        Cli::for_socket(&self.api_socket(index))
     }
 
     /// Sends one request to the API of node `index`.
-    pub(crate) fn call(&self, index: usize, method: &str, path: &str, body: &[u8]) -> Result<Answer, String> {
-        http::call(self.api(index), method, path, body)
+    pub(crate) fn call(&self, index: usize, method: &str, path: &str, body: &[u8]) -> Result<HttpResponse, String> {
+        http::call(self.api_socket(index), method, path, body)
     }
 
     /// Sends `GET path` to node `index` and returns the JSON body of a successful response.
     pub(crate) fn get(&self, index: usize, path: &str) -> Result<Value, String> {
-        self.call(index, "GET", path, b"")?.good()
+        self.call(index, "GET", path, b"")?.success_json()
     }
 
     /// Returns the members according to node `index`, omitting nodes that have no role in the Raft group.
@@ -134,7 +134,7 @@ listen = "{ip}:8138"
     }
 
     /// Returns the member record of node `index` according to node `seen_by`, or an error unless it is a live member.
-    pub(crate) fn itself(&self, index: usize, seen_by: usize) -> Result<Value, String> {
+    pub(crate) fn live_member(&self, index: usize, seen_by: usize) -> Result<Value, String> {
         let members = self.members(seen_by)?;
         let name = &self.nodes[index].name;
         let found = members.iter().find(|member| member["name"] == **name && member["alive"] == true);
@@ -144,13 +144,13 @@ listen = "{ip}:8138"
     /// Waits until node 0 reports `count` live members, the desired number of voters, and a leader.
     pub(crate) fn wait_members(&self, count: usize) {
         wait_for(&format!("{count} members"), || {
-            let wanted = self.get(0, "/v1/cluster/voters")?["voters"].as_u64().ok_or("no cluster yet")?;
+            let desired = self.get(0, "/v1/cluster/voters")?["voters"].as_u64().ok_or("no cluster yet")?;
             let members = self.members(0)?;
             let live = members.iter().filter(|member| member["alive"] == true);
             let voters = live.clone().filter(|member| member["role"] == "voter").count();
             self.leader(0)?;
-            let all = live.count() == count && voters == count.min(usize::try_from(wanted).unwrap());
-            if all { Ok(()) } else { Err(format!("{members:#?}")) }
+            let is_complete = live.count() == count && voters == count.min(usize::try_from(desired).unwrap());
+            if is_complete { Ok(()) } else { Err(format!("{members:#?}")) }
         });
     }
 
@@ -162,10 +162,10 @@ listen = "{ip}:8138"
     }
 
     /// Waits until both node `index` and node `seen_by` list node `index` as a live member, and returns its record.
-    pub(crate) fn joined(&self, index: usize, seen_by: usize, mark: Duration) -> Value {
-        within(mark, format!("{} joins", self.nodes[index].name), || {
-            self.itself(index, index)?;
-            self.itself(index, seen_by)
+    pub(crate) fn wait_joined(&self, index: usize, seen_by: usize, target: Duration) -> Value {
+        within(target, format!("{} joins", self.nodes[index].name), || {
+            self.live_member(index, index)?;
+            self.live_member(index, seen_by)
         })
     }
 }

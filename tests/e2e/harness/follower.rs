@@ -8,41 +8,43 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
 /// A running `longshore cluster events` process, which is killed when dropped.
-pub(crate) struct Follower {
+pub(crate) struct EventFollower {
     child: Child,
-    told: Arc<Mutex<Vec<Value>>>,
+    events: Arc<Mutex<Vec<Value>>>,
     reader: Option<JoinHandle<()>>,
 }
 
-impl Follower {
-    pub(crate) fn start(cli: &Cli, more: &[&str]) -> Self {
-        let mut child = cli.spawn(&[&["cluster", "events", "-o", "json"], more].concat());
+impl EventFollower {
+    pub(crate) fn start(cli: &Cli, extra_args: &[&str]) -> Self {
+        let mut child = cli.spawn(&[&["cluster", "events", "-o", "json"], extra_args].concat());
         let stdout = child.stdout.take().unwrap();
-        let told = Arc::<Mutex<Vec<Value>>>::default();
-        let told_here = Arc::clone(&told);
+        let events = Arc::<Mutex<Vec<Value>>>::default();
+        let reader_events = Arc::clone(&events);
         let reader = std::thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-                told_here.lock().unwrap().push(serde_json::from_str(&line).unwrap());
+                reader_events.lock().unwrap().push(serde_json::from_str(&line).unwrap());
             }
         });
-        Self { child, told, reader: Some(reader) }
+        Self { child, events, reader: Some(reader) }
     }
 
-    pub(crate) fn told(&self) -> Vec<Value> {
-        self.told.lock().unwrap().clone()
+    pub(crate) fn events(&self) -> Vec<Value> {
+        self.events.lock().unwrap().clone()
     }
 
     /// Waits for an event of kind `event` about `node` that satisfies `predicate`.
-    pub(crate) fn wait(&self, event: &str, node: &str, fits: impl Fn(&Value) -> bool) -> Value {
+    pub(crate) fn wait(&self, event: &str, node: &str, predicate: impl Fn(&Value) -> bool) -> Value {
         wait_for(&format!("'{event}' of {node}"), || {
-            let told = self.told();
-            let found = told.iter().find(|it| it["event"] == event && it["node"]["name"] == node && fits(it));
-            found.cloned().ok_or_else(|| format!("{told:#?}"))
+            let events = self.events();
+            let found = events
+                .iter()
+                .find(|entry| entry["event"] == event && entry["node"]["name"] == node && predicate(entry));
+            found.cloned().ok_or_else(|| format!("{events:#?}"))
         })
     }
 }
 
-impl Drop for Follower {
+impl Drop for EventFollower {
     fn drop(&mut self) {
         drop(self.child.kill());
         drop(self.child.wait());

@@ -8,24 +8,24 @@ use std::path::Path;
 use std::time::Duration;
 
 /// The default socket timeout, which exceeds all of the API's own timeouts.
-const DEADLINE: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     pub(crate) body: Vec<u8>,
     /// The header fields, in lower case.
-    pub(crate) head: String,
+    pub(crate) headers: String,
 }
 
-impl Answer {
+impl HttpResponse {
     /// Parses the body as JSON.
     pub(crate) fn json(&self) -> Result<Value, String> {
         serde_json::from_slice(&self.body).map_err(|error| format!("{error} in {self:?}"))
     }
 
     /// Parses the body as JSON if the status is 2xx, and returns an error otherwise.
-    pub(crate) fn good(self) -> Result<Value, String> {
+    pub(crate) fn success_json(self) -> Result<Value, String> {
         if (200..300).contains(&self.status) {
             return self.json();
         }
@@ -40,14 +40,14 @@ pub(crate) struct Connection<S = UnixStream>(BufReader<S>);
 impl Connection {
     /// Connects to the API's socket, which needs no token.
     pub(crate) fn open(socket: impl AsRef<Path>) -> Result<Self, String> {
-        Self::patient(socket, DEADLINE)
+        Self::open_with_timeout(socket, REQUEST_TIMEOUT)
     }
 
     /// Like [`Self::open`], with a custom timeout for each read and write.
-    pub(crate) fn patient(socket: impl AsRef<Path>, deadline: Duration) -> Result<Self, String> {
+    pub(crate) fn open_with_timeout(socket: impl AsRef<Path>, timeout: Duration) -> Result<Self, String> {
         let stream = UnixStream::connect(socket).map_err(|error| error.to_string())?;
-        for set in [stream.set_read_timeout(Some(deadline)), stream.set_write_timeout(Some(deadline))] {
-            set.map_err(|error| error.to_string())?;
+        for result in [stream.set_read_timeout(Some(timeout)), stream.set_write_timeout(Some(timeout))] {
+            result.map_err(|error| error.to_string())?;
         }
         Ok(Self(BufReader::new(stream)))
     }
@@ -62,21 +62,28 @@ impl Connection<TcpStream> {
     /// Like [`Self::tcp`], but returns an error if the server is down.
     pub(crate) fn try_tcp(address: impl ToSocketAddrs) -> Result<Self, String> {
         let stream = TcpStream::connect(address).map_err(|error| error.to_string())?;
-        stream.set_read_timeout(Some(DEADLINE)).unwrap();
+        stream.set_read_timeout(Some(REQUEST_TIMEOUT)).unwrap();
         Ok(Self(BufReader::new(stream)))
     }
 }
 
 impl<S: Read + Write> Connection<S> {
     /// Sends a request with additional header lines and waits for the response.
-    pub(crate) fn call(&mut self, method: &str, path: &str, more: &[&str], body: &[u8]) -> Result<Answer, String> {
-        let more: String = more.iter().map(|line| format!("{line}\r\n")).collect();
-        let head = format!("{method} {path} HTTP/1.1\r\nhost: x\r\n{more}content-length: {}\r\n\r\n", body.len());
-        self.talk(&[head.as_bytes(), body].concat()).map_err(|error| format!("{method} {path}: {error}"))
+    pub(crate) fn call(
+        &mut self,
+        method: &str,
+        path: &str,
+        extra_headers: &[&str],
+        body: &[u8],
+    ) -> Result<HttpResponse, String> {
+        let extra_headers: String = extra_headers.iter().map(|line| format!("{line}\r\n")).collect();
+        let head =
+            format!("{method} {path} HTTP/1.1\r\nhost: x\r\n{extra_headers}content-length: {}\r\n\r\n", body.len());
+        self.round_trip(&[head.as_bytes(), body].concat()).map_err(|error| format!("{method} {path}: {error}"))
     }
 
-    fn talk(&mut self, asked: &[u8]) -> std::io::Result<Answer> {
-        self.0.get_mut().write_all(asked)?;
+    fn round_trip(&mut self, request: &[u8]) -> std::io::Result<HttpResponse> {
+        self.0.get_mut().write_all(request)?;
         let mut line = String::new();
         let mut head = String::new();
         let mut length = 0;
@@ -95,11 +102,11 @@ impl<S: Read + Write> Connection<S> {
         }
         let mut body = vec![0; length];
         self.0.read_exact(&mut body)?;
-        Ok(Answer { status, body, head })
+        Ok(HttpResponse { status, body, headers: head })
     }
 }
 
 /// Sends one request over a new connection.
-pub(crate) fn call(socket: impl AsRef<Path>, method: &str, path: &str, body: &[u8]) -> Result<Answer, String> {
+pub(crate) fn call(socket: impl AsRef<Path>, method: &str, path: &str, body: &[u8]) -> Result<HttpResponse, String> {
     Connection::open(socket)?.call(method, path, &["connection: close"], body)
 }

@@ -16,12 +16,12 @@ pub(crate) fn join(cluster: &Cluster, line: &str, name: &str) -> Output {
 }
 
 /// Starts a joined worker with the command that `join` printed.
-pub(crate) fn start(cluster: &Cluster, joined: &Output, name: &str) -> Process {
-    assert!(joined.status.success(), "{}", stderr(joined));
+pub(crate) fn start(cluster: &Cluster, join_output: &Output, name: &str) -> Process {
+    assert!(join_output.status.success(), "{}", stderr(join_output));
     let file = cluster.dir.path().join(name).join("worker.toml");
-    let printed = String::from_utf8_lossy(&joined.stdout);
+    let printed = String::from_utf8_lossy(&join_output.stdout);
     assert_eq!(printed.trim(), format!("longshore run -c {}", file.display()));
-    let mut process = Process::new(name, file).with("LONGSHORE_DNS__NAMESERVERS", &cluster.nameserver());
+    let mut process = Process::new(name, file).with_env("LONGSHORE_DNS__NAMESERVERS", &cluster.nameserver());
     process.start(&[]);
     process
 }

@@ -20,14 +20,14 @@ const OUTER_SIZE: &str = "256M";
 const INNER_SIZE: &str = "128M";
 
 /// A mounted disk that is unmounted and deleted when dropped.
-pub(crate) struct Disk {
+pub(crate) struct LoopDisk {
     // Field order matters: the inner file system must be unmounted first.
     inner: Mount,
     outer: Mount,
     _dir: TempDir,
 }
 
-impl Disk {
+impl LoopDisk {
     /// Creates and mounts an empty disk.
     ///
     /// # Errors
@@ -36,7 +36,7 @@ impl Disk {
         if !rustix::process::geteuid().is_root() {
             return Err("mounting a file needs root".to_owned());
         }
-        Self::make(|image| {
+        Self::create(|image| {
             run("truncate", &["-s", INNER_SIZE], &[image])?;
             format(image)
         })
@@ -49,15 +49,15 @@ impl Disk {
 
     /// Simulates a power cut: returns a new disk with the current contents of this disk's block device. Processes that
     /// write to this disk keep running.
-    pub(crate) fn cut(&self) -> Self {
-        let cut = Self::make(|copy| {
-            let _frozen = Frozen::new(&self.outer.0)?;
+    pub(crate) fn power_cut_copy(&self) -> Self {
+        let result = Self::create(|copy| {
+            let _frozen = FreezeGuard::new(&self.outer.0)?;
             run("cp", &["--sparse=always"], &[&image(&self.outer), copy])
         });
-        cut.unwrap_or_else(|why| panic!("failed to copy the disk: {why}"))
+        result.unwrap_or_else(|error| panic!("failed to copy the disk: {error}"))
     }
 
-    fn make(fill: impl FnOnce(&Path) -> Result<(), String>) -> Result<Self, String> {
+    fn create(write_image: impl FnOnce(&Path) -> Result<(), String>) -> Result<Self, String> {
         let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
         let file = dir.path().join("outer.img");
         run("truncate", &["-s", OUTER_SIZE], &[&file])?;
@@ -65,7 +65,7 @@ impl Disk {
         // The simulated power cut does not affect the host, so the host need not sync. `nobarrier` is many times faster
         // and invisible to the inner file system.
         let outer = Mount::new(&file, dir.path().join("outer"), "loop,noatime,nobarrier")?;
-        fill(&image(&outer))?;
+        write_image(&image(&outer))?;
         let inner = Mount::new(&image(&outer), dir.path().join("inner"), "loop,noatime")?;
         Ok(Self { inner, outer, _dir: dir })
     }
@@ -83,46 +83,46 @@ fn format(image: &Path) -> Result<(), String> {
 struct Mount(PathBuf);
 
 impl Mount {
-    fn new(image: &Path, at: PathBuf, options: &str) -> Result<Self, String> {
-        std::fs::create_dir(&at).map_err(|error| format!("{}: {error}", at.display()))?;
-        run("mount", &["-t", "ext4", "-o", options], &[image, &at])?;
-        Ok(Self(at))
+    fn new(image: &Path, mount_point: PathBuf, options: &str) -> Result<Self, String> {
+        std::fs::create_dir(&mount_point).map_err(|error| format!("{}: {error}", mount_point.display()))?;
+        run("mount", &["-t", "ext4", "-o", options], &[image, &mount_point])?;
+        Ok(Self(mount_point))
     }
 }
 
 impl Drop for Mount {
     fn drop(&mut self) {
-        if let Err(why) = run("umount", &[], &[&self.0]) {
-            eprintln!("{why}; falling back to a lazy unmount");
+        if let Err(error) = run("umount", &[], &[&self.0]) {
+            eprintln!("{error}; falling back to a lazy unmount");
             drop(run("umount", &["--lazy"], &[&self.0]));
         }
     }
 }
 
 /// Freezes a file system until dropped. Writes block in the meantime.
-struct Frozen<'a>(&'a Path);
+struct FreezeGuard<'a>(&'a Path);
 
-impl<'a> Frozen<'a> {
-    fn new(at: &'a Path) -> Result<Self, String> {
-        run("fsfreeze", &["--freeze"], &[at]).map(|()| Self(at))
+impl<'a> FreezeGuard<'a> {
+    fn new(mount_point: &'a Path) -> Result<Self, String> {
+        run("fsfreeze", &["--freeze"], &[mount_point]).map(|()| Self(mount_point))
     }
 }
 
-impl Drop for Frozen<'_> {
+impl Drop for FreezeGuard<'_> {
     fn drop(&mut self) {
-        if let Err(why) = run("fsfreeze", &["--unfreeze"], &[self.0]) {
-            eprintln!("{why}");
+        if let Err(error) = run("fsfreeze", &["--unfreeze"], &[self.0]) {
+            eprintln!("{error}");
         }
     }
 }
 
-fn run(program: &str, options: &[&str], paths: &[&Path]) -> Result<(), String> {
-    let mut command = Command::new(program);
+fn run(executable: &str, options: &[&str], paths: &[&Path]) -> Result<(), String> {
+    let mut command = Command::new(executable);
     command.args(options).args(paths);
-    let output = command.output().map_err(|error| format!("{program}: {error}"))?;
+    let output = command.output().map_err(|error| format!("{executable}: {error}"))?;
     if output.status.success() {
         Ok(())
     } else {
-        Err(format!("{program} {options:?} {paths:?}: {}", String::from_utf8_lossy(&output.stderr).trim()))
+        Err(format!("{executable} {options:?} {paths:?}: {}", String::from_utf8_lossy(&output.stderr).trim()))
     }
 }

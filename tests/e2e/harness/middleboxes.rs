@@ -12,27 +12,33 @@ use std::time::{Duration, Instant};
 
 /// An external proxy or load balancer process, which is killed when dropped.
 pub(crate) struct Middlebox {
-    program: PathBuf,
+    executable: PathBuf,
     arguments: Vec<String>,
     log: PathBuf,
-    doors: Vec<SocketAddr>,
+    listen_addresses: Vec<SocketAddr>,
     child: Option<Child>,
 }
 
 impl Middlebox {
     /// Starts the process and waits until all of `listen_addresses` accept connections.
-    pub(crate) fn start(program: PathBuf, arguments: &[&str], log: PathBuf, doors: &[SocketAddr]) -> Self {
+    pub(crate) fn start(
+        executable: PathBuf,
+        arguments: &[&str],
+        log: PathBuf,
+        listen_addresses: &[SocketAddr],
+    ) -> Self {
         let arguments = arguments.iter().map(|&argument| argument.to_owned()).collect();
-        let mut started = Self { program, arguments, log, doors: doors.to_vec(), child: None };
-        started.restart();
-        started
+        let mut middlebox =
+            Self { executable, arguments, log, listen_addresses: listen_addresses.to_vec(), child: None };
+        middlebox.restart();
+        middlebox
     }
 
     /// Starts the process, killing it first if it is running.
     pub(crate) fn restart(&mut self) {
         self.kill();
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
-        let child = Command::new(&self.program)
+        let child = Command::new(&self.executable)
             .args(&self.arguments)
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
@@ -40,10 +46,10 @@ impl Middlebox {
             .spawn()
             .expect("failed to start the middlebox");
         self.child = Some(child);
-        for door in &self.doors {
-            wait_for(&format!("{} at {door}", self.program.display()), || {
+        for address in &self.listen_addresses {
+            wait_for(&format!("{} at {address}", self.executable.display()), || {
                 let log = || std::fs::read_to_string(&self.log).unwrap_or_default();
-                TcpStream::connect(door).map(drop).map_err(|error| format!("{error}; log: {}", log()))
+                TcpStream::connect(address).map(drop).map_err(|error| format!("{error}; log: {}", log()))
             });
         }
     }
@@ -63,96 +69,96 @@ impl Drop for Middlebox {
 }
 
 /// Opens an idle connection to `address` and waits until the middlebox closes it, that is, for its idle timeout.
-pub(crate) fn wait_silence_cut(door: SocketAddr) {
-    let mut idle = TcpStream::connect(door).unwrap();
+pub(crate) fn wait_idle_timeout(address: SocketAddr) {
+    let mut idle = TcpStream::connect(address).unwrap();
     idle.set_read_timeout(Some(Duration::from_secs(90))).unwrap();
-    let mut nothing = Vec::new();
+    let mut discarded = Vec::new();
     // A reset counts as a close. A read timeout does not.
-    let cut = idle.read_to_end(&mut nothing);
+    let result = idle.read_to_end(&mut discarded);
     assert!(
-        !matches!(&cut, Err(error) if error.kind() == std::io::ErrorKind::WouldBlock),
-        "the idle connection was not closed: {cut:?}"
+        !matches!(&result, Err(error) if error.kind() == std::io::ErrorKind::WouldBlock),
+        "the idle connection was not closed: {result:?}"
     );
 }
 
 /// Starts a forward proxy that resolves only `name`, a name unknown to DNS, to `target`. It runs until the tests exit.
-pub(crate) fn knowing(at: SocketAddr, name: &str, meaning: SocketAddr) {
-    let listener = TcpListener::bind(at).unwrap();
-    let wanted = format!("CONNECT {name} HTTP/1.1\r\n");
+pub(crate) fn start_resolving_proxy(listen_address: SocketAddr, name: &str, target: SocketAddr) {
+    let listener = TcpListener::bind(listen_address).unwrap();
+    let expected_request = format!("CONNECT {name} HTTP/1.1\r\n");
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
-            let wanted = wanted.clone();
-            std::thread::spawn(move || pass(client, &wanted, meaning));
+            let expected_request = expected_request.clone();
+            std::thread::spawn(move || serve_connect(client, &expected_request, target));
         }
     });
 }
 
 /// Starts a firewall that closes connections after `idle_timeout` without traffic. It runs until the tests exit.
-pub(crate) fn forgetful(at: SocketAddr, to: SocketAddr, patience: Duration) {
-    let listener = TcpListener::bind(at).unwrap();
+pub(crate) fn start_idle_firewall(listen_address: SocketAddr, upstream: SocketAddr, idle_timeout: Duration) {
+    let listener = TcpListener::bind(listen_address).unwrap();
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
-            let Ok(server) = TcpStream::connect(to) else { continue };
-            let said = Arc::new(Mutex::new(Instant::now()));
+            let Ok(server) = TcpStream::connect(upstream) else { continue };
+            let last_activity = Arc::new(Mutex::new(Instant::now()));
             for (from, into) in [(&client, &server), (&server, &client)] {
                 let (Ok(from), Ok(into)) = (from.try_clone(), into.try_clone()) else { continue };
-                let said = Arc::clone(&said);
-                std::thread::spawn(move || pump(from, into, &said, patience));
+                let last_activity = Arc::clone(&last_activity);
+                std::thread::spawn(move || pump(from, into, &last_activity, idle_timeout));
             }
         }
     });
 }
 
-fn pump(mut from: TcpStream, mut into: TcpStream, said: &Mutex<Instant>, patience: Duration) {
-    const LOOK: Duration = Duration::from_millis(50);
+fn pump(mut from: TcpStream, mut into: TcpStream, last_activity: &Mutex<Instant>, idle_timeout: Duration) {
+    const POLL_INTERVAL: Duration = Duration::from_millis(50);
     let mut bytes = [0; 16 * 1024];
-    from.set_read_timeout(Some(LOOK)).unwrap();
-    while said.lock().unwrap().elapsed() < patience {
+    from.set_read_timeout(Some(POLL_INTERVAL)).unwrap();
+    while last_activity.lock().unwrap().elapsed() < idle_timeout {
         let read = match from.read(&mut bytes) {
             Ok(read @ 1..) => read,
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => continue,
             Ok(0) | Err(_) => break,
         };
-        *said.lock().unwrap() = Instant::now();
+        *last_activity.lock().unwrap() = Instant::now();
         if into.write_all(&bytes[..read]).is_err() {
             break;
         }
     }
-    for end in [from, into] {
-        let _shutdown = end.shutdown(std::net::Shutdown::Both);
+    for stream in [from, into] {
+        let _shutdown = stream.shutdown(std::net::Shutdown::Both);
     }
 }
 
-fn pass(mut client: TcpStream, wanted: &str, meaning: SocketAddr) -> Option<()> {
+fn serve_connect(mut client: TcpStream, expected_request: &str, target: SocketAddr) -> Option<()> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         let mut byte = [0];
         client.read_exact(&mut byte).ok()?;
         head.push(byte[0]);
     }
-    if !head.starts_with(wanted.as_bytes()) {
+    if !head.starts_with(expected_request.as_bytes()) {
         return client.write_all(b"HTTP/1.1 502 Bad Gateway\r\n\r\n").ok();
     }
-    let server = TcpStream::connect(meaning).ok()?;
+    let server = TcpStream::connect(target).ok()?;
     client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").ok()?;
-    let mut back_from = server.try_clone().ok()?;
-    let mut back_to = client.try_clone().ok()?;
-    let back = std::thread::spawn(move || {
-        let _copied = std::io::copy(&mut back_from, &mut back_to);
-        let _shutdown = back_to.shutdown(std::net::Shutdown::Both);
+    let mut server_reader = server.try_clone().ok()?;
+    let mut client_writer = client.try_clone().ok()?;
+    let downstream = std::thread::spawn(move || {
+        let _copied = std::io::copy(&mut server_reader, &mut client_writer);
+        let _shutdown = client_writer.shutdown(std::net::Shutdown::Both);
     });
     let mut server = server;
     let _copied = std::io::copy(&mut client, &mut server);
     let _shutdown = server.shutdown(std::net::Shutdown::Both);
-    back.join().ok()
+    downstream.join().ok()
 }
 
 /// A certificate authority for tests.
-pub(crate) struct Authority {
+pub(crate) struct TestCa {
     issuer: rcgen::CertifiedIssuer<'static, rcgen::KeyPair>,
 }
 
-impl Authority {
+impl TestCa {
     pub(crate) fn new() -> Self {
         let mut params = rcgen::CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -171,13 +177,13 @@ impl Authority {
         let params = rcgen::CertificateParams::new(vec![name.to_owned()]).unwrap();
         let cert = params.signed_by(&key, &self.issuer).unwrap().pem();
         let key = key.serialize_pem();
-        let put = |extension: &str, text: &str| {
-            let beside = stem.with_extension("new");
-            std::fs::write(&beside, text).unwrap();
-            std::fs::rename(beside, stem.with_extension(extension)).unwrap();
+        let write_atomically = |extension: &str, text: &str| {
+            let temp_path = stem.with_extension("new");
+            std::fs::write(&temp_path, text).unwrap();
+            std::fs::rename(temp_path, stem.with_extension(extension)).unwrap();
         };
-        put("both.pem", &format!("{cert}{key}"));
-        put("key", &key);
-        put("pem", &cert);
+        write_atomically("both.pem", &format!("{cert}{key}"));
+        write_atomically("key", &key);
+        write_atomically("pem", &cert);
     }
 }

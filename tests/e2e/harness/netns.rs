@@ -15,7 +15,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// The prefix of every namespace name. It is followed by the test's process id and a counter.
-const PREFIX: &str = "lsnet";
+const NAMESPACE_PREFIX: &str = "lsnet";
 
 /// A set of hosts and their router. The namespaces are deleted when this is dropped.
 pub(crate) struct Net {
@@ -34,13 +34,13 @@ impl Net {
         if !rustix::process::geteuid().is_root() {
             return Err("network namespaces need root".to_owned());
         }
-        for (program, version) in [("ip", "-V"), ("nft", "-v"), ("tc", "-V")] {
-            run(&[program, version])?;
+        for (executable, version_flag) in [("ip", "-V"), ("nft", "-v"), ("tc", "-V")] {
+            run(&[executable, version_flag])?;
         }
-        sweep();
+        remove_stale_namespaces();
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         // From here on, dropping `net` cleans up after a failure.
-        let net = Self { name: format!("{PREFIX}-{}-{number}", std::process::id()), hosts };
+        let net = Self { name: format!("{NAMESPACE_PREFIX}-{}-{number}", std::process::id()), hosts };
         let router = net.router();
         run(&["ip", "netns", "add", &router])?;
         run(&["ip", "netns", "exec", &router, "sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"])?;
@@ -85,9 +85,9 @@ impl Net {
 
     /// Replaces the router's forwarding rules with `rules` (nftables syntax, one per line). The router drops packets
     /// silently, without ICMP errors.
-    pub(crate) fn rules(&self, rules: &str) {
+    pub(crate) fn set_rules(&self, set_rules: &str) {
         let text = format!(
-            "flush ruleset\ntable inet test {{\nchain forward {{\ntype filter hook forward priority 0;\n{rules}\n}}\n\
+            "flush ruleset\ntable inet test {{\nchain forward {{\ntype filter hook forward priority 0;\n{set_rules}\n}}\n\
              chain output {{\ntype filter hook output priority 0;\nicmp type destination-unreachable drop\n}}\n}}\n"
         );
         let mut child = Command::new("ip")
@@ -96,35 +96,35 @@ impl Net {
             .spawn()
             .unwrap();
         child.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
-        assert!(child.wait().unwrap().success(), "nft rejected {rules:?}");
+        assert!(child.wait().unwrap().success(), "nft rejected {set_rules:?}");
     }
 
     /// Removes all rules, so that all traffic passes again.
     pub(crate) fn heal(&self) {
-        self.rules("");
+        self.set_rules("");
     }
 
     /// Limits the bandwidth towards a host, for example to `20mbit`.
     pub(crate) fn shape(&self, number: u8, rate: &str) {
         let router = self.router();
         let port = format!("port{number}");
-        must(&[
+        run_or_panic(&[
             "tc", "-n", &router, "qdisc", "add", "dev", &port, "root", "tbf", "rate", rate, "burst", "32kb", "latency",
             "100ms",
         ]);
     }
 
     /// Lowers the MTU of the path to a host. The router does not report oversized packets (an MTU black hole).
-    pub(crate) fn narrow(&self, number: u8, mtu: u16) {
-        self.rules("");
-        must(&["ip", "-n", &self.router(), "link", "set", &format!("port{number}"), "mtu", &mtu.to_string()]);
+    pub(crate) fn set_mtu(&self, number: u8, mtu: u16) {
+        self.set_rules("");
+        run_or_panic(&["ip", "-n", &self.router(), "link", "set", &format!("port{number}"), "mtu", &mtu.to_string()]);
     }
 
     /// Changes the last octet of a host's address.
     pub(crate) fn renumber(&self, number: u8, from: u8, to: u8) {
         let host = self.host(number);
-        must(&["ip", "-n", &host, "addr", "add", &format!("10.9.{number}.{to}/24"), "dev", "eth0"]);
-        must(&["ip", "-n", &host, "addr", "del", &format!("10.9.{number}.{from}/24"), "dev", "eth0"]);
+        run_or_panic(&["ip", "-n", &host, "addr", "add", &format!("10.9.{number}.{to}/24"), "dev", "eth0"]);
+        run_or_panic(&["ip", "-n", &host, "addr", "del", &format!("10.9.{number}.{from}/24"), "dev", "eth0"]);
     }
 }
 
@@ -145,20 +145,22 @@ impl Drop for Net {
 }
 
 /// Removes namespaces left behind by killed test processes.
-fn sweep() {
+fn remove_stale_namespaces() {
     let names = std::fs::read_dir("/run/netns").into_iter().flatten().flatten();
     for name in names.filter_map(|entry| entry.file_name().into_string().ok()) {
         let mut parts = name.split('-');
-        let ours = parts.next() == Some(PREFIX);
+        let is_test_namespace = parts.next() == Some(NAMESPACE_PREFIX);
         let process = parts.next().and_then(|part| part.parse::<u32>().ok());
-        if ours && process.is_some_and(|process| !std::path::Path::new(&format!("/proc/{process}")).exists()) {
+        if is_test_namespace
+            && process.is_some_and(|process| !std::path::Path::new(&format!("/proc/{process}")).exists())
+        {
             drop(run(&["ip", "netns", "del", &name]));
         }
     }
 }
 
-fn must(command: &[&str]) {
-    run(command).unwrap_or_else(|why| panic!("{why}"));
+fn run_or_panic(command: &[&str]) {
+    run(command).unwrap_or_else(|error| panic!("{error}"));
 }
 
 fn run(command: &[&str]) -> Result<String, String> {

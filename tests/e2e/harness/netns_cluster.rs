@@ -10,35 +10,35 @@ use std::process::Command;
 use tempfile::TempDir;
 
 /// A running cluster in network namespaces.
-pub(crate) struct Shore {
+pub(crate) struct NetnsCluster {
     pub(crate) workers: Vec<Process>,
     pub(crate) controls: Vec<Process>,
     pub(crate) dir: TempDir,
     pub(crate) net: Net,
 }
 
-/// The size and configuration of a [`Shore`].
+/// The size and configuration of a [`NetnsCluster`].
 #[derive(Clone, Copy)]
-pub(crate) struct Plan<'a> {
+pub(crate) struct ClusterPlan<'a> {
     pub(crate) controls: u8,
     pub(crate) workers: u8,
     pub(crate) transport: &'a str,
     /// Configuration sections for all nodes.
-    pub(crate) common: &'a str,
+    pub(crate) common_config: &'a str,
     /// The workers' discovery URI. If it is empty, they use the addresses of the control nodes.
     pub(crate) uri: &'a str,
     /// Configuration sections for workers only.
-    pub(crate) more: &'a str,
+    pub(crate) worker_config: &'a str,
 }
 
-impl<'a> Plan<'a> {
+impl<'a> ClusterPlan<'a> {
     /// One control node and one worker.
     pub(crate) fn pair(transport: &'a str) -> Self {
-        Self { controls: 1, workers: 1, transport, common: "", uri: "", more: "" }
+        Self { controls: 1, workers: 1, transport, common_config: "", uri: "", worker_config: "" }
     }
 
     /// Returns the number of the host that runs the workers.
-    pub(crate) fn shore(self) -> u8 {
+    pub(crate) fn worker_host(self) -> u8 {
         self.controls + 1
     }
 
@@ -46,25 +46,25 @@ impl<'a> Plan<'a> {
         format!("longshore://{};transport={}", Net::address(control), self.transport)
     }
 
-    fn config(self, name: &str, role: &str, here: &Path, uris: &str) -> String {
-        let here = here.display();
+    fn config(self, name: &str, role: &str, base_dir: &Path, uris: &str) -> String {
+        let base_dir = base_dir.display();
         format!(
-            "{}[node]\nname = \"{name}\"\nroles = [\"{role}\"]\ndata_dir = \"{here}/{name}\"\n[cluster]\nname = \"test\"\n\
-             discovery = [{uris}]\n[auth]\nsecret_file = \"{here}/made/{role}.secret\"\n",
-            self.common
+            "{}[node]\nname = \"{name}\"\nroles = [\"{role}\"]\ndata_dir = \"{base_dir}/{name}\"\n[cluster]\nname = \"test\"\n\
+             discovery = [{uris}]\n[auth]\nsecret_file = \"{base_dir}/made/{role}.secret\"\n",
+            self.common_config
         )
     }
 }
 
-impl Shore {
+impl NetnsCluster {
     /// Starts one control node and, on host 2, one worker, and waits until the worker is ready. Returns `None` if
     /// network namespaces are unavailable.
     pub(crate) fn start(transport: &str) -> Option<Self> {
-        Some(Self::start_in(Net::new(2)?, Plan::pair(transport)))
+        Some(Self::start_in(Net::new(2)?, ClusterPlan::pair(transport)))
     }
 
     /// Starts the nodes that `plan` describes and waits until every worker is ready.
-    pub(crate) fn start_in(net: Net, plan: Plan<'_>) -> Self {
+    pub(crate) fn start_in(net: Net, plan: ClusterPlan<'_>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let init = Command::new(BINARY)
             .args(["init", "--cluster", "test", "--iterations", "4096"])
@@ -77,7 +77,7 @@ impl Shore {
         let process = |name: &str, host: u8, config: String| {
             let file = dir.path().join(format!("{name}.toml"));
             std::fs::write(&file, config).unwrap();
-            Process::new(name, file).inside(&net.host(host))
+            Process::new(name, file).in_namespace(&net.host(host))
         };
         let controls = (1..=plan.controls).map(|number| {
             let name = format!("control-{number}");
@@ -93,26 +93,30 @@ impl Shore {
         });
         let workers = (1..=plan.workers).map(|number| {
             let name = format!("worker-{number}");
-            let found = if plan.uri.is_empty() { uris.clone() } else { format!("\"{}\"", plan.uri) };
-            process(&name, plan.shore(), plan.config(&name, "worker", dir.path(), &found) + plan.more)
+            let discovery = if plan.uri.is_empty() { uris.clone() } else { format!("\"{}\"", plan.uri) };
+            process(
+                &name,
+                plan.worker_host(),
+                plan.config(&name, "worker", dir.path(), &discovery) + plan.worker_config,
+            )
         });
         let controls = controls.collect();
         let workers = workers.collect();
-        let mut shore = Self { workers, controls, dir, net };
-        for (index, control) in shore.controls.iter_mut().enumerate() {
+        let mut cluster = Self { workers, controls, dir, net };
+        for (index, control) in cluster.controls.iter_mut().enumerate() {
             control.start(if index == 0 { &["--bootstrap"] } else { &[] });
         }
-        shore.wait_voters();
-        for worker in &mut shore.workers {
+        cluster.wait_voters();
+        for worker in &mut cluster.workers {
             worker.start(&[]);
         }
-        shore.wait_state(0, "ready");
-        shore
+        cluster.wait_state(0, "ready");
+        cluster
     }
 
     /// Returns a CLI for a control node. The API socket is a file, so it is reachable from outside the namespace.
     pub(crate) fn cli(&self, control: usize) -> Cli {
-        Cli::on(&self.dir.path().join(&self.controls[control].name).join("api.sock"))
+        Cli::for_socket(&self.dir.path().join(&self.controls[control].name).join("api.sock"))
     }
 
     /// Waits until the first control node reports every control node as a live voter.
@@ -126,55 +130,55 @@ impl Shore {
     }
 
     /// Returns the workers' entries in `node list` on a control node.
-    pub(crate) fn nodes(&self, control: usize) -> Result<Vec<Value>, String> {
+    pub(crate) fn worker_records(&self, control: usize) -> Result<Vec<Value>, String> {
         let nodes = self.cli(control).try_json(&["node", "list"])?;
-        let worker = |node: &&Value| node["name"].as_str().is_some_and(|name| name.starts_with("worker"));
-        Ok(nodes.as_array().ok_or("`node list` did not print an array")?.iter().filter(worker).cloned().collect())
+        let is_worker = |node: &&Value| node["name"].as_str().is_some_and(|name| name.starts_with("worker"));
+        Ok(nodes.as_array().ok_or("`node list` did not print an array")?.iter().filter(is_worker).cloned().collect())
     }
 
     /// Checks that a control node reports every worker in `state`.
-    pub(crate) fn in_state(&self, control: usize, state: &str) -> Result<(), String> {
-        let nodes = self.nodes(control)?;
-        let there = nodes.iter().filter(|node| node["state"] == state).count();
-        if there == self.workers.len() { Ok(()) } else { Err(format!("{nodes:?}")) }
+    pub(crate) fn check_state(&self, control: usize, state: &str) -> Result<(), String> {
+        let nodes = self.worker_records(control)?;
+        let matching = nodes.iter().filter(|node| node["state"] == state).count();
+        if matching == self.workers.len() { Ok(()) } else { Err(format!("{nodes:?}")) }
     }
 
     /// Waits until a control node reports every worker in `state`.
     pub(crate) fn wait_state(&self, control: usize, state: &str) {
-        wait_for(&format!("the workers to be {state}"), || self.in_state(control, state));
+        wait_for(&format!("the workers to be {state}"), || self.check_state(control, state));
     }
 
     /// Returns how many sessions the first worker has established.
-    pub(crate) fn sessions(&self) -> usize {
+    pub(crate) fn session_count(&self) -> usize {
         self.workers[0].log().matches("connected to a control node").count()
     }
 
     /// Waits until the first worker has established at least `expected` sessions.
-    pub(crate) fn wait_sessions(&self, wanted: usize) {
-        wait_for(&format!("session {wanted}"), || {
-            if self.sessions() >= wanted { Ok(()) } else { Err(self.workers[0].log()) }
+    pub(crate) fn wait_sessions(&self, expected: usize) {
+        wait_for(&format!("session {expected}"), || {
+            if self.session_count() >= expected { Ok(()) } else { Err(self.workers[0].log()) }
         });
     }
 
     /// Returns how many lost sessions the first worker has logged.
-    pub(crate) fn losses(&self) -> usize {
+    pub(crate) fn lost_session_count(&self) -> usize {
         self.workers[0].log().matches("the session was lost").count()
     }
 
     /// Starts the app `greeter` on every worker.
-    pub(crate) fn greet(&self) {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/greeter");
-        self.run(&folder, "greeter");
+    pub(crate) fn run_greeter(&self) {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/greeter");
+        self.run_app(&dir, "greeter");
     }
 
     /// Deploys an app from a directory and starts its flow on every worker.
-    pub(crate) fn run(&self, folder: &Path, app: &str) {
-        self.cli(0).text(&["app", "deploy", folder.to_str().unwrap()]);
+    pub(crate) fn run_app(&self, dir: &Path, app: &str) {
+        self.cli(0).text(&["app", "deploy", dir.to_str().unwrap()]);
         self.cli(0).text(&["flow", "start", app, "--name", app]);
     }
 
     /// Waits until each worker runs one task and none has restarted. Returns the tasks' names and start times.
-    pub(crate) fn tasks(&self, control: usize) -> Vec<(String, u64)> {
+    pub(crate) fn wait_tasks(&self, control: usize) -> Vec<(String, u64)> {
         wait_for("a running task on each worker", || {
             let tasks = self.cli(control).try_json(&["task", "list"])?;
             let list = tasks.as_array().ok_or("`task list` did not print an array")?;
@@ -195,7 +199,7 @@ impl Shore {
     pub(crate) fn local_port(&self) -> u16 {
         const ESTABLISHED: &str = "01";
         wait_for("the worker's connection", || {
-            let table = self.table("tcp")?;
+            let table = self.read_proc_net("tcp")?;
             let ports = table.lines().skip(1).filter_map(|line| {
                 let fields: Vec<&str> = line.split_whitespace().collect();
                 let (_, port) = fields.get(1)?.split_once(':')?;
@@ -208,19 +212,19 @@ impl Shore {
     }
 
     /// Returns the number of bytes that the workers' host has received.
-    pub(crate) fn received(&self) -> Result<u64, String> {
-        let table = self.table("dev")?;
+    pub(crate) fn received_bytes(&self) -> Result<u64, String> {
+        let table = self.read_proc_net("dev")?;
         let line = table.lines().find_map(|line| line.trim().strip_prefix("eth0:")).ok_or("no eth0")?;
         line.split_whitespace().next().and_then(|bytes| bytes.parse().ok()).ok_or_else(|| line.to_owned())
     }
 
-    fn table(&self, name: &str) -> Result<String, String> {
+    fn read_proc_net(&self, name: &str) -> Result<String, String> {
         let path = format!("/proc/{}/net/{name}", self.workers[0].pid());
         std::fs::read_to_string(path).map_err(|error| error.to_string())
     }
 }
 
 /// Returns nftables rules that drop all traffic from and to `address`.
-pub(crate) fn cut_off(address: Ipv4Addr) -> String {
+pub(crate) fn isolation_rules(address: Ipv4Addr) -> String {
     format!("ip saddr {address} drop\nip daddr {address} drop")
 }

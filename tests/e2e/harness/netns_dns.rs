@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use std::process::{Child, Command, Stdio};
 
 /// The environment variable that passes the address and the records to the child process.
-const TOLD: &str = "LONGSHORE_TEST_DNS";
+const DNS_CONFIG_VAR: &str = "LONGSHORE_TEST_DNS";
 
 /// The DNS server's process, which is killed when dropped.
 pub(crate) struct DnsProcess(Child);
@@ -18,7 +18,7 @@ impl DnsProcess {
             .args(["netns", "exec", namespace])
             .arg(std::env::current_exe().unwrap())
             .args(["harness::netns_dns::dns_server_process", "--exact"])
-            .env(TOLD, format!("{ip} {records}"))
+            .env(DNS_CONFIG_VAR, format!("{ip} {records}"))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .spawn()
@@ -36,8 +36,8 @@ impl Drop for DnsProcess {
 
 #[test]
 fn dns_server_process() {
-    let Ok(told) = std::env::var(TOLD) else { return };
-    let (ip, records) = told.split_once(' ').unwrap();
+    let Ok(config) = std::env::var(DNS_CONFIG_VAR) else { return };
+    let (ip, records) = config.split_once(' ').unwrap();
     let _dns = Dns::serve(ip.parse().unwrap(), records);
     loop {
         std::thread::park();

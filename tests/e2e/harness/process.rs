@@ -9,18 +9,20 @@ use std::time::{Duration, Instant};
 /// The path of the binary under test.
 pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_longshore");
 /// The timeout for every wait. It is generous because tests must not depend on the machine's speed.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Polls `probe` until it returns `Ok`.
 ///
 /// # Panics
-/// Panics with the probe's last error after [`PATIENCE`].
+/// Panics with the probe's last error after [`WAIT_TIMEOUT`].
 pub(crate) fn wait_for<T>(what: &str, mut probe: impl FnMut() -> Result<T, String>) -> T {
     let start = Instant::now();
     loop {
         match probe() {
             Ok(value) => return value,
-            Err(why) if start.elapsed() > PATIENCE => panic!("timed out after {PATIENCE:?} waiting for {what}: {why}"),
+            Err(error) if start.elapsed() > WAIT_TIMEOUT => {
+                panic!("timed out after {WAIT_TIMEOUT:?} waiting for {what}: {error}")
+            }
             Err(_) => std::thread::sleep(Duration::from_millis(50)),
         }
     }
@@ -35,9 +37,9 @@ pub(crate) struct Process {
     /// The network namespace to run in.
     namespace: Option<String>,
     /// Additional environment variables.
-    variables: Vec<(String, String)>,
+    env_vars: Vec<(String, String)>,
     /// The limit on open file descriptors.
-    open_files: Option<u32>,
+    max_open_files: Option<u32>,
 }
 
 impl Process {
@@ -50,55 +52,55 @@ impl Process {
             log,
             child: None,
             namespace: None,
-            variables: Vec::new(),
-            open_files: None,
+            env_vars: Vec::new(),
+            max_open_files: None,
         }
     }
 
-    pub(crate) fn inside(mut self, namespace: &str) -> Self {
+    pub(crate) fn in_namespace(mut self, namespace: &str) -> Self {
         self.namespace = Some(namespace.to_owned());
         self
     }
 
-    pub(crate) fn with(mut self, name: &str, value: &str) -> Self {
-        self.variables.push((name.to_owned(), value.to_owned()));
+    pub(crate) fn with_env(mut self, name: &str, value: &str) -> Self {
+        self.env_vars.push((name.to_owned(), value.to_owned()));
         self
     }
 
     /// Limits the number of open file descriptors, starting with the next start.
     pub(crate) fn limit_open_files(&mut self, limit: u32) {
-        self.open_files = Some(limit);
+        self.max_open_files = Some(limit);
     }
 
     /// Runs another subcommand with this node's configuration file.
     pub(crate) fn command(&self, arguments: &[&str]) -> Output {
         let mut command = Command::new(BINARY);
         command.args(arguments).arg("-c").arg(&self.config).stdin(Stdio::null());
-        self.environment(&mut command);
+        self.apply_env(&mut command);
         command.output().expect("failed to run longshore")
     }
 
     /// Sets the node's environment variables and removes the proxy settings of the machine that runs the tests.
-    fn environment(&self, command: &mut Command) {
+    fn apply_env(&self, command: &mut Command) {
         for name in ["HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy"] {
             command.env_remove(name);
         }
-        command.envs(self.variables.iter().map(|(name, value)| (name, value)));
+        command.envs(self.env_vars.iter().map(|(name, value)| (name, value)));
     }
 
     pub(crate) fn start(&mut self, arguments: &[&str]) {
         assert!(self.child.is_none(), "{} is already running", self.name);
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
-        let limit = self.open_files.map(|limit| format!("ulimit -n {limit} && exec \"$@\""));
+        let limit = self.max_open_files.map(|limit| format!("ulimit -n {limit} && exec \"$@\""));
         // Both wrappers exec the binary, so the child's pid is the node's pid.
-        let words = match (&self.namespace, &limit) {
+        let argv = match (&self.namespace, &limit) {
             (Some(namespace), _) => vec!["ip", "netns", "exec", namespace, BINARY],
             (None, Some(limit)) => vec!["sh", "-c", limit, "sh", BINARY],
             (None, None) => vec![BINARY],
         };
-        let mut command = Command::new(words[0]);
-        command.args(&words[1..]);
-        self.environment(&mut command);
+        let mut command = Command::new(argv[0]);
+        command.args(&argv[1..]);
+        self.apply_env(&mut command);
         let child = command
             .args(["run", "-c"])
             .arg(&self.config)
@@ -117,7 +119,7 @@ impl Process {
     }
 
     /// Sends SIGSTOP and waits until all threads have stopped.
-    pub(crate) fn halt(&self) {
+    pub(crate) fn suspend(&self) {
         self.signal(rustix::process::Signal::STOP);
         wait_for(&format!("{} to be suspended", self.name), || {
             let threads = std::fs::read_dir(format!("/proc/{}/task", self.pid())).map_err(|error| error.to_string())?;
@@ -150,11 +152,11 @@ impl Process {
     pub(crate) fn terminate(&mut self) -> ExitStatus {
         let pid = rustix::process::Pid::from_raw(i32::try_from(self.pid()).unwrap()).unwrap();
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
-        self.end()
+        self.wait_exit()
     }
 
     /// Waits for the process to exit without sending a signal.
-    pub(crate) fn end(&mut self) -> ExitStatus {
+    pub(crate) fn wait_exit(&mut self) -> ExitStatus {
         let child = self.child.as_mut().expect("the process is not running");
         let status = wait_for(&format!("{} to exit", self.name), || {
             child.try_wait().unwrap().ok_or_else(|| "still running".to_owned())
@@ -201,8 +203,8 @@ impl Drop for TaskReaper {
         for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
             let pid = entry.file_name().to_str().and_then(|name| name.parse().ok());
             let Some(pid) = pid.and_then(rustix::process::Pid::from_raw) else { continue };
-            let line = std::fs::read_to_string(entry.path().join("cmdline")).unwrap_or_default();
-            if line.strip_prefix("longshore\0guard\0").is_some_and(|folder| Path::new(folder).starts_with(&self.0)) {
+            let cmdline = std::fs::read_to_string(entry.path().join("cmdline")).unwrap_or_default();
+            if cmdline.strip_prefix("longshore\0guard\0").is_some_and(|dir| Path::new(dir).starts_with(&self.0)) {
                 let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
             }
         }
@@ -221,7 +223,7 @@ impl Cli {
     }
 
     /// Targets an API's Unix socket, which needs no token.
-    pub(crate) fn on(socket: &Path) -> Self {
+    pub(crate) fn for_socket(socket: &Path) -> Self {
         Self { api: format!("unix://{}", socket.display()) }
     }
 
@@ -261,7 +263,7 @@ impl Cli {
 
     /// Runs a command with `-o json` that must succeed.
     pub(crate) fn json(&self, arguments: &[&str]) -> Value {
-        self.try_json(arguments).unwrap_or_else(|why| panic!("longshore {arguments:?}: {why}"))
+        self.try_json(arguments).unwrap_or_else(|error| panic!("longshore {arguments:?}: {error}"))
     }
 }
 
@@ -271,29 +273,29 @@ pub(crate) fn stderr(output: &Output) -> String {
 }
 
 /// Returns the local TCP addresses on which process `pid` listens, as listed in /proc/net.
-pub(crate) fn listening(pid: u32) -> Vec<String> {
+pub(crate) fn listening_addresses(pid: u32) -> Vec<String> {
     let inodes: Vec<String> = std::fs::read_dir(format!("/proc/{pid}/fd"))
         .expect("failed to list the process's file descriptors")
         .flatten()
         .filter_map(|entry| std::fs::read_link(entry.path()).ok())
         .filter_map(|target| target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']').map(str::to_owned))
         .collect();
-    let mut found = Vec::new();
+    let mut addresses = Vec::new();
     const LISTEN: &str = "0A";
     for table in ["tcp", "tcp6"] {
         let text = std::fs::read_to_string(Path::new("/proc/net").join(table)).unwrap_or_default();
         for line in text.lines().skip(1) {
             let fields: Vec<&str> = line.split_whitespace().collect();
             if fields[3] == LISTEN && inodes.iter().any(|inode| inode == fields[9]) {
-                found.push(format!("{table} {}", fields[1]));
+                addresses.push(format!("{table} {}", fields[1]));
             }
         }
     }
-    found
+    addresses
 }
 
 /// Reads a memory field of /proc/PID/status, in KiB.
-pub(crate) fn memory(pid: u32, field: &str) -> u64 {
+pub(crate) fn memory_kib(pid: u32, field: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
     line.trim_matches(|letter: char| !letter.is_ascii_digit()).parse().unwrap()

@@ -1,10 +1,10 @@
 //! A low-level client that sends raw protocol messages to a real control node over TCP and WSS.
 
 use crate::harness::cluster::WSS_PORT;
-use crate::harness::process::PATIENCE;
-use crate::harness::single::{Single, TCP_PORT};
+use crate::harness::process::WAIT_TIMEOUT;
+use crate::harness::single::{SingleNode, TCP_PORT};
 use longshore_transport::{
-    AuthenticatedLink, ClientTls, ClientTlsOptions, DialOptions, HandshakeError, Identity, Keyring, Link, RefuseAll,
+    AuthenticatedLink, ClientTls, ClientTlsOptions, DialOptions, HandshakeError, Identity, Keyring, Link, RejectAll,
     Secret, Session, SessionOptions, client_handshake, dial,
 };
 use longshore_wire::client::ClientKv;
@@ -16,16 +16,16 @@ use std::sync::Arc;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 /// One transport without TLS and one with it.
-pub(crate) const CARRIERS: [Transport; 2] = [Transport::Tcp, Transport::Wss];
+pub(crate) const TRANSPORTS: [Transport; 2] = [Transport::Tcp, Transport::Wss];
 
 /// Runs a future to completion, and panics if it times out.
-pub(crate) fn run<T>(conversation: impl Future<Output = T>) -> T {
+pub(crate) fn run<T>(exchange: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async { tokio::time::timeout(PATIENCE, conversation).await.expect("the exchange timed out") })
+    runtime.block_on(async { tokio::time::timeout(WAIT_TIMEOUT, exchange).await.expect("the exchange timed out") })
 }
 
 /// Opens a connection without starting the handshake.
-pub(crate) async fn connect(single: &Single, transport: Transport) -> Link {
+pub(crate) async fn connect(single: &SingleNode, transport: Transport) -> Link {
     let port = if transport == Transport::Tcp { TCP_PORT } else { WSS_PORT };
     let address = SocketAddr::new(single.subnet.host(1), port);
     let host = address.ip().to_string();
@@ -52,7 +52,7 @@ pub(crate) fn hello() -> Hello {
 }
 
 /// Encodes a message with its length prefix, as on the wire.
-pub(crate) fn framed(message: &Message) -> Vec<u8> {
+pub(crate) fn encode_frame(message: &Message) -> Vec<u8> {
     let body = longshore_wire::encode(message);
     [&u32::try_from(body.len()).unwrap().to_be_bytes(), body.as_slice()].concat()
 }
@@ -64,47 +64,51 @@ pub(crate) async fn send(link: &mut Link, bytes: &[u8]) {
 }
 
 /// Reads until the peer closes the connection.
-pub(crate) async fn rest(link: &mut Link) -> Vec<u8> {
+pub(crate) async fn read_until_closed(link: &mut Link) -> Vec<u8> {
     let mut bytes = Vec::new();
     let _ = link.io.read_to_end(&mut bytes).await;
     bytes
 }
 
 /// Decodes all complete frames in `bytes`.
-pub(crate) fn messages(mut bytes: &[u8]) -> Vec<Message> {
-    let mut found = Vec::new();
+pub(crate) fn decode_frames(mut bytes: &[u8]) -> Vec<Message> {
+    let mut decoded = Vec::new();
     while let Some((length, after)) = bytes.split_first_chunk::<4>() {
         let Some((body, after)) = after.split_at_checked(u32::from_be_bytes(*length) as usize) else { break };
-        found.push(longshore_wire::decode(body).unwrap());
+        decoded.push(longshore_wire::decode(body).unwrap());
         bytes = after;
     }
-    found
+    decoded
 }
 
 /// Sends `bytes` on a new connection and returns all messages received until it closes. Asserts that none is a welcome.
-pub(crate) async fn told(single: &Single, transport: Transport, bytes: &[u8]) -> Vec<Message> {
+pub(crate) async fn send_unauthenticated(single: &SingleNode, transport: Transport, bytes: &[u8]) -> Vec<Message> {
     let mut link = connect(single, transport).await;
     send(&mut link, bytes).await;
-    let heard = messages(&rest(&mut link).await);
+    let responses = decode_frames(&read_until_closed(&mut link).await);
     assert!(
-        !heard.iter().any(|message| matches!(message, Message::Welcome(_))),
+        !responses.iter().any(|message| matches!(message, Message::Welcome(_))),
         "an unauthenticated peer was accepted"
     );
-    heard
+    responses
 }
 
 /// Returns the last message, which must be a rejection.
-pub(crate) fn reject(heard: &[Message]) -> &Reject {
-    match heard.last() {
+pub(crate) fn expect_reject(responses: &[Message]) -> &Reject {
+    match responses.last() {
         Some(Message::Reject(reject)) => reject,
         other => panic!("expected a rejection, got {other:?}"),
     }
 }
 
 /// Sends `hello` and returns the connection, the challenge, and the challenge's raw bytes.
-pub(crate) async fn challenged(single: &Single, transport: Transport, hello: Hello) -> (Link, Challenge, Vec<u8>) {
+pub(crate) async fn request_challenge(
+    single: &SingleNode,
+    transport: Transport,
+    hello: Hello,
+) -> (Link, Challenge, Vec<u8>) {
     let mut link = connect(single, transport).await;
-    send(&mut link, &framed(&Message::Hello(hello))).await;
+    send(&mut link, &encode_frame(&Message::Hello(hello))).await;
     let mut body = vec![0; link.io.read_u32().await.unwrap() as usize];
     link.io.read_exact(&mut body).await.unwrap();
     match longshore_wire::decode(&body).unwrap() {
@@ -114,26 +118,26 @@ pub(crate) async fn challenged(single: &Single, transport: Transport, hello: Hel
 }
 
 /// Runs the client handshake for a role and a credential, using one of the cluster's secret files.
-pub(crate) async fn proven(
-    single: &Single,
+pub(crate) async fn authenticate_as(
+    single: &SingleNode,
     link: Link,
-    (role, credential, of): (Role, &str, &str),
+    (role, credential, secret_file): (Role, &str, &str),
 ) -> Result<AuthenticatedLink, HandshakeError> {
-    let me = Identity::new(NodeId::from_u128(0x600d + role as u128), role, "test", "0");
-    let secret = Secret::from_bytes(single.secret(of).as_bytes()).unwrap();
-    client_handshake(link, &me, &Keyring::new(secret, credential.to_owned())).await
+    let identity = Identity::new(NodeId::from_u128(0x600d + role as u128), role, "test", "0");
+    let secret = Secret::from_bytes(single.secret(secret_file).as_bytes()).unwrap();
+    client_handshake(link, &identity, &Keyring::new(secret, credential.to_owned())).await
 }
 
 /// Starts a worker or client session that rejects all incoming requests.
-pub(crate) fn session(proven: AuthenticatedLink) -> Session {
-    Session::start(proven, SessionOptions::default(), Arc::new(RefuseAll))
+pub(crate) fn session(link: AuthenticatedLink) -> Session {
+    Session::start(link, SessionOptions::default(), Arc::new(RejectAll))
 }
 
 /// Runs a key-value operation over a session with the client role.
-pub(crate) fn kv_as_client(single: &Single, operation: &ClientKv) -> Result<Vec<u8>, Failure> {
+pub(crate) fn kv_as_client(single: &SingleNode, operation: &ClientKv) -> Result<Vec<u8>, Failure> {
     run(async {
         let link = connect(single, Transport::Tcp).await;
-        let proven = proven(single, link, (Role::Client, "client", "client.secret")).await.unwrap();
-        session(proven).request(class::KV, encode(operation), PATIENCE).await.map(|reply| reply.to_vec())
+        let authenticated = authenticate_as(single, link, (Role::Client, "client", "client.secret")).await.unwrap();
+        session(authenticated).request(class::KV, encode(operation), WAIT_TIMEOUT).await.map(|reply| reply.to_vec())
     })
 }

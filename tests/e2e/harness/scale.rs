@@ -4,47 +4,47 @@ use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 /// The factor by which time limits are relaxed unless `LONGSHORE_FULL=1`.
-const SLACK: u32 = 8;
+const TIME_LIMIT_FACTOR: u32 = 8;
 /// The minimum timeout in the ordinary suite, where tests share the CPU. Only full runs enforce the time limits.
-const MIN_WAIT: Duration = Duration::from_secs(90);
+const MIN_TIMEOUT: Duration = Duration::from_secs(90);
 
-fn switch() -> String {
+fn full_mode_setting() -> String {
     std::env::var("LONGSHORE_FULL").unwrap_or_default()
 }
 
 /// Returns whether tests should use their full counts.
-pub(crate) fn full() -> bool {
-    ["1", "slow"].contains(&switch().as_str())
+pub(crate) fn is_full_run() -> bool {
+    ["1", "slow"].contains(&full_mode_setting().as_str())
 }
 
 /// Selects a count: `reduced` in the ordinary suite, `full_size` in a full run.
-pub(crate) fn scaled<T>(small: T, all: T) -> T {
-    if full() { all } else { small }
+pub(crate) fn scaled<T>(reduced: T, full_size: T) -> T {
+    if is_full_run() { full_size } else { reduced }
 }
 
 /// Polls `probe` until it returns `Ok`, and prints the elapsed time.
 ///
 /// # Panics
 /// Panics with the probe's last error after the [`limit`] for `target`.
-pub(crate) fn within<T>(mark: Duration, what: impl Display, mut probe: impl FnMut() -> Result<T, String>) -> T {
+pub(crate) fn within<T>(target: Duration, what: impl Display, mut probe: impl FnMut() -> Result<T, String>) -> T {
     let start = Instant::now();
-    let limit = limit(mark).max(scaled(MIN_WAIT, Duration::ZERO));
+    let limit = time_limit(target).max(scaled(MIN_TIMEOUT, Duration::ZERO));
     loop {
-        let complaint = match probe() {
+        let last_error = match probe() {
             Ok(value) => {
                 println!("{what}: {:.2} s", start.elapsed().as_secs_f64());
                 return value;
             }
-            Err(complaint) => complaint,
+            Err(last_error) => last_error,
         };
-        assert!(start.elapsed() <= limit, "{what}: timed out after {limit:?}: {complaint}");
+        assert!(start.elapsed() <= limit, "{what}: timed out after {limit:?}: {last_error}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 /// Returns the time limit that this run enforces for a target time.
-pub(crate) fn limit(mark: Duration) -> Duration {
-    if switch() == "1" { mark } else { mark * SLACK }
+pub(crate) fn time_limit(target: Duration) -> Duration {
+    if full_mode_setting() == "1" { target } else { target * TIME_LIMIT_FACTOR }
 }
 
 pub(crate) const fn seconds(count: u64) -> Duration {

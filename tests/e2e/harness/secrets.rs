@@ -25,10 +25,10 @@ pub(crate) fn put(cli: &Cli, arguments: &[&str], value: &str) -> Value {
 }
 
 /// Waits until the task of `instance` on `worker` satisfies `predicate`, and returns it.
-pub(crate) fn wait_task(cli: &Cli, instance: &str, worker: &str, test: impl Fn(&Value) -> bool) -> Value {
+pub(crate) fn wait_task(cli: &Cli, instance: &str, worker: &str, predicate: impl Fn(&Value) -> bool) -> Value {
     wait_for(&format!("the task of {instance} on {worker}"), || {
         let tasks = cli.try_json(&["task", "list", "--instance", instance])?;
-        let found = tasks.as_array().unwrap().iter().find(|task| task["node_name"] == worker && test(task));
+        let found = tasks.as_array().unwrap().iter().find(|task| task["node_name"] == worker && predicate(task));
         found.cloned().ok_or_else(|| tasks.to_string())
     })
 }
@@ -40,10 +40,12 @@ pub(crate) fn contains(bytes: &[u8], part: &[u8]) -> bool {
 /// Returns the files at or under `path` that contain `part`.
 pub(crate) fn files_with(path: &Path, part: &[u8]) -> Vec<PathBuf> {
     match path.symlink_metadata() {
-        Ok(found) if found.is_dir() => {
+        Ok(metadata) if metadata.is_dir() => {
             fs::read_dir(path).into_iter().flatten().flatten().flat_map(|each| files_with(&each.path(), part)).collect()
         }
-        Ok(found) if found.is_file() && contains(&fs::read(path).unwrap_or_default(), part) => vec![path.to_owned()],
+        Ok(metadata) if metadata.is_file() && contains(&fs::read(path).unwrap_or_default(), part) => {
+            vec![path.to_owned()]
+        }
         _ => Vec::new(),
     }
 }

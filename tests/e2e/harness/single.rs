@@ -8,20 +8,20 @@ use std::process::Command;
 use tempfile::TempDir;
 
 /// One control node that listens on plain TCP and on WSS.
-pub(crate) struct Single {
+pub(crate) struct SingleNode {
     // Declared before `dir` so that it is dropped first: it prints its log from `dir` if the test fails.
     pub(crate) control: Process,
-    _tasks: TaskReaper,
+    _task_reaper: TaskReaper,
     pub(crate) dir: TempDir,
     pub(crate) subnet: Subnet,
-    data: PathBuf,
+    data_dir: PathBuf,
     /// Text appended to the node's configuration.
-    extra: String,
+    extra_config: String,
 }
 
 /// The identity that a peer claims, and its secret file.
 #[derive(Clone, Copy)]
-pub(crate) struct Claim<'a> {
+pub(crate) struct PeerIdentity<'a> {
     pub(crate) role: &'a str,
     pub(crate) credential: &'a str,
     pub(crate) secret: &'a Path,
@@ -31,28 +31,28 @@ pub(crate) struct Claim<'a> {
 /// The port of the control node's plain TCP listener.
 pub(crate) const TCP_PORT: u16 = 8140;
 
-impl Single {
+impl SingleNode {
     /// Starts the control node and waits for its API.
     pub(crate) fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let data = dir.path().join("data");
-        Self::start_in(dir, &data, |_, _| String::new())
+        let data_dir = dir.path().join("data");
+        Self::start_in(dir, &data_dir, |_, _| String::new())
     }
 
     /// Like [`Self::start`], with additional configuration built from the test's directory and the node's address.
-    pub(crate) fn start_with(extra: impl FnOnce(&Path, IpAddr) -> String) -> Self {
+    pub(crate) fn start_with(extra_config: impl FnOnce(&Path, IpAddr) -> String) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let data = dir.path().join("data");
-        Self::start_in(dir, &data, extra)
+        let data_dir = dir.path().join("data");
+        Self::start_in(dir, &data_dir, extra_config)
     }
 
     /// Like [`Self::start`], with a custom data directory.
-    pub(crate) fn start_on(data: &Path) -> Self {
-        Self::start_in(tempfile::tempdir().unwrap(), data, |_, _| String::new())
+    pub(crate) fn start_on(data_dir: &Path) -> Self {
+        Self::start_in(tempfile::tempdir().unwrap(), data_dir, |_, _| String::new())
     }
 
-    fn start_in(dir: TempDir, data: &Path, extra: impl FnOnce(&Path, IpAddr) -> String) -> Self {
-        let subnet = Subnet::take();
+    fn start_in(dir: TempDir, data_dir: &Path, extra_config: impl FnOnce(&Path, IpAddr) -> String) -> Self {
+        let subnet = Subnet::allocate();
         let init = Command::new(BINARY)
             .args(["init", "--cluster", "test", "--iterations", "4096"])
             .arg(dir.path().join("made"))
@@ -60,9 +60,9 @@ impl Single {
             .unwrap();
         assert!(init.status.success());
         let control = Process::new("control-1", dir.path().join("control-1.toml"));
-        let extra = extra(dir.path(), subnet.host(1));
-        let _tasks = TaskReaper(dir.path().to_owned());
-        let mut single = Self { control, _tasks, dir, subnet, data: data.to_owned(), extra };
+        let extra_config = extra_config(dir.path(), subnet.host(1));
+        let _task_reaper = TaskReaper(dir.path().to_owned());
+        let mut single = Self { control, _task_reaper, dir, subnet, data_dir: data_dir.to_owned(), extra_config };
         single.configure();
         single.control.start(&["--bootstrap"]);
         single.wait_api();
@@ -70,9 +70,9 @@ impl Single {
     }
 
     /// Kills the control node and restarts it on another data directory.
-    pub(crate) fn restart_on(&mut self, data: &Path) {
+    pub(crate) fn restart_on(&mut self, data_dir: &Path) {
         self.control.kill();
-        data.clone_into(&mut self.data);
+        data_dir.clone_into(&mut self.data_dir);
         self.configure();
         self.control.start(&[]);
         self.wait_api();
@@ -103,8 +103,8 @@ uri = "longshore://{ip}:{WSS_PORT};transport=wss"
 listen = "{ip}:8138"
 {extra}
 "#,
-            extra = self.extra,
-            data = self.data.display(),
+            extra = self.extra_config,
+            data = self.data_dir.display(),
             made = self.dir.path().join("made").display(),
         );
         std::fs::write(self.dir.path().join("control-1.toml"), config).unwrap();
@@ -112,12 +112,12 @@ listen = "{ip}:8138"
 
     /// Returns a CLI that targets the node's API.
     pub(crate) fn cli(&self) -> Cli {
-        Cli::on(&self.socket())
+        Cli::for_socket(&self.socket())
     }
 
     /// Returns the node's API socket.
     pub(crate) fn socket(&self) -> PathBuf {
-        self.data.join("api.sock")
+        self.data_dir.join("api.sock")
     }
 
     /// Reads one of the secret files that `init` generated.
@@ -126,8 +126,8 @@ listen = "{ip}:8138"
     }
 
     /// Prepares a peer that dials `uri`.
-    pub(crate) fn peer(&self, name: &str, claim: Claim<'_>, uri: &str) -> Process {
-        let Claim { role, credential, secret, cluster } = claim;
+    pub(crate) fn peer(&self, name: &str, identity: PeerIdentity<'_>, uri: &str) -> Process {
+        let PeerIdentity { role, credential, secret, cluster } = identity;
         let listen = match role {
             "control" => format!("[[listen]]\nuri = \"longshore://{}:8143;transport=wss\"\n", self.subnet.host(9)),
             _ => String::new(),
@@ -156,12 +156,12 @@ listen = "{api}:8138"
     }
 
     /// Returns the URI of the node's WSS listener.
-    pub(crate) fn wss(&self) -> String {
+    pub(crate) fn wss_uri(&self) -> String {
         format!("longshore://{}:{WSS_PORT};transport=wss", self.subnet.host(1))
     }
 
     /// Returns whether a node named `name` is registered.
-    pub(crate) fn known(&self, name: &str) -> bool {
+    pub(crate) fn is_registered(&self, name: &str) -> bool {
         let nodes = self.cli().json(&["node", "list"]);
         nodes.as_array().expect("`node list` did not print an array").iter().any(|node| node["name"] == name)
     }

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The size of a disk that replaces an existing directory.
-const SIZE: &str = "256m";
+const REPLACEMENT_DISK_SIZE: &str = "256m";
 /// The name of the file that fills the disk.
-const BALLAST: &str = "ballast";
+const BALLAST_FILE: &str = "ballast";
 
 /// A mounted tmpfs. Its files are lost on drop unless [`Self::move_out`] is called.
 pub(crate) struct SmallDisk {
-    folder: PathBuf,
+    dir: PathBuf,
     mounted: bool,
 }
 
@@ -21,57 +21,57 @@ impl SmallDisk {
     ///
     /// # Errors
     /// Returns the reason if this machine does not allow the test to mount a file system.
-    pub(crate) fn at(folder: &Path, size: &str) -> Result<Self, String> {
+    pub(crate) fn mount(dir: &Path, size: &str) -> Result<Self, String> {
         if !rustix::process::geteuid().is_root() {
             return Err("mounting a file system needs root".to_owned());
         }
-        std::fs::create_dir_all(folder).map_err(|error| error.to_string())?;
-        carry_out(Command::new("mount").args(["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"]).arg(folder))?;
-        Ok(Self { folder: folder.to_owned(), mounted: true })
+        std::fs::create_dir_all(dir).map_err(|error| error.to_string())?;
+        try_run(Command::new("mount").args(["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"]).arg(dir))?;
+        Ok(Self { dir: dir.to_owned(), mounted: true })
     }
 
     /// Replaces a directory with a small disk that holds the same files.
-    pub(crate) fn under(folder: &Path) -> Self {
-        let aside = folder.with_extension("aside");
-        std::fs::rename(folder, &aside).unwrap();
-        let disk = Self::at(folder, SIZE).unwrap();
-        copy(&aside, folder);
-        std::fs::remove_dir_all(aside).unwrap();
+    pub(crate) fn replace_dir(dir: &Path) -> Self {
+        let temp_dir = dir.with_extension("aside");
+        std::fs::rename(dir, &temp_dir).unwrap();
+        let disk = Self::mount(dir, REPLACEMENT_DISK_SIZE).unwrap();
+        copy(&temp_dir, dir);
+        std::fs::remove_dir_all(temp_dir).unwrap();
         disk
     }
 
     /// Fills the disk until only `free_bytes` remain.
-    pub(crate) fn fill_but(&self, left: u64) {
-        let space = rustix::fs::statvfs(&self.folder).unwrap();
-        let mut room = (space.f_bavail * space.f_frsize).saturating_sub(left);
-        let mut ballast = File::options().append(true).create(true).open(self.folder.join(BALLAST)).unwrap();
-        while room > 0 {
-            let piece = room.min(1 << 16);
+    pub(crate) fn fill_leaving(&self, free_bytes: u64) {
+        let space = rustix::fs::statvfs(&self.dir).unwrap();
+        let mut remaining = (space.f_bavail * space.f_frsize).saturating_sub(free_bytes);
+        let mut ballast = File::options().append(true).create(true).open(self.dir.join(BALLAST_FILE)).unwrap();
+        while remaining > 0 {
+            let chunk_len = remaining.min(1 << 16);
             // Other processes write too, so the disk may fill up sooner.
-            if ballast.write_all(&vec![0; usize::try_from(piece).unwrap()]).is_err() {
+            if ballast.write_all(&vec![0; usize::try_from(chunk_len).unwrap()]).is_err() {
                 return;
             }
-            room -= piece;
+            remaining -= chunk_len;
         }
     }
 
-    /// Frees the space that [`Self::fill_but`] used.
-    pub(crate) fn empty(&self) {
-        std::fs::remove_file(self.folder.join(BALLAST)).unwrap();
+    /// Frees the space that [`Self::fill_leaving`] used.
+    pub(crate) fn remove_ballast(&self) {
+        std::fs::remove_file(self.dir.join(BALLAST_FILE)).unwrap();
     }
 
     /// Unmounts the disk and leaves its files in a regular directory at the same path.
     pub(crate) fn move_out(mut self) {
-        let aside = self.folder.with_extension("aside");
-        copy(&self.folder, &aside);
+        let temp_dir = self.dir.with_extension("aside");
+        copy(&self.dir, &temp_dir);
         self.unmount();
-        std::fs::remove_dir(&self.folder).unwrap();
-        std::fs::rename(aside, &self.folder).unwrap();
+        std::fs::remove_dir(&self.dir).unwrap();
+        std::fs::rename(temp_dir, &self.dir).unwrap();
     }
 
     fn unmount(&mut self) {
         if std::mem::take(&mut self.mounted) {
-            run(Command::new("umount").arg("--lazy").arg(&self.folder));
+            run(Command::new("umount").arg("--lazy").arg(&self.dir));
         }
     }
 }
@@ -90,11 +90,11 @@ fn copy(from: &Path, to: &Path) {
 }
 
 fn run(command: &mut Command) {
-    carry_out(command).unwrap_or_else(|why| panic!("{command:?}: {why}"));
+    try_run(command).unwrap_or_else(|error| panic!("{command:?}: {error}"));
 }
 
-fn carry_out(command: &mut Command) -> Result<(), String> {
+fn try_run(command: &mut Command) -> Result<(), String> {
     let output = command.output().map_err(|error| format!("{command:?}: {error}"))?;
-    let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    if output.status.success() { Ok(()) } else { Err(said) }
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    if output.status.success() { Ok(()) } else { Err(stderr) }
 }

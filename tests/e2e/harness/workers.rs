@@ -1,33 +1,33 @@
 //! Workers for a single-node cluster.
 
 use crate::harness::process::{Process, wait_for};
-use crate::harness::single::{Claim, Single};
+use crate::harness::single::{PeerIdentity, SingleNode};
 
 /// Timer settings for both sides: frequent pings, and a session timeout that is long enough for a slow machine.
-pub(crate) const TIMERS: &str = "[timers]\nping_every = \"500ms\"\nsession_lost_after = \"30s\"\n";
+pub(crate) const TIMERS_CONFIG: &str = "[timers]\nping_every = \"500ms\"\nsession_lost_after = \"30s\"\n";
 
 /// Starts a control node that listens on all four TCP-based transports.
-pub(crate) fn control() -> Single {
-    Single::start_with(|_, ip| {
+pub(crate) fn control() -> SingleNode {
+    SingleNode::start_with(|_, ip| {
         format!(
-            "[[listen]]\nuri = \"longshore://{ip}:8139;transport=tls\"\n[[listen]]\nuri = \"longshore://{ip}:8180;transport=ws\"\n{TIMERS}"
+            "[[listen]]\nuri = \"longshore://{ip}:8139;transport=tls\"\n[[listen]]\nuri = \"longshore://{ip}:8180;transport=ws\"\n{TIMERS_CONFIG}"
         )
     })
 }
 
 /// Configures a worker that dials `uri`, with `extra_config` appended to its configuration.
-pub(crate) fn worker(single: &Single, name: &str, uri: &str, extra: &str) -> Process {
+pub(crate) fn worker(single: &SingleNode, name: &str, uri: &str, extra_config: &str) -> Process {
     let secret = single.dir.path().join("made/worker.secret");
-    let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
-    let process = single.peer(name, claim, uri);
+    let identity = PeerIdentity { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let process = single.peer(name, identity, uri);
     let file = single.dir.path().join(format!("{name}.toml"));
     let config = std::fs::read_to_string(&file).unwrap();
-    std::fs::write(&file, format!("{config}{TIMERS}{extra}")).unwrap();
+    std::fs::write(&file, format!("{config}{TIMERS_CONFIG}{extra_config}")).unwrap();
     process
 }
 
 /// Waits until a worker responds to an echo request.
-pub(crate) fn works(single: &Single, name: &str) {
+pub(crate) fn wait_responsive(single: &SingleNode, name: &str) {
     wait_for(&format!("{name} to respond"), || {
         let reply = single.cli().try_json(&["request", name, "echo", r#"{"hello": 1}"#])?;
         if reply["reply"]["hello"] == 1 { Ok(()) } else { Err(reply.to_string()) }
@@ -35,7 +35,7 @@ pub(crate) fn works(single: &Single, name: &str) {
 }
 
 /// Returns how many times a worker has connected to a control node.
-pub(crate) fn arrivals(worker: &Process) -> usize {
+pub(crate) fn connection_count(worker: &Process) -> usize {
     worker.log().matches("connected to a control node").count()
 }
 
@@ -47,12 +47,12 @@ pub(crate) fn doctor(process: &Process) -> (bool, String) {
 }
 
 /// Starts one control node and two workers, `w1` and `w2`. Only `w1` gets the environment variable `env_var`.
-pub(crate) fn scene(variable: (&str, &str)) -> (Single, [Process; 2]) {
-    let single = Single::start();
+pub(crate) fn start_with_two_workers(env_var: (&str, &str)) -> (SingleNode, [Process; 2]) {
+    let single = SingleNode::start();
     let secret = single.dir.path().join("made/worker.secret");
-    let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
-    let peer = |name| single.peer(name, claim, &single.wss());
-    let mut workers = [peer("w1").with(variable.0, variable.1), peer("w2")];
+    let identity = PeerIdentity { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let peer = |name| single.peer(name, identity, &single.wss_uri());
+    let mut workers = [peer("w1").with_env(env_var.0, env_var.1), peer("w2")];
     for worker in &mut workers {
         worker.start(&[]);
     }

@@ -1,11 +1,11 @@
 //! The key-value store from the command line: watches, transactions, leases, limits, and a failover.
 
-use crate::harness::cluster::{Cluster, Reach};
-use crate::harness::process::{Cli, PATIENCE, stderr, wait_for};
+use crate::harness::cluster::{Cluster, Reachability};
+use crate::harness::process::{Cli, WAIT_TIMEOUT, stderr, wait_for};
 use crate::harness::raw_client::kv_as_client;
-use crate::harness::single::Single;
+use crate::harness::single::SingleNode;
 use longshore_wire::client::ClientKv;
-use longshore_wire::kv::{Condition, Consistency, KvAnswer, KvReply, KvRequest, MAX_KEY, WriteId};
+use longshore_wire::kv::{Condition, Consistency, KvReply, KvRequest, KvResponse, MAX_KEY_BYTES, WriteId};
 use longshore_wire::{Code, Failure, RequestId, decode};
 use serde_json::Value;
 use std::io::{BufRead as _, BufReader};
@@ -13,7 +13,7 @@ use std::process::Child;
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::{Duration, Instant};
 
-fn code(cli: &Cli, arguments: &[&str]) -> i32 {
+fn exit_code(cli: &Cli, arguments: &[&str]) -> i32 {
     let output = cli.run(arguments);
     output.status.code().unwrap_or_else(|| panic!("{arguments:?} was killed: {}", stderr(&output)))
 }
@@ -25,12 +25,12 @@ fn leader(cluster: &Cluster) -> usize {
 }
 
 /// A running `kv watch` command whose output can be read line by line.
-struct Watching {
+struct WatchProcess {
     child: Child,
     lines: Receiver<String>,
 }
 
-impl Watching {
+impl WatchProcess {
     /// Starts the command and waits until it reports that the watch is established.
     fn start(cli: &Cli, arguments: &[&str]) -> Self {
         let mut child = cli.spawn(&[&["kv", "watch"], arguments].concat());
@@ -43,12 +43,12 @@ impl Watching {
         Self { child, lines }
     }
 
-    fn line(&self) -> String {
-        self.lines.recv_timeout(PATIENCE).expect("`kv watch` should print another line")
+    fn next_line(&self) -> String {
+        self.lines.recv_timeout(WAIT_TIMEOUT).expect("`kv watch` should print another line")
     }
 }
 
-impl Drop for Watching {
+impl Drop for WatchProcess {
     fn drop(&mut self) {
         drop(self.child.kill());
         drop(self.child.wait());
@@ -57,14 +57,14 @@ impl Drop for Watching {
 
 #[test]
 fn watches_transactions_leases_and_limits() {
-    let single = Single::start();
+    let single = SingleNode::start();
     let cli = single.cli();
-    let watching = Watching::start(&cli, &["w/"]);
-    assert_eq!(code(&cli, &["kv", "put", "w/a", "one"]), 0);
-    assert_eq!(code(&cli, &["kv", "put", "other", "x"]), 0);
-    assert_eq!(code(&cli, &["kv", "delete", "w/a", "--revision", "1"]), 0);
-    assert_eq!((watching.line(), watching.line()), ("1 put w/a one".to_owned(), "3 delete w/a".to_owned()));
-    assert_eq!(code(&cli, &["kv", "delete", "other", "--revision", "1"]), 4);
+    let watch = WatchProcess::start(&cli, &["w/"]);
+    assert_eq!(exit_code(&cli, &["kv", "put", "w/a", "one"]), 0);
+    assert_eq!(exit_code(&cli, &["kv", "put", "other", "x"]), 0);
+    assert_eq!(exit_code(&cli, &["kv", "delete", "w/a", "--revision", "1"]), 0);
+    assert_eq!((watch.next_line(), watch.next_line()), ("1 put w/a one".to_owned(), "3 delete w/a".to_owned()));
+    assert_eq!(exit_code(&cli, &["kv", "delete", "other", "--revision", "1"]), 4);
     let past = cli.text(&["kv", "watch", "--from", "2", "--count", "2", "-o", "json"]);
     let past: Vec<Value> = past.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!(
@@ -72,30 +72,30 @@ fn watches_transactions_leases_and_limits() {
         (&"put".into(), &"x".into(), &"delete".into())
     );
 
-    assert_eq!(code(&cli, &["kv", "cas", "other", "y", "--expect", "no"]), 4);
-    assert_eq!(code(&cli, &["kv", "cas", "other", "y", "--expect", "x"]), 0);
+    assert_eq!(exit_code(&cli, &["kv", "cas", "other", "y", "--expect", "no"]), 4);
+    assert_eq!(exit_code(&cli, &["kv", "cas", "other", "y", "--expect", "x"]), 0);
     let file = single.dir.path().join("txn.json");
-    let wish =
+    let txn_json =
         r#"{"if": [{"key": "other", "value": "y"}], "then": [{"delete": "other"}, {"put": "w/b", "value": "two"}]}"#;
-    std::fs::write(&file, wish).unwrap();
+    std::fs::write(&file, txn_json).unwrap();
     let txn = ["kv", "txn", file.to_str().unwrap()];
     assert_eq!(cli.json(&txn)["results"][0]["existed"], true);
-    assert_eq!(watching.line(), "6 put w/b two");
-    assert_eq!(code(&cli, &txn), 4);
+    assert_eq!(watch.next_line(), "6 put w/b two");
+    assert_eq!(exit_code(&cli, &txn), 4);
 
     let lease = cli.text(&["kv", "lease", "grant", "1s"]);
-    assert_eq!(code(&cli, &["kv", "put", "w/c", "held", "--lease", lease.trim()]), 0);
-    assert_eq!(watching.line(), "7 put w/c held");
-    assert_eq!(watching.line(), "8 delete w/c", "the lease was not kept alive");
-    assert_eq!(code(&cli, &["kv", "lease", "keep", lease.trim()]), 3);
+    assert_eq!(exit_code(&cli, &["kv", "put", "w/c", "held", "--lease", lease.trim()]), 0);
+    assert_eq!(watch.next_line(), "7 put w/c held");
+    assert_eq!(watch.next_line(), "8 delete w/c", "the lease was not kept alive");
+    assert_eq!(exit_code(&cli, &["kv", "lease", "keep", lease.trim()]), 3);
     assert_eq!(cli.json(&["kv", "lease", "list"]), serde_json::json!([]));
 
     assert_eq!(cli.json(&["cluster", "quota", "3MiB"])["quota"], 3 << 20);
     assert_eq!(cli.json(&["cluster", "write-limit", "1"])["write_limit"], 1);
-    let refused = (0..9).map(|_| cli.run(&["kv", "put", "k", "v"])).find(|output| !output.status.success());
+    let rejected = (0..9).map(|_| cli.run(&["kv", "put", "k", "v"])).find(|output| !output.status.success());
     assert!(
-        stderr(&refused.expect("one of nine quick writes should be rate limited"))
-            .contains("limited writes to 1 a second")
+        stderr(&rejected.expect("one of nine quick writes should be rate limited"))
+            .contains("limited writes to 1 per second")
     );
     assert_eq!(cli.json(&["cluster", "write-limit", "off"])["write_limit"], Value::Null);
     assert!(cli.text(&["cluster", "quota", "default"]).contains("1.0 GiB"));
@@ -105,13 +105,13 @@ fn watches_transactions_leases_and_limits() {
 #[test]
 fn failover_neither_duplicates_nor_loses_writes() {
     const WRITES: usize = 40;
-    let mut cluster = Cluster::prepare(0, Reach::All);
+    let mut cluster = Cluster::prepare(0, Reachability::All);
     cluster.start_controls();
     let leader = leader(&cluster);
     let writer = cluster.cli((leader + 1) % 3);
     let observer = cluster.cli((leader + 2) % 3);
     let lease = writer.text(&["kv", "lease", "grant", "1h"]);
-    let watching = Watching::start(&observer, &["f/"]);
+    let watch = WatchProcess::start(&observer, &["f/"]);
     for number in 0..WRITES {
         if number == WRITES / 2 {
             cluster.controls[leader].kill();
@@ -129,7 +129,7 @@ fn failover_neither_duplicates_nor_loses_writes() {
     let mut last = 0;
     for number in 0..WRITES {
         for key in [number.to_string(), "n".to_owned()] {
-            let line = watching.line();
+            let line = watch.next_line();
             let (revision, change) = line.split_once(' ').unwrap();
             assert_eq!(change, format!("put f/{key} {number}"));
             let revision: u64 = revision.parse().unwrap();
@@ -138,12 +138,12 @@ fn failover_neither_duplicates_nor_loses_writes() {
         }
     }
     // The new leader has taken over the lease, so revoking it deletes its keys.
-    assert_eq!(code(&writer, &["kv", "lease", "revoke", lease.trim()]), 0);
-    wait_for("the key to be deleted", || match code(&observer, &["kv", "get", "f/n"]) {
+    assert_eq!(exit_code(&writer, &["kv", "lease", "revoke", lease.trim()]), 0);
+    wait_for("the key to be deleted", || match exit_code(&observer, &["kv", "get", "f/n"]) {
         3 => Ok(()),
         other => Err(other.to_string()),
     });
-    assert_eq!(watching.line(), format!("{} delete f/n", last + 1));
+    assert_eq!(watch.next_line(), format!("{} delete f/n", last + 1));
 }
 
 /// The leader that granted two leases is killed. The renewed lease survives; the other one expires under the new
@@ -151,77 +151,77 @@ fn failover_neither_duplicates_nor_loses_writes() {
 #[test]
 fn leases_survive_a_failover() {
     const TTL: Duration = Duration::from_secs(4);
-    let mut cluster = Cluster::prepare(0, Reach::All);
+    let mut cluster = Cluster::prepare(0, Reachability::All);
     cluster.start_controls();
     let leader = leader(&cluster);
     let writer = cluster.cli((leader + 1) % 3);
     let observer = cluster.cli((leader + 2) % 3);
-    let watching = Watching::start(&observer, &["l/"]);
-    let [kept, left] = ["kept", "left"].map(|key| {
+    let watch = WatchProcess::start(&observer, &["l/"]);
+    let [renewed_lease, abandoned_lease] = ["kept", "left"].map(|key| {
         let lease = writer.text(&["kv", "lease", "grant", "4s"]);
-        assert_eq!(code(&writer, &["kv", "put", &format!("l/{key}"), "held", "--lease", lease.trim()]), 0);
+        assert_eq!(exit_code(&writer, &["kv", "put", &format!("l/{key}"), "held", "--lease", lease.trim()]), 0);
         lease.trim().to_owned()
     });
-    let granted = Instant::now();
+    let granted_at = Instant::now();
     cluster.controls[leader].kill();
     wait_for("the abandoned lease to expire", || {
         // While there is no leader, renewal fails and no lease expires.
-        let _ = writer.run(&["kv", "lease", "keep", &kept]);
-        match code(&observer, &["kv", "get", "l/left", "--local"]) {
+        let _ = writer.run(&["kv", "lease", "keep", &renewed_lease]);
+        match exit_code(&observer, &["kv", "get", "l/left", "--local"]) {
             3 => Ok(()),
             other => Err(other.to_string()),
         }
     });
-    assert!(granted.elapsed() >= TTL, "the lease expired after only {:?}", granted.elapsed());
-    assert_eq!(code(&writer, &["kv", "lease", "keep", &left]), 3);
-    assert_eq!(code(&writer, &["kv", "lease", "keep", &kept]), 0);
-    assert_eq!(code(&writer, &["kv", "get", "l/kept"]), 0);
-    let seen = [(); 3].map(|()| watching.line().split_once(' ').unwrap().1.to_owned());
-    assert_eq!(seen, ["put l/kept held", "put l/left held", "delete l/left"]);
+    assert!(granted_at.elapsed() >= TTL, "the lease expired after only {:?}", granted_at.elapsed());
+    assert_eq!(exit_code(&writer, &["kv", "lease", "keep", &abandoned_lease]), 3);
+    assert_eq!(exit_code(&writer, &["kv", "lease", "keep", &renewed_lease]), 0);
+    assert_eq!(exit_code(&writer, &["kv", "get", "l/kept"]), 0);
+    let events = [(); 3].map(|()| watch.next_line().split_once(' ').unwrap().1.to_owned());
+    assert_eq!(events, ["put l/kept held", "put l/left held", "delete l/left"]);
 }
 
 /// No lease can be renewed while the cluster is suspended, so each lease gets its full TTL again afterwards.
 #[test]
 fn lease_survives_a_suspension_longer_than_its_ttl() {
-    let single = Single::start();
+    let single = SingleNode::start();
     let lease = single.cli().text(&["kv", "lease", "grant", "4s"]);
     // Let the leader start timing the lease. The last sleep lets it check for expired leases after it resumes.
     std::thread::sleep(Duration::from_secs(1));
-    single.control.halt();
+    single.control.suspend();
     std::thread::sleep(Duration::from_secs(5));
     single.control.signal(rustix::process::Signal::CONT);
     std::thread::sleep(Duration::from_secs(1));
-    assert_eq!(code(&single.cli(), &["kv", "lease", "keep", lease.trim()]), 0);
+    assert_eq!(exit_code(&single.cli(), &["kv", "lease", "keep", lease.trim()]), 0);
 }
 
 #[test]
 fn a_client_session_can_use_the_key_value_store() {
-    let single = Single::start();
-    let ask = |id: Option<u128>, request: KvRequest| -> Result<KvReply, Failure> {
+    let single = SingleNode::start();
+    let send = |id: Option<u128>, request: KvRequest| -> Result<KvReply, Failure> {
         let write = id.map(|id| WriteId { id: RequestId::from_u128(id), since: 1 });
         let reply = kv_as_client(&single, &ClientKv { write, request })?;
-        Ok(decode::<KvAnswer>(&reply).unwrap().reply)
+        Ok(decode::<KvResponse>(&reply).unwrap().reply)
     };
     let key = "plain".to_owned();
     let value = b"1".to_vec();
     let put = || KvRequest::put(key.clone(), value.clone());
-    let written = ask(Some(7), put()).unwrap();
+    let written = send(Some(7), put()).unwrap();
     let KvReply::Written { revision, created: true } = written else { panic!("{written:?}") };
-    assert_eq!(ask(Some(7), put()).unwrap(), written, "a retry should return the original outcome");
+    assert_eq!(send(Some(7), put()).unwrap(), written, "a retry should return the original outcome");
     for consistency in [Consistency::Linearizable, Consistency::Local] {
-        let read = ask(None, KvRequest::Get { key: key.clone(), consistency }).unwrap();
+        let read = send(None, KvRequest::Get { key: key.clone(), consistency }).unwrap();
         let KvReply::Entry(Some(entry)) = read else { panic!("{read:?}") };
         assert_eq!((entry.value, entry.revision), (value.clone(), revision), "{consistency:?}");
-        let empty = ask(None, KvRequest::Get { key: String::new(), consistency }).unwrap_err();
+        let empty = send(None, KvRequest::Get { key: String::new(), consistency }).unwrap_err();
         assert_eq!(empty.code, Code::Invalid, "{consistency:?}: {empty}");
     }
     assert_eq!(single.cli().text(&["kv", "get", "plain"]).trim(), "1");
     let cas = KvRequest::Put { key: key.clone(), value: value.clone(), lease: None, expect: Some(Condition::Absent) };
-    assert_eq!(ask(None, cas).unwrap_err().code, Code::Conflict);
-    let long = KvRequest::put("k".repeat(MAX_KEY + 1), "");
-    assert_eq!(ask(None, long).unwrap_err().code, Code::TooLarge);
+    assert_eq!(send(None, cas).unwrap_err().code, Code::Conflict);
+    let long = KvRequest::put("k".repeat(MAX_KEY_BYTES + 1), "");
+    assert_eq!(send(None, long).unwrap_err().code, Code::TooLarge);
     assert_eq!(
-        ask(None, KvRequest::delete(key.clone())).unwrap(),
+        send(None, KvRequest::delete(key.clone())).unwrap(),
         KvReply::Deleted { revision: revision + 1, existed: true }
     );
     for method in ["PUT", "DELETE"] {

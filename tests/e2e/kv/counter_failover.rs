@@ -1,20 +1,20 @@
 //! Three control nodes and three workers discover each other through DNS. The workers increment a counter while the
 //! leader is killed.
 
-use crate::harness::cluster::{Cluster, Reach};
-use crate::harness::process::{PATIENCE, listening, wait_for};
+use crate::harness::cluster::{Cluster, Reachability};
+use crate::harness::process::{WAIT_TIMEOUT, listening_addresses, wait_for};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// The counter's full key, including the app's prefix.
-const KEY: &str = "apps/counter/counter";
+const COUNTER_KEY: &str = "apps/counter/counter";
 
 #[test]
 fn three_workers_increment_one_counter() {
-    let cluster = Cluster::start(3, Reach::All);
+    let cluster = Cluster::start(3, Reachability::All);
     for worker in &cluster.workers {
-        assert_eq!(listening(worker.pid()), Vec::<String>::new(), "{} must not listen", worker.name);
+        assert_eq!(listening_addresses(worker.pid()), Vec::<String>::new(), "{} must not listen", worker.name);
     }
     let workers = cluster.wait_spread(3);
     assert!(workers.iter().all(|node| node["transport"] == "wss"), "{workers:#?}");
@@ -23,7 +23,7 @@ fn three_workers_increment_one_counter() {
 
     cluster.run_app("counter", &["--arg", "increments=50"]);
     assert_eq!(wait_count(&cluster, 0, 150), 150);
-    wait_ended(&cluster, 0);
+    wait_tasks_complete(&cluster, 0);
     for node in ["worker-1", "worker-2", "worker-3"] {
         let tasks = cluster.cli(1).json(&["task", "list", "--node", node]);
         let task = tasks[0]["task"].as_str().expect("the worker should have a task").to_owned();
@@ -34,7 +34,7 @@ fn three_workers_increment_one_counter() {
 
 #[test]
 fn a_worker_is_redirected_to_its_owner() {
-    let cluster = Cluster::start(3, Reach::FirstFound);
+    let cluster = Cluster::start(3, Reachability::FirstDiscoverable);
     let workers = cluster.wait_spread(3);
     assert!(workers.iter().all(|node| node["transport"] == "wss"), "no worker should need a tunnel: {workers:#?}");
     let redirected =
@@ -44,36 +44,36 @@ fn a_worker_is_redirected_to_its_owner() {
 
 #[test]
 fn no_increment_is_lost_when_the_leader_is_killed() {
-    let mut cluster = Cluster::start(3, Reach::All);
+    let mut cluster = Cluster::start(3, Reachability::All);
     cluster.run_app("counter", &["--arg", "increments=150"]);
-    wait_for("the counter to reach 60", || match count(&cluster, 0) {
+    wait_for("the counter to reach 60", || match read_counter(&cluster, 0) {
         Ok(value) if value >= 60 => Ok(()),
         other => Err(format!("{other:?}")),
     });
     let leader = wait_for("a leader", || cluster.leader_seen_by(0));
-    let witness = (leader + 1) % 3;
-    let before = status_of(&cluster, leader);
-    let acknowledged = count(&cluster, witness).unwrap();
+    let survivor = (leader + 1) % 3;
+    let before = member_status(&cluster, leader);
+    let acknowledged = read_counter(&cluster, survivor).unwrap();
     cluster.controls[leader].kill();
-    let cut = Instant::now();
+    let killed_at = Instant::now();
 
-    let write_gap = wait_write(&cluster, witness, cut);
-    let dead = before["id"].as_str().expect("the member should have an id");
-    cluster.wait_driven_by_others(witness, dead);
-    let driven = cut.elapsed();
-    assert!(count(&cluster, witness).unwrap() >= acknowledged, "an acknowledged increment was lost");
-    println!("leader killed: {write_gap:?} without writes; every worker managed again after {driven:?}");
+    let write_gap = wait_write(&cluster, survivor, killed_at);
+    let killed_id = before["id"].as_str().expect("the member should have an id");
+    cluster.wait_workers_failed_over(survivor, killed_id);
+    let recovery_time = killed_at.elapsed();
+    assert!(read_counter(&cluster, survivor).unwrap() >= acknowledged, "an acknowledged increment was lost");
+    println!("leader killed: {write_gap:?} without writes; every worker managed again after {recovery_time:?}");
 
-    assert_eq!(wait_count(&cluster, witness, 450), 450);
-    wait_ended(&cluster, witness);
+    assert_eq!(wait_count(&cluster, survivor, 450), 450);
+    wait_tasks_complete(&cluster, survivor);
 
     cluster.controls[leader].start(&[]);
     cluster.wait_voters();
     let after = wait_for("the killed node to catch up", || {
         let status = cluster.cli(leader).try_json(&["cluster", "status"])?;
-        let other = cluster.cli(witness).try_json(&["cluster", "status"])?;
+        let other = cluster.cli(survivor).try_json(&["cluster", "status"])?;
         if status["applied"].as_u64() >= other["applied"].as_u64() && status["applied"].is_u64() {
-            Ok(own_record(&status, &cluster.controls[leader].name))
+            Ok(find_member(&status, &cluster.controls[leader].name))
         } else {
             Err(format!("{status} behind {other}"))
         }
@@ -81,58 +81,58 @@ fn no_increment_is_lost_when_the_leader_is_killed() {
     assert_eq!(after["id"], before["id"], "the node should keep its id");
     assert_eq!(after["short_id"], before["short_id"], "the node should keep its short id");
     assert!(after["generation"].as_u64() > before["generation"].as_u64(), "a restart should raise the generation");
-    let local = cluster.cli(leader).text(&["kv", "get", KEY, "--local"]);
-    assert_eq!(value_of(&local), 450, "the killed node should have caught up");
+    let local = cluster.cli(leader).text(&["kv", "get", COUNTER_KEY, "--local"]);
+    assert_eq!(parse_counter(&local), 450, "the killed node should have caught up");
 }
 
-fn status_of(cluster: &Cluster, index: usize) -> Value {
-    own_record(&cluster.cli(index).json(&["cluster", "status"]), &cluster.controls[index].name)
+fn member_status(cluster: &Cluster, index: usize) -> Value {
+    find_member(&cluster.cli(index).json(&["cluster", "status"]), &cluster.controls[index].name)
 }
 
-fn own_record(status: &Value, name: &str) -> Value {
+fn find_member(status: &Value, name: &str) -> Value {
     let members = status["members"].as_array().expect("members");
     members.iter().find(|member| member["name"] == name).expect("the member should be listed").clone()
 }
 
 /// Returns the time from the leader's death until a write through control node `index` is acknowledged.
-fn wait_write(cluster: &Cluster, index: usize, cut: Instant) -> Duration {
+fn wait_write(cluster: &Cluster, index: usize, killed_at: Instant) -> Duration {
     let cli = cluster.cli(index);
-    while cut.elapsed() < PATIENCE {
+    while killed_at.elapsed() < WAIT_TIMEOUT {
         if cli.run(&["kv", "put", "probe", "alive", "--timeout", "500ms"]).status.success() {
-            return cut.elapsed();
+            return killed_at.elapsed();
         }
     }
-    panic!("no write was acknowledged for {PATIENCE:?}")
+    panic!("no write was acknowledged for {WAIT_TIMEOUT:?}")
 }
 
-fn value_of(text: &str) -> u64 {
+fn parse_counter(text: &str) -> u64 {
     let value: Value = serde_json::from_str(text).expect("the counter should be JSON");
     value["value"].as_u64().expect("the counter's value should be a number")
 }
 
-fn count(cluster: &Cluster, index: usize) -> Result<u64, String> {
-    let output = cluster.cli(index).run(&["kv", "get", KEY]);
+fn read_counter(cluster: &Cluster, index: usize) -> Result<u64, String> {
+    let output = cluster.cli(index).run(&["kv", "get", COUNTER_KEY]);
     if output.status.success() {
-        Ok(value_of(&String::from_utf8_lossy(&output.stdout)))
+        Ok(parse_counter(&String::from_utf8_lossy(&output.stdout)))
     } else {
         Err(crate::harness::process::stderr(&output))
     }
 }
 
 /// Waits until the counter reaches `target`, and returns its value at that point.
-fn wait_count(cluster: &Cluster, index: usize, wanted: u64) -> u64 {
-    wait_for(&format!("the counter to reach {wanted}"), || match count(cluster, index) {
-        Ok(value) if value >= wanted => Ok(value),
+fn wait_count(cluster: &Cluster, index: usize, target: u64) -> u64 {
+    wait_for(&format!("the counter to reach {target}"), || match read_counter(cluster, index) {
+        Ok(value) if value >= target => Ok(value),
         other => Err(format!("{other:?}")),
     })
 }
 
 /// Waits until all tasks of `counter` have exited with code 0.
-fn wait_ended(cluster: &Cluster, index: usize) {
+fn wait_tasks_complete(cluster: &Cluster, index: usize) {
     wait_for("the tasks to complete", || {
         let tasks = cluster.cli(index).try_json(&["task", "list", "--instance", "counter"])?;
         let list = tasks.as_array().ok_or("the task list is not an array")?;
-        let ended = |task: &&Value| task["state"] == "complete" && task["exit_code"] == 0;
-        if list.len() == 3 && list.iter().filter(ended).count() == 3 { Ok(()) } else { Err(tasks.to_string()) }
+        let is_complete = |task: &&Value| task["state"] == "complete" && task["exit_code"] == 0;
+        if list.len() == 3 && list.iter().filter(is_complete).count() == 3 { Ok(()) } else { Err(tasks.to_string()) }
     });
 }

@@ -1,8 +1,8 @@
 //! Workers that listen, and are dialled by control nodes.
 
-use crate::harness::cluster::{Cluster, Reach, Subnet};
+use crate::harness::cluster::{Cluster, Reachability, Subnet};
 use crate::harness::process::{Process, stderr, wait_for};
-use crate::harness::single::{Claim, Single};
+use crate::harness::single::{PeerIdentity, SingleNode};
 use serde_json::Value;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -12,12 +12,17 @@ const WORKER_HOST: u8 = 21;
 const WORKER_PORT: u16 = 8139;
 
 /// Configures a listen-only worker for `single`. Returns the process, not yet started, and its URI.
-fn worker(single: &Single, secret: &Path, transport: &str) -> (Process, String) {
-    listener(single.dir.path(), single.subnet, (secret, "worker"), transport)
+fn worker(single: &SingleNode, secret: &Path, transport: &str) -> (Process, String) {
+    listening_worker(single.dir.path(), single.subnet, (secret, "worker"), transport)
 }
 
 /// Configures a worker that only listens and uses the given credential. Returns the process and its URI.
-fn listener(folder: &Path, subnet: Subnet, (secret, credential): (&Path, &str), transport: &str) -> (Process, String) {
+fn listening_worker(
+    dir: &Path,
+    subnet: Subnet,
+    (secret, credential): (&Path, &str),
+    transport: &str,
+) -> (Process, String) {
     let uri = format!("longshore://{}:{WORKER_PORT};transport={transport}", subnet.host(WORKER_HOST));
     let config = format!(
         r#"[node]
@@ -32,15 +37,15 @@ credential = "{credential}"
 [[listen]]
 uri = "{uri}"
 "#,
-        data = folder.join("worker-1").display(),
+        data = dir.join("worker-1").display(),
         secret = secret.display(),
     );
-    let file = folder.join("worker-1.toml");
+    let file = dir.join("worker-1.toml");
     std::fs::write(&file, config).unwrap();
     (Process::new("worker-1", file), uri)
 }
 
-fn ready(single: &Single) -> Result<Value, String> {
+fn ready_worker(single: &SingleNode) -> Result<Value, String> {
     let nodes = single.cli().try_json(&["node", "list"])?;
     let found = nodes.as_array().and_then(|nodes| nodes.iter().find(|node| node["name"] == "worker-1"));
     found.filter(|node| node["state"] == "ready").cloned().ok_or_else(|| nodes.to_string())
@@ -48,26 +53,30 @@ fn ready(single: &Single) -> Result<Value, String> {
 
 #[test]
 fn listening_worker_is_redialed_after_a_disconnect() {
-    let mut single = Single::start();
+    let mut single = SingleNode::start();
     let (mut worker, uri) = worker(&single, &single.dir.path().join("made/worker.secret"), "wss");
     worker.start(&[]);
-    worker.wait_log(&["waits for a control node to dial it"]);
-    assert!(!single.known("worker-1"));
-    let answer = single.cli().json(&["node", "connect", &uri]);
-    let node = wait_for("the worker to be ready", || ready(&single));
-    assert_eq!(answer["node"], node["id"]);
+    worker.wait_log(&["waiting for a control node to dial this worker"]);
+    assert!(!single.is_registered("worker-1"));
+    let response = single.cli().json(&["node", "connect", &uri]);
+    let node = wait_for("the worker to be ready", || ready_worker(&single));
+    assert_eq!(response["node"], node["id"]);
     assert_eq!(node["addresses"][0], Value::from(uri.clone()));
     let reply = single.cli().json(&["request", "worker-1", "echo", r#"{"hello": 1}"#]);
     assert_eq!(reply["reply"]["hello"], 1, "{reply}");
-    let twice = single.cli().run(&["node", "connect", &uri]);
-    assert!(twice.status.success(), "connecting an already connected worker should succeed: {}", stderr(&twice));
+    let second_connect = single.cli().run(&["node", "connect", &uri]);
+    assert!(
+        second_connect.status.success(),
+        "connecting an already connected worker should succeed: {}",
+        stderr(&second_connect)
+    );
     assert_eq!(single.cli().json(&["request", "worker-1", "echo", "2"])["reply"], 2);
 
     // The worker never dials, so only its owner can reconnect, using the address stored in the cluster.
     single.control.kill();
     single.control.start(&[]);
     wait_for("the owner to dial the worker again", || {
-        ready(&single)?;
+        ready_worker(&single)?;
         let reply = single.cli().try_json(&["request", "worker-1", "echo", "3"])?;
         if reply["reply"] == 3 { Ok(()) } else { Err(reply.to_string()) }
     });
@@ -82,26 +91,26 @@ fn listening_worker_is_redialed_after_a_disconnect() {
 
 #[test]
 fn revoking_a_credential_closes_a_dialed_workers_session() {
-    let single = Single::start();
+    let single = SingleNode::start();
     let create = ["credential", "create", "worker", "--name", "edge", "--iterations", "4096"];
     let secret = single.dir.path().join("edge.secret");
     std::fs::write(&secret, single.cli().text(&create).trim()).unwrap();
-    let (mut worker, uri) = listener(single.dir.path(), single.subnet, (&secret, "edge"), "tls");
+    let (mut worker, uri) = listening_worker(single.dir.path(), single.subnet, (&secret, "edge"), "tls");
     worker.start(&[]);
-    worker.wait_log(&["waits for a control node to dial it"]);
+    worker.wait_log(&["waiting for a control node to dial this worker"]);
     single.cli().json(&["node", "connect", &uri]);
-    wait_for("the worker to be ready", || ready(&single));
+    wait_for("the worker to be ready", || ready_worker(&single));
 
     let start = Instant::now();
     let revoked = single.cli().json(&["credential", "revoke", "edge"]);
     worker.wait_log(&["'edge' was revoked"]);
-    let cut = start.elapsed();
-    println!("revoked: the dialed worker was notified after {cut:?}");
+    let elapsed = start.elapsed();
+    println!("revoked: the dialed worker was notified after {elapsed:?}");
     assert!(revoked["sessions_cut"].as_u64() >= Some(1), "{revoked}");
-    assert!(cut < Duration::from_secs(5), "closing the session took {cut:?}");
+    assert!(elapsed < Duration::from_secs(5), "closing the session took {elapsed:?}");
     wait_for("the worker to be reported as not connected", || {
-        let gone = single.cli().try_json(&["node", "show", "worker-1"])?;
-        if gone["state"] == "not_connected" { Ok(()) } else { Err(gone.to_string()) }
+        let node = single.cli().try_json(&["node", "show", "worker-1"])?;
+        if node["state"] == "not_connected" { Ok(()) } else { Err(node.to_string()) }
     });
     let again = single.cli().run(&["node", "connect", &uri]);
     assert_eq!(again.status.code(), Some(7), "{}", stderr(&again));
@@ -111,66 +120,67 @@ fn revoking_a_credential_closes_a_dialed_workers_session() {
 /// With several control nodes, the worker's owner dials it. When the owner dies, the next owner does.
 #[test]
 fn the_new_owner_dials_a_listening_worker() {
-    let mut cluster = Cluster::prepare(0, Reach::All);
+    let mut cluster = Cluster::prepare(0, Reachability::All);
     cluster.start_controls();
-    let secret = cluster.secrets().join("worker.secret");
-    let (mut worker, uri) = listener(cluster.dir.path(), cluster.subnet, (&secret, "worker"), "wss");
+    let secret = cluster.secrets_dir().join("worker.secret");
+    let (mut worker, uri) = listening_worker(cluster.dir.path(), cluster.subnet, (&secret, "worker"), "wss");
     worker.start(&[]);
-    worker.wait_log(&["waits for a control node to dial it"]);
+    worker.wait_log(&["waiting for a control node to dial this worker"]);
     cluster.cli(1).json(&["node", "connect", &uri]);
-    let answers = |cluster: &Cluster, index: usize, dead: &str| {
+    let wait_responsive_owner = |cluster: &Cluster, index: usize, excluded_owner: &str| {
         wait_for("the worker to respond through a live owner", || {
             let node = cluster.cli(index).try_json(&["node", "show", "worker-1"])?;
-            let owner = node["owner"].as_str().filter(|owner| *owner != dead).ok_or_else(|| node.to_string())?;
+            let owner =
+                node["owner"].as_str().filter(|owner| *owner != excluded_owner).ok_or_else(|| node.to_string())?;
             let reply = cluster.cli(index).try_json(&["request", "worker-1", "echo", "1"])?;
             if reply["reply"] == 1 { Ok(owner.to_owned()) } else { Err(reply.to_string()) }
         })
     };
-    let owner = answers(&cluster, 0, "");
+    let owner = wait_responsive_owner(&cluster, 0, "");
     let members = cluster.cli(0).json(&["cluster", "status"])["members"].clone();
     let member = members.as_array().unwrap().iter().find(|member| member["id"] == owner.as_str()).unwrap();
-    let dying = cluster.controls.iter().position(|control| member["name"] == control.name.as_str()).unwrap();
-    cluster.controls[dying].kill();
-    let next = answers(&cluster, (dying + 1) % 3, &owner);
+    let owner_index = cluster.controls.iter().position(|control| member["name"] == control.name.as_str()).unwrap();
+    cluster.controls[owner_index].kill();
+    let next = wait_responsive_owner(&cluster, (owner_index + 1) % 3, &owner);
     println!("{owner} was killed: {next} has dialled the worker");
 }
 
 #[test]
 fn dialed_worker_with_a_wrong_secret_is_rejected() {
-    let single = Single::start();
+    let single = SingleNode::start();
     let wrong = single.dir.path().join("wrong.secret");
     std::fs::write(&wrong, "a secret that is not the cluster's").unwrap();
     let (mut worker, uri) = worker(&single, &wrong, "tls");
     worker.start(&[]);
-    worker.wait_log(&["waits for a control node to dial it"]);
-    let refused = single.cli().run(&["node", "connect", &uri]);
-    assert_eq!(refused.status.code(), Some(7), "{}", stderr(&refused));
-    assert!(stderr(&refused).contains("the secret for credential 'worker' is wrong"), "{}", stderr(&refused));
+    worker.wait_log(&["waiting for a control node to dial this worker"]);
+    let rejected = single.cli().run(&["node", "connect", &uri]);
+    assert_eq!(rejected.status.code(), Some(7), "{}", stderr(&rejected));
+    assert!(stderr(&rejected).contains("the secret for credential 'worker' is wrong"), "{}", stderr(&rejected));
     worker.wait_log(&["handshake failed", "the secret for credential 'worker' is wrong"]);
-    assert!(!single.known("worker-1"));
+    assert!(!single.is_registered("worker-1"));
     // The control node's own listener is not a worker.
-    let other = single.cli().run(&["node", "connect", &single.wss()]);
+    let other = single.cli().run(&["node", "connect", &single.wss_uri()]);
     assert_eq!(other.status.code(), Some(7), "{}", stderr(&other));
-    let nobody = single.cli().run(&["node", "connect", "longshore://127.0.0.1:1"]);
-    assert_eq!(nobody.status.code(), Some(6), "{}", stderr(&nobody));
+    let unreachable = single.cli().run(&["node", "connect", "longshore://127.0.0.1:1"]);
+    assert_eq!(unreachable.status.code(), Some(6), "{}", stderr(&unreachable));
     assert_eq!(single.cli().run(&["node", "connect", "http://x"]).status.code(), Some(2));
 }
 
 #[test]
 fn a_listening_worker_accepts_control_nodes_only() {
-    let single = Single::start();
+    let single = SingleNode::start();
     let secret = single.dir.path().join("made/worker.secret");
     let (mut listening, uri) = worker(&single, &secret, "tls");
     listening.start(&[]);
-    listening.wait_log(&["waits for a control node to dial it"]);
+    listening.wait_log(&["waiting for a control node to dial this worker"]);
     for role in ["worker", "control"] {
-        let claim = Claim { role, credential: "worker", secret: &secret, cluster: "test" };
+        let claim = PeerIdentity { role, credential: "worker", secret: &secret, cluster: "test" };
         let mut caller = single.peer(&format!("{role}-caller"), claim, &uri);
         caller.start(&[]);
         caller.wait_log(&["is not a control node"]);
         caller.kill();
     }
-    assert!(ready(&single).is_err());
+    assert!(ready_worker(&single).is_err());
     single.cli().json(&["node", "connect", &uri]);
-    wait_for("the worker to be ready", || ready(&single));
+    wait_for("the worker to be ready", || ready_worker(&single));
 }

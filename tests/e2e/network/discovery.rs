@@ -1,9 +1,9 @@
 //! Finding the cluster while DNS or some addresses fail, and the commands that explain discovery.
 
-use crate::harness::cluster::{Cluster, Reach, WSS_PORT};
+use crate::harness::cluster::{Cluster, Reachability, WSS_PORT};
 use crate::harness::dns::Dns;
 use crate::harness::process::{BINARY, Cli, Process, stderr, wait_for};
-use crate::harness::single::Single;
+use crate::harness::single::SingleNode;
 use serde_json::Value;
 use std::net::{IpAddr, TcpListener};
 use std::process::Command;
@@ -13,7 +13,7 @@ const DNS_HOST: u8 = 53;
 const DEAD_HOST: u8 = 66;
 
 /// Configures a worker that resolves `uri` through the name server `dns`, with a connect timeout of 60 s.
-fn worker(single: &Single, dns: IpAddr, uri: &str) -> Process {
+fn worker(single: &SingleNode, dns: IpAddr, uri: &str) -> Process {
     let config = format!(
         r#"[node]
 name = "worker-1"
@@ -38,7 +38,7 @@ connect_timeout = "60s"
     Process::new("worker-1", file)
 }
 
-fn wait_driven(single: &Single) {
+fn wait_worker_ready(single: &SingleNode) {
     wait_for("the worker to be ready", || {
         let nodes = single.cli().try_json(&["node", "list"])?;
         let ready = nodes
@@ -49,17 +49,17 @@ fn wait_driven(single: &Single) {
 }
 
 /// Binds a listener that never responds. To a TLS client it looks like a host behind a firewall that drops packets.
-fn dead(single: &Single) -> TcpListener {
+fn bind_unresponsive_listener(single: &SingleNode) -> TcpListener {
     TcpListener::bind((single.subnet.host(DEAD_HOST), WSS_PORT)).unwrap()
 }
 
 #[test]
 fn dead_addresses_delay_a_worker_only_briefly() {
-    let single = Single::start();
+    let single = SingleNode::start();
     let live = single.subnet.host(1);
     let dead_ip = single.subnet.host(DEAD_HOST);
     let dns = single.subnet.host(DNS_HOST);
-    let _dead = dead(&single);
+    let _dead = bind_unresponsive_listener(&single);
     let mut zone = format!("@ IN NAPTR 1 1 \"s\" \"LSS+D2W\" \"\" _longshore._wss.cluster.test.\nlive IN A {live}\n");
     for number in 0..8 {
         zone +=
@@ -70,12 +70,12 @@ fn dead_addresses_delay_a_worker_only_briefly() {
     let mut worker = worker(&single, dns, "longshore://cluster.test");
     worker.start(&[]);
     // Trying the dead addresses sequentially would take eight minutes.
-    wait_driven(&single);
+    wait_worker_ready(&single);
 }
 
 #[test]
 fn a_worker_survives_dns_failures_and_changes() {
-    let single = Single::start();
+    let single = SingleNode::start();
     let live = single.subnet.host(1);
     let dns_ip = single.subnet.host(DNS_HOST);
     let mut worker = worker(&single, dns_ip, "longshore://cluster.test;transport=wss");
@@ -86,22 +86,22 @@ fn a_worker_survives_dns_failures_and_changes() {
     worker.wait_log(&["not connected to the cluster", "cannot connect to wss://"]);
     drop(dns);
     let _dns = Dns::serve(dns_ip, &format!("@ IN A {live}\n"));
-    wait_driven(&single);
+    wait_worker_ready(&single);
 }
 
 #[test]
 fn a_node_that_dials_itself_logs_no_warning() {
-    let mut cluster = Cluster::prepare(0, Reach::All);
+    let mut cluster = Cluster::prepare(0, Reachability::All);
     cluster.start_controls();
     for control in &cluster.controls {
         let log = control.log();
-        assert!(!log.contains("this node's own") && !log.contains("handshake refused"), "{log}");
+        assert!(!log.contains("this node's own") && !log.contains("handshake rejected"), "{log}");
     }
 }
 
 #[test]
 fn discover_explains_every_dns_record() {
-    let single = Single::start();
+    let single = SingleNode::start();
     let dns_ip = single.subnet.host(DNS_HOST);
     let _dns = Dns::serve(
         dns_ip,
@@ -122,7 +122,7 @@ c 10 IN A 127.0.0.2
     let text = cli.text(&arguments);
     println!("{text}");
     let lines: Vec<&str> = text.lines().collect();
-    for (wanted, why) in [
+    for (expected, description) in [
         (&["NAPTR cluster.test", "LSS+D2W", "60 s", "wss, by SRV"][..], "a used record and its transport"),
         (&["SIP+D2U", "skipped: not a Longshore service"], "a skipped record and the reason"),
         (
@@ -139,7 +139,10 @@ c 10 IN A 127.0.0.2
         (&["3 ", "wss://127.0.0.2:8143/longshore (b.cluster.test)", "SRV 20 0 > A"], "the last endpoint"),
         (&["3 endpoints; nodes try them in this order"], "the advice"),
     ] {
-        assert!(lines.iter().any(|line| wanted.iter().all(|part| line.contains(part))), "{why}: {wanted:?}\n{text}");
+        assert!(
+            lines.iter().any(|line| expected.iter().all(|part| line.contains(part))),
+            "{description}: {expected:?}\n{text}"
+        );
     }
     assert!(!text.contains("Some(") && !text.contains('{'), "the output should contain no debug formatting: {text}");
     let json = cli.json(&arguments);
@@ -162,14 +165,14 @@ c 10 IN A 127.0.0.2
     assert_eq!(silent.status.code(), Some(6));
 }
 
-fn doctor(config: &std::path::Path, more: &[&str]) -> (i32, String) {
-    let output = Command::new(BINARY).args(["doctor", "-c"]).arg(config).args(more).output().unwrap();
+fn doctor(config: &std::path::Path, extra_args: &[&str]) -> (i32, String) {
+    let output = Command::new(BINARY).args(["doctor", "-c"]).arg(config).args(extra_args).output().unwrap();
     (output.status.code().unwrap(), String::from_utf8_lossy(&output.stdout).into_owned() + &stderr(&output))
 }
 
 #[test]
 fn doctor_reports_the_result_of_every_address() {
-    let single = Single::start();
+    let single = SingleNode::start();
     let ip = single.subnet.host(1);
     let secret = single.dir.path().join("made/worker.secret");
     let wrong = single.dir.path().join("wrong.secret");
@@ -218,8 +221,8 @@ fn doctor_reports_the_result_of_every_address() {
     println!("{text}");
     assert_eq!(code, 6);
     assert!(text.contains("This node cannot join. The secret is wrong: compare auth.secret_file"), "{text}");
-    assert!(text.contains("opens their TLS"), "the advice should mention TLS interception: {text}");
+    assert!(text.contains("may be intercepting TLS"), "the advice should mention TLS interception: {text}");
     assert!(!text.contains("a secret that is not"), "the secret must not be printed: {text}");
     // Running `doctor` does not register the node.
-    assert!(!single.known("w"));
+    assert!(!single.is_registered("w"));
 }

@@ -2,47 +2,48 @@
 
 use crate::harness::apps;
 use crate::harness::netns::Net;
-use crate::harness::netns_cluster::{Plan, Shore};
+use crate::harness::netns_cluster::{ClusterPlan, NetnsCluster};
 use crate::harness::process::{TaskReaper, wait_for};
-use crate::harness::scale::full;
+use crate::harness::scale::is_full_run;
 use std::thread;
 use std::time::{Duration, Instant};
 
 /// Returns the IPv4 bytes that the worker's host has sent and received. ARP is excluded, as it stays on the LAN.
-fn used(shore: &Shore) -> u64 {
-    let table = std::fs::read_to_string(format!("/proc/{}/net/netstat", shore.workers[0].pid())).unwrap();
+fn traffic_bytes(cluster: &NetnsCluster) -> u64 {
+    let table = std::fs::read_to_string(format!("/proc/{}/net/netstat", cluster.workers[0].pid())).unwrap();
     let mut rows = table.lines().filter_map(|line| line.strip_prefix("IpExt: ")).map(str::split_whitespace);
     let counts = rows.next().unwrap().zip(rows.next().unwrap());
     counts.filter(|(name, _)| ["InOctets", "OutOctets"].contains(name)).map(|(_, n)| n.parse::<u64>().unwrap()).sum()
 }
 
 /// Starts `count` instances and waits until their tasks are running.
-fn crowd(shore: &Shore, count: usize, on: &str) {
-    let cli = shore.cli(0);
-    let folder = shore.dir.path().join("idle");
-    apps::write(&folder, "idle", "#!/bin/sh\nexec sleep 900\n");
-    cli.text(&["app", "deploy", folder.to_str().unwrap()]);
+fn start_idle_instances(cluster: &NetnsCluster, count: usize, on: &str) {
+    let cli = cluster.cli(0);
+    let dir = cluster.dir.path().join("idle");
+    apps::write(&dir, "idle", "#!/bin/sh\nexec sleep 900\n");
+    cli.text(&["app", "deploy", dir.to_str().unwrap()]);
     for number in 0..count {
         cli.text(&["flow", "start", "idle", "--name", &format!("idle-{number}"), "--on", on]);
     }
     wait_for("all tasks", || {
         let tasks = cli.try_json(&["task", "list"])?;
-        let there = tasks.as_array().unwrap().iter().filter(|task| task["state"] == "running").count();
-        if there == count { Ok(()) } else { Err(tasks.to_string()) }
+        let running = tasks.as_array().unwrap().iter().filter(|task| task["state"] == "running").count();
+        if running == count { Ok(()) } else { Err(tasks.to_string()) }
     });
 }
 
 /// Measures the traffic of a worker with 20 tasks, in MB per day. The window must be a whole number of heartbeats.
-fn daily_mb(more: &str, on: &str, window_s: u64) -> Option<f64> {
-    let shore = Shore::start_in(Net::new(2)?, Plan { more, ..Plan::pair("wss") });
-    let _tasks = TaskReaper(shore.dir.path().to_owned());
-    crowd(&shore, 20, on);
+fn daily_mb(extra_config: &str, on: &str, window_s: u64) -> Option<f64> {
+    let cluster =
+        NetnsCluster::start_in(Net::new(2)?, ClusterPlan { worker_config: extra_config, ..ClusterPlan::pair("wss") });
+    let _tasks = TaskReaper(cluster.dir.path().to_owned());
+    start_idle_instances(&cluster, 20, on);
     thread::sleep(Duration::from_secs(6));
-    let before = used(&shore);
+    let before = traffic_bytes(&cluster);
     let started = Instant::now();
-    thread::sleep(Duration::from_secs(if full() { 600 } else { window_s }));
-    let bytes = f64::from(u32::try_from(used(&shore) - before).unwrap());
-    assert_eq!(shore.sessions(), 1, "{}", shore.workers[0].log());
+    thread::sleep(Duration::from_secs(if is_full_run() { 600 } else { window_s }));
+    let bytes = f64::from(u32::try_from(traffic_bytes(&cluster) - before).unwrap());
+    assert_eq!(cluster.session_count(), 1, "{}", cluster.workers[0].log());
     let daily = bytes / started.elapsed().as_secs_f64() * 86_400.0 / 1e6;
     println!("{daily:.2} MB a day");
     Some(daily)

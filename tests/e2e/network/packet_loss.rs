@@ -2,84 +2,84 @@
 //! nodes. Needs root, iproute2 and nftables.
 
 use crate::harness::netns::Net;
-use crate::harness::netns_cluster::{Plan, Shore, cut_off};
+use crate::harness::netns_cluster::{ClusterPlan, NetnsCluster, isolation_rules};
 use crate::harness::netns_dns::DnsProcess;
 use crate::harness::process::wait_for;
 use std::time::{Duration, Instant};
 
 /// Host numbers in a cluster of one control node and one worker.
-const CONTROL: u8 = 1;
-const WORKER: u8 = 2;
+const CONTROL_HOST: u8 = 1;
+const WORKER_HOST: u8 = 2;
 /// Three default ping intervals, plus slack for a busy machine.
-const NOTICED_WITHIN: Duration = Duration::from_secs(18);
+const MAX_DETECTION_TIME: Duration = Duration::from_secs(18);
 
 /// Silently drops packets in both directions, then in each direction alone. Both sides must detect the loss within
 /// three pings, the worker must reconnect once packets pass again, and its task must keep running.
-fn silence(transport: &str) {
-    let Some(shore) = Shore::start(transport) else { return };
-    shore.greet();
-    let tasks = shore.tasks(0);
-    let control = Net::address(CONTROL);
-    let worker = Net::address(WORKER);
+fn assert_recovers_from_packet_loss(transport: &str) {
+    let Some(cluster) = NetnsCluster::start(transport) else { return };
+    cluster.run_greeter();
+    let tasks = cluster.wait_tasks(0);
+    let control = Net::address(CONTROL_HOST);
+    let worker = Net::address(WORKER_HOST);
     let up = format!("ip saddr {worker} ip daddr {control} drop");
     let down = format!("ip saddr {control} ip daddr {worker} drop");
-    for (which, rules) in [("both ways", &format!("{up}\n{down}")), ("up", &up), ("down", &down)] {
-        let sessions = shore.sessions();
-        let losses = shore.losses();
-        shore.net.rules(rules);
+    for (direction, rules) in [("both ways", &format!("{up}\n{down}")), ("up", &up), ("down", &down)] {
+        let sessions = cluster.session_count();
+        let losses = cluster.lost_session_count();
+        cluster.net.set_rules(rules);
         let dropped_at = Instant::now();
         let mut control = None;
         let mut worker = None;
         wait_for("both sides to notice", || {
-            if control.is_none() && shore.in_state(0, "not_connected").is_ok() {
+            if control.is_none() && cluster.check_state(0, "not_connected").is_ok() {
                 control = Some(dropped_at.elapsed());
             }
-            if worker.is_none() && shore.losses() > losses {
+            if worker.is_none() && cluster.lost_session_count() > losses {
                 worker = Some(dropped_at.elapsed());
             }
             control.zip(worker).ok_or_else(|| format!("{control:?} {worker:?}"))
         });
         println!(
-            "{transport}, dropped {which}: the control node noticed after {control:?}, the worker after {worker:?}"
+            "{transport}, dropped {direction}: the control node noticed after {control:?}, the worker after {worker:?}"
         );
-        assert!(control.max(worker) < Some(NOTICED_WITHIN), "{transport}, {which}: {control:?}, {worker:?}");
-        shore.net.heal();
-        shore.wait_sessions(sessions + 1);
-        shore.wait_state(0, "ready");
-        assert_eq!(shore.tasks(0), tasks, "{transport}, {which}: the task was restarted");
+        assert!(control.max(worker) < Some(MAX_DETECTION_TIME), "{transport}, {direction}: {control:?}, {worker:?}");
+        cluster.net.heal();
+        cluster.wait_sessions(sessions + 1);
+        cluster.wait_state(0, "ready");
+        assert_eq!(cluster.wait_tasks(0), tasks, "{transport}, {direction}: the task was restarted");
     }
 }
 
 #[test]
 fn packet_loss_is_detected_on_tcp() {
-    silence("tcp");
+    assert_recovers_from_packet_loss("tcp");
 }
 
 #[test]
 fn packet_loss_is_detected_on_wss() {
-    silence("wss");
+    assert_recovers_from_packet_loss("wss");
 }
 
 #[test]
 fn packet_loss_is_detected_on_quic() {
-    silence("quic");
+    assert_recovers_from_packet_loss("quic");
 }
 
 /// A firewall loses the connection's state and drops its packets without a reset. New connections still pass.
 #[test]
 fn connection_dropped_by_nat_is_replaced() {
     for transport in ["tcp", "wss"] {
-        let Some(shore) = Shore::start(transport) else { return };
-        shore.greet();
-        let tasks = shore.tasks(0);
-        let port = shore.local_port();
-        shore.net.rules(&format!("tcp sport {port} drop\ntcp dport {port} drop"));
+        let Some(cluster) = NetnsCluster::start(transport) else { return };
+        cluster.run_greeter();
+        let tasks = cluster.wait_tasks(0);
+        let port = cluster.local_port();
+        cluster.net.set_rules(&format!("tcp sport {port} drop\ntcp dport {port} drop"));
         let dropped_at = Instant::now();
-        shore.wait_sessions(2);
+        cluster.wait_sessions(2);
         println!("{transport}, NAT entry dropped: a new session after {:?}", dropped_at.elapsed());
-        shore.wait_state(0, "ready");
-        assert_ne!(shore.local_port(), port);
-        assert_eq!(shore.tasks(0), tasks, "the task was restarted");
+        cluster.wait_state(0, "ready");
+        assert_ne!(cluster.local_port(), port);
+        assert_eq!(cluster.wait_tasks(0), tasks, "the task was restarted");
     }
 }
 
@@ -87,42 +87,43 @@ fn connection_dropped_by_nat_is_replaced() {
 #[test]
 fn a_worker_reconnects_after_its_address_changes() {
     for transport in ["tcp", "wss"] {
-        let Some(shore) = Shore::start(transport) else { return };
-        shore.greet();
-        let tasks = shore.tasks(0);
-        shore.net.renumber(WORKER, 2, 77);
+        let Some(cluster) = NetnsCluster::start(transport) else { return };
+        cluster.run_greeter();
+        let tasks = cluster.wait_tasks(0);
+        cluster.net.renumber(WORKER_HOST, 2, 77);
         let changed_at = Instant::now();
-        shore.wait_sessions(2);
+        cluster.wait_sessions(2);
         println!("{transport}, address changed: a new session after {:?}", changed_at.elapsed());
-        shore.wait_state(0, "ready");
-        assert_eq!(shore.tasks(0), tasks, "the task was restarted");
+        cluster.wait_state(0, "ready");
+        assert_eq!(cluster.wait_tasks(0), tasks, "the task was restarted");
     }
 }
 
 /// The name server is unreachable when the session breaks, so the worker dials the addresses that it last resolved.
 #[test]
 fn the_last_dns_answer_is_used_while_dns_is_down() {
-    const DNS: u8 = 3;
+    const DNS_HOST: u8 = 3;
     let Some(net) = Net::new(3) else { return };
     let records = format!(
         "_longshore._tcp IN SRV 10 10 8140 control-1.cluster.test.\ncontrol-1 IN A {}\n",
-        Net::address(CONTROL)
+        Net::address(CONTROL_HOST)
     );
-    let _dns = DnsProcess::start(&net.host(DNS), Net::address(DNS), &records);
-    let more = format!("[dns]\nnameservers = [\"{}:5353\"]\ntimeout = \"1s\"\n", Net::address(DNS));
-    let plan = Plan { uri: "longshore://cluster.test;transport=tcp", more: &more, ..Plan::pair("tcp") };
-    let shore = Shore::start_in(net, plan);
-    let port = shore.local_port();
-    let silent = cut_off(Net::address(DNS));
-    shore.net.rules(&format!("{silent}\ntcp sport {port} drop\ntcp dport {port} drop"));
-    shore.wait_sessions(2);
-    shore.workers[0].wait_log(&["using the last known addresses"]);
+    let _dns = DnsProcess::start(&net.host(DNS_HOST), Net::address(DNS_HOST), &records);
+    let more = format!("[dns]\nnameservers = [\"{}:5353\"]\ntimeout = \"1s\"\n", Net::address(DNS_HOST));
+    let plan =
+        ClusterPlan { uri: "longshore://cluster.test;transport=tcp", worker_config: &more, ..ClusterPlan::pair("tcp") };
+    let cluster = NetnsCluster::start_in(net, plan);
+    let port = cluster.local_port();
+    let block_dns = isolation_rules(Net::address(DNS_HOST));
+    cluster.net.set_rules(&format!("{block_dns}\ntcp sport {port} drop\ntcp dport {port} drop"));
+    cluster.wait_sessions(2);
+    cluster.workers[0].wait_log(&["using the last known addresses"]);
 }
 
 /// Builds nftables rules that cut the given links between control nodes. Workers still reach all of them.
-fn part(controls: &[(u8, u8)]) -> String {
+fn partition_rules(links: &[(u8, u8)]) -> String {
     let drop = |from, to| format!("ip saddr {} ip daddr {} drop\n", Net::address(from), Net::address(to));
-    controls.iter().map(|(one, other)| drop(*one, *other) + &drop(*other, *one)).collect()
+    links.iter().map(|(one, other)| drop(*one, *other) + &drop(*other, *one)).collect()
 }
 
 /// An owner that is partitioned from the other control nodes, but not from its workers, releases them, and no task is
@@ -130,41 +131,41 @@ fn part(controls: &[(u8, u8)]) -> String {
 #[test]
 fn workers_leave_a_partitioned_owner_unless_no_node_has_a_quorum() {
     let Some(net) = Net::new(4) else { return };
-    let shore = Shore::start_in(net, Plan { controls: 3, workers: 3, ..Plan::pair("tcp") });
-    shore.greet();
-    let tasks = shore.tasks(0);
+    let cluster = NetnsCluster::start_in(net, ClusterPlan { controls: 3, workers: 3, ..ClusterPlan::pair("tcp") });
+    cluster.run_greeter();
+    let tasks = cluster.wait_tasks(0);
     let owner_of = |node: &serde_json::Value| {
-        shore.controls.iter().position(|control| node["owner_name"] == *control.name).ok_or_else(|| node.to_string())
+        cluster.controls.iter().position(|control| node["owner_name"] == *control.name).ok_or_else(|| node.to_string())
     };
-    let owner = wait_for("an owner", || owner_of(&shore.nodes(0)?[0]));
+    let owner = wait_for("an owner", || owner_of(&cluster.worker_records(0)?[0]));
     let hosts = [1, 2, 3].map(|host| (host, host % 3 + 1));
     let isolated = u8::try_from(owner).unwrap() + 1;
     let witness = (owner + 1) % 3;
     let links: Vec<(u8, u8)> =
         hosts.into_iter().filter(|(one, other)| *one == isolated || *other == isolated).collect();
-    shore.net.rules(&part(&links));
+    cluster.net.set_rules(&partition_rules(&links));
     let start = Instant::now();
     wait_for("the other nodes to manage all workers", || {
-        let nodes = shore.nodes(witness)?;
-        let driven = nodes.iter().filter(|node| node["state"] == "ready" && owner_of(node) != Ok(owner)).count();
-        if driven == 3 { Ok(()) } else { Err(format!("{nodes:?}")) }
+        let nodes = cluster.worker_records(witness)?;
+        let moved = nodes.iter().filter(|node| node["state"] == "ready" && owner_of(node) != Ok(owner)).count();
+        if moved == 3 { Ok(()) } else { Err(format!("{nodes:?}")) }
     });
-    let took = start.elapsed();
-    println!("{} partitioned: the other nodes manage all workers after {took:?}", shore.controls[owner].name);
-    assert!(took < Duration::from_secs(15), "{took:?}");
-    assert_eq!(shore.tasks(witness), tasks, "a task was restarted");
+    let elapsed = start.elapsed();
+    println!("{} partitioned: the other nodes manage all workers after {elapsed:?}", cluster.controls[owner].name);
+    assert!(elapsed < Duration::from_secs(15), "{elapsed:?}");
+    assert_eq!(cluster.wait_tasks(witness), tasks, "a task was restarted");
 
-    let owner = owner_of(&shore.nodes(witness).unwrap()[0]).unwrap();
-    shore.net.rules(&part(&hosts));
+    let owner = owner_of(&cluster.worker_records(witness).unwrap()[0]).unwrap();
+    cluster.net.set_rules(&partition_rules(&hosts));
     wait_for("the worker to look for another owner", || {
-        let log = shore.workers[0].log();
+        let log = cluster.workers[0].log();
         let (_, since) = log.rsplit_once("connected to a control node").ok_or("never connected")?;
-        if since.contains("cannot replace the present session yet") { Ok(()) } else { Err(log.clone()) }
+        if since.contains("cannot replace the current session yet") { Ok(()) } else { Err(log.clone()) }
     });
-    let reply = shore.cli(owner).json(&["request", "worker-1", "echo", r#"{"hello": 1}"#]);
+    let reply = cluster.cli(owner).json(&["request", "worker-1", "echo", r#"{"hello": 1}"#]);
     assert_eq!(reply["reply"]["hello"], 1, "the worker should keep its session: {reply}");
-    shore.net.heal();
-    shore.wait_voters();
-    shore.wait_state(0, "ready");
-    assert_eq!(shore.tasks(0), tasks, "a task was restarted");
+    cluster.net.heal();
+    cluster.wait_voters();
+    cluster.wait_state(0, "ready");
+    assert_eq!(cluster.wait_tasks(0), tasks, "a task was restarted");
 }

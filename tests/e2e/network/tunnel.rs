@@ -1,11 +1,11 @@
 //! Workers that can reach only one control node use it as a tunnel to the others.
 
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::process::wait_for;
 
 #[test]
 fn workers_connect_through_a_tunnel() {
-    let cluster = Cluster::start(3, Reach::FirstOnly);
+    let cluster = Cluster::start(3, Reachability::FirstOnly);
     cluster.wait_spread(3);
     wait_for("the workers of the two other owners to come through a tunnel", || {
         let workers = cluster.worker_records(0)?;

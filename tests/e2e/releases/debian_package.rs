@@ -1,13 +1,13 @@
 //! Installs, uses and removes the Debian package in an overlay of this machine's file system.
 
 use crate::harness::process::{BINARY, stderr};
-use longshore_testkit::{has_programs, has_root, skip};
+use longshore_testkit::{has_executables, has_root, skip};
 use std::path::Path;
 use std::process::{Command, Output};
 
 /// Mounts an overlay of the whole file system under `$1`, copies the package `$3` into it, and runs the script `$2`
 /// there. The overlay disappears with the process.
-const INSIDE: &str = r#"
+const OVERLAY_SCRIPT: &str = r#"
 mount --make-rprivate / && mount -t tmpfs tmpfs "$1" && mkdir "$1/upper" "$1/work" "$1/root" &&
 mount -t overlay overlay -o "lowerdir=/,upperdir=$1/upper,workdir=$1/work" "$1/root" || exit 99
 for dir in proc dev; do mount --rbind /$dir "$1/root/$dir"; done
@@ -16,7 +16,7 @@ cp "$3" "$1/root/run/longshore.deb" && exec chroot "$1/root" /bin/sh -exc "$2"
 "#;
 
 /// An administrator's use of the package, from installation to purge. The first failing command aborts the script.
-const USE: &str = r#"
+const LIFECYCLE_SCRIPT: &str = r#"
 # Release 0.1.0 had the Troy runtime in a package of its own.
 mkdir -p -m 755 /run/old/DEBIAN && install -D /bin/false /run/old/usr/bin/longshore-flow
 printf 'Package: longshore-flow\nVersion: 0.1.0\nArchitecture: all\nMaintainer: test\nDescription: old\n' >/run/old/DEBIAN/control
@@ -43,25 +43,25 @@ test ! -e /var/lib/longshore
 echo all done
 "#;
 
-fn build(folder: &Path) -> Result<String, String> {
+fn build_package(dir: &Path) -> Result<String, String> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("packaging/build-deb");
-    let built = Command::new(script).arg(BINARY).arg(folder).output().map_err(|error| error.to_string())?;
+    let built = Command::new(script).arg(BINARY).arg(dir).output().map_err(|error| error.to_string())?;
     if !built.status.success() {
         return Err(stderr(&built));
     }
     Ok(String::from_utf8(built.stdout).unwrap().trim().to_owned())
 }
 
-fn on_a_copy(script: &str, package: &str) -> Output {
-    let folder = tempfile::tempdir().unwrap();
+fn run_in_overlay(script: &str, package: &str) -> Output {
+    let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-c", INSIDE, "sh"]).arg(folder.path()).arg(script).arg(package);
+    command.args(["--mount", "sh", "-c", OVERLAY_SCRIPT, "sh"]).arg(dir.path()).arg(script).arg(package);
     command.env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").output().unwrap()
 }
 
 #[test]
 fn the_package_is_installed_used_and_removed() {
-    if !has_root() || !has_programs(&["dpkg", "dpkg-deb", "strip", "unshare"]) {
+    if !has_root() || !has_executables(&["dpkg", "dpkg-deb", "strip", "unshare"]) {
         return;
     }
     if !Command::new("unshare").args(["--mount", "true"]).output().unwrap().status.success() {
@@ -70,9 +70,9 @@ fn the_package_is_installed_used_and_removed() {
     if !Path::new(BINARY).with_file_name("longshore-flow").exists() {
         return skip("longshore-flow, which `cargo test --workspace` builds");
     }
-    let folder = tempfile::tempdir().unwrap();
-    let package = build(folder.path()).unwrap();
-    let output = on_a_copy(USE, &package);
+    let dir = tempfile::tempdir().unwrap();
+    let package = build_package(dir.path()).unwrap();
+    let output = run_in_overlay(LIFECYCLE_SCRIPT, &package);
     if output.status.code() == Some(99) {
         return skip(format!("no overlay of the file system: {}", stderr(&output)));
     }

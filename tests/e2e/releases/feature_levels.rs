@@ -1,6 +1,6 @@
 //! The feature level while one control node still runs an older release.
 
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::process::{Process, stderr, wait_for};
 use longshore_wire::level::CURRENT;
 use serde_json::json;
@@ -9,8 +9,8 @@ use serde_json::json;
 fn control(cluster: &Cluster, number: usize, old: bool) -> Process {
     let name = format!("control-{number}");
     let config = cluster.dir.path().join(format!("{name}.toml"));
-    let process = Process::new(&name, config).with("LONGSHORE_TIMERS__EPHEMERAL_GRACE", "1s");
-    if old { process.with("LONGSHORE_CONTROL__FEATURE_LEVEL", "1") } else { process }
+    let process = Process::new(&name, config).with_env("LONGSHORE_TIMERS__EPHEMERAL_GRACE", "1s");
+    if old { process.with_env("LONGSHORE_CONTROL__FEATURE_LEVEL", "1") } else { process }
 }
 
 /// Waits until `control-2` reports this feature level, held back by exactly these nodes.
@@ -27,25 +27,25 @@ fn wait_worker(cluster: &Cluster, state: Option<&str>) {
     wait_for(&format!("the worker to be {state:?}"), || {
         let workers = cluster.worker_records(1)?;
         let states: Vec<_> = workers.iter().map(|worker| worker["state"].as_str()).collect();
-        let wanted: Vec<_> = state.into_iter().map(Some).collect();
-        if states == wanted { Ok(()) } else { Err(format!("{workers:?}")) }
+        let expected: Vec<_> = state.into_iter().map(Some).collect();
+        if states == expected { Ok(()) } else { Err(format!("{workers:?}")) }
     });
 }
 
 #[test]
 fn an_old_control_node_holds_back_new_commands_until_it_is_upgraded() {
-    let mut cluster = Cluster::prepare(1, Reach::All);
+    let mut cluster = Cluster::prepare(1, Reachability::All);
     cluster.controls = (1..=3).map(|number| control(&cluster, number, number == 1)).collect();
     cluster.start_controls();
     wait_level(&cluster, 1, &["control-1"]);
     let set_limit = |cluster: &Cluster| cluster.cli(2).run(&["cluster", "worker-limit", "5000"]);
-    let refused = stderr(&set_limit(&cluster));
-    assert!(refused.contains("feature level 2") && refused.contains("'control-1'"), "{refused}");
+    let rejection = stderr(&set_limit(&cluster));
+    assert!(rejection.contains("feature level 2") && rejection.contains("'control-1'"), "{rejection}");
     let status = cluster.cli(1).text(&["cluster", "status"]);
     assert!(status.lines().any(|line| line.starts_with("level") && line.contains("control-1")), "{status}");
 
     // An ephemeral worker disconnects, but this feature level has no command to remove it.
-    let mut worker = cluster.workers.remove(0).with("LONGSHORE_NODE__EPHEMERAL", "true");
+    let mut worker = cluster.workers.remove(0).with_env("LONGSHORE_NODE__EPHEMERAL", "true");
     worker.start(&[]);
     wait_worker(&cluster, Some("ready"));
     worker.kill();
@@ -54,8 +54,8 @@ fn an_old_control_node_holds_back_new_commands_until_it_is_upgraded() {
     // The old node may come back, so it holds back the level even while it is down.
     cluster.controls[0].kill();
     wait_for("another leader", || cluster.cli(1).try_json(&["kv", "put", "a", "1"]));
-    let refused = stderr(&set_limit(&cluster));
-    assert!(refused.contains("'control-1'"), "{refused}");
+    let rejection = stderr(&set_limit(&cluster));
+    assert!(rejection.contains("'control-1'"), "{rejection}");
     wait_worker(&cluster, Some("not_connected"));
 
     cluster.controls[0] = control(&cluster, 1, false);
@@ -70,15 +70,15 @@ fn an_old_control_node_holds_back_new_commands_until_it_is_upgraded() {
     cluster.controls[0].kill();
     cluster.controls[0] = control(&cluster, 1, true);
     cluster.controls[0].start(&[]);
-    assert!(!cluster.controls[0].end().success());
+    assert!(!cluster.controls[0].wait_exit().success());
     let log = cluster.controls[0].log();
     let last = log.lines().last().unwrap_or_default();
-    assert!(last.contains("knows only level 1; install release") && !last.contains("LogId"), "{log}");
+    assert!(last.contains("supports only level 1; install release") && !last.contains("LogId"), "{log}");
 }
 
 #[test]
 fn held_level_allows_downgrading_a_control_node() {
-    let mut cluster = Cluster::prepare(0, Reach::All);
+    let mut cluster = Cluster::prepare(0, Reachability::All);
     let cli = cluster.cli(0);
     let mut restart = |old: bool| {
         cluster.controls[0] = control(&cluster, 1, old);
@@ -96,8 +96,8 @@ fn held_level_allows_downgrading_a_control_node() {
 
     restart(false);
     assert_eq!(registered(2)["members"][0]["feature_level"], 1);
-    let refused = stderr(&cli.run(&["cluster", "worker-limit", "5000"]));
-    assert!(refused.contains("cluster level --release"), "{refused}");
+    let rejection = stderr(&cli.run(&["cluster", "worker-limit", "5000"]));
+    assert!(rejection.contains("cluster level --release"), "{rejection}");
     restart(true);
     assert_eq!(registered(3)["feature_level"], 1);
 

@@ -9,7 +9,8 @@ use std::process::Command;
 use tempfile::TempDir;
 
 /// Queries whose responses must have their old values. Other responses only need to keep their fields.
-const UNCHANGED: [&str; 7] = ["app ", "token ", "kv get", "kv lease", "cluster voters", "snapshot ", "config "];
+const EXACT_QUERY_PREFIXES: [&str; 7] =
+    ["app ", "token ", "kv get", "kv lease", "cluster voters", "snapshot ", "config "];
 
 struct Fixture {
     _tasks: TaskReaper,
@@ -24,7 +25,7 @@ impl Fixture {
         let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/crates/data-migrate/fixtures/650837d.tar.gz");
         assert!(Command::new("tar").args(["-xmzf", archive, "-C"]).arg(dir.path()).status().unwrap().success());
         let expected = serde_json::from_slice(&fs::read(dir.path().join("expected.json")).unwrap()).unwrap();
-        Self { _tasks: TaskReaper(dir.path().to_owned()), dir, subnet: Subnet::take(), expected }
+        Self { _tasks: TaskReaper(dir.path().to_owned()), dir, subnet: Subnet::allocate(), expected }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -38,14 +39,14 @@ impl Fixture {
         let zero = self.subnet.host(0).to_string();
         let text = fs::read_to_string(&config).unwrap().replace("127.6.50.", zero.trim_end_matches('0'));
         fs::write(&config, text).unwrap();
-        let node = Process::new(name, config).with("LONGSHORE_NODE_DATA_DIR", self.path(data).to_str().unwrap());
-        let mut node = node.with("LONGSHORE_WORKER_ON_STOP", "stop");
+        let node = Process::new(name, config).with_env("LONGSHORE_NODE_DATA_DIR", self.path(data).to_str().unwrap());
+        let mut node = node.with_env("LONGSHORE_WORKER_ON_STOP", "stop");
         node.start(&[]);
         node
     }
 
     fn cli(&self, data: &str) -> Cli {
-        Cli::on(&self.path(data).join("api.sock"))
+        Cli::for_socket(&self.path(data).join("api.sock"))
     }
 
     /// Runs a command and parses its JSON output, whatever its exit code.
@@ -112,13 +113,13 @@ fn cluster_killed_during_writes_migrates_with_its_keys_workers_and_data() {
     controls[0].wait_log(&["api.loopback is ignored"]);
     let anonymous = Cli::new(&format!("http://{}:8138", old.subnet.host(1)));
     assert_eq!(anonymous.run(&["node", "list"]).status.code(), Some(7));
-    tasks_go_on(&old);
-    answers_keep_their_fields(&old);
-    old_requests_work(&old);
+    assert_tasks_resume(&old);
+    assert_responses_keep_their_fields(&old);
+    assert_old_requests_work(&old);
     assert!(workers.map(|mut worker| worker.terminate()).iter().all(|status| status.success()));
 }
 
-fn tasks_go_on(old: &Fixture) {
+fn assert_tasks_resume(old: &Fixture) {
     let mut tasks = Vec::new();
     for task in old.expected["answers"]["task list"].as_array().unwrap() {
         let (state, restarts) = match task["instance"].as_str().unwrap() {
@@ -129,8 +130,8 @@ fn tasks_go_on(old: &Fixture) {
         tasks.push(json!({"task": task["task"], "node": task["node"], "state": state, "restarts": restarts}));
     }
     wait_for("the old tasks", || {
-        let now = old.cli("control-1").try_json(&["task", "list"])?;
-        if covers(&now, &json!(tasks), &Value::eq) { Ok(()) } else { Err(now.to_string()) }
+        let current = old.cli("control-1").try_json(&["task", "list"])?;
+        if covers(&current, &json!(tasks), &Value::eq) { Ok(()) } else { Err(current.to_string()) }
     });
     old.wait_for_output("notes", "start 1 of version 1");
     old.wait_for_output("notes", r#"start 2 of version 1 with {"word":"kept"}"#);
@@ -140,18 +141,21 @@ fn tasks_go_on(old: &Fixture) {
     assert!(!old.cli("control-1").text(&["task", "logs", "job"]).contains("start 2"));
 }
 
-fn answers_keep_their_fields(old: &Fixture) {
-    for (line, answer) in old.expected["answers"].as_object().unwrap() {
-        let same = |new: &Value, old: &Value| match UNCHANGED.iter().any(|start| line.starts_with(start)) {
+fn assert_responses_keep_their_fields(old: &Fixture) {
+    for (line, old_response) in old.expected["answers"].as_object().unwrap() {
+        let same = |new: &Value, old: &Value| match EXACT_QUERY_PREFIXES.iter().any(|start| line.starts_with(start)) {
             true => new == old,
             false => new.is_null() || old.is_null() || std::mem::discriminant(new) == std::mem::discriminant(old),
         };
-        let mut now = old.json(line);
+        let mut current = old.json(line);
         if line == "version" {
             // This was a list in 650837d and a number in release 0.1.0, whose format takes precedence.
-            now["protocol"] = json!([now["protocol"]]);
+            current["protocol"] = json!([current["protocol"]]);
         }
-        assert!(covers(&now, answer, &same), "{line}:\n{now}\ndoes not cover the old response\n{answer}");
+        assert!(
+            covers(&current, old_response, &same),
+            "{line}:\n{current}\ndoes not cover the old response\n{old_response}"
+        );
     }
     let metrics = ["control-1", "control-2", "control-3"].map(|name| {
         let mut curl = Command::new("curl");
@@ -162,8 +166,8 @@ fn answers_keep_their_fields(old: &Fixture) {
     assert_eq!(names.filter(|name| !metrics.concat().contains(name)).collect::<Vec<_>>(), [""; 0]);
 }
 
-fn old_requests_work(old: &Fixture) {
-    const ID: &str = "01K00000000000000000000002";
+fn assert_old_requests_work(old: &Fixture) {
+    const REQUEST_ID: &str = "01K00000000000000000000002";
     assert_eq!(old.json("cluster brake")["brake"], 90_000);
     assert_eq!(old.http("PUT", "/v1/cluster/limits", &json!({"brake": 500}), &[])["write_limit"], 500);
     assert_eq!(old.json("node list --where core;master,!node=worker-1")[0]["name"], "worker-2");
@@ -174,16 +178,16 @@ fn old_requests_work(old: &Fixture) {
         old.http("PUT", "/v1/kv/new", &json!(1), &[&headers[0], &headers[1]])
     };
     assert_eq!(put("01K00000000000000000000001", "yes")["outcome"], "unknown", "this request ran before the migration");
-    let first = put(ID, "no");
-    assert_eq!((&first["created"], &put(ID, "yes")), (&json!(true), &first));
+    let first = put(REQUEST_ID, "no");
+    assert_eq!((&first["created"], &put(REQUEST_ID, "yes")), (&json!(true), &first));
 
     let outcome = |id: &str| old.json(&format!("outcome worker-1 {id}"));
-    assert_eq!(outcome(ID)["outcome"], "unknown");
+    assert_eq!(outcome(REQUEST_ID)["outcome"], "unknown");
     for body in [1, 2] {
-        let request = json!({"class": "echo", "body": body, "id": ID});
+        let request = json!({"class": "echo", "body": body, "id": REQUEST_ID});
         assert_eq!(old.http("POST", "/v1/nodes/worker-1/request", &request, &[])["reply"], 1);
     }
-    assert!(covers(&outcome(ID), &json!({"outcome": "done", "reply": 1}), &Value::eq));
+    assert!(covers(&outcome(REQUEST_ID), &json!({"outcome": "done", "reply": 1}), &Value::eq));
     assert_eq!(outcome(old.json("request worker-1 echo 7")["id"].as_str().unwrap())["reply"], 7);
 }
 

@@ -1,16 +1,16 @@
 //! `node upgrade` restarts a node with a new binary, and rolls back if that fails. Tasks keep running.
 
-use crate::harness::binaries::{GOOD, program, script};
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::binaries::{EXEC_REAL_BINARY, fake_release, script};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::process::{BINARY, Cli, Process, stderr, wait_for};
-use crate::harness::single::{Claim, Single};
+use crate::harness::single::{PeerIdentity, SingleNode};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::path::Path;
 
 /// Starts a long-running task that prints its process id, and returns that id.
-fn start_task(cli: &Cli, folder: &Path, options: &[&str]) -> Pid {
-    let app = folder.join("app");
+fn start_task(cli: &Cli, dir: &Path, options: &[&str]) -> Pid {
+    let app = dir.join("app");
     fs::create_dir(&app).unwrap();
     fs::write(app.join("app.toml"), "name = \"sleeper\"\nruntime = \"exec\"\n[flows.main]\nentry = [\"./run\"]\n")
         .unwrap();
@@ -43,54 +43,58 @@ fn wait_upgraded(worker: &Process) {
 
 #[test]
 fn failed_upgrade_rolls_back_and_tasks_keep_running() {
-    let single = Single::start();
+    let single = SingleNode::start();
     let cli = single.cli();
-    let folder = single.dir.path();
-    let secret = folder.join("made/worker.secret");
-    let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
-    let peer = |name| single.peer(name, claim, &single.wss()).with("LONGSHORE_TIMERS__UPGRADE_GRACE", "2s");
+    let dir = single.dir.path();
+    let secret = dir.join("made/worker.secret");
+    let claim = PeerIdentity { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let peer = |name| single.peer(name, claim, &single.wss_uri()).with_env("LONGSHORE_TIMERS__UPGRADE_GRACE", "2s");
     let mut worker = peer("w1");
-    let mut closed = peer("w2").with("LONGSHORE_NODE__UPGRADE", "false");
+    let mut upgrades_disabled = peer("w2").with_env("LONGSHORE_NODE__UPGRADE", "false");
     worker.start(&[]);
-    closed.start(&[]);
+    upgrades_disabled.start(&[]);
     wait_for("two workers", || match cli.try_json(&["node", "list", "--where", "state=ready && role=worker"])? {
         list if list.as_array().map(Vec::len) == Some(2) => Ok(()),
         list => Err(list.to_string()),
     });
-    let task = start_task(&cli, folder, &[]);
-    let task_runs_on = || {
+    let task = start_task(&cli, dir, &[]);
+    let assert_task_not_restarted = || {
         let log = wait_for("the task's output", || task_log(&cli));
         assert_eq!(log.trim(), task.as_raw_nonzero().to_string(), "the task should have started only once");
     };
 
-    let no_program = script(folder, "none", "echo 'it is no Longshore' >&2; exit 1");
-    let refused = cli.run(&["node", "upgrade", &no_program, "--where", "role=worker"]);
-    let said = stderr(&refused);
-    assert!(said.contains("w1: the file is not Longshore for this machine") && said.contains("no Longshore"), "{said}");
-    assert!(said.contains("w2: it cannot be upgraded from afar"), "{said}");
-    assert!(!refused.status.success() && !worker.log().contains("goes on with a new program"), "{}", worker.log());
+    let not_longshore = script(dir, "none", "echo 'it is no Longshore' >&2; exit 1");
+    let rejected = cli.run(&["node", "upgrade", &not_longshore, "--where", "role=worker"]);
+    let output = stderr(&rejected);
+    assert!(
+        output.contains("w1: the file is not Longshore for this machine") && output.contains("no Longshore"),
+        "{output}"
+    );
+    assert!(output.contains("w2: the node cannot be upgraded remotely"), "{output}");
+    assert!(!rejected.status.success() && !worker.log().contains("restarting with the new binary"), "{}", worker.log());
 
-    let crashes = program(folder, "crashes", 9, "echo 'there is no such option' >&2; exit 3");
-    let is_silent = program(folder, "is-silent", 9, "exec sleep 1000");
-    for (new, why) in [(crashes, "exit status: 3: there is no such option"), (is_silent, "not connected after 2s")] {
+    let crashes = fake_release(dir, "crashes", 9, "echo 'there is no such option' >&2; exit 3");
+    let hangs = fake_release(dir, "is-silent", 9, "exec sleep 1000");
+    for (new, reason) in [(crashes, "exit status: 3: there is no such option"), (hangs, "not connected after 2s")] {
         let failed = cli.run(&["node", "upgrade", &new, "w1"]);
-        let said = stderr(&failed);
+        let output = stderr(&failed);
         assert!(
-            said.contains("w1: the new program has failed, and the old one is back") && said.contains(why),
-            "{said}"
+            output.contains("w1: the new binary failed, and the node rolled back to the old one")
+                && output.contains(reason),
+            "{output}"
         );
         assert!(!failed.status.success());
-        worker.wait_log(&["the old one is back", why]);
-        task_runs_on();
+        worker.wait_log(&["rolling back to the old one", reason]);
+        assert_task_not_restarted();
     }
 
-    let broken = folder.join("broken");
-    let good = program(folder, "good", 9, &format!("[ -e {} ] && exit 3\n{GOOD}", broken.display()));
+    let broken = dir.join("broken");
+    let good = fake_release(dir, "good", 9, &format!("[ -e {} ] && exit 3\n{EXEC_REAL_BINARY}", broken.display()));
     for _ in 0..2 {
         assert_eq!(cli.text(&["node", "upgrade", &good, "w1"]), "w1 | runs release 9.0.0\n");
     }
     wait_upgraded(&worker);
-    task_runs_on();
+    assert_task_not_restarted();
     // The worker keeps its process id, so the task is still its child and the exit code is known.
     kill_process(task, Signal::KILL).unwrap();
     wait_for("the task to exit", || match cli.try_json(&["task", "list"])? {
@@ -103,41 +107,41 @@ fn failed_upgrade_rolls_back_and_tasks_keep_running() {
     worker.start(&[]);
     wait_upgraded(&worker);
 
-    assert_falls_back_to_installed_binary(&cli, &mut worker, folder, &broken);
+    assert_falls_back_to_installed_binary(&cli, &mut worker, dir, &broken);
 }
 
 /// If the upgraded binary breaks later, the installed one takes over and keeps the machine reachable.
 /// Creating the file `broken` makes the upgraded binary exit.
-fn assert_falls_back_to_installed_binary(cli: &Cli, worker: &mut Process, folder: &Path, broken: &Path) {
-    let answers = || wait_for("a response", || cli.try_json(&["request", "w1", "echo", "1"]));
-    answers();
+fn assert_falls_back_to_installed_binary(cli: &Cli, worker: &mut Process, dir: &Path, broken: &Path) {
+    let wait_responsive = || wait_for("a response", || cli.try_json(&["request", "w1", "echo", "1"]));
+    wait_responsive();
     worker.terminate();
     fs::write(broken, "").unwrap();
     // Neither the handover nor the fallback may fail on a configuration key of the newer release.
-    let config = folder.join("w1.toml");
+    let config = dir.join("w1.toml");
     fs::write(&config, fs::read_to_string(&config).unwrap() + "key_of_release_9 = true\n").unwrap();
     for _ in 0..5 {
         assert_eq!(worker.command(&["run"]).status.code(), Some(3));
     }
     worker.start(&[]);
-    answers();
+    wait_responsive();
 }
 
 #[test]
 fn control_nodes_are_upgraded_one_by_one_before_the_workers() {
-    let cluster = Cluster::start(1, Reach::All);
+    let cluster = Cluster::start(1, Reachability::All);
     let cli = cluster.cli(0);
-    let folder = cluster.dir.path();
+    let dir = cluster.dir.path();
     wait_for("the newest feature level", || match cli.try_json(&["cluster", "status"])? {
         status if status["feature_level"].as_u64() > Some(1) => Ok(()),
         status => Err(status.to_string()),
     });
-    let old = cli.run(&["node", "upgrade", &program(folder, "old", 1, GOOD), "control-2"]);
-    assert!(stderr(&old).contains("this program knows only level 1"), "{}", stderr(&old));
+    let old = cli.run(&["node", "upgrade", &fake_release(dir, "old", 1, EXEC_REAL_BINARY), "control-2"]);
+    assert!(stderr(&old).contains("this binary supports only level 1"), "{}", stderr(&old));
     assert!(!old.status.success());
 
     let leader = wait_for("a leader", || cluster.leader_seen_by(0));
-    let upgraded = cli.text(&["node", "upgrade", &program(folder, "good", 99, GOOD)]);
+    let upgraded = cli.text(&["node", "upgrade", &fake_release(dir, "good", 99, EXEC_REAL_BINARY)]);
     let order: Vec<&str> = upgraded.lines().filter_map(|line| line.strip_suffix(" | runs release 9.0.0")).collect();
     assert_eq!((order.len(), order[3]), (4, "worker-1"), "{upgraded}");
     assert_ne!(order[0], cluster.controls[leader].name, "the leader should not be upgraded first");
@@ -148,12 +152,12 @@ fn control_nodes_are_upgraded_one_by_one_before_the_workers() {
 
 #[test]
 fn an_upgrade_keeps_the_troy_runtime_and_a_failed_one_keeps_leases() {
-    let single = Single::start();
+    let single = SingleNode::start();
     let cli = single.cli();
-    let folder = single.dir.path();
-    let secret = folder.join("made/worker.secret");
-    let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
-    let mut worker = single.peer("w1", claim, &single.wss()).with("LONGSHORE_WORKER__RUNTIMES", "exec,troy");
+    let dir = single.dir.path();
+    let secret = dir.join("made/worker.secret");
+    let claim = PeerIdentity { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let mut worker = single.peer("w1", claim, &single.wss_uri()).with_env("LONGSHORE_WORKER__RUNTIMES", "exec,troy");
     worker.start(&[]);
     let connected = |generation: u64| {
         wait_for("the worker", || {
@@ -169,8 +173,8 @@ fn an_upgrade_keeps_the_troy_runtime_and_a_failed_one_keeps_leases() {
         longshore_testkit::skip("longshore-flow, which `cargo test --workspace` builds");
     }
 
-    let task = start_task(&cli, folder, &["--on", "one"]);
-    let failed = cli.run(&["node", "upgrade", &program(folder, "is-silent", 9, "exec cat"), "w1"]);
+    let task = start_task(&cli, dir, &["--on", "one"]);
+    let failed = cli.run(&["node", "upgrade", &fake_release(dir, "is-silent", 9, "exec cat"), "w1"]);
     assert!(stderr(&failed).contains("not connected after 12s"), "{}", stderr(&failed));
     assert_eq!(wait_for("the task's output", || task_log(&cli)).trim(), task.as_raw_nonzero().to_string());
     assert_eq!(rustix::process::test_kill_process(task), Ok(()));
@@ -178,11 +182,11 @@ fn an_upgrade_keeps_the_troy_runtime_and_a_failed_one_keeps_leases() {
 
 #[test]
 fn short_lease_shortens_the_upgrade_trial_and_survives_it() {
-    let (single, _workers) = crate::harness::workers::scene(("LONGSHORE_WORKER__RUNTIMES", "exec"));
+    let (single, _workers) = crate::harness::workers::start_with_two_workers(("LONGSHORE_WORKER__RUNTIMES", "exec"));
     let cli = single.cli();
-    let folder = single.dir.path();
-    let task = start_task(&cli, folder, &["--on", "one", "--lease", "15s"]);
-    let failed = cli.run(&["node", "upgrade", &program(folder, "is-silent", 9, "exec cat"), "w1"]);
+    let dir = single.dir.path();
+    let task = start_task(&cli, dir, &["--on", "one", "--lease", "15s"]);
+    let failed = cli.run(&["node", "upgrade", &fake_release(dir, "is-silent", 9, "exec cat"), "w1"]);
     assert!(stderr(&failed).contains("not connected after 6s"), "{}", stderr(&failed));
     // After this sleep, the last lease granted before the trial has expired.
     std::thread::sleep(std::time::Duration::from_secs(9));
@@ -194,12 +198,12 @@ fn the_troy_runtime_is_replaced_for_new_tasks_and_can_be_rolled_back() {
     if !Path::new(BINARY).with_file_name("longshore-flow").exists() {
         return longshore_testkit::skip("longshore-flow, which `cargo test --workspace` builds");
     }
-    let single = Single::start();
+    let single = SingleNode::start();
     let cli = single.cli();
-    let folder = single.dir.path();
-    let secret = folder.join("made/worker.secret");
-    let claim = Claim { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
-    let mut worker = single.peer("w1", claim, &single.wss()).with("LONGSHORE_WORKER__RUNTIMES", "exec,troy");
+    let dir = single.dir.path();
+    let secret = dir.join("made/worker.secret");
+    let claim = PeerIdentity { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let mut worker = single.peer("w1", claim, &single.wss_uri()).with_env("LONGSHORE_WORKER__RUNTIMES", "exec,troy");
     worker.start(&[]);
     wait_for("the worker", || {
         cli.try_json(&["node", "show", "w1"])
@@ -208,9 +212,9 @@ fn the_troy_runtime_is_replaced_for_new_tasks_and_can_be_rolled_back() {
     cli.text(&["app", "deploy", concat!(env!("CARGO_MANIFEST_DIR"), "/examples/thermostat")]);
     for (release, instance) in [("8", "first"), ("9", "second"), ("8", "third")] {
         let runtime =
-            script(folder, "runtime", &format!("echo longshore-flow {release}\n[ $1 != task ] || exec sleep 1000"));
-        let said = cli.text(&["node", "upgrade", &runtime]);
-        assert!(said.contains(&format!("release {release} of longshore-flow")), "{said}");
+            script(dir, "runtime", &format!("echo longshore-flow {release}\n[ $1 != task ] || exec sleep 1000"));
+        let output = cli.text(&["node", "upgrade", &runtime]);
+        assert!(output.contains(&format!("release {release} of longshore-flow")), "{output}");
         cli.text(&["flow", "start", "thermostat", "--name", instance]);
         wait_for("a task of the new runtime", || {
             let log = String::from_utf8(cli.run(&["task", "logs", instance]).stdout).unwrap();

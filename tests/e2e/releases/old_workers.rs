@@ -1,14 +1,16 @@
 //! Workers of earlier releases would ignore newer keys in `app.toml`, so they get no task that uses one.
 
 use crate::harness::apps::write;
-use crate::harness::process::{Cli, PATIENCE, wait_for};
+use crate::harness::process::{Cli, WAIT_TIMEOUT, wait_for};
 use crate::harness::raw_client::{connect, run};
 use crate::harness::secrets::put;
-use crate::harness::single::Single;
+use crate::harness::single::SingleNode;
 use bytes::Bytes;
-use longshore_transport::{Identity, Keyring, Request, Secret, Service, Session, SessionOptions, client_handshake};
+use longshore_transport::{
+    Identity, Keyring, Request, Secret, Session, SessionHandler, SessionOptions, client_handshake,
+};
 use longshore_wire::task::NodeState;
-use longshore_wire::worker::{Attach, Order, OwnerOrder, Report};
+use longshore_wire::worker::{Attach, OwnerCommand, Report, WorkerCommand};
 use longshore_wire::{Digest, Epoch, NodeId, RequestId, Role, Transport, class, decode, encode, level};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -28,11 +30,11 @@ const APPS: [(&str, &str); 9] = [
 
 /// Records the apps for which it receives a start command.
 #[derive(Default)]
-struct Ordered(Mutex<BTreeSet<String>>);
+struct StartRecorder(Mutex<BTreeSet<String>>);
 
-impl Service for Ordered {
+impl SessionHandler for StartRecorder {
     fn request(&self, _: &Session, request: Request) {
-        if let Ok(OwnerOrder { order: Order::Start(spec), .. }) = decode(&request.body) {
+        if let Ok(OwnerCommand { command: WorkerCommand::Start(spec), .. }) = decode(&request.body) {
             self.0.lock().unwrap().insert(spec.app);
         }
         request.reply(Ok(Bytes::new()));
@@ -40,13 +42,13 @@ impl Service for Ordered {
 }
 
 /// Attaches a fake worker with this feature level that already has all archives.
-async fn attach(single: &Single, level: u32, archives: &[Digest]) -> (Session, Arc<Ordered>) {
-    let me = Identity::new(NodeId::from_u128(level.into()), Role::Worker, "test", "0");
+async fn attach(single: &SingleNode, level: u32, archives: &[Digest]) -> (Session, Arc<StartRecorder>) {
+    let identity = Identity::new(NodeId::from_u128(level.into()), Role::Worker, "test", "0");
     let secret = Secret::from_bytes(single.secret("worker.secret").as_bytes()).unwrap();
     let link = connect(single, Transport::Tcp).await;
-    let proven = client_handshake(link, &me, &Keyring::new(secret, "worker".to_owned())).await.unwrap();
-    let ordered = Arc::new(Ordered::default());
-    let session = Session::start(proven, SessionOptions::default(), ordered.clone());
+    let authenticated = client_handshake(link, &identity, &Keyring::new(secret, "worker".to_owned())).await.unwrap();
+    let recorder = Arc::new(StartRecorder::default());
+    let session = Session::start(authenticated, SessionOptions::default(), recorder.clone());
     let attach = Attach {
         name: format!("level-{level}"),
         boot: RequestId::from_u128(1),
@@ -60,39 +62,39 @@ async fn attach(single: &Single, level: u32, archives: &[Digest]) -> (Session, A
         level,
         report: Report { state: NodeState::Ready, tasks: Vec::new(), archives: archives.to_vec() },
     };
-    session.request(class::ATTACH, encode(&attach), PATIENCE).await.unwrap();
-    (session, ordered)
+    session.request(class::ATTACH, encode(&attach), WAIT_TIMEOUT).await.unwrap();
+    (session, recorder)
 }
 
-fn check(cli: &Cli, workers: &[Arc<Ordered>]) {
+fn assert_only_plain_task_starts(cli: &Cli, workers: &[Arc<StartRecorder>]) {
     wait_for("each task to report why it is pending", || {
         let tasks = cli.try_json(&["task", "list"])?.to_string();
         let waiting = tasks.matches("upgrade this worker").count();
         if waiting == workers.len() * (APPS.len() - 1) { Ok(()) } else { Err(tasks) }
     });
-    for ordered in workers {
-        wait_for("the plain task", || ordered.0.lock().unwrap().get("plain").map(drop).ok_or_else(String::new));
-        assert_eq!(*ordered.0.lock().unwrap(), BTreeSet::from(["plain".to_owned()]));
+    for recorder in workers {
+        wait_for("the plain task", || recorder.0.lock().unwrap().get("plain").map(drop).ok_or_else(String::new));
+        assert_eq!(*recorder.0.lock().unwrap(), BTreeSet::from(["plain".to_owned()]));
     }
 }
 
 #[test]
 fn workers_of_earlier_releases_get_only_the_tasks_that_they_understand() {
-    let single = Single::start();
+    let single = SingleNode::start();
     let cli = single.cli();
     let archives = APPS.map(|(app, flow)| {
-        let folder = single.dir.path().join(format!("app-{app}"));
-        write(&folder, app, "#!/bin/sh\n");
-        std::fs::write(folder.join("app.toml"), format!("name = '{app}'\n[flows.main]\n{flow}\n")).unwrap();
-        let deployed = wait_for("the app", || cli.try_json(&["app", "deploy", folder.to_str().unwrap()]));
+        let dir = single.dir.path().join(format!("app-{app}"));
+        write(&dir, app, "#!/bin/sh\n");
+        std::fs::write(dir.join("app.toml"), format!("name = '{app}'\n[flows.main]\n{flow}\n")).unwrap();
+        let deployed = wait_for("the app", || cli.try_json(&["app", "deploy", dir.to_str().unwrap()]));
         cli.text(&["flow", "start", app, "--name", app, "--on", "all"]);
         deployed["sha256"].as_str().unwrap().parse().unwrap()
     });
     put(&cli, &["secret/a"], "value");
     run(async {
         let workers = [attach(&single, level::FLEET, &archives).await, attach(&single, level::TOPICS, &archives).await];
-        let orders = workers.each_ref().map(|(_, ordered)| Arc::clone(ordered));
+        let recorders = workers.each_ref().map(|(_, recorder)| Arc::clone(recorder));
         // The check blocks, and the sessions need this thread.
-        tokio::task::spawn_blocking(move || check(&cli, &orders)).await.unwrap();
+        tokio::task::spawn_blocking(move || assert_only_plain_task_starts(&cli, &recorders)).await.unwrap();
     });
 }

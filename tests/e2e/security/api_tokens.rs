@@ -1,9 +1,9 @@
 //! API tokens over HTTPS, and the permissions of each scope.
 
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::http::Connection;
 use crate::harness::process::{BINARY, stderr, wait_for};
-use crate::harness::single::Single;
+use crate::harness::single::SingleNode;
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -30,24 +30,24 @@ impl Caller<'_> {
     }
 
     /// Asserts that the command succeeds.
-    fn may(&self, arguments: &[&str]) {
+    fn assert_allowed(&self, arguments: &[&str]) {
         let output = self.run(arguments);
         assert!(output.status.success(), "{arguments:?}: {}", stderr(&output));
     }
 
     /// Asserts that the command is rejected with exit code 7 and an error that contains `reason`.
-    fn may_not(&self, arguments: &[&str], why: &str) {
+    fn assert_denied(&self, arguments: &[&str], reason: &str) {
         let output = self.run(arguments);
         assert_eq!(output.status.code(), Some(7), "{arguments:?}: {}", stderr(&output));
-        assert!(stderr(&output).contains(why), "{arguments:?}: {}", stderr(&output));
+        assert!(stderr(&output).contains(reason), "{arguments:?}: {}", stderr(&output));
     }
 }
 
 #[test]
 fn token_permissions_follow_its_scope() {
-    let mut cluster = Cluster::prepare(0, Reach::All);
+    let mut cluster = Cluster::prepare(0, Reachability::All);
     let home = cluster.dir.path().join("control-1");
-    let mut control = cluster.controls.remove(0).with("LONGSHORE_API__TLS", "on");
+    let mut control = cluster.controls.remove(0).with_env("LONGSHORE_API__TLS", "on");
     control.start(&["--bootstrap"]);
     let local = cluster.cli(0);
     wait_for("the socket, which needs no token", || {
@@ -58,8 +58,8 @@ fn token_permissions_follow_its_scope() {
     let api = format!("https://{}:8138", cluster.subnet.host(1));
     let certificate = home.join("tls.crt");
     let mut secrets = Vec::new();
-    let mut caller = |name: &str, more: &[&str]| {
-        let secret = local.text(&[&["token", "create", name], more].concat()).trim().to_owned();
+    let mut caller = |name: &str, extra_args: &[&str]| {
+        let secret = local.text(&[&["token", "create", name], extra_args].concat()).trim().to_owned();
         assert!(secret.starts_with("lst_") && secret.len() == 47, "{secret}");
         let file = cluster.dir.path().join(name);
         std::fs::write(&file, format!("{secret}\n")).unwrap();
@@ -69,27 +69,27 @@ fn token_permissions_follow_its_scope() {
     let reader = caller("reader", &["--scope", "read"]);
     let operator = caller("operator", &["--scope", "operate", "--expires", "1d"]);
     let admin = caller("admin", &["--scope", "admin"]);
-    let late = caller("late", &["--scope", "admin", "--expires", "1ms"]);
-    let nobody = Caller { api: api.clone(), certificate: &certificate, token: None };
+    let expired = caller("late", &["--scope", "admin", "--expires", "1ms"]);
+    let anonymous = Caller { api: api.clone(), certificate: &certificate, token: None };
 
-    nobody.may_not(&["node", "list"], "asks for a token");
-    late.may_not(&["node", "list"], "'late' has expired");
-    reader.may(&["node", "list"]);
-    reader.may_not(&["kv", "put", "a", "1"], "has the scope read; this needs operate");
-    operator.may(&["kv", "put", "a", "1"]);
-    operator.may_not(&["token", "list"], "has the scope operate; this needs admin");
-    operator.may_not(&["node", "remove", "control-1"], "this needs admin");
-    admin.may(&["token", "list"]);
+    anonymous.assert_denied(&["node", "list"], "requires a token");
+    expired.assert_denied(&["node", "list"], "'late' has expired");
+    reader.assert_allowed(&["node", "list"]);
+    reader.assert_denied(&["kv", "put", "a", "1"], "has the scope read; this needs operate");
+    operator.assert_allowed(&["kv", "put", "a", "1"]);
+    operator.assert_denied(&["token", "list"], "has the scope operate; this needs admin");
+    operator.assert_denied(&["node", "remove", "control-1"], "this needs admin");
+    admin.assert_allowed(&["token", "list"]);
     let mut watch = operator.command(&["kv", "watch"]).stderr(Stdio::piped()).spawn().unwrap();
     let mut first = String::new();
     BufReader::new(watch.stderr.as_mut().unwrap()).read_line(&mut first).unwrap();
     assert!(first.starts_with("watching"), "{first}");
-    admin.may(&["token", "revoke", "operator"]);
-    let ended = wait_for("the revoked token's watch to exit", || {
+    admin.assert_allowed(&["token", "revoke", "operator"]);
+    let status = wait_for("the revoked token's watch to exit", || {
         watch.try_wait().unwrap().ok_or_else(|| "the watch is still running".to_owned())
     });
-    assert_eq!(ended.code(), Some(7));
-    operator.may_not(&["kv", "put", "a", "2"], "is not known, or is revoked");
+    assert_eq!(status.code(), Some(7));
+    operator.assert_denied(&["kv", "put", "a", "2"], "is unknown or was revoked");
 
     // The HTTPS port does not serve plain HTTP, and tokens appear neither in listings nor in the log.
     let plain = Caller { api: api.replace("https", "http"), certificate: &certificate, token: None };
@@ -104,7 +104,7 @@ fn token_permissions_follow_its_scope() {
 
 #[test]
 fn routes_need_exactly_their_scope() {
-    let single = Single::start();
+    let single = SingleNode::start();
     let bearer = |scope| {
         let token = wait_for("a token", || single.cli().try_json(&["token", "create", scope, "--scope", scope]));
         format!("authorization: Bearer {}", token["token"].as_str().unwrap())
@@ -122,8 +122,9 @@ fn routes_need_exactly_their_scope() {
     for (needed, routes) in routes.into_iter().enumerate() {
         for (method, path) in routes.split(", ").map(|route| route.split_once(' ').unwrap()) {
             for (scope, header) in callers.iter().enumerate() {
-                let answer = Connection::tcp((single.subnet.host(1), 8138)).call(method, path, &[header], b"").unwrap();
-                assert_eq!([401, 403].contains(&answer.status), scope < needed, "{method} {path}, caller {scope}");
+                let response =
+                    Connection::tcp((single.subnet.host(1), 8138)).call(method, path, &[header], b"").unwrap();
+                assert_eq!([401, 403].contains(&response.status), scope < needed, "{method} {path}, caller {scope}");
             }
         }
     }

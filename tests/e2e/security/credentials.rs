@@ -1,6 +1,6 @@
 //! Credentials: creation, rotation under load, revocation, binding to a node, and survival of a failover.
 
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::process::{Process, stderr, wait_for};
 use serde_json::Value;
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ impl Drop for SetOnDrop<'_> {
 }
 
 /// Runs a command that creates or rotates a credential, and returns the secret that it prints.
-fn secret_of(cluster: &Cluster, arguments: &[&str]) -> String {
+fn issue_secret(cluster: &Cluster, arguments: &[&str]) -> String {
     let output = cluster.cli(0).run(arguments);
     assert!(output.status.success(), "{arguments:?}: {}", stderr(&output));
     let secret = String::from_utf8(output.stdout.clone()).unwrap();
@@ -36,73 +36,73 @@ fn worker(cluster: &Cluster, name: &str, credential: &str, file: &str) -> Proces
 }
 
 fn write_secret(cluster: &Cluster, file: &str, secret: &str) -> PathBuf {
-    let path = cluster.secrets().join(file);
-    let temp_path = cluster.secrets().join("unfinished");
+    let path = cluster.secrets_dir().join(file);
+    let temp_path = cluster.secrets_dir().join("unfinished");
     std::fs::write(&temp_path, secret).unwrap();
     std::fs::rename(temp_path, &path).unwrap();
     path
 }
 
-fn show(cluster: &Cluster, index: usize, credential: &str) -> Result<Value, String> {
+fn show_credential(cluster: &Cluster, index: usize, credential: &str) -> Result<Value, String> {
     cluster.cli(index).try_json(&["credential", "show", credential])
 }
 
 /// Waits until no node uses secret `number` and `node_count` nodes use its successor.
-fn wait_unused(cluster: &Cluster, credential: &str, number: u64, by: usize) {
+fn wait_unused(cluster: &Cluster, credential: &str, number: u64, node_count: usize) {
     wait_for(&format!("secret {number} of {credential} to be out of use"), || {
-        let shown = show(cluster, 0, credential)?;
+        let details = show_credential(cluster, 0, credential)?;
         let users = |number: u64| {
-            let in_use = shown["in_use"].as_array().into_iter().flatten();
+            let in_use = details["in_use"].as_array().into_iter().flatten();
             let users = in_use.filter(|each| each["secret"] == number).filter_map(|each| each["nodes"].as_array());
             users.map(Vec::len).sum::<usize>()
         };
-        if users(number) == 0 && users(number + 1) == by { Ok(()) } else { Err(shown.to_string()) }
+        if users(number) == 0 && users(number + 1) == node_count { Ok(()) } else { Err(details.to_string()) }
     });
 }
 
-fn lost(process: &Process) -> usize {
+fn lost_sessions(process: &Process) -> usize {
     process.log().matches("the session was lost").count()
 }
 
 #[test]
 fn revoking_a_credential_closes_only_its_sessions() {
-    let mut cluster = Cluster::prepare(2, Reach::All);
+    let mut cluster = Cluster::prepare(2, Reachability::All);
     cluster.start_controls();
     let create = ["credential", "create", "worker", "--name", "edge", "--iterations", "4096"];
-    write_secret(&cluster, "edge.secret", &secret_of(&cluster, &create));
+    write_secret(&cluster, "edge.secret", &issue_secret(&cluster, &create));
     assert_eq!(cluster.cli(1).run(&create).status.code(), Some(4), "a duplicate name should be rejected");
     let edge = worker(&cluster, "worker-3", "edge", "edge.secret");
     cluster.workers.push(edge);
     for worker in &mut cluster.workers {
         worker.start(&[]);
     }
-    cluster.wait_driven();
-    let before: Vec<usize> = cluster.workers.iter().map(lost).collect();
+    cluster.wait_workers_ready();
+    let before: Vec<usize> = cluster.workers.iter().map(lost_sessions).collect();
 
     let start = Instant::now();
     let revoked = cluster.cli(1).json(&["credential", "revoke", "edge"]);
-    let answered = start.elapsed();
+    let response_time = start.elapsed();
     assert!(revoked["sessions_cut"].as_u64() >= Some(1), "{revoked}");
     let line = cluster.workers[2].wait_log(&["the session was lost", "'edge' was revoked"]);
-    let cut = start.elapsed();
-    println!("revoked: responded after {answered:?}, the worker was notified after {cut:?}\n  {line}");
-    assert!(cut < Duration::from_secs(5), "closing the session took {cut:?}");
-    let line = cluster.workers[2].wait_log(&["not connected", "refused by the other side", "revoked", "create"]);
+    let disconnect_time = start.elapsed();
+    println!("revoked: responded after {response_time:?}, the worker was notified after {disconnect_time:?}\n  {line}");
+    assert!(disconnect_time < Duration::from_secs(5), "closing the session took {disconnect_time:?}");
+    let line = cluster.workers[2].wait_log(&["not connected", "rejected by the peer", "revoked", "create"]);
     println!("  {line}");
     wait_for("the worker to be reported as not connected", || {
-        let gone = cluster.cli(2).try_json(&["node", "show", "worker-3"])?;
-        if gone["state"] == "not_connected" { Ok(()) } else { Err(gone.to_string()) }
+        let node = cluster.cli(2).try_json(&["node", "show", "worker-3"])?;
+        if node["state"] == "not_connected" { Ok(()) } else { Err(node.to_string()) }
     });
 
     // The name of a revoked credential can be reused. The worker picks up the new secret from its file.
-    write_secret(&cluster, "edge.secret", &secret_of(&cluster, &create));
-    cluster.wait_driven();
-    let refusals: usize =
+    write_secret(&cluster, "edge.secret", &issue_secret(&cluster, &create));
+    cluster.wait_workers_ready();
+    let rejections: usize =
         cluster.controls.iter().map(|control| control.log().matches("'edge' was revoked; give").count()).sum();
-    let knocks: usize = cluster.controls.iter().map(|control| knocked(control, "Revoked")).sum();
-    assert!(knocks <= 3, "a revoked worker should back off: {knocks} attempts, {refusals} rejections");
+    let attempts: usize = cluster.controls.iter().map(|control| rejected_handshakes(control, "Revoked")).sum();
+    assert!(attempts <= 3, "a revoked worker should back off: {attempts} attempts, {rejections} rejections");
     for index in [0, 1] {
-        assert_eq!(lost(&cluster.workers[index]), before[index], "worker {index} should be unaffected");
+        assert_eq!(lost_sessions(&cluster.workers[index]), before[index], "worker {index} should be unaffected");
     }
 
     // The credential survives a leader failover.
@@ -110,33 +110,33 @@ fn revoking_a_credential_closes_only_its_sessions() {
     let other = (leader + 1) % 3;
     let dead = cluster.cli(leader).json(&["cluster", "status"])["node"].as_str().unwrap().to_owned();
     cluster.controls[leader].kill();
-    cluster.wait_driven_by_others(other, &dead);
-    let shown = wait_for("the credential", || show(&cluster, other, "edge"));
+    cluster.wait_workers_failed_over(other, &dead);
+    let details = wait_for("the credential", || show_credential(&cluster, other, "edge"));
     assert_eq!(
-        (&shown["valid"], &shown["revoked"], &shown["secrets"][0]["secret"]),
+        (&details["valid"], &details["revoked"], &details["secrets"][0]["secret"]),
         (&1.into(), &Value::Null, &2.into())
     );
 }
 
 /// Counts the handshakes that the node rejected with this code.
-fn knocked(control: &Process, code: &str) -> usize {
-    control.log().lines().filter(|line| line.contains("handshake refused") && line.contains(code)).count()
+fn rejected_handshakes(control: &Process, code: &str) -> usize {
+    control.log().lines().filter(|line| line.contains("handshake rejected") && line.contains(code)).count()
 }
 
 #[test]
 fn secrets_rotate_without_losing_a_session() {
-    let cluster = Cluster::start(3, Reach::All);
+    let cluster = Cluster::start(3, Reachability::All);
     // Wait for rebalancing first, since moving to another owner also closes a session.
     cluster.wait_spread(3);
-    let before: Vec<usize> = cluster.workers.iter().map(lost).collect();
+    let before: Vec<usize> = cluster.workers.iter().map(lost_sessions).collect();
     let done = AtomicBool::new(false);
-    let asked = AtomicUsize::new(0);
+    let requests_sent = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         // Stop the thread even if an assertion fails, because the scope waits for it.
         let _stop_guard = SetOnDrop(&done);
-        let asking = scope.spawn(|| {
+        let requester = scope.spawn(|| {
             while !done.load(Ordering::Relaxed) {
-                let number = asked.fetch_add(1, Ordering::Relaxed);
+                let number = requests_sent.fetch_add(1, Ordering::Relaxed);
                 let worker = &cluster.workers[number % 3].name;
                 let output = cluster.cli(number % 2).run(&["request", worker, "echo", &number.to_string()]);
                 assert!(output.status.success(), "request {number} to {worker}: {}", stderr(&output));
@@ -145,8 +145,8 @@ fn secrets_rotate_without_losing_a_session() {
         });
         for (credential, users) in [("worker", 3), ("control", 3)] {
             let file = format!("{credential}.secret");
-            let old = std::fs::read_to_string(cluster.secrets().join(&file)).unwrap();
-            let secret = secret_of(&cluster, &["credential", "rotate", credential]);
+            let old = std::fs::read_to_string(cluster.secrets_dir().join(&file)).unwrap();
+            let secret = issue_secret(&cluster, &["credential", "rotate", credential]);
             assert_eq!(
                 cluster.cli(1).run(&["credential", "rotate", credential]).status.code(),
                 Some(4),
@@ -173,10 +173,10 @@ fn secrets_rotate_without_losing_a_session() {
             write_secret(&cluster, "old.secret", &old);
         }
         done.store(true, Ordering::Relaxed);
-        asking.join().expect("every request should succeed");
+        requester.join().expect("every request should succeed");
     });
-    println!("{} requests during two rotations", asked.load(Ordering::Relaxed));
-    let after: Vec<usize> = cluster.workers.iter().map(lost).collect();
+    println!("{} requests during two rotations", requests_sent.load(Ordering::Relaxed));
+    let after: Vec<usize> = cluster.workers.iter().map(lost_sessions).collect();
     assert_eq!(after, before, "no session should be lost");
     for process in cluster.workers.iter().chain(&cluster.controls) {
         assert!(!process.log().contains("session closed: "), "{}", process.log());
@@ -185,10 +185,10 @@ fn secrets_rotate_without_losing_a_session() {
 
 #[test]
 fn workers_get_new_secrets_over_their_sessions() {
-    let mut cluster = Cluster::start(3, Reach::All);
+    let mut cluster = Cluster::start(3, Reachability::All);
     cluster.workers[2].kill();
     let rotate = ["credential", "rotate", "worker"];
-    let secret = secret_of(&cluster, &rotate);
+    let secret = issue_secret(&cluster, &rotate);
     let finish = || cluster.cli(1).run(&["credential", "rotate", "worker", "--finish"]);
     let early = finish();
     assert!(early.status.code() == Some(4) && stderr(&early).contains("worker-3"), "{}", stderr(&early));
@@ -200,22 +200,22 @@ fn workers_get_new_secrets_over_their_sessions() {
     wait_for("a new secret on disk", || if stored.exists() { Ok(()) } else { Err("not yet".to_owned()) });
     cluster.workers[0].kill();
     cluster.workers[0].start(&[]);
-    let proven = |cluster: &Cluster, by: &[&str]| {
-        wait_for(&format!("the new secret to be used by {by:?}"), || {
-            let shown = show(cluster, 0, "worker")?;
-            let users = shown["in_use"].as_array().into_iter().flatten().find(|each| each["secret"] == 2);
-            if users.is_some_and(|users| users["nodes"] == serde_json::json!(by)) {
+    let wait_new_secret_used = |cluster: &Cluster, nodes: &[&str]| {
+        wait_for(&format!("the new secret to be used by {nodes:?}"), || {
+            let details = show_credential(cluster, 0, "worker")?;
+            let users = details["in_use"].as_array().into_iter().flatten().find(|each| each["secret"] == 2);
+            if users.is_some_and(|users| users["nodes"] == serde_json::json!(nodes)) {
                 Ok(())
             } else {
-                Err(shown.to_string())
+                Err(details.to_string())
             }
         });
     };
-    proven(&cluster, &["worker-1", "worker-2"]);
-    let refused = cluster.cli(1).run(&["credential", "rotate", "worker", "--finish"]);
-    assert!(stderr(&refused).contains("worker-3") && !stderr(&refused).contains("worker-1"), "{}", stderr(&refused));
+    wait_new_secret_used(&cluster, &["worker-1", "worker-2"]);
+    let rejected = cluster.cli(1).run(&["credential", "rotate", "worker", "--finish"]);
+    assert!(stderr(&rejected).contains("worker-3") && !stderr(&rejected).contains("worker-1"), "{}", stderr(&rejected));
     cluster.workers[2].start(&[]);
-    proven(&cluster, &["worker-1", "worker-2", "worker-3"]);
+    wait_new_secret_used(&cluster, &["worker-1", "worker-2", "worker-3"]);
     let finished = cluster.cli(2).json(&["credential", "rotate", "worker", "--finish"]);
     assert_eq!(finished["nodes_cut"], serde_json::json!([]), "{finished}");
 
@@ -229,37 +229,37 @@ fn workers_get_new_secrets_over_their_sessions() {
     let newcomer = worker(&cluster, "worker-4", "worker", "new.secret");
     cluster.workers.push(newcomer);
     cluster.workers[3].start(&[]);
-    cluster.wait_driven();
+    cluster.wait_workers_ready();
     let doctor = cluster.workers[0].command(&["doctor"]);
     assert!(doctor.status.success(), "{}", String::from_utf8_lossy(&doctor.stdout));
 }
 
 #[test]
 fn a_credential_bound_to_a_node_works_only_there() {
-    let mut cluster = Cluster::prepare(0, Reach::All);
+    let mut cluster = Cluster::prepare(0, Reachability::All);
     cluster.start_controls();
     let create = ["credential", "create", "worker", "--node", "worker-1", "--name", "own", "--iterations", "4096"];
-    write_secret(&cluster, "own.secret", &secret_of(&cluster, &create));
-    assert_eq!(show(&cluster, 1, "own").unwrap()["awaits"], "worker-1");
+    write_secret(&cluster, "own.secret", &issue_secret(&cluster, &create));
+    assert_eq!(show_credential(&cluster, 1, "own").unwrap()["awaits"], "worker-1");
     let holder = worker(&cluster, "worker-1", "own", "own.secret");
     cluster.workers.push(holder);
     cluster.workers[0].start(&[]);
-    cluster.wait_driven();
+    cluster.wait_workers_ready();
     let id = cluster.cli(0).json(&["node", "show", "worker-1"])["id"].as_str().unwrap().to_owned();
     wait_for("the credential to be bound to the worker", || {
-        let shown = show(&cluster, 2, "own")?;
-        if shown["node"] == id.as_str() && shown["awaits"].is_null() { Ok(()) } else { Err(shown.to_string()) }
+        let details = show_credential(&cluster, 2, "own")?;
+        if details["node"] == id.as_str() && details["awaits"].is_null() { Ok(()) } else { Err(details.to_string()) }
     });
 
     let mut thief = worker(&cluster, "thief", "own", "own.secret");
     thief.start(&[]);
-    let theirs = thief.wait_log(&["refused by the other side", &id]);
-    let ours = wait_for("the rejection in a control node's log", || {
+    let dialer_line = thief.wait_log(&["rejected by the peer", &id]);
+    let acceptor_line = wait_for("the rejection in a control node's log", || {
         let logs = cluster.controls.iter().map(Process::log).collect::<String>();
-        let line = logs.lines().find(|line| line.contains("handshake refused") && line.contains(&id));
+        let line = logs.lines().find(|line| line.contains("handshake rejected") && line.contains(&id));
         line.map(str::to_owned).ok_or_else(|| "not yet".to_owned())
     });
-    println!("dialler:  {theirs}\nacceptor: {ours}");
+    println!("dialler:  {dialer_line}\nacceptor: {acceptor_line}");
     assert!(
         cluster.cli(0).run(&["node", "show", "thief"]).status.code() == Some(3),
         "the second node must not be registered"

@@ -1,9 +1,9 @@
 //! TLS keys that OpenSSL has encrypted.
 
 use crate::harness::process::stderr;
-use crate::harness::single::Single;
-use crate::harness::workers::{worker, works};
-use longshore_testkit::has_programs;
+use crate::harness::single::SingleNode;
+use crate::harness::workers::{wait_responsive, worker};
+use longshore_testkit::has_executables;
 use longshore_transport::ServerTls;
 use std::fs;
 use std::path::Path;
@@ -11,26 +11,26 @@ use std::process::Command;
 
 const PASSWORD: &str = "pässword with blanks";
 
-fn openssl(folder: &Path, line: &str) {
+fn openssl(dir: &Path, line: &str) {
     let mut command = Command::new("openssl");
-    command.current_dir(folder).args(line.split(' ')).args(["-passin", "env:PASSWORD", "-passout", "env:PASSWORD"]);
+    command.current_dir(dir).args(line.split(' ')).args(["-passin", "env:PASSWORD", "-passout", "env:PASSWORD"]);
     let output = command.env("PASSWORD", PASSWORD).output().unwrap();
     assert!(output.status.success(), "openssl {line}: {}", stderr(&output));
 }
 
 /// Writes `cert.pem`, `key.pem` with OpenSSL's default encryption, and `password`.
-fn issue(folder: &Path, algorithm: &str) {
-    openssl(folder, &format!("req -x509 -newkey {algorithm} -subj /CN=control-1 -keyout key.pem -out cert.pem"));
-    fs::write(folder.join("password"), format!("{PASSWORD}\n")).unwrap();
+fn issue(dir: &Path, algorithm: &str) {
+    openssl(dir, &format!("req -x509 -newkey {algorithm} -subj /CN=control-1 -keyout key.pem -out cert.pem"));
+    fs::write(dir.join("password"), format!("{PASSWORD}\n")).unwrap();
 }
 
 #[test]
 fn a_node_serves_and_reloads_an_encrypted_key() {
-    if !has_programs(&["openssl"]) {
+    if !has_executables(&["openssl"]) {
         return;
     }
-    let single = Single::start_with(|folder, _| {
-        issue(folder, "rsa:2048");
+    let single = SingleNode::start_with(|dir, _| {
+        issue(dir, "rsa:2048");
         "[tls]\ncert_file = \"cert.pem\"\nkey_file = \"key.pem\"\nkey_password_file = \"password\"\n".to_owned()
     });
     fs::write(single.dir.path().join("password"), "mistyped\n").unwrap();
@@ -40,29 +40,29 @@ fn a_node_serves_and_reloads_an_encrypted_key() {
 
     issue(single.dir.path(), "ed25519");
     single.control.signal(rustix::process::Signal::HUP);
-    let mut pinned = worker(&single, "pinned", &single.wss(), "[tls]\nverify = \"pin\"\npin_file = \"cert.pem\"\n");
+    let mut pinned = worker(&single, "pinned", &single.wss_uri(), "[tls]\nverify = \"pin\"\npin_file = \"cert.pem\"\n");
     pinned.start(&[]);
-    works(&single, "pinned");
+    wait_responsive(&single, "pinned");
     assert!(![PASSWORD, "mistyped"].iter().any(|secret| single.control.log().contains(secret)));
 }
 
 #[test]
 fn common_key_encryptions_load_and_others_fail_with_advice() {
-    if !has_programs(&["openssl"]) {
+    if !has_executables(&["openssl"]) {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
     let [cert, key, password] = ["cert.pem", "other.pem", "password"].map(|name| dir.path().join(name));
-    let convert = |how: &str| openssl(dir.path(), &format!("{how} -in key.pem -out other.pem"));
+    let convert = |options: &str| openssl(dir.path(), &format!("{options} -in key.pem -out other.pem"));
     let read = || ServerTls::with_password(&cert, &key, Some(&password)).map(drop).map_err(|error| error.to_string());
     issue(dir.path(), "ec -pkeyopt ec_paramgen_curve:P-256");
-    for how in ["pkey -traditional -aes256", "pkcs8 -topk8 -v1 PBE-SHA1-3DES"] {
-        convert(how);
-        assert!(read().unwrap_err().contains("openssl pkcs8 -topk8"), "{how}");
+    for options in ["pkey -traditional -aes256", "pkcs8 -topk8 -v1 PBE-SHA1-3DES"] {
+        convert(options);
+        assert!(read().unwrap_err().contains("openssl pkcs8 -topk8"), "{options}");
     }
-    for how in ["-nocrypt", "-v2 des3", "-v2 aes-128-cbc -v2prf hmacWithSHA1", "-scrypt", "-v2 aes-256-cbc"] {
-        convert(&format!("pkcs8 -topk8 {how}"));
-        assert_eq!(read(), Ok(()), "{how}");
+    for options in ["-nocrypt", "-v2 des3", "-v2 aes-128-cbc -v2prf hmacWithSHA1", "-scrypt", "-v2 aes-256-cbc"] {
+        convert(&format!("pkcs8 -topk8 {options}"));
+        assert_eq!(read(), Ok(()), "{options}");
     }
     assert!(ServerTls::from_files(&cert, &key).unwrap_err().to_string().contains("tls.key_password_file"));
 
@@ -75,5 +75,5 @@ fn common_key_encryptions_load_and_others_fail_with_advice() {
         assert_eq!(read(), Ok(()), "{saved:?}");
     }
     fs::write(&key, &bundle[..bundle.len() - 100]).unwrap();
-    assert!(read().unwrap_err().contains("damaged"));
+    assert!(read().unwrap_err().contains("corrupt"));
 }

@@ -1,6 +1,6 @@
 //! A new machine joins with the command that `longshore token create` prints. The token grants nothing else.
 
-use crate::harness::cluster::{Cluster, Reach, WSS_PORT};
+use crate::harness::cluster::{Cluster, Reachability, WSS_PORT};
 use crate::harness::join::{join, start, wait_state};
 use crate::harness::process::{BINARY, stderr, wait_for};
 use crate::harness::raw_client::{run, session};
@@ -20,7 +20,7 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Opens a session in `role`, authenticating with the join token.
-async fn dialled(cluster: &Cluster, token: &JoinToken, role: Role) -> Result<Session, HandshakeError> {
+async fn open_session(cluster: &Cluster, token: &JoinToken, role: Role) -> Result<Session, HandshakeError> {
     let address = SocketAddr::new(cluster.subnet.host(1), WSS_PORT);
     let host = address.ip().to_string();
     let path = longshore_wire::uri::DEFAULT_WS_PATH.to_owned();
@@ -32,7 +32,7 @@ async fn dialled(cluster: &Cluster, token: &JoinToken, role: Role) -> Result<Ses
 
 #[test]
 fn join_command_enrolls_a_worker_and_its_token_grants_nothing_else() {
-    let mut cluster = Cluster::prepare(0, Reach::All);
+    let mut cluster = Cluster::prepare(0, Reachability::All);
     cluster.controls[0].start(&["--bootstrap"]);
     let create = ["token", "create", "site", "--scope", "join", "--uses", "2", "--expires", "1d"];
     let line = wait_for("a leader", || {
@@ -56,7 +56,7 @@ fn join_command_enrolls_a_worker_and_its_token_grants_nothing_else() {
     let secret = std::fs::metadata(cluster.dir.path().join("edge-1/worker.secret")).unwrap();
     assert_eq!(secret.permissions().mode() & 0o777, 0o600);
     let again = join(&cluster, line, "edge-1");
-    assert!(again.status.success() && stderr(&again).contains("has joined already"), "{}", stderr(&again));
+    assert!(again.status.success() && stderr(&again).contains("has already joined"), "{}", stderr(&again));
     let other = join(&cluster, &line.replace("lsj_test", "lsj_other"), "edge-1");
     assert_eq!(other.status.code(), Some(4), "{}", stderr(&other));
     let third = join(&cluster, line, "edge-3");
@@ -68,15 +68,15 @@ fn join_command_enrolls_a_worker_and_its_token_grants_nothing_else() {
     // The token is rejected by the API, and its session can do nothing but join.
     let mut api = Command::new(BINARY);
     api.args(["node", "list"]).env("LONGSHORE_API", format!("http://{}:8138", cluster.subnet.host(1)));
-    let refused = api.env("LONGSHORE_TOKEN", text).output().unwrap();
-    assert!(refused.status.code() == Some(7) && stderr(&refused).contains("scope join"), "{}", stderr(&refused));
+    let rejected = api.env("LONGSHORE_TOKEN", text).output().unwrap();
+    assert!(rejected.status.code() == Some(7) && stderr(&rejected).contains("scope join"), "{}", stderr(&rejected));
     let token: JoinToken = text.parse().unwrap();
     run(async {
         for role in [Role::Worker, Role::Client, Role::Control] {
-            let error = dialled(&cluster, &token, role).await.expect_err("a join token is valid only for joining");
+            let error = open_session(&cluster, &token, role).await.expect_err("a join token is valid only for joining");
             assert_eq!(error.code(), Some(RejectCode::Role), "{role}: {error}");
         }
-        let session = dialled(&cluster, &token, Role::Joiner).await.unwrap();
+        let session = open_session(&cluster, &token, Role::Joiner).await.unwrap();
         let write = ClientKv { write: None, request: KvRequest::delete("a") };
         for (class, body) in
             [(class::KV, encode(&write)), (class::ATTACH, Vec::new()), (class::RAFT_HEALTH, Vec::new())]
@@ -117,7 +117,7 @@ fn proxy(cluster: &Cluster) -> SocketAddr {
 
 #[test]
 fn join_saves_its_proxy_and_can_be_repeated_with_a_used_token() {
-    let mut cluster = Cluster::prepare(0, Reach::All);
+    let mut cluster = Cluster::prepare(0, Reachability::All);
     cluster.controls[0].start(&["--bootstrap=force"]);
     let line = wait_for("a token", || {
         let output = cluster.cli(0).run(&["token", "create", "site", "--scope", "join"]);

@@ -2,11 +2,11 @@
 
 use crate::harness::apps::{self, wait_logs};
 use crate::harness::capture::Capture;
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::http::Connection;
 use crate::harness::process::{BINARY, Cli, Process, TaskReaper, stderr, wait_for};
 use crate::harness::secrets::{assert_nowhere, contains, files_with, put, try_put, wait_task};
-use crate::harness::single::{Claim, Single, TCP_PORT};
+use crate::harness::single::{PeerIdentity, SingleNode, TCP_PORT};
 use crate::harness::workers::worker;
 use longshore_wire::Digest;
 use serde_json::{Value, json};
@@ -26,13 +26,13 @@ while [ -e "$LONGSHORE_DATA" ]; do sleep 0.2; done
 "#;
 
 fn deploy(cli: &Cli, dir: &Path) {
-    let folder = dir.join("shop");
-    apps::write(&folder, "shop", SCRIPT);
-    let toml = fs::read_to_string(folder.join("app.toml")).unwrap();
-    let more = "secrets = ['db']\nenv.DB = '{{ secrets.db }}'\nfiles.'db.conf' = 'db.conf.j2'\n";
-    fs::write(folder.join("app.toml"), toml + more).unwrap();
-    fs::write(folder.join("db.conf.j2"), "{{ secrets.db }}\n").unwrap();
-    cli.text(&["app", "deploy", folder.to_str().unwrap()]);
+    let directory = dir.join("shop");
+    apps::write(&directory, "shop", SCRIPT);
+    let toml = fs::read_to_string(directory.join("app.toml")).unwrap();
+    let extra_config = "secrets = ['db']\nenv.DB = '{{ secrets.db }}'\nfiles.'db.conf' = 'db.conf.j2'\n";
+    fs::write(directory.join("app.toml"), toml + extra_config).unwrap();
+    fs::write(directory.join("db.conf.j2"), "{{ secrets.db }}\n").unwrap();
+    cli.text(&["app", "deploy", directory.to_str().unwrap()]);
     cli.text(&["flow", "start", "shop", "--name", "shop", "--on", "all"]);
 }
 
@@ -56,11 +56,11 @@ fn wait_reason(cli: &Cli, worker: &str, part: &str) {
 }
 
 /// Joins and starts a worker whose token assigns it to `site`, while its own configuration claims `site=a`.
-fn join(single: &Single, uri: &str, name: &str, site: &str) -> Process {
-    let made = single.cli().json(&["token", "create", name, "--scope", "join", "--label", &format!("site={site}")]);
+fn join(single: &SingleNode, uri: &str, name: &str, site: &str) -> Process {
+    let created = single.cli().json(&["token", "create", name, "--scope", "join", "--label", &format!("site={site}")]);
     let dir = single.dir.path().join(name);
     let mut command = Command::new(BINARY);
-    command.args(["join", uri, "--name", name, "--labels", "site=a", "--token", made["token"].as_str().unwrap()]);
+    command.args(["join", uri, "--name", name, "--labels", "site=a", "--token", created["token"].as_str().unwrap()]);
     let joined = command.arg("--dir").arg(&dir).output().unwrap();
     assert!(joined.status.success(), "{}", stderr(&joined));
     let mut process = Process::new(name, dir.join("worker.toml"));
@@ -75,67 +75,69 @@ fn key_bytes(file: &Path) -> [u8; 32] {
 
 #[test]
 fn site_secret_stays_on_its_site_whatever_labels_a_worker_claims() {
-    let single = Single::start();
+    let single = SingleNode::start();
     let cli = single.cli();
     let dir = single.dir.path();
-    let [of_a, of_all, next] = [(); 3].map(|()| new_value());
+    let [site_value, default_value, next_site_value] = [(); 3].map(|()| new_value());
     let tap = SocketAddr::new(single.subnet.host(2), TCP_PORT);
     let capture = Capture::start(tap, SocketAddr::new(single.subnet.host(1), TCP_PORT));
     let uri = format!("longshore://{tap};transport=tcp");
-    let mut shared = worker(&single, "shared", &uri, "").with("LONGSHORE_NODE__LABELS", "site=a");
+    let mut shared = worker(&single, "shared", &uri, "").with_env("LONGSHORE_NODE__LABELS", "site=a");
     shared.start(&[]);
     let _joined = [join(&single, &uri, "a", "a"), join(&single, &uri, "liar", "b")];
     deploy(&cli, dir);
     wait_reason(&cli, "a", "longshore secret put shop/db");
     for selector in ["name=a", "!site"] {
-        assert!(stderr(&try_put(&cli, &["shop/db", "--where", selector], &of_a)).contains("cannot grant access"));
+        assert!(stderr(&try_put(&cli, &["shop/db", "--where", selector], &site_value)).contains("cannot grant access"));
     }
-    let stored = put(&cli, &["shop/db", "--where", "site=a"], &of_a);
+    let stored = put(&cli, &["shop/db", "--where", "site=a"], &site_value);
     assert!(stored["workers"] == 1 && stored["new_key"] == true, "{stored}");
-    wait_value(&cli, "a", &of_a);
+    wait_value(&cli, "a", &site_value);
     for name in ["liar", "shared"] {
         wait_reason(&cli, name, "own configuration do not count");
     }
     // Anyone with the shared credential could be this node.
     cli.text(&["node", "label", "shared", "site=a"]);
-    wait_reason(&cli, "shared", "credential of its own");
+    wait_reason(&cli, "shared", "with its own credential");
 
     let mut api = Connection::open(single.socket()).unwrap();
     let id = format!("X-Longshore-Request-Id: {}", ulid::Ulid::generate());
     let mut put_once = |value: &str| api.call("PUT", "/v1/secrets/shop/db", &[&id], value.as_bytes()).unwrap().json();
-    let first = put_once(&of_all).unwrap();
-    let repeat = put_once(&of_all).unwrap();
-    let other = put_once(&next).unwrap();
+    let first = put_once(&default_value).unwrap();
+    let repeat = put_once(&default_value).unwrap();
+    let other = put_once(&next_site_value).unwrap();
     assert!(first == repeat && first["changed"] == true && other["code"] == "conflict", "{first} {other}");
-    let liar = wait_value(&cli, "liar", &of_all);
-    put(&cli, &["shop/db", "--where", "site = a"], &next);
-    wait_value(&cli, "a", &next);
+    let liar = wait_value(&cli, "liar", &default_value);
+    put(&cli, &["shop/db", "--where", "site = a"], &next_site_value);
+    wait_value(&cli, "a", &next_site_value);
     assert_eq!(
-        cli.text(&["task", "logs", &liar]).matches(&hash(&of_all)).count(),
+        cli.text(&["task", "logs", &liar]).matches(&hash(&default_value)).count(),
         1,
         "an unchanged value should not restart the task"
     );
-    assert_nowhere(&dir.join("a"), of_a.as_bytes());
+    assert_nowhere(&dir.join("a"), site_value.as_bytes());
 
     let secret = dir.join("made/control.secret");
-    let claim = Claim { role: "control", credential: "control", secret: &secret, cluster: "test" };
+    let claim = PeerIdentity { role: "control", credential: "control", secret: &secret, cluster: "test" };
     let mut second = single.peer("control-2", claim, &uri);
     second.start(&[]);
     second.wait_log(&["stored a secret key"]);
     cli.text(&["snapshot", "save", dir.join("saved.snap").to_str().unwrap()]);
-    let answers = ["secret list", "events", "flow show shop", "task list", "app show shop", "node list"]
+    let outputs = ["secret list", "events", "flow show shop", "task list", "app show shop", "node list"]
         .map(|line| cli.text(&Vec::from_iter(line.split(' ').chain(["-o", "json"]))));
-    assert!(answers[1].contains("secret.put"));
-    let mut seen = answers.concat().into_bytes();
-    seen.extend(other.to_string().bytes());
-    seen.extend(capture.recordings().into_iter().flat_map(|each| [each.from_dialler, each.from_acceptor]).flatten());
-    assert!(contains(&seen, b"secret_key.get"), "the capture should include the key transfer");
-    seen.extend(fs::read_dir("/proc").unwrap().flatten().flat_map(|it| fs::read(it.path().join("cmdline"))).flatten());
-    assert_only_where_needed(dir, &seen, [(&of_a, "a"), (&next, "a"), (&of_all, "liar")]);
+    assert!(outputs[1].contains("secret.put"));
+    let mut observable = outputs.concat().into_bytes();
+    observable.extend(other.to_string().bytes());
+    observable
+        .extend(capture.recordings().into_iter().flat_map(|each| [each.from_dialer, each.from_acceptor]).flatten());
+    assert!(contains(&observable, b"secret_key.get"), "the capture should include the key transfer");
+    observable
+        .extend(fs::read_dir("/proc").unwrap().flatten().flat_map(|it| fs::read(it.path().join("cmdline"))).flatten());
+    assert_only_where_needed(dir, &observable, [(&site_value, "a"), (&next_site_value, "a"), (&default_value, "liar")]);
 
     assert_eq!(cli.run(&["secret", "remove", "shop/db"]).status.code(), Some(4), "a secret in use cannot be removed");
     cli.text(&["flow", "stop", "shop"]);
-    for value in [&next, &of_all] {
+    for value in [&next_site_value, &default_value] {
         assert_nowhere(dir, value.as_bytes());
     }
     cli.text(&["secret", "remove", "shop/db"]);
@@ -143,9 +145,9 @@ fn site_secret_stays_on_its_site_whatever_labels_a_worker_claims() {
 }
 
 /// Asserts that each value appears only in private files of its worker, and the sealing key only in `secret.key`.
-fn assert_only_where_needed(dir: &Path, seen: &[u8], values: [(&String, &str); 3]) {
+fn assert_only_where_needed(dir: &Path, observable: &[u8], values: [(&String, &str); 3]) {
     for (value, worker) in values {
-        assert!(!contains(seen, value.as_bytes()) && !contains(seen, &Sha256::digest(value)));
+        assert!(!contains(observable, value.as_bytes()) && !contains(observable, &Sha256::digest(value)));
         for file in files_with(dir, value.as_bytes()) {
             let is_private = file.metadata().unwrap().permissions().mode() & 0o007 == 0;
             let is_record = file.ends_with("task.json") || file.to_str().unwrap().contains("/log");
@@ -155,7 +157,7 @@ fn assert_only_where_needed(dir: &Path, seen: &[u8], values: [(&String, &str); 3
         assert_nowhere(dir, &Sha256::digest(value));
     }
     let key = key_bytes(&dir.join("data/secret.key"));
-    assert!(!contains(seen, &key) && !contains(seen, Digest(key).to_string().as_bytes()));
+    assert!(!contains(observable, &key) && !contains(observable, Digest(key).to_string().as_bytes()));
     assert_nowhere(dir, &key);
     let copies = files_with(dir, Digest(key).to_string().as_bytes());
     assert!(copies.len() == 2 && copies.iter().all(|file| file.ends_with("secret.key")), "{copies:?}");
@@ -172,7 +174,7 @@ fn add_tunnelled_worker(cluster: &mut Cluster) -> String {
         let mut worker = cluster.worker(&format!("worker-{}", records.len() + 1), "worker.secret", "");
         worker.start(&[]);
         cluster.workers.push(worker);
-        cluster.wait_driven();
+        cluster.wait_workers_ready();
     }
 }
 
@@ -183,8 +185,8 @@ fn put_when_a_majority_has_the_key(cluster: &Cluster, value: &str) {
     for path in &blockers {
         fs::create_dir(path).unwrap();
     }
-    let refused = try_put(&cluster.cli(0), &["shop/db"], value);
-    assert!(!refused.status.success() && stderr(&refused).contains("on 1 of the 2"), "{refused:?}");
+    let rejected = try_put(&cluster.cli(0), &["shop/db"], value);
+    assert!(!rejected.status.success() && stderr(&rejected).contains("on only 1 of the required 2"), "{rejected:?}");
     assert_eq!(cluster.cli(0).json(&["secret", "list"]), json!([]));
     fs::remove_dir(&blockers[0]).unwrap();
     put(&cluster.cli(0), &["shop/db"], value);
@@ -209,7 +211,7 @@ fn reboot(cluster: &mut Cluster, task: &str, value: &str) {
 
 #[test]
 fn secret_survives_an_offline_boot_and_restore_lists_secrets_without_a_key() {
-    let mut cluster = Cluster::start(1, Reach::FirstOnly);
+    let mut cluster = Cluster::start(1, Reachability::FirstOnly);
     let tunnelled = add_tunnelled_worker(&mut cluster);
     let cli = cluster.cli(0);
     let dir = cluster.dir.path().to_owned();
@@ -234,9 +236,9 @@ fn secret_survives_an_offline_boot_and_restore_lists_secrets_without_a_key() {
 
     let data = dir.join("control-1");
     fs::remove_dir_all(&data).unwrap();
-    let said = cli.text(&["snapshot", "restore", &snapshot, "--data", data.to_str().unwrap()]);
+    let output = cli.text(&["snapshot", "restore", &snapshot, "--data", data.to_str().unwrap()]);
     for line in ["secret put shop/db\n", "secret put other/token --where 'site=a'\n", "webhook add ops"] {
-        assert!(said.contains(line), "{said}");
+        assert!(output.contains(line), "{output}");
     }
     cluster.controls[0].start(&[]);
     let missing = || -> Result<Value, String> {
@@ -259,11 +261,11 @@ fn secret_survives_an_offline_boot_and_restore_lists_secrets_without_a_key() {
 
 #[test]
 fn leader_encrypts_a_webhook_stored_at_feature_level_5() {
-    let mut cluster = Cluster::prepare(0, Reach::All);
+    let mut cluster = Cluster::prepare(0, Reachability::All);
     let cli = cluster.cli(0);
     let file = cluster.dir.path().join("saved.snap");
     let config = cluster.dir.path().join("control-1.toml");
-    let mut old = Process::new("control-1", config).with("LONGSHORE_CONTROL__FEATURE_LEVEL", "5");
+    let mut old = Process::new("control-1", config).with_env("LONGSHORE_CONTROL__FEATURE_LEVEL", "5");
     old.start(&["--bootstrap=force"]);
     let receiver = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/hidden-path", receiver.local_addr().unwrap());

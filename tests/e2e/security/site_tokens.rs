@@ -2,8 +2,8 @@
 
 use crate::harness::apps::{self, wait_logs};
 use crate::harness::process::{BINARY, Process, stderr, wait_for};
-use crate::harness::single::Single;
-use crate::harness::workers::{worker, works};
+use crate::harness::single::SingleNode;
+use crate::harness::workers::{wait_responsive, worker};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -11,7 +11,7 @@ use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 
 /// The value of an instance argument, which no restricted token may see.
-const ARGUMENT: &str = "hunter2";
+const HIDDEN_ARGUMENT: &str = "hunter2";
 /// A sample request for every operation that accepts site tokens. `$NODE` is replaced by a worker's name.
 const CASES: &str = r#"
 get /v1/openapi.json
@@ -45,16 +45,16 @@ post /v1/tasks/{task}/stop
 post /v1/tasks/{task}/restart"#;
 
 /// Two workers: `ours` is at site `north`, and `theirs` only claims to be. Each runs `web` and an instance `NAME-only`.
-struct Scene {
+struct Fixture {
     _workers: [Process; 2],
-    single: Single,
+    single: SingleNode,
     /// The listener to which the workers allow `forward` to connect.
     port: TcpListener,
 }
 
-impl Scene {
+impl Fixture {
     fn start() -> Self {
-        let single = Single::start();
+        let single = SingleNode::start();
         let port = TcpListener::bind("127.0.0.1:0").unwrap();
         let cli = single.cli();
         let dir = single.dir.path();
@@ -62,19 +62,20 @@ impl Scene {
         let number = port.local_addr().unwrap().port();
         let files = dir.join("files");
         let allowed = format!("[worker]\nexec = \"any\"\nforward = [{number}]\nfiles = [{files:?}]\n");
-        let mut workers = ["ours", "theirs"]
-            .map(|name| worker(&single, name, &single.wss(), &allowed).with("LONGSHORE_NODE__LABELS", "site=north"));
+        let mut workers = ["ours", "theirs"].map(|name| {
+            worker(&single, name, &single.wss_uri(), &allowed).with_env("LONGSHORE_NODE__LABELS", "site=north")
+        });
         for worker in &mut workers {
             worker.start(&[]);
         }
         for worker in &workers {
-            works(&single, &worker.name);
+            wait_responsive(&single, &worker.name);
         }
         cli.text(&["node", "label", "ours", "site=north"]);
         for (app, selector) in [("web", "role=worker"), ("ours-only", "name=ours"), ("theirs-only", "name=theirs")] {
             apps::write(&dir.join(app), app, "#!/bin/sh\nwhile :; do echo tick; sleep 1; done\n");
             let mut manifest = File::options().append(true).open(dir.join(app).join("app.toml")).unwrap();
-            writeln!(manifest, "args.password = \"{ARGUMENT}\"").unwrap();
+            writeln!(manifest, "args.password = \"{HIDDEN_ARGUMENT}\"").unwrap();
             cli.text(&["app", "deploy", dir.join(app).to_str().unwrap()]);
             cli.text(&["flow", "start", app, "--on", "all", "--where", selector, "--wait"]);
             wait_logs(&cli, &[app], "tick");
@@ -83,8 +84,8 @@ impl Scene {
         Self { _workers: workers, single, port }
     }
 
-    fn token(&self, name: &str, more: &[&str]) -> String {
-        self.single.cli().text(&[&["token", "create", name], more].concat()).trim().to_owned()
+    fn create_token(&self, name: &str, extra_args: &[&str]) -> String {
+        self.single.cli().text(&[&["token", "create", name], extra_args].concat()).trim().to_owned()
     }
 
     fn api(&self) -> String {
@@ -126,7 +127,7 @@ impl Scene {
     /// Sends one case for each worker, and checks that only `ours` is visible.
     fn check_case(&self, token: &str, (method, path): (&str, &str), words: &[&str]) {
         let word = |first| words.iter().copied().find(|word| word.starts_with(first)).unwrap_or_default();
-        let is_aimed = path.contains('{') || words.concat().contains("$NODE");
+        let targets_node = path.contains('{') || words.concat().contains("$NODE");
         for node in ["theirs", "ours"] {
             let task = self.task(node);
             let files = self.single.dir.path().join("files");
@@ -134,18 +135,18 @@ impl Scene {
             let target = path.replace("{node}", node).replace("{task}", &task);
             let target = target.replace("{instance}", &format!("{node}-only")).replace("{id}", &"1".repeat(26));
             let (status, body) = self.call(token, (method, &(target + &fill(word('?')))), &fill(word('{')));
-            let shown = format!("{method} {path} for {node}: {status} {body:.2000}");
-            if is_aimed && node == "theirs" {
-                assert_eq!(status, 404, "{shown}");
+            let context = format!("{method} {path} for {node}: {status} {body:.2000}");
+            if targets_node && node == "theirs" {
+                assert_eq!(status, 404, "{context}");
                 continue;
             }
             // curl does not request the protocol upgrade that `/streams` needs.
-            assert_eq!(status, if path.ends_with("/streams") { 400 } else { 200 }, "{shown}");
-            assert!(["theirs", ARGUMENT].iter().all(|hidden| !body.contains(hidden)), "{shown}");
-            let is_list = method == "get" && !is_aimed;
+            assert_eq!(status, if path.ends_with("/streams") { 400 } else { 200 }, "{context}");
+            assert!(["theirs", HIDDEN_ARGUMENT].iter().all(|hidden| !body.contains(hidden)), "{context}");
+            let is_list = method == "get" && !targets_node;
             assert!(
                 !is_list || ["ours", r#""north":1"#, r#""openapi""#].iter().any(|own| body.contains(own)),
-                "{shown}"
+                "{context}"
             );
         }
     }
@@ -153,20 +154,20 @@ impl Scene {
 
 #[test]
 fn every_route_enforces_token_restrictions() {
-    let scene = Scene::start();
-    let site = scene.token("north", &["--scope", "admin", "--where", "site=north"]);
-    let reader = scene.token("reader", &["--scope", "read", "--where", "site=north"]);
-    let metrics = scene.token("prometheus", &["--scope", "metrics"]);
+    let fixture = Fixture::start();
+    let site = fixture.create_token("north", &["--scope", "admin", "--where", "site=north"]);
+    let reader = fixture.create_token("reader", &["--scope", "read", "--where", "site=north"]);
+    let metrics = fixture.create_token("prometheus", &["--scope", "metrics"]);
     let cases: Vec<Vec<&str>> = CASES.trim().lines().map(|line| line.split(' ').collect()).collect();
-    let document: Value = serde_json::from_str(&scene.call(&site, ("get", "/v1/openapi.json"), "").1).unwrap();
+    let document: Value = serde_json::from_str(&fixture.call(&site, ("get", "/v1/openapi.json"), "").1).unwrap();
     let mut served = 0;
     for (path, operations) in document["paths"].as_object().unwrap() {
         for (method, operation) in operations.as_object().unwrap() {
             let Some(scope) = operation["security"][0]["token"][0].as_str() else { continue };
-            let call = |token| scene.call(token, (method, &path.replace(['{', '}'], "")), "");
+            let call = |token| fixture.call(token, (method, &path.replace(['{', '}'], "")), "");
             let (status, body) = call(&metrics);
             assert_eq!(status, if path == "/metrics" { 200 } else { 403 }, "{method} {path}");
-            assert!(!body.contains(ARGUMENT), "{method} {path}");
+            assert!(!body.contains(HIDDEN_ARGUMENT), "{method} {path}");
             assert!(scope == "read" || call(&reader).0 == 403, "{method} {path}");
             if cases.iter().any(|case| case[..2] == [method, path]) {
                 served += 1;
@@ -177,37 +178,37 @@ fn every_route_enforces_token_restrictions() {
     }
     assert_eq!(served, cases.len());
     for case in &cases {
-        scene.check_case(&site, (case[0], case[1]), &case[2..]);
+        fixture.check_case(&site, (case[0], case[1]), &case[2..]);
     }
 
     for path in ["/v1/nodes/ours", "/v1/nodes?where=site"] {
-        assert_eq!(scene.call(&site, ("patch", path), r#"{"labels":{"gpu":true}}"#).0, 403, "{path}");
+        assert_eq!(fixture.call(&site, ("patch", path), r#"{"labels":{"gpu":true}}"#).0, 403, "{path}");
     }
     for (method, path) in [("patch", "/v1/nodes"), ("get", "/v1/instances/web/logs")] {
-        let about =
-            |node| scene.call(&site, (method, &format!("{path}?where=node%3D{node}")), r#"{"state":"ready"}"#).1;
-        assert!(about("theirs").contains("`node=theirs`"), "the old selector must not reveal that the node exists");
+        let body_for =
+            |node| fixture.call(&site, (method, &format!("{path}?where=node%3D{node}")), r#"{"state":"ready"}"#).1;
+        assert!(body_for("theirs").contains("`node=theirs`"), "the old selector must not reveal that the node exists");
     }
-    let (_, web) = scene.call(&site, ("get", "/v1/instances/web/logs"), "");
+    let (_, web) = fixture.call(&site, ("get", "/v1/instances/web/logs"), "");
     assert!(web.contains("ours") && !web.contains("theirs"), "{web}");
-    let (_, exec) = scene.call(&site, ("get", "/v1/events/history?kind=exec"), "");
+    let (_, exec) = fixture.call(&site, ("get", "/v1/events/history?kind=exec"), "");
     assert_eq!(
         exec.matches("asked to run `true` on ours\"").count(),
         2,
         "expected one fleet-wide and one site exec: {exec}"
     );
-    assert_eq!(scene.call(&site, ("post", "/v1/nodes/ours/request"), r#"{"class":"theirs-only"}"#).0, 404);
-    assert_eq!(scene.single.cli().json(&["task", "show", &scene.task("theirs")])["state"], "running");
+    assert_eq!(fixture.call(&site, ("post", "/v1/nodes/ours/request"), r#"{"class":"theirs-only"}"#).0, 404);
+    assert_eq!(fixture.single.cli().json(&["task", "show", &fixture.task("theirs")])["state"], "running");
     for wrong in ["read --where name=ours", "read --where !site", "metrics --where site", "join --where site"] {
         let line = format!("token create wrong --scope {wrong}");
-        assert_eq!(scene.single.cli().run(&line.split(' ').collect::<Vec<_>>()).status.code(), Some(2), "{wrong}");
+        assert_eq!(fixture.single.cli().run(&line.split(' ').collect::<Vec<_>>()).status.code(), Some(2), "{wrong}");
     }
 }
 
 /// Kills the process when the test ends.
-struct Running(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -216,25 +217,27 @@ impl Drop for Running {
 
 #[test]
 fn commands_work_with_a_site_token_until_the_worker_leaves_the_site() {
-    let scene = Scene::start();
-    let site = scene.token("north", &["--scope", "admin", "--where", "site=north"]);
-    let dir = scene.single.dir.path();
+    let fixture = Fixture::start();
+    let site = fixture.create_token("north", &["--scope", "admin", "--where", "site=north"]);
+    let dir = fixture.single.dir.path();
     fs::write(dir.join("note"), "hello").unwrap();
     let send = format!("file send note --all --to {}/files/", dir.display());
     let fetch = format!("file fetch ours {}/files/note copy", dir.display());
     let lines = "node list -o wide, node info --all, flow list, flow show web, task list, task logs web, data list, events, \
                  exec --all -- true, node standby --where site, node ready ours";
     for line in lines.split(", ").chain([send.as_str(), &fetch]) {
-        let output = scene.command(&site, line).output().unwrap();
+        let output = fixture.command(&site, line).output().unwrap();
         assert!(output.status.success() && !format!("{output:?}").contains("theirs"), "{line}: {output:?}");
     }
     assert_eq!(fs::read_to_string(dir.join("copy")).unwrap(), "hello");
-    let output = scene.command(&site, "flow stop web").output().unwrap();
+    let output = fixture.command(&site, "flow stop web").output().unwrap();
     assert!(output.status.code() == Some(7) && stderr(&output).contains("site=north"), "{output:?}");
 
     let start = |name: &str, line: &str| {
         let out = File::create(dir.join(name)).unwrap();
-        Running(scene.command(&site, line).stdin(Stdio::piped()).stdout(out).stderr(Stdio::null()).spawn().unwrap())
+        KillOnDrop(
+            fixture.command(&site, line).stdin(Stdio::piped()).stdout(out).stderr(Stdio::null()).spawn().unwrap(),
+        )
     };
     let wait_text = |name: &str, part: &str| {
         wait_for(&format!("'{part}' in {name}"), || {
@@ -244,16 +247,16 @@ fn commands_work_with_a_site_token_until_the_worker_leaves_the_site() {
     };
     let _followers = [start("members", "cluster events -o json"), start("history", "events -f --kind node")];
     let logs = start("logs", "task logs web -f");
-    let forward = start("port", &format!("forward ours {} --stdio", scene.port.local_addr().unwrap().port()));
-    scene.port.set_nonblocking(true).unwrap();
+    let forward = start("port", &format!("forward ours {} --stdio", fixture.port.local_addr().unwrap().port()));
+    fixture.port.set_nonblocking(true).unwrap();
     let (mut connection, _) =
-        wait_for("the forwarded connection", || scene.port.accept().map_err(|why| why.to_string()));
+        wait_for("the forwarded connection", || fixture.port.accept().map_err(|error| error.to_string()));
     connection.write_all(b"open").unwrap();
     for (name, part) in [("port", "open"), ("logs", "tick"), ("members", "ours"), ("history", "ours")] {
         assert!(!wait_text(name, part).contains("theirs"), "{name}");
     }
 
-    scene.single.cli().text(&["node", "label", "ours", "site=south"]);
+    fixture.single.cli().text(&["node", "label", "ours", "site=south"]);
     for mut command in [logs, forward] {
         let status =
             wait_for("the command to exit", || command.0.try_wait().unwrap().ok_or_else(|| "still running".to_owned()));
@@ -261,7 +264,7 @@ fn commands_work_with_a_site_token_until_the_worker_leaves_the_site() {
     }
     assert!(!connection.read(&mut [0]).is_ok_and(|read| read > 0));
     wait_text("members", r#""nodes":[]"#);
-    scene.single.cli().text(&["node", "label", "theirs", "site=north"]);
+    fixture.single.cli().text(&["node", "label", "theirs", "site=north"]);
     wait_text("members", "theirs");
     assert!(!wait_text("history", "on theirs").contains("south"));
 }

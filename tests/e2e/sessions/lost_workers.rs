@@ -17,11 +17,11 @@
 //! | a worker that no longer exists stays in the list until it is removed | here |
 
 use crate::harness::process::{Cli, stderr, wait_for};
-use crate::harness::workers::scene;
+use crate::harness::workers::start_with_two_workers;
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
-fn wait_gone(cli: &Cli, name: &str) {
+fn wait_disconnected(cli: &Cli, name: &str) {
     wait_for("the worker to be disconnected", || {
         let node = cli.try_json(&["node", "show", name])?;
         if node["state"] == "not_connected" { Ok(()) } else { Err(node.to_string()) }
@@ -30,21 +30,21 @@ fn wait_gone(cli: &Cli, name: &str) {
 
 #[test]
 fn disconnected_worker_fails_requests_fast_and_stays_listed_until_removed() {
-    let (single, mut workers) = scene(("LONGSHORE_LOG", "info"));
+    let (single, mut workers) = start_with_two_workers(("LONGSHORE_LOG", "info"));
     let cli = single.cli();
     for worker in &mut workers {
         worker.kill();
     }
-    wait_gone(&cli, "w1");
-    let asked = Instant::now();
-    let refused = cli.run(&["request", "w1", "echo", "1", "-o", "json"]);
-    let answer: Value = serde_json::from_slice(&refused.stdout).unwrap_or_else(|_| panic!("{}", stderr(&refused)));
-    assert_eq!((refused.status.code(), &answer["outcome"]), (Some(6), &"not_done".into()), "{answer}");
-    assert!(asked.elapsed() < Duration::from_secs(5), "{:?}", asked.elapsed());
+    wait_disconnected(&cli, "w1");
+    let sent_at = Instant::now();
+    let output = cli.run(&["request", "w1", "echo", "1", "-o", "json"]);
+    let response: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", stderr(&output)));
+    assert_eq!((output.status.code(), &response["outcome"]), (Some(6), &"not_done".into()), "{response}");
+    assert!(sent_at.elapsed() < Duration::from_secs(5), "{:?}", sent_at.elapsed());
     workers[0].start(&[]);
     wait_for("a response", || cli.try_json(&["request", "w1", "echo", "2"]).map(drop));
 
-    wait_gone(&cli, "w2");
+    wait_disconnected(&cli, "w2");
     cli.text(&["node", "remove", "w2"]);
-    assert!(!single.known("w2") && single.known("w1"));
+    assert!(!single.is_registered("w2") && single.is_registered("w1"));
 }

@@ -1,8 +1,8 @@
 //! Runs the example Python worker, which is written from docs/protocol.md, against a real control node.
 
-use crate::harness::middleboxes::Authority;
+use crate::harness::middleboxes::TestCa;
 use crate::harness::process::{stderr, wait_for};
-use crate::harness::single::Single;
+use crate::harness::single::SingleNode;
 use longshore_testkit::or_skip;
 use serde_json::{Value, json};
 use std::fs::File;
@@ -10,40 +10,40 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-fn folder() -> PathBuf {
+fn example_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/python-worker")
 }
 
 /// Returns a Python interpreter that has the packages in requirements.txt: the system's, or a virtual environment under
 /// target/. A file lock lets one test create the environment while the others wait.
 fn python() -> Result<PathBuf, String> {
-    let runs = |program: &Path| {
-        let mut command = Command::new(program);
+    let has_packages = |interpreter: &Path| {
+        let mut command = Command::new(interpreter);
         command.arg("-c").arg("import msgpack, websockets.sync.client").stderr(Stdio::null());
         command.status().is_ok_and(|status| status.success())
     };
     let system = PathBuf::from("python3");
-    if runs(&system) {
+    if has_packages(&system) {
         return Ok(system);
     }
-    let made = Path::new(env!("CARGO_TARGET_TMPDIR")).join("python-worker");
-    let program = made.join("bin/python3");
-    let lock = File::create(made.with_extension("lock")).unwrap();
+    let venv = Path::new(env!("CARGO_TARGET_TMPDIR")).join("python-worker");
+    let interpreter = venv.join("bin/python3");
+    let lock = File::create(venv.with_extension("lock")).unwrap();
     lock.lock().unwrap();
-    if runs(&program) {
-        return Ok(program);
+    if has_packages(&interpreter) {
+        return Ok(interpreter);
     }
-    let requirements = folder().join("requirements.txt");
+    let requirements = example_dir().join("requirements.txt");
     // `--clear` discards an environment that an interrupted run left incomplete.
     let run = |command: &mut Command| match command.output() {
         Ok(output) if output.status.success() => Ok(()),
         Ok(output) => Err(stderr(&output).lines().last().unwrap_or("python3-venv is missing").to_owned()),
         Err(error) => Err(format!("python3: {error}")),
     };
-    run(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&made))
-        .and_then(|()| run(Command::new(&program).args(["-m", "pip", "install", "-q", "-r"]).arg(&requirements)))
-        .map_err(|why| format!("cannot install the packages of {}: {why}", requirements.display()))?;
-    Ok(program)
+    run(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&venv))
+        .and_then(|()| run(Command::new(&interpreter).args(["-m", "pip", "install", "-q", "-r"]).arg(&requirements)))
+        .map_err(|error| format!("cannot install the packages of {}: {error}", requirements.display()))?;
+    Ok(interpreter)
 }
 
 /// A running Python worker, killed on drop.
@@ -53,11 +53,11 @@ struct PythonWorker {
 }
 
 impl PythonWorker {
-    fn start(python: &Path, single: &Single, name: &str, uri: &str, arguments: &[&str]) -> Self {
+    fn start(python: &Path, single: &SingleNode, name: &str, uri: &str, arguments: &[&str]) -> Self {
         let file = |suffix: &str| single.dir.path().join(format!("{name}.{suffix}"));
         let log = File::create(file("log")).unwrap();
         let child = Command::new(python)
-            .arg(folder().join("worker.py"))
+            .arg(example_dir().join("worker.py"))
             .args([uri, "--cluster", "test", "--name", name, "--secret-file"])
             .arg(single.dir.path().join("made/worker.secret"))
             .arg("--state-file")
@@ -83,7 +83,7 @@ impl Drop for PythonWorker {
 }
 
 /// Waits until worker `name` is ready and responds to requests. Returns its node id.
-fn works(single: &Single, name: &str) -> String {
+fn wait_responsive(single: &SingleNode, name: &str) -> String {
     wait_for(&format!("{name} to be ready and to respond"), || {
         let nodes = single.cli().try_json(&["node", "list"])?;
         let node = nodes.as_array().and_then(|nodes| nodes.iter().find(|node| node["name"] == name));
@@ -97,20 +97,20 @@ fn works(single: &Single, name: &str) -> String {
 }
 
 /// Restarts the control node, and asserts that the worker reconnects with the same id.
-fn comes_back(single: &mut Single, name: &str) {
-    let before = works(single, name);
+fn assert_reconnects(single: &mut SingleNode, name: &str) {
+    let before = wait_responsive(single, name);
     single.control.kill();
     single.control.start(&[]);
-    assert_eq!(works(single, name), before);
+    assert_eq!(wait_responsive(single, name), before);
 }
 
 #[test]
 fn the_python_worker_works_over_tcp() {
     let Some(python) = or_skip(python()) else { return };
-    let mut single = Single::start();
+    let mut single = SingleNode::start();
     let uri = format!("longshore://{};transport=tcp", single.subnet.host(1));
     let _worker = PythonWorker::start(&python, &single, "python", &uri, &["--runtimes", "exec"]);
-    works(&single, "python");
+    wait_responsive(&single, "python");
     let unknown = stderr(&single.cli().run(&["request", "python", "nope", "1"]));
     assert!(unknown.contains("no app 'nope'"), "{unknown}");
     let large = "x".repeat(100_000);
@@ -134,23 +134,23 @@ fn the_python_worker_works_over_tcp() {
             Err(tasks.to_string())
         }
     });
-    let held = std::fs::read_dir(single.dir.path().join("python.state.archives")).unwrap().flatten();
-    let sizes: Vec<u64> = held.map(|entry| entry.metadata().unwrap().len()).collect();
+    let archives = std::fs::read_dir(single.dir.path().join("python.state.archives")).unwrap().flatten();
+    let sizes: Vec<u64> = archives.map(|entry| entry.metadata().unwrap().len()).collect();
     assert!(sizes.len() == 1 && sizes[0] > 2_000_000, "expected one complete archive: {sizes:?}");
     single.cli().text(&["flow", "stop", "load"]);
-    comes_back(&mut single, "python");
+    assert_reconnects(&mut single, "python");
 }
 
 #[test]
 fn the_python_worker_works_over_wss() {
     let Some(python) = or_skip(python()) else { return };
-    let authority = Authority::new();
-    let mut single = Single::start_with(|folder, ip| {
-        authority.issue(&ip.to_string(), &folder.join("node"));
-        authority.write(&folder.join("ca.pem"));
-        Authority::new().write(&folder.join("other.pem"));
-        let cert = folder.join("node.pem");
-        let key = folder.join("node.key");
+    let authority = TestCa::new();
+    let mut single = SingleNode::start_with(|dir, ip| {
+        authority.issue(&ip.to_string(), &dir.join("node"));
+        authority.write(&dir.join("ca.pem"));
+        TestCa::new().write(&dir.join("other.pem"));
+        let cert = dir.join("node.pem");
+        let key = dir.join("node.key");
         format!("[tls]\ncert_file = \"{}\"\nkey_file = \"{}\"\n", cert.display(), key.display())
     });
     let uri = format!("longshore://{};transport=wss", single.subnet.host(1));
@@ -159,7 +159,7 @@ fn the_python_worker_works_over_wss() {
     let other = file("other.pem");
     let wrong_ca_worker = PythonWorker::start(&python, &single, "wrong-ca", &uri, &["--ca-file", &other]);
     let _worker = PythonWorker::start(&python, &single, "python", &uri, &["--ca-file", &ca]);
-    comes_back(&mut single, "python");
+    assert_reconnects(&mut single, "python");
     wait_for("the certificate to be rejected", || {
         let log = std::fs::read_to_string(&wrong_ca_worker.log).unwrap_or_default();
         if log.contains("CERTIFICATE_VERIFY_FAILED") { Ok(()) } else { Err(log) }

@@ -1,11 +1,11 @@
 //! Heartbeats name a worker's next owner, so after a failure the worker dials that node directly.
 
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::http;
 use crate::harness::process::{Process, wait_for};
 
 /// Without the successor hint, each worker of the killed node would need a second handshake half of the time.
-const WORKERS: usize = 15;
+const WORKER_COUNT: usize = 15;
 
 /// Returns the sum of the metrics whose line starts with `name`.
 fn metric(cluster: &Cluster, node: usize, name: &str) -> usize {
@@ -16,13 +16,16 @@ fn metric(cluster: &Cluster, node: usize, name: &str) -> usize {
 
 /// Counts the sessions that these nodes have accepted since they started.
 fn handshakes(cluster: &Cluster, nodes: &[usize]) -> usize {
-    let of = |node, name| metric(cluster, node, name);
-    nodes.iter().map(|node| of(*node, "longshore_sessions ") + of(*node, "longshore_sessions_ended_total{")).sum()
+    let read_metric = |node, name| metric(cluster, node, name);
+    nodes
+        .iter()
+        .map(|node| read_metric(*node, "longshore_sessions ") + read_metric(*node, "longshore_sessions_ended_total{"))
+        .sum()
 }
 
 #[test]
 fn the_workers_of_a_killed_node_need_one_handshake_each() {
-    let mut cluster = Cluster::start(WORKERS, Reach::All);
+    let mut cluster = Cluster::start(WORKER_COUNT, Reachability::All);
     let records = cluster.wait_spread(3);
     let leader = wait_for("a leader", || cluster.leader_seen_by(0));
     let victim = (leader + 1) % 3;
@@ -32,13 +35,13 @@ fn the_workers_of_a_killed_node_need_one_handshake_each() {
     // The ring changed with each new worker. A restarted worker learns its final successor from its first heartbeat.
     for worker in cluster.workers.iter_mut().filter(|worker| orphans.iter().any(|name| **name == *worker.name)) {
         worker.kill();
-        let told = |worker: &Process| worker.log().matches("has named its successor").count();
-        let before = told(worker);
+        let successor_hints = |worker: &Process| worker.log().matches("has named its successor").count();
+        let before = successor_hints(worker);
         worker.start(&[]);
-        wait_for("a successor", || if told(worker) > before { Ok(()) } else { Err(worker.log()) });
+        wait_for("a successor", || if successor_hints(worker) > before { Ok(()) } else { Err(worker.log()) });
     }
     // Count only after redirected sessions have closed, so that none is miscounted while it closes.
-    let settled = |cluster: &Cluster| {
+    let stable_handshake_count = |cluster: &Cluster| {
         wait_for("unused sessions to close", || {
             let unused = |node| {
                 metric(cluster, node, "longshore_sessions ") != metric(cluster, node, "longshore_proxies_connected ")
@@ -50,11 +53,11 @@ fn the_workers_of_a_killed_node_need_one_handshake_each() {
             }
         })
     };
-    let before = settled(&cluster);
+    let before = stable_handshake_count(&cluster);
     cluster.controls[victim].kill();
     wait_for("all workers to be attached", || {
         let attached: usize = others.iter().map(|node| metric(&cluster, *node, "longshore_proxies_connected ")).sum();
-        if attached == WORKERS { Ok(()) } else { Err(attached.to_string()) }
+        if attached == WORKER_COUNT { Ok(()) } else { Err(attached.to_string()) }
     });
-    assert_eq!(settled(&cluster) - before, orphans.len());
+    assert_eq!(stable_handshake_count(&cluster) - before, orphans.len());
 }

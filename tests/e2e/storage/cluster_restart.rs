@@ -1,15 +1,15 @@
 //! After all processes are killed at once and restarted, every acknowledged write is still there.
 
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::middleboxes::Middlebox;
 use crate::harness::process::{BINARY, Process, wait_for};
-use crate::harness::single::{Single, TCP_PORT};
+use crate::harness::single::{SingleNode, TCP_PORT};
 use serde_json::Value;
 use std::net::SocketAddr;
 
 #[test]
 fn nothing_is_lost_when_all_processes_are_killed() {
-    let mut cluster = Cluster::start(3, Reach::All);
+    let mut cluster = Cluster::start(3, Reachability::All);
     cluster.run_app("greeter", &["--arg", "greeting=ahoy"]);
     wait_running(&cluster);
     for number in 0..50 {
@@ -24,7 +24,7 @@ fn nothing_is_lost_when_all_processes_are_killed() {
         process.start(&[]);
     }
     cluster.wait_voters();
-    cluster.wait_driven();
+    cluster.wait_workers_ready();
 
     for number in 0..50 {
         let value = cluster.cli((number + 1) % 3).text(&["kv", "get", &format!("keep/{number}")]);
@@ -53,7 +53,7 @@ fn stop_greeter(cluster: &Cluster) {
 /// Nodes find the control nodes by DNS name, even when all addresses change at once.
 #[test]
 fn workers_find_control_nodes_at_new_addresses() {
-    let mut cluster = Cluster::start(1, Reach::All);
+    let mut cluster = Cluster::start(1, Reachability::All);
     cluster.cli(0).text(&["kv", "put", "keep", "this"]);
     let nodes = identities(&cluster);
     let old = cluster.subnet.host(1).to_string();
@@ -63,11 +63,11 @@ fn workers_find_control_nodes_at_new_addresses() {
         control.start(&[]);
     }
     cluster.wait_voters();
-    cluster.wait_driven();
+    cluster.wait_workers_ready();
     for index in 0..3 {
         assert_eq!(cluster.cli(index).text(&["kv", "get", "keep"]).trim_end(), "this");
-        let door = format!("wss://{}", cluster.subnet.host(u8::try_from(index).unwrap() + 101));
-        cluster.controls[index].wait_log(&["control node runs", &door]);
+        let address = format!("wss://{}", cluster.subnet.host(u8::try_from(index).unwrap() + 101));
+        cluster.controls[index].wait_log(&["control node started", &address]);
     }
     assert_eq!(identities(&cluster), nodes, "nodes should keep their ids and short ids");
     let status = cluster.cli(0).json(&["cluster", "status"]);
@@ -76,7 +76,7 @@ fn workers_find_control_nodes_at_new_addresses() {
 
 #[test]
 fn sigterm_shuts_a_node_down_gracefully() {
-    let mut cluster = Cluster::start(1, Reach::All);
+    let mut cluster = Cluster::start(1, Reachability::All);
     assert!(cluster.workers[0].terminate().success(), "{}", cluster.workers[0].log());
     wait_for("the worker to be reported as disconnected", || {
         let workers = cluster.worker_records(0)?;
@@ -117,17 +117,17 @@ fn identities(cluster: &Cluster) -> Vec<(String, String, u64)> {
 /// A node raises its soft limit to the hard limit, and logs advice if that is still low.
 #[test]
 fn a_low_limit_of_open_files_is_logged() {
-    let mut single = Single::start();
+    let mut single = SingleNode::start();
     single.control.kill();
     let config = single.dir.path().join("control-1.toml");
     let limited = ["-c", "ulimit -Sn 300 && ulimit -Hn 2000 && exec \"$@\"", "sh", BINARY, "run", "-c"];
     let arguments = [&limited[..], &[config.to_str().unwrap()]].concat();
     let log = single.dir.path().join("limited.log");
-    let door = SocketAddr::new(single.subnet.host(1), TCP_PORT);
-    let _limited = Middlebox::start("/bin/sh".into(), &arguments, log.clone(), &[door]);
+    let address = SocketAddr::new(single.subnet.host(1), TCP_PORT);
+    let _limited = Middlebox::start("/bin/sh".into(), &arguments, log.clone(), &[address]);
     let text = std::fs::read_to_string(log).unwrap();
     let line = |part: &str| text.lines().find(|line| line.contains(part)).unwrap_or_else(|| panic!("{text}"));
-    let raised = line("raised the limit of open files");
+    let raised = line("raised the open file limit");
     assert!(raised.contains("previous=300") && raised.contains("limit=2000"), "{raised}");
-    assert!(line("the limit of open files is low").contains("LimitNOFILE"), "{text}");
+    assert!(line("the open file limit is low").contains("LimitNOFILE"), "{text}");
 }

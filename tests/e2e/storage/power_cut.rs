@@ -1,8 +1,8 @@
 //! The power is cut while keys are written; every acknowledged key survives. Needs root and a loop device.
 
-use crate::harness::loop_disk::Disk;
-use crate::harness::process::{PATIENCE, wait_for};
-use crate::harness::single::Single;
+use crate::harness::loop_disk::LoopDisk;
+use crate::harness::process::{WAIT_TIMEOUT, wait_for};
+use crate::harness::single::SingleNode;
 use longshore_testkit::or_skip;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
@@ -14,39 +14,39 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 
 /// The number of power cuts: half with the process suspended, half while it runs.
-const CUTS: usize = 6;
+const POWER_CUTS: usize = 6;
 const WRITERS: usize = 4;
 /// The number of acknowledged writes before each power cut.
-const WRITES: usize = 400;
+const WRITES_PER_CUT: usize = 400;
 /// The number of records in each plain file that verifies the simulation itself.
-const RECORDS: usize = 2000;
-const RECORD: usize = 256;
+const RECORD_COUNT: usize = 2000;
+const RECORD_BYTES: usize = 256;
 
 /// The state of the process when the power is cut.
 #[derive(Debug, Clone, Copy)]
-enum Cut {
+enum PowerCut {
     /// The process is suspended first, between two system calls.
-    Halted,
+    Suspended,
     /// The process keeps running, so the disk may hold a partially synced write.
     Running,
 }
 
-impl Cut {
+impl PowerCut {
     /// Cuts the power and kills the node. Returns the disk as of the cut, and each writer's acknowledged count.
-    fn now(self, single: &mut Single, disk: &Disk, load: Load) -> (Disk, Vec<usize>) {
+    fn perform(self, single: &mut SingleNode, disk: &LoopDisk, load: Load) -> (LoopDisk, Vec<usize>) {
         match self {
-            Self::Halted => {
-                single.control.halt();
-                let after = disk.cut();
+            Self::Suspended => {
+                single.control.suspend();
+                let after = disk.power_cut_copy();
                 single.control.kill();
                 // Responses in flight count as acknowledged, because they were sent before the suspension.
-                (after, load.ended())
+                (after, load.join())
             }
             Self::Running => {
                 let counts = load.counts();
-                let after = disk.cut();
+                let after = disk.power_cut_copy();
                 single.control.kill();
-                load.ended();
+                load.join();
                 (after, counts)
             }
         }
@@ -55,55 +55,57 @@ impl Cut {
 
 #[test]
 fn a_power_cut_loses_no_acknowledged_key() {
-    let Some(mut disk) = or_skip(Disk::new()) else { return };
-    let mut single = Single::start_on(&disk.path().join("data"));
+    let Some(mut disk) = or_skip(LoopDisk::new()) else { return };
+    let mut single = SingleNode::start_on(&disk.path().join("data"));
     let mut acknowledged: Vec<Vec<usize>> = Vec::new();
-    for round in 0..CUTS {
+    for round in 0..POWER_CUTS {
         let load = Load::start(&single.socket(), round);
-        wait_for("writes", || load.reached(WRITES));
-        let cut = if round % 2 == 0 { Cut::Halted } else { Cut::Running };
-        let (after, counts) = cut.now(&mut single, &disk, load);
+        wait_for("writes", || load.check_reached(WRITES_PER_CUT));
+        let cut = if round % 2 == 0 { PowerCut::Suspended } else { PowerCut::Running };
+        let (after, counts) = cut.perform(&mut single, &disk, load);
         acknowledged.push(counts);
         let start = Instant::now();
         disk = after;
         single.restart_on(&disk.path().join("data"));
-        let lost = lost(&single.socket(), &acknowledged);
+        let lost = find_lost_keys(&single.socket(), &acknowledged);
         let total: usize = acknowledged.iter().flatten().sum();
-        let gone = lost.len();
+        let lost_count = lost.len();
         let time = start.elapsed();
-        println!("cut {round} ({cut:?}): {gone} of {total} acknowledged keys lost; restarted and read in {time:?}");
+        println!(
+            "cut {round} ({cut:?}): {lost_count} of {total} acknowledged keys lost; restarted and read in {time:?}"
+        );
         assert!(lost.is_empty(), "acknowledged keys were lost: {lost:?}");
     }
 }
 
 #[test]
 fn simulated_power_cut_loses_data_that_was_not_synced() {
-    let Some(disk) = or_skip(Disk::new()) else { return };
+    let Some(disk) = or_skip(LoopDisk::new()) else { return };
     for (name, sync) in [("synced", File::sync_data as fn(&File) -> io::Result<()>), ("unsynced", |_| Ok(()))] {
         let mut file = File::create(disk.path().join(name)).unwrap();
-        for number in 0..RECORDS {
+        for number in 0..RECORD_COUNT {
             file.write_all(&record(number)).unwrap();
             sync(&file).unwrap();
         }
     }
-    let after = disk.cut();
-    let synced = kept(&after.path().join("synced"));
-    let unsynced = kept(&after.path().join("unsynced"));
-    println!("of {RECORDS} records, {synced} survived in the synced file and {unsynced} in the unsynced one");
-    assert_eq!(synced, RECORDS, "synced data should survive the power cut");
-    assert!(unsynced < RECORDS, "the simulation is ineffective: unsynced data survived");
+    let after = disk.power_cut_copy();
+    let synced = count_intact_records(&after.path().join("synced"));
+    let unsynced = count_intact_records(&after.path().join("unsynced"));
+    println!("of {RECORD_COUNT} records, {synced} survived in the synced file and {unsynced} in the unsynced one");
+    assert_eq!(synced, RECORD_COUNT, "synced data should survive the power cut");
+    assert!(unsynced < RECORD_COUNT, "the simulation is ineffective: unsynced data survived");
 }
 
 fn record(number: usize) -> Vec<u8> {
     let mut record = format!("record {number}").into_bytes();
-    record.resize(RECORD, b'.');
+    record.resize(RECORD_BYTES, b'.');
     record
 }
 
 /// Counts the intact records at the start of a file; 0 if the file does not exist.
-fn kept(file: &Path) -> usize {
+fn count_intact_records(file: &Path) -> usize {
     let bytes = std::fs::read(file).unwrap_or_default();
-    bytes.chunks(RECORD).enumerate().take_while(|(number, chunk)| *chunk == record(*number)).count()
+    bytes.chunks(RECORD_BYTES).enumerate().take_while(|(number, chunk)| *chunk == record(*number)).count()
 }
 
 /// Threads that each write their next key as soon as the previous one is acknowledged.
@@ -128,14 +130,14 @@ impl Load {
         self.counts.iter().map(|count| count.load(Ordering::SeqCst)).collect()
     }
 
-    fn reached(&self, wanted: usize) -> Result<(), String> {
+    fn check_reached(&self, target: usize) -> Result<(), String> {
         assert!(!self.writers.iter().any(JoinHandle::is_finished), "a writer exited early");
         let sum: usize = self.counts().iter().sum();
-        if sum >= wanted { Ok(()) } else { Err(format!("{sum} of {wanted}")) }
+        if sum >= target { Ok(()) } else { Err(format!("{sum} of {target}")) }
     }
 
     /// Waits until the writers have lost their connections, and returns their final counts.
-    fn ended(mut self) -> Vec<usize> {
+    fn join(mut self) -> Vec<usize> {
         for writer in self.writers.drain(..) {
             writer.join().expect("a writer should exit cleanly when its connection closes");
         }
@@ -147,7 +149,7 @@ impl Load {
 fn write(api: &Path, round: usize, writer: usize, count: &AtomicUsize) {
     let mut http = Http::connect(api).expect("the node should be listening");
     for number in 0.. {
-        let (key, value) = pair(round, writer, number);
+        let (key, value) = key_and_value(round, writer, number);
         match http.call("PUT", &key, &value) {
             Ok((200, _)) => count.store(number + 1, Ordering::SeqCst),
             Ok((status, body)) => panic!("{key}: {status} {}", String::from_utf8_lossy(&body)),
@@ -156,14 +158,14 @@ fn write(api: &Path, round: usize, writer: usize, count: &AtomicUsize) {
     }
 }
 
-fn pair(round: usize, writer: usize, number: usize) -> (String, Vec<u8>) {
+fn key_and_value(round: usize, writer: usize, number: usize) -> (String, Vec<u8>) {
     let key = format!("cut/{round}/{writer}/{number}");
     let value = format!("value of {key} ").repeat(8).into_bytes();
     (key, value)
 }
 
 /// Returns the acknowledged keys that are missing or have the wrong value.
-fn lost(api: &Path, acknowledged: &[Vec<usize>]) -> Vec<String> {
+fn find_lost_keys(api: &Path, acknowledged: &[Vec<usize>]) -> Vec<String> {
     let mut http = Http::connect(api).expect("the node should be listening");
     wait_for("a leader", || match http.call("GET", "nothing", &[]) {
         Ok((404, _)) => Ok(()),
@@ -173,7 +175,7 @@ fn lost(api: &Path, acknowledged: &[Vec<usize>]) -> Vec<String> {
     let mut lost = Vec::new();
     for (round, counts) in acknowledged.iter().enumerate() {
         for (writer, count) in counts.iter().enumerate() {
-            for (key, value) in (0..*count).map(|number| pair(round, writer, number)) {
+            for (key, value) in (0..*count).map(|number| key_and_value(round, writer, number)) {
                 let (status, body) = http.call("GET", &key, &[]).expect("the node should respond");
                 if (status, &body) != (200, &value) {
                     lost.push(format!("{key}: {status}"));
@@ -192,7 +194,7 @@ struct Http {
 impl Http {
     fn connect(api: &Path) -> io::Result<Self> {
         let stream = UnixStream::connect(api)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         Ok(Self { stream: BufReader::new(stream) })
     }
 
@@ -202,10 +204,10 @@ impl Http {
         let head = format!("{method} /v1/kv/{key} HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n");
         self.stream.get_mut().write_all(&[head.as_bytes(), body].concat())?;
         let status =
-            self.line()?.split(' ').nth(1).and_then(|code| code.parse().ok()).ok_or(io::ErrorKind::InvalidData)?;
+            self.read_line()?.split(' ').nth(1).and_then(|code| code.parse().ok()).ok_or(io::ErrorKind::InvalidData)?;
         let mut length = 0;
         loop {
-            let line = self.line()?.to_ascii_lowercase();
+            let line = self.read_line()?.to_ascii_lowercase();
             if line.is_empty() {
                 break;
             }
@@ -213,12 +215,12 @@ impl Http {
                 length = value.trim().parse().map_err(|_| io::ErrorKind::InvalidData)?;
             }
         }
-        let mut answer = vec![0; length];
-        self.stream.read_exact(&mut answer)?;
-        Ok((status, answer))
+        let mut response = vec![0; length];
+        self.stream.read_exact(&mut response)?;
+        Ok((status, response))
     }
 
-    fn line(&mut self) -> io::Result<String> {
+    fn read_line(&mut self) -> io::Result<String> {
         let mut line = String::new();
         match self.stream.read_line(&mut line)? {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),

@@ -1,27 +1,27 @@
 //! Recovery: from a saved snapshot, and from the only remaining control node.
 
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::process::{BINARY, stderr, wait_for};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 /// Runs a command that needs no cluster.
-fn offline(arguments: &[&str]) -> Output {
+fn run_offline(arguments: &[&str]) -> Output {
     Command::new(BINARY).args(arguments).env_remove("LONGSHORE_API").output().unwrap()
 }
 
-fn offline_json(arguments: &[&str]) -> Value {
-    let output = offline(&[arguments, &["-o", "json"]].concat());
+fn run_offline_json(arguments: &[&str]) -> Value {
+    let output = run_offline(&[arguments, &["-o", "json"]].concat());
     assert!(output.status.success(), "{arguments:?}: {}", stderr(&output));
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-fn data(cluster: &Cluster, number: usize) -> PathBuf {
+fn data_dir(cluster: &Cluster, number: usize) -> PathBuf {
     cluster.dir.path().join(format!("control-{number}"))
 }
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
@@ -33,12 +33,12 @@ fn worker_ids(cluster: &Cluster) -> Vec<String> {
 }
 
 /// Starts all control nodes, and waits until the cluster has the same workers as before and accepts writes.
-fn come_back(cluster: &mut Cluster, ids: &[String]) {
+fn restart_and_verify(cluster: &mut Cluster, ids: &[String]) {
     for control in &mut cluster.controls {
         control.start(&[]);
     }
     cluster.wait_voters();
-    cluster.wait_driven();
+    cluster.wait_workers_ready();
     assert_eq!(worker_ids(cluster), ids, "exactly the same workers should reconnect");
     for number in 0..3 {
         cluster.cli(number).text(&["kv", "put", "after", "written again"]);
@@ -47,7 +47,7 @@ fn come_back(cluster: &mut Cluster, ids: &[String]) {
 
 #[test]
 fn a_cluster_is_restored_from_a_saved_snapshot() {
-    let mut cluster = Cluster::start(2, Reach::All);
+    let mut cluster = Cluster::start(2, Reachability::All);
     for number in 0..20 {
         cluster.cli(number % 3).text(&["kv", "put", &format!("keep/{number}"), &format!("value {number}")]);
     }
@@ -55,34 +55,34 @@ fn a_cluster_is_restored_from_a_saved_snapshot() {
     let file = cluster.dir.path().join("cluster.snap");
     // A follower's snapshot is also complete, because it waits for the read index.
     let follower = (wait_for("a leader", || cluster.leader_seen_by(0)) + 1) % 3;
-    let kept = cluster.cli(follower).json(&["kv", "get", "keep/7"]);
-    let saved = cluster.cli(follower).json(&["snapshot", "save", text(&file)]);
+    let entry_before = cluster.cli(follower).json(&["kv", "get", "keep/7"]);
+    let saved = cluster.cli(follower).json(&["snapshot", "save", path_str(&file)]);
     assert_eq!((&saved["counts"]["keys"], &saved["counts"]["workers"]), (&20.into(), &2.into()), "{saved}");
     cluster.cli(0).text(&["kv", "put", "lost", "written after the snapshot"]);
-    let verified = offline_json(&["snapshot", "verify", text(&file)]);
+    let verified = run_offline_json(&["snapshot", "verify", path_str(&file)]);
     assert_eq!(verified, saved);
 
-    let damaged = cluster.dir.path().join("damaged.snap");
+    let corrupt = cluster.dir.path().join("damaged.snap");
     let mut bytes = std::fs::read(&file).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
-    std::fs::write(&damaged, bytes).unwrap();
-    let refused = offline(&["snapshot", "verify", text(&damaged)]);
-    assert_eq!(refused.status.code(), Some(1));
-    assert!(stderr(&refused).contains("damaged.snap: the snapshot is damaged in block"), "{}", stderr(&refused));
+    std::fs::write(&corrupt, bytes).unwrap();
+    let rejected = run_offline(&["snapshot", "verify", path_str(&corrupt)]);
+    assert_eq!(rejected.status.code(), Some(1));
+    assert!(stderr(&rejected).contains("damaged.snap: the snapshot is corrupt in block"), "{}", stderr(&rejected));
 
-    let folder = data(&cluster, 1);
-    let occupied = offline(&["snapshot", "restore", text(&file), "--data", text(&folder)]);
+    let dir = data_dir(&cluster, 1);
+    let occupied = run_offline(&["snapshot", "restore", path_str(&file), "--data", path_str(&dir)]);
     assert!(stderr(&occupied).contains("not empty"), "{}", stderr(&occupied));
     for (index, control) in cluster.controls.iter_mut().enumerate() {
         control.kill();
         std::fs::remove_dir_all(cluster.dir.path().join(format!("control-{}", index + 1))).unwrap();
     }
-    let restored = offline(&["snapshot", "restore", text(&file), "--data", text(&folder)]);
+    let restored = run_offline(&["snapshot", "restore", path_str(&file), "--data", path_str(&dir)]);
     assert!(restored.status.success(), "{}", stderr(&restored));
-    come_back(&mut cluster, &ids);
+    restart_and_verify(&mut cluster, &ids);
 
-    assert_eq!(cluster.cli(2).json(&["kv", "get", "keep/7"]), kept, "value and revision should be restored");
+    assert_eq!(cluster.cli(2).json(&["kv", "get", "keep/7"]), entry_before, "value and revision should be restored");
     let lost = cluster.cli(1).run(&["kv", "get", "lost"]);
     assert_eq!(lost.status.code(), Some(3), "{}", stderr(&lost));
     let status = cluster.cli(0).json(&["cluster", "status"]);
@@ -92,15 +92,15 @@ fn a_cluster_is_restored_from_a_saved_snapshot() {
 /// A disaster recovery drill in which two of three control nodes are destroyed.
 #[test]
 fn a_lost_quorum_is_recovered() {
-    let mut cluster = Cluster::start(2, Reach::All);
+    let mut cluster = Cluster::start(2, Reachability::All);
     for number in 0..20 {
         cluster.cli(0).text(&["kv", "put", &format!("keep/{number}"), &format!("value {number}")]);
     }
     let ids = worker_ids(&cluster);
     let before = cluster.cli(0).json(&["cluster", "status"]);
-    let kept = cluster.cli(0).json(&["kv", "get", "keep/7"]);
-    let folder = data(&cluster, 1);
-    let running = offline(&["recover", "--data", text(&folder)]);
+    let entry_before = cluster.cli(0).json(&["kv", "get", "keep/7"]);
+    let dir = data_dir(&cluster, 1);
+    let running = run_offline(&["recover", "--data", path_str(&dir)]);
     assert!(stderr(&running).contains("another process uses this data directory"), "{}", stderr(&running));
 
     // A linearizable read ensures that the surviving node has applied all writes.
@@ -110,18 +110,18 @@ fn a_lost_quorum_is_recovered() {
     }
     for list in ["node", "task"] {
         let listed = cluster.cli(0).run(&[list, "list", "--local"]);
-        assert!(listed.status.success() && stderr(&listed).contains("may be old"), "{listed:?}");
+        assert!(listed.status.success() && stderr(&listed).contains("may be stale"), "{listed:?}");
     }
     cluster.controls[0].kill();
-    let shown = offline(&["recover", "--data", text(&folder)]);
-    let told = String::from_utf8_lossy(&shown.stdout).into_owned();
-    assert_eq!(shown.status.code(), Some(4), "{told}");
-    assert!(told.contains("keys: 20") && told.contains("control-3"), "{told}");
-    assert!(stderr(&shown).contains("--accept-lost-writes"), "{}", stderr(&shown));
-    let again = offline(&["recover", "--data", text(&folder)]);
-    assert_eq!(String::from_utf8_lossy(&again.stdout), told, "a dry run should change nothing");
+    let dry_run = run_offline(&["recover", "--data", path_str(&dir)]);
+    let report = String::from_utf8_lossy(&dry_run.stdout).into_owned();
+    assert_eq!(dry_run.status.code(), Some(4), "{report}");
+    assert!(report.contains("keys: 20") && report.contains("control-3"), "{report}");
+    assert!(stderr(&dry_run).contains("--accept-lost-writes"), "{}", stderr(&dry_run));
+    let again = run_offline(&["recover", "--data", path_str(&dir)]);
+    assert_eq!(String::from_utf8_lossy(&again.stdout), report, "a dry run should change nothing");
 
-    let recovered = offline_json(&["recover", "--data", text(&folder), "--accept-lost-writes"]);
+    let recovered = run_offline_json(&["recover", "--data", path_str(&dir), "--accept-lost-writes"]);
     assert!(Path::new(recovered["founded"]["kept"].as_str().unwrap()).join("log").exists(), "{recovered}");
 
     // The other two nodes restart with their old data, and must not outvote the recovered node.
@@ -134,11 +134,11 @@ fn a_lost_quorum_is_recovered() {
         control.kill();
     }
     for number in [2, 3] {
-        std::fs::remove_dir_all(data(&cluster, number)).unwrap();
+        std::fs::remove_dir_all(data_dir(&cluster, number)).unwrap();
     }
-    come_back(&mut cluster, &ids);
+    restart_and_verify(&mut cluster, &ids);
 
-    assert_eq!(cluster.cli(2).json(&["kv", "get", "keep/7"]), kept, "value and revision should be recovered");
+    assert_eq!(cluster.cli(2).json(&["kv", "get", "keep/7"]), entry_before, "value and revision should be recovered");
     let after = cluster.cli(0).json(&["cluster", "status"]);
     assert_eq!(after["cluster_id"], before["cluster_id"]);
     assert_eq!(after["members"].as_array().unwrap().len(), 3, "{after}");
@@ -146,22 +146,22 @@ fn a_lost_quorum_is_recovered() {
 
 #[test]
 fn snapshots_are_saved_regularly() {
-    let mut cluster = Cluster::prepare(0, Reach::All);
-    let folder = cluster.dir.path().join("backup");
+    let mut cluster = Cluster::prepare(0, Reachability::All);
+    let dir = cluster.dir.path().join("backup");
     let config = cluster.dir.path().join("control-1.toml");
-    let section = format!("[snapshots]\nfolder = \"{}\"\nevery = \"100ms\"\nkeep = 2\n", folder.display());
+    let section = format!("[snapshots]\nfolder = \"{}\"\nevery = \"100ms\"\nkeep = 2\n", dir.display());
     std::fs::write(&config, std::fs::read_to_string(&config).unwrap() + &section).unwrap();
     cluster.controls[0].start(&["--bootstrap=force"]);
-    let wait_status = |what: &str, fits: fn(&Value) -> bool| {
+    let wait_status = |what: &str, predicate: fn(&Value) -> bool| {
         wait_for(what, || {
             let saved = cluster.cli(0).try_json(&["cluster", "status"])?["saved_snapshots"].clone();
-            if fits(&saved) { Ok(saved) } else { Err(saved.to_string()) }
+            if predicate(&saved) { Ok(saved) } else { Err(saved.to_string()) }
         })
     };
     let saved = wait_status("a saved snapshot", |saved| saved["file"].is_string());
     assert!(saved["age_ms"].is_u64() && saved["failure"].is_null(), "{saved}");
     let files = || -> Vec<PathBuf> {
-        let items = std::fs::read_dir(&folder).unwrap().map(|item| item.unwrap().path());
+        let items = std::fs::read_dir(&dir).unwrap().map(|item| item.unwrap().path());
         let mut files: Vec<PathBuf> = items.filter(|path| path.extension().is_some_and(|end| end == "snap")).collect();
         files.sort();
         files
@@ -171,29 +171,29 @@ fn snapshots_are_saved_regularly() {
 
     // Replace the directory with a file. Saving then fails, and both the status and the log report it.
     let aside = cluster.dir.path().join("aside");
-    std::fs::rename(&folder, &aside).unwrap();
+    std::fs::rename(&dir, &aside).unwrap();
     wait_for("the directory to be a file", || {
-        std::fs::write(&folder, "in the way").map_err(|error| {
-            drop(std::fs::remove_dir_all(&folder));
+        std::fs::write(&dir, "in the way").map_err(|error| {
+            drop(std::fs::remove_dir_all(&dir));
             error.to_string()
         })
     });
     let failed = wait_status("the failure to be reported", |saved| saved["failure"].is_string());
     assert!(failed["failure"].as_str().unwrap().contains("backup"), "{failed}");
     assert!(failed["file"].is_string(), "the last good snapshot should still be reported: {failed}");
-    cluster.controls[0].wait_log(&["ERROR", "no snapshot could be saved", "backup"]);
-    std::fs::remove_file(&folder).unwrap();
+    cluster.controls[0].wait_log(&["ERROR", "failed to save a scheduled snapshot", "backup"]);
+    std::fs::remove_file(&dir).unwrap();
     wait_status("a success after the failure", |saved| saved["failure"].is_null());
     cluster.controls[0].kill();
     let last = files().pop().unwrap();
-    assert_eq!(offline_json(&["snapshot", "verify", text(&last)])["cluster"], "test");
+    assert_eq!(run_offline_json(&["snapshot", "verify", path_str(&last)])["cluster"], "test");
     assert!(files().len() <= 3, "expected two, plus at most one being saved when the node was killed: {:?}", files());
 }
 
 /// A follower with a corrupt log or snapshot logs the file, moves its data aside, and recovers from its peers.
 #[test]
 fn corrupt_node_rejoins_from_its_peers() {
-    let mut cluster = Cluster::prepare(0, Reach::All);
+    let mut cluster = Cluster::prepare(0, Reachability::All);
     for number in 1..=3 {
         let config = cluster.dir.path().join(format!("control-{number}.toml"));
         let text = std::fs::read_to_string(&config).unwrap() + "[timers]\nvoter_grace = \"1s\"\n";
@@ -206,29 +206,29 @@ fn corrupt_node_rejoins_from_its_peers() {
     });
     // Recovery creates a new Raft group, in which every node has a snapshot.
     cluster.controls[0].kill();
-    offline_json(&["recover", "--data", text(&data(&cluster, 1)), "--accept-lost-writes"]);
+    run_offline_json(&["recover", "--data", path_str(&data_dir(&cluster, 1)), "--accept-lost-writes"]);
     cluster.start_controls();
-    for (round, damage) in ["flip log", "cut log", "flip snapshot", "cut snapshot"].iter().enumerate() {
+    for (round, corruption) in ["flip log", "cut log", "flip snapshot", "cut snapshot"].iter().enumerate() {
         let leader = wait_for("a leader", || cluster.leader_seen_by(0));
         let follower = (1..3).find(|index| *index != leader).unwrap();
-        let folder = data(&cluster, follower + 1);
+        let dir = data_dir(&cluster, follower + 1);
         wait_for("the follower to know the others", || {
-            let known = std::fs::read_to_string(folder.join("members")).unwrap_or_default();
+            let known = std::fs::read_to_string(dir.join("members")).unwrap_or_default();
             if known.lines().count() >= 3 { Ok(()) } else { Err(known) }
         });
         cluster.controls[follower].kill();
-        let old = std::fs::read_to_string(folder.join("node-id")).unwrap().trim().to_owned();
-        let file = if damage.ends_with("log") { first_segment(&folder) } else { newest_snapshot(&folder) };
-        spoil(&file, damage.starts_with("cut"));
+        let old_id = std::fs::read_to_string(dir.join("node-id")).unwrap().trim().to_owned();
+        let file = if corruption.ends_with("log") { first_segment(&dir) } else { newest_snapshot(&dir) };
+        corrupt_file(&file, corruption.starts_with("cut"));
         cluster.controls[follower].start(&[]);
         let name = file.file_name().unwrap().to_str().unwrap();
-        cluster.controls[follower].wait_log(&["ERROR", "this control node's data is damaged", name, &old]);
-        assert!(folder.join(format!("damaged-{old}")).exists(), "{damage}");
+        cluster.controls[follower].wait_log(&["ERROR", "this control node's data is corrupt", name, &old_id]);
+        assert!(dir.join(format!("damaged-{old_id}")).exists(), "{corruption}");
         cluster.wait_voters();
         let key = format!("after/{round}");
-        cluster.cli(follower).text(&["kv", "put", &key, damage]);
-        assert_eq!(cluster.cli(follower).text(&["kv", "get", "keep"]).trim_end(), "this", "{damage}");
-        wait_for("the old node to be removed", || match cluster.cli(0).run(&["node", "remove", &old]) {
+        cluster.cli(follower).text(&["kv", "put", &key, corruption]);
+        assert_eq!(cluster.cli(follower).text(&["kv", "get", "keep"]).trim_end(), "this", "{corruption}");
+        wait_for("the old node to be removed", || match cluster.cli(0).run(&["node", "remove", &old_id]) {
             output if output.status.success() => Ok(()),
             output => Err(stderr(&output)),
         });
@@ -237,36 +237,36 @@ fn corrupt_node_rejoins_from_its_peers() {
 
 #[test]
 fn corrupt_single_node_exits_without_changing_its_data() {
-    let mut cluster = Cluster::prepare(0, Reach::All);
+    let mut cluster = Cluster::prepare(0, Reachability::All);
     cluster.controls[0].start(&["--bootstrap=force"]);
     wait_for("a leader", || cluster.leader_seen_by(0));
     cluster.controls[0].kill();
-    let folder = data(&cluster, 1);
-    let file = first_segment(&folder);
-    spoil(&file, true);
+    let dir = data_dir(&cluster, 1);
+    let file = first_segment(&dir);
+    corrupt_file(&file, true);
     let before = std::fs::read(&file).unwrap();
     let output = cluster.controls[0].command(&["run"]);
-    let told = stderr(&output);
-    assert!(!output.status.success() && told.contains("knows of no other control node"), "{told}");
-    assert!(told.contains(file.to_str().unwrap()) && told.contains("snapshot restore"), "{told}");
+    let report = stderr(&output);
+    assert!(!output.status.success() && report.contains("knows of no other control node"), "{report}");
+    assert!(report.contains(file.to_str().unwrap()) && report.contains("snapshot restore"), "{report}");
     assert_eq!(std::fs::read(&file).unwrap(), before);
-    assert!(folder.join("node-id").exists());
+    assert!(dir.join("node-id").exists());
 }
 
-fn first_segment(folder: &Path) -> PathBuf {
-    let items = std::fs::read_dir(folder.join("log")).unwrap().map(|item| item.unwrap().path());
+fn first_segment(dir: &Path) -> PathBuf {
+    let items = std::fs::read_dir(dir.join("log")).unwrap().map(|item| item.unwrap().path());
     items.min().expect("the log should have a segment")
 }
 
-fn newest_snapshot(folder: &Path) -> PathBuf {
-    let items = std::fs::read_dir(folder.join("snapshots")).unwrap().map(|item| item.unwrap().path());
+fn newest_snapshot(dir: &Path) -> PathBuf {
+    let items = std::fs::read_dir(dir.join("snapshots")).unwrap().map(|item| item.unwrap().path());
     items.max().expect("the node should have a snapshot")
 }
 
 /// Flips bits throughout the file, or truncates it to half its length.
-fn spoil(file: &Path, cut: bool) {
+fn corrupt_file(file: &Path, truncate: bool) {
     let mut bytes = std::fs::read(file).unwrap();
-    if cut {
+    if truncate {
         bytes.truncate(bytes.len() / 2);
     } else {
         // Leave the header intact, and corrupt one byte in every 512.

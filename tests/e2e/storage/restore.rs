@@ -1,43 +1,44 @@
 //! A restored cluster has older state than its workers, and must still uphold its guarantees.
 
 use crate::harness::apps;
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::join::{join, start, wait_state};
 use crate::harness::process::{Cli, stderr, wait_for};
 use serde_json::Value;
 use std::fs;
 use std::path::Path;
 
-const SOLO: &str = "#!/bin/sh\necho fence=$LONGSHORE_LEASE\nwhile [ -e \"$LONGSHORE_DATA\" ]; do sleep 0.2; done\n";
+const FENCE_SCRIPT: &str =
+    "#!/bin/sh\necho fence=$LONGSHORE_LEASE\nwhile [ -e \"$LONGSHORE_DATA\" ]; do sleep 0.2; done\n";
 
 /// Starts one control node and one worker with a short reconnect backoff.
 fn small_cluster() -> Cluster {
-    let mut cluster = Cluster::prepare(0, Reach::All);
+    let mut cluster = Cluster::prepare(0, Reachability::All);
     cluster.controls[0].start(&["--bootstrap=force"]);
     let worker = cluster.worker("worker-1", "worker.secret", "");
-    cluster.workers.push(worker.with("LONGSHORE_TIMERS__RECONNECT_MAX", "500ms"));
+    cluster.workers.push(worker.with_env("LONGSHORE_TIMERS__RECONNECT_MAX", "500ms"));
     cluster.workers[0].start(&[]);
-    cluster.wait_driven();
+    cluster.wait_workers_ready();
     cluster
 }
 
-fn wait_json(cli: &Cli, arguments: &[&str], holds: impl Fn(&Value) -> bool) -> Value {
+fn wait_json(cli: &Cli, arguments: &[&str], predicate: impl Fn(&Value) -> bool) -> Value {
     wait_for(&arguments.join(" "), || {
-        let answer = cli.try_json(arguments)?;
-        if holds(&answer) { Ok(answer) } else { Err(answer.to_string()) }
+        let response = cli.try_json(arguments)?;
+        if predicate(&response) { Ok(response) } else { Err(response.to_string()) }
     })
 }
 
 /// Waits until the instance's only task runs on `worker` with a fencing number above `previous`. Returns that number.
-fn wait_holder(cli: &Cli, instance: &str, worker: &str, least: u64) -> u64 {
-    let shown = wait_json(cli, &["flow", "show", instance], |shown| {
-        let tasks = &shown["tasks"];
+fn wait_holder(cli: &Cli, instance: &str, worker: &str, previous: u64) -> u64 {
+    let details = wait_json(cli, &["flow", "show", instance], |details| {
+        let tasks = &details["tasks"];
         tasks[1].is_null() && tasks[0]["node_name"] == worker && tasks[0]["state"] == "running"
     });
     wait_for("a higher fencing number", || {
-        let log = cli.text(&["task", "logs", shown["tasks"][0]["task"].as_str().unwrap()]);
+        let log = cli.text(&["task", "logs", details["tasks"][0]["task"].as_str().unwrap()]);
         let fence = log.lines().rev().find_map(|line| line.split_once("fence=")?.1.parse().ok());
-        fence.filter(|fence| *fence > least).ok_or(log)
+        fence.filter(|fence| *fence > previous).ok_or(log)
     })
 }
 
@@ -46,9 +47,9 @@ fn restore(cluster: &mut Cluster, file: &str) -> String {
     let data = cluster.dir.path().join("control-1");
     cluster.controls[0].kill();
     fs::remove_dir_all(&data).unwrap();
-    let said = cluster.cli(0).text(&["snapshot", "restore", file, "--data", data.to_str().unwrap()]);
+    let output = cluster.cli(0).text(&["snapshot", "restore", file, "--data", data.to_str().unwrap()]);
     cluster.controls[0].start(&[]);
-    said
+    output
 }
 
 #[test]
@@ -58,7 +59,7 @@ fn a_restore_locks_nobody_out_runs_nothing_twice_and_reuses_no_revision() {
     let app = cluster.dir.path().join("solo");
     let file = cluster.dir.path().join("backup.snap");
     let file = file.to_str().unwrap();
-    apps::write(&app, "solo", SOLO);
+    apps::write(&app, "solo", FENCE_SCRIPT);
     cli.text(&["app", "deploy", app.to_str().unwrap()]);
     for name in ["moved", "gone"] {
         cli.text(&["flow", "start", "solo", "--name", name, "--on", "one", "--when-lost", "wait", "--wait"]);
@@ -67,7 +68,7 @@ fn a_restore_locks_nobody_out_runs_nothing_twice_and_reuses_no_revision() {
     let digest = cli.json(&["snapshot", "save", file])["archives"][0]["digest"].as_str().unwrap().to_owned();
 
     // The restore will lose the following changes.
-    fs::write(cluster.secrets().join("control.secret"), cli.text(&["credential", "rotate", "control"])).unwrap();
+    fs::write(cluster.secrets_dir().join("control.secret"), cli.text(&["credential", "rotate", "control"])).unwrap();
     let lost = cli.json(&["kv", "put", "lock", "lost"])["revision"].as_u64().unwrap();
     let edge = start(&cluster, &join(&cluster, line.trim(), "edge"), "edge");
     cluster.workers.push(edge);
@@ -77,9 +78,9 @@ fn a_restore_locks_nobody_out_runs_nothing_twice_and_reuses_no_revision() {
     cli.text(&["node", "drain", "worker-1"]);
     let fence = wait_holder(&cli, "moved", "edge", 0);
 
-    let said = restore(&mut cluster, file);
-    assert!(said.contains("site (scope join)") && said.contains("gone, moved"), "{said}");
-    assert!(cluster.dir.path().join("control-1/blobs").join(&digest).exists(), "{said}");
+    let output = restore(&mut cluster, file);
+    assert!(output.contains("site (scope join)") && output.contains("gone, moved"), "{output}");
+    assert!(cluster.dir.path().join("control-1/blobs").join(&digest).exists(), "{output}");
     wait_state(&cluster, "worker-1", "ready");
     wait_json(&cli, &["node", "waiting"], |waiting| waiting[0]["name"] == "edge");
     assert!(stderr(&cli.run(&["node", "list"])).contains("`longshore node admit`: edge"));

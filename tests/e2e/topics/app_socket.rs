@@ -3,11 +3,11 @@
 use crate::harness::apps::{wait_logs, write};
 use crate::harness::http::Connection;
 use crate::harness::process::{Cli, stderr, wait_for};
-use crate::harness::workers::scene;
+use crate::harness::workers::start_with_two_workers;
 use serde_json::{Value, json};
 use std::fs;
 
-const FOLLOWER: &str = r#"#!/bin/sh
+const FOLLOWER_SCRIPT: &str = r#"#!/bin/sh
 echo "socket=$LONGSHORE_SOCKET"
 exec curl -sN --unix-socket "$LONGSHORE_SOCKET" 'http://app/v1/topics/out/records?follow=true'
 "#;
@@ -16,7 +16,7 @@ exec curl -sN --unix-socket "$LONGSHORE_SOCKET" 'http://app/v1/topics/out/record
 struct Task(String);
 
 impl Task {
-    fn expect(&self, status: u16, request: &str, headers: &[&str], body: &Value) -> Value {
+    fn request_expecting(&self, status: u16, request: &str, headers: &[&str], body: &Value) -> Value {
         let (method, path) = request.split_once(' ').unwrap();
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let reply = Connection::open(&self.0).unwrap().call(method, path, headers, body.as_bytes()).unwrap();
@@ -33,15 +33,20 @@ impl Task {
             ("POST /v1/kv/txn", json!({"else": [{"append": "private", "value": "x"}]})),
             ("POST /v1/kv/txn", json!({"then": [{"commit": "private", "offset": 0}]})),
         ] {
-            assert!(self.expect(403, request, &[], &body)["detail"].as_str().unwrap().contains("does not declare"));
+            assert!(
+                self.request_expecting(403, request, &[], &body)["detail"]
+                    .as_str()
+                    .unwrap()
+                    .contains("does not declare")
+            );
         }
-        self.expect(404, "POST /v1/topics/missing/records", &[], &json!(1));
-        self.expect(400, "GET /v1/topics/in/records?from=99", &[], &Value::Null);
-        self.expect(405, "DELETE /v1/topics/out", &[], &Value::Null);
+        self.request_expecting(404, "POST /v1/topics/missing/records", &[], &json!(1));
+        self.request_expecting(400, "GET /v1/topics/in/records?from=99", &[], &Value::Null);
+        self.request_expecting(405, "DELETE /v1/topics/out", &[], &Value::Null);
     }
 
     fn commits_only_its_partition_and_only_once(&self) {
-        let own = self.expect(200, "GET /v1/self", &[], &Value::Null);
+        let own = self.request_expecting(200, "GET /v1/self", &[], &Value::Null);
         assert_eq!(own["topic"], "in");
         let held = usize::from(own["partitions"]["0"].is_null());
         let txn = |partition: usize| {
@@ -49,52 +54,52 @@ impl Task {
             json!({"then": [{"append": "out", "value": "result"}, commit]})
         };
         let stale = format!("x-longshore-partition: {held}:1");
-        self.expect(409, "POST /v1/kv/txn", &[], &txn(1 - held));
-        self.expect(
+        self.request_expecting(409, "POST /v1/kv/txn", &[], &txn(1 - held));
+        self.request_expecting(
             409,
             "PUT /v1/topics/in/groups/app",
             &[],
             &json!({"offsets": [{"partition": 1 - held, "offset": 1}]}),
         );
-        self.expect(409, "POST /v1/kv/txn", &[&stale], &txn(held));
-        self.expect(409, "POST /v1/topics/out/records", &[&stale], &json!(1));
-        self.expect(200, "POST /v1/kv/txn", &[], &txn(held));
-        self.expect(409, "POST /v1/kv/txn", &[], &txn(held));
-        assert_eq!(self.expect(200, "GET /v1/topics/in/groups/app", &[], &Value::Null)["lag"], 1);
+        self.request_expecting(409, "POST /v1/kv/txn", &[&stale], &txn(held));
+        self.request_expecting(409, "POST /v1/topics/out/records", &[&stale], &json!(1));
+        self.request_expecting(200, "POST /v1/kv/txn", &[], &txn(held));
+        self.request_expecting(409, "POST /v1/kv/txn", &[], &txn(held));
+        assert_eq!(self.request_expecting(200, "GET /v1/topics/in/groups/app", &[], &Value::Null)["lag"], 1);
     }
 }
 
-fn refused(cli: &Cli, line: &str, reason: &str) {
+fn assert_rejected(cli: &Cli, line: &str, reason: &str) {
     let output = cli.run(&Vec::from_iter(line.split(' ')));
     assert!(!output.status.success() && stderr(&output).contains(reason), "{line}: {output:?}");
 }
 
 #[test]
 fn a_task_uses_its_declared_topics_under_its_fence() {
-    let (mut single, _workers) = scene(("LONGSHORE_LOG", "info"));
+    let (mut single, _workers) = start_with_two_workers(("LONGSHORE_LOG", "info"));
     let cli = single.cli();
-    let folder = single.dir.path().join("app");
+    let dir = single.dir.path().join("app");
     let run = |line: &str| cli.text(&Vec::from_iter(line.split(' ')));
-    write(&folder, "app", FOLLOWER);
-    let plain = fs::read_to_string(folder.join("app.toml")).unwrap();
+    write(&dir, "app", FOLLOWER_SCRIPT);
+    let plain = fs::read_to_string(dir.join("app.toml")).unwrap();
     for topics in ["", "topics = ['in', 'out', 'missing']\nrestart.policy = 'never'"] {
-        fs::write(folder.join("app.toml"), format!("{plain}{topics}")).unwrap();
-        cli.text(&["app", "deploy", folder.to_str().unwrap()]);
+        fs::write(dir.join("app.toml"), format!("{plain}{topics}")).unwrap();
+        cli.text(&["app", "deploy", dir.to_str().unwrap()]);
     }
     for line in ["create in --partitions 2", "create out", "create private", "append in a", "append in b"] {
         run(&format!("topic {line}"));
     }
-    refused(&cli, "flow start app --on partitions:missing", "no topic 'missing'");
-    refused(&cli, "flow start app --on partitions:private", "does not declare");
-    refused(&cli, "flow start app --on partitions:private --dry-run", "does not declare");
+    assert_rejected(&cli, "flow start app --on partitions:missing", "no topic 'missing'");
+    assert_rejected(&cli, "flow start app --on partitions:private", "does not declare");
+    assert_rejected(&cli, "flow start app --on partitions:private --dry-run", "does not declare");
     // Start without a lease, because its expiry during the outage below would restart the task.
     let start = "flow start app --on partitions:in --when-lost wait --wait --timeout 90s";
     let started = cli.run(&Vec::from_iter(start.split(' ')));
     assert!(started.status.success() && stderr(&started).contains("topic 'missing' does not exist"), "{started:?}");
     assert_eq!(cli.json(&["topic", "show", "in"])["groups"][0]["lag"], 2);
     assert_eq!(cli.json(&["topic", "show", "private"])["groups"], json!([]));
-    refused(&cli, "topic delete in", "instance 'app'");
-    refused(&cli, "flow upgrade app --to 1", "does not declare");
+    assert_rejected(&cli, "topic delete in", "instance 'app'");
+    assert_rejected(&cli, "flow upgrade app --to 1", "does not declare");
     let instance = cli.json(&["flow", "show", "app"]);
     assert_eq!(instance["on"], "partitions:in");
 
@@ -104,13 +109,13 @@ fn a_task_uses_its_declared_topics_under_its_fence() {
     task.uses_only_declared_topics();
     task.commits_only_its_partition_and_only_once();
     let id = ["x-longshore-request-id: 01J8ZJ3V5T0000000000000000", "x-longshore-since: 0"];
-    let append = || task.expect(200, "POST /v1/topics/out/records", &id, &json!(7));
+    let append = || task.request_expecting(200, "POST /v1/topics/out/records", &id, &json!(7));
     assert_eq!(append(), append());
     wait_logs(&cli, &[name], r#""offset":1"#);
 
     single.control.kill();
     // This request lasts until the worker's timeout for a session expires, which must not close the streaming read.
-    task.expect(503, "GET /v1/topics/out", &[], &Value::Null);
+    task.request_expecting(503, "GET /v1/topics/out", &[], &Value::Null);
     single.control.start(&[]);
     wait_for("the control node", || cli.try_json(&["topic", "show", "out"]));
     run("topic append out afterwards");

@@ -3,11 +3,11 @@
 mod server;
 
 use crate::harness::apps::{example, wait_logs};
-use crate::harness::cable::cable;
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::blackhole_proxy::start_blackhole_proxy;
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::http::{Connection, call};
 use crate::harness::process::{TaskReaper, wait_for};
-use crate::harness::scale::{full, scaled, seconds, within};
+use crate::harness::scale::{is_full_run, scaled, seconds, within};
 use rustix::process::Signal;
 use serde_json::Value;
 use server::{Message, Server};
@@ -23,23 +23,23 @@ struct Chat {
     /// The chat server of each worker, in the same order.
     servers: Vec<Server>,
     /// Setting this flag cuts the third worker's network link.
-    cut: Arc<AtomicBool>,
+    link_cut: Arc<AtomicBool>,
     acknowledged: Vec<Message>,
 }
 
 impl Chat {
     fn start() -> Self {
-        let mut cluster = Cluster::prepare(2, Reach::All);
+        let mut cluster = Cluster::prepare(2, Reachability::All);
         let link_cut = Arc::default();
         let last = cluster.worker("worker-3", "worker.secret", "");
-        cluster.workers.push(last.with("LONGSHORE_PROXY__URL", &cable(cluster.subnet, &link_cut)));
+        cluster.workers.push(last.with_env("LONGSHORE_PROXY__URL", &start_blackhole_proxy(cluster.subnet, &link_cut)));
         for worker in &mut cluster.workers[..2] {
             worker.start(&[]);
         }
         cluster.start_controls();
         wait_for("the topic", || cluster.cli(0).try_json(&["topic", "create", "chat"]));
         cluster.run_app("chat", &["--arg", &format!("host={}", cluster.subnet.host(80))]);
-        let mut chat = Self { cluster, servers: Vec::new(), cut: link_cut, acknowledged: Vec::new() };
+        let mut chat = Self { cluster, servers: Vec::new(), link_cut, acknowledged: Vec::new() };
         for _ in 0..2 {
             chat.find_next_server();
         }
@@ -87,7 +87,7 @@ impl Chat {
     }
 
     /// Sends messages through all servers while `action` runs, and then `min_messages` more through each.
-    fn under_traffic(&mut self, least: usize, action: impl FnOnce(&mut Self)) {
+    fn under_traffic(&mut self, min_messages: usize, action: impl FnOnce(&mut Self)) {
         let senders = self.servers.clone().into_iter().map(|server| {
             let (stop, stopped) = mpsc::sync_channel::<()>(0);
             let send = move || server.send("general", &ulid::Ulid::generate().to_string());
@@ -98,7 +98,7 @@ impl Chat {
                 {
                     sent.extend(send());
                 }
-                sent.extend((0..least).map(|_| wait_for("an acknowledgement", send)));
+                sent.extend((0..min_messages).map(|_| wait_for("an acknowledgement", send)));
                 sent
             });
             (stop, sender)
@@ -115,13 +115,13 @@ impl Chat {
         let batch: String = (0..scaled(1100, 10_000)).map(line).collect();
         let mut api = Connection::open(self.cluster.socket(0)).unwrap();
         let ndjson = "content-type: application/x-ndjson";
-        api.call("POST", "/v1/topics/chat/records", &[ndjson], batch.as_bytes()).unwrap().good().unwrap();
+        api.call("POST", "/v1/topics/chat/records", &[ndjson], batch.as_bytes()).unwrap().success_json().unwrap();
         self.cluster.workers[2].start(&[]);
         self.find_next_server();
         assert_eq!(self.servers[2].list("general").unwrap().len(), batch.lines().count());
     }
 
-    fn odd_input_and_channels(&self) {
+    fn handles_invalid_input_and_channels(&self) {
         let sender = self.servers[0];
         let reader = self.servers[1];
         let channel = "a%2Fb%20%C3%BC";
@@ -132,11 +132,11 @@ impl Chat {
         }
         assert_eq!(sender.call("DELETE", "/messages", b"").unwrap().status, 405);
         let foreign = call(self.cluster.socket(0), "POST", &format!("/v1/topics/chat/records?key={channel}"), b"\xff");
-        foreign.unwrap().good().unwrap();
+        foreign.unwrap().success_json().unwrap();
         let sent = wait_for("an acknowledgement", || sender.send(channel, "a\0b"));
         assert_eq!(reader.list(channel), Ok(vec![]));
         let change =
-            |method| reader.call(method, &format!("/channels?channel={channel}"), b"").unwrap().good().unwrap();
+            |method| reader.call(method, &format!("/channels?channel={channel}"), b"").unwrap().success_json().unwrap();
         assert_eq!([&change("PUT")["already"], &change("PUT")["already"]], [false, true]);
         wait_for("the channel's history", || {
             if reader.list(channel)?.contains(&sent) { Ok(()) } else { Err(String::new()) }
@@ -147,21 +147,21 @@ impl Chat {
     }
 
     fn a_client_resumes_elsewhere_when_its_worker_dies(&mut self) {
-        let mut seen = Vec::new();
+        let mut received = Vec::new();
         self.under_traffic(2, |chat| {
             for worker in (0..3).cycle().take(scaled(1, 20)) {
-                let mut live = chat.servers[worker].live(seen.last().map_or(0, |last: &Message| last.0));
-                seen.extend(live.next());
+                let mut live = chat.servers[worker].follow(received.last().map_or(0, |last: &Message| last.0));
+                received.extend(live.next());
                 chat.cluster.workers[worker].kill();
                 drop(TaskReaper(chat.cluster.dir.path().join(&chat.cluster.workers[worker].name)));
-                seen.extend(live);
+                received.extend(live);
                 chat.cluster.workers[worker].start(&[]);
                 chat.servers[worker].wait_ready();
             }
         });
         let log = self.assert_converges();
-        seen.extend(self.servers[2].live(seen.last().unwrap().0).take(log.len() - seen.len()));
-        assert!(seen == log, "the client saw a gap or a duplicate");
+        received.extend(self.servers[2].follow(received.last().unwrap().0).take(log.len() - received.len()));
+        assert!(received == log, "the client saw a gap or a duplicate");
     }
 
     fn upgrade(&mut self) {
@@ -210,26 +210,30 @@ impl Chat {
         for server in &self.servers {
             server.wait_ready();
         }
-        self.cluster.workers[1].halt();
-        self.cut.store(true, Relaxed);
+        self.cluster.workers[1].suspend();
+        self.link_cut.store(true, Relaxed);
         for server in &self.servers[1..] {
             server.wait_stale();
         }
         thread::sleep(seconds(30));
-        self.cut.store(false, Relaxed);
+        self.link_cut.store(false, Relaxed);
         within(seconds(10), "ready after a network cut", || self.servers[2].get("/ready"));
         thread::sleep(seconds(30));
         self.cluster.workers[1].signal(Signal::CONT);
         within(seconds(10), "ready after a suspension", || self.servers[1].get("/ready"));
     }
 
-    fn a_recreated_topic_replaces_the_copies(&mut self) {
+    fn recreated_topic_replaces_cached_history(&mut self) {
         let last = self.assert_converges().pop().unwrap().0;
         self.cluster.cli(0).text(&["topic", "delete", "chat"]);
         self.cluster.cli(0).text(&["topic", "create", "chat"]);
         self.acknowledged.clear();
         self.under_traffic(1, |_| ());
-        assert_eq!(self.servers[0].live(last).next().unwrap().0, 1, "a client with an old position should start over");
+        assert_eq!(
+            self.servers[0].follow(last).next().unwrap().0,
+            1,
+            "a client with an old position should start over"
+        );
     }
 }
 
@@ -237,12 +241,12 @@ impl Chat {
 fn all_servers_list_each_message_once_through_upgrades_and_outages() {
     let mut chat = Chat::start();
     chat.a_new_worker_is_ready_only_with_the_whole_history();
-    chat.odd_input_and_channels();
+    chat.handles_invalid_input_and_channels();
     chat.under_traffic(scaled(5, 334), Chat::upgrade);
     chat.a_client_resumes_elsewhere_when_its_worker_dies();
     chat.under_traffic(2, Chat::without_control_nodes_reads_are_stale_and_sends_fail);
-    if full() {
+    if is_full_run() {
         chat.under_traffic(2, Chat::long_faults);
     }
-    chat.a_recreated_topic_replaces_the_copies();
+    chat.recreated_topic_replaces_cached_history();
 }

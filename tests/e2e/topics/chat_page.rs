@@ -8,9 +8,9 @@ use std::process::{Child, Command, Stdio};
 
 const MARKUP: &str = "<img src=x onerror=alert(1)> &amp; <b>grüß</b>";
 
-struct Dev(Child);
+struct DevProcess(Child);
 
-impl Drop for Dev {
+impl Drop for DevProcess {
     fn drop(&mut self) {
         drop(self.0.kill());
         drop(self.0.wait());
@@ -27,7 +27,7 @@ fn two_pages_on_two_workers_chat_and_markup_stays_text() {
     let mut command = Command::new(BINARY);
     let output = File::create(&log).unwrap();
     command.args(["dev", &example("chat"), "--data"]).arg(&data).stdin(Stdio::null());
-    let _dev = Dev(command.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap());
+    let _dev = DevProcess(command.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap());
     let [first, second] = ["worker-1", "worker-2"].map(|worker| {
         let page = browser.open(&wait_for("the address of the page", || {
             let log = fs::read_to_string(&log).unwrap();
@@ -45,7 +45,7 @@ fn two_pages_on_two_workers_chat_and_markup_stays_text() {
     first.wait_texts("#messages span", &[MARKUP, "hello"]);
 
     // The page resumes without gaps or duplicates after its server restarts.
-    let cli = Cli::on(&data.join("api-1.sock"));
+    let cli = Cli::for_socket(&data.join("api-1.sock"));
     let tasks = cli.json(&["task", "list"]);
     let task = tasks.as_array().unwrap().iter().find(|task| task["node_name"] == "worker-2").unwrap();
     cli.text(&["task", "stop", task["task"].as_str().unwrap()]);

@@ -2,12 +2,12 @@
 //! `just topic-faults` runs the full size.
 
 use crate::harness::apps::example;
-use crate::harness::cable::cable;
-use crate::harness::cluster::{Cluster, Reach};
-use crate::harness::dice::Dice;
+use crate::harness::blackhole_proxy::start_blackhole_proxy;
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::http::{Connection, call};
 use crate::harness::process::{TaskReaper, wait_for};
-use crate::harness::scale::{full, scaled, seconds, within};
+use crate::harness::rng::SeededRng;
+use crate::harness::scale::{is_full_run, scaled, seconds, within};
 use crate::harness::small_disk::SmallDisk;
 use longshore_testkit::or_skip;
 use serde_json::{Value, json};
@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 
 const PRODUCERS: u64 = 4;
-const BATCH: u64 = 25;
+const BATCH_RECORDS: u64 = 25;
 const PARTITIONS: usize = 10;
 
 #[derive(Debug, Clone, Copy)]
@@ -27,15 +27,15 @@ enum Fault {
     KillOwner,
     /// Kills a worker together with its tasks.
     KillWorker,
-    Cut,
+    CutWorkerLink,
     /// Fills the disks of the leader and of one worker.
     FullDisks,
 }
 
-struct Rig {
+struct Fixture {
     cluster: Cluster,
     /// Setting this flag cuts the last worker's network link.
-    cut: Arc<AtomicBool>,
+    link_cut: Arc<AtomicBool>,
     /// The disks of the control nodes, followed by that of the first worker.
     disks: Option<Vec<SmallDisk>>,
 }
@@ -43,30 +43,30 @@ struct Rig {
 /// The acknowledged records, by partition and offset.
 type Ledger = BTreeMap<(u64, u64), String>;
 
-impl Rig {
+impl Fixture {
     fn start() -> Self {
-        let mut cluster = Cluster::prepare(4, Reach::All);
+        let mut cluster = Cluster::prepare(4, Reachability::All);
         let link_cut = Arc::default();
         let last = cluster.worker("worker-5", "worker.secret", "");
-        cluster.workers.push(last.with("LONGSHORE_PROXY__URL", &cable(cluster.subnet, &link_cut)));
+        cluster.workers.push(last.with_env("LONGSHORE_PROXY__URL", &start_blackhole_proxy(cluster.subnet, &link_cut)));
         let nodes = cluster.controls.iter().chain(&cluster.workers[..1]);
-        let disks = nodes.map(|node| SmallDisk::at(&cluster.dir.path().join(&node.name), "256m"));
+        let disks = nodes.map(|node| SmallDisk::mount(&cluster.dir.path().join(&node.name), "256m"));
         let disks = or_skip(disks.collect::<Result<_, _>>());
         cluster.controls =
-            cluster.controls.drain(..).map(|node| node.with("LONGSHORE_LIMITS__DISK_LOW_MIB", "16")).collect();
+            cluster.controls.drain(..).map(|node| node.with_env("LONGSHORE_LIMITS__DISK_LOW_MIB", "16")).collect();
         cluster.start_controls();
         for worker in &mut cluster.workers {
             worker.start(&[]);
         }
-        cluster.wait_driven();
-        let rig = Self { cluster, cut: link_cut, disks };
-        rig.run(&format!("topic create lines --partitions {PARTITIONS}"));
-        rig.run(&format!("topic create words --partitions {PARTITIONS} --keep consumed"));
-        rig.cluster.cli(0).text(&["app", "deploy", &example("wordcount")]);
-        rig.run("flow start wordcount/split --name split --on partitions:lines --wait");
-        rig.run("flow start wordcount/count --name count --on partitions:words --wait");
-        rig.wait_consumers(5);
-        rig
+        cluster.wait_workers_ready();
+        let fixture = Self { cluster, link_cut, disks };
+        fixture.run(&format!("topic create lines --partitions {PARTITIONS}"));
+        fixture.run(&format!("topic create words --partitions {PARTITIONS} --keep consumed"));
+        fixture.cluster.cli(0).text(&["app", "deploy", &example("wordcount")]);
+        fixture.run("flow start wordcount/split --name split --on partitions:lines --wait");
+        fixture.run("flow start wordcount/count --name count --on partitions:words --wait");
+        fixture.wait_consumers(5);
+        fixture
     }
 
     fn run(&self, line: &str) -> String {
@@ -74,7 +74,7 @@ impl Rig {
     }
 
     fn get(&self, path: &str) -> Result<Value, String> {
-        call(self.cluster.socket(0), "GET", path, b"")?.good()
+        call(self.cluster.socket(0), "GET", path, b"")?.success_json()
     }
 
     /// Waits until this many workers run both flows, and share all partitions.
@@ -109,11 +109,11 @@ impl Rig {
                 self.cluster.workers[1].kill();
                 drop(TaskReaper(self.cluster.dir.path().join("worker-2")));
             }
-            Fault::Cut => self.cut.store(true, Relaxed),
+            Fault::CutWorkerLink => self.link_cut.store(true, Relaxed),
             Fault::FullDisks => {
                 let Some(disks) = &self.disks else { return };
-                disks[victim].fill_but(0);
-                disks[3].fill_but(0);
+                disks[victim].fill_leaving(0);
+                disks[3].fill_leaving(0);
                 wait_for("the node to notice its full disk", || {
                     let ready = call(self.cluster.socket(victim), "GET", "/readyz", b"")?;
                     if ready.status == 503 { Ok(()) } else { Err("the node is still ready".into()) }
@@ -126,11 +126,11 @@ impl Rig {
         match fault {
             Fault::KillLeader | Fault::KillOwner => self.cluster.controls[victim].start(&[]),
             Fault::KillWorker => self.cluster.workers[1].start(&[]),
-            Fault::Cut => self.cut.store(false, Relaxed),
+            Fault::CutWorkerLink => self.link_cut.store(false, Relaxed),
             Fault::FullDisks => {
                 if let Some(disks) = &self.disks {
-                    disks[victim].empty();
-                    disks[3].empty();
+                    disks[victim].remove_ballast();
+                    disks[3].remove_ballast();
                 }
             }
         }
@@ -172,18 +172,18 @@ impl Rig {
 
 /// Appends a batch of random lines to one partition, retrying with the same request id on random nodes until it is
 /// acknowledged.
-fn append(sockets: &[PathBuf], dice: &mut Dice, ledger: &Mutex<Ledger>) {
-    let line = |_| [(); 5].map(|()| format!("w{}", dice.below(60))).join(" ");
-    let lines: Vec<String> = (0..BATCH).map(line).collect();
-    let partition = dice.below(PARTITIONS) as u64;
+fn append(sockets: &[PathBuf], rng: &mut SeededRng, ledger: &Mutex<Ledger>) {
+    let line = |_| [(); 5].map(|()| format!("w{}", rng.below(60))).join(" ");
+    let lines: Vec<String> = (0..BATCH_RECORDS).map(line).collect();
+    let partition = rng.below(PARTITIONS) as u64;
     let body: String =
         lines.iter().map(|line| json!({"partition": partition, "value": line}).to_string() + "\n").collect();
     let last = ledger.lock().unwrap().range((partition, 0)..(partition + 1, 0)).next_back().map(|(at, _)| at.1);
-    let id = format!("x-longshore-request-id: {}", dice.request());
+    let id = format!("x-longshore-request-id: {}", rng.request_id());
     let headers = ["content-type: application/x-ndjson", &id, "x-longshore-since: 0"];
     let appended = wait_for("an acknowledgement", || {
-        let mut node = Connection::patient(&sockets[dice.below(3)], seconds(3))?;
-        node.call("POST", "/v1/topics/lines/records", &headers, body.as_bytes())?.good()
+        let mut node = Connection::open_with_timeout(&sockets[rng.below(3)], seconds(3))?;
+        node.call("POST", "/v1/topics/lines/records", &headers, body.as_bytes())?.success_json()
     });
     assert!(appended["offset"].as_u64() > last, "{appended} precedes a record that was acknowledged earlier");
     for (offset, line) in (appended["offset"].as_u64().unwrap()..).zip(lines) {
@@ -193,14 +193,14 @@ fn append(sockets: &[PathBuf], dice: &mut Dice, ledger: &Mutex<Ledger>) {
 
 #[test]
 fn no_record_is_lost_duplicated_or_reordered_and_the_word_count_is_exact() {
-    let faults = [Fault::Cut, Fault::KillWorker, Fault::KillLeader, Fault::KillOwner, Fault::FullDisks];
+    let faults = [Fault::CutWorkerLink, Fault::KillWorker, Fault::KillLeader, Fault::KillOwner, Fault::FullDisks];
     let (records, rounds) = scaled((4000, 5), (100_000, 10));
-    let batches = records / rounds / PRODUCERS / BATCH;
-    let mut rig = Rig::start();
+    let batches = records / rounds / PRODUCERS / BATCH_RECORDS;
+    let mut fixture = Fixture::start();
     let ledger = Mutex::default();
-    let sockets = [0, 1, 2].map(|node| rig.cluster.socket(node));
+    let sockets = [0, 1, 2].map(|node| fixture.cluster.socket(node));
     for (round, fault) in (0..rounds).zip(faults.into_iter().cycle()) {
-        let victim = rig.victim(fault);
+        let victim = fixture.victim(fault);
         println!("{fault:?}");
         thread::scope(|scope| {
             // Producers wait for this thread after each batch, so they cannot finish before the fault.
@@ -209,28 +209,28 @@ fn no_record_is_lost_duplicated_or_reordered_and_the_word_count_is_exact() {
                 let acknowledged = acknowledged.clone();
                 let sockets = &sockets;
                 let ledger = &ledger;
-                let mut dice = Dice(round * PRODUCERS + producer);
+                let mut rng = SeededRng(round * PRODUCERS + producer);
                 scope.spawn(move || {
                     for _ in 0..batches {
-                        append(sockets, &mut dice, ledger);
+                        append(sockets, &mut rng, ledger);
                         acknowledged.send(()).unwrap();
                     }
                 });
             }
             drop(acknowledged);
             progress.iter().take(batches as usize).for_each(drop);
-            rig.inject(fault, victim);
+            fixture.inject(fault, victim);
             progress.iter().for_each(drop);
         });
-        if full() && round < 2 {
+        if is_full_run() && round < 2 {
             // The lease expires, and the other workers take over the partitions.
-            rig.wait_consumers(4);
+            fixture.wait_consumers(4);
         }
-        rig.heal(fault, victim);
+        fixture.heal(fault, victim);
     }
-    wait_for("partitions to move", || rig.cluster.cli(0).try_json(&["node", "drain", "worker-3"]));
+    wait_for("partitions to move", || fixture.cluster.cli(0).try_json(&["node", "drain", "worker-3"]));
     let ledger = ledger.into_inner().unwrap();
     assert_eq!(ledger.len() as u64, records);
-    rig.assert_counted(&ledger);
-    rig.assert_stored(&ledger);
+    fixture.assert_counted(&ledger);
+    fixture.assert_stored(&ledger);
 }

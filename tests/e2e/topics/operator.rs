@@ -1,9 +1,9 @@
 //! Topics through the command line and HTTP.
 
-use crate::harness::cluster::{Cluster, Reach};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::http::{Connection, call};
 use crate::harness::process::{BINARY, Cli, stderr, wait_for};
-use crate::harness::single::Single;
+use crate::harness::single::SingleNode;
 use longshore_api::Client;
 use longshore_api::topics::{NewRecord, RecordLine, RecordsQuery};
 use serde_json::{Value, json};
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 const NDJSON: &str = "Content-Type: application/x-ndjson";
 
-fn pipe(node: &Single, topic: &str, input: &[u8]) -> Output {
+fn append_from_stdin(node: &SingleNode, topic: &str, input: &[u8]) -> Output {
     let mut child = Command::new(BINARY)
         .args(["topic", "append", topic, "-"])
         .env("LONGSHORE_API", format!("unix://{}", node.socket().display()))
@@ -27,33 +27,33 @@ fn pipe(node: &Single, topic: &str, input: &[u8]) -> Output {
     child.wait_with_output().unwrap()
 }
 
-fn lines(cli: &Cli, arguments: &[&str]) -> Vec<Value> {
+fn read_records(cli: &Cli, arguments: &[&str]) -> Vec<Value> {
     let text = cli.text(&[&["-o", "json", "topic", "read"], arguments].concat());
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
 #[test]
 fn an_operator_appends_reads_and_manages_topics() {
-    let node = Single::start();
-    lines_come_back_in_order(&node);
+    let node = SingleNode::start();
+    lines_are_read_in_order(&node);
     retention_leaves_a_gap(&node);
     batches_and_transactions_apply_once(&node);
     bad_requests_store_nothing(&node);
 }
 
-fn lines_come_back_in_order(node: &Single) {
+fn lines_are_read_in_order(node: &SingleNode) {
     let cli = &node.cli();
     cli.text(&["topic", "create", "log", "--partitions", "3"]);
     let input: String = (0..12_000).map(|number| format!("{number}\n")).collect();
     for input in [input.as_bytes(), b"\xef\xbb\xbfa\r\n\r\n\xff\0", b"\xff\xfeb\0\r\0\n\0"] {
-        let done = pipe(node, "log", input);
-        assert!(done.status.success(), "{}", stderr(&done));
+        let output = append_from_stdin(node, "log", input);
+        assert!(output.status.success(), "{}", stderr(&output));
     }
-    let truncated = pipe(node, "log", b"\xff\xfea\0\n\0b");
+    let truncated = append_from_stdin(node, "log", b"\xff\xfea\0\n\0b");
     assert!(!truncated.status.success() && stderr(&truncated).contains("truncated"), "{truncated:?}");
-    assert!(stderr(&pipe(node, "log", &vec![b'x'; 2 << 20])).contains("line 1 is too large"));
+    assert!(stderr(&append_from_stdin(node, "log", &vec![b'x'; 2 << 20])).contains("line 1 is too large"));
     assert!(cli.run(&["topic", "read", "log"]).stdout == [input.as_bytes(), b"a\n\n\xff\0\nb\n"].concat());
-    assert_eq!(lines(cli, &["log", "--partition", "1", "--from", "2", "--limit", "1"])[0]["value"], "7");
+    assert_eq!(read_records(cli, &["log", "--partition", "1", "--from", "2", "--limit", "1"])[0]["value"], "7");
     cli.text(&["topic", "commit", "log", "g", "end", "--partition", "0"]);
     assert_eq!(cli.json(&["topic", "show", "log"])["groups"][0]["lag"], 8002);
     assert_eq!(cli.run(&["topic", "create", "log", "--keep", "1"]).status.code(), Some(4));
@@ -61,45 +61,49 @@ fn lines_come_back_in_order(node: &Single) {
         let read = cli.run(&["topic", "read", "log", "--group", group, "--limit", "1"]);
         assert!(read.status.success() && stderr(&read).contains("has no group") == warns, "{read:?}");
     }
-    assert!(stderr(&cli.run(&["topic", "update", "log", "--keep", "7"])).contains("dropped: 11997, kept: 7"));
+    assert!(stderr(&cli.run(&["topic", "update", "log", "--keep", "7"])).contains("dropped: 11997, retained: 7"));
     cli.text(&["topic", "delete", "log"]);
     let again = cli.run(&["topic", "delete", "log"]);
     assert!(again.status.code() == Some(3) && !stderr(&again).contains("create"), "{again:?}");
-    assert_eq!(pipe(node, "log", b"").status.code(), Some(3));
+    assert_eq!(append_from_stdin(node, "log", b"").status.code(), Some(3));
 }
 
-fn retention_leaves_a_gap(node: &Single) {
+fn retention_leaves_a_gap(node: &SingleNode) {
     let cli = &node.cli();
     cli.text(&["topic", "create", "short", "--keep", "2"]);
-    pipe(node, "short", b"a\nb\nc\n");
+    append_from_stdin(node, "short", b"a\nb\nc\n");
     let read = cli.run(&["topic", "read", "short", "--from", "0"]);
     assert!(read.stdout == b"b\nc\n" && stderr(&read).contains("gap in partition 0"), "{read:?}");
     cli.text(&["topic", "update", "short", "--keep", "1ms"]);
     let gap = [json!({"gap": {"partition": 0, "from": 0, "to": 3, "reason": "retention"}})];
     wait_for("records to expire", || {
-        let found = lines(cli, &["short", "--from", "0"]);
+        let found = read_records(cli, &["short", "--from", "0"]);
         if found == gap { Ok(()) } else { Err(format!("{found:?}")) }
     });
 }
 
-fn batches_and_transactions_apply_once(node: &Single) {
+fn batches_and_transactions_apply_once(node: &SingleNode) {
     let mut api = Connection::open(node.socket()).unwrap();
-    api.call("PUT", "/v1/topics/t", &[], br#"{"keep": "consumed"}"#).unwrap().good().unwrap();
+    api.call("PUT", "/v1/topics/t", &[], br#"{"keep": "consumed"}"#).unwrap().success_json().unwrap();
     let headers = [NDJSON, "X-Longshore-Request-Id: 01J8ZJ3V5T0000000000000000", "X-Longshore-Since: 1"];
     for _ in 0..2 {
-        let answer = api.call("POST", "/v1/topics/t/records?key=k", &headers, b"{\"value\":\"a\"}\n{\"value\":[1.10]}");
-        assert_eq!(answer.unwrap().good().unwrap()["ranges"], json!([{"partition": 0, "offset": 0, "count": 2}]));
+        let response =
+            api.call("POST", "/v1/topics/t/records?key=k", &headers, b"{\"value\":\"a\"}\n{\"value\":[1.10]}");
+        assert_eq!(
+            response.unwrap().success_json().unwrap()["ranges"],
+            json!([{"partition": 0, "offset": 0, "count": 2}])
+        );
     }
     let txn = br#"{"then": [{"put": "n", "value": "1"}, {"append": "t", "records": [{"value": "c"}]},
         {"commit": "t", "group": "g", "offset": 1, "expect": 0}]}"#;
-    assert_eq!(api.call("POST", "/v1/kv/txn", &[], txn).unwrap().good().unwrap()["results"][1]["offset"], 2);
+    assert_eq!(api.call("POST", "/v1/kv/txn", &[], txn).unwrap().success_json().unwrap()["results"][1]["offset"], 2);
     assert_eq!(api.call("POST", "/v1/kv/txn", &[], txn).unwrap().status, 409);
     let found: Value =
-        lines(&node.cli(), &["t", "--group", "g"]).iter().map(|l| json!([l["key"], l["value"]])).collect();
+        read_records(&node.cli(), &["t", "--group", "g"]).iter().map(|l| json!([l["key"], l["value"]])).collect();
     assert_eq!(found, json!([["k", "[1.10]"], [null, "c"]]));
 }
 
-fn bad_requests_store_nothing(node: &Single) {
+fn bad_requests_store_nothing(node: &SingleNode) {
     node.cli().text(&["topic", "quota", "1KiB"]);
     let before = node.cli().json(&["topic", "show", "t"]);
     let line = "{\"value\":1}\n";
@@ -118,9 +122,9 @@ fn bad_requests_store_nothing(node: &Single) {
         ("PUT", "16", String::new(), 400, "not a topic name"),
     ] {
         let mut api = Connection::open(node.socket()).unwrap();
-        let answer = api.call(method, &format!("/v1/topics/{path}"), &[NDJSON], body.as_bytes()).unwrap();
-        let problem = answer.json().unwrap();
-        assert!(answer.status == status && problem["detail"].as_str().unwrap().contains(text), "{path}: {problem}");
+        let response = api.call(method, &format!("/v1/topics/{path}"), &[NDJSON], body.as_bytes()).unwrap();
+        let problem = response.json().unwrap();
+        assert!(response.status == status && problem["detail"].as_str().unwrap().contains(text), "{path}: {problem}");
     }
     assert_eq!(call(node.socket(), "POST", "/v1/topics/t/records", &vec![0; (1 << 20) + 1]).unwrap().status, 413);
     assert_eq!(node.cli().json(&["topic", "show", "t"]), before);
@@ -128,7 +132,7 @@ fn bad_requests_store_nothing(node: &Single) {
 
 #[tokio::test]
 async fn a_follower_gets_each_record_once_across_a_kill_of_its_node() {
-    let mut cluster = Cluster::start(0, Reach::All);
+    let mut cluster = Cluster::start(0, Reachability::All);
     cluster.cli(0).text(&["topic", "create", "t", "--partitions", "4"]);
     let leader = wait_for("a leader", || cluster.leader_seen_by(0));
     let timeout = Duration::from_secs(120);
@@ -138,7 +142,7 @@ async fn a_follower_gets_each_record_once_across_a_kill_of_its_node() {
     let mut reader = client(leader).read_topic("t", RecordsQuery { follow: true, ..RecordsQuery::default() });
     assert!(reader.next_page().await.unwrap().unwrap().is_empty());
     let sent: Vec<_> = (0..30).map(|number| number.to_string()).collect();
-    let mut seen = Vec::new();
+    let mut received = Vec::new();
     for (round, values) in sent.chunks(10).enumerate() {
         if round == 1 {
             cluster.controls[leader].kill();
@@ -148,14 +152,14 @@ async fn a_follower_gets_each_record_once_across_a_kill_of_its_node() {
             cluster.controls[leader].start(&[]);
         }
         let reading = async {
-            while seen.last() != values.last() {
+            while received.last() != values.last() {
                 for line in reader.next_page().await.unwrap().unwrap() {
                     let RecordLine::Record(record) = line else { panic!("{line:?}") };
-                    seen.push(record.value);
+                    received.push(record.value);
                 }
             }
         };
         tokio::time::timeout(timeout, reading).await.unwrap();
     }
-    assert_eq!(seen, sent);
+    assert_eq!(received, sent);
 }

@@ -1,7 +1,7 @@
 //! Packs, deploys and runs Troy apps. `cargo test --workspace` builds `longshore-flow` next to `longshore`.
 
-use crate::harness::cluster::{Cluster, Reach};
-use crate::harness::process::{BINARY, Cli, PATIENCE, stderr, wait_for};
+use crate::harness::cluster::{Cluster, Reachability};
+use crate::harness::process::{BINARY, Cli, WAIT_TIMEOUT, stderr, wait_for};
 use longshore_testkit::skip;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
@@ -56,17 +56,17 @@ pub(super) fn is_built() -> bool {
 
 /// Packs the app with a library that is deleted afterwards, and deploys the archive.
 fn deploy(cli: &Cli, release: &str) {
-    let machine = tempfile::tempdir().unwrap();
+    let build_dir = tempfile::tempdir().unwrap();
     let library = format!("use std::string; const NAME = string::uppercase(\"{release}\");");
     for (name, text) in [("ledger/main.troy", APP), ("libraries/company/release.tremor", &library)] {
-        let path = machine.path().join(name);
+        let path = build_dir.path().join(name);
         fs::create_dir_all(path.parent().unwrap()).and_then(|()| fs::write(&path, text)).unwrap();
     }
     let mut pack = Command::new(BINARY);
     let packed =
-        pack.args(["app", "pack", "ledger"]).current_dir(&machine).env("TREMOR_PATH", "libraries").output().unwrap();
+        pack.args(["app", "pack", "ledger"]).current_dir(&build_dir).env("TREMOR_PATH", "libraries").output().unwrap();
     assert!(packed.status.success() && stderr(&packed).contains("`deploy` is ignored"), "{}", stderr(&packed));
-    cli.text(&["app", "deploy", machine.path().join("ledger.tar").to_str().unwrap()]);
+    cli.text(&["app", "deploy", build_dir.path().join("ledger.tar").to_str().unwrap()]);
 }
 
 /// The test's connection to one task.
@@ -81,26 +81,26 @@ impl Task {
         self.0.get_mut().write_all(format!("[{command},{value}]\n").as_bytes()).unwrap();
     }
 
-    fn reply(&mut self, deadline: Duration) -> Option<Value> {
-        self.0.get_ref().set_read_timeout(Some(deadline)).unwrap();
+    fn read_reply(&mut self, timeout: Duration) -> Option<Value> {
+        self.0.get_ref().set_read_timeout(Some(timeout)).unwrap();
         serde_json::from_str(&(&mut self.0).lines().next()?.ok()?).ok()
     }
 
-    fn ask(&mut self, command: Value, value: Value) -> Value {
+    fn call(&mut self, command: Value, value: Value) -> Value {
         self.send(command, value);
-        self.reply(PATIENCE).expect("the task should reply")
+        self.read_reply(WAIT_TIMEOUT).expect("the task should reply")
     }
 
     fn get(&mut self, key: &str) -> Value {
-        self.ask(json!({"get": key, "strict": true}), Value::Null)
+        self.call(json!({"get": key, "strict": true}), Value::Null)
     }
 }
 
 fn wait_tasks(cli: &Cli, instance: &str, states: &[&str]) {
     wait_for("the states of the tasks", || {
-        let shown = cli.try_json(&["flow", "show", instance])?;
-        let found = shown["tasks"].as_array().into_iter().flatten().map(|task| &task["state"]);
-        if found.eq(states) { Ok(()) } else { Err(shown.to_string()) }
+        let details = cli.try_json(&["flow", "show", instance])?;
+        let found = details["tasks"].as_array().into_iter().flatten().map(|task| &task["state"]);
+        if found.eq(states) { Ok(()) } else { Err(details.to_string()) }
     });
 }
 
@@ -109,10 +109,10 @@ fn kill_all(cluster: &mut Cluster) {
     for node in cluster.workers.iter_mut().chain(&mut cluster.controls) {
         node.kill();
     }
-    let own = cluster.dir.path().to_str().unwrap();
+    let test_dir = cluster.dir.path().to_str().unwrap();
     for process in fs::read_dir("/proc").unwrap().flatten() {
-        let is_guard = fs::read_to_string(process.path().join("cmdline")).is_ok_and(|line| line.contains(own));
-        let is_task = fs::read_link(process.path().join("cwd")).is_ok_and(|folder| folder.starts_with(own));
+        let is_guard = fs::read_to_string(process.path().join("cmdline")).is_ok_and(|line| line.contains(test_dir));
+        let is_task = fs::read_link(process.path().join("cwd")).is_ok_and(|dir| dir.starts_with(test_dir));
         if let Some(pid) = process.file_name().to_str().and_then(|name| Pid::from_raw(name.parse().ok()?))
             && (is_guard || is_task)
         {
@@ -126,7 +126,7 @@ fn an_app_shares_keys_and_survives_pause_upgrade_rollback_and_a_full_restart() {
     if !is_built() {
         return;
     }
-    let mut cluster = Cluster::start(2, Reach::All);
+    let mut cluster = Cluster::start(2, Reachability::All);
     let cli = cluster.cli(0);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
@@ -139,7 +139,7 @@ fn an_app_shares_keys_and_survives_pause_upgrade_rollback_and_a_full_restart() {
     let mut second = Task::accept(&listener);
     wait_tasks(&cli, "books", &["running"; 2]);
 
-    let written = first.ask(json!({"put": "sum"}), json!({"b": 2, "a": 1}));
+    let written = first.call(json!({"put": "sum"}), json!({"b": 2, "a": 1}));
     let read = second.get("sum");
     assert_eq!((&read["value"], &read["by"]), (&written["value"], &json!(["books", "blue", "ONE"])));
     assert_eq!(
@@ -156,10 +156,10 @@ fn an_app_shares_keys_and_survives_pause_upgrade_rollback_and_a_full_restart() {
     wait_tasks(&cli, "books", &["paused"; 2]);
     wait_for("the source to stop", || {
         second.send(json!({"get": "sum"}), Value::Null);
-        second.reply(Duration::from_secs(1)).map_or(Ok(()), |reply| Err(reply.to_string()))
+        second.read_reply(Duration::from_secs(1)).map_or(Ok(()), |reply| Err(reply.to_string()))
     });
     cli.text(&["flow", "resume", "books"]);
-    assert_eq!(second.reply(PATIENCE).unwrap()["value"], written["value"]);
+    assert_eq!(second.read_reply(WAIT_TIMEOUT).unwrap()["value"], written["value"]);
     wait_tasks(&cli, "books", &["running"; 2]);
 
     // The connections must stay open, because a task would reconnect if its connection were closed.
@@ -184,7 +184,7 @@ fn an_app_shares_keys_and_survives_pause_upgrade_rollback_and_a_full_restart() {
     for node in cluster.controls.iter_mut().chain(&mut cluster.workers) {
         node.start(&[]);
     }
-    cluster.wait_driven();
+    cluster.wait_workers_ready();
     let _restarted = new_tasks("ONE");
     cli.text(&["flow", "stop", "books", "--wait"]);
     use_the_template(&cli, cluster.dir.path());
@@ -193,19 +193,19 @@ fn an_app_shares_keys_and_survives_pause_upgrade_rollback_and_a_full_restart() {
 fn use_all_commands(task: &mut Task) {
     let key = "a/../b ?ü";
     assert_eq!(task.get(key)["meta"]["kv"], json!({"op": "get", "ok": key, "missing": true}));
-    assert_eq!(task.ask(json!({"cas": key}), Value::Null)["meta"]["kv"], json!({"op": "cas", "ok": key}));
+    assert_eq!(task.call(json!({"cas": key}), Value::Null)["meta"]["kv"], json!({"op": "cas", "ok": key}));
     assert_eq!(task.get(key)["meta"]["kv"], json!({"op": "get", "ok": key}));
-    let refused = task.ask(json!({"cas": key}), json!(1));
-    assert_eq!(refused["meta"]["error"], "CAS error: expected no value but found null.");
-    assert_eq!(refused["meta"]["kv"], json!({"op": "cas", "key": key}));
-    task.ask(json!({"cas": key, "old": null}), json!(2));
-    assert_eq!(task.ask(json!({"swap": key}), json!(3))["value"], 2);
-    task.ask(json!({"put": "c"}), json!(4));
-    assert_eq!(task.ask(json!({"scan": key, "end": "sum", "strict": true}), Value::Null)["value"], 3);
-    assert_eq!(task.reply(PATIENCE).unwrap()["meta"]["kv"], json!({"op": "scan", "ok": "c"}));
-    assert_eq!(task.ask(json!({"delete": key}), Value::Null)["value"], 3);
-    assert_eq!(task.ask(json!({"delete": key}), Value::Null)["meta"]["kv"]["missing"], true);
-    assert_eq!(task.ask(json!({"get": 7}), Value::Null)["meta"]["error"], r#"Invalid command: {"get":7}"#);
+    let conflict = task.call(json!({"cas": key}), json!(1));
+    assert_eq!(conflict["meta"]["error"], "CAS error: expected no value but found null.");
+    assert_eq!(conflict["meta"]["kv"], json!({"op": "cas", "key": key}));
+    task.call(json!({"cas": key, "old": null}), json!(2));
+    assert_eq!(task.call(json!({"swap": key}), json!(3))["value"], 2);
+    task.call(json!({"put": "c"}), json!(4));
+    assert_eq!(task.call(json!({"scan": key, "end": "sum", "strict": true}), Value::Null)["value"], 3);
+    assert_eq!(task.read_reply(WAIT_TIMEOUT).unwrap()["meta"]["kv"], json!({"op": "scan", "ok": "c"}));
+    assert_eq!(task.call(json!({"delete": key}), Value::Null)["value"], 3);
+    assert_eq!(task.call(json!({"delete": key}), Value::Null)["meta"]["kv"]["missing"], true);
+    assert_eq!(task.call(json!({"get": 7}), Value::Null)["meta"]["error"], r#"Invalid command: {"get":7}"#);
 }
 
 /// Creates and runs an app from the Troy template, which is `examples/thermostat`, with an added `app.toml`.
@@ -228,10 +228,14 @@ fn use_the_template(cli: &Cli, dir: &Path) {
 #[test]
 fn packing_without_the_runtime_says_how_to_install_it() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let alone = dir.path().join("longshore");
+    let lone_binary = dir.path().join("longshore");
     let app = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/thermostat");
-    fs::hard_link(BINARY, &alone).unwrap();
-    let packed =
-        Command::new(alone).args(["app", "pack", app]).current_dir(&dir).env("PATH", dir.path()).output().unwrap();
-    assert!(!packed.status.success() && stderr(&packed).contains("cargo install --locked --path flow"), "{packed:?}");
+    fs::hard_link(BINARY, &lone_binary).unwrap();
+    let packed = Command::new(lone_binary)
+        .args(["app", "pack", app])
+        .current_dir(&dir)
+        .env("PATH", dir.path())
+        .output()
+        .unwrap();
+    assert!(!packed.status.success() && stderr(&packed).contains("cargo install --locked --path troy"), "{packed:?}");
 }

@@ -1,13 +1,15 @@
 //! A site loses its network link, its task and its power. Also covers what the cluster reports when events are lost.
 
 use super::deployment::is_built;
-use super::scene::{HTTP, deploy, kill_tasks, post, script, through, topic, wait_tasks, wait_values};
+use super::helpers::{
+    HTTP_SOURCE, deploy, kill_tasks, pipeline_between, post, script, topic_connector, wait_tasks, wait_values,
+};
 use crate::harness::apps::{wait_key, wait_logs};
-use crate::harness::loop_disk::Disk;
+use crate::harness::loop_disk::LoopDisk;
 use crate::harness::process::{TaskReaper, stderr, wait_for};
 use crate::harness::scale::scaled;
-use crate::harness::single::Single;
-use crate::harness::workers::{worker, works};
+use crate::harness::single::SingleNode;
+use crate::harness::workers::{wait_responsive, worker};
 use longshore_testkit::or_skip;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -17,39 +19,44 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-const PASS: &str = "select event from in into out;";
-const STEP: u64 = 100;
+const PASS_THROUGH: &str = "select event from in into out;";
+const EVENTS_PER_REQUEST: u64 = 100;
 /// Padding that gives each event a minimum size.
-const PADDING: u64 = 200;
+const PADDING_BYTES: u64 = 200;
 
 #[test]
 fn acknowledged_events_survive_an_outage_a_kill_a_power_cut_and_an_upgrade() {
     if !is_built() {
         return;
     }
-    let Some(disk) = or_skip(Disk::new()) else { return };
+    let Some(disk) = or_skip(LoopDisk::new()) else { return };
     // Declared before the worker, so that it is unmounted after the worker has exited.
     let after_cut;
-    let mut single = Single::start();
+    let mut single = SingleNode::start();
     let total = scaled(5000, 100_000);
     let cli = single.cli();
     let address = SocketAddr::new(single.subnet.host(70), 8080);
     let mut data = disk.path().join("site");
     let mut tasks = TaskReaper(data.clone());
-    let mut site = worker(&single, "site", &single.wss(), "");
+    let mut site = worker(&single, "site", &single.wss_uri(), "");
     let config = single.dir.path().join("site.toml");
     let text = fs::read_to_string(&config).unwrap();
     let default_dir = single.dir.path().join("site").display().to_string();
     fs::write(&config, text.replace(&default_dir, data.to_str().unwrap())).unwrap();
     site.start(&[]);
-    works(&single, "site");
+    wait_responsive(&single, "site");
     cli.text(&["topic", "create", "readings", "--partitions=4"]);
     // The write-ahead log can hold at most half of the events.
-    let size = format!(r#"{{"path": "wal", "chunk_size": {}, "max_chunks": 10}}"#, total * PADDING / 20);
+    let size = format!(r#"{{"path": "wal", "chunk_size": {}, "max_chunks": 10}}"#, total * PADDING_BYTES / 20);
     let wal = format!("define connector wal from wal with config = {size} end; create connector wal;");
-    let store = through("source", &script("let $http_server = null; event"), "wal");
-    let flow =
-        [HTTP, &wal, &topic("readings"), &store, &through("wal", "select event.n from in into out;", "readings")];
+    let store = pipeline_between("source", &script("let $http_server = null; event"), "wal");
+    let flow = [
+        HTTP_SOURCE,
+        &wal,
+        &topic_connector("readings"),
+        &store,
+        &pipeline_between("wal", "select event.n from in into out;", "readings"),
+    ];
     deploy(&cli, "site", &flow, "");
     cli.text(&["flow", "start", "site", &format!("--arg=url={address}"), "--wait"]);
     deploy(&cli, "site", &flow, "stop.timeout = \"2m\"");
@@ -62,7 +69,7 @@ fn acknowledged_events_survive_an_outage_a_kill_a_power_cut_and_an_upgrade() {
     site.kill();
     kill_tasks(&data);
     drop(tasks);
-    after_cut = disk.cut();
+    after_cut = disk.power_cut_copy();
     data = after_cut.path().join("site");
     tasks = TaskReaper(data.clone());
     fs::write(&config, text.replace(&default_dir, data.to_str().unwrap())).unwrap();
@@ -77,7 +84,7 @@ fn acknowledged_events_survive_an_outage_a_kill_a_power_cut_and_an_upgrade() {
     assert!(held < total * 3 / 5, "{held} events were accepted");
 
     single.control.start(&[]);
-    works(&single, "site");
+    wait_responsive(&single, "site");
     cli.text(&["flow", "upgrade", "site", "--detach"]);
     let upgraded = wait_tasks(&cli, "site", |tasks| tasks[0]["version"] == 2 && tasks[0]["state"] == "running");
     assert_eq!(upgraded[0]["reason"], Value::Null);
@@ -97,15 +104,18 @@ struct Client {
 impl Client {
     fn start(address: SocketAddr, total: u64) -> Arc<Self> {
         let client = Arc::new(Self::default());
-        let own = client.clone();
-        let padding = "x".repeat(PADDING as usize);
+        let shared = client.clone();
+        let padding = "x".repeat(PADDING_BYTES as usize);
         std::thread::spawn(move || {
-            for first in (0..total).step_by(STEP as usize) {
+            for first in (0..total).step_by(EVENTS_PER_REQUEST as usize) {
                 wait_for("the test to allow more events", || {
-                    if own.allowed.load(Relaxed) > first { Ok(()) } else { Err(String::new()) }
+                    if shared.allowed.load(Relaxed) > first { Ok(()) } else { Err(String::new()) }
                 });
-                post(address, (first..first + STEP).map(|number| json!({"n": number, "padding": padding})));
-                own.accepted.store(first + STEP, Relaxed);
+                post(
+                    address,
+                    (first..first + EVENTS_PER_REQUEST).map(|number| json!({"n": number, "padding": padding})),
+                );
+                shared.accepted.store(first + EVENTS_PER_REQUEST, Relaxed);
             }
         });
         client
@@ -127,28 +137,29 @@ fn lost_events_are_reported_and_fail_an_upgrade_and_kv_writes_are_retried() {
     if !is_built() {
         return;
     }
-    let mut single = Single::start();
+    let mut single = SingleNode::start();
     let cli = single.cli();
-    let mut site = worker(&single, "site", &single.wss(), "");
+    let mut site = worker(&single, "site", &single.wss_uri(), "");
     site.start(&[]);
-    works(&single, "site");
+    wait_responsive(&single, "site");
     let beat =
         r#"define connector beat from metronome with config = {"interval": 50000000} end; create connector beat;"#;
 
     // The CSV codec accepts only lists, so the sink drops every event.
     let sinks = r#"define connector sink from stdio with codec = "csv" end; create connector sink;
                    define connector exit from exit; create connector exit;"#;
-    let three = through("beat", "select event from in where event.id < 3 into out;", "sink");
-    let end = through("beat", "select event from in where event.id == 3 into out;", "exit");
+    let three = pipeline_between("beat", "select event from in where event.id < 3 into out;", "sink");
+    let end = pipeline_between("beat", "select event from in where event.id == 3 into out;", "exit");
     deploy(&cli, "job", &[beat, sinks, &three, &end], "");
     deploy(&cli, "service", &[beat, sinks, &three], "");
     for (app, state) in [("job", "failed"), ("service", "running")] {
         cli.text(&["flow", "start", app]);
-        let is_shown = |task: &Value| task["state"] == state && task["reason"].to_string().contains("3 events dropped");
-        assert_eq!(wait_tasks(&cli, app, |tasks| tasks.iter().any(is_shown))[0]["restarts"], 0);
+        let reports_loss =
+            |task: &Value| task["state"] == state && task["reason"].to_string().contains("3 events dropped");
+        assert_eq!(wait_tasks(&cli, app, |tasks| tasks.iter().any(reports_loss))[0]["restarts"], 0);
     }
 
-    let stuck = [beat, &topic("nowhere"), &through("beat", PASS, "nowhere")];
+    let stuck = [beat, &topic_connector("nowhere"), &pipeline_between("beat", PASS_THROUGH, "nowhere")];
     deploy(&cli, "stuck", &stuck, "stop.timeout = \"2s\"");
     cli.text(&["flow", "start", "stuck", "--wait"]);
     wait_logs(&cli, &["stuck"], "cannot append to topic 'nowhere'");
@@ -158,10 +169,10 @@ fn lost_events_are_reported_and_fail_an_upgrade_and_kv_writes_are_retried() {
 
     let keys = "define connector keys from cluster_kv; create connector keys;";
     let address = SocketAddr::new(single.subnet.host(70), 8080);
-    let put = through("source", &script(r#"let $kv = {"put": "k"}; event"#), "keys");
+    let put = pipeline_between("source", &script(r#"let $kv = {"put": "k"}; event"#), "keys");
     // The source responds immediately, so the client would not resend the event.
-    let accept = through("source", &script(r#"let $http_server.response = {"status": 202}; null"#), "source");
-    deploy(&cli, "keys", &[HTTP, keys, &put, &accept], "");
+    let accept = pipeline_between("source", &script(r#"let $http_server.response = {"status": 202}; null"#), "source");
+    deploy(&cli, "keys", &[HTTP_SOURCE, keys, &put, &accept], "");
     cli.text(&["flow", "start", "keys", &format!("--arg=url={address}"), "--wait"]);
     let task = wait_tasks(&cli, "keys", |_| true)[0]["task"].as_str().unwrap().to_owned();
     single.control.kill();

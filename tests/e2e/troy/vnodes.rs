@@ -1,10 +1,12 @@
 //! Sources on all workers send events through a topic to pipelines on vnodes, while workers come and go.
 
 use super::deployment::is_built;
-use super::scene::{HTTP, deploy, kill_tasks, post, script, through, topic, wait_tasks, wait_values};
-use crate::harness::cluster::{Cluster, Reach};
+use super::helpers::{
+    HTTP_SOURCE, deploy, kill_tasks, pipeline_between, post, script, topic_connector, wait_tasks, wait_values,
+};
+use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::process::{Cli, wait_for};
-use crate::harness::scale::{full, scaled};
+use crate::harness::scale::{is_full_run, scaled};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,9 +15,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 /// Each request of a source carries the next event for each of its keys.
-const KEYS: u64 = 100;
+const KEYS_PER_SOURCE: u64 = 100;
 /// The state remembers the first partition that this copy of the pipeline has seen.
-const PROCESS: &str = r#"
+const PROCESS_SCRIPT: &str = r#"
   use tremor::cluster;
   let state = match state of case null => $cluster_topic.partition case _ => state end;
   merge event of {"partition": $cluster_topic.partition, "vnode": state, "node": cluster::node_id()} end"#;
@@ -25,45 +27,59 @@ fn every_accepted_event_is_processed_in_order_while_vnodes_move() {
     if !is_built() {
         return;
     }
-    let mut cluster = Cluster::start(4, Reach::All);
+    let mut cluster = Cluster::start(4, Reachability::All);
     let cli = cluster.cli(0);
     cli.text(&["topic", "create", "orders", "--partitions=64", "--keep=consumed"]);
     cli.text(&["topic", "create", "done"]);
     let by_key = script(r#"let $cluster_topic = {"key": event.key}; event"#);
-    deploy(&cli, "collect", &[HTTP, &topic("orders"), &through("source", &by_key, "orders")], "");
-    deploy(&cli, "process", &[&topic("orders"), &topic("done"), &through("orders", &script(PROCESS), "done")], "");
+    deploy(
+        &cli,
+        "collect",
+        &[HTTP_SOURCE, &topic_connector("orders"), &pipeline_between("source", &by_key, "orders")],
+        "",
+    );
+    deploy(
+        &cli,
+        "process",
+        &[
+            &topic_connector("orders"),
+            &topic_connector("done"),
+            &pipeline_between("orders", &script(PROCESS_SCRIPT), "done"),
+        ],
+        "",
+    );
     cli.text(&["flow", "start", "process", "--on=partitions:orders"]);
     wait_shares(&cli, "process", &[16; 4]);
     let stop = Arc::new(AtomicBool::new(false));
     let sources = [1, 2, 3, 4].map(|number| Source::start(&cluster, number, stop.clone()));
 
-    sources.iter().for_each(Source::wait_more);
+    sources.iter().for_each(Source::wait_progress);
     cluster.workers[3].kill();
     kill_tasks(&cluster.dir.path().join("worker-4"));
     // Records for the killed worker's vnodes stay in the topic. Only the full run waits for the lease to expire and the
     // vnodes to move.
-    sources[..3].iter().for_each(Source::wait_more);
-    if full() {
+    sources[..3].iter().for_each(Source::wait_progress);
+    if is_full_run() {
         wait_shares(&cli, "process", &[21, 21, 22]);
     }
     cluster.workers[3].start(&[]);
-    sources.iter().for_each(Source::wait_more);
+    sources.iter().for_each(Source::wait_progress);
     wait_shares(&cli, "process", &[16; 4]);
     cluster.workers.push(cluster.worker("worker-5", "worker.secret", ""));
     cluster.workers[4].start(&[]);
     let tasks = wait_shares(&cli, "process", &[12, 13, 13, 13, 13]);
     assert!(tasks.iter().all(|task| task["restarts"] == 0 || task["node_name"] == "worker-4"), "{tasks:?}");
-    sources.iter().for_each(Source::wait_more);
+    sources.iter().for_each(Source::wait_progress);
     stop.store(true, Relaxed);
 
-    let accepted: u64 = sources.map(|source| source.thread.join().unwrap() * KEYS).iter().sum();
-    let done = wait_values(&cli, "done", |done| first_deliveries(done) == accepted);
+    let accepted: u64 = sources.map(|source| source.thread.join().unwrap() * KEYS_PER_SOURCE).iter().sum();
+    let done = wait_values(&cli, "done", |done| count_distinct_in_order(done) == accepted);
     assert!(done.iter().all(|event| event["partition"] == event["vnode"]));
     assert_eq!((count_by(&done, "partition").len(), count_by(&done, "node").len()), (64, 5));
     wait_lag(&cli, "orders", 0);
     println!("{accepted} events accepted, {} processed", done.len());
 
-    the_example_limits_each_key(&cluster);
+    throttle_example_limits_each_key(&cluster);
     open_windows_are_rebuilt_by_replay(&cli);
 }
 
@@ -83,7 +99,7 @@ impl Source {
         let thread = std::thread::spawn(move || {
             while !stop.load(Relaxed) {
                 let round = counter.load(Relaxed);
-                post(address, (0..KEYS).map(|key| json!({"key": format!("{number}/{key}"), "n": round})));
+                post(address, (0..KEYS_PER_SOURCE).map(|key| json!({"key": format!("{number}/{key}"), "n": round})));
                 counter.store(round + 1, Relaxed);
                 std::thread::sleep(Duration::from_millis(200));
             }
@@ -92,7 +108,7 @@ impl Source {
         Self { accepted, thread }
     }
 
-    fn wait_more(&self) {
+    fn wait_progress(&self) {
         let goal = self.accepted.load(Relaxed) + scaled(2, 20);
         wait_for("a source to make progress", || {
             if self.accepted.load(Relaxed) >= goal { Ok(()) } else { Err(String::new()) }
@@ -101,7 +117,7 @@ impl Source {
 }
 
 /// Counts the distinct events, and asserts that none was first delivered before its predecessor.
-fn first_deliveries(done: &[Value]) -> u64 {
+fn count_distinct_in_order(done: &[Value]) -> u64 {
     let mut next = BTreeMap::new();
     for event in done {
         let next = next.entry(event["key"].as_str()).or_insert(0);
@@ -121,23 +137,23 @@ fn count_by(events: &[Value], field: &str) -> Vec<usize> {
 }
 
 /// Waits until the running tasks hold these numbers of partitions, in ascending order.
-fn wait_shares(cli: &Cli, instance: &str, wanted: &[usize]) -> Vec<Value> {
+fn wait_shares(cli: &Cli, instance: &str, expected: &[usize]) -> Vec<Value> {
     wait_tasks(cli, instance, |tasks| {
         let running = tasks.iter().filter(|task| task["state"] == "running");
         let mut shares: Vec<_> = running.map(|task| task["partitions"].as_array().map_or(0, Vec::len)).collect();
         shares.sort_unstable();
-        shares == wanted
+        shares == expected
     })
 }
 
 fn wait_lag(cli: &Cli, topic: &str, lag: u64) {
     wait_for("the commits", || {
-        let shown = cli.try_json(&["topic", "show", topic])?;
-        if shown["groups"][0]["lag"] == lag { Ok(()) } else { Err(shown.to_string()) }
+        let details = cli.try_json(&["topic", "show", topic])?;
+        if details["groups"][0]["lag"] == lag { Ok(()) } else { Err(details.to_string()) }
     });
 }
 
-fn the_example_limits_each_key(cluster: &Cluster) {
+fn throttle_example_limits_each_key(cluster: &Cluster) {
     let cli = cluster.cli(0);
     for (topic, partitions) in [("requests", "64"), ("allowed", "1"), ("rejected", "1")] {
         cli.text(&["topic", "create", topic, "--partitions", partitions]);
@@ -155,7 +171,12 @@ fn open_windows_are_rebuilt_by_replay(cli: &Cli) {
     cli.text(&["topic", "create", "triples", "--partitions=2"]);
     let window = "use tremor::system; define window three from tumbling with size = 3 end;
         select aggr::win::collect_flattened([event, system::ingest_ns()]) from in[three] into out;";
-    deploy(cli, "windows", &[&topic("numbers"), &topic("triples"), &through("numbers", window, "triples")], "");
+    deploy(
+        cli,
+        "windows",
+        &[&topic_connector("numbers"), &topic_connector("triples"), &pipeline_between("numbers", window, "triples")],
+        "",
+    );
     let append = |number: u8| drop(cli.text(&["topic", "append", "numbers", &number.to_string()]));
     (0..5).for_each(append);
     cli.text(&["flow", "start", "windows", "--on=partitions:numbers"]);

@@ -29,7 +29,7 @@ pub(crate) fn with_cluster<T>(visit: impl FnOnce(&Cluster) -> T) -> T {
     CLUSTER.with(|cluster| {
         // The keyring caches only the most recently derived keys. Earlier inputs may have evicted them, and the targets
         // cannot wait for a derivation, so derive them here.
-        assert!(cluster.runtime.block_on(cluster.keyring.fits(&cluster.verifier)));
+        assert!(cluster.runtime.block_on(cluster.keyring.matches_verifier(&cluster.verifier)));
         let _runtime_guard = cluster.runtime.enter();
         visit(cluster)
     })
@@ -61,18 +61,18 @@ impl Cluster {
 }
 
 /// Returns a link that yields `data` (at most 60 KiB) and then EOF, together with its other end.
-pub(crate) fn fed(cluster: &Cluster, data: &[u8]) -> (Link, Link) {
+pub(crate) fn link_with_input(cluster: &Cluster, data: &[u8]) -> (Link, Link) {
     let (link, mut other) = memory_pair();
     cluster.runtime.block_on(async {
-        let fits = &data[..data.len().min(60 * 1024)];
-        other.io.write_all(fits).await.expect("the buffer is large enough");
+        let truncated = &data[..data.len().min(60 * 1024)];
+        other.io.write_all(truncated).await.expect("the buffer is large enough");
         other.io.shutdown().await.expect("a link in memory can be shut down");
     });
     (link, other)
 }
 
 /// Polls the future a few times. Returns `None` if it is still waiting for a timer or for bytes that never arrive.
-pub(crate) fn drive<T>(mut future: Pin<&mut impl Future<Output = T>>) -> Option<T> {
+pub(crate) fn poll_bounded<T>(mut future: Pin<&mut impl Future<Output = T>>) -> Option<T> {
     let mut context = Context::from_waker(Waker::noop());
     for _ in 0..16 {
         if let Poll::Ready(value) = future.as_mut().poll(&mut context) {

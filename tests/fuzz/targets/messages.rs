@@ -2,12 +2,12 @@
 
 use longshore_wire::frame::{Goodbye, Head, Header};
 use longshore_wire::handshake::Message;
-use longshore_wire::{Failure, ask, decode, encode, worker};
+use longshore_wire::{Failure, decode, encode, job, worker};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// Asserts that a message that decodes is unchanged by encoding and decoding it again.
-fn round<T: DeserializeOwned + Serialize + PartialEq + std::fmt::Debug>(bytes: &[u8]) {
+fn assert_round_trip<T: DeserializeOwned + Serialize + PartialEq + std::fmt::Debug>(bytes: &[u8]) {
     if let Ok(message) = decode::<T>(bytes) {
         let again: T = decode(&encode(&message)).expect("an encoded message should decode");
         // NaN would not equal itself, but JSON values cannot hold it.
@@ -19,8 +19,8 @@ fn round<T: DeserializeOwned + Serialize + PartialEq + std::fmt::Debug>(bytes: &
 pub(crate) fn run(data: &[u8]) {
     let Some((kind, bytes)) = data.split_first() else { return };
     match kind % 11 {
-        0 | 1 => round::<Message>(bytes),
-        2 => round::<Goodbye>(bytes),
+        0 | 1 => assert_round_trip::<Message>(bytes),
+        2 => assert_round_trip::<Goodbye>(bytes),
         3 => {
             if let Ok(head) = Head::decode(bytes) {
                 let mut again = Vec::new();
@@ -28,12 +28,12 @@ pub(crate) fn run(data: &[u8]) {
                 assert_eq!(again, bytes[..head.length()]);
             }
         }
-        4 => round::<Failure>(bytes),
-        5 => round::<worker::Attach>(bytes),
-        6 => round::<worker::TaskKv>(bytes),
-        7 => round::<worker::AttachReply>(bytes),
-        8 => round::<worker::OwnerOrder>(bytes),
-        9 => round::<ask::Part>(bytes),
+        4 => assert_round_trip::<Failure>(bytes),
+        5 => assert_round_trip::<worker::Attach>(bytes),
+        6 => assert_round_trip::<worker::TaskKv>(bytes),
+        7 => assert_round_trip::<worker::AttachReply>(bytes),
+        8 => assert_round_trip::<worker::OwnerCommand>(bytes),
+        9 => assert_round_trip::<job::ResponsePart>(bytes),
         _ => {
             let Some(header) = bytes.first_chunk() else { return };
             if let Ok(read) = Header::decode(*header) {

@@ -20,7 +20,7 @@ pub(crate) fn run(data: &[u8]) {
     }
     with_cluster(|cluster| {
         let mut changed = [false; 2];
-        let (client, server) = meet(cluster, &edits, &mut changed);
+        let (client, server) = run_handshake(cluster, &edits, &mut changed);
         let client = client.is_some();
         let server = server.is_some();
         assert!(!changed[0] || !server, "the server accepted a changed message");
@@ -31,7 +31,7 @@ pub(crate) fn run(data: &[u8]) {
 
 /// Runs the handshake with `edits` applied, and returns the link of each side that succeeded. Records in `changed`
 /// which directions were modified in a way that matters.
-fn meet(
+fn run_handshake(
     cluster: &Cluster,
     edits: &[Edits; 2],
     changed: &mut [bool; 2],
@@ -46,9 +46,9 @@ fn meet(
     let mut context = Context::from_waker(Waker::noop());
     for _ in 0..16 {
         poll(&mut client, connecting.as_mut(), &mut context);
-        changed[0] |= pass(&mut left, &mut right, &edits[0], &mut offsets[0]);
+        changed[0] |= forward(&mut left, &mut right, &edits[0], &mut offsets[0]);
         poll(&mut server, serving.as_mut(), &mut context);
-        changed[1] |= pass(&mut right, &mut left, &edits[1], &mut offsets[1]);
+        changed[1] |= forward(&mut right, &mut left, &edits[1], &mut offsets[1]);
     }
     (client.and_then(Result::ok), server.and_then(Result::ok))
 }
@@ -63,7 +63,7 @@ fn poll<T>(done: &mut Option<T>, future: Pin<&mut impl Future<Output = T>>, cont
 
 /// Forwards the pending message with `edits` applied, and returns whether the modification matters. The first message
 /// in each direction is signed byte for byte. The second carries only a proof, which has several valid encodings.
-fn pass(from: &mut Link, to: &mut Link, edits: &Edits, offset: &mut usize) -> bool {
+fn forward(from: &mut Link, to: &mut Link, edits: &Edits, offset: &mut usize) -> bool {
     let mut context = Context::from_waker(Waker::noop());
     let mut space = [0; 8192];
     let mut buffer = ReadBuf::new(&mut space);
@@ -75,14 +75,14 @@ fn pass(from: &mut Link, to: &mut Link, edits: &Edits, offset: &mut usize) -> bo
             *byte ^= mask;
         }
     }
-    let changed = bytes != before && (*offset == 0 || !mean_the_same(&before, bytes));
+    let changed = bytes != before && (*offset == 0 || !are_equivalent(&before, bytes));
     *offset += bytes.len();
     let _ = Pin::new(&mut to.io).poll_write(&mut context, bytes);
     changed
 }
 
 /// Returns whether two length-prefixed messages are encodings of the same message.
-fn mean_the_same(one: &[u8], other: &[u8]) -> bool {
+fn are_equivalent(one: &[u8], other: &[u8]) -> bool {
     let read = |bytes: &[u8]| {
         let (length, body) = bytes.split_at_checked(4)?;
         Some((length.to_vec(), encode(&decode::<Message>(body).ok()?)))

@@ -4,7 +4,7 @@ use longshore_state::snapshot;
 
 /// Any state that converts must be writable as a snapshot with valid blocks.
 pub(crate) fn run(data: &[u8]) {
-    let Ok(state) = longshore_migrate::snapshot_block(data) else { return };
+    let Ok(state) = longshore_migrate::convert_snapshot_block(data) else { return };
     let mut bytes = Vec::new();
     snapshot::write(&state, b"meta", &mut bytes).expect("the converted state can be written");
     assert_eq!(snapshot::check(&mut bytes.as_slice()).expect("the snapshot should be intact"), b"meta");

@@ -1,8 +1,8 @@
 //! Fuzzes the parsing of HTTP CONNECT and SOCKS5 responses from an untrusted proxy.
 
-use super::common::{drive, fed, with_cluster};
+use super::common::{link_with_input, poll_bounded, with_cluster};
 use longshore_transport::Proxy;
-use longshore_transport::fuzzing::ask_proxy;
+use longshore_transport::fuzzing::open_proxy_tunnel;
 use longshore_wire::{Endpoint, Transport};
 use std::pin::pin;
 use tokio::io::AsyncReadExt as _;
@@ -21,9 +21,9 @@ pub(crate) fn run(data: &[u8]) {
         tls_verify: None,
     };
     with_cluster(|cluster| {
-        let (link, _other) = fed(cluster, bytes);
-        drive(pin!(async {
-            let Ok(mut opened) = ask_proxy(&proxy, &endpoint, link.io).await else { return };
+        let (link, _other) = link_with_input(cluster, bytes);
+        poll_bounded(pin!(async {
+            let Ok(mut opened) = open_proxy_tunnel(&proxy, &endpoint, link.io).await else { return };
             let mut rest = Vec::new();
             let _ = opened.io.read_to_end(&mut rest).await;
             assert!(bytes.ends_with(&rest), "the peer's bytes must be passed through unchanged");

@@ -1,9 +1,9 @@
 //! Fuzzes a session's reader with bytes from an authenticated but compromised peer.
 
-use super::common::{fed, with_cluster};
+use super::common::{link_with_input, with_cluster};
 use bytes::Bytes;
 use longshore_transport::{
-    AuthenticatedLink, Carrier, Head, Peer, Request, Service, Session, SessionKey, SessionOptions, Stream,
+    AuthenticatedLink, Carrier, Head, Peer, Request, Session, SessionHandler, SessionKey, SessionOptions, Stream,
 };
 use longshore_wire::{NodeId, Role};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,9 +12,9 @@ use tokio::task::JoinSet;
 
 /// Echoes a request inline or from a task, or drops it, depending on its length. Echoes each stream's opening body.
 #[derive(Default)]
-struct Answers(Mutex<JoinSet<()>>);
+struct EchoService(Mutex<JoinSet<()>>);
 
-impl Service for Answers {
+impl SessionHandler for EchoService {
     fn request(&self, _: &Session, mut request: Request) {
         let body = std::mem::take(&mut request.body);
         match body.len() % 3 {
@@ -36,22 +36,22 @@ impl Service for Answers {
 pub(crate) fn run(data: &[u8]) {
     let Some((client, bytes)) = data.split_first() else { return };
     with_cluster(|cluster| {
-        let (link, other) = fed(cluster, bytes);
+        let (link, other) = link_with_input(cluster, bytes);
         let peer = Peer {
             node: NodeId::from_u128(2),
             role: Role::Worker,
             credential: "worker".to_owned(),
-            secret: 1,
+            secret_number: 1,
             key: SessionKey::new([0; 32]),
             cluster_id: None,
             release: String::new(),
             carrier: Carrier::Memory,
             remote: None,
         };
-        let proven = AuthenticatedLink { link, peer, client: client % 2 == 0 };
+        let authenticated = AuthenticatedLink { link, peer, is_client: client % 2 == 0 };
         let options = SessionOptions { max_requests: 8, max_streams: 4, ..SessionOptions::default() };
         cluster.runtime.block_on(async {
-            let session = Session::start(proven, options, Arc::new(Answers::default()));
+            let session = Session::start(authenticated, options, Arc::new(EchoService::default()));
             drop(other);
             session.closed().await;
         });

@@ -1,6 +1,6 @@
 //! Fuzzes the WebSocket handshake and frames, on both the accepting and the dialing side.
 
-use super::common::{drive, fed, with_cluster};
+use super::common::{link_with_input, poll_bounded, with_cluster};
 use longshore_transport::fuzzing::{accept_websocket, open_websocket};
 use longshore_wire::{Endpoint, Transport};
 use std::pin::pin;
@@ -10,7 +10,7 @@ use tokio::io::AsyncReadExt as _;
 pub(crate) fn run(data: &[u8]) {
     let Some((side, bytes)) = data.split_first() else { return };
     with_cluster(|cluster| {
-        let (link, _other) = fed(cluster, bytes);
+        let (link, _other) = link_with_input(cluster, bytes);
         let endpoint = Endpoint {
             transport: Transport::Ws,
             address: ([127, 0, 0, 1], 80).into(),
@@ -18,7 +18,7 @@ pub(crate) fn run(data: &[u8]) {
             path: "/longshore".to_owned(),
             tls_verify: None,
         };
-        drive(pin!(async {
+        poll_bounded(pin!(async {
             let opened = match side % 2 {
                 0 => accept_websocket("/longshore", link.io).await,
                 _ => open_websocket(&endpoint, link.io).await,

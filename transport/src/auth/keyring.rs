@@ -16,9 +16,9 @@ use tokio::time::{Instant, sleep_until};
 
 /// Maximum number of cached key derivations. All servers of a cluster use the same salt and iteration count, but a
 /// control node that is still joining has its own salt.
-const MAX_DERIVED: usize = 8;
+const MAX_CACHED_KEYS: usize = 8;
 /// After a derivation for an unauthenticated inbound server, the next one is delayed by this multiple of its duration.
-const REST: u32 = 9;
+const COOLDOWN_FACTOR: u32 = 9;
 
 /// A credential's name and secret. Clones share both.
 #[derive(Clone)]
@@ -28,33 +28,33 @@ struct Shared {
     credential: String,
     secret: RwLock<Secret>,
     /// Incremented whenever the secret changes.
-    changes: watch::Sender<u64>,
+    generation: watch::Sender<u64>,
     /// The most recently derived keys, newest first.
-    derived: Mutex<VecDeque<Arc<Derived>>>,
+    cache: Mutex<VecDeque<Arc<DerivedKeys>>>,
     /// The keys for the last server that dialed this node. A slow CPU finishes the derivation only after that server
     /// has timed out, so the keys are retained for its next attempt.
-    unproven: Mutex<Option<Arc<Derived>>>,
-    dialled: Lane,
-    accepted: Lane,
+    unauthenticated: Mutex<Option<Arc<DerivedKeys>>>,
+    outbound_lock: DerivationLock,
+    inbound_lock: DerivationLock,
 }
 
 /// Serializes key derivations. The guarded value is the earliest time at which the next one may start.
-type Lane = Arc<tokio::sync::Mutex<Instant>>;
+type DerivationLock = Arc<tokio::sync::Mutex<Instant>>;
 
 /// Which side opened the connection to the server that supplied the salt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Server {
+pub(crate) enum Direction {
     /// This node dialed the server.
-    Dialled,
+    Outbound,
     /// The server dialed this node and is not authenticated yet. Such derivations use at most a tenth of a CPU, do not
     /// delay outbound ones, and evict cached keys only after the server has authenticated.
-    Accepted,
+    Inbound,
 }
 
 /// Derived keys and the parameters of their derivation.
-pub(crate) struct Derived {
+pub(crate) struct DerivedKeys {
     /// The generation of the secret that was used.
-    changes: u64,
+    generation: u64,
     salt: Vec<u8>,
     iterations: u32,
     pub(crate) keys: Keys,
@@ -65,11 +65,11 @@ impl Keyring {
         Self(Arc::new(Shared {
             credential,
             secret: RwLock::new(secret),
-            changes: watch::Sender::new(0),
-            derived: Mutex::default(),
-            unproven: Mutex::default(),
-            dialled: lane(),
-            accepted: lane(),
+            generation: watch::Sender::new(0),
+            cache: Mutex::default(),
+            unauthenticated: Mutex::default(),
+            outbound_lock: derivation_lock(),
+            inbound_lock: derivation_lock(),
         }))
     }
 
@@ -95,75 +95,76 @@ impl Keyring {
     }
 
     /// Subscribes to a counter that is incremented whenever the secret changes.
-    pub fn changed(&self) -> watch::Receiver<u64> {
-        self.0.changes.subscribe()
+    pub fn subscribe(&self) -> watch::Receiver<u64> {
+        self.0.generation.subscribe()
     }
 
     /// Whether `verifier` was created from the current secret. May run a key derivation.
-    pub async fn fits(&self, verifier: &Verifier) -> bool {
-        let derived = self.derive(&verifier.salt, verifier.iterations, Server::Dialled).await;
+    pub async fn matches_verifier(&self, verifier: &Verifier) -> bool {
+        let derived = self.derive(&verifier.salt, verifier.iterations, Direction::Outbound).await;
         derived.is_some_and(|derived| *derived.keys.stored == *verifier.stored_key)
     }
 
     /// Returns the keys for this salt and iteration count, deriving them on a blocking thread unless they are cached.
     /// A derivation that has started completes and is cached even if the future is dropped, so a slow machine succeeds
     /// on its next attempt. Returns `None` if the runtime is shutting down.
-    pub(crate) async fn derive(&self, salt: &[u8], iterations: u32, server: Server) -> Option<Arc<Derived>> {
-        if let Some(known) = self.0.find(salt, iterations) {
-            return Some(known);
+    pub(crate) async fn derive(&self, salt: &[u8], iterations: u32, direction: Direction) -> Option<Arc<DerivedKeys>> {
+        if let Some(cached) = self.0.find(salt, iterations) {
+            return Some(cached);
         }
-        let lock = if server == Server::Dialled { &self.0.dialled } else { &self.0.accepted };
-        let mut free_at = Arc::clone(lock).lock_owned().await;
-        sleep_until(*free_at).await;
-        if let Some(known) = self.0.find(salt, iterations) {
-            return Some(known);
+        let lock = if direction == Direction::Outbound { &self.0.outbound_lock } else { &self.0.inbound_lock };
+        let mut next_allowed_at = Arc::clone(lock).lock_owned().await;
+        sleep_until(*next_allowed_at).await;
+        if let Some(cached) = self.0.find(salt, iterations) {
+            return Some(cached);
         }
         let shared = Arc::clone(&self.0);
         let salt = salt.to_vec();
-        let changes = *self.0.changes.borrow();
-        let deriving = tokio::task::spawn_blocking(move || {
-            let begun = Instant::now();
+        let generation = *self.0.generation.borrow();
+        let task = tokio::task::spawn_blocking(move || {
+            let started = Instant::now();
             let keys = Keys::derive(shared.secret().as_bytes(), &salt, iterations);
-            let derived = Arc::new(Derived { changes, salt, iterations, keys });
-            match server {
-                Server::Dialled => shared.keep(&derived),
-                Server::Accepted => {
-                    *shared.unproven.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&derived));
-                    *free_at = Instant::now() + begun.elapsed() * REST;
+            let derived = Arc::new(DerivedKeys { generation, salt, iterations, keys });
+            match direction {
+                Direction::Outbound => shared.cache_keys(&derived),
+                Direction::Inbound => {
+                    *shared.unauthenticated.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&derived));
+                    *next_allowed_at = Instant::now() + started.elapsed() * COOLDOWN_FACTOR;
                 }
             }
             derived
         });
-        deriving.await.ok()
+        task.await.ok()
     }
 
     /// Caches the keys for a server that has authenticated.
-    pub(crate) fn keep(&self, derived: &Arc<Derived>) {
-        self.0.keep(derived);
+    pub(crate) fn cache_keys(&self, derived: &Arc<DerivedKeys>) {
+        self.0.cache_keys(derived);
     }
 }
 
-fn lane() -> Lane {
+fn derivation_lock() -> DerivationLock {
     Arc::new(tokio::sync::Mutex::new(Instant::now()))
 }
 
 impl Shared {
-    fn kept(&self) -> MutexGuard<'_, VecDeque<Arc<Derived>>> {
-        self.derived.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_cache(&self) -> MutexGuard<'_, VecDeque<Arc<DerivedKeys>>> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn find(&self, salt: &[u8], iterations: u32) -> Option<Arc<Derived>> {
-        let changes = *self.changes.borrow();
-        let is_match =
-            |known: &&Arc<Derived>| known.changes == changes && known.iterations == iterations && known.salt == salt;
-        let unproven = self.unproven.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        self.kept().iter().chain(&unproven).find(is_match).cloned()
+    fn find(&self, salt: &[u8], iterations: u32) -> Option<Arc<DerivedKeys>> {
+        let generation = *self.generation.borrow();
+        let is_match = |cached: &&Arc<DerivedKeys>| {
+            cached.generation == generation && cached.iterations == iterations && cached.salt == salt
+        };
+        let unauthenticated = self.unauthenticated.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        self.lock_cache().iter().chain(&unauthenticated).find(is_match).cloned()
     }
 
-    fn keep(&self, derived: &Arc<Derived>) {
-        let mut cache = self.kept();
-        if !cache.iter().any(|known| Arc::ptr_eq(known, derived)) {
-            cache.truncate(MAX_DERIVED - 1);
+    fn cache_keys(&self, derived: &Arc<DerivedKeys>) {
+        let mut cache = self.lock_cache();
+        if !cache.iter().any(|cached| Arc::ptr_eq(cached, derived)) {
+            cache.truncate(MAX_CACHED_KEYS - 1);
             cache.push_front(Arc::clone(derived));
         }
     }
@@ -175,7 +176,7 @@ impl Shared {
     fn refresh(&self) {
         let old = self.secret();
         let Some(file) = &old.file else { return };
-        if !file.seen.due(Reload::IfChanged) {
+        if !file.watcher.should_reload(Reload::IfChanged) {
             return;
         }
         match Secret::from_file(&file.path) {
@@ -183,7 +184,7 @@ impl Shared {
                 let changed = new.text() != old.text();
                 *self.secret.write().unwrap_or_else(PoisonError::into_inner) = new;
                 if changed {
-                    self.changes.send_modify(|changes| *changes += 1);
+                    self.generation.send_modify(|generation| *generation += 1);
                     tracing::info!(credential = self.credential, "the secret file has changed; using the new secret");
                 }
             }
@@ -209,7 +210,7 @@ mod tests {
     async fn keys_are_derived_once_even_if_the_caller_cancels() {
         let keyring = Keyring::new(Secret::generate(), "worker".to_owned());
         let salt = [7; 16];
-        let derive = || keyring.derive(&salt, 50_000, Server::Dialled);
+        let derive = || keyring.derive(&salt, 50_000, Direction::Outbound);
         assert!(tokio::time::timeout(Duration::ZERO, derive()).await.is_err());
         let (a, b) = tokio::join!(derive(), derive());
         assert!(Arc::ptr_eq(&a.unwrap(), &b.unwrap()));
@@ -219,18 +220,18 @@ mod tests {
     async fn inbound_key_derivations_are_rate_limited() {
         const ITERATIONS: u32 = 200_000;
         let keyring = Keyring::new(Secret::generate(), "worker".to_owned());
-        let derive = |salt: &'static [u8], server| keyring.derive(salt, ITERATIONS, server);
-        let known = derive(b"inbound 1", Server::Accepted).await.unwrap();
-        assert!(keyring.0.kept().is_empty(), "unauthenticated keys must not evict cached ones");
+        let derive = |salt: &'static [u8], direction| keyring.derive(salt, ITERATIONS, direction);
+        let cached = derive(b"inbound 1", Direction::Inbound).await.unwrap();
+        assert!(keyring.0.lock_cache().is_empty(), "unauthenticated keys must not evict cached ones");
         assert!(keyring.0.find(b"inbound 1", ITERATIONS).is_some(), "a slow CPU needs the keys for the next attempt");
         tokio::select! {
             biased;
-            _ = derive(b"inbound 2", Server::Accepted) => panic!("the next inbound derivation must be delayed"),
-            _ = derive(b"outbound", Server::Dialled) => (),
+            _ = derive(b"inbound 2", Direction::Inbound) => panic!("the next inbound derivation must be delayed"),
+            _ = derive(b"outbound", Direction::Outbound) => (),
         }
-        keyring.keep(&known);
-        let again = derive(b"inbound 1", Server::Accepted).await.unwrap();
-        assert!(Arc::ptr_eq(&known, &again), "the keys are cached after authentication");
+        keyring.cache_keys(&cached);
+        let again = derive(b"inbound 1", Direction::Inbound).await.unwrap();
+        assert!(Arc::ptr_eq(&cached, &again), "the keys are cached after authentication");
     }
 
     #[tokio::test]
@@ -243,8 +244,8 @@ mod tests {
         };
         replace("the first secret of all");
         let keyring = Keyring::new(Secret::from_file(&path).unwrap(), "worker".to_owned());
-        let changed = keyring.changed();
-        let derive = || keyring.derive(b"salt", 4096, Server::Dialled);
+        let changed = keyring.subscribe();
+        let derive = || keyring.derive(b"salt", 4096, Direction::Outbound);
         let first = derive().await.unwrap();
         keyring.refresh().await;
         replace("short");

@@ -9,16 +9,16 @@ use subtle::ConstantTimeEq as _;
 use zeroize::Zeroizing;
 
 /// Length of every key and proof, in bytes.
-const KEY: usize = 32;
+const KEY_LEN: usize = 32;
 /// Prefix of every transcript, which prevents reuse of a proof in another protocol.
-const PROTOCOL: &[u8] = b"longshore-v1";
+const DOMAIN_SEPARATOR: &[u8] = b"longshore-v1";
 
-fn hmac(key: &[u8], data: &[u8]) -> [u8; KEY] {
+fn hmac(key: &[u8], data: &[u8]) -> [u8; KEY_LEN] {
     let mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts keys of any length");
     mac.chain_update(data).finalize().into_bytes().into()
 }
 
-fn xor(a: &[u8; KEY], b: &[u8; KEY]) -> Zeroizing<[u8; KEY]> {
+fn xor(a: &[u8; KEY_LEN], b: &[u8; KEY_LEN]) -> Zeroizing<[u8; KEY_LEN]> {
     let mut bytes = Zeroizing::new(*a);
     for (byte, other) in bytes.iter_mut().zip(b) {
         *byte ^= other;
@@ -28,15 +28,15 @@ fn xor(a: &[u8; KEY], b: &[u8; KEY]) -> Zeroizing<[u8; KEY]> {
 
 /// The SCRAM keys derived from a secret, a salt and an iteration count.
 pub(crate) struct Keys {
-    client: Zeroizing<[u8; KEY]>,
-    pub(super) stored: Zeroizing<[u8; KEY]>,
-    pub(super) server: Zeroizing<[u8; KEY]>,
+    client: Zeroizing<[u8; KEY_LEN]>,
+    pub(super) stored: Zeroizing<[u8; KEY_LEN]>,
+    pub(super) server: Zeroizing<[u8; KEY_LEN]>,
 }
 
 impl Keys {
     /// Derives the keys with PBKDF2. Blocks: 600,000 iterations take 0.1 to 0.6 s on a server.
     pub(super) fn derive(secret: &[u8], salt: &[u8], iterations: u32) -> Self {
-        let mut salted = Zeroizing::new([0; KEY]);
+        let mut salted = Zeroizing::new([0; KEY_LEN]);
         let rounds = Params::new(iterations).expect("callers enforce MIN_ITERATIONS");
         // This function is compiled in the `pbkdf2` crate, which is optimized in debug builds too. The generic variants
         // would be compiled here, unoptimized.
@@ -47,13 +47,13 @@ impl Keys {
     }
 
     /// Computes the proof that the client has the secret.
-    pub(crate) fn client_proof(&self, transcript: &Transcript<'_>) -> [u8; KEY] {
-        *xor(&self.client, &hmac(&*self.stored, &transcript.signed(Label::Client)))
+    pub(crate) fn client_proof(&self, transcript: &Transcript<'_>) -> [u8; KEY_LEN] {
+        *xor(&self.client, &hmac(&*self.stored, &transcript.signing_input(Label::Client)))
     }
 
     /// Whether `proof` was computed from this secret's verifier.
-    pub(crate) fn check_server(&self, transcript: &Transcript<'_>, proof: &[u8; KEY]) -> bool {
-        hmac(&*self.server, &transcript.signed(Label::Server)).ct_eq(proof).into()
+    pub(crate) fn verify_server_proof(&self, transcript: &Transcript<'_>, proof: &[u8; KEY_LEN]) -> bool {
+        hmac(&*self.server, &transcript.signing_input(Label::Server)).ct_eq(proof).into()
     }
 
     /// Derives the key of the session that follows the handshake.
@@ -63,19 +63,19 @@ impl Keys {
 }
 
 /// Whether `proof` was computed from the secret that `verifier` belongs to.
-pub(crate) fn check_client(verifier: &Verifier, transcript: &Transcript<'_>, proof: &[u8; KEY]) -> bool {
-    let client = xor(proof, &hmac(&verifier.stored_key, &transcript.signed(Label::Client)));
+pub(crate) fn verify_client_proof(verifier: &Verifier, transcript: &Transcript<'_>, proof: &[u8; KEY_LEN]) -> bool {
+    let client = xor(proof, &hmac(&verifier.stored_key, &transcript.signing_input(Label::Client)));
     Sha256::digest(client.as_slice()).as_slice().ct_eq(&verifier.stored_key).into()
 }
 
 /// Computes the proof that the server has the verifier.
-pub(crate) fn server_proof(verifier: &Verifier, transcript: &Transcript<'_>) -> [u8; KEY] {
-    hmac(&verifier.server_key, &transcript.signed(Label::Server))
+pub(crate) fn server_proof(verifier: &Verifier, transcript: &Transcript<'_>) -> [u8; KEY_LEN] {
+    hmac(&verifier.server_key, &transcript.signing_input(Label::Server))
 }
 
 /// Derives the session key. Both sides know the server key and the transcript, and the server key is never sent.
 pub(crate) fn session_key(server_key: &[u8], transcript: &Transcript<'_>) -> SessionKey {
-    SessionKey::new(hmac(server_key, &transcript.signed(Label::SessionKey)))
+    SessionKey::new(hmac(server_key, &transcript.signing_input(Label::SessionKey)))
 }
 
 /// The purpose for which the transcript is signed. Distinct labels prevent a proof from being reflected to its sender.
@@ -99,7 +99,7 @@ pub(crate) struct Transcript<'a> {
 
 impl Transcript<'_> {
     /// Returns the bytes to sign. Each part is length-prefixed, so different transcripts never encode identically.
-    fn signed(&self, label: Label) -> Vec<u8> {
+    fn signing_input(&self, label: Label) -> Vec<u8> {
         let label: &[u8] = match label {
             Label::Client => b"client proof",
             Label::Server => b"server proof",
@@ -107,7 +107,7 @@ impl Transcript<'_> {
         };
         let exporter = self.exporter.as_ref().map_or(&[][..], <[u8; 32]>::as_slice);
         let mut bytes = Vec::new();
-        for part in [PROTOCOL, label, self.hello, self.challenge, exporter] {
+        for part in [DOMAIN_SEPARATOR, label, self.hello, self.challenge, exporter] {
             let length = u32::try_from(part.len()).expect("handshake messages are limited to a few KiB");
             bytes.extend_from_slice(&length.to_be_bytes());
             bytes.extend_from_slice(part);
@@ -119,7 +119,7 @@ impl Transcript<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::{Secret, verifier_with};
+    use crate::auth::{Secret, make_verifier_with_salt};
     use longshore_wire::Role;
 
     /// The example of RFC 7677 §3: user "user", password "pencil".
@@ -140,11 +140,14 @@ mod tests {
     fn a_proof_is_valid_for_its_own_transcript_and_direction_only() {
         let (secret, salt) = (b"a secret of enough bytes", b"salt");
         let keys = Keys::derive(secret, salt, 4096);
-        let verifier = verifier_with(&Secret::from_bytes(secret).unwrap(), "worker", Role::Worker, salt.to_vec(), 4096);
+        let verifier =
+            make_verifier_with_salt(&Secret::from_bytes(secret).unwrap(), "worker", Role::Worker, salt.to_vec(), 4096);
         let transcript = Transcript { hello: b"hello", challenge: b"challenge", exporter: None };
         let (client, server) = (keys.client_proof(&transcript), server_proof(&verifier, &transcript));
-        assert!(check_client(&verifier, &transcript, &client) && keys.check_server(&transcript, &server));
-        assert!(!keys.check_server(&transcript, &client) && !check_client(&verifier, &transcript, &server));
+        assert!(verify_client_proof(&verifier, &transcript, &client) && keys.verify_server_proof(&transcript, &server));
+        assert!(
+            !keys.verify_server_proof(&transcript, &client) && !verify_client_proof(&verifier, &transcript, &server)
+        );
         let sealed = keys.session_key(&transcript).seal(b"plain");
         assert!(session_key(&verifier.server_key, &transcript).open(&sealed).is_some());
         for other in [
@@ -152,7 +155,7 @@ mod tests {
             Transcript { exporter: Some([1; 32]), ..transcript },
             Transcript { challenge: b"challenge2", ..transcript },
         ] {
-            assert!(!check_client(&verifier, &other, &client) && !keys.check_server(&other, &server));
+            assert!(!verify_client_proof(&verifier, &other, &client) && !keys.verify_server_proof(&other, &server));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The secret of a credential: text that is zeroed on drop and never logged.
 
-use crate::files::Files;
+use crate::files::FileWatcher;
 use std::fmt;
 use std::fs::File;
 use std::io::Read as _;
@@ -14,7 +14,7 @@ const MIN_SECRET_BYTES: usize = 16;
 /// Maximum length of a secret. Anything longer means that the wrong file was configured.
 const MAX_SECRET_BYTES: usize = 4096;
 /// Maximum number of bytes read from a secret file: enough for the longest secret in UTF-16, plus whitespace.
-const MAX_FILE: usize = 3 * MAX_SECRET_BYTES;
+const MAX_FILE_BYTES: usize = 3 * MAX_SECRET_BYTES;
 
 /// An error from loading or validating a secret.
 #[derive(Debug, thiserror::Error)]
@@ -51,7 +51,7 @@ pub struct Secret {
 pub(super) struct SecretFile {
     pub(super) path: PathBuf,
     /// Detects changes made to the file since just before it was read.
-    pub(super) seen: Files,
+    pub(super) watcher: FileWatcher,
 }
 
 impl Secret {
@@ -61,12 +61,12 @@ impl Secret {
     /// Fails if the file cannot be read, or does not contain 16 to 4,096 bytes of UTF-8 text.
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self, SecretError> {
         let path = path.as_ref();
-        let seen = Files::new([path.to_owned()]);
-        let bytes = read(path).map_err(|source| SecretError::Read { path: path.to_owned(), source })?;
+        let watcher = FileWatcher::new([path.to_owned()]);
+        let bytes = read_file(path).map_err(|source| SecretError::Read { path: path.to_owned(), source })?;
         let decoded = longshore_input::decode(&bytes).map(Zeroizing::new);
         let content = decoded.as_ref().map_or(&bytes[..], |decoded| longshore_input::trim(decoded).as_bytes());
-        let text = check(content, Some(path))?;
-        Ok(Self { text, file: Some(Arc::new(SecretFile { path: path.to_owned(), seen })) })
+        let text = validate(content, Some(path))?;
+        Ok(Self { text, file: Some(Arc::new(SecretFile { path: path.to_owned(), watcher })) })
     }
 
     /// Creates a secret from `bytes` without trimming them.
@@ -74,7 +74,7 @@ impl Secret {
     /// # Errors
     /// Fails unless `bytes` are 16 to 4,096 bytes of UTF-8 text.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, SecretError> {
-        Ok(Self { text: check(bytes, None)?, file: None })
+        Ok(Self { text: validate(bytes, None)?, file: None })
     }
 
     /// Generates a secret of 32 random bytes, encoded as 64 hexadecimal digits.
@@ -93,19 +93,19 @@ impl Secret {
     }
 }
 
-fn read(path: &Path) -> std::io::Result<Zeroizing<Vec<u8>>> {
+fn read_file(path: &Path) -> std::io::Result<Zeroizing<Vec<u8>>> {
     let file = File::open(path)?;
     // Only a warning, because container platforms often mount secrets readable by every user in the container.
     if file.metadata()?.permissions().mode() & 0o077 != 0 {
         tracing::warn!(path = %path.display(), "other users can read the secret file; run `chmod 600` on it");
     }
     // Preallocated, because a reallocation would leave a copy of the secret in memory.
-    let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_FILE + 4));
-    file.take(MAX_FILE as u64).read_to_end(&mut bytes)?;
+    let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_FILE_BYTES + 4));
+    file.take(MAX_FILE_BYTES as u64).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
-fn check(bytes: &[u8], path: Option<&Path>) -> Result<Zeroizing<String>, SecretError> {
+fn validate(bytes: &[u8], path: Option<&Path>) -> Result<Zeroizing<String>, SecretError> {
     let path = path.map(Path::to_owned);
     if !(MIN_SECRET_BYTES..=MAX_SECRET_BYTES).contains(&bytes.len()) {
         return Err(SecretError::Length { path, length: bytes.len() });
@@ -150,14 +150,14 @@ mod tests {
     fn an_invalid_secret_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s");
-        let refusal = |content: &[u8]| {
+        let error_for = |content: &[u8]| {
             std::fs::write(&path, content).unwrap();
             Secret::from_file(&path).unwrap_err().to_string()
         };
-        assert!(refusal(b"").contains("is 0 bytes long"));
-        assert!(refusal(b"fifteen bytes..\n\n").contains("is 15 bytes long"));
-        assert!(refusal(&[b'x'; 10_000]).contains("16 to 4096"));
-        assert!(refusal(&[0xff; 32]).contains("not UTF-8"));
+        assert!(error_for(b"").contains("is 0 bytes long"));
+        assert!(error_for(b"fifteen bytes..\n\n").contains("is 15 bytes long"));
+        assert!(error_for(&[b'x'; 10_000]).contains("16 to 4096"));
+        assert!(error_for(&[0xff; 32]).contains("not UTF-8"));
         assert!(Secret::from_file(dir.path().join("none")).unwrap_err().to_string().contains("none"));
     }
 }

@@ -6,7 +6,7 @@ use std::fmt;
 use zeroize::Zeroizing;
 
 /// Length of a nonce, in bytes (RFC 8439).
-const NONCE: usize = 12;
+const NONCE_LEN: usize = 12;
 
 /// The symmetric key of one session, which both sides derive during the handshake.
 #[derive(Clone)]
@@ -18,16 +18,16 @@ impl SessionKey {
     }
 
     /// Encrypts a message for the peer with ChaCha20-Poly1305 (RFC 8439). The output starts with the random nonce.
-    pub fn seal(&self, plain: &[u8]) -> Vec<u8> {
-        let nonce: [u8; NONCE] = rand::random();
+    pub fn seal(&self, plaintext: &[u8]) -> Vec<u8> {
+        let nonce: [u8; NONCE_LEN] = rand::random();
         let sealed =
-            self.cipher().encrypt(&Nonce::from(nonce), plain).expect("only messages above 256 GiB are too long");
+            self.cipher().encrypt(&Nonce::from(nonce), plaintext).expect("only messages above 256 GiB are too long");
         [nonce.as_slice(), &sealed].concat()
     }
 
     /// Decrypts a message from the peer. Returns `None` if it was sealed with another key or has been modified.
     pub fn open(&self, sealed: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
-        let (nonce, sealed) = sealed.split_first_chunk::<NONCE>()?;
+        let (nonce, sealed) = sealed.split_first_chunk::<NONCE_LEN>()?;
         self.cipher().decrypt(&Nonce::from(*nonce), sealed).ok().map(Zeroizing::new)
     }
 
@@ -53,8 +53,8 @@ mod tests {
         assert_eq!(key.open(&sealed).unwrap().as_slice(), b"plain");
         assert_ne!(key.seal(b"plain"), sealed, "each message has a fresh nonce");
         assert!(SessionKey::new([2; 32]).open(&sealed).is_none());
-        let mut changed = sealed.clone();
-        *changed.last_mut().unwrap() ^= 1;
-        assert!(key.open(&changed).is_none() && key.open(&sealed[..5]).is_none());
+        let mut tampered = sealed.clone();
+        *tampered.last_mut().unwrap() ^= 1;
+        assert!(key.open(&tampered).is_none() && key.open(&sealed[..5]).is_none());
     }
 }

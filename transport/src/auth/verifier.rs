@@ -1,8 +1,8 @@
 //! Creation of verifiers, and the server's view of a credential.
 
-use super::guesses::Guesses;
 use super::scram::Keys;
 use super::secret::Secret;
+use super::throttle::ProofThrottle;
 use longshore_wire::credential::{MAX_ITERATIONS, MIN_ITERATIONS, Verifier};
 use longshore_wire::handshake::Hello;
 use longshore_wire::{NodeId, Role};
@@ -42,21 +42,21 @@ pub trait Verifiers: Send + Sync {
 
     /// Returns the verifiers that only put this client on the waiting list for admission, without granting a session.
     /// All share one salt and iteration count.
-    fn unadmitted(&self, _hello: &Hello) -> Vec<Verifier> {
+    fn unadmitted_verifiers(&self, _hello: &Hello) -> Vec<Verifier> {
         Vec::new()
     }
 
-    /// Called when a client's proof matches one of [`Verifiers::unadmitted`]. The client is then rejected.
-    fn note_waiting(&self, _hello: &Hello, _remote: Option<SocketAddr>) {}
+    /// Called when a client's proof matches one of [`Verifiers::unadmitted_verifiers`]. The client is then rejected.
+    fn add_to_waiting_list(&self, _hello: &Hello, _remote: Option<SocketAddr>) {}
 
-    /// Whether the node is registered in the cluster. Such a node has its own quota in the [`Guesses`], which
+    /// Whether the node is registered in the cluster. Such a node has its own quota in the [`ProofThrottle`], which
     /// clients with other node ids cannot use up.
-    fn knows(&self, _node: NodeId) -> bool {
+    fn is_known_node(&self, _node: NodeId) -> bool {
         false
     }
 
     /// Returns the throttle for wrong proofs, or `None` to disable throttling.
-    fn guesses(&self) -> Option<&Guesses> {
+    fn throttle(&self) -> Option<&ProofThrottle> {
         None
     }
 }
@@ -70,11 +70,17 @@ impl<F: Fn(&str) -> Option<Verifier> + Send + Sync> Verifiers for F {
 /// Creates a verifier for `secret` with a random salt. `iterations` is clamped to the allowed range. This runs PBKDF2,
 /// so call it on a blocking thread.
 pub fn make_verifier(secret: &Secret, credential: &str, role: Role, iterations: u32) -> Verifier {
-    verifier_with(secret, credential, role, rand::random::<[u8; 16]>().to_vec(), iterations)
+    make_verifier_with_salt(secret, credential, role, rand::random::<[u8; 16]>().to_vec(), iterations)
 }
 
 /// Like [`make_verifier`], but with the given salt, because all secrets of a credential share one.
-pub fn verifier_with(secret: &Secret, credential: &str, role: Role, salt: Vec<u8>, iterations: u32) -> Verifier {
+pub fn make_verifier_with_salt(
+    secret: &Secret,
+    credential: &str,
+    role: Role,
+    salt: Vec<u8>,
+    iterations: u32,
+) -> Verifier {
     let iterations = iterations.clamp(MIN_ITERATIONS, MAX_ITERATIONS);
     let keys = Keys::derive(secret.as_bytes(), &salt, iterations);
     Verifier {

@@ -1,6 +1,6 @@
 //! Handshake errors, each with a one-sentence message for the operator.
 
-use longshore_wire::handshake::{MAX_MESSAGE, RejectCode};
+use longshore_wire::handshake::{MAX_MESSAGE_BYTES, RejectCode};
 use longshore_wire::{DecodeError, NodeId};
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub enum HandshakeError {
     #[error("the peer closed the connection during the handshake (waiting for {waiting_for}); see the peer's log")]
     Closed { waiting_for: &'static str },
     #[error(
-        "handshake message of {length} bytes exceeds the limit of {MAX_MESSAGE} bytes: the peer uses another protocol, or a name is too long"
+        "handshake message of {length} bytes exceeds the limit of {MAX_MESSAGE_BYTES} bytes: the peer uses another protocol, or a name is too long"
     )]
     TooLong { length: usize },
     /// The received bytes are not a handshake message.
@@ -34,7 +34,7 @@ pub enum HandshakeError {
     OutOfOrder { expected: &'static str, got: &'static str },
     /// The server rejected this client.
     #[error("rejected by the peer: {message}")]
-    Rejected {
+    RejectedByPeer {
         code: RejectCode,
         message: String,
         /// How long this client should wait before it reconnects.
@@ -42,29 +42,29 @@ pub enum HandshakeError {
     },
     /// This server rejected the client, and sends it the same code and message.
     #[error("{message}")]
-    Refused { code: RejectCode, message: String },
+    RejectedLocally { code: RejectCode, message: String },
     /// Both sides started the handshake as clients.
     #[error("the peer is not a control node; check the address")]
-    NoServer,
+    PeerIsNotServer,
     #[error("the peer belongs to cluster '{theirs}', but this node to '{ours}'; check the address and cluster.name")]
-    Cluster {
+    ClusterNameMismatch {
         /// The name of this node's cluster.
         ours: String,
         /// The name of the server's cluster.
         theirs: String,
     },
     #[error("the peer belongs to another cluster with the same name '{0}' (the cluster ids differ)")]
-    ClusterId(String),
+    ClusterIdMismatch(String),
     #[error("the peer has this node's own id {0}: the address points to this node, or a data directory was copied")]
-    OwnNode(NodeId),
+    SameNodeId(NodeId),
     /// The server requested key derivation parameters that are too weak or too expensive.
     #[error(
         "the peer requested {iterations} PBKDF2 iterations and a salt of {salt_len} bytes, which is outside the allowed range; this may be an attack"
     )]
-    Derivation { iterations: u32, salt_len: usize },
+    InvalidKdfParams { iterations: u32, salt_len: usize },
     /// The server does not have the credential's verifier.
     #[error("the peer could not prove that it knows credential '{0}'; this may be an attack")]
-    ServerProof(String),
+    InvalidServerProof(String),
     #[error("this process is shutting down")]
     ShuttingDown,
 }
@@ -73,7 +73,7 @@ impl HandshakeError {
     /// Returns how long the server asked this client to wait before it reconnects.
     pub const fn retry_after(&self) -> Option<Duration> {
         match self {
-            Self::Rejected { retry_after, .. } => *retry_after,
+            Self::RejectedByPeer { retry_after, .. } => *retry_after,
             _ => None,
         }
     }
@@ -81,7 +81,7 @@ impl HandshakeError {
     /// Returns the rejection code that the server sends to the client for this error, if any.
     pub const fn code(&self) -> Option<RejectCode> {
         match self {
-            Self::Rejected { code, .. } | Self::Refused { code, .. } => Some(*code),
+            Self::RejectedByPeer { code, .. } | Self::RejectedLocally { code, .. } => Some(*code),
             Self::TooLong { .. } | Self::Malformed(_) | Self::OutOfOrder { .. } => Some(RejectCode::Protocol),
             _ => None,
         }

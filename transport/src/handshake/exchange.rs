@@ -2,10 +2,10 @@
 //!
 //! Reads are unbuffered, because the bytes after the last handshake message belong to the session.
 
-use super::{DEADLINE, HandshakeError, shown};
-use crate::auth::Guess;
+use super::{HANDSHAKE_TIMEOUT, HandshakeError, sanitize};
+use crate::auth::ProofPermit;
 use crate::link::Link;
-use longshore_wire::handshake::{MAX_MESSAGE, Message};
+use longshore_wire::handshake::{MAX_MESSAGE_BYTES, Message};
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -16,12 +16,12 @@ pub(super) struct Exchange {
     /// The step that this side is waiting for, which is named in errors.
     pub(super) waiting_for: &'static str,
     /// Set if the client sent a wrong proof. The permit is held until the delayed rejection is sent.
-    pub(super) wrong_guess: Option<Guess>,
+    pub(super) wrong_proof_permit: Option<ProofPermit>,
 }
 
 impl Exchange {
     pub(super) fn new(link: Link) -> Self {
-        Self { link, waiting_for: "", wrong_guess: None }
+        Self { link, waiting_for: "", wrong_proof_permit: None }
     }
 
     /// Returns the link after successful authentication, and releases its admission permit.
@@ -34,16 +34,16 @@ impl Exchange {
     pub(super) async fn send(&mut self, message: &Message) -> Result<Vec<u8>, HandshakeError> {
         let body = longshore_wire::encode(message);
         let length = match u32::try_from(body.len()) {
-            Ok(length) if body.len() <= MAX_MESSAGE => length,
+            Ok(length) if body.len() <= MAX_MESSAGE_BYTES => length,
             _ => return Err(HandshakeError::TooLong { length: body.len() }),
         };
-        let sent = async {
+        let write = async {
             self.link.io.write_all(&[&length.to_be_bytes(), body.as_slice()].concat()).await?;
             self.link.io.flush().await
         };
-        match sent.await {
+        match write.await {
             Ok(()) => Ok(body),
-            Err(error) => Err(self.broken(error)),
+            Err(error) => Err(self.io_error(error)),
         }
     }
 
@@ -54,25 +54,29 @@ impl Exchange {
         self.read(&mut length).await?;
         // Check the length before allocating.
         let length = u32::from_be_bytes(length) as usize;
-        if length > MAX_MESSAGE {
+        if length > MAX_MESSAGE_BYTES {
             return Err(HandshakeError::TooLong { length });
         }
         let mut body = vec![0; length];
         self.read(&mut body).await?;
-        match longshore_wire::decode_whole(&body)? {
+        match longshore_wire::decode_exact(&body)? {
             Message::Reject(reject) => {
                 let retry_after = reject.retry_after_ms.map(Duration::from_millis);
-                Err(HandshakeError::Rejected { code: reject.code, message: shown(&reject.message), retry_after })
+                Err(HandshakeError::RejectedByPeer {
+                    code: reject.code,
+                    message: sanitize(&reject.message),
+                    retry_after,
+                })
             }
             message => Ok((message, body)),
         }
     }
 
     async fn read(&mut self, buffer: &mut [u8]) -> Result<(), HandshakeError> {
-        self.link.io.read_exact(buffer).await.map(drop).map_err(|error| self.broken(error))
+        self.link.io.read_exact(buffer).await.map(drop).map_err(|error| self.io_error(error))
     }
 
-    fn broken(&self, source: io::Error) -> HandshakeError {
+    fn io_error(&self, source: io::Error) -> HandshakeError {
         let waiting_for = self.waiting_for;
         match source.kind() {
             ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
@@ -82,7 +86,7 @@ impl Exchange {
         }
     }
 
-    pub(super) fn unexpected(&self, message: &Message) -> HandshakeError {
+    pub(super) fn unexpected_message(&self, message: &Message) -> HandshakeError {
         let got = match message {
             Message::Hello(_) => "a hello",
             Message::Challenge(_) => "a challenge",
@@ -93,7 +97,7 @@ impl Exchange {
         HandshakeError::OutOfOrder { expected: self.waiting_for, got }
     }
 
-    pub(super) fn timeout(&self) -> HandshakeError {
-        HandshakeError::Timeout { waiting_for: self.waiting_for, after: DEADLINE }
+    pub(super) fn timeout_error(&self) -> HandshakeError {
+        HandshakeError::Timeout { waiting_for: self.waiting_for, after: HANDSHAKE_TIMEOUT }
     }
 }

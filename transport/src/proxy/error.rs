@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 #[derive(Debug, thiserror::Error)]
 pub enum ProxyError {
     #[error("cannot resolve the proxy's host name: {0}; check proxy.url (or HTTPS_PROXY)")]
-    Name(io::Error),
+    Resolve(io::Error),
     /// The proxy's host name exists but has no address records.
     #[error("the proxy's host name has no address; check proxy.url (or HTTPS_PROXY)")]
     NoAddress,
@@ -25,18 +25,18 @@ pub enum ProxyError {
     TlsSettings(TlsError),
     /// Reading from or writing to the proxy failed.
     #[error("the proxy closed the connection before the tunnel was open: {0}")]
-    Broken(io::Error),
+    ConnectionClosed(io::Error),
     /// The proxy requires authentication, and none is configured. The field is the HTTP status text, or empty.
     #[error("the proxy requires a username and password{0}; add them to proxy.url: http://user:password@host:port")]
-    LoginWanted(&'static str),
+    AuthRequired(&'static str),
     /// The proxy rejected the configured username or password. The field is the HTTP status text, or empty.
     #[error("the proxy rejected the username or password{0}; correct them in proxy.url")]
-    LoginRefused(&'static str),
+    AuthRejected(&'static str),
     /// HTTP 407, and Basic is not among the offered authentication schemes.
     #[error(
         "the proxy requires {0} authentication (HTTP 407), but only Basic is supported; enable Basic on the proxy, or use a local proxy that authenticates to it"
     )]
-    Scheme(String),
+    UnsupportedAuthScheme(String),
     /// HTTP 403, or SOCKS reply 2.
     #[error(
         "the proxy forbids connections to {target}{code}; allow that host and port at the proxy (many proxies allow only port 443)"
@@ -56,18 +56,18 @@ pub enum ProxyError {
     NotHttp,
     /// The response headers exceed the limit, which is given in bytes.
     #[error("the proxy's response is longer than {0} bytes; check that proxy.url points to a forward proxy")]
-    TooLong(usize),
+    ResponseTooLong(usize),
     #[error("the proxy's response is not SOCKS 5; check the scheme and the port in proxy.url")]
     NotSocks,
     /// The SOCKS proxy supports none of the offered authentication methods.
     #[error("the proxy accepts neither anonymous nor username/password authentication (SOCKS 5 method 255)")]
-    NoMethod,
+    NoAcceptableMethod,
     /// Any other SOCKS reply.
     #[error("the proxy returned SOCKS 5 reply {0} for CONNECT; check that it allows CONNECT")]
-    Reply(u8),
+    SocksReply(u8),
     /// The endpoint's name does not resolve locally, and the proxy does not resolve names.
     #[error("cannot resolve {0} on this machine; use socks5h:// to let the proxy resolve names")]
     Unresolved(String),
     #[error("SOCKS 5 requires a username and password of 1 to 255 bytes; correct them in proxy.url")]
-    LoginLength,
+    InvalidCredentialLength,
 }

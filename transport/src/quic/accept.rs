@@ -4,7 +4,7 @@
 //! costs one response packet and no memory.
 
 use super::stream::QuicIo;
-use super::{ALPN, FIRST_BYTE, exporter, into_io, link, transport};
+use super::{ALPN, STREAM_PREAMBLE, exporter, new_link, to_io_error, transport_config};
 use crate::link::{Carrier, Link, LinkInfo};
 use crate::tls::ServerTls;
 use quinn::crypto::rustls::QuicServerConfig;
@@ -31,7 +31,7 @@ pub(crate) struct Server {
 
 /// An incoming connection whose handshake has not started yet.
 #[derive(Debug)]
-pub(crate) struct Arriving(Incoming);
+pub(crate) struct IncomingConnection(Incoming);
 
 impl Server {
     pub(crate) fn bind(bind: SocketAddr, tls: &ServerTls) -> io::Result<Self> {
@@ -46,56 +46,57 @@ impl Server {
     }
 
     /// Returns the next connection. While `is_under_load` returns `true`, clients need a Retry token. Cancel safe.
-    pub(crate) async fn accept(&self, is_scarce: impl Fn() -> bool) -> io::Result<Arriving> {
+    pub(crate) async fn accept(&self, is_under_load: impl Fn() -> bool) -> io::Result<IncomingConnection> {
         loop {
             let Some(incoming) = self.endpoint.accept().await else {
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, "the listener's UDP socket is closed"));
             };
-            if is_scarce() && incoming.may_retry() && !incoming.remote_address_validated() {
+            if is_under_load() && incoming.may_retry() && !incoming.remote_address_validated() {
                 // Cannot fail after `may_retry`.
                 let _ = incoming.retry();
                 continue;
             }
-            return Ok(Arriving(incoming));
+            return Ok(IncomingConnection(incoming));
         }
     }
 }
 
-impl Arriving {
-    pub(crate) fn remote(&self) -> SocketAddr {
+impl IncomingConnection {
+    pub(crate) fn remote_addr(&self) -> SocketAddr {
         self.0.remote_address()
     }
 
     /// Refuses the connection, which costs one packet.
-    pub(crate) fn refuse(self) {
+    pub(crate) fn reject(self) {
         self.0.refuse();
     }
 
     /// Completes the TLS handshake and accepts the dialer's stream. Updates `stage` for the caller's timeout error.
     pub(crate) async fn open(self, stage: &mut &'static str) -> io::Result<Link> {
-        let connection = self.0.accept().map_err(into_io)?.await.map_err(into_io)?;
+        let connection = self.0.accept().map_err(to_io_error)?.await.map_err(to_io_error)?;
         *stage = "the first stream";
         let exporter = exporter(&connection)?;
-        let (send, mut recv) = connection.accept_bi().await.map_err(into_io)?;
-        let mut kind = [0];
-        recv.read_exact(&mut kind).await.map_err(io::Error::other)?;
-        if kind != [FIRST_BYTE] {
+        let (send, mut recv) = connection.accept_bi().await.map_err(to_io_error)?;
+        let mut preamble = [0];
+        recv.read_exact(&mut preamble).await.map_err(io::Error::other)?;
+        if preamble != [STREAM_PREAMBLE] {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected first byte on the QUIC stream"));
         }
-        let remote = Some(connection.remote_address());
-        let info = LinkInfo { carrier: Carrier::Quic, remote, exporter: Some(exporter), certified: false };
-        Ok(link(connection, QuicIo::new(send, recv, JoinSet::new()), info))
+        let remote_addr = Some(connection.remote_address());
+        let info =
+            LinkInfo { carrier: Carrier::Quic, remote: remote_addr, exporter: Some(exporter), cert_verified: false };
+        Ok(new_link(connection, QuicIo::new(send, recv, JoinSet::new()), info))
     }
 }
 
 fn server_config(tls: &ServerTls) -> io::Result<ServerConfig> {
-    let suite = QuicServerConfig::try_from(tls.for_quic(ALPN)).map_err(io::Error::other)?;
-    let mut config = ServerConfig::with_crypto(Arc::new(suite));
+    let crypto = QuicServerConfig::try_from(tls.for_quic(ALPN)).map_err(io::Error::other)?;
+    let mut config = ServerConfig::with_crypto(Arc::new(crypto));
     // Send no address validation tokens. No client would use them, because each dial creates a new endpoint.
     let mut tokens = ValidationTokenConfig::default();
     tokens.sent(0);
     config
-        .transport_config(transport(MAX_DIALER_STREAMS))
+        .transport_config(transport_config(MAX_DIALER_STREAMS))
         .validation_token_config(tokens)
         .migration(true)
         .max_incoming(MAX_QUEUED_CONNECTIONS)
@@ -110,13 +111,13 @@ mod tests {
     use crate::tls::{ClientTls, ClientTlsOptions};
     use longshore_wire::{Endpoint, Transport};
 
-    async fn connect(remote: SocketAddr, protocol: &[u8]) -> Result<quinn::Connection, super::super::QuicError> {
+    async fn connect(remote_addr: SocketAddr, protocol: &[u8]) -> Result<quinn::Connection, super::super::QuicError> {
         let host = "localhost".to_owned();
         let endpoint =
-            Endpoint { transport: Transport::Quic, address: remote, host, path: String::new(), tls_verify: None };
+            Endpoint { transport: Transport::Quic, address: remote_addr, host, path: String::new(), tls_verify: None };
         let connector = ClientTls::new(ClientTlsOptions::default()).unwrap().connector(&endpoint).unwrap();
         let (config, name, _) = connector.for_quic(protocol);
-        super::super::dial::connect(remote, config, &name).await.map(|(_, connection)| connection)
+        super::super::dial::connect(remote_addr, config, &name).await.map(|(_, connection)| connection)
     }
 
     fn server() -> (Server, SocketAddr) {
@@ -128,15 +129,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_listener_under_load_requires_a_retry_token() {
-        for is_scarce in [false, true] {
+        for is_under_load in [false, true] {
             let (server, address) = server();
             let accept = async {
-                let arriving = server.accept(|| is_scarce).await.unwrap();
-                assert_eq!(arriving.0.remote_address_validated(), is_scarce);
-                arriving.0.accept().unwrap().await.unwrap()
+                let incoming = server.accept(|| is_under_load).await.unwrap();
+                assert_eq!(incoming.0.remote_address_validated(), is_under_load);
+                incoming.0.accept().unwrap().await.unwrap()
             };
-            let (dialled, _accepted) = tokio::join!(connect(address, ALPN), accept);
-            dialled.unwrap();
+            let (dialed, _accepted) = tokio::join!(connect(address, ALPN), accept);
+            dialed.unwrap();
         }
     }
 
@@ -144,14 +145,14 @@ mod tests {
     async fn a_different_alpn_protocol_is_rejected() {
         let (server, address) = server();
         let open = async { server.accept(|| false).await.unwrap().open(&mut "").await };
-        let (dialled, opened) = tokio::join!(connect(address, b"h3"), open);
-        assert!(matches!(dialled, Err(super::super::QuicError::Tls(_))) && opened.is_err());
+        let (dialed, opened) = tokio::join!(connect(address, b"h3"), open);
+        assert!(matches!(dialed, Err(super::super::QuicError::Tls(_))) && opened.is_err());
     }
 
     #[tokio::test]
     async fn a_dialer_gets_one_stream_and_must_send_the_preamble() {
         let (server, address) = server();
-        let stranger = async {
+        let client = async {
             let connection = connect(address, ALPN).await.unwrap();
             let (mut send, recv) = connection.open_bi().await.unwrap();
             let second = tokio::time::timeout(std::time::Duration::from_millis(200), connection.open_bi()).await;
@@ -162,7 +163,7 @@ mod tests {
         };
         let mut stage = "";
         let open = async { server.accept(|| false).await.unwrap().open(&mut stage).await };
-        let (error, ()) = tokio::join!(open, stranger);
+        let (error, ()) = tokio::join!(open, client);
         assert_eq!(error.unwrap_err().kind(), io::ErrorKind::InvalidData);
         assert_eq!(stage, "the first stream");
     }

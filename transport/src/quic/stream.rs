@@ -3,7 +3,7 @@
 //! When the last handle of a connection is dropped, QUIC discards data in flight that TCP would still deliver. Shutdown
 //! therefore waits until the peer has acknowledged everything, and a dropped stream lingers for a while.
 
-use super::into_io;
+use super::to_io_error;
 use quinn::{ReadError, RecvStream, SendStream, StoppedError, VarInt, WriteError};
 use std::future::Future;
 use std::io;
@@ -16,20 +16,20 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio_util::task::TaskTracker;
 
-type Stopped = Pin<Box<dyn Future<Output = Result<Option<VarInt>, StoppedError>> + Send>>;
+type StoppedFuture = Pin<Box<dyn Future<Output = Result<Option<VarInt>, StoppedError>> + Send>>;
 
 /// How long a dropped stream keeps its connection open to deliver data that was already written.
-const LINGER: Duration = Duration::from_secs(3);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Tracks the tasks that keep dropped streams alive.
-static LINGERING: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
+static LINGER_TASKS: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
 
 /// A QUIC stream, and the task that migrates its connection when the local address changes.
 pub(super) struct QuicIo {
     send: SendStream,
     recv: RecvStream,
     /// Set on shutdown. Resolves when the peer has acknowledged all data.
-    stopped: Option<Stopped>,
+    stopped: Option<StoppedFuture>,
     roaming: JoinSet<()>,
 }
 
@@ -69,7 +69,7 @@ impl AsyncWrite for QuicIo {
                 self.stopped = Some(Box::pin(std::future::ready(Ok(None))));
                 Poll::Ready(Ok(()))
             }
-            Err(StoppedError::ConnectionLost(error)) => Poll::Ready(Err(into_io(error))),
+            Err(StoppedError::ConnectionLost(error)) => Poll::Ready(Err(to_io_error(error))),
             Err(error @ StoppedError::ZeroRttRejected) => Poll::Ready(Err(error.into())),
         }
     }
@@ -83,26 +83,26 @@ impl Drop for QuicIo {
         let roaming = std::mem::take(&mut self.roaming);
         // Without a runtime, no data can be delivered anyway.
         if let Ok(runtime) = Handle::try_current() {
-            let lingering = async move {
+            let linger = async move {
                 // Release the stream whether the data was delivered, the connection was lost or the timeout expired.
-                let _ = tokio::time::timeout(LINGER, stopped).await;
+                let _ = tokio::time::timeout(LINGER_TIMEOUT, stopped).await;
                 drop(roaming);
             };
-            LINGERING.spawn_on(lingering, &runtime);
+            LINGER_TASKS.spawn_on(linger, &runtime);
         }
     }
 }
 
 fn read_error(error: ReadError) -> io::Error {
     match error {
-        ReadError::ConnectionLost(error) => into_io(error),
+        ReadError::ConnectionLost(error) => to_io_error(error),
         other => other.into(),
     }
 }
 
 fn write_error(error: WriteError) -> io::Error {
     match error {
-        WriteError::ConnectionLost(error) => into_io(error),
+        WriteError::ConnectionLost(error) => to_io_error(error),
         WriteError::Stopped(_) => io::Error::new(io::ErrorKind::BrokenPipe, "the peer has closed the connection"),
         other => other.into(),
     }

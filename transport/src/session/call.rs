@@ -6,7 +6,7 @@ use super::Head;
 use super::shared::Shared;
 use super::state::State;
 use bytes::Bytes;
-use longshore_wire::frame::{Kind, MAX_MESSAGE};
+use longshore_wire::frame::{Kind, MAX_MESSAGE_BYTES};
 use longshore_wire::{Code, Failure, Outcome};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,17 +14,17 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 /// Maximum timeout of a request, which is the largest value that fits in its frame.
-const LONGEST: Duration = Duration::from_millis(u32::MAX as u64);
+const MAX_REQUEST_TIMEOUT: Duration = Duration::from_millis(u32::MAX as u64);
 
 /// Receives the result of a call.
-type Done = Box<dyn FnOnce(Result<Bytes, Failure>) + Send>;
+type ReplyCallback = Box<dyn FnOnce(Result<Bytes, Failure>) + Send>;
 
 /// An outbound request that is waiting for its reply.
 pub(super) struct Call {
     pub(super) deadline: Instant,
     /// The write batch that contains the request's frame. It shows whether the request can have been sent.
     pub(super) batch: u64,
-    pub(super) done: Done,
+    pub(super) callback: ReplyCallback,
 }
 
 impl Shared {
@@ -36,66 +36,74 @@ impl Shared {
         timeout: Duration,
     ) -> Result<Bytes, Failure> {
         check_size(&head, &body)?;
-        let deadline = Instant::now() + timeout.min(LONGEST);
+        let deadline = Instant::now() + timeout.min(MAX_REQUEST_TIMEOUT);
         let (sender, receiver) = oneshot::channel();
-        let done: Done = Box::new(|reply| drop(sender.send(reply)));
-        let enqueue = self.with_room(body.len(), |state| Ok(self.add_call(state, &head, &body, deadline, done)));
-        let call = timeout_at(deadline, enqueue).await.map_err(|_| self.late(Outcome::NotDone))??;
-        let mut guard = Waiting { shared: self, call: Some(call) };
+        let callback: ReplyCallback = Box::new(|reply| drop(sender.send(reply)));
+        let enqueue =
+            self.with_queue_capacity(body.len(), |state| Ok(self.add_call(state, &head, &body, deadline, callback)));
+        let call = timeout_at(deadline, enqueue).await.map_err(|_| self.timeout_failure(Outcome::NotDone))??;
+        let mut guard = CancelOnDrop { shared: self, call: Some(call) };
         let reply = receiver.await;
         guard.call = None;
-        reply.unwrap_or_else(|_| Err(self.with(|state| self.lost(state, Outcome::Unknown))))
+        reply.unwrap_or_else(|_| Err(self.with_state(|state| self.closed_failure(state, Outcome::Unknown))))
     }
 
     /// Sends a request without waiting. The callback is called exactly once, either immediately or from another task.
     /// Returns the id of the call if it was queued.
-    pub(super) fn call(&self, head: Head<'_>, body: &Bytes, timeout: Duration, done: Done) -> Option<u32> {
+    pub(super) fn call(&self, head: Head<'_>, body: &Bytes, timeout: Duration, callback: ReplyCallback) -> Option<u32> {
         if let Err(failure) = check_size(&head, body) {
-            done(Err(failure));
+            callback(Err(failure));
             return None;
         }
         if timeout.is_zero() {
-            done(Err(self.late(Outcome::NotDone)));
+            callback(Err(self.timeout_failure(Outcome::NotDone)));
             return None;
         }
-        let deadline = Instant::now() + timeout.min(LONGEST);
-        let added = self.with(|state| {
-            if state.ending.is_some() {
-                return Err((self.lost(state, Outcome::NotDone), done));
+        let deadline = Instant::now() + timeout.min(MAX_REQUEST_TIMEOUT);
+        let result = self.with_state(|state| {
+            if state.close_info.is_some() {
+                return Err((self.closed_failure(state, Outcome::NotDone), callback));
             }
             if state.is_busy() {
                 let message = format!("the send queue to {self} is full; try again later");
-                return Err((Failure::new(Code::Busy, message), done));
+                return Err((Failure::new(Code::Busy, message), callback));
             }
-            Ok(self.add_call(state, &head, body, deadline, done))
+            Ok(self.add_call(state, &head, body, deadline, callback))
         });
-        match added {
+        match result {
             Ok(id) => Some(id),
-            Err((failure, done)) => {
-                done(Err(failure));
+            Err((failure, callback)) => {
+                callback(Err(failure));
                 None
             }
         }
     }
 
-    fn add_call(&self, state: &mut State, head: &Head<'_>, body: &[u8], deadline: Instant, done: Done) -> u32 {
+    fn add_call(
+        &self,
+        state: &mut State,
+        head: &Head<'_>,
+        body: &[u8],
+        deadline: Instant,
+        callback: ReplyCallback,
+    ) -> u32 {
         let id = state.new_id();
         // Round up, so that the peer does not time out before the caller does.
         let timeout = deadline.saturating_duration_since(Instant::now()).as_nanos().div_ceil(1_000_000);
         let timeout = u32::try_from(timeout).unwrap_or(u32::MAX);
         let batch = state.batch;
         state.push_message(Kind::Request, id, Some(timeout), head, body);
-        state.calls.insert(id, Call { deadline, batch, done });
-        if deadline < state.keeper_wakes_at {
-            state.keeper_wakes_at = deadline;
-            self.keep.notify_one();
+        state.calls.insert(id, Call { deadline, batch, callback });
+        if deadline < state.driver_wakes_at {
+            state.driver_wakes_at = deadline;
+            self.driver_notify.notify_one();
         }
         id
     }
 
     /// Removes a call and asks the peer to cancel it.
     pub(super) fn cancel(&self, call: u32) {
-        let cancelled = self.with(|state| {
+        let cancelled = self.with_state(|state| {
             let cancelled = state.calls.remove(&call);
             if cancelled.is_some() {
                 state.push(Kind::Cancel, call, &[]);
@@ -107,8 +115,8 @@ impl Shared {
     }
 
     /// Cancels the calls whose deadline has passed, and fails them with a timeout.
-    pub(super) fn end_overdue(&self, now: Instant) {
-        let overdue = self.with(|state| {
+    pub(super) fn expire_overdue_calls(&self, now: Instant) {
+        let overdue = self.with_state(|state| {
             let overdue: Vec<(u32, Call)> = state.calls.extract_if(.., |_, call| call.deadline <= now).collect();
             for (id, _) in &overdue {
                 state.push(Kind::Cancel, *id, &[]);
@@ -116,18 +124,18 @@ impl Shared {
             overdue
         });
         for (_, call) in overdue {
-            (call.done)(Err(self.late(Outcome::Unknown)));
+            (call.callback)(Err(self.timeout_failure(Outcome::Unknown)));
         }
     }
 
-    fn late(&self, outcome: Outcome) -> Failure {
+    fn timeout_failure(&self, outcome: Outcome) -> Failure {
         Failure { code: Code::Timeout, message: format!("timed out waiting for a reply from {self}"), outcome }
     }
 
     /// See [`Session::notify`](super::Session::notify).
     pub(super) async fn notify(&self, head: Head<'_>, body: Bytes) -> Result<(), Failure> {
         check_size(&head, &body)?;
-        self.with_room(body.len(), |state| {
+        self.with_queue_capacity(body.len(), |state| {
             state.push_message(Kind::Notify, 0, None, &head, &body);
             Ok(())
         })
@@ -138,25 +146,25 @@ impl Shared {
     ///
     /// # Errors
     /// Fails if no call ever had this id.
-    pub(super) fn on_reply(&self, id: u32, answer: Result<Bytes, Failure>) -> Result<(), String> {
-        let call = self.with(|state| match state.calls.remove(&id) {
-            None => state.check_ended(id).map(|()| None),
+    pub(super) fn on_reply(&self, id: u32, reply: Result<Bytes, Failure>) -> Result<(), String> {
+        let call = self.with_state(|state| match state.calls.remove(&id) {
+            None => state.check_id_was_used(id).map(|()| None),
             call => Ok(call),
         })?;
         if let Some(call) = call {
-            (call.done)(answer);
+            (call.callback)(reply);
         }
         Ok(())
     }
 }
 
 /// Cancels the call when the caller's future is dropped.
-struct Waiting<'a> {
+struct CancelOnDrop<'a> {
     shared: &'a Shared,
     call: Option<u32>,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
         if let Some(call) = self.call {
             self.shared.cancel(call);
@@ -171,8 +179,8 @@ pub(super) fn check_size(head: &Head<'_>, body: &[u8]) -> Result<(), Failure> {
     }
     // Allow 4 bytes for the timeout of a request.
     let length = 4 + head.length() + body.len();
-    if length > MAX_MESSAGE {
-        let message = format!("a message of {length} bytes cannot be sent; the limit is {MAX_MESSAGE}");
+    if length > MAX_MESSAGE_BYTES {
+        let message = format!("a message of {length} bytes cannot be sent; the limit is {MAX_MESSAGE_BYTES}");
         return Err(Failure::new(Code::TooLarge, message));
     }
     Ok(())

@@ -8,43 +8,43 @@ use crate::budget::{Account, Budget};
 use longshore_wire::NodeId;
 
 /// A session is charged once it holds this many bytes, and the charge is updated in steps of the same size.
-pub(super) const STEP: usize = 64 * 1024;
+pub(super) const ACCOUNTING_STEP_BYTES: usize = 64 * 1024;
 
 /// The session's charge against the shared budget.
 #[derive(Default)]
-pub(super) struct Memory {
+pub(super) struct MemoryCharge {
     account: Option<Box<Account>>,
-    counted: usize,
+    charged_bytes: usize,
     /// Whether the last update exceeded the budget. While it is set, the peer may not add more data.
     pub(super) is_full: bool,
 }
 
 impl State {
     /// Charges the budget for the bytes held plus `additional` bytes about to arrive. Returns whether they fit.
-    pub(super) fn count(&mut self, budget: &Budget, peer: NodeId, more: usize) -> bool {
-        let kept = self.bodies + self.queued() + self.writing + self.unread + more;
+    pub(super) fn update_memory_charge(&mut self, budget: &Budget, peer: NodeId, additional: usize) -> bool {
+        let total = self.inbound_body_bytes + self.queued_bytes() + self.writing_bytes + self.unread_bytes + additional;
         let memory = &mut self.memory;
-        if !memory.is_full && kept.abs_diff(memory.counted) < STEP {
+        if !memory.is_full && total.abs_diff(memory.charged_bytes) < ACCOUNTING_STEP_BYTES {
             return true;
         }
-        if kept < STEP {
-            *memory = Memory::default();
+        if total < ACCOUNTING_STEP_BYTES {
+            *memory = MemoryCharge::default();
             return true;
         }
         let fits = match &memory.account {
-            Some(account) => account.hold(kept),
+            Some(account) => account.try_resize(total),
             None => {
-                memory.account = budget.open(&peer.to_string(), kept).map(Box::new);
+                memory.account = budget.open(&peer.to_string(), total).map(Box::new);
                 if let Some(account) = &memory.account {
                     // Only a peer that stalls this side may be evicted, and this one is not stalling.
-                    account.works();
+                    account.mark_active();
                 }
                 memory.account.is_some()
             }
         };
         memory.is_full = !fits;
         if fits {
-            memory.counted = kept;
+            memory.charged_bytes = total;
         }
         fits
     }

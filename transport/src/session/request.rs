@@ -5,13 +5,13 @@
 //!        ◀═ reply ◀───────────── callback ───────────────────── ◀═ reply
 //! ```
 
-use super::ending::shortened;
+use super::close_info::truncated;
 use super::shared::{Shared, TASKS};
 use super::state::State;
 use super::{Head, Session};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use longshore_wire::frame::{Kind, MAX_MESSAGE};
+use longshore_wire::frame::{Kind, MAX_MESSAGE_BYTES};
 use longshore_wire::{Code, Failure, NodeId, Outcome, RequestId, encode};
 use std::fmt;
 use std::sync::Arc;
@@ -20,22 +20,22 @@ use tokio::time::Instant;
 
 /// The body bytes in progress are limited to this many times the request limit. Control nodes allow each other more
 /// requests than a client, so a client whose worker hangs cannot use up their limit and stall the Raft group.
-const AVERAGE_BODY: usize = 64 * 1024;
+const AVERAGE_BODY_BYTES: usize = 64 * 1024;
 
 /// An inbound request that has not been replied to yet.
-pub(super) struct Served {
+pub(super) struct InboundRequest {
     /// Distinguishes this request from an earlier one that had the same id.
-    number: u64,
-    size: usize,
-    work: Work,
+    sequence: u64,
+    body_len: usize,
+    execution: Execution,
     /// The number of the attempt that is executing. A request may be forwarded or spawned several times.
-    step: u32,
+    attempt: u32,
 }
 
 /// What is executing a request, and must be cancelled when the peer stops waiting.
-enum Work {
+enum Execution {
     /// The handler holds the [`Request`], and cannot be interrupted.
-    Holder,
+    Held,
     /// The peer has cancelled a request that the handler still holds. It counts against the limit until the handler is
     /// done, so that a peer cannot exceed the limit by cancelling.
     Cancelled,
@@ -44,20 +44,20 @@ enum Work {
     Forwarded(Arc<Shared>, u32),
 }
 
-impl Work {
-    fn stop(self) {
+impl Execution {
+    fn cancel(self) {
         match self {
-            Self::Holder | Self::Cancelled => {}
+            Self::Held | Self::Cancelled => {}
             Self::Task(task) => task.abort(),
-            Self::Forwarded(to, call) => to.cancel(call),
+            Self::Forwarded(target, call) => target.cancel(call),
         }
     }
 }
 
-impl Served {
+impl InboundRequest {
     /// Cancels the execution, because the peer is no longer waiting.
-    pub(super) fn stop(self) {
-        self.work.stop();
+    pub(super) fn cancel(self) {
+        self.execution.cancel();
     }
 }
 
@@ -66,29 +66,34 @@ impl Shared {
     ///
     /// # Errors
     /// Fails if the peer used an invalid id.
-    pub(super) fn on_request(self: &Arc<Self>, id: u32, size: usize) -> Result<Option<Answer>, String> {
+    pub(super) fn on_request(self: &Arc<Self>, id: u32, body_len: usize) -> Result<Option<Responder>, String> {
         let limit = self.options.max_requests;
-        self.with(|state| {
-            if state.ending.is_some() {
+        self.with_state(|state| {
+            if state.close_info.is_some() {
                 return Ok(None);
             }
-            state.introduce(id)?;
-            let full = if state.is_busy() {
+            state.register_peer_id(id)?;
+            let reason = if state.is_busy() {
                 "too many replies are queued for sending; try again later".to_owned()
-            } else if state.served.len() >= limit {
+            } else if state.inbound_requests.len() >= limit {
                 format!("{limit} requests are already in progress; try again later")
-            } else if state.bodies >= limit * AVERAGE_BODY {
-                format!("requests totalling {} bytes are already in progress; try again later", state.bodies)
-            } else if !state.count(&self.options.memory, self.peer.node, size) {
+            } else if state.inbound_body_bytes >= limit * AVERAGE_BODY_BYTES {
+                format!(
+                    "requests totalling {} bytes are already in progress; try again later",
+                    state.inbound_body_bytes
+                )
+            } else if !state.update_memory_charge(&self.options.memory, self.peer.node, body_len) {
                 "this node's memory budget for peers is exhausted; try again later".to_owned()
             } else {
-                let number = state.requests;
-                state.requests += 1;
-                state.bodies += size;
-                state.served.insert(id, Served { number, size, work: Work::Holder, step: 0 });
-                return Ok(Some(Answer { shared: Arc::clone(self), id, number, step: 0, open: true }));
+                let sequence = state.next_request_sequence;
+                state.next_request_sequence += 1;
+                state.inbound_body_bytes += body_len;
+                state
+                    .inbound_requests
+                    .insert(id, InboundRequest { sequence, body_len, execution: Execution::Held, attempt: 0 });
+                return Ok(Some(Responder { shared: Arc::clone(self), id, sequence, attempt: 0, is_pending: true }));
             };
-            state.push(Kind::Failed, id, &encode(&Failure::new(Code::Busy, full)));
+            state.push(Kind::Failed, id, &encode(&Failure::new(Code::Busy, reason)));
             Ok(None)
         })
     }
@@ -98,16 +103,16 @@ impl Shared {
     /// # Errors
     /// Fails if no request ever had this id.
     pub(super) fn on_cancel(&self, id: u32) -> Result<(), String> {
-        let served = self.with(|state| match state.served.get_mut(&id) {
-            None => state.check_ended(id).map(|()| None),
-            Some(Served { work: execution @ (Work::Holder | Work::Cancelled), .. }) => {
-                *execution = Work::Cancelled;
+        let inbound = self.with_state(|state| match state.inbound_requests.get_mut(&id) {
+            None => state.check_id_was_used(id).map(|()| None),
+            Some(InboundRequest { execution: execution @ (Execution::Held | Execution::Cancelled), .. }) => {
+                *execution = Execution::Cancelled;
                 Ok(None)
             }
-            Some(_) => Ok(state.take_served(id, None)),
+            Some(_) => Ok(state.take_inbound_request(id, None)),
         })?;
-        if let Some(served) = served {
-            served.stop();
+        if let Some(inbound) = inbound {
+            inbound.cancel();
         }
         Ok(())
     }
@@ -115,13 +120,13 @@ impl Shared {
 
 impl State {
     /// Removes an inbound request from the table. If a sequence number is given, it must match.
-    fn take_served(&mut self, id: u32, number: Option<u64>) -> Option<Served> {
-        let found = self.served.get(&id)?;
-        if number.is_some_and(|number| number != found.number) {
+    fn take_inbound_request(&mut self, id: u32, sequence: Option<u64>) -> Option<InboundRequest> {
+        let request = self.inbound_requests.get(&id)?;
+        if sequence.is_some_and(|sequence| sequence != request.sequence) {
             return None;
         }
-        self.bodies -= found.size;
-        self.served.remove(&id)
+        self.inbound_body_bytes -= request.body_len;
+        self.inbound_requests.remove(&id)
     }
 }
 
@@ -136,96 +141,97 @@ pub struct Request {
     pub body: Bytes,
     /// When the peer stops waiting, by the local clock.
     pub deadline: Instant,
-    pub(super) answer: Answer,
+    pub(super) responder: Responder,
 }
 
 /// Ensures that a request gets exactly one reply.
-pub(super) struct Answer {
+pub(super) struct Responder {
     shared: Arc<Shared>,
     id: u32,
-    number: u64,
+    sequence: u64,
     /// How many times the request has been forwarded or spawned.
-    step: u32,
-    open: bool,
+    attempt: u32,
+    is_pending: bool,
 }
 
-impl Answer {
-    fn give(&mut self, reply: Result<Bytes, Failure>) {
-        self.open = false;
-        let failed = |code, message: String| Failure { code, message, outcome: Outcome::Done };
+impl Responder {
+    fn respond(&mut self, reply: Result<Bytes, Failure>) {
+        self.is_pending = false;
+        let done_failure = |code, message: String| Failure { code, message, outcome: Outcome::Done };
         let reply = match reply {
-            Ok(body) if body.len() > MAX_MESSAGE => {
-                let message = format!("the reply is {} bytes long; the limit is {MAX_MESSAGE}", body.len());
-                Err(failed(Code::TooLarge, message))
+            Ok(body) if body.len() > MAX_MESSAGE_BYTES => {
+                let message = format!("the reply is {} bytes long; the limit is {MAX_MESSAGE_BYTES}", body.len());
+                Err(done_failure(Code::TooLarge, message))
             }
             other => other,
         };
-        let served = self.shared.with(|state| {
-            let served = state.take_served(self.id, Some(self.number))?;
-            if matches!(served.work, Work::Cancelled) {
+        let inbound = self.shared.with_state(|state| {
+            let inbound = state.take_inbound_request(self.id, Some(self.sequence))?;
+            if matches!(inbound.execution, Execution::Cancelled) {
                 return None;
             }
             let reply = match reply {
-                Ok(_) if state.is_busy() => {
-                    Err(failed(Code::Busy, "the reply was dropped: too many replies are queued for sending".to_owned()))
-                }
+                Ok(_) if state.is_busy() => Err(done_failure(
+                    Code::Busy,
+                    "the reply was dropped: too many replies are queued for sending".to_owned(),
+                )),
                 other => other,
             };
             match reply {
                 Ok(body) => state.push_reply(self.id, body),
-                Err(failure) => state.push(Kind::Failed, self.id, &encode(&shortened(&failure))),
+                Err(failure) => state.push(Kind::Failed, self.id, &encode(&truncated(&failure))),
             }
-            Some(served)
+            Some(inbound)
         });
         // Drop the entry outside the lock, because it may hold the last reference to another session.
-        drop(served);
+        drop(inbound);
     }
 
     /// Starts the next attempt. The caller then registers what executes it.
-    fn next_step(&mut self) -> Step {
-        self.step += 1;
-        Step { shared: Arc::clone(&self.shared), id: self.id, number: self.number, step: self.step }
+    fn next_attempt(&mut self) -> Attempt {
+        self.attempt += 1;
+        Attempt { shared: Arc::clone(&self.shared), id: self.id, sequence: self.sequence, attempt: self.attempt }
     }
 }
 
 /// One attempt to execute a request, by forwarding it or by spawning a task.
-struct Step {
+struct Attempt {
     shared: Arc<Shared>,
     id: u32,
-    number: u64,
-    step: u32,
+    sequence: u64,
+    attempt: u32,
 }
 
-impl Step {
+impl Attempt {
     /// Records what executes the request, or cancels the execution if the peer is no longer waiting. If this attempt
     /// has already failed and a later one has been recorded, the later one is kept.
-    fn worked_on_by(&self, work: Work) {
+    fn set_execution(&self, execution: Execution) {
         // The replaced value is returned so that it is dropped outside the lock.
-        let (unwanted, _replaced) = self.shared.with(|state| {
-            let served = state.served.get_mut(&self.id).filter(|served| served.number == self.number);
-            match served {
-                Some(Served { work: Work::Cancelled, .. }) => {
-                    (Some(work), state.take_served(self.id, None).map(|served| served.work))
+        let (to_cancel, _replaced) = self.shared.with_state(|state| {
+            let inbound = state.inbound_requests.get_mut(&self.id).filter(|inbound| inbound.sequence == self.sequence);
+            match inbound {
+                Some(InboundRequest { execution: Execution::Cancelled, .. }) => {
+                    (Some(execution), state.take_inbound_request(self.id, None).map(|inbound| inbound.execution))
                 }
-                None => (Some(work), None),
-                Some(served) if served.step < self.step => {
-                    served.step = self.step;
-                    (None, Some(std::mem::replace(&mut served.work, work)))
+                None => (Some(execution), None),
+                Some(inbound) if inbound.attempt < self.attempt => {
+                    inbound.attempt = self.attempt;
+                    (None, Some(std::mem::replace(&mut inbound.execution, execution)))
                 }
-                Some(_) => (None, Some(work)),
+                Some(_) => (None, Some(execution)),
             }
         });
-        if let Some(unwanted) = unwanted {
-            unwanted.stop();
+        if let Some(to_cancel) = to_cancel {
+            to_cancel.cancel();
         }
     }
 }
 
-impl Drop for Answer {
+impl Drop for Responder {
     fn drop(&mut self) {
-        if self.open {
+        if self.is_pending {
             let message = "the request was dropped without a reply; its outcome is unknown";
-            self.give(Err(Failure::unknown(Code::Internal, message)));
+            self.respond(Err(Failure::unknown(Code::Internal, message)));
         }
     }
 }
@@ -238,7 +244,7 @@ impl Request {
 
     /// Sends the reply. Does nothing if the peer is no longer waiting.
     pub fn reply(mut self, reply: Result<Bytes, Failure>) {
-        self.answer.give(reply);
+        self.responder.respond(reply);
     }
 
     /// Spawns `work` as a task and replies with its result. The task is aborted if the peer stops waiting.
@@ -246,27 +252,27 @@ impl Request {
     /// # Panics
     /// Panics if called outside a Tokio runtime.
     pub fn spawn(mut self, work: impl Future<Output = Result<Bytes, Failure>> + Send + 'static) {
-        let step = self.answer.next_step();
+        let attempt = self.responder.next_attempt();
         // An async block would store `work` twice, and the future is moved several times before it runs.
         let task = TASKS.spawn(work.map(move |reply| self.reply(reply)));
-        step.worked_on_by(Work::Task(task.abort_handle()));
+        attempt.set_execution(Execution::Task(task.abort_handle()));
     }
 
     /// Forwards the request over another session with its remaining timeout, and relays the reply. Needs no task or
     /// timer. On any failure, of that session or its peer, `on_failure` gets the request back. It must not block.
-    pub fn forward(mut self, to: &Session, on_failure: impl FnOnce(Self, Failure) + Send + 'static) {
-        let step = self.answer.next_step();
+    pub fn forward(mut self, target: &Session, on_failure: impl FnOnce(Self, Failure) + Send + 'static) {
+        let attempt = self.responder.next_attempt();
         let class = self.class.clone();
         let worker = self.worker;
         let id = self.id;
         let body = self.body.clone();
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        let done = move |reply: Result<Bytes, Failure>| match reply {
+        let remaining = self.deadline.saturating_duration_since(Instant::now());
+        let callback = move |reply: Result<Bytes, Failure>| match reply {
             Ok(reply) => self.reply(Ok(reply)),
             Err(failure) => on_failure(self, failure),
         };
-        if let Some(call) = to.0.call(Head { class: &class, worker, id }, &body, left, Box::new(done)) {
-            step.worked_on_by(Work::Forwarded(Arc::clone(&to.0), call));
+        if let Some(call) = target.0.call(Head { class: &class, worker, id }, &body, remaining, Box::new(callback)) {
+            attempt.set_execution(Execution::Forwarded(Arc::clone(&target.0), call));
         }
     }
 }
@@ -274,8 +280,8 @@ impl Request {
 impl fmt::Debug for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { class, worker, id, body, .. } = self;
-        let mut shown = f.debug_struct("Request");
-        shown.field("class", class).field("worker", worker).field("id", id).field("bytes", &body.len());
-        shown.finish_non_exhaustive()
+        let mut debug = f.debug_struct("Request");
+        debug.field("class", class).field("worker", worker).field("id", id).field("bytes", &body.len());
+        debug.finish_non_exhaustive()
     }
 }

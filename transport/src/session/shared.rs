@@ -2,7 +2,7 @@
 
 use super::SessionOptions;
 use super::call::Call;
-use super::ending::Ending;
+use super::close_info::CloseInfo;
 use super::state::{Output, State, is_after};
 use crate::handshake::Peer;
 use longshore_wire::{Code, Failure, Outcome};
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 /// Capacity of the queue of outgoing data frames. The writers of all streams acquire it in FIFO order.
-const DATA_ROOM: usize = 256 * 1024;
+const DATA_QUEUE_BYTES: usize = 256 * 1024;
 
 /// Tracks the tasks of all sessions.
 pub(super) static TASKS: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
@@ -29,13 +29,13 @@ pub(super) struct Shared {
     /// The number of live [`Session`](super::Session) handles.
     pub(super) handles: AtomicUsize,
     /// Free capacity of the data queue, one permit per byte.
-    pub(super) data_room: Arc<Semaphore>,
+    pub(super) data_permits: Arc<Semaphore>,
     /// Wakes the writer when there is output.
-    pub(super) write: Notify,
+    pub(super) writer_notify: Notify,
     /// Wakes the driver when there is an earlier deadline or the session closes.
-    pub(super) keep: Notify,
+    pub(super) driver_notify: Notify,
     /// Notified when the control queue has capacity again, or the session closes.
-    changed: Notify,
+    state_changed: Notify,
     state: Mutex<State>,
 }
 
@@ -52,160 +52,160 @@ impl fmt::Display for Shared {
 
 /// How a session is closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Farewell {
+pub(super) enum CloseMode {
     /// Flush the queued messages and send a goodbye before closing the link.
-    Say,
+    Graceful,
     /// The peer sent a goodbye, with the id of the last request that it accepted.
-    Heard(u32),
+    ByPeer(u32),
     /// The link failed, or is closed immediately.
-    Cut,
+    Abort,
 }
 
 impl Shared {
-    pub(super) fn new(peer: Peer, client: bool, options: SessionOptions) -> Self {
+    pub(super) fn new(peer: Peer, is_client: bool, options: SessionOptions) -> Self {
         let now = Instant::now();
         Self {
             peer,
             options,
             started: now,
             handles: AtomicUsize::new(0),
-            data_room: Arc::new(Semaphore::new(DATA_ROOM)),
-            write: Notify::new(),
-            keep: Notify::new(),
-            changed: Notify::new(),
-            state: Mutex::new(State::new(now, client)),
+            data_permits: Arc::new(Semaphore::new(DATA_QUEUE_BYTES)),
+            writer_notify: Notify::new(),
+            driver_notify: Notify::new(),
+            state_changed: Notify::new(),
+            state: Mutex::new(State::new(now, is_client)),
         }
     }
 
     /// Runs `change` with the state locked, then wakes the affected tasks after releasing the lock.
-    pub(super) fn with<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+    pub(super) fn with_state<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let result = change(&mut state);
-        state.count(&self.options.memory, self.peer.node, 0);
+        state.update_memory_charge(&self.options.memory, self.peer.node, 0);
         let wake_writer = state.wake_writer();
         let wakers = std::mem::take(&mut state.wakers);
-        let unread = state.is_unread();
+        let overflowed = state.is_overflowed();
         drop(state);
         if wake_writer {
-            self.write.notify_one();
+            self.writer_notify.notify_one();
         }
         for waker in wakers {
             waker.wake();
         }
-        if unread {
+        if overflowed {
             let message = format!("{self} does not read from the connection, and the send queue overflowed");
-            self.end(Failure::new(Code::Unavailable, message).into(), Farewell::Cut);
+            self.close(Failure::new(Code::Unavailable, message).into(), CloseMode::Abort);
         }
         result
     }
 
     /// Waits until `check` returns a value. It is retried when the control queue has capacity or the session closes.
-    async fn wait_for<T>(&self, mut find: impl FnMut(&mut State) -> Option<T>) -> T {
+    async fn wait_for<T>(&self, mut check: impl FnMut(&mut State) -> Option<T>) -> T {
         loop {
-            let mut changed = pin!(self.changed.notified());
-            changed.as_mut().enable();
-            if let Some(found) = self.with(&mut find) {
-                return found;
+            let mut state_changed = pin!(self.state_changed.notified());
+            state_changed.as_mut().enable();
+            if let Some(value) = self.with_state(&mut check) {
+                return value;
             }
-            changed.await;
+            state_changed.await;
         }
     }
 
     /// Runs `change` as soon as the control queue has capacity for a message with a body of `length` bytes.
-    pub(super) async fn with_room<T>(
+    pub(super) async fn with_queue_capacity<T>(
         &self,
         length: usize,
         change: impl FnOnce(&mut State) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let mut change = Some(change);
-        let find = |state: &mut State| {
-            if state.ending.is_some() {
-                return Some(Err(self.lost(state, Outcome::NotDone)));
+        let check = |state: &mut State| {
+            if state.close_info.is_some() {
+                return Some(Err(self.closed_failure(state, Outcome::NotDone)));
             }
-            if !state.has_room(length) {
+            if !state.has_capacity(length) {
                 return None;
             }
             let change = change.take()?;
             Some(change(state))
         };
-        self.wait_for(find).await
+        self.wait_for(check).await
     }
 
     /// Takes the next output for the writer. Control frames are moved into `control`, which must be empty.
     pub(super) fn take_output(&self, control: &mut Vec<u8>) -> Output {
-        let (output, had_room) = self.with(|state| {
-            let had_room = state.has_room(usize::MAX);
-            (state.take_output(control), had_room)
+        let (output, had_capacity) = self.with_state(|state| {
+            let had_capacity = state.has_capacity(usize::MAX);
+            (state.take_output(control), had_capacity)
         });
-        if !had_room {
-            self.changed.notify_waiters();
+        if !had_capacity {
+            self.state_changed.notify_waiters();
         }
         output
     }
 
     /// Closes the session. Only the first reason is recorded, but a later call can still abort a graceful close.
-    pub(super) fn end(&self, ending: Ending, farewell: Farewell) {
-        let (calls, served) = self.with(|state| {
-            let first = state.ending.is_none();
-            if first && farewell == Farewell::Say {
-                state.push_goodbye(&ending.goodbye(state.last_seen));
+    pub(super) fn close(&self, close_info: CloseInfo, mode: CloseMode) {
+        let (calls, inbound_requests) = self.with_state(|state| {
+            let is_first = state.close_info.is_none();
+            if is_first && mode == CloseMode::Graceful {
+                state.push_goodbye(&close_info.encode_goodbye(state.last_peer_id));
             }
             // Calls that are still queued were certainly not sent, unless a graceful close flushes the queue.
-            let unsent = if farewell == Farewell::Say { u64::MAX } else { state.batch };
+            let first_unsent_batch = if mode == CloseMode::Graceful { u64::MAX } else { state.batch };
             state.data.clear();
-            if farewell != Farewell::Say {
+            if mode != CloseMode::Graceful {
                 state.drop_queued();
-                state.cut = true;
+                state.is_aborted = true;
             }
-            if !first {
+            if !is_first {
                 return (Vec::new(), BTreeMap::new());
             }
-            state.ending = Some(ending);
-            state.bodies = 0;
-            let failure = self.lost(state, Outcome::Unknown);
+            state.close_info = Some(close_info);
+            state.inbound_body_bytes = 0;
+            let failure = self.closed_failure(state, Outcome::Unknown);
             for entry in state.streams.values_mut() {
-                state.wakers.extend(entry.end(&failure));
+                state.wakers.extend(entry.on_session_closed(&failure));
             }
-            let outcome = |id, call: &Call| match farewell {
-                _ if call.batch >= unsent => Outcome::NotDone,
-                Farewell::Heard(last) if is_after(id, last) => Outcome::NotDone,
+            let outcome = |id, call: &Call| match mode {
+                _ if call.batch >= first_unsent_batch => Outcome::NotDone,
+                CloseMode::ByPeer(last_accepted) if is_after(id, last_accepted) => Outcome::NotDone,
                 _ => Outcome::Unknown,
             };
             let calls = std::mem::take(&mut state.calls).into_iter();
             let calls = calls.map(|(id, call)| (outcome(id, &call), call)).collect();
-            (calls, std::mem::take(&mut state.served))
+            (calls, std::mem::take(&mut state.inbound_requests))
         });
-        self.data_room.close();
-        self.changed.notify_waiters();
-        self.keep.notify_one();
-        for request in served.into_values() {
-            request.stop();
+        self.data_permits.close();
+        self.state_changed.notify_waiters();
+        self.driver_notify.notify_one();
+        for request in inbound_requests.into_values() {
+            request.cancel();
         }
         for (outcome, call) in calls {
-            let failure = self.with(|state| self.lost(state, outcome));
-            (call.done)(Err(failure));
+            let failure = self.with_state(|state| self.closed_failure(state, outcome));
+            (call.callback)(Err(failure));
         }
     }
 
     /// Marks the session as fully closed. Called once the link is released and all tasks have stopped.
-    pub(super) fn finish(&self) {
+    pub(super) fn finalize(&self) {
         let message = format!("the tasks of the session with {self} have stopped");
-        self.end(Failure::new(Code::Internal, message).into(), Farewell::Cut);
-        self.with(|state| {
-            state.is_over = true;
-            tracing::debug!(peer = %self, ending = ?state.ending, "session closed");
+        self.close(Failure::new(Code::Internal, message).into(), CloseMode::Abort);
+        self.with_state(|state| {
+            state.is_finalized = true;
+            tracing::debug!(peer = %self, ending = ?state.close_info, "session closed");
         });
-        self.changed.notify_waiters();
+        self.state_changed.notify_waiters();
     }
 
-    /// Resolves after [`finish`](Self::finish).
-    pub(super) async fn closed(&self) -> Ending {
-        self.wait_for(|state| if state.is_over { state.ending.clone() } else { None }).await
+    /// Resolves after [`finalize`](Self::finalize).
+    pub(super) async fn closed(&self) -> CloseInfo {
+        self.wait_for(|state| if state.is_finalized { state.close_info.clone() } else { None }).await
     }
 
     /// Returns the failure that callers get from a closed session.
-    pub(super) fn lost(&self, state: &State, outcome: Outcome) -> Failure {
-        let reason = state.ending.as_ref().map_or("", |ending| &ending.reason.message);
+    pub(super) fn closed_failure(&self, state: &State, outcome: Outcome) -> Failure {
+        let reason = state.close_info.as_ref().map_or("", |close_info| &close_info.reason.message);
         let message = format!("the session with {self} is closed: {reason}");
         Failure { code: Code::Unavailable, message, outcome }
     }

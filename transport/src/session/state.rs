@@ -1,9 +1,9 @@
 //! The mutable state of a session: send queues, requests in flight, streams and id allocation.
 
 use super::call::Call;
-use super::ending::Ending;
-use super::memory::{Memory, STEP};
-use super::request::Served;
+use super::close_info::CloseInfo;
+use super::memory::{ACCOUNTING_STEP_BYTES, MemoryCharge};
+use super::request::InboundRequest;
 use super::stream_state::StreamState;
 use bytes::Bytes;
 use longshore_wire::frame::{Head, Header, Kind};
@@ -14,195 +14,199 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 /// Above this control queue size, senders of large messages wait if they can. Short messages wait above twice the size.
-const WAIT_ABOVE: usize = 1024 * 1024;
+const BACKPRESSURE_THRESHOLD_BYTES: usize = 1024 * 1024;
 /// Messages up to this size have priority. That includes Raft heartbeats and their responses, which must not be delayed
 /// because a follower that misses them assumes that the leader has failed.
-const SHORT: usize = 4 * 1024;
+const MAX_SHORT_MESSAGE_BYTES: usize = 4 * 1024;
 /// Above this control queue size, large replies are deferred to a separate queue.
-const ASIDE_ABOVE: usize = 256 * 1024;
+const DEFER_THRESHOLD_BYTES: usize = 256 * 1024;
 /// Above this many queued bytes, replies and requests that cannot wait fail as `busy`.
-const BUSY_ABOVE: usize = 32 * 1024 * 1024;
+const BUSY_THRESHOLD_BYTES: usize = 32 * 1024 * 1024;
 /// Above this many queued bytes, the session is aborted: the peer keeps causing responses without reading them.
-const CUT_ABOVE: usize = 36 * 1024 * 1024;
+const ABORT_THRESHOLD_BYTES: usize = 36 * 1024 * 1024;
 /// Initial capacity of the control queue, in bytes. Most messages fit, so it rarely has to grow.
-const CONTROL_START: usize = 512;
+const INITIAL_CONTROL_CAPACITY: usize = 512;
 
 /// The mutable state of a session, guarded by one lock.
 pub(super) struct State {
     /// The control queue: all encoded frames except stream data, including requests and replies. Sent before any data.
     pub(super) control: Vec<u8>,
     /// Large replies that are deferred while the control queue is long. Other messages may overtake them.
-    aside: VecDeque<(u32, Bytes)>,
-    aside_bytes: usize,
+    deferred_replies: VecDeque<(u32, Bytes)>,
+    deferred_bytes: usize,
     /// Bytes that the writer has dequeued and is writing.
-    pub(super) writing: usize,
+    pub(super) writing_bytes: usize,
     /// How many times the writer has taken the control queue. Comparing with it shows whether a call is still queued.
     pub(super) batch: u64,
-    pub(super) data: VecDeque<Data>,
-    writer_sleeps: bool,
+    pub(super) data: VecDeque<DataFrame>,
+    writer_parked: bool,
     /// Tasks to wake once the lock is released.
     pub(super) wakers: Vec<Waker>,
     /// Outbound requests that are waiting for a reply.
     pub(super) calls: BTreeMap<u32, Call>,
     /// Requests from the peer that have not been replied to yet.
-    pub(super) served: BTreeMap<u32, Served>,
+    pub(super) inbound_requests: BTreeMap<u32, InboundRequest>,
     /// Total size of the bodies of those requests.
-    pub(super) bodies: usize,
+    pub(super) inbound_body_bytes: usize,
     /// The number of inbound requests accepted so far.
-    pub(super) requests: u64,
+    pub(super) next_request_sequence: u64,
     pub(super) streams: BTreeMap<u32, StreamState>,
     /// Bytes received on all streams and not read yet.
-    pub(super) unread: usize,
+    pub(super) unread_bytes: usize,
     /// Total growth of all receive windows beyond their initial size, in bytes.
     pub(super) window_growth: u32,
     /// The last request or stream id that this side allocated.
-    last_given: u32,
+    last_local_id: u32,
     /// The last request or stream id that the peer allocated.
-    pub(super) last_seen: u32,
-    pub(super) keeper_wakes_at: Instant,
+    pub(super) last_peer_id: u32,
+    pub(super) driver_wakes_at: Instant,
     pub(super) last_received: Instant,
     /// When the writer last made progress. `None` while there is nothing to write.
     pub(super) last_sent: Option<Instant>,
     /// When the writer last dequeued output.
-    pub(super) last_taken: Instant,
+    pub(super) last_dequeued: Instant,
     /// The interval of the heartbeats on this session, if there are any.
     pub(super) heartbeat: Option<Duration>,
     /// Send time of the outstanding ping, in nanoseconds since the session started.
     pub(super) ping_sent: Option<u64>,
     pub(super) rtt: Option<Duration>,
-    pub(super) ending: Option<Ending>,
-    pub(super) memory: Memory,
+    pub(super) close_info: Option<CloseInfo>,
+    pub(super) memory: MemoryCharge,
     /// Whether the link must be closed immediately.
-    pub(super) cut: bool,
+    pub(super) is_aborted: bool,
     /// Whether the link is released and all tasks of the session have stopped.
-    pub(super) is_over: bool,
+    pub(super) is_finalized: bool,
 }
 
 /// A queued chunk of stream data.
-pub(super) struct Data {
+pub(super) struct DataFrame {
     pub(super) stream: u32,
     /// `None` marks the end of the stream.
     pub(super) bytes: Option<Bytes>,
     /// The frame's share of the queue capacity, released on drop.
-    pub(super) _room: Option<OwnedSemaphorePermit>,
+    pub(super) _permit: Option<OwnedSemaphorePermit>,
 }
 
 /// The writer's next action.
 pub(super) enum Output {
     /// Write the dequeued control frames, followed by this data frame, if any.
-    Write(Option<Data>),
+    Write(Option<DataFrame>),
     /// The queues are empty.
-    Nothing,
+    Idle,
     /// The session has closed and the queues are drained.
-    End,
+    Shutdown,
 }
 
 impl State {
-    pub(super) fn new(now: Instant, client: bool) -> Self {
+    pub(super) fn new(now: Instant, is_client: bool) -> Self {
         Self {
             control: Vec::new(),
-            aside: VecDeque::new(),
-            aside_bytes: 0,
-            writing: 0,
+            deferred_replies: VecDeque::new(),
+            deferred_bytes: 0,
+            writing_bytes: 0,
             batch: 0,
             data: VecDeque::new(),
-            writer_sleeps: false,
+            writer_parked: false,
             wakers: Vec::new(),
             calls: BTreeMap::new(),
-            served: BTreeMap::new(),
-            bodies: 0,
-            requests: 0,
+            inbound_requests: BTreeMap::new(),
+            inbound_body_bytes: 0,
+            next_request_sequence: 0,
             streams: BTreeMap::new(),
-            unread: 0,
+            unread_bytes: 0,
             window_growth: 0,
             // The client allocates odd ids from 1, and the server even ids from 2.
-            last_given: if client { u32::MAX } else { 0 },
-            last_seen: 0,
-            keeper_wakes_at: now,
+            last_local_id: if is_client { u32::MAX } else { 0 },
+            last_peer_id: 0,
+            driver_wakes_at: now,
             last_received: now,
             last_sent: None,
-            last_taken: now,
+            last_dequeued: now,
             heartbeat: None,
             ping_sent: None,
             rtt: None,
-            ending: None,
-            memory: Memory::default(),
-            cut: false,
-            is_over: false,
+            close_info: None,
+            memory: MemoryCharge::default(),
+            is_aborted: false,
+            is_finalized: false,
         }
     }
 
     fn has_output(&self) -> bool {
-        self.queued() > 0 || !self.data.is_empty() || self.ending.is_some()
+        self.queued_bytes() > 0 || !self.data.is_empty() || self.close_info.is_some()
     }
 
     /// Returns the size of all queued frames except stream data.
-    pub(super) fn queued(&self) -> usize {
-        self.control.len() + self.aside_bytes
+    pub(super) fn queued_bytes(&self) -> usize {
+        self.control.len() + self.deferred_bytes
     }
 
     /// Whether the control queue can take a message with a body of `length` bytes.
-    pub(super) fn has_room(&self, length: usize) -> bool {
-        let limit = if length > SHORT { WAIT_ABOVE } else { 2 * WAIT_ABOVE };
+    pub(super) fn has_capacity(&self, length: usize) -> bool {
+        let limit = if length > MAX_SHORT_MESSAGE_BYTES {
+            BACKPRESSURE_THRESHOLD_BYTES
+        } else {
+            2 * BACKPRESSURE_THRESHOLD_BYTES
+        };
         self.control.len() <= limit
     }
 
     /// Whether the queue is so long that even messages that cannot wait must be rejected.
     pub(super) fn is_busy(&self) -> bool {
-        let limit = if self.memory.is_full { STEP } else { BUSY_ABOVE };
-        self.queued() > limit
+        let limit = if self.memory.is_full { ACCOUNTING_STEP_BYTES } else { BUSY_THRESHOLD_BYTES };
+        self.queued_bytes() > limit
     }
 
     /// Whether the queue is so long that the peer has evidently stopped reading.
-    pub(super) fn is_unread(&self) -> bool {
-        self.queued() > CUT_ABOVE
+    pub(super) fn is_overflowed(&self) -> bool {
+        self.queued_bytes() > ABORT_THRESHOLD_BYTES
     }
 
     /// Unparks the writer if there is output. Returns whether the caller must notify it.
     pub(super) fn wake_writer(&mut self) -> bool {
-        let wake = self.writer_sleeps && self.has_output();
+        let wake = self.writer_parked && self.has_output();
         if wake {
-            self.writer_sleeps = false;
+            self.writer_parked = false;
             self.last_sent = Some(Instant::now());
         }
         wake
     }
 
     /// Parks the writer unless there is output, and returns whether it did. Frees the buffers of an idle session.
-    pub(super) fn let_writer_sleep(&mut self) -> bool {
-        self.writer_sleeps = !self.has_output();
-        if self.writer_sleeps {
+    pub(super) fn try_park_writer(&mut self) -> bool {
+        self.writer_parked = !self.has_output();
+        if self.writer_parked {
             self.last_sent = None;
             self.control = Vec::new();
             self.data = VecDeque::new();
         }
-        self.writer_sleeps
+        self.writer_parked
     }
 
     /// Moves all control frames and some deferred replies into `control`, which must be empty. Takes one data frame.
     pub(super) fn take_output(&mut self, control: &mut Vec<u8>) -> Output {
-        self.writing = 0;
+        self.writing_bytes = 0;
         if !self.has_output() {
-            return Output::Nothing;
+            return Output::Idle;
         }
-        if self.queued() == 0 && self.data.is_empty() {
-            return Output::End;
+        if self.queued_bytes() == 0 && self.data.is_empty() {
+            return Output::Shutdown;
         }
         std::mem::swap(&mut self.control, control);
-        self.take_aside(control, ASIDE_ABOVE);
-        self.writing = control.len();
+        self.take_deferred(control, DEFER_THRESHOLD_BYTES);
+        self.writing_bytes = control.len();
         self.batch += 1;
-        self.last_taken = Instant::now();
-        self.last_sent = Some(self.last_taken);
+        self.last_dequeued = Instant::now();
+        self.last_sent = Some(self.last_dequeued);
         Output::Write(self.take_data(control))
     }
 
     /// Moves deferred replies into `control` until its length exceeds `limit`.
-    fn take_aside(&mut self, control: &mut Vec<u8>, limit: usize) {
+    fn take_deferred(&mut self, control: &mut Vec<u8>, limit: usize) {
         while control.len() <= limit
-            && let Some((id, body)) = self.aside.pop_front()
+            && let Some((id, body)) = self.deferred_replies.pop_front()
         {
-            self.aside_bytes -= body.len();
+            self.deferred_bytes -= body.len();
             let length = u32::try_from(body.len()).expect("frame size limits fit in a u32");
             control.extend_from_slice(&Header { kind: Kind::Reply, id, length }.encode());
             control.extend_from_slice(&body);
@@ -211,18 +215,20 @@ impl State {
 
     /// Queues a reply. A large one is deferred while the control queue is long.
     pub(super) fn push_reply(&mut self, id: u32, body: Bytes) {
-        if body.len() <= SHORT || (self.aside.is_empty() && self.control.len() <= ASIDE_ABOVE) {
+        if body.len() <= MAX_SHORT_MESSAGE_BYTES
+            || (self.deferred_replies.is_empty() && self.control.len() <= DEFER_THRESHOLD_BYTES)
+        {
             self.push(Kind::Reply, id, &body);
-        } else if self.ending.is_none() {
-            self.aside_bytes += body.len();
-            self.aside.push_back((id, body));
+        } else if self.close_info.is_none() {
+            self.deferred_bytes += body.len();
+            self.deferred_replies.push_back((id, body));
         }
     }
 
     /// Queues the goodbye frame after all other messages, including deferred replies.
     pub(super) fn push_goodbye(&mut self, payload: &[u8]) {
         let mut control = std::mem::take(&mut self.control);
-        self.take_aside(&mut control, usize::MAX);
+        self.take_deferred(&mut control, usize::MAX);
         self.control = control;
         self.push(Kind::Goodbye, 0, payload);
     }
@@ -230,8 +236,8 @@ impl State {
     /// Discards all queued control frames, because the link is lost.
     pub(super) fn drop_queued(&mut self) {
         self.control = Vec::new();
-        self.aside = VecDeque::new();
-        self.aside_bytes = 0;
+        self.deferred_replies = VecDeque::new();
+        self.deferred_bytes = 0;
     }
 
     /// Queues a control frame, ahead of all stream data. Does nothing once the session is closing.
@@ -251,17 +257,17 @@ impl State {
     }
 
     fn push_parts(&mut self, kind: Kind, id: u32, length: usize, write: impl FnOnce(&mut Vec<u8>)) {
-        if self.ending.is_some() {
+        if self.close_info.is_some() {
             return;
         }
-        self.control.reserve(CONTROL_START.max(length));
+        self.control.reserve(INITIAL_CONTROL_CAPACITY.max(length));
         let length = u32::try_from(length).expect("frame size limits fit in a u32");
         self.control.extend_from_slice(&Header { kind, id, length }.encode());
         write(&mut self.control);
     }
 
     /// Dequeues the next data frame and appends its header to `control`.
-    fn take_data(&mut self, control: &mut Vec<u8>) -> Option<Data> {
+    fn take_data(&mut self, control: &mut Vec<u8>) -> Option<DataFrame> {
         let data = self.data.pop_front()?;
         let length = data.bytes.as_ref().map_or(0, Bytes::len);
         let length = u32::try_from(length).expect("a data frame is at most 64 KiB");
@@ -270,7 +276,7 @@ impl State {
         if kind == Kind::Finish
             && let Some(entry) = self.streams.get_mut(&data.stream)
         {
-            self.wakers.extend(entry.finish_sent());
+            self.wakers.extend(entry.mark_finish_sent());
         }
         Some(data)
     }
@@ -278,8 +284,8 @@ impl State {
     /// Allocates an id that no call or stream of this side is using.
     pub(super) fn new_id(&mut self) -> u32 {
         loop {
-            self.last_given = self.last_given.wrapping_add(2);
-            let id = self.last_given;
+            self.last_local_id = self.last_local_id.wrapping_add(2);
+            let id = self.last_local_id;
             if id != 0 && !self.calls.contains_key(&id) && !self.streams.contains_key(&id) {
                 return id;
             }
@@ -287,23 +293,24 @@ impl State {
     }
 
     /// Whether `id` has the parity of the ids that the peer allocates.
-    fn is_of_peer(&self, id: u32) -> bool {
-        id % 2 != self.last_given % 2
+    fn is_peer_id(&self, id: u32) -> bool {
+        id % 2 != self.last_local_id % 2
     }
 
     /// Records the id of a new request or stream from the peer.
     ///
     /// # Errors
     /// Fails if the id does not increase, is still in use, or has the wrong parity.
-    pub(super) fn introduce(&mut self, id: u32) -> Result<(), String> {
-        if id == 0 || !self.is_of_peer(id) {
+    pub(super) fn register_peer_id(&mut self, id: u32) -> Result<(), String> {
+        if id == 0 || !self.is_peer_id(id) {
             return Err(format!("id {id} is not valid for the peer"));
         }
         // A peer that skips many ids soon wraps around to ids that are still in use.
-        if !is_after(id, self.last_seen) || self.served.contains_key(&id) || self.streams.contains_key(&id) {
+        if !is_after(id, self.last_peer_id) || self.inbound_requests.contains_key(&id) || self.streams.contains_key(&id)
+        {
             return Err(format!("id {id} was reused"));
         }
-        self.last_seen = id;
+        self.last_peer_id = id;
         Ok(())
     }
 
@@ -311,8 +318,8 @@ impl State {
     ///
     /// # Errors
     /// Fails if no request or stream ever had this id.
-    pub(super) fn check_ended(&self, id: u32) -> Result<(), String> {
-        let last = if self.is_of_peer(id) { self.last_seen } else { self.last_given };
+    pub(super) fn check_id_was_used(&self, id: u32) -> Result<(), String> {
+        let last = if self.is_peer_id(id) { self.last_peer_id } else { self.last_local_id };
         if id == 0 || is_after(id, last) { Err(format!("no request or stream ever had the id {id}")) } else { Ok(()) }
     }
 }

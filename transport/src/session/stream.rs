@@ -12,9 +12,9 @@
 use super::Head;
 use super::call::check_size;
 use super::shared::Shared;
-use super::stream_state::cost;
+use super::stream_state::credit_cost;
 use bytes::{Buf, Bytes};
-use longshore_wire::frame::{Kind, MAX_DATA};
+use longshore_wire::frame::{Kind, MAX_DATA_BYTES};
 use longshore_wire::{Failure, encode};
 use std::fmt;
 use std::future::poll_fn;
@@ -31,7 +31,7 @@ impl Shared {
     /// See [`Session::open`](super::Session::open).
     pub(super) async fn open(self: &Arc<Self>, head: Head<'_>, body: Bytes) -> Result<Stream, Failure> {
         check_size(&head, &body)?;
-        self.with_room(body.len(), |state| {
+        self.with_queue_capacity(body.len(), |state| {
             let id = state.new_id();
             state.add_stream(id, self.options.max_streams)?;
             state.push_message(Kind::Open, id, None, &head, &body);
@@ -45,11 +45,11 @@ impl Shared {
     /// # Errors
     /// Fails if the peer used an invalid id.
     pub(super) fn on_open(self: &Arc<Self>, id: u32) -> Result<Option<Stream>, String> {
-        self.with(|state| {
-            if state.ending.is_some() {
+        self.with_state(|state| {
+            if state.close_info.is_some() {
                 return Ok(None);
             }
-            state.introduce(id)?;
+            state.register_peer_id(id)?;
             if let Err(busy) = state.add_stream(id, self.options.max_streams) {
                 state.push(Kind::Reset, id, &encode(&busy));
                 return Ok(None);
@@ -63,7 +63,7 @@ impl Shared {
 ///
 /// `shutdown` signals that no more bytes follow. A stream that is dropped without it is reset, so the peer never
 /// mistakes truncated data for complete data. Reads and writes fail after a reset or once the session has closed, and
-/// [`failure_of`] extracts the reason from the error.
+/// [`stream_failure`] extracts the reason from the error.
 ///
 /// After a cancelled write, for example on a timeout, write again soon or drop the stream. It keeps its position in the
 /// queue for permits, and the session's other streams wait behind it.
@@ -71,21 +71,21 @@ pub struct Stream {
     shared: Arc<Shared>,
     id: u32,
     /// The remainder of a partly read chunk.
-    rest: Bytes,
-    room: PollSemaphore,
+    unread_chunk: Bytes,
+    permits: PollSemaphore,
     /// The number of bytes for which a permit request is pending.
-    turn: Option<u32>,
+    requested_bytes: Option<u32>,
 }
 
 impl Stream {
     fn new(shared: &Arc<Shared>, id: u32) -> Self {
-        let permits = PollSemaphore::new(Arc::clone(&shared.data_room));
-        Self { shared: Arc::clone(shared), id, rest: Bytes::new(), room: permits, turn: None }
+        let permits = PollSemaphore::new(Arc::clone(&shared.data_permits));
+        Self { shared: Arc::clone(shared), id, unread_chunk: Bytes::new(), permits, requested_bytes: None }
     }
 
     /// Aborts the stream in both directions and sends the reason to the peer. Data in flight is discarded.
     pub fn reset(self, reason: Failure) {
-        self.shared.with(|state| state.drop_stream(self.id, Some(reason)));
+        self.shared.with_state(|state| state.drop_stream(self.id, Some(reason)));
     }
 
     /// Returns the next chunk as it was received, or `None` at the end of the stream. Cancel safe.
@@ -102,19 +102,19 @@ impl Stream {
     /// Fails after a shutdown or a reset, or once the session has closed.
     pub async fn send(&mut self, mut bytes: Bytes) -> io::Result<()> {
         while !bytes.is_empty() {
-            let (count, permit) = poll_fn(|cx| self.poll_turn(cx, bytes.len())).await?;
-            let piece = bytes.split_to(count);
-            self.shared.with(|state| state.send(self.id, piece, permit))?;
+            let (count, permit) = poll_fn(|cx| self.poll_reserve(cx, bytes.len())).await?;
+            let chunk = bytes.split_to(count);
+            self.shared.with_state(|state| state.send(self.id, chunk, permit))?;
         }
         Ok(())
     }
 
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Bytes>>> {
-        if !self.rest.is_empty() {
-            return Poll::Ready(Ok(Some(std::mem::take(&mut self.rest))));
+        if !self.unread_chunk.is_empty() {
+            return Poll::Ready(Ok(Some(std::mem::take(&mut self.unread_chunk))));
         }
         let coop = ready!(poll_proceed(cx));
-        let chunk = self.shared.with(|state| state.poll_read(self.id, cx));
+        let chunk = self.shared.with_state(|state| state.poll_read(self.id, cx));
         if chunk.is_ready() {
             coop.made_progress();
         }
@@ -122,37 +122,37 @@ impl Stream {
     }
 
     /// Waits for credit, then for a permit for the data queue. Returns how many of `length` bytes may be queued.
-    fn poll_turn(&mut self, cx: &mut Context<'_>, wanted: usize) -> Poll<io::Result<(usize, OwnedSemaphorePermit)>> {
-        let turn = match self.turn {
-            Some(turn) => turn,
+    fn poll_reserve(&mut self, cx: &mut Context<'_>, length: usize) -> Poll<io::Result<(usize, OwnedSemaphorePermit)>> {
+        let requested_bytes = match self.requested_bytes {
+            Some(requested_bytes) => requested_bytes,
             None => {
-                let window = ready!(self.shared.with(|state| state.poll_window(self.id, cx)))?;
-                let wanted = u32::try_from(wanted.min(MAX_DATA)).expect("a data frame is at most 64 KiB");
-                *self.turn.insert(wanted.min(window))
+                let window = ready!(self.shared.with_state(|state| state.poll_window(self.id, cx)))?;
+                let length = u32::try_from(length.min(MAX_DATA_BYTES)).expect("a data frame is at most 64 KiB");
+                *self.requested_bytes.insert(length.min(window))
             }
         };
-        let Some(permit) = ready!(self.room.poll_acquire_many(cx, cost(turn as usize))) else {
-            let ended = self.shared.with(|state| state.stream(self.id).check());
-            return Poll::Ready(Err(ended.err().unwrap_or_else(|| io::ErrorKind::ConnectionAborted.into())));
+        let Some(permit) = ready!(self.permits.poll_acquire_many(cx, credit_cost(requested_bytes as usize))) else {
+            let status = self.shared.with_state(|state| state.stream(self.id).check_open());
+            return Poll::Ready(Err(status.err().unwrap_or_else(|| io::ErrorKind::ConnectionAborted.into())));
         };
-        self.turn = None;
-        Poll::Ready(Ok((wanted.min(turn as usize), permit)))
+        self.requested_bytes = None;
+        Poll::Ready(Ok((length.min(requested_bytes as usize), permit)))
     }
 }
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        self.shared.with(|state| state.drop_stream(self.id, None));
+        self.shared.with_state(|state| state.drop_stream(self.id, None));
     }
 }
 
 impl AsyncRead for Stream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if let Some(mut bytes) = ready!(self.poll_chunk(cx))? {
-            let count = bytes.len().min(into.remaining());
-            into.put_slice(&bytes[..count]);
+            let count = bytes.len().min(buf.remaining());
+            buf.put_slice(&bytes[..count]);
             bytes.advance(count);
-            self.rest = bytes;
+            self.unread_chunk = bytes;
         }
         Poll::Ready(Ok(()))
     }
@@ -163,9 +163,9 @@ impl AsyncWrite for Stream {
         if bytes.is_empty() {
             return Poll::Ready(Ok(0));
         }
-        let (count, permit) = ready!(self.poll_turn(cx, bytes.len()))?;
-        let piece = Bytes::copy_from_slice(&bytes[..count]);
-        self.shared.with(|state| state.send(self.id, piece, permit))?;
+        let (count, permit) = ready!(self.poll_reserve(cx, bytes.len()))?;
+        let chunk = Bytes::copy_from_slice(&bytes[..count]);
+        self.shared.with_state(|state| state.send(self.id, chunk, permit))?;
         Poll::Ready(Ok(count))
     }
 
@@ -175,7 +175,7 @@ impl AsyncWrite for Stream {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.shared.with(|state| state.poll_finish(self.id, cx))
+        self.shared.with_state(|state| state.poll_finish(self.id, cx))
     }
 }
 
@@ -186,6 +186,6 @@ impl fmt::Debug for Stream {
 }
 
 /// Extracts the failure from an IO error of a [`Stream`]: the peer's reset reason, or the session's close reason.
-pub fn failure_of(error: &io::Error) -> Option<&Failure> {
+pub fn stream_failure(error: &io::Error) -> Option<&Failure> {
     error.get_ref()?.downcast_ref()
 }

@@ -3,10 +3,10 @@
 //! A side may send as many bytes as it has credit for, which is its send window. The receiver returns credit as it
 //! reads, half a window at a time, and grants extra credit on high-latency paths.
 
-use super::ending::shortened;
-use super::state::{Data, State};
+use super::close_info::truncated;
+use super::state::{DataFrame, State};
 use bytes::Bytes;
-use longshore_wire::frame::{Kind, MIN_COST, WINDOW};
+use longshore_wire::frame::{INITIAL_WINDOW_BYTES, Kind, MIN_FRAME_COST_BYTES};
 use longshore_wire::{Code, Failure, encode};
 use std::collections::VecDeque;
 use std::io;
@@ -18,16 +18,16 @@ use tokio::time::Instant;
 /// Maximum receive window of one stream, in bytes.
 const MAX_WINDOW: u32 = 16 * 1024 * 1024;
 /// Maximum total growth of all receive windows of a session, in bytes.
-const MAX_GROWTH: u32 = 64 * 1024 * 1024;
+const MAX_WINDOW_GROWTH: u32 = 64 * 1024 * 1024;
 /// Windows do not grow at or below this round-trip time, where the initial window is sufficient.
-const FAR: Duration = Duration::from_millis(2);
+const MIN_RTT_FOR_WINDOW_GROWTH: Duration = Duration::from_millis(2);
 
 /// The session's state for one stream.
 pub(super) struct StreamState {
     /// Bytes that may still be sent.
     send_window: u32,
-    own_finish: Finish,
-    writer: Option<Waker>,
+    send_state: SendState,
+    write_waker: Option<Waker>,
     /// Chunks that were received and have not been read yet.
     incoming: VecDeque<Bytes>,
     /// Bytes that the peer may still send.
@@ -39,58 +39,58 @@ pub(super) struct StreamState {
     granted_at: Instant,
     /// Whether the peer has finished sending.
     peer_finished: bool,
-    reader: Option<Waker>,
+    read_waker: Option<Waker>,
     /// Why the stream closed early: `ConnectionReset` if it was reset, `ConnectionAborted` if the session closed.
-    end: Option<(io::ErrorKind, Failure)>,
+    error: Option<(io::ErrorKind, Failure)>,
     /// Whether the [`Stream`](super::Stream) was dropped after shutdown. The peer may still finish, but not send data.
     abandoned: bool,
 }
 
 /// The shutdown progress of the sending direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Finish {
+enum SendState {
     Open,
-    Queued,
-    Sent,
+    FinishQueued,
+    FinishSent,
 }
 
 /// Returns the credit that a data frame of `length` bytes consumes.
-pub(super) fn cost(length: usize) -> u32 {
-    u32::try_from(length).unwrap_or(u32::MAX).max(MIN_COST)
+pub(super) fn credit_cost(length: usize) -> u32 {
+    u32::try_from(length).unwrap_or(u32::MAX).max(MIN_FRAME_COST_BYTES)
 }
 
 impl StreamState {
     fn new() -> Self {
         Self {
-            send_window: WINDOW,
-            own_finish: Finish::Open,
-            writer: None,
+            send_window: INITIAL_WINDOW_BYTES,
+            send_state: SendState::Open,
+            write_waker: None,
             incoming: VecDeque::new(),
-            recv_window: WINDOW,
-            recv_window_max: WINDOW,
+            recv_window: INITIAL_WINDOW_BYTES,
+            recv_window_max: INITIAL_WINDOW_BYTES,
             read_since_grant: 0,
             granted_at: Instant::now(),
             peer_finished: false,
-            reader: None,
-            end: None,
+            read_waker: None,
+            error: None,
             abandoned: false,
         }
     }
 
     /// Fails the stream because the session closed, and returns the tasks to wake. Received data can still be read.
-    pub(super) fn end(&mut self, failure: &Failure) -> impl Iterator<Item = Waker> + use<> {
-        self.end.get_or_insert_with(|| (io::ErrorKind::ConnectionAborted, failure.clone()));
-        self.reader.take().into_iter().chain(self.writer.take())
+    pub(super) fn on_session_closed(&mut self, failure: &Failure) -> impl Iterator<Item = Waker> + use<> {
+        self.error.get_or_insert_with(|| (io::ErrorKind::ConnectionAborted, failure.clone()));
+        self.read_waker.take().into_iter().chain(self.write_waker.take())
     }
 
     /// Records that the writer has dequeued the finish frame, and returns the task to wake.
-    pub(super) fn finish_sent(&mut self) -> Option<Waker> {
-        self.own_finish = Finish::Sent;
-        self.writer.take()
+    pub(super) fn mark_finish_sent(&mut self) -> Option<Waker> {
+        self.send_state = SendState::FinishSent;
+        self.write_waker.take()
     }
 
-    pub(super) fn check(&self) -> io::Result<()> {
-        match &self.end {
+    pub(super) fn check_open(&self) -> io::Result<()> {
+        match &self.error {
             Some((kind, failure)) => Err(io::Error::new(*kind, failure.clone())),
             None => Ok(()),
         }
@@ -100,48 +100,48 @@ impl StreamState {
 /// Handlers for incoming stream frames. An error means that the peer violated the protocol.
 impl State {
     pub(super) fn on_data(&mut self, id: u32, bytes: Bytes) -> Result<(), String> {
-        let Some(stream) = self.streams.get_mut(&id) else { return self.check_ended(id) };
+        let Some(stream) = self.streams.get_mut(&id) else { return self.check_id_was_used(id) };
         if stream.peer_finished || bytes.is_empty() {
             return Err(format!("empty data frame, or data after the end of stream {id}"));
         }
-        let window = stream.recv_window.checked_sub(cost(bytes.len()));
+        let window = stream.recv_window.checked_sub(credit_cost(bytes.len()));
         stream.recv_window = window.ok_or_else(|| format!("more data than stream {id} had credit for"))?;
         if stream.abandoned {
             self.remove_stream(id);
             let reason = Failure::new(Code::Unavailable, "the stream is no longer read");
             self.push(Kind::Reset, id, &encode(&reason));
-        } else if stream.end.is_none() && self.memory.is_full {
+        } else if stream.error.is_none() && self.memory.is_full {
             let reason =
                 Failure::new(Code::Busy, "too much unread stream data is buffered on this node; try again later");
             self.push(Kind::Reset, id, &encode(&reason));
             return self.on_reset(id, reason);
-        } else if stream.end.is_none() {
-            self.unread += bytes.len();
+        } else if stream.error.is_none() {
+            self.unread_bytes += bytes.len();
             stream.incoming.push_back(bytes);
-            self.wakers.extend(stream.reader.take());
+            self.wakers.extend(stream.read_waker.take());
         }
         Ok(())
     }
 
     pub(super) fn on_credit(&mut self, id: u32, bytes: u32) -> Result<(), String> {
-        let Some(stream) = self.streams.get_mut(&id) else { return self.check_ended(id) };
+        let Some(stream) = self.streams.get_mut(&id) else { return self.check_id_was_used(id) };
         let window = stream.send_window.checked_add(bytes);
         stream.send_window = window.ok_or_else(|| format!("credit overflows the window of stream {id}"))?;
-        self.wakers.extend(stream.writer.take());
+        self.wakers.extend(stream.write_waker.take());
         Ok(())
     }
 
     pub(super) fn on_finish(&mut self, id: u32) -> Result<(), String> {
-        let Some(stream) = self.streams.get_mut(&id) else { return self.check_ended(id) };
+        let Some(stream) = self.streams.get_mut(&id) else { return self.check_id_was_used(id) };
         if stream.peer_finished {
             return Err(format!("stream {id} was finished twice"));
         }
         // A reset overtakes earlier data and finish frames. That data was discarded, so this is not a clean EOF.
-        if stream.end.is_some() {
+        if stream.error.is_some() {
             return Ok(());
         }
         stream.peer_finished = true;
-        self.wakers.extend(stream.reader.take());
+        self.wakers.extend(stream.read_waker.take());
         if stream.abandoned {
             self.remove_stream(id);
         }
@@ -149,12 +149,12 @@ impl State {
     }
 
     pub(super) fn on_reset(&mut self, id: u32, reason: Failure) -> Result<(), String> {
-        let Some(stream) = self.streams.get_mut(&id) else { return self.check_ended(id) };
+        let Some(stream) = self.streams.get_mut(&id) else { return self.check_id_was_used(id) };
         if !stream.peer_finished {
-            self.unread -= stream.incoming.drain(..).map(|bytes| bytes.len()).sum::<usize>();
+            self.unread_bytes -= stream.incoming.drain(..).map(|bytes| bytes.len()).sum::<usize>();
         }
-        stream.end.get_or_insert((io::ErrorKind::ConnectionReset, reason));
-        self.wakers.extend(stream.reader.take().into_iter().chain(stream.writer.take()));
+        stream.error.get_or_insert((io::ErrorKind::ConnectionReset, reason));
+        self.wakers.extend(stream.read_waker.take().into_iter().chain(stream.write_waker.take()));
         if stream.abandoned {
             self.remove_stream(id);
         }
@@ -172,8 +172,8 @@ impl State {
 
     fn remove_stream(&mut self, id: u32) {
         if let Some(stream) = self.streams.remove(&id) {
-            self.window_growth -= stream.recv_window_max - WINDOW;
-            self.unread -= stream.incoming.iter().map(Bytes::len).sum::<usize>();
+            self.window_growth -= stream.recv_window_max - INITIAL_WINDOW_BYTES;
+            self.unread_bytes -= stream.incoming.iter().map(Bytes::len).sum::<usize>();
         }
     }
 }
@@ -187,32 +187,32 @@ impl State {
     pub(super) fn poll_read(&mut self, id: u32, cx: &Context<'_>) -> Poll<io::Result<Option<Bytes>>> {
         let stream = self.stream(id);
         if let Some(bytes) = stream.incoming.pop_front() {
-            self.unread -= bytes.len();
-            self.grant(id, cost(bytes.len()));
+            self.unread_bytes -= bytes.len();
+            self.grant_credit(id, credit_cost(bytes.len()));
             return Poll::Ready(Ok(Some(bytes)));
         }
         if stream.peer_finished {
             return Poll::Ready(Ok(None));
         }
-        stream.check()?;
-        stream.reader = Some(cx.waker().clone());
+        stream.check_open()?;
+        stream.read_waker = Some(cx.waker().clone());
         Poll::Pending
     }
 
     /// Returns credit for the bytes that were read, half a window at a time. If half of the window was read within two
     /// round trips, the window is the bottleneck and is doubled.
-    fn grant(&mut self, id: u32, read: u32) {
+    fn grant_credit(&mut self, id: u32, read: u32) {
         let rtt = self.rtt;
-        let growth_available = MAX_GROWTH - self.window_growth;
+        let growth_available = MAX_WINDOW_GROWTH - self.window_growth;
         let stream = self.stream(id);
         stream.read_since_grant += read;
-        if stream.read_since_grant < stream.recv_window_max / 2 || stream.peer_finished || stream.end.is_some() {
+        if stream.read_since_grant < stream.recv_window_max / 2 || stream.peer_finished || stream.error.is_some() {
             return;
         }
         let now = Instant::now();
         let elapsed = now - stream.granted_at;
         stream.granted_at = now;
-        let should_grow = rtt.is_some_and(|rtt| rtt > FAR && elapsed < 2 * rtt);
+        let should_grow = rtt.is_some_and(|rtt| rtt > MIN_RTT_FOR_WINDOW_GROWTH && elapsed < 2 * rtt);
         let max_growth = if should_grow { growth_available.min(MAX_WINDOW - stream.recv_window_max) } else { 0 };
         let growth = stream.recv_window_max.min(max_growth);
         stream.recv_window_max += growth;
@@ -225,36 +225,36 @@ impl State {
     /// Waits until there is credit for at least one frame, and returns the send window.
     pub(super) fn poll_window(&mut self, id: u32, cx: &Context<'_>) -> Poll<io::Result<u32>> {
         let stream = self.stream(id);
-        stream.check()?;
-        if stream.own_finish != Finish::Open {
+        stream.check_open()?;
+        if stream.send_state != SendState::Open {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        if stream.send_window >= MIN_COST {
+        if stream.send_window >= MIN_FRAME_COST_BYTES {
             return Poll::Ready(Ok(stream.send_window));
         }
-        stream.writer = Some(cx.waker().clone());
+        stream.write_waker = Some(cx.waker().clone());
         Poll::Pending
     }
 
     pub(super) fn send(&mut self, id: u32, bytes: Bytes, permit: OwnedSemaphorePermit) -> io::Result<()> {
         let stream = self.stream(id);
-        stream.check()?;
-        stream.send_window -= cost(bytes.len());
-        self.data.push_back(Data { stream: id, bytes: Some(bytes), _room: Some(permit) });
+        stream.check_open()?;
+        stream.send_window -= credit_cost(bytes.len());
+        self.data.push_back(DataFrame { stream: id, bytes: Some(bytes), _permit: Some(permit) });
         Ok(())
     }
 
     /// Queues the finish frame. Ready once the writer has dequeued it.
     pub(super) fn poll_finish(&mut self, id: u32, cx: &Context<'_>) -> Poll<io::Result<()>> {
         let stream = self.stream(id);
-        if stream.own_finish == Finish::Sent {
+        if stream.send_state == SendState::FinishSent {
             return Poll::Ready(Ok(()));
         }
-        stream.check()?;
-        stream.writer = Some(cx.waker().clone());
-        if stream.own_finish == Finish::Open {
-            stream.own_finish = Finish::Queued;
-            self.data.push_back(Data { stream: id, bytes: None, _room: None });
+        stream.check_open()?;
+        stream.write_waker = Some(cx.waker().clone());
+        if stream.send_state == SendState::Open {
+            stream.send_state = SendState::FinishQueued;
+            self.data.push_back(DataFrame { stream: id, bytes: None, _permit: None });
         }
         Poll::Pending
     }
@@ -263,16 +263,21 @@ impl State {
     pub(super) fn drop_stream(&mut self, id: u32, reason: Option<Failure>) {
         // The stream is already removed if this is the drop that follows a reset.
         let Some(stream) = self.streams.get_mut(&id) else { return };
-        let sent = stream.own_finish != Finish::Open;
-        if sent && !stream.peer_finished && stream.end.is_none() && stream.incoming.is_empty() && reason.is_none() {
+        let local_finished = stream.send_state != SendState::Open;
+        if local_finished
+            && !stream.peer_finished
+            && stream.error.is_none()
+            && stream.incoming.is_empty()
+            && reason.is_none()
+        {
             stream.abandoned = true;
             return;
         }
-        let is_over = stream.end.is_some() || (sent && stream.peer_finished);
+        let is_closed = stream.error.is_some() || (local_finished && stream.peer_finished);
         self.remove_stream(id);
-        if !is_over {
+        if !is_closed {
             let dropped = || Failure::unknown(Code::Unavailable, "the stream was dropped before it was finished");
-            self.push(Kind::Reset, id, &encode(&shortened(&reason.unwrap_or_else(dropped))));
+            self.push(Kind::Reset, id, &encode(&truncated(&reason.unwrap_or_else(dropped))));
         }
     }
 }
@@ -280,14 +285,14 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use longshore_wire::frame::MAX_DATA;
+    use longshore_wire::frame::MAX_DATA_BYTES;
 
     /// Repeatedly lets the peer fill the window and reads all of it. Returns the final window size.
-    fn transfer(state: &mut State, id: u32) -> u32 {
-        static DATA: [u8; MAX_DATA] = [0; MAX_DATA];
+    fn simulate_transfer(state: &mut State, id: u32) -> u32 {
+        static DATA: [u8; MAX_DATA_BYTES] = [0; MAX_DATA_BYTES];
         let cx = Context::from_waker(Waker::noop());
         for _ in 0..20 {
-            while state.stream(id).recv_window as usize >= MAX_DATA {
+            while state.stream(id).recv_window as usize >= MAX_DATA_BYTES {
                 state.on_data(id, Bytes::from_static(&DATA)).unwrap();
             }
             while state.poll_read(id, &cx).is_ready() {}
@@ -298,7 +303,7 @@ mod tests {
     #[test]
     fn a_reset_that_overtakes_the_finish_is_not_a_clean_eof() {
         let mut state = State::new(Instant::now(), true);
-        state.introduce(2).unwrap();
+        state.register_peer_id(2).unwrap();
         state.add_stream(2, 100).unwrap();
         state.on_data(2, Bytes::from_static(b"a part")).unwrap();
         state.on_reset(2, Failure::new(Code::Unavailable, "broken")).unwrap();
@@ -310,29 +315,29 @@ mod tests {
     #[test]
     fn the_id_of_an_open_stream_cannot_be_reused_after_wraparound() {
         let mut state = State::new(Instant::now(), true);
-        state.introduce(2).unwrap();
+        state.register_peer_id(2).unwrap();
         state.add_stream(2, 100).unwrap();
-        state.introduce(0x7fff_fffe).unwrap();
-        state.introduce(0xffff_fffa).unwrap();
-        assert!(state.introduce(2).is_err());
-        state.introduce(4).unwrap();
+        state.register_peer_id(0x7fff_fffe).unwrap();
+        state.register_peer_id(0xffff_fffa).unwrap();
+        assert!(state.register_peer_id(2).is_err());
+        state.register_peer_id(4).unwrap();
     }
 
     #[test]
     fn windows_grow_only_at_high_rtt_and_within_limits() {
         let mut state = State::new(Instant::now(), true);
-        state.last_seen = 1000;
+        state.last_peer_id = 1000;
         state.add_stream(2, 100).unwrap();
-        assert_eq!(transfer(&mut state, 2), WINDOW, "the RTT is unknown");
-        state.rtt = Some(FAR);
-        assert_eq!(transfer(&mut state, 2), WINDOW, "the RTT is low");
+        assert_eq!(simulate_transfer(&mut state, 2), INITIAL_WINDOW_BYTES, "the RTT is unknown");
+        state.rtt = Some(MIN_RTT_FOR_WINDOW_GROWTH);
+        assert_eq!(simulate_transfer(&mut state, 2), INITIAL_WINDOW_BYTES, "the RTT is low");
         state.rtt = Some(Duration::from_secs(3600));
-        assert_eq!(transfer(&mut state, 2), MAX_WINDOW);
+        assert_eq!(simulate_transfer(&mut state, 2), MAX_WINDOW);
         for id in (4..40).step_by(2) {
             state.add_stream(id, 100).unwrap();
-            transfer(&mut state, id);
+            simulate_transfer(&mut state, id);
         }
-        assert_eq!(state.window_growth, MAX_GROWTH);
+        assert_eq!(state.window_growth, MAX_WINDOW_GROWTH);
         for id in (2..40).step_by(2) {
             state.drop_stream(id, None);
         }

@@ -5,18 +5,18 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 /// Counts the bytes of all frames. Sessions that are started with clones of the same options share the counters.
 #[derive(Debug, Default)]
 pub struct Traffic {
-    received: Direction,
-    sent: Direction,
+    received: Counters,
+    sent: Counters,
 }
 
 /// The counters for one direction. `bulk` is stream data, and `control` is everything else, including frame headers.
 #[derive(Debug, Default)]
-struct Direction {
+struct Counters {
     control: AtomicU64,
     bulk: AtomicU64,
 }
 
-impl Direction {
+impl Counters {
     fn add(&self, control: usize, bulk: usize) {
         self.control.fetch_add(control as u64, Relaxed);
         if bulk > 0 {
@@ -26,11 +26,11 @@ impl Direction {
 }
 
 impl Traffic {
-    pub(super) fn received(&self, control: usize, bulk: usize) {
+    pub(super) fn record_received(&self, control: usize, bulk: usize) {
         self.received.add(control, bulk);
     }
 
-    pub(super) fn sent(&self, control: usize, bulk: usize) {
+    pub(super) fn record_sent(&self, control: usize, bulk: usize) {
         self.sent.add(control, bulk);
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Each round writes all control frames and one data frame, so a request never waits behind more than 64 KiB of data.
 
-use super::keeper::Ended;
+use super::driver::TaskExit;
 use super::shared::Shared;
 use super::state::{Output, State};
 use crate::link::Io;
@@ -13,27 +13,27 @@ use tokio::io::{AsyncWriteExt, WriteHalf};
 use tokio::time::Instant;
 
 /// Writes queued frames until the session has closed and the queues are drained, or until the link fails.
-pub(super) async fn run(shared: Arc<Shared>, io: WriteHalf<Box<dyn Io>>) -> Ended {
-    Ended::Writer(write_all(&shared, io).await)
+pub(super) async fn run(shared: Arc<Shared>, io: WriteHalf<Box<dyn Io>>) -> TaskExit {
+    TaskExit::Writer(write_loop(&shared, io).await)
 }
 
-async fn write_all(shared: &Shared, mut io: WriteHalf<Box<dyn Io>>) -> io::Result<()> {
+async fn write_loop(shared: &Shared, mut io: WriteHalf<Box<dyn Io>>) -> io::Result<()> {
     let mut control = Vec::new();
     loop {
         match shared.take_output(&mut control) {
             Output::Write(data) => {
                 let data = data.and_then(|data| data.bytes);
-                write(shared, &mut io, &control, data.unwrap_or_default()).await?;
+                write_batch(shared, &mut io, &control, data.unwrap_or_default()).await?;
                 control.clear();
             }
-            Output::Nothing => {
+            Output::Idle => {
                 io.flush().await?;
-                if shared.with(State::let_writer_sleep) {
+                if shared.with_state(State::try_park_writer) {
                     control = Vec::new();
-                    shared.write.notified().await;
+                    shared.writer_notify.notified().await;
                 }
             }
-            Output::End => {
+            Output::Shutdown => {
                 io.flush().await?;
                 return io.shutdown().await;
             }
@@ -41,8 +41,8 @@ async fn write_all(shared: &Shared, mut io: WriteHalf<Box<dyn Io>>) -> io::Resul
     }
 }
 
-async fn write(shared: &Shared, io: &mut WriteHalf<Box<dyn Io>>, control: &[u8], data: Bytes) -> io::Result<()> {
-    shared.options.traffic.sent(control.len(), data.len());
+async fn write_batch(shared: &Shared, io: &mut WriteHalf<Box<dyn Io>>, control: &[u8], data: Bytes) -> io::Result<()> {
+    shared.options.traffic.record_sent(control.len(), data.len());
     let mut bytes = control.chain(data);
     loop {
         if io.write_buf(&mut bytes).await? == 0 {
@@ -51,6 +51,6 @@ async fn write(shared: &Shared, io: &mut WriteHalf<Box<dyn Io>>, control: &[u8],
         if !bytes.has_remaining() {
             return Ok(());
         }
-        shared.with(|state| state.last_sent = Some(Instant::now()));
+        shared.with_state(|state| state.last_sent = Some(Instant::now()));
     }
 }

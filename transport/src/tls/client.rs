@@ -1,9 +1,9 @@
 //! TLS for outgoing connections.
 
-use super::explain::Check;
-use super::trust::{Accept, WithoutCa};
-use super::{TlsError, certificates, exporter, provider};
-use crate::files::{Files, Reload};
+use super::explain::Verification;
+use super::trust::{CertPolicy, NoCaVerifier};
+use super::{TlsError, exporter, provider, read_certificates};
+use crate::files::{FileWatcher, Reload};
 use crate::link::Io;
 use longshore_wire::Endpoint;
 use longshore_wire::uri::TlsVerify;
@@ -33,12 +33,12 @@ pub struct ClientTls(Arc<Shared>);
 
 struct Shared {
     options: ClientTlsOptions,
-    files: Files,
-    modes: RwLock<Arc<Modes>>,
+    watcher: FileWatcher,
+    configs: RwLock<Arc<ModeConfigs>>,
 }
 
 /// One rustls configuration per verification mode.
-struct Modes {
+struct ModeConfigs {
     binding: Arc<ClientConfig>,
     ca: Option<Arc<ClientConfig>>,
     pin: Option<Arc<ClientConfig>>,
@@ -52,9 +52,9 @@ impl ClientTls {
     /// # Errors
     /// Fails if a file is invalid, or if the default verification mode needs a file that is not configured.
     pub fn new(options: ClientTlsOptions) -> Result<Self, TlsError> {
-        let files = Files::new([&options.ca_file, &options.pin_file].into_iter().flatten().cloned());
-        let modes = RwLock::new(Arc::new(Modes::read(&options)?));
-        Ok(Self(Arc::new(Shared { options, files, modes })))
+        let watcher = FileWatcher::new([&options.ca_file, &options.pin_file].into_iter().flatten().cloned());
+        let configs = RwLock::new(Arc::new(ModeConfigs::load(&options)?));
+        Ok(Self(Arc::new(Shared { options, watcher, configs })))
     }
 
     /// Reloads the files for new connections, and returns whether it did. Does blocking IO.
@@ -62,12 +62,12 @@ impl ClientTls {
     /// # Errors
     /// Fails if a file is invalid. The previous settings then stay in use.
     pub fn reload(&self, reload: Reload) -> Result<bool, TlsError> {
-        if !self.0.files.due(reload) {
+        if !self.0.watcher.should_reload(reload) {
             return Ok(false);
         }
         // This also clears the TLS session cache, so every server must present its certificate again.
-        let fresh = Arc::new(Modes::read(&self.0.options)?);
-        *self.0.modes.write().unwrap_or_else(PoisonError::into_inner) = fresh;
+        let reloaded = Arc::new(ModeConfigs::load(&self.0.options)?);
+        *self.0.configs.write().unwrap_or_else(PoisonError::into_inner) = reloaded;
         Ok(true)
     }
 
@@ -78,25 +78,25 @@ impl ClientTls {
     }
 
     /// Returns the verification mode for `endpoint`.
-    pub(crate) fn verify(&self, endpoint: &Endpoint) -> TlsVerify {
+    pub(crate) fn verify_mode(&self, endpoint: &Endpoint) -> TlsVerify {
         endpoint.tls_verify.unwrap_or(self.0.options.verify)
     }
 
     pub(crate) fn connector(&self, endpoint: &Endpoint) -> Result<Connector, TlsError> {
-        self.connector_to(&endpoint.host, self.verify(endpoint))
+        self.connector_to(&endpoint.host, self.verify_mode(endpoint))
     }
 
     fn connector_to(&self, host: &str, verify: TlsVerify) -> Result<Connector, TlsError> {
         let host = host.strip_suffix('.').unwrap_or(host);
         let name = server_name(host)?;
-        let modes = Arc::clone(&self.0.modes.read().unwrap_or_else(PoisonError::into_inner));
+        let configs = Arc::clone(&self.0.configs.read().unwrap_or_else(PoisonError::into_inner));
         let file = match verify {
             TlsVerify::Ca => self.0.options.ca_file.clone(),
             TlsVerify::Pin => self.0.options.pin_file.clone(),
             TlsVerify::Binding | TlsVerify::System => None,
         };
-        let check = Check { verify, host: host.to_owned(), file };
-        Ok(Connector { config: modes.config(verify)?, name, check })
+        let verification = Verification { verify, host: host.to_owned(), file };
+        Ok(Connector { config: configs.config(verify)?, name, verification })
     }
 }
 
@@ -106,16 +106,16 @@ impl fmt::Debug for ClientTls {
     }
 }
 
-impl Modes {
-    fn read(options: &ClientTlsOptions) -> Result<Self, TlsError> {
-        let modes = Self {
-            binding: without_ca(Accept::Any)?,
-            ca: options.ca_file.as_deref().map(with_ca).transpose()?,
-            pin: options.pin_file.as_deref().map(with_pin).transpose()?,
+impl ModeConfigs {
+    fn load(options: &ClientTlsOptions) -> Result<Self, TlsError> {
+        let configs = Self {
+            binding: config_without_ca(CertPolicy::Any)?,
+            ca: options.ca_file.as_deref().map(config_with_ca_file).transpose()?,
+            pin: options.pin_file.as_deref().map(config_with_pin_file).transpose()?,
             system: OnceLock::new(),
         };
-        modes.config(options.verify)?;
-        Ok(modes)
+        configs.config(options.verify)?;
+        Ok(configs)
     }
 
     fn config(&self, verify: TlsVerify) -> Result<Arc<ClientConfig>, TlsError> {
@@ -123,28 +123,30 @@ impl Modes {
             TlsVerify::Binding => Ok(Arc::clone(&self.binding)),
             TlsVerify::Ca => self.ca.clone().ok_or(TlsError::NoCaFile),
             TlsVerify::Pin => self.pin.clone().ok_or(TlsError::NoPinFile),
-            TlsVerify::System => self.system.get_or_init(with_system).clone().map_err(TlsError::System),
+            TlsVerify::System => {
+                self.system.get_or_init(config_with_system_roots).clone().map_err(TlsError::SystemTrustStore)
+            }
         }
     }
 }
 
 /// Returns the name for SNI and certificate verification. An IP address is verified but not sent as SNI (RFC 6066 §3).
 fn server_name(host: &str) -> Result<ServerName<'static>, TlsError> {
-    ServerName::try_from(host.to_owned()).map_err(|_| TlsError::Name(host.to_owned()))
+    ServerName::try_from(host.to_owned()).map_err(|_| TlsError::InvalidServerName(host.to_owned()))
 }
 
 /// Opens one TLS connection.
 pub(crate) struct Connector {
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
-    check: Check,
+    verification: Verification,
 }
 
 /// An established client TLS connection.
-pub(crate) struct Secured<S> {
+pub(crate) struct TlsConnection<S> {
     pub(crate) stream: TlsStream<S>,
     pub(crate) exporter: [u8; 32],
-    pub(crate) certified: bool,
+    pub(crate) cert_verified: bool,
 }
 
 impl Connector {
@@ -154,29 +156,29 @@ impl Connector {
         let mut config = ClientConfig::clone(&self.config);
         config.alpn_protocols = vec![protocol.to_vec()];
         config.resumption = Resumption::disabled();
-        (Arc::new(config), self.name.to_str().into_owned(), self.check.certifies())
+        (Arc::new(config), self.name.to_str().into_owned(), self.verification.verifies_certificate())
     }
 
-    pub(crate) async fn connect<S: Io>(self, stream: S) -> std::io::Result<Secured<S>> {
-        let opened = TlsConnector::from(self.config).connect(self.name, stream).await;
-        let stream = opened.map_err(|error| self.check.explain(error))?;
+    pub(crate) async fn connect<S: Io>(self, stream: S) -> std::io::Result<TlsConnection<S>> {
+        let result = TlsConnector::from(self.config).connect(self.name, stream).await;
+        let stream = result.map_err(|error| self.verification.explain(error))?;
         let exporter = exporter(stream.get_ref().1)?;
-        Ok(Secured { stream, exporter, certified: self.check.certifies() })
+        Ok(TlsConnection { stream, exporter, cert_verified: self.verification.verifies_certificate() })
     }
 }
 
-fn without_ca(accept: Accept) -> Result<Arc<ClientConfig>, TlsError> {
+fn config_without_ca(accept: CertPolicy) -> Result<Arc<ClientConfig>, TlsError> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(WithoutCa::new(accept, provider())))
+        .with_custom_certificate_verifier(Arc::new(NoCaVerifier::new(accept, provider())))
         .with_no_client_auth();
     // In TLS 1.2, the exporter is unique per connection only with the extended master secret (RFC 9266 §4.2).
     config.require_ems = true;
     Ok(Arc::new(config))
 }
 
-fn with_roots(roots: RootCertStore) -> Result<Arc<ClientConfig>, TlsError> {
+fn config_with_roots(roots: RootCertStore) -> Result<Arc<ClientConfig>, TlsError> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
@@ -185,25 +187,25 @@ fn with_roots(roots: RootCertStore) -> Result<Arc<ClientConfig>, TlsError> {
     Ok(Arc::new(config))
 }
 
-fn with_ca(path: &Path) -> Result<Arc<ClientConfig>, TlsError> {
+fn config_with_ca_file(path: &Path) -> Result<Arc<ClientConfig>, TlsError> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates(path)? {
+    for certificate in read_certificates(path)? {
         roots.add(certificate).map_err(|error| TlsError::file(path, error))?;
     }
-    with_roots(roots)
+    config_with_roots(roots)
 }
 
-fn with_pin(path: &Path) -> Result<Arc<ClientConfig>, TlsError> {
-    without_ca(Accept::Only(certificates(path)?))
+fn config_with_pin_file(path: &Path) -> Result<Arc<ClientConfig>, TlsError> {
+    config_without_ca(CertPolicy::Pinned(read_certificates(path)?))
 }
 
-fn with_system() -> Result<Arc<ClientConfig>, String> {
-    let found = rustls_native_certs::load_native_certs();
+fn config_with_system_roots() -> Result<Arc<ClientConfig>, String> {
+    let native = rustls_native_certs::load_native_certs();
     let mut roots = RootCertStore::empty();
-    let (added, _) = roots.add_parsable_certificates(found.certs);
+    let (added, _) = roots.add_parsable_certificates(native.certs);
     if added == 0 {
-        let errors: Vec<_> = found.errors.iter().map(ToString::to_string).collect();
+        let errors: Vec<_> = native.errors.iter().map(ToString::to_string).collect();
         return Err(if errors.is_empty() { "it contains no certificates".to_owned() } else { errors.join("; ") });
     }
-    with_roots(roots).map_err(|error| error.to_string())
+    config_with_roots(roots).map_err(|error| error.to_string())
 }

@@ -21,7 +21,7 @@ pub(crate) fn describe(connection: &CommonState, verify: TlsVerify) -> String {
     let Some(certificate) = connection.peer_certificates().and_then(<[_]>::first) else { return protocol.to_owned() };
     // Eight bytes of the fingerprint are enough to tell two certificates apart.
     let fingerprint: String = Sha256::digest(certificate).iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-    let until =
-        not_after(certificate).map_or_else(String::new, |end| format!(" valid until {}", end.to_datetime().date()));
-    format!("{protocol}, certificate {fingerprint}{until}, {verified}")
+    let validity = not_after(certificate)
+        .map_or_else(String::new, |expiry| format!(" valid until {}", expiry.to_datetime().date()));
+    format!("{protocol}, certificate {fingerprint}{validity}, {verified}")
 }

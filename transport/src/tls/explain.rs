@@ -6,11 +6,11 @@ use std::borrow::Cow;
 use std::io;
 use std::path::{Path, PathBuf};
 
-const OLD: TlsHandshakeError = TlsHandshakeError::fixed(
+const OBSOLETE_VERSION: TlsHandshakeError = TlsHandshakeError::fixed(
     "the peer supports only TLS 1.1 or older, which is insecure",
     "enable TLS 1.2 or 1.3 on it",
 );
-const NO_EMS: TlsHandshakeError = TlsHandshakeError::fixed(
+const NO_EXTENDED_MASTER_SECRET: TlsHandshakeError = TlsHandshakeError::fixed(
     "the peer uses TLS 1.2 without the extended master secret (RFC 7627), which channel binding requires",
     "upgrade the software that terminates TLS there, or enable TLS 1.3 on it",
 );
@@ -41,7 +41,7 @@ impl TlsHandshakeError {
 }
 
 /// How a server's certificate is verified, as context for error messages.
-pub(super) struct Check {
+pub(super) struct Verification {
     pub(super) verify: TlsVerify,
     /// The host name that the certificate must match.
     pub(super) host: String,
@@ -49,22 +49,24 @@ pub(super) struct Check {
     pub(super) file: Option<PathBuf>,
 }
 
-impl Check {
+impl Verification {
     /// Whether the certificate itself authenticates the server, rather than channel binding.
-    pub(super) fn certifies(&self) -> bool {
+    pub(super) fn verifies_certificate(&self) -> bool {
         self.verify != TlsVerify::Binding
     }
 
     /// Adds a description and advice to a failed outbound handshake.
     pub(super) fn explain(&self, error: io::Error) -> io::Error {
-        explained(error, |cause| match cause {
-            Error::InvalidCertificate(why) => Some(self.certificate(why)),
+        with_explanation(error, |cause| match cause {
+            Error::InvalidCertificate(cause) => Some(self.explain_certificate_error(cause)),
             Error::AlertReceived(AlertDescription::ProtocolVersion)
             | Error::PeerIncompatible(
                 PeerIncompatible::ServerDoesNotSupportTls12Or13
                 | PeerIncompatible::ServerTlsVersionIsDisabledByOurConfig,
-            ) => Some(OLD),
-            Error::PeerIncompatible(PeerIncompatible::ExtendedMasterSecretExtensionRequired) => Some(NO_EMS),
+            ) => Some(OBSOLETE_VERSION),
+            Error::PeerIncompatible(PeerIncompatible::ExtendedMasterSecretExtensionRequired) => {
+                Some(NO_EXTENDED_MASTER_SECRET)
+            }
             Error::AlertReceived(AlertDescription::UnrecognisedName) => Some(TlsHandshakeError::new(
                 format!("the server does not recognize the name '{}'", self.host),
                 "dial a name that it serves, or add this name to the software that terminates TLS there",
@@ -76,9 +78,9 @@ impl Check {
         })
     }
 
-    fn certificate(&self, why: &CertificateError) -> TlsHandshakeError {
+    fn explain_certificate_error(&self, cause: &CertificateError) -> TlsHandshakeError {
         let file = self.file.as_deref().unwrap_or_else(|| Path::new("")).display();
-        match why {
+        match cause {
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => TlsHandshakeError::new(
                 "the server's certificate has expired",
                 "renew it, or correct this machine's clock",
@@ -87,8 +89,8 @@ impl Check {
                 "the server's certificate is not valid yet",
                 "correct this machine's clock, or the certificate's dates",
             ),
-            CertificateError::NotValidForName => self.other_name("another name"),
-            CertificateError::NotValidForNameContext { presented, .. } => self.other_name(&names(presented)),
+            CertificateError::NotValidForName => self.name_mismatch("another name"),
+            CertificateError::NotValidForNameContext { presented, .. } => self.name_mismatch(&format_names(presented)),
             // A CA with the same name but a different key causes a bad signature.
             CertificateError::UnknownIssuer | CertificateError::BadSignature if self.verify == TlsVerify::Ca => {
                 TlsHandshakeError::new(
@@ -117,9 +119,9 @@ impl Check {
         }
     }
 
-    fn other_name(&self, named: &str) -> TlsHandshakeError {
+    fn name_mismatch(&self, presented_names: &str) -> TlsHandshakeError {
         TlsHandshakeError::new(
-            format!("the server's certificate is for {named}, not for '{}'", self.host),
+            format!("the server's certificate is for {presented_names}, not for '{}'", self.host),
             "dial a name that it contains, or issue a certificate for this name",
         )
     }
@@ -131,32 +133,32 @@ fn is_ca_used_as_end_entity(error: &OtherError) -> bool {
 }
 
 /// Formats the first few names of a certificate. Certificates of large providers have hundreds.
-fn names(presented: &[String]) -> String {
-    const SHOWN: usize = 5;
-    let mut shown: Vec<_> = presented.iter().take(SHOWN).map(|name| bare(name)).collect();
-    if presented.len() > SHOWN {
-        shown.push("others");
+fn format_names(presented: &[String]) -> String {
+    const MAX_LISTED_NAMES: usize = 5;
+    let mut listed: Vec<_> = presented.iter().take(MAX_LISTED_NAMES).map(|name| unwrap_name(name)).collect();
+    if presented.len() > MAX_LISTED_NAMES {
+        listed.push("others");
     }
-    if shown.is_empty() { "no name at all".to_owned() } else { shown.join(", ") }
+    if listed.is_empty() { "no name at all".to_owned() } else { listed.join(", ") }
 }
 
 /// Extracts the name from rustls's notation `DnsName("a.example")`.
-fn bare(name: &str) -> &str {
+fn unwrap_name(name: &str) -> &str {
     let inside = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')')).unwrap_or(name);
     inside.trim_matches('"')
 }
 
 /// Adds a description and advice to a failed inbound handshake.
-pub(super) fn accepting(error: io::Error) -> io::Error {
-    explained(error, |cause| match cause {
+pub(super) fn explain_accept_error(error: io::Error) -> io::Error {
+    with_explanation(error, |cause| match cause {
         Error::PeerIncompatible(
             PeerIncompatible::Tls12NotOffered
             | PeerIncompatible::Tls12NotOfferedOrEnabled
             | PeerIncompatible::SupportedVersionsExtensionRequired
             // TLS 1.1 has no such extension.
             | PeerIncompatible::SignatureAlgorithmsExtensionRequired,
-        ) => Some(OLD),
-        Error::PeerIncompatible(PeerIncompatible::ExtendedMasterSecretExtensionRequired) => Some(NO_EMS),
+        ) => Some(OBSOLETE_VERSION),
+        Error::PeerIncompatible(PeerIncompatible::ExtendedMasterSecretExtensionRequired) => Some(NO_EXTENDED_MASTER_SECRET),
         Error::AlertReceived(
             alert @ (AlertDescription::UnknownCA
             | AlertDescription::BadCertificate
@@ -174,7 +176,7 @@ pub(super) fn accepting(error: io::Error) -> io::Error {
 }
 
 /// Replaces the error's source with a [`TlsHandshakeError`], if `classify` recognizes it.
-fn explained(error: io::Error, classify: impl FnOnce(&Error) -> Option<TlsHandshakeError>) -> io::Error {
+fn with_explanation(error: io::Error, classify: impl FnOnce(&Error) -> Option<TlsHandshakeError>) -> io::Error {
     if error.kind() == io::ErrorKind::UnexpectedEof {
         let source = TlsHandshakeError::new(
             "the peer closed the connection during the TLS handshake",

@@ -1,7 +1,7 @@
 //! TLS for incoming connections, including a node's self-signed certificate.
 
-use super::{TlsError, certificates, explain, exporter, key, not_after, provider};
-use crate::files::{Files, Reload};
+use super::{TlsError, explain, exporter, key, not_after, provider, read_certificates};
+use crate::files::{FileWatcher, Reload};
 use crate::link::Io;
 use longshore_util::atomic_file;
 use rustls::ServerConfig;
@@ -16,39 +16,39 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 /// File name of a node's self-signed certificate, which peers can pin.
-const CERTIFICATE: &str = "tls.crt";
+const CERT_FILE_NAME: &str = "tls.crt";
 /// File name of the certificate's private key.
-const KEY: &str = "tls.key";
+const KEY_FILE_NAME: &str = "tls.key";
 
 /// TLS for incoming connections. Clones share the certificate, which [`Self::reload`] replaces.
 #[derive(Clone)]
 pub struct ServerTls {
     config: Arc<ServerConfig>,
-    current: Arc<Current>,
-    source: Option<Arc<Source>>,
+    current: Arc<CertResolver>,
+    source: Option<Arc<CertFiles>>,
 }
 
 /// The files from which the certificate and key are loaded.
-struct Source {
+struct CertFiles {
     cert: PathBuf,
     key: PathBuf,
     password: Option<PathBuf>,
-    files: Files,
+    watcher: FileWatcher,
 }
 
-impl Source {
+impl CertFiles {
     fn read(&self) -> Result<CertifiedKey, TlsError> {
-        let chain = certificates(&self.cert)?;
-        let secret = key::read(&self.key, self.password.as_deref())?;
-        CertifiedKey::from_der(chain, secret, &provider()).map_err(|error| TlsError::file(&self.cert, error))
+        let chain = read_certificates(&self.cert)?;
+        let private_key = key::read(&self.key, self.password.as_deref())?;
+        CertifiedKey::from_der(chain, private_key, &provider()).map_err(|error| TlsError::file(&self.cert, error))
     }
 }
 
 /// Provides the current certificate to new connections.
 #[derive(Debug)]
-struct Current(RwLock<Arc<CertifiedKey>>);
+struct CertResolver(RwLock<Arc<CertifiedKey>>);
 
-impl Current {
+impl CertResolver {
     fn get(&self) -> Arc<CertifiedKey> {
         Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
     }
@@ -58,7 +58,7 @@ impl Current {
     }
 }
 
-impl ResolvesServerCert for Current {
+impl ResolvesServerCert for CertResolver {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.get())
     }
@@ -78,8 +78,8 @@ impl ServerTls {
     /// # Errors
     /// Also fails if the password is missing or wrong.
     pub fn with_password(cert: &Path, key: &Path, password_file: Option<&Path>) -> Result<Self, TlsError> {
-        let files = Files::new([cert, key].into_iter().chain(password_file).map(Path::to_owned));
-        let source = Source { cert: cert.into(), key: key.into(), password: password_file.map(Into::into), files };
+        let watcher = FileWatcher::new([cert, key].into_iter().chain(password_file).map(Path::to_owned));
+        let source = CertFiles { cert: cert.into(), key: key.into(), password: password_file.map(Into::into), watcher };
         let certificate = source.read()?;
         Ok(Self { source: Some(Arc::new(source)), ..Self::new(certificate)? })
     }
@@ -91,27 +91,27 @@ impl ServerTls {
     /// # Errors
     /// Fails if a name is not valid in a certificate, or if the files cannot be read or written.
     pub fn self_signed(names: &[String], dir: Option<&Path>) -> Result<Self, TlsError> {
-        let kept = dir.map(|dir| (dir.join(CERTIFICATE), dir.join(KEY)));
-        if let Some((cert, key)) = &kept
+        let paths = dir.map(|dir| (dir.join(CERT_FILE_NAME), dir.join(KEY_FILE_NAME)));
+        if let Some((cert, key)) = &paths
             && cert.exists()
             && key.exists()
         {
             return Self::from_files(cert, key);
         }
-        let made = rcgen::generate_simple_self_signed(names)?;
-        if let Some((cert, key)) = &kept {
+        let generated = rcgen::generate_simple_self_signed(names)?;
+        if let Some((cert, key)) = &paths {
             // Write the key first, so that a crash never leaves a certificate without its key.
-            write(key, made.signing_key.serialize_pem().as_bytes(), 0o600)?;
-            write(cert, made.cert.pem().as_bytes(), 0o644)?;
+            write_atomically(key, generated.signing_key.serialize_pem().as_bytes(), 0o600)?;
+            write_atomically(cert, generated.cert.pem().as_bytes(), 0o644)?;
             return Self::from_files(cert, key);
         }
-        let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
-        Self::new(CertifiedKey::from_der(vec![made.cert.der().clone()], key.into(), &provider())?)
+        let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
+        Self::new(CertifiedKey::from_der(vec![generated.cert.der().clone()], key.into(), &provider())?)
     }
 
     fn new(certificate: CertifiedKey) -> Result<Self, TlsError> {
-        let current = Arc::new(Current(RwLock::new(Arc::new(certificate))));
-        let resolver: Arc<dyn ResolvesServerCert> = Arc::<Current>::clone(&current);
+        let current = Arc::new(CertResolver(RwLock::new(Arc::new(certificate))));
+        let resolver: Arc<dyn ResolvesServerCert> = Arc::<CertResolver>::clone(&current);
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
@@ -132,7 +132,7 @@ impl ServerTls {
     /// Fails if a file is invalid or the key does not match the certificate. The previous one then stays in use.
     pub fn reload(&self, reload: Reload) -> Result<bool, TlsError> {
         let Some(source) = &self.source else { return Ok(false) };
-        if !source.files.due(reload) {
+        if !source.watcher.should_reload(reload) {
             return Ok(false);
         }
         self.current.set(source.read()?);
@@ -141,7 +141,7 @@ impl ServerTls {
 
     /// Returns the certificate's expiry in seconds since the Unix epoch, or `None` if it cannot be parsed.
     pub fn not_after(&self) -> Option<i64> {
-        not_after(self.current.get().cert.first()?).map(|end| end.timestamp())
+        not_after(self.current.get().cert.first()?).map(|expiry| expiry.timestamp())
     }
 
     /// Whether the certificate is a CA certificate (`CA:TRUE`), which rustls does not accept from a server.
@@ -169,7 +169,8 @@ impl ServerTls {
 
     /// Runs the server side of the TLS handshake. Returns the stream and its exporter.
     pub(crate) async fn accept<S: Io>(&self, stream: S) -> std::io::Result<(TlsStream<S>, [u8; 32])> {
-        let stream = TlsAcceptor::from(Arc::clone(&self.config)).accept(stream).await.map_err(explain::accepting)?;
+        let stream =
+            TlsAcceptor::from(Arc::clone(&self.config)).accept(stream).await.map_err(explain::explain_accept_error)?;
         let exporter = exporter(stream.get_ref().1)?;
         Ok((stream, exporter))
     }
@@ -182,20 +183,20 @@ impl fmt::Debug for ServerTls {
 }
 
 /// Writes a file atomically, with the given permissions.
-fn write(path: &Path, content: &[u8], mode: u32) -> Result<(), TlsError> {
+fn write_atomically(path: &Path, content: &[u8], mode: u32) -> Result<(), TlsError> {
     use std::os::unix::fs::OpenOptionsExt as _;
-    let beside = path.with_extension("tmp");
-    let written = || -> std::io::Result<()> {
+    let temp_path = path.with_extension("tmp");
+    let try_write = || -> std::io::Result<()> {
         // The mode applies only to a new file, so remove one that a crash may have left behind.
-        match std::fs::remove_file(&beside) {
+        match std::fs::remove_file(&temp_path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&beside)?;
+        let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&temp_path)?;
         atomic_file::write_to(file, content)?;
-        atomic_file::rename(&beside, path)
+        atomic_file::rename(&temp_path, path)
     };
-    written().map_err(|error| TlsError::file(path, error))
+    try_write().map_err(|error| TlsError::file(path, error))
 }
 
 #[cfg(test)]
@@ -208,11 +209,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let names = ["control-1".to_owned(), "127.0.0.1".to_owned()];
         ServerTls::self_signed(&names, Some(dir.path())).unwrap();
-        let read = || std::fs::read(dir.path().join(CERTIFICATE)).unwrap();
+        let read = || std::fs::read(dir.path().join(CERT_FILE_NAME)).unwrap();
         let first = read();
         ServerTls::self_signed(&names, Some(dir.path())).unwrap();
         assert_eq!(read(), first);
-        let mode = std::fs::metadata(dir.path().join(KEY)).unwrap().permissions().mode();
+        let mode = std::fs::metadata(dir.path().join(KEY_FILE_NAME)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2);
     }

@@ -10,27 +10,27 @@ use std::sync::Arc;
 
 /// Which certificates are accepted. Their names and validity periods are ignored.
 #[derive(Debug)]
-pub(super) enum Accept {
+pub(super) enum CertPolicy {
     /// Any certificate. The Longshore handshake authenticates the server with a proof bound to the TLS connection.
     Any,
     /// Only these exact certificates.
-    Only(Vec<CertificateDer<'static>>),
+    Pinned(Vec<CertificateDer<'static>>),
 }
 
-/// Verifies a server certificate against a [`Accept`] instead of a CA.
+/// Verifies a server certificate against a [`CertPolicy`] instead of a CA.
 #[derive(Debug)]
-pub(super) struct WithoutCa {
-    accept: Accept,
+pub(super) struct NoCaVerifier {
+    policy: CertPolicy,
     provider: Arc<CryptoProvider>,
 }
 
-impl WithoutCa {
-    pub(super) const fn new(accept: Accept, provider: Arc<CryptoProvider>) -> Self {
-        Self { accept, provider }
+impl NoCaVerifier {
+    pub(super) const fn new(policy: CertPolicy, provider: Arc<CryptoProvider>) -> Self {
+        Self { policy, provider }
     }
 }
 
-impl ServerCertVerifier for WithoutCa {
+impl ServerCertVerifier for NoCaVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -39,11 +39,11 @@ impl ServerCertVerifier for WithoutCa {
         _ocsp_response: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match &self.accept {
-            Accept::Only(pins) if !pins.contains(end_entity) => {
+        match &self.policy {
+            CertPolicy::Pinned(pins) if !pins.contains(end_entity) => {
                 Err(Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure))
             }
-            Accept::Any | Accept::Only(_) => Ok(ServerCertVerified::assertion()),
+            CertPolicy::Any | CertPolicy::Pinned(_) => Ok(ServerCertVerified::assertion()),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Request forwarding through a relay node, over every carrier.
 
-use crate::inbox::{Inbox, PATIENCE, cancelled, ends, session, start};
-use longshore_transport::{Carrier, Head, RefuseAll, Request, Service, Session};
+use crate::inbox::{Inbox, REQUEST_TIMEOUT, authenticated_pair, inbox_sessions, start, wait_for_cancel};
+use longshore_transport::{Carrier, Head, RejectAll, Request, Session, SessionHandler};
 use longshore_wire::{Code, Failure, NodeId, Outcome, RequestId};
 use std::future::pending;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ fn on_failure(request: Request, failure: Failure) {
 /// Forwards every request to one session.
 struct Forwarder(Session);
 
-impl Service for Forwarder {
+impl SessionHandler for Forwarder {
     fn request(&self, _: &Session, mut request: Request) {
         if request.class == "overdue" {
             request.deadline = Instant::now() - Duration::from_secs(1);
@@ -44,123 +44,130 @@ impl Service for Forwarder {
 }
 
 /// A caller that is connected to a worker through a relay node.
-struct Line {
+struct Relay {
     caller: Session,
     /// The relay's session with the caller.
-    near: Session,
+    caller_side: Session,
     /// The relay's session with the worker.
-    far: Session,
+    worker_side: Session,
     worker: Session,
     inbox: Inbox,
 }
 
-async fn start_relay(carrier: Carrier) -> Line {
-    let (far, worker, inbox) = session(carrier).await;
-    let (dialled, accepted) = ends(carrier).await;
-    let near = start(accepted, Arc::new(Forwarder(far.clone())));
-    Line { caller: start(dialled, Arc::new(RefuseAll)), near, far, worker, inbox }
+async fn start_relay(carrier: Carrier) -> Relay {
+    let (worker_side, worker, inbox) = inbox_sessions(carrier).await;
+    let (dialed, accepted) = authenticated_pair(carrier).await;
+    let caller_side = start(accepted, Arc::new(Forwarder(worker_side.clone())));
+    Relay { caller: start(dialed, Arc::new(RejectAll)), caller_side, worker_side, worker, inbox }
 }
 
 async fn replies_and_failures_are_relayed_unchanged(carrier: Carrier) {
-    let mut line = start_relay(carrier).await;
+    let mut relay = start_relay(carrier).await;
     let mut calls = JoinSet::new();
     for number in 0..200_u32 {
-        let caller = line.caller.clone();
+        let caller = relay.caller.clone();
         calls.spawn(async move {
             let body = vec![number as u8; if number % 50 == 0 { 200_000 } else { 64 }];
-            assert_eq!(caller.request(HEAD, body.clone(), PATIENCE).await.unwrap(), body);
+            assert_eq!(caller.request(HEAD, body.clone(), REQUEST_TIMEOUT).await.unwrap(), body);
         });
     }
     for _ in 0..200 {
-        let mut request = line.inbox.request().await;
+        let mut request = relay.inbox.request().await;
         assert_eq!(request.head(), HEAD);
         let body = std::mem::take(&mut request.body);
         request.reply(Ok(body));
     }
     calls.join_all().await;
-    let sent = Failure { code: Code::Conflict, message: "no".to_owned(), outcome: Outcome::Done };
-    let refuse = async { line.inbox.request().await.reply(Err(sent.clone())) };
-    let (failed, ()) = tokio::join!(line.caller.request(HEAD, "", PATIENCE), refuse);
-    assert_eq!(failed, Err(sent));
-    assert_eq!((line.far.calls(), line.near.served()), (0, 0));
+    let failure = Failure { code: Code::Conflict, message: "no".to_owned(), outcome: Outcome::Done };
+    let reject = async { relay.inbox.request().await.reply(Err(failure.clone())) };
+    let (result, ()) = tokio::join!(relay.caller.request(HEAD, "", REQUEST_TIMEOUT), reject);
+    assert_eq!(result, Err(failure));
+    assert_eq!((relay.worker_side.pending_calls(), relay.caller_side.inbound_request_count()), (0, 0));
 }
 
 async fn the_deadline_is_propagated(carrier: Carrier) {
-    let mut line = start_relay(carrier).await;
-    let given = Duration::from_millis(1500);
-    let begun = Instant::now();
+    let mut relay = start_relay(carrier).await;
+    let timeout = Duration::from_millis(1500);
+    let started = Instant::now();
     let call = async {
-        let late = line.caller.request(HEAD, "", given).await.unwrap_err();
-        assert_eq!((late.code, late.outcome), (Code::Timeout, Outcome::Unknown));
+        let error = relay.caller.request(HEAD, "", timeout).await.unwrap_err();
+        assert_eq!((error.code, error.outcome), (Code::Timeout, Outcome::Unknown));
     };
     let work = async {
-        let request = line.inbox.request().await;
-        assert!(request.deadline > begun && request.deadline <= Instant::now() + given);
-        cancelled(request).await;
+        let request = relay.inbox.request().await;
+        assert!(request.deadline > started && request.deadline <= Instant::now() + timeout);
+        wait_for_cancel(request).await;
     };
     tokio::join!(call, work);
 }
 
 async fn an_overdue_request_is_not_forwarded(carrier: Carrier) {
-    let mut line = start_relay(carrier).await;
-    let late = line.caller.request("overdue", "", PATIENCE).await.unwrap_err();
-    assert_eq!((late.code, late.outcome), (Code::Timeout, Outcome::NotDone), "{late}");
-    let reply = async { line.inbox.request().await.reply(Ok("in time".into())) };
-    assert_eq!(tokio::join!(line.caller.request(HEAD, "", PATIENCE), reply).0.unwrap(), "in time");
+    let mut relay = start_relay(carrier).await;
+    let error = relay.caller.request("overdue", "", REQUEST_TIMEOUT).await.unwrap_err();
+    assert_eq!((error.code, error.outcome), (Code::Timeout, Outcome::NotDone), "{error}");
+    let reply = async { relay.inbox.request().await.reply(Ok("in time".into())) };
+    assert_eq!(tokio::join!(relay.caller.request(HEAD, "", REQUEST_TIMEOUT), reply).0.unwrap(), "in time");
 }
 
 async fn a_cancellation_reaches_the_worker(carrier: Carrier) {
-    let mut line = start_relay(carrier).await;
+    let mut relay = start_relay(carrier).await;
     let request = tokio::select! {
-        _ = line.caller.request(HEAD, "", PATIENCE) => panic!("the request completed without a reply"),
-        request = line.inbox.request() => request,
+        _ = relay.caller.request(HEAD, "", REQUEST_TIMEOUT) => panic!("the request completed without a reply"),
+        request = relay.inbox.request() => request,
     };
-    cancelled(request).await;
-    assert_eq!((line.far.calls(), line.near.served(), line.worker.served()), (0, 0, 0));
+    wait_for_cancel(request).await;
+    assert_eq!(
+        (
+            relay.worker_side.pending_calls(),
+            relay.caller_side.inbound_request_count(),
+            relay.worker.inbound_request_count()
+        ),
+        (0, 0, 0)
+    );
 }
 
 async fn losing_the_caller_cancels_the_request_on_the_worker(carrier: Carrier) {
-    let mut line = start_relay(carrier).await;
-    let cut = async {
-        let request = line.inbox.request().await;
-        line.near.abort();
-        cancelled(request).await;
+    let mut relay = start_relay(carrier).await;
+    let disconnect = async {
+        let request = relay.inbox.request().await;
+        relay.caller_side.abort();
+        wait_for_cancel(request).await;
     };
-    let (called, ()) = tokio::join!(line.caller.request(HEAD, "", PATIENCE), cut);
-    assert_eq!(called.unwrap_err().outcome, Outcome::Unknown);
+    let (result, ()) = tokio::join!(relay.caller.request(HEAD, "", REQUEST_TIMEOUT), disconnect);
+    assert_eq!(result.unwrap_err().outcome, Outcome::Unknown);
 }
 
 async fn losing_the_worker_makes_the_outcome_unknown(carrier: Carrier) {
-    let mut line = start_relay(carrier).await;
-    let cut = async {
-        let _request = line.inbox.request().await;
-        line.worker.abort();
-        line.far.closed().await;
+    let mut relay = start_relay(carrier).await;
+    let disconnect = async {
+        let _request = relay.inbox.request().await;
+        relay.worker.abort();
+        relay.worker_side.closed().await;
     };
-    let (called, ()) = tokio::join!(line.caller.request(HEAD, "", PATIENCE), cut);
-    let failure = called.unwrap_err();
+    let (result, ()) = tokio::join!(relay.caller.request(HEAD, "", REQUEST_TIMEOUT), disconnect);
+    let failure = result.unwrap_err();
     assert_eq!((failure.code, failure.outcome), (Code::Unavailable, Outcome::Unknown), "{failure}");
-    assert!(!line.caller.is_closed());
+    assert!(!relay.caller.is_closed());
 }
 
 async fn a_request_forwarded_to_a_closed_session_is_not_done(carrier: Carrier) {
-    let line = start_relay(carrier).await;
-    line.far.close(Failure::new(Code::NotOwner, "the worker has moved"));
-    let failure = line.caller.request(HEAD, "", PATIENCE).await.unwrap_err();
+    let relay = start_relay(carrier).await;
+    relay.worker_side.close(Failure::new(Code::NotOwner, "the worker has moved"));
+    let failure = relay.caller.request(HEAD, "", REQUEST_TIMEOUT).await.unwrap_err();
     assert_eq!((failure.code, failure.outcome), (Code::Unavailable, Outcome::NotDone), "{failure}");
     assert!(failure.message.contains("the worker has moved"), "{failure}");
 }
 
 async fn a_failed_request_can_be_retried(carrier: Carrier) {
-    let mut line = start_relay(carrier).await;
-    let refuse = async { line.inbox.request().await.reply(Err(Failure::new(Code::NotOwner, "not here"))) };
-    assert_eq!(tokio::join!(line.caller.request("retried", "", PATIENCE), refuse).0.unwrap(), "NotDone");
-    line.worker.abort();
-    line.far.closed().await;
+    let mut relay = start_relay(carrier).await;
+    let reject = async { relay.inbox.request().await.reply(Err(Failure::new(Code::NotOwner, "not here"))) };
+    assert_eq!(tokio::join!(relay.caller.request("retried", "", REQUEST_TIMEOUT), reject).0.unwrap(), "NotDone");
+    relay.worker.abort();
+    relay.worker_side.closed().await;
     // The second attempt is cancelled at the caller's deadline.
-    let waiting = line.caller.request("waits", "", Duration::from_millis(300)).await;
-    assert_eq!(waiting.unwrap_err().code, Code::Timeout);
-    while line.near.served() > 0 {
+    let result = relay.caller.request("waits", "", Duration::from_millis(300)).await;
+    assert_eq!(result.unwrap_err().code, Code::Timeout);
+    while relay.caller_side.inbound_request_count() > 0 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }

@@ -51,13 +51,13 @@ pub(crate) fn transport_of(carrier: Carrier) -> Option<Transport> {
 }
 
 /// Returns the dialing end and the accepting end of a new link.
-pub(crate) async fn pair(carrier: Carrier) -> (Link, Link) {
+pub(crate) async fn link_pair(carrier: Carrier) -> (Link, Link) {
     let Some(transport) = transport_of(carrier) else { return memory_pair() };
     let listener = listen(transport).await;
     let endpoint = endpoint(transport, listener.local_addr());
     let options = DialOptions::new(client_tls());
-    let (dialled, accepted) = tokio::join!(dial(&endpoint, &options), accept(&listener));
-    (dialled.unwrap(), accepted)
+    let (dialed, accepted) = tokio::join!(dial(&endpoint, &options), accept(&listener));
+    (dialed.unwrap(), accepted)
 }
 
 /// The secrets and verifiers of a test cluster named `prod`.
@@ -84,22 +84,26 @@ impl Cluster {
     }
 
     /// Runs the server handshake as a control node of this cluster.
-    pub(crate) async fn serve(&self, link: Link) -> Outcome {
+    pub(crate) async fn serve(&self, link: Link) -> HandshakeResult {
         self.serve_as(link, &identity(1, Role::Control)).await
     }
 
-    pub(crate) async fn serve_as(&self, link: Link, me: &Identity) -> Outcome {
+    pub(crate) async fn serve_as(&self, link: Link, me: &Identity) -> HandshakeResult {
         let find = |name: &str| self.verifiers.iter().find(|verifier| verifier.credential == name).cloned();
         server_handshake(link, me, &find).await
     }
 
     /// Runs both sides of the handshake. Returns the client's result and the server's.
-    pub(crate) async fn meet(&self, client: &Client, links: (Link, Link)) -> (Outcome, Outcome) {
+    pub(crate) async fn run_handshake(
+        &self,
+        client: &Client,
+        links: (Link, Link),
+    ) -> (HandshakeResult, HandshakeResult) {
         tokio::join!(client.connect(links.0), self.serve(links.1))
     }
 }
 
-pub(crate) type Outcome = Result<AuthenticatedLink, HandshakeError>;
+pub(crate) type HandshakeResult = Result<AuthenticatedLink, HandshakeError>;
 
 /// The client side of a handshake.
 pub(crate) struct Client {
@@ -108,7 +112,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(crate) async fn connect(&self, link: Link) -> Outcome {
+    pub(crate) async fn connect(&self, link: Link) -> HandshakeResult {
         client_handshake(link, &self.me, &self.keyring).await
     }
 }

@@ -1,7 +1,7 @@
 //! A man in the middle that records traffic, modifies messages, or terminates TLS with its own certificate.
 
 use crate::attacks::{receive, send};
-use crate::harness::{Cluster, Outcome, client_tls, endpoint, listen, server_tls};
+use crate::harness::{Cluster, HandshakeResult, client_tls, endpoint, listen, server_tls};
 use longshore_transport::{
     Admission, ClientTls, ClientTlsOptions, DialOptions, Link, ListenOptions, Listener, ServerTls, dial,
 };
@@ -16,39 +16,39 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The bytes that passed through one end of a link.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Recorded {
+pub(crate) struct Recording {
     pub(crate) written: Vec<u8>,
     pub(crate) read: Vec<u8>,
 }
 
 /// Wraps a link so that all bytes read and written at this end are recorded.
-pub(crate) fn recorded(link: Link) -> (Link, Arc<Mutex<Recorded>>) {
-    let record = Arc::<Mutex<Recorded>>::default();
+pub(crate) fn record_link(link: Link) -> (Link, Arc<Mutex<Recording>>) {
+    let recording = Arc::<Mutex<Recording>>::default();
     let info = link.info.clone();
-    (Link::new(Recorder { link, record: Arc::clone(&record) }, info), record)
+    (Link::new(Recorder { link, recording: Arc::clone(&recording) }, info), recording)
 }
 
 struct Recorder {
     link: Link,
-    record: Arc<Mutex<Recorded>>,
+    recording: Arc<Mutex<Recording>>,
 }
 
 impl AsyncRead for Recorder {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        let polled = Pin::new(&mut self.link.io).poll_read(cx, buf);
-        self.record.lock().unwrap().read.extend_from_slice(&buf.filled()[before..]);
-        polled
+        let result = Pin::new(&mut self.link.io).poll_read(cx, buf);
+        self.recording.lock().unwrap().read.extend_from_slice(&buf.filled()[before..]);
+        result
     }
 }
 
 impl AsyncWrite for Recorder {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let polled = Pin::new(&mut self.link.io).poll_write(cx, buf);
-        if let Poll::Ready(Ok(length)) = polled {
-            self.record.lock().unwrap().written.extend_from_slice(&buf[..length]);
+        let result = Pin::new(&mut self.link.io).poll_write(cx, buf);
+        if let Poll::Ready(Ok(length)) = result {
+            self.recording.lock().unwrap().written.extend_from_slice(&buf[..length]);
         }
-        polled
+        result
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -61,24 +61,24 @@ impl AsyncWrite for Recorder {
 }
 
 /// A modification that the man in the middle applies to handshake messages.
-type Change = fn(&mut Message);
+type Tamper = fn(&mut Message);
 
 /// A worker connects over `outer` to the man in the middle, which connects over `inner` to the control node.
-struct Line {
+struct MitmSetup {
     outer: Transport,
     inner: Transport,
     middle: ServerTls,
     client: ClientTls,
-    change: Change,
+    change: Tamper,
 }
 
-impl Line {
+impl MitmSetup {
     fn new(outer: Transport, inner: Transport) -> Self {
         Self { outer, inner, middle: server_tls(), client: client_tls(), change: |_| {} }
     }
 
     /// Connects a worker that has the correct secret. Returns the results of both sides.
-    async fn meet(self) -> (Outcome, Outcome) {
+    async fn run_handshake(self) -> (HandshakeResult, HandshakeResult) {
         let cluster = Cluster::new();
         let real = listen(self.inner).await;
         let bind = "127.0.0.1:0".parse().unwrap();
@@ -92,10 +92,10 @@ impl Line {
         let mut middle = tokio::task::JoinSet::new();
         middle.spawn(async move {
             let mut victim = fake.accept().await.unwrap().upgrade().await.unwrap();
-            let mut onward = dial(&to_real, &DialOptions::new(client_tls())).await.unwrap();
-            pass(&mut victim, &mut onward, self.change).await;
-            pass(&mut onward, &mut victim, self.change).await;
-            let _ = tokio::io::copy_bidirectional(&mut victim.io, &mut onward.io).await;
+            let mut upstream = dial(&to_real, &DialOptions::new(client_tls())).await.unwrap();
+            relay_message(&mut victim, &mut upstream, self.change).await;
+            relay_message(&mut upstream, &mut victim, self.change).await;
+            let _ = tokio::io::copy_bidirectional(&mut victim.io, &mut upstream.io).await;
         });
         let options = DialOptions::new(self.client);
         let client = async { cluster.client().connect(dial(&to_fake, &options).await.unwrap()).await };
@@ -107,7 +107,7 @@ impl Line {
 }
 
 /// Relays one message, after applying `change` to it.
-async fn pass(from: &mut Link, to: &mut Link, change: Change) {
+async fn relay_message(from: &mut Link, to: &mut Link, change: Tamper) {
     let mut message = receive(from).await;
     change(&mut message);
     send(to, &message).await;
@@ -116,32 +116,36 @@ async fn pass(from: &mut Link, to: &mut Link, change: Change) {
 #[tokio::test]
 async fn a_tls_man_in_the_middle_is_detected() {
     for transport in [Transport::Tls, Transport::Wss] {
-        let (dialled, accepted) = Line::new(transport, transport).meet().await;
-        let theirs = dialled.unwrap_err();
-        let ours = accepted.unwrap_err();
-        assert_eq!((theirs.code(), ours.code()), (Some(RejectCode::Credential), Some(RejectCode::Credential)));
-        assert!(theirs.to_string().contains("is being intercepted"), "{theirs}");
+        let (dialed, accepted) = MitmSetup::new(transport, transport).run_handshake().await;
+        let client_error = dialed.unwrap_err();
+        let server_error = accepted.unwrap_err();
+        assert_eq!(
+            (client_error.code(), server_error.code()),
+            (Some(RejectCode::Credential), Some(RejectCode::Credential))
+        );
+        assert!(client_error.to_string().contains("is being intercepted"), "{client_error}");
     }
 }
 
 #[tokio::test]
 async fn the_tls_binding_cannot_be_stripped_in_transit() {
-    let mut line = Line::new(Transport::Tls, Transport::Tls);
-    line.change = |message| {
+    let mut setup = MitmSetup::new(Transport::Tls, Transport::Tls);
+    setup.change = |message| {
         if let Message::Hello(hello) = message {
             hello.binding = Binding::None;
         }
     };
-    let (dialled, accepted) = line.meet().await;
-    assert!(dialled.is_err());
+    let (dialed, accepted) = setup.run_handshake().await;
+    assert!(dialed.is_err());
     assert_eq!(accepted.unwrap_err().code(), Some(RejectCode::Credential));
 }
 
 /// Asserts that each modification makes the handshake fail on both sides.
-async fn all_refused(changes: &[(&str, Change)]) {
+async fn assert_all_rejected(changes: &[(&str, Tamper)]) {
     for (field, change) in changes {
-        let (dialled, accepted) = Line { change: *change, ..Line::new(Transport::Tcp, Transport::Tcp) }.meet().await;
-        assert!(dialled.is_err() && accepted.is_err(), "{field}");
+        let (dialed, accepted) =
+            MitmSetup { change: *change, ..MitmSetup::new(Transport::Tcp, Transport::Tcp) }.run_handshake().await;
+        assert!(dialed.is_err() && accepted.is_err(), "{field}");
     }
 }
 
@@ -158,7 +162,7 @@ macro_rules! change {
 
 #[tokio::test]
 async fn attack_05_no_field_of_the_hello_can_be_changed() {
-    all_refused(&[
+    assert_all_rejected(&[
         ("version", change!(Hello, |hello| hello.version += 1)),
         ("node", change!(Hello, |hello| hello.node = NodeId::from_u128(77))),
         ("role", change!(Hello, |hello| hello.role = Role::Client)),
@@ -173,7 +177,7 @@ async fn attack_05_no_field_of_the_hello_can_be_changed() {
 
 #[tokio::test]
 async fn attack_05_no_field_of_the_challenge_can_be_changed() {
-    all_refused(&[
+    assert_all_rejected(&[
         ("node", change!(Challenge, |challenge| challenge.node = NodeId::from_u128(77))),
         ("cluster", change!(Challenge, |challenge| challenge.cluster.push('x'))),
         ("cluster_id", change!(Challenge, |challenge| challenge.cluster_id = Some(ClusterId::from_u128(7)))),
@@ -187,10 +191,13 @@ async fn attack_05_no_field_of_the_challenge_can_be_changed() {
 
 #[tokio::test]
 async fn tls_termination_by_a_load_balancer_is_reported() {
-    let (dialled, accepted) = Line::new(Transport::Wss, Transport::Ws).meet().await;
-    let theirs = dialled.unwrap_err();
-    assert_eq!((theirs.code(), accepted.unwrap_err().code()), (Some(RejectCode::Binding), Some(RejectCode::Binding)));
-    assert!(theirs.to_string().contains("balancer"), "{theirs}");
+    let (dialed, accepted) = MitmSetup::new(Transport::Wss, Transport::Ws).run_handshake().await;
+    let client_error = dialed.unwrap_err();
+    assert_eq!(
+        (client_error.code(), accepted.unwrap_err().code()),
+        (Some(RejectCode::Binding), Some(RejectCode::Binding))
+    );
+    assert!(client_error.to_string().contains("balancer"), "{client_error}");
 }
 
 #[tokio::test]
@@ -201,7 +208,7 @@ async fn a_load_balancer_with_a_trusted_certificate_may_terminate_tls() {
         let pin_file = Some(dir.path().join("tls.crt"));
         let options = ClientTlsOptions { verify: TlsVerify::Pin, ca_file: None, pin_file };
         let client = ClientTls::new(options).unwrap();
-        let (dialled, accepted) = Line { middle, client, ..Line::new(outer, inner) }.meet().await;
-        assert!(dialled.is_ok() && accepted.is_ok(), "{dialled:?} {accepted:?}");
+        let (dialed, accepted) = MitmSetup { middle, client, ..MitmSetup::new(outer, inner) }.run_handshake().await;
+        assert!(dialed.is_ok() && accepted.is_ok(), "{dialed:?} {accepted:?}");
     }
 }

@@ -9,13 +9,13 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 /// Connect timeout for dials that are expected to fail.
-const SOON: Duration = Duration::from_millis(300);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
 #[tokio::test]
 async fn the_timeout_error_mentions_udp() {
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     let endpoint = endpoint(Transport::Quic, silent.local_addr().unwrap());
-    let options = DialOptions { connect_timeout: SOON, ..DialOptions::new(client_tls()) };
+    let options = DialOptions { connect_timeout: SHORT_TIMEOUT, ..DialOptions::new(client_tls()) };
     let error = dial(&endpoint, &options).await.unwrap_err();
     assert!(matches!(error, DialError::Timeout { .. }) && error.to_string().contains("UDP"), "{error}");
 }
@@ -26,9 +26,9 @@ async fn certificates_are_checked_as_over_tcp() {
     let mut endpoint = endpoint(Transport::Quic, listener.local_addr());
     endpoint.tls_verify = Some(TlsVerify::System);
     let options = DialOptions::new(client_tls());
-    let (dialled, upgraded) =
+    let (dialed, upgraded) =
         tokio::join!(dial(&endpoint, &options), async { listener.accept().await.unwrap().upgrade().await });
-    assert!(matches!(dialled, Err(DialError::Tls { .. } | DialError::TlsSettings { .. })), "{dialled:?}");
+    assert!(matches!(dialed, Err(DialError::Tls { .. } | DialError::TlsSettings { .. })), "{dialed:?}");
     assert!(upgraded.is_err());
 }
 
@@ -43,7 +43,7 @@ async fn quic_through_a_proxy_fails_with_advice() {
 /// An address may have only as many connections as there is free capacity, which is four out of eight.
 #[tokio::test]
 async fn connections_over_the_limit_are_refused_immediately() {
-    let limits = AdmissionLimits { pending: 8, active: 8, active_per_address: 8 };
+    let limits = AdmissionLimits { max_pending: 8, max_active: 8, max_active_per_address: 8 };
     let options = ListenOptions {
         transport: Transport::Quic,
         bind: "127.0.0.1:0".parse().unwrap(),
@@ -56,19 +56,19 @@ async fn connections_over_the_limit_are_refused_immediately() {
     let options = DialOptions::new(client_tls());
     let mut held = Vec::new();
     for _ in 0..4 {
-        let (dialled, accepted) = tokio::join!(dial(&endpoint, &options), accept(&listener));
-        held.push((dialled.unwrap(), accepted));
+        let (dialed, accepted) = tokio::join!(dial(&endpoint, &options), accept(&listener));
+        held.push((dialed.unwrap(), accepted));
     }
-    let refused = tokio::select! {
-        dialled = dial(&endpoint, &options) => dialled.unwrap_err(),
+    let error = tokio::select! {
+        dialed = dial(&endpoint, &options) => dialed.unwrap_err(),
         _ = listener.accept() => panic!("a fifth connection from one address was admitted"),
     };
-    assert!(matches!(refused, DialError::Connect { .. }) && refused.to_string().contains("refused"), "{refused}");
+    assert!(matches!(error, DialError::Connect { .. }) && error.to_string().contains("refused"), "{error}");
     held.pop();
-    let (mut dialled, mut accepted) =
+    let (mut dialed, mut accepted) =
         tokio::join!(async { dial(&endpoint, &options).await.unwrap() }, accept(&listener));
-    dialled.io.write_all(b"here").await.unwrap();
-    let mut got = [0; 4];
-    accepted.io.read_exact(&mut got).await.unwrap();
-    assert_eq!(&got, b"here");
+    dialed.io.write_all(b"here").await.unwrap();
+    let mut received = [0; 4];
+    accepted.io.read_exact(&mut received).await.unwrap();
+    assert_eq!(&received, b"here");
 }

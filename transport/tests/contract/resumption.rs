@@ -29,22 +29,22 @@ async fn read_ticket(link: &mut Link) {
 
 #[tokio::test]
 async fn a_client_resumes_tls_with_a_new_exporter() {
-    let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
-    let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
+    let generated = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
+    let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
     for version in VERSIONS {
         let config = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[version])
             .unwrap()
             .with_no_client_auth()
-            .with_single_cert(vec![made.cert.der().clone()], key.clone_key().into())
+            .with_single_cert(vec![generated.cert.der().clone()], key.clone_key().into())
             .unwrap();
         let acceptor = TlsAcceptor::from(Arc::new(config));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let target = endpoint(Transport::Tls, listener.local_addr().unwrap());
         let options = DialOptions::new(client_tls());
-        let mut seen = Vec::new();
+        let mut exporters = Vec::new();
         for kind in [HandshakeKind::Full, HandshakeKind::Resumed] {
-            let (dialled, stream) = with_timeout(async {
+            let (dialed, stream) = with_timeout(async {
                 tokio::join!(dial(&target, &options), async {
                     let (tcp, _) = listener.accept().await.unwrap();
                     let mut stream = acceptor.accept(tcp).await.unwrap();
@@ -54,14 +54,14 @@ async fn a_client_resumes_tls_with_a_new_exporter() {
                 })
             })
             .await;
-            let mut link = dialled.unwrap();
+            let mut link = dialed.unwrap();
             read_ticket(&mut link).await;
             let connection = stream.get_ref().1;
             assert_eq!(connection.handshake_kind(), Some(kind), "{version:?}");
             assert_eq!(link.info.exporter, Some(exporter(connection)), "both ends have the same exporter");
-            seen.push(link.info.exporter);
+            exporters.push(link.info.exporter);
         }
-        assert_ne!(seen[0], seen[1], "{version:?}: a resumed connection has its own exporter");
+        assert_ne!(exporters[0], exporters[1], "{version:?}: a resumed connection has its own exporter");
     }
 }
 
@@ -74,9 +74,9 @@ async fn a_listener_resumes_tls_with_a_new_exporter() {
             .unwrap()
             .with_root_certificates(RootCertStore::empty())
             .with_no_client_auth();
-        config.dangerous().set_certificate_verifier(Arc::new(Anybody));
+        config.dangerous().set_certificate_verifier(Arc::new(AcceptAnyCert));
         let connector = TlsConnector::from(Arc::new(config));
-        let mut seen = Vec::new();
+        let mut exporters = Vec::new();
         for kind in [HandshakeKind::Full, HandshakeKind::Resumed] {
             let (mut stream, link) = with_timeout(async {
                 tokio::join!(
@@ -97,17 +97,17 @@ async fn a_listener_resumes_tls_with_a_new_exporter() {
             let connection = stream.get_ref().1;
             assert_eq!(connection.handshake_kind(), Some(kind), "{version:?}");
             assert_eq!(link.info.exporter, Some(exporter(connection)));
-            seen.push(link.info.exporter);
+            exporters.push(link.info.exporter);
         }
-        assert_ne!(seen[0], seen[1]);
+        assert_ne!(exporters[0], exporters[1]);
     }
 }
 
 /// Accepts every certificate.
 #[derive(Debug)]
-struct Anybody;
+struct AcceptAnyCert;
 
-impl rustls::client::danger::ServerCertVerifier for Anybody {
+impl rustls::client::danger::ServerCertVerifier for AcceptAnyCert {
     fn verify_server_cert(
         &self,
         _: &rustls::pki_types::CertificateDer<'_>,

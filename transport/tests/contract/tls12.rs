@@ -17,13 +17,13 @@ use tokio_rustls::TlsAcceptor;
 const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
 /// TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256.
-const SUITE: [u8; 2] = [0xc0, 0x2b];
+const CIPHER_SUITE: [u8; 2] = [0xc0, 0x2b];
 
 /// Records the requested server name, and provides no certificate.
 #[derive(Debug, Default)]
-struct Named(Mutex<Option<String>>);
+struct SniRecorder(Mutex<Option<String>>);
 
-impl ResolvesServerCert for Named {
+impl ResolvesServerCert for SniRecorder {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         *self.0.lock().unwrap() = hello.server_name().map(str::to_owned);
         None
@@ -31,100 +31,100 @@ impl ResolvesServerCert for Named {
 }
 
 /// Returns the server name that a client sends when it dials `host`.
-async fn named(client: ClientTls, host: &str) -> Option<String> {
+async fn requested_name(client: ClientTls, host: &str) -> Option<String> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let noted = Arc::new(Named::default());
-    let resolver: Arc<dyn ResolvesServerCert> = Arc::<Named>::clone(&noted);
+    let recorder = Arc::new(SniRecorder::default());
+    let resolver: Arc<dyn ResolvesServerCert> = Arc::<SniRecorder>::clone(&recorder);
     let config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
         .with_cert_resolver(resolver);
-    let mut to = endpoint(Transport::Tls, listener.local_addr().unwrap());
-    to.host = host.to_owned();
+    let mut target = endpoint(Transport::Tls, listener.local_addr().unwrap());
+    target.host = host.to_owned();
     let options = DialOptions::new(client);
     let accept = async { TlsAcceptor::from(Arc::new(config)).accept(listener.accept().await.unwrap().0).await };
-    let (dialled, accepted) = with_timeout(async { tokio::join!(dial(&to, &options), accept) }).await;
-    assert!(dialled.is_err() && accepted.is_err(), "the server has no certificate");
-    noted.0.lock().unwrap().clone()
+    let (dialed, accepted) = with_timeout(async { tokio::join!(dial(&target, &options), accept) }).await;
+    assert!(dialed.is_err() && accepted.is_err(), "the server has no certificate");
+    recorder.0.lock().unwrap().clone()
 }
 
 #[tokio::test]
 async fn a_client_requests_the_servers_name() {
     for client in [client_tls, || with_ca(&Ca::new().file("ca.pem"))] {
-        assert_eq!(named(client(), "edge.example").await.as_deref(), Some("edge.example"));
-        assert_eq!(named(client(), "127.0.0.1").await, None, "an IP address is not sent as SNI (RFC 6066)");
+        assert_eq!(requested_name(client(), "edge.example").await.as_deref(), Some("edge.example"));
+        assert_eq!(requested_name(client(), "127.0.0.1").await, None, "an IP address is not sent as SNI (RFC 6066)");
     }
 }
 
-fn sized(length_bytes: usize, content: &[u8]) -> Vec<u8> {
+fn length_prefixed(length_bytes: usize, content: &[u8]) -> Vec<u8> {
     let length = (content.len() as u32).to_be_bytes();
     [&length[4 - length_bytes..], content].concat()
 }
 
 /// Wraps a handshake message in a TLS record.
 fn record(kind: u8, body: &[u8]) -> Vec<u8> {
-    let message = [&[kind][..], &sized(3, body)].concat();
-    [&[HANDSHAKE, 3, 3][..], &sized(2, &message)].concat()
+    let message = [&[kind][..], &length_prefixed(3, body)].concat();
+    [&[HANDSHAKE, 3, 3][..], &length_prefixed(2, &message)].concat()
 }
 
 /// Builds a TLS 1.2 ClientHello or ServerHello with an empty session id, which is followed by `rest`.
-fn greeting(kind: u8, rest: &[&[u8]]) -> Vec<u8> {
+fn hello_record(kind: u8, rest: &[&[u8]]) -> Vec<u8> {
     record(kind, &[&[3, 3][..], &[7; 32], &[0], &rest.concat()].concat())
 }
 
 #[tokio::test]
 async fn a_listener_rejects_tls_1_2_without_extended_master_secret() {
-    let extension = |kind: u8, content: &[u8]| [&[0, kind][..], &sized(2, content)].concat();
-    let groups = extension(10, &sized(2, &[0, 0x17, 0, 0x1d]));
-    let signatures = extension(13, &sized(2, &[4, 3, 8, 4]));
+    let extension = |kind: u8, content: &[u8]| [&[0, kind][..], &length_prefixed(2, content)].concat();
+    let groups = extension(10, &length_prefixed(2, &[0, 0x17, 0, 0x1d]));
+    let signatures = extension(13, &length_prefixed(2, &[4, 3, 8, 4]));
     let secret = extension(23, &[]);
     for (extensions, expected) in
         [(vec![&groups, &signatures, &secret], HANDSHAKE), (vec![&groups, &signatures], ALERT)]
     {
         let listener = listen(Transport::Tls).await;
         let all: Vec<u8> = extensions.into_iter().flatten().copied().collect();
-        let hello = greeting(1, &[&sized(2, &SUITE), &[1, 0], &sized(2, &all)]);
-        let old = async {
+        let hello = hello_record(1, &[&length_prefixed(2, &CIPHER_SUITE), &[1, 0], &length_prefixed(2, &all)]);
+        let legacy_peer = async {
             let mut tcp = TcpStream::connect(listener.local_addr()).await.unwrap();
             tcp.write_all(&hello).await.unwrap();
             tcp.read_u8().await.unwrap()
         };
         let accept = async { listener.accept().await.unwrap().upgrade().await };
-        let (answer, accepted) = with_timeout(async { tokio::join!(old, accept) }).await;
-        assert_eq!(answer, expected);
+        let (response, accepted) = with_timeout(async { tokio::join!(legacy_peer, accept) }).await;
+        assert_eq!(response, expected);
         assert!(accepted.is_err());
     }
 }
 
 /// Returns what a client sends in response to the ServerHello of a TLS 1.2 server that then closes.
-async fn answer(client: ClientTls, extensions: &[u8]) -> Vec<u8> {
+async fn client_response(client: ClientTls, extensions: &[u8]) -> Vec<u8> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address: SocketAddr = listener.local_addr().unwrap();
-    let hello = greeting(2, &[&SUITE, &[0], &sized(2, extensions)]);
-    let old = async {
+    let hello = hello_record(2, &[&CIPHER_SUITE, &[0], &length_prefixed(2, extensions)]);
+    let legacy_peer = async {
         let (mut tcp, _) = listener.accept().await.unwrap();
         let mut head = [0; 5];
         tcp.read_exact(&mut head).await.unwrap();
-        let mut theirs = vec![0; u16::from_be_bytes([head[3], head[4]]).into()];
-        tcp.read_exact(&mut theirs).await.unwrap();
+        let mut client_hello = vec![0; u16::from_be_bytes([head[3], head[4]]).into()];
+        tcp.read_exact(&mut client_hello).await.unwrap();
         tcp.write_all(&hello).await.unwrap();
         tcp.shutdown().await.unwrap();
         let mut rest = Vec::new();
         tcp.read_to_end(&mut rest).await.unwrap();
         rest
     };
-    let to = endpoint(Transport::Tls, address);
+    let target = endpoint(Transport::Tls, address);
     let options = DialOptions::new(client);
-    let (dialled, rest) = with_timeout(async { tokio::join!(dial(&to, &options), old) }).await;
-    assert!(dialled.is_err());
+    let (dialed, rest) = with_timeout(async { tokio::join!(dial(&target, &options), legacy_peer) }).await;
+    assert!(dialed.is_err());
     rest
 }
 
 #[tokio::test]
 async fn a_client_rejects_tls_1_2_without_extended_master_secret() {
     for client in [client_tls, || with_ca(&Ca::new().file("ca.pem"))] {
-        assert_eq!(answer(client(), &[0, 23, 0, 0]).await, [0; 0], "the client waits for the certificate");
-        assert_eq!(answer(client(), &[]).await.first(), Some(&ALERT));
+        assert_eq!(client_response(client(), &[0, 23, 0, 0]).await, [0; 0], "the client waits for the certificate");
+        assert_eq!(client_response(client(), &[]).await.first(), Some(&ALERT));
     }
 }

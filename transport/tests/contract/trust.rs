@@ -21,11 +21,11 @@ pub(crate) struct Ca {
 
 impl Ca {
     pub(crate) fn new() -> Self {
-        Self::with(|_| ())
+        Self::with_params(|_| ())
     }
 
     /// Like [`Self::new`], but applies `change` to the parameters of the `localhost` certificate.
-    fn with(change: fn(&mut rcgen::CertificateParams)) -> Self {
+    fn with_params(change: fn(&mut rcgen::CertificateParams)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut params = rcgen::CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -65,62 +65,64 @@ async fn try_dial(server: ServerTls, client: ClientTls, change: fn(&mut Endpoint
     let mut endpoint = endpoint(Transport::Tls, listener.local_addr());
     change(&mut endpoint);
     let options = DialOptions::new(client);
-    let (dialled, _) =
+    let (dialed, _) =
         tokio::join!(dial(&endpoint, &options), async { listener.accept().await.unwrap().upgrade().await });
-    dialled
+    dialed
 }
 
 #[tokio::test]
 async fn a_ca_verifies_name_and_certificate() {
     let ca = Ca::new();
     let link = try_dial(ca.server(), with_ca(&ca.file("ca.pem")), |_| ()).await.unwrap();
-    assert!(link.info.certified);
-    let other = try_dial(ca.server(), with_ca(&ca.file("ca.pem")), |at| at.host = "example.com".to_owned()).await;
+    assert!(link.info.cert_verified);
+    let other =
+        try_dial(ca.server(), with_ca(&ca.file("ca.pem")), |endpoint| endpoint.host = "example.com".to_owned()).await;
     assert!(matches!(other, Err(DialError::Tls { .. })), "another name");
-    let stranger = try_dial(ca.server(), with_ca(&Ca::new().file("ca.pem")), |_| ()).await;
-    assert!(matches!(stranger, Err(DialError::Tls { .. })), "another CA");
+    let other_ca = try_dial(ca.server(), with_ca(&Ca::new().file("ca.pem")), |_| ()).await;
+    assert!(matches!(other_ca, Err(DialError::Tls { .. })), "another CA");
 }
 
 #[tokio::test]
 async fn every_certificate_error_includes_advice() {
     let good = Ca::new();
-    let past = Ca::with(|params| params.not_after = rcgen::date_time_ymd(2001, 1, 1));
-    let future = Ca::with(|params| params.not_before = rcgen::date_time_ymd(2999, 1, 1));
-    let as_is: fn(&mut Endpoint) = |_| ();
-    let renamed: fn(&mut Endpoint) = |at| at.host = "other.example".to_owned();
+    let expired = Ca::with_params(|params| params.not_after = rcgen::date_time_ymd(2001, 1, 1));
+    let not_yet_valid = Ca::with_params(|params| params.not_before = rcgen::date_time_ymd(2999, 1, 1));
+    let unchanged: fn(&mut Endpoint) = |_| ();
+    let renamed: fn(&mut Endpoint) = |endpoint| endpoint.host = "other.example".to_owned();
     let ca = with_ca(&good.file("ca.pem"));
     let pin = with_pin(&Ca::new().file("cert.pem"));
     type Change = fn(&mut Endpoint);
     let cases: [(&Ca, ClientTls, Change, &[&str]); 5] = [
-        (&past, with_ca(&past.file("ca.pem")), as_is, &["has expired", "renew it, or", "clock"]),
-        (&future, with_ca(&future.file("ca.pem")), as_is, &["not valid yet", "clock"]),
+        (&expired, with_ca(&expired.file("ca.pem")), unchanged, &["has expired", "renew it, or", "clock"]),
+        (&not_yet_valid, with_ca(&not_yet_valid.file("ca.pem")), unchanged, &["not valid yet", "clock"]),
         (&good, ca.clone(), renamed, &["is for localhost, not for 'other.example'", "dial a name"]),
-        (&Ca::new(), ca, as_is, &["not signed by any CA in tls.ca_file", "ca.pem", "the firewall's own CA"]),
-        (&good, pin, as_is, &["does not match any in tls.pin_file", "cert.pem", "renewed"]),
+        (&Ca::new(), ca, unchanged, &["not signed by any CA in tls.ca_file", "ca.pem", "the firewall's own CA"]),
+        (&good, pin, unchanged, &["does not match any in tls.pin_file", "cert.pem", "renewed"]),
     ];
     for (server, client, change, parts) in cases {
         let text = try_dial(server.server(), client, change).await.unwrap_err().to_string();
         assert!(parts.iter().all(|part| text.contains(part)), "{parts:?}: {text}");
     }
     // Pinning and channel binding ignore validity periods and names.
-    let pinned = try_dial(past.server(), with_pin(&past.file("cert.pem")), renamed).await.unwrap();
-    let bound = try_dial(past.server(), client_tls(), renamed).await.unwrap();
-    assert!(pinned.info.certified && !bound.info.certified);
+    let pinned = try_dial(expired.server(), with_pin(&expired.file("cert.pem")), renamed).await.unwrap();
+    let bound = try_dial(expired.server(), client_tls(), renamed).await.unwrap();
+    assert!(pinned.info.cert_verified && !bound.info.cert_verified);
 }
 
 #[tokio::test]
 async fn the_systems_roots_do_not_verify_an_unknown_ca() {
-    let any = try_dial(Ca::new().server(), client_tls(), |at| at.tls_verify = Some(TlsVerify::System)).await;
-    assert!(matches!(any, Err(DialError::Tls { .. } | DialError::TlsSettings { .. })), "{any:?}");
+    let result =
+        try_dial(Ca::new().server(), client_tls(), |endpoint| endpoint.tls_verify = Some(TlsVerify::System)).await;
+    assert!(matches!(result, Err(DialError::Tls { .. } | DialError::TlsSettings { .. })), "{result:?}");
 }
 
 #[tokio::test]
 async fn a_pin_matches_only_the_exact_certificate() {
     let ca = Ca::new();
     let other = Ca::new();
-    let change: fn(&mut Endpoint) = |at| at.host = "10.0.0.1".to_owned();
+    let change: fn(&mut Endpoint) = |endpoint| endpoint.host = "10.0.0.1".to_owned();
     let link = try_dial(ca.server(), with_pin(&ca.file("cert.pem")), change).await.unwrap();
-    assert!(link.info.certified);
+    assert!(link.info.cert_verified);
     let wrong = try_dial(ca.server(), with_pin(&other.file("cert.pem")), change).await;
     assert!(matches!(wrong, Err(DialError::Tls { .. })), "{wrong:?}");
     let issuer = try_dial(ca.server(), with_pin(&ca.file("ca.pem")), change).await;
@@ -129,8 +131,9 @@ async fn a_pin_matches_only_the_exact_certificate() {
 
 #[tokio::test]
 async fn a_verification_mode_without_its_file_is_an_error() {
-    let dialled = try_dial(Ca::new().server(), client_tls(), |at| at.tls_verify = Some(TlsVerify::Pin)).await;
-    let message = dialled.unwrap_err().to_string();
+    let dialed =
+        try_dial(Ca::new().server(), client_tls(), |endpoint| endpoint.tls_verify = Some(TlsVerify::Pin)).await;
+    let message = dialed.unwrap_err().to_string();
     assert!(message.contains("tls.pin_file"), "{message}");
     let options = ClientTlsOptions { verify: TlsVerify::Ca, ..ClientTlsOptions::default() };
     assert!(matches!(ClientTls::new(options), Err(TlsError::NoCaFile)));
@@ -154,25 +157,25 @@ pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
 
 #[tokio::test]
 async fn the_exporter_matches_in_tls_1_2_and_1_3() {
-    let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
-    let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
+    let generated = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
+    let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
         let config = rustls::ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[version])
             .unwrap()
             .with_no_client_auth()
-            .with_single_cert(vec![made.cert.der().clone()], key.clone_key().into())
+            .with_single_cert(vec![generated.cert.der().clone()], key.clone_key().into())
             .unwrap();
-        let (link, theirs) = dial_bare(config).await;
-        assert_eq!(link.unwrap().info.exporter, Some(theirs.unwrap()));
+        let (link, server_exporter) = dial_bare(config).await;
+        assert_eq!(link.unwrap().info.exporter, Some(server_exporter.unwrap()));
     }
 }
 
 /// Presents another server's certificate, but signs with its own key.
 #[derive(Debug)]
-struct Borrowed(Arc<CertifiedKey>);
+struct MismatchedKeyResolver(Arc<CertifiedKey>);
 
-impl ResolvesServerCert for Borrowed {
+impl ResolvesServerCert for MismatchedKeyResolver {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&self.0))
     }
@@ -180,18 +183,18 @@ impl ResolvesServerCert for Borrowed {
 
 #[tokio::test]
 async fn a_certificate_without_its_key_is_rejected_even_in_binding_mode() {
-    let make = || rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
-    let theirs = make();
-    let own = make();
-    let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(own.signing_key.serialize_der()));
+    let generate = || rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
+    let server = generate();
+    let attacker = generate();
+    let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(attacker.signing_key.serialize_der()));
     let signer = provider().key_provider.load_private_key(key).unwrap();
-    let shown = CertifiedKey::new(vec![theirs.cert.der().clone()], signer);
+    let presented = CertifiedKey::new(vec![server.cert.der().clone()], signer);
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
         let config = rustls::ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[version])
             .unwrap()
             .with_no_client_auth()
-            .with_cert_resolver(Arc::new(Borrowed(Arc::new(shown.clone()))));
+            .with_cert_resolver(Arc::new(MismatchedKeyResolver(Arc::new(presented.clone()))));
         let (link, _) = dial_bare(config).await;
         assert!(matches!(link, Err(DialError::Tls { .. })), "{link:?}");
     }
@@ -202,13 +205,13 @@ async fn a_mismatch_between_plaintext_and_tls_fails() {
     let tls = listen(Transport::Tls).await;
     let options = DialOptions::new(client_tls());
     let ws = endpoint(Transport::Ws, tls.local_addr());
-    let (dialled, _) = tokio::join!(dial(&ws, &options), async { tls.accept().await.unwrap().upgrade().await });
-    assert!(matches!(dialled, Err(DialError::WebSocket { .. })), "{dialled:?}");
+    let (dialed, _) = tokio::join!(dial(&ws, &options), async { tls.accept().await.unwrap().upgrade().await });
+    assert!(matches!(dialed, Err(DialError::WebSocket { .. })), "{dialed:?}");
 
     let plain = listen(Transport::Ws).await;
     let wss = endpoint(Transport::Wss, plain.local_addr());
-    let (dialled, _) = tokio::join!(dial(&wss, &options), async { plain.accept().await.unwrap().upgrade().await });
-    assert!(matches!(dialled, Err(DialError::Tls { .. })), "{dialled:?}");
+    let (dialed, _) = tokio::join!(dial(&wss, &options), async { plain.accept().await.unwrap().upgrade().await });
+    assert!(matches!(dialed, Err(DialError::Tls { .. })), "{dialed:?}");
 }
 
 #[tokio::test]

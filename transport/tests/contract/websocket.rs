@@ -12,7 +12,7 @@ use tokio_tungstenite::tungstenite::protocol::frame::Frame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 
 /// Returns a plain tungstenite client and the link that accepted its WebSocket.
-async fn foreign_client() -> (WebSocketStream<TcpStream>, Link) {
+async fn plain_client() -> (WebSocketStream<TcpStream>, Link) {
     let listener = listen(Transport::Ws).await;
     let address = listener.local_addr();
     let (client, link) = tokio::join!(
@@ -27,21 +27,21 @@ async fn foreign_client() -> (WebSocketStream<TcpStream>, Link) {
 
 #[tokio::test]
 async fn message_boundaries_are_ignored() {
-    let (mut client, mut link) = foreign_client().await;
+    let (mut client, mut link) = plain_client().await;
     for part in [&b"one"[..], b"", b"two"] {
         client.send(Message::Binary(part.to_vec().into())).await.unwrap();
     }
     let frame = |part: &'static [u8], opcode, last| Message::Frame(Frame::message(part, OpCode::Data(opcode), last));
     client.send(frame(b"th", Data::Binary, false)).await.unwrap();
     client.send(frame(b"ree", Data::Continue, true)).await.unwrap();
-    let mut got = [0; 11];
-    link.io.read_exact(&mut got).await.unwrap();
-    assert_eq!(&got, b"onetwothree");
+    let mut received = [0; 11];
+    link.io.read_exact(&mut received).await.unwrap();
+    assert_eq!(&received, b"onetwothree");
 }
 
 #[tokio::test]
 async fn a_flush_is_one_message_of_bounded_size() {
-    let (mut client, mut link) = foreign_client().await;
+    let (mut client, mut link) = plain_client().await;
     for part in [b"a", b"b", b"c"] {
         link.io.write_all(part).await.unwrap();
     }
@@ -64,53 +64,53 @@ async fn a_flush_is_one_message_of_bounded_size() {
 
 #[tokio::test]
 async fn pings_are_answered_while_reading() {
-    let (mut client, mut link) = foreign_client().await;
+    let (mut client, mut link) = plain_client().await;
     client.send(Message::Ping("are you there".into())).await.unwrap();
     let mut byte = [0];
     tokio::select! {
-        answer = client.next() => assert_eq!(answer.unwrap().unwrap(), Message::Pong("are you there".into())),
+        response = client.next() => assert_eq!(response.unwrap().unwrap(), Message::Pong("are you there".into())),
         read = link.io.read_exact(&mut byte) => panic!("a ping must not be read as data: {read:?}"),
     }
 }
 
 #[tokio::test]
 async fn a_close_frame_is_eof_and_is_answered() {
-    let (mut client, mut link) = foreign_client().await;
+    let (mut client, mut link) = plain_client().await;
     client.send(Message::Binary("last".into())).await.unwrap();
     client.send(Message::Close(None)).await.unwrap();
-    let mut got = Vec::new();
-    link.io.read_to_end(&mut got).await.unwrap();
-    assert_eq!(got, b"last");
+    let mut received = Vec::new();
+    link.io.read_to_end(&mut received).await.unwrap();
+    assert_eq!(received, b"last");
     assert!(matches!(client.next().await, Some(Ok(Message::Close(_)))));
-    let refused = async {
+    let write = async {
         link.io.write_all(b"x").await?;
         link.io.flush().await
     };
-    assert!(refused.await.is_err());
+    assert!(write.await.is_err());
     link.io.shutdown().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_lost_connection_is_an_error() {
-    let (client, mut link) = foreign_client().await;
+    let (client, mut link) = plain_client().await;
     drop(client);
     assert!(link.io.read_to_end(&mut Vec::new()).await.is_err());
 }
 
 #[tokio::test]
 async fn text_and_oversized_messages_are_rejected() {
-    let (mut client, mut link) = foreign_client().await;
+    let (mut client, mut link) = plain_client().await;
     client.send(Message::Text("hello".into())).await.unwrap();
     let error = link.io.read_to_end(&mut Vec::new()).await.unwrap_err();
     assert!(error.to_string().contains("text message"), "{error}");
 
-    let (mut client, mut link) = foreign_client().await;
-    let giant = Message::Binary(vec![0; 256 * 1024 + 1].into());
-    let (_, read) = tokio::join!(client.send(giant), async {
-        let mut got = Vec::new();
-        let error = link.io.read_to_end(&mut got).await.unwrap_err();
+    let (mut client, mut link) = plain_client().await;
+    let oversized = Message::Binary(vec![0; 256 * 1024 + 1].into());
+    let (_, read) = tokio::join!(client.send(oversized), async {
+        let mut received = Vec::new();
+        let error = link.io.read_to_end(&mut received).await.unwrap_err();
         drop(link);
-        (got, error)
+        (received, error)
     });
     assert!(read.0.is_empty());
     assert!(read.1.to_string().contains("too long"), "{}", read.1);
@@ -123,8 +123,8 @@ async fn another_path_is_not_found() {
     endpoint.path = "/elsewhere".to_owned();
     let options = DialOptions::new(client_tls());
     let upgrade = async { listener.accept().await.unwrap().upgrade().await };
-    let (dialled, upgraded) = tokio::join!(dial(&endpoint, &options), upgrade);
-    assert!(matches!(dialled, Err(DialError::Status { status: 404, .. })), "{dialled:?}");
+    let (dialed, upgraded) = tokio::join!(dial(&endpoint, &options), upgrade);
+    assert!(matches!(dialed, Err(DialError::Status { status: 404, .. })), "{dialed:?}");
     assert!(matches!(upgraded, Err(UpgradeError::WebSocket { .. })), "{upgraded:?}");
 }
 
@@ -135,7 +135,7 @@ async fn the_host_header_contains_the_dialed_name() {
     let mut endpoint = endpoint(Transport::Ws, listener.local_addr().unwrap());
     endpoint.host = "edge.example.".to_owned();
     let options = DialOptions::new(client_tls());
-    let (dialled, head) = tokio::join!(dial(&endpoint, &options), async {
+    let (dialed, head) = tokio::join!(dial(&endpoint, &options), async {
         let (mut tcp, _) = listener.accept().await.unwrap();
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
@@ -143,7 +143,7 @@ async fn the_host_header_contains_the_dialed_name() {
         }
         String::from_utf8(head).unwrap()
     });
-    assert!(dialled.is_err(), "the server sent no response");
+    assert!(dialed.is_err(), "the server sent no response");
     let hosts: Vec<&str> = head.lines().filter_map(|line| line.strip_prefix("Host: ")).collect();
     assert_eq!(hosts, [format!("edge.example:{}", endpoint.address.port())], "{head}");
 }

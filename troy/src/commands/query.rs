@@ -1,13 +1,13 @@
 //! `query`: runs one pipeline between standard input and standard output.
 
-use crate::engine::TICK;
+use crate::engine::TICK_INTERVAL;
 use crate::event::{Event, EventId, Port};
-use crate::format::{Decoder, Format, Named};
-use crate::hub::READ_SIZE;
-use crate::log::say;
-use crate::pipeline::{Pipeline, Results};
+use crate::format::{Decoder, Format, NamedConfig};
+use crate::hub::READ_BUFFER_BYTES;
+use crate::log::log_line;
+use crate::pipeline::{Pipeline, PipelineOutputs};
 use crate::prelude::*;
-use crate::troy::{self, Modules, Source, explain};
+use crate::troy::{self, ModuleSearch, Source, format_error};
 use anyhow::{Context as _, Result};
 use std::io::{BufWriter, StdoutLock, Write, stdout};
 use std::path::Path;
@@ -15,29 +15,29 @@ use std::rc::Rc;
 use tokio::io::{AsyncReadExt, stdin};
 use tremor_common::time::nanotime;
 
-struct Query {
+struct QueryRunner {
     pipeline: Pipeline,
     input: usize,
     clock: Option<u64>,
     decoder: Decoder,
     origin: Rc<EventOriginUri>,
-    lines: u64,
-    results: Results,
+    line_number: u64,
+    results: PipelineOutputs,
     out: BufWriter<StdoutLock<'static>>,
 }
 
 /// Events that are still buffered in windows or batches at the end of the input are not printed.
-pub(super) async fn query(file: &Path, clock: Option<u64>) -> Result<()> {
-    let mut query = Query::load(file, clock)?;
+pub(super) async fn run_query(file: &Path, clock: Option<u64>) -> Result<()> {
+    let mut query = QueryRunner::load(file, clock)?;
     let mut stdin = stdin();
-    let mut buffer = vec![0; READ_SIZE];
-    let mut ticks = tokio::time::interval(TICK);
-    let mut has_ended = false;
-    while !has_ended {
+    let mut buffer = vec![0; READ_BUFFER_BYTES];
+    let mut ticks = tokio::time::interval(TICK_INTERVAL);
+    let mut is_eof = false;
+    while !is_eof {
         tokio::select! {
             length = stdin.read(&mut buffer) => {
                 let length = length.context("cannot read standard input")?;
-                has_ended = length == 0;
+                is_eof = length == 0;
                 query.feed(&buffer[..length]).await?;
             }
             _ = ticks.tick(), if clock.is_none() => query.pipeline.tick(nanotime(), &mut query.results),
@@ -48,15 +48,16 @@ pub(super) async fn query(file: &Path, clock: Option<u64>) -> Result<()> {
     Ok(())
 }
 
-impl Query {
+impl QueryRunner {
     fn load(file: &Path, clock: Option<u64>) -> Result<Self> {
         if clock.is_some() {
-            troy::make_random_repeatable();
+            troy::make_random_deterministic();
         }
-        let tree = troy::query(&Source::open(file, Modules::Machine)?)?;
+        let ast = troy::parse_query(&Source::open(file, ModuleSearch::Machine)?)?;
         let name = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-        let pipeline = Pipeline::build(name, &tree).map_err(explain)?;
-        let format = Format::new(&Named::Plain("json".to_owned()), &[Named::Plain("separate".to_owned())], &[])?;
+        let pipeline = Pipeline::build(name, &ast).map_err(format_error)?;
+        let format =
+            Format::new(&NamedConfig::Plain("json".to_owned()), &[NamedConfig::Plain("separate".to_owned())], &[])?;
         let input = pipeline.inputs.iter().position(|input| input.port == Port::In).unwrap_or(0);
         Ok(Self {
             input,
@@ -64,19 +65,19 @@ impl Query {
             clock,
             decoder: format.decoder()?,
             origin: Rc::new(EventOriginUri { scheme: "tremor-stdin".to_owned(), ..EventOriginUri::default() }),
-            lines: 0,
+            line_number: 0,
             results: Vec::new(),
-            out: BufWriter::with_capacity(READ_SIZE, stdout().lock()),
+            out: BufWriter::with_capacity(READ_BUFFER_BYTES, stdout().lock()),
         })
     }
 
     async fn feed(&mut self, bytes: &[u8]) -> Result<()> {
-        let arrived = nanotime();
+        let received_ns = nanotime();
         self.decoder.push(bytes);
         while let Some(line) = self.decoder.next_message() {
-            self.lines += 1;
+            self.line_number += 1;
             let number = self.pipeline.inputs[self.input].events;
-            let now = self.clock.map_or(arrived, |step| step.saturating_mul(number));
+            let now = self.clock.map_or(received_ns, |step| step.saturating_mul(number));
             let decoded = match line {
                 Ok(line) if line.trim_ascii().is_empty() => continue,
                 Ok(line) => self.decoder.decode(line, Value::object(), now).await,
@@ -91,7 +92,9 @@ impl Query {
                     self.print()?;
                 }
                 Ok(None) => {}
-                Err(error) => say(format_args!("error: line {} of the input is not JSON: {error}", self.lines)),
+                Err(error) => {
+                    log_line(format_args!("error: line {} of the input is not JSON: {error}", self.line_number))
+                }
             }
         }
         Ok(())

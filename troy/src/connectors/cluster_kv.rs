@@ -1,8 +1,8 @@
 //! `cluster_kv`: accesses the cluster's key-value store. Each event carries a command in `$kv`. Commands run one at a
 //! time, in order.
 
-use super::shared::{local_origin, persist};
-use super::{Connector, Settings};
+use super::shared::{local_origin, retry_transient};
+use super::{Connector, ConnectorSettings};
 use crate::event::Port;
 use crate::hub::{Context, Delivery, Outlet};
 use crate::legacy::CAS_ERROR;
@@ -23,7 +23,7 @@ const OPERATIONS: [(&str, Operation); 6] = [
     ("scan", Operation::Scan),
 ];
 /// Limits the attempts of a read-modify-write that conflicts with other writers.
-const ATTEMPTS: usize = 100;
+const MAX_WRITE_ATTEMPTS: usize = 100;
 
 /// The current value did not match the value that a `cas` expected.
 #[derive(Debug)]
@@ -75,30 +75,31 @@ impl<'a> Command<'a> {
             [false, true] if fields.get_str("get").is_some() => Consistency::Cached,
             _ => bail!("Invalid command: `cached` requires `get` and conflicts with `strict`: {}", fields.encode()),
         };
-        let named = |(name, operation)| Some(Self { name, operation, key: fields.get_str(name)?, consistency, fields });
-        OPERATIONS.into_iter().find_map(named).ok_or_else(|| anyhow!("Invalid command: {}", fields.encode()))
+        let try_operation =
+            |(name, operation)| Some(Self { name, operation, key: fields.get_str(name)?, consistency, fields });
+        OPERATIONS.into_iter().find_map(try_operation).ok_or_else(|| anyhow!("Invalid command: {}", fields.encode()))
     }
 }
 
 impl Connector for ClusterKv {
-    const REPLIES: bool = true;
-    const RECONNECTS: bool = true;
+    const EMITS_REPLIES: bool = true;
+    const SUPPORTS_RECONNECT: bool = true;
 
-    fn new(settings: &Settings) -> Result<Self> {
+    fn new(settings: &ConnectorSettings) -> Result<Self> {
         settings.config()
     }
 
     async fn run(self, context: Context<'_>) -> Result<()> {
-        let instance = std::env::var("LONGSHORE_INSTANCE").unwrap_or_else(|_| context.own().flow.clone());
-        let prefix = self.prefix.unwrap_or_else(|| format!("{instance}/{}/", context.own().alias));
+        let instance = std::env::var("LONGSHORE_INSTANCE").unwrap_or_else(|_| context.connector().flow.clone());
+        let prefix = self.prefix.unwrap_or_else(|| format!("{instance}/{}/", context.connector().alias));
         let store = Store { context, socket: AppSocket::open().context("cluster_kv")?, prefix };
         let origin = local_origin("tremor-cluster-kv", None);
-        context.ready();
+        context.mark_ready();
         while let Some(delivery) = context.input().next().await {
             let mut outlet = Outlet::new(context, origin.clone());
-            for one in delivery.unbatch() {
-                outlet = outlet.replying_to(&one.event.watchers);
-                store.deliver(one, &mut outlet).await?;
+            for element in delivery.unbatch() {
+                outlet = outlet.replying_to(&element.event.watchers);
+                store.deliver(element, &mut outlet).await?;
             }
         }
         Ok(())
@@ -106,24 +107,24 @@ impl Connector for ClusterKv {
 }
 
 /// Emits the replies to one command.
-struct Replies<'a, 'hub> {
+struct Replier<'a, 'hub> {
     outlet: &'a mut Outlet<'hub>,
     correlation: Option<&'a Value<'a>>,
     /// The value's age in seconds, if it came from the worker's cache.
-    stale: Option<u64>,
+    stale_seconds: Option<u64>,
 }
 
-impl Replies<'_, '_> {
+impl Replier<'_, '_> {
     /// Emits a successful reply. A `value` of `None` means that the key does not exist.
-    async fn ok(&mut self, command: &Command<'_>, key: &str, value: Option<Value<'static>>) {
-        let mut about = literal!({"op": command.name, "ok": key.to_owned()});
+    async fn send_ok(&mut self, command: &Command<'_>, key: &str, value: Option<Value<'static>>) {
+        let mut kv_meta = literal!({"op": command.name, "ok": key.to_owned()});
         if value.is_none() {
-            about.try_insert("missing", true);
+            kv_meta.try_insert("missing", true);
         }
-        if let Some(seconds) = self.stale {
-            about.try_insert("stale", seconds);
+        if let Some(seconds) = self.stale_seconds {
+            kv_meta.try_insert("stale", seconds);
         }
-        self.send(Port::Out, value.unwrap_or_default(), literal!({"kv": about})).await;
+        self.send(Port::Out, value.unwrap_or_default(), literal!({"kv": kv_meta})).await;
     }
 
     async fn send(&mut self, port: Port, value: Value<'static>, mut meta: Value<'static>) {
@@ -143,11 +144,11 @@ struct Store<'a> {
 impl Store<'_> {
     async fn deliver(&self, Delivery { event, ticket, .. }: Delivery, outlet: &mut Outlet<'_>) -> Result<()> {
         let (value, meta) = event.data.parts();
-        let mut replies = Replies { outlet, correlation: meta.get("correlation"), stale: None };
-        let (result, about) = match Command::parse(meta) {
+        let mut replier = Replier { outlet, correlation: meta.get("correlation"), stale_seconds: None };
+        let (result, kv_meta) = match Command::parse(meta) {
             Ok(command) => {
-                let about = literal!({"op": command.name, "key": command.key.to_owned()});
-                (self.execute(&command, value, &mut replies).await, about)
+                let kv_meta = literal!({"op": command.name, "key": command.key.to_owned()});
+                (self.execute(&command, value, &mut replier).await, kv_meta)
             }
             Err(error) => (Err(error), Value::null()),
         };
@@ -155,29 +156,29 @@ impl Store<'_> {
             Ok(()) => ticket.ack(),
             // A failed comparison is a regular result, so it does not count as a dropped event.
             Err(error) if self.context.has_error_output() || error.is::<CasMismatchError>() => {
-                replies.send(Port::Err, Value::null(), literal!({"error": format!("{error:#}"), "kv": about})).await;
+                replier.send(Port::Err, Value::null(), literal!({"error": format!("{error:#}"), "kv": kv_meta})).await;
                 ticket.divert();
             }
             Err(error) if is_transient(&error) => return Err(error),
-            Err(error) => ticket.refuse(&error),
+            Err(error) => ticket.reject(&error),
         }
         Ok(())
     }
 
-    async fn execute(&self, command: &Command<'_>, value: &Value<'_>, replies: &mut Replies<'_, '_>) -> Result<()> {
+    async fn execute(&self, command: &Command<'_>, value: &Value<'_>, replier: &mut Replier<'_, '_>) -> Result<()> {
         let key = format!("{}{}", self.prefix, command.key);
         let reply = match command.operation {
-            Operation::Get => self.get(&key, command, replies).await?,
+            Operation::Get => self.get(&key, command, replier).await?,
             Operation::Put => {
-                persist(self.context, async || self.socket.put(&key, sorted_serialize(value)?).await).await?;
+                retry_transient(self.context, async || self.socket.put(&key, sorted_serialize(value)?).await).await?;
                 Some(value.clone_static())
             }
-            Operation::Swap => self.change(&key, command, Some(value)).await?,
-            Operation::Cas => self.change(&key, command, Some(value)).await.map(|_| Some(Value::null()))?,
-            Operation::Delete => self.change(&key, command, None).await?,
-            Operation::Scan => return self.scan(key, command, replies).await,
+            Operation::Swap => self.read_modify_write(&key, command, Some(value)).await?,
+            Operation::Cas => self.read_modify_write(&key, command, Some(value)).await.map(|_| Some(Value::null()))?,
+            Operation::Delete => self.read_modify_write(&key, command, None).await?,
+            Operation::Scan => return self.scan(key, command, replier).await,
         };
-        replies.ok(command, command.key, reply).await;
+        replier.send_ok(command, command.key, reply).await;
         Ok(())
     }
 
@@ -185,69 +186,72 @@ impl Store<'_> {
         &self,
         key: &str,
         command: &Command<'_>,
-        replies: &mut Replies<'_, '_>,
+        replier: &mut Replier<'_, '_>,
     ) -> Result<Option<Value<'static>>> {
         // Waiting for a key that the worker has not cached would block the reads of cached keys.
-        let fails_offline = command.consistency == Consistency::Cached && self.context.has_error_output();
+        let fail_if_offline = command.consistency == Consistency::Cached && self.context.has_error_output();
         let read = async || match self.socket.get(key, command.consistency).await {
-            Err(error) if fails_offline && is_offline(&error) => Err(anyhow!("{error}")),
+            Err(error) if fail_if_offline && is_offline(&error) => Err(anyhow!("{error}")),
             result => result,
         };
-        let (entry, stale) = persist(self.context, read).await?;
-        replies.stale = stale;
+        let (entry, stale_seconds) = retry_transient(self.context, read).await?;
+        replier.stale_seconds = stale_seconds;
         Ok(entry.map(|entry| decode(&entry.value)))
     }
 
     /// Writes or deletes a key, and returns exactly the value that the write replaced.
-    async fn change(
+    async fn read_modify_write(
         &self,
         key: &str,
         command: &Command<'_>,
         new: Option<&Value<'_>>,
     ) -> Result<Option<Value<'static>>> {
-        let shown = |value: Option<&Value>| match value {
+        let display = |value: Option<&Value>| match value {
             Some(value) => anyhow::Ok(String::from_utf8(sorted_serialize(value)?)?),
             None => Ok("no value".to_owned()),
         };
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_WRITE_ATTEMPTS {
             let (entry, _) =
-                persist(self.context, async || self.socket.get(key, Consistency::Linearizable).await).await?;
+                retry_transient(self.context, async || self.socket.get(key, Consistency::Linearizable).await).await?;
             let old = entry.as_ref().map(|entry| decode(&entry.value));
             if command.operation == Operation::Cas {
-                let expected = shown(command.fields.get("old"))?;
-                let found = shown(old.as_ref())?;
+                let expected = display(command.fields.get("old"))?;
+                let found = display(old.as_ref())?;
                 ensure!(expected == found, CasMismatchError { expected, found });
             }
             let new = new.map(sorted_serialize).transpose()?;
             let id = self.socket.write_id();
-            if persist(self.context, async || self.socket.replace(key, entry.as_ref(), new.clone(), id).await).await? {
+            if retry_transient(self.context, async || self.socket.replace(key, entry.as_ref(), new.clone(), id).await)
+                .await?
+            {
                 return Ok(old);
             }
         }
-        bail!("the write conflicted with another writer {ATTEMPTS} times; nothing was written")
+        bail!("the write conflicted with another writer {MAX_WRITE_ATTEMPTS} times; nothing was written")
     }
 
     /// Emits one reply for each key from `start` (inclusive) to the command's `end` (exclusive).
-    async fn scan(&self, start: String, command: &Command<'_>, replies: &mut Replies<'_, '_>) -> Result<()> {
-        let is_inside = |key: &str| command.fields.get_str("end").is_none_or(|end| key < end);
+    async fn scan(&self, start: String, command: &Command<'_>, replier: &mut Replier<'_, '_>) -> Result<()> {
+        let is_in_range = |key: &str| command.fields.get_str("end").is_none_or(|end| key < end);
         // A listing excludes its start key, so read that key separately.
         if !start.is_empty()
-            && is_inside(command.key)
-            && let Some(first) = self.get(&start, command, replies).await?
+            && is_in_range(command.key)
+            && let Some(first) = self.get(&start, command, replier).await?
         {
-            replies.ok(command, command.key, Some(first)).await;
+            replier.send_ok(command, command.key, Some(first)).await;
         }
         let mut after = start;
         loop {
-            let page =
-                persist(self.context, async || self.socket.list(&self.prefix, &after, command.consistency).await)
-                    .await?;
+            let page = retry_transient(self.context, async || {
+                self.socket.list(&self.prefix, &after, command.consistency).await
+            })
+            .await?;
             for entry in page.entries {
-                let Some(key) = entry.key.strip_prefix(&self.prefix).filter(|key| is_inside(key)) else {
+                let Some(key) = entry.key.strip_prefix(&self.prefix).filter(|key| is_in_range(key)) else {
                     return Ok(());
                 };
                 let value = entry.encoding.decode(entry.value).context("the worker sent malformed base64")?;
-                replies.ok(command, key, Some(decode(&value))).await;
+                replier.send_ok(command, key, Some(decode(&value))).await;
                 after = entry.key;
             }
             if !page.more {
@@ -259,6 +263,7 @@ impl Store<'_> {
 
 /// Decodes a stored value. Other clients may store values that are not JSON; those become a string, or else binary.
 fn decode(bytes: &[u8]) -> Value<'static> {
-    let plain = || String::from_utf8(bytes.to_vec()).map_or_else(|_| Value::Bytes(bytes.to_vec().into()), Value::from);
-    parse_json(bytes).unwrap_or_else(|_| plain())
+    let raw_value =
+        || String::from_utf8(bytes.to_vec()).map_or_else(|_| Value::Bytes(bytes.to_vec().into()), Value::from);
+    parse_json(bytes).unwrap_or_else(|_| raw_value())
 }

@@ -4,7 +4,7 @@ mod partitions;
 mod sink;
 mod source;
 
-use super::{Connector, Settings};
+use super::{Connector, ConnectorSettings};
 use crate::format::Format;
 use crate::hub::Context;
 use crate::socket::AppSocket;
@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 pub(super) struct ClusterTopic {
     topic: String,
-    group: Group,
+    group: GroupScope,
     format: Format,
     /// Pre- and postprocessors are stateful, so with them each record needs its own decoder or encoder.
     has_processors: bool,
@@ -24,13 +24,13 @@ pub(super) struct ClusterTopic {
 struct Config {
     topic: String,
     #[serde(default)]
-    group: Group,
+    group: GroupScope,
 }
 
 /// The consumer group under which a source commits its offsets.
 #[derive(Default, PartialEq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Group {
+enum GroupScope {
     /// One group per instance, so the offsets follow the work from task to task.
     #[default]
     Instance,
@@ -39,12 +39,12 @@ enum Group {
 }
 
 impl Connector for ClusterTopic {
-    const RECONNECTS: bool = true;
+    const SUPPORTS_RECONNECT: bool = true;
 
-    fn new(settings: &Settings) -> Result<Self> {
+    fn new(settings: &ConnectorSettings) -> Result<Self> {
         let has_processors = !settings.preprocessors.is_empty() || !settings.postprocessors.is_empty();
         let Config { group, .. } = settings.config()?;
-        Ok(Self { topic: topic_of(settings)?, group, format: settings.format()?, has_processors })
+        Ok(Self { topic: configured_topic(settings)?, group, format: settings.format()?, has_processors })
     }
 
     async fn run(self, context: Context<'_>) -> Result<()> {
@@ -54,8 +54,8 @@ impl Connector for ClusterTopic {
                 context.hub.is_resuming.set(true);
                 return source::run(&self, context, &socket).await;
             }
-            ensure!(self.group == Group::Instance, "`group` has no effect on a sink; remove it");
-            context.ready();
+            ensure!(self.group == GroupScope::Instance, "`group` has no effect on a sink; remove it");
+            context.mark_ready();
             Ok(())
         };
         tokio::try_join!(read, sink::run(&self, context, &socket)).map(drop)
@@ -63,12 +63,12 @@ impl Connector for ClusterTopic {
 }
 
 /// Returns the validated topic name from the settings of a `cluster_topic` connector.
-pub(crate) fn topic_of(settings: &Settings) -> Result<String> {
+pub(crate) fn configured_topic(settings: &ConnectorSettings) -> Result<String> {
     let Config { topic, .. } = settings.config()?;
-    let is_plain = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit();
-    let is_allowed = |letter: char| is_plain(letter) || "-_.".contains(letter);
+    let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_allowed = |c: char| is_alphanumeric(c) || "-_.".contains(c);
     ensure!(
-        topic.len() <= 64 && topic.starts_with(is_plain) && topic.chars().all(is_allowed),
+        topic.len() <= 64 && topic.starts_with(is_alphanumeric) && topic.chars().all(is_allowed),
         "topic {topic:?}: the name must have 1 to 64 characters of a-z 0-9 - _ . and start with a letter or digit"
     );
     Ok(topic)

@@ -1,7 +1,7 @@
 //! `crononome`: emits events on cron schedules, in UTC. After a pause, each entry that became due fires once.
 
 use super::shared::local_origin;
-use super::{Connector, Inputs, Settings};
+use super::{Connector, ConnectorSettings, InputPorts};
 use crate::event::Port;
 use crate::hub::{Context, Outlet, Phase};
 use crate::prelude::*;
@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use tremor_common::time::nanotime;
 
 /// Sleeps are short because the system clock may be changed during one.
-const LONGEST_SLEEP: Duration = Duration::from_secs(1);
+const MAX_SLEEP: Duration = Duration::from_secs(1);
 
 pub(super) struct Crononome(Vec<Schedule>);
 
@@ -41,11 +41,12 @@ struct Schedule {
 }
 
 impl Connector for Crononome {
-    fn new(settings: &Settings) -> Result<Self> {
+    fn new(settings: &ConnectorSettings) -> Result<Self> {
         let Config { entries } = settings.config()?;
         ensure!(!entries.is_empty(), "`entries` is empty");
         let schedules = entries.into_iter().map(|Entry { name, expr, payload }| {
-            let cron = parse(&expr).with_context(|| format!("entry '{name}': invalid cron expression '{expr}'"))?;
+            let cron =
+                parse_cron(&expr).with_context(|| format!("entry '{name}': invalid cron expression '{expr}'"))?;
             let mut trigger = literal!({"name": name.clone()});
             if let Some(payload) = payload {
                 trigger.try_insert("payload", parse_json(payload.to_string())?);
@@ -55,49 +56,50 @@ impl Connector for Crononome {
         schedules.collect::<Result<_>>().map(Self)
     }
 
-    fn inputs(&self) -> Inputs {
+    fn inputs(&self) -> InputPorts {
         &[]
     }
 
     async fn run(self, context: Context<'_>) -> Result<()> {
-        let _busy = context.busy();
-        context.ready();
-        context.before(Phase::Draining, self.fire(context)).await;
+        let _busy = context.busy_guard();
+        context.mark_ready();
+        context.run_until(Phase::Draining, self.run_schedules(context)).await;
         Ok(())
     }
 }
 
 impl Crononome {
     /// Returns when no entry has a future occurrence.
-    async fn fire(&self, context: Context<'_>) {
-        let mut due = Vec::from_iter(self.0.iter().map(|schedule| next(&schedule.cron, now())));
+    async fn run_schedules(&self, context: Context<'_>) {
+        let mut due = Vec::from_iter(self.0.iter().map(|schedule| next_occurrence(&schedule.cron, now())));
         for id in 0_u64.. {
             let Some((time, index)) = due.iter().enumerate().filter_map(|(index, time)| time.zip(Some(index))).min()
             else {
                 return;
             };
-            while let Ok(left) = (time - now()).to_std() {
-                sleep(left.min(LONGEST_SLEEP)).await;
+            while let Ok(remaining) = (time - now()).to_std() {
+                sleep(remaining.min(MAX_SLEEP)).await;
             }
-            context.admit().await;
+            context.wait_to_emit().await;
             let Schedule { name, cron, trigger } = &self.0[index];
             let value =
                 literal!({"connector": "crononome", "ingest_ns": nanotime(), "id": id, "trigger": trigger.clone()});
             let mut outlet = Outlet::new(context, local_origin("tremor-crononome", Some(name.clone())));
             outlet.emit(Port::Out, value, literal!({"crononome": {"trigger": name.clone()}})).await;
-            due[index] = next(cron, now().max(time));
+            due[index] = next_occurrence(cron, now().max(time));
         }
     }
 }
 
 /// Five fields have crontab semantics. Six or more have Tremor's.
-fn parse(expr: &str) -> Result<Cron> {
-    let is_tremor = expr.split_whitespace().count() > 5;
-    let parser = CronParser::builder().sloppy_ranges(true).alternative_weekdays(is_tremor).dom_and_dow(is_tremor);
+fn parse_cron(expr: &str) -> Result<Cron> {
+    let is_tremor_syntax = expr.split_whitespace().count() > 5;
+    let parser =
+        CronParser::builder().sloppy_ranges(true).alternative_weekdays(is_tremor_syntax).dom_and_dow(is_tremor_syntax);
     Ok(parser.build().parse(expr)?)
 }
 
-fn next(cron: &Cron, after: DateTime<Utc>) -> Option<DateTime<Utc>> {
+fn next_occurrence(cron: &Cron, after: DateTime<Utc>) -> Option<DateTime<Utc>> {
     cron.find_next_occurrence(&DateTime::from_timestamp(after.timestamp(), 0)?, false).ok()
 }
 
@@ -111,7 +113,7 @@ mod tests {
 
     #[test]
     fn weekday_numbers_follow_tremor_with_seconds_field_and_crontab_without() {
-        let first = |expr| next(&parse(expr).unwrap(), DateTime::UNIX_EPOCH).unwrap().to_string();
+        let first = |expr| next_occurrence(&parse_cron(expr).unwrap(), DateTime::UNIX_EPOCH).unwrap().to_string();
         assert_eq!(first("0 0 3 * * 1"), "1970-01-04 03:00:00 UTC");
         assert_eq!(first("0 3 * * 1"), "1970-01-05 03:00:00 UTC");
         assert_eq!(first("0 0 0 13 * Fri"), "1970-02-13 00:00:00 UTC");

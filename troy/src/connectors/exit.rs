@@ -1,6 +1,6 @@
 //! `exit`: stops the process when it receives its first event.
 
-use super::{Connector, Settings};
+use super::{Connector, ConnectorSettings};
 use crate::hub::{Context, Delivery, Phase};
 use crate::prelude::*;
 use anyhow::Result;
@@ -18,20 +18,20 @@ pub(super) struct Exit {
 }
 
 impl Connector for Exit {
-    fn new(settings: &Settings) -> Result<Self> {
+    fn new(settings: &ConnectorSettings) -> Result<Self> {
         settings.config()
     }
 
     async fn run(self, context: Context<'_>) -> Result<()> {
-        context.ready();
+        context.mark_ready();
         while let Some(Delivery { event, ticket, .. }) = context.input().next().await {
-            let order = event.elements().next().map(|(value, _)| value);
-            if let Some(delay) = order.get_u64("delay").or(self.delay) {
-                context.before(Phase::Draining, tokio::time::sleep(Duration::from_nanos(delay))).await;
+            let overrides = event.elements().next().map(|(value, _)| value);
+            if let Some(delay) = overrides.get_u64("delay").or(self.delay) {
+                context.run_until(Phase::Draining, tokio::time::sleep(Duration::from_nanos(delay))).await;
             }
-            let is_graceful = order.get_bool("graceful").or(self.graceful).unwrap_or(true);
+            let is_graceful = overrides.get_bool("graceful").or(self.graceful).unwrap_or(true);
             context.hub.has_exited.set(true);
-            context.hub.enter(if is_graceful { Phase::Draining } else { Phase::Closing });
+            context.hub.enter_phase(if is_graceful { Phase::Draining } else { Phase::Closing });
             ticket.ack();
         }
         Ok(())

@@ -5,7 +5,7 @@ mod rotation;
 mod sink;
 mod source;
 
-use super::{Connector, Inputs, Settings};
+use super::{Connector, ConnectorSettings, InputPorts};
 use crate::format::Format;
 use crate::hub::Context;
 use anyhow::{Context as _, Result, ensure};
@@ -39,18 +39,18 @@ enum Mode {
 }
 
 impl Connector for File {
-    const RECONNECTS: bool = true;
+    const SUPPORTS_RECONNECT: bool = true;
 
-    fn new(settings: &Settings) -> Result<Self> {
+    fn new(settings: &ConnectorSettings) -> Result<Self> {
         let file = Self { config: settings.config()?, format: settings.format()? };
         ensure!(file.is_source() || file.config.resume.is_none(), "`resume` requires mode `read` or `follow`");
         if !file.is_source() && file.config.chunk_size.is_some() {
-            crate::log::no_effect("`chunk_size` on a file sink")?;
+            crate::log::reject_unused_setting("`chunk_size` on a file sink")?;
         }
         Ok(file)
     }
 
-    fn inputs(&self) -> Inputs {
+    fn inputs(&self) -> InputPorts {
         if self.is_source() { &[] } else { &[&["in"]] }
     }
 

@@ -2,14 +2,14 @@
 //! acknowledges the request's event. If `out` is not connected, a status other than 2xx fails the event. Requests to
 //! an unavailable server are retried.
 
-use super::shared::http::{Formats, Mapping, headers_from_value, headers_to_value, read_body};
+use super::shared::http::{MimeFormats, MimeMapping, headers_from_value, headers_to_value, read_body};
 use super::shared::local_origin;
-use super::shared::net::{CONNECT, parse_url};
-use super::shared::tls::TlsChoice;
-use super::{Connector, Settings};
+use super::shared::net::{CONNECT_TIMEOUT, parse_url};
+use super::shared::tls::TlsSetting;
+use super::{Connector, ConnectorSettings};
 use crate::event::Event;
 use crate::hub::{Context, Delivery, Outlet};
-use crate::log::no_effect;
+use crate::log::reject_unused_setting;
 use crate::prelude::*;
 use crate::troy::parse_json;
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -21,17 +21,17 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 /// Tremor's defaults.
-const CONCURRENCY: usize = 4;
-const TIMEOUT: Duration = Duration::from_secs(60);
+const DEFAULT_CONCURRENCY: usize = 4;
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 /// These statuses are not caused by the event: the server, or its upstream, currently accepts none of our requests.
-const UNAVAILABLE: [u16; 8] = [401, 407, 408, 429, 502, 503, 504, 507];
+const UNAVAILABLE_STATUSES: [u16; 8] = [401, 407, 408, 429, 502, 503, 504, 507];
 
 pub(super) struct HttpClient {
     config: Config,
     url: Option<Url>,
     method: Method,
     headers: HeaderMap,
-    formats: Formats,
+    formats: MimeFormats,
 }
 
 #[derive(Default, Deserialize)]
@@ -44,8 +44,8 @@ struct Config {
     concurrency: Option<NonZeroUsize>,
     /// The request timeout in nanoseconds.
     timeout: Option<u64>,
-    tls: Option<TlsChoice>,
-    mime_mapping: Mapping,
+    tls: Option<TlsSetting>,
+    mime_mapping: MimeMapping,
 }
 
 #[derive(Default, Deserialize)]
@@ -62,44 +62,44 @@ enum Auth {
 
 impl Config {
     fn parse_url(&self, text: &str) -> Result<Url> {
-        parse_url(text, if self.tls.as_ref().and_then(TlsChoice::settings).is_some() { "https" } else { "http" })
+        parse_url(text, if self.tls.as_ref().and_then(TlsSetting::settings).is_some() { "https" } else { "http" })
     }
 }
 
 impl Connector for HttpClient {
-    const REPLIES: bool = true;
-    const RECONNECTS: bool = true;
+    const EMITS_REPLIES: bool = true;
+    const SUPPORTS_RECONNECT: bool = true;
 
-    fn new(settings: &Settings) -> Result<Self> {
+    fn new(settings: &ConnectorSettings) -> Result<Self> {
         let config: Config = settings.config()?;
         let url = config.url.as_deref().map(|url| config.parse_url(url)).transpose()?;
         let domain = config.tls.as_ref().and_then(|tls| tls.settings()?.domain);
         if domain.is_some() && domain.as_deref() != url.as_ref().and_then(Url::host_str) {
-            no_effect("for HTTP, a `tls.domain` that differs from the URL's host")?;
+            reject_unused_setting("for HTTP, a `tls.domain` that differs from the URL's host")?;
         }
         Ok(Self {
             url,
-            method: config.method.as_deref().map_or(Ok(Method::POST), method)?,
+            method: config.method.as_deref().map_or(Ok(Method::POST), parse_method)?,
             headers: headers_from_value(Some(&parse_json(serde_json::to_vec(&config.headers)?)?))?,
-            formats: Formats::new(settings, &config.mime_mapping)?,
+            formats: MimeFormats::new(settings, &config.mime_mapping)?,
             config,
         })
     }
 
     async fn run(self, context: Context<'_>) -> Result<()> {
-        let tls = self.config.tls.as_ref().and_then(TlsChoice::settings).unwrap_or_default().config()?;
+        let tls = self.config.tls.as_ref().and_then(TlsSetting::settings).unwrap_or_default().config()?;
         let client = Client::builder().use_preconfigured_tls(tls).no_proxy().redirect(redirect::Policy::none());
-        let timeout = self.config.timeout.map_or(TIMEOUT, Duration::from_nanos);
-        let client = client.connect_timeout(CONNECT).timeout(timeout).build()?;
-        context.ready();
+        let timeout = self.config.timeout.map_or(DEFAULT_TIMEOUT, Duration::from_nanos);
+        let client = client.connect_timeout(CONNECT_TIMEOUT).timeout(timeout).build()?;
+        context.mark_ready();
         let deliveries = unfold((), async |()| Some((Ok(context.input().next().await?), ())));
-        let concurrency = self.config.concurrency.map_or(CONCURRENCY, NonZeroUsize::get);
+        let concurrency = self.config.concurrency.map_or(DEFAULT_CONCURRENCY, NonZeroUsize::get);
         deliveries.try_for_each_concurrent(concurrency, |delivery| self.deliver(context, &client, delivery)).await
     }
 }
 
 /// Why an event was not delivered.
-enum Failure {
+enum DeliveryError {
     /// The event cannot be converted into a request.
     Invalid(anyhow::Error),
     /// The `reconnect` policy allows no more attempts.
@@ -111,22 +111,22 @@ impl HttpClient {
     async fn deliver(&self, context: Context<'_>, client: &Client, delivery: Delivery) -> Result<()> {
         let Delivery { event, ticket, .. } = delivery;
         let exchange = async {
-            let request = self.request(client, &event).await.map_err(Failure::Invalid)?;
-            let response = self.send(context, client, &request).await.map_err(Failure::Unreachable)?;
+            let request = self.build_request(client, &event).await.map_err(DeliveryError::Invalid)?;
+            let response = self.send(context, client, &request).await.map_err(DeliveryError::Unreachable)?;
             let is_error = response.status().is_server_error();
-            let new_events = u64::from(!ticket.is_repeat());
-            context.own().server_errors.update(|events| if is_error { events + new_events } else { 0 });
-            self.reply(context, &event, &request, response).await.map_err(Failure::Failed)
+            let new_events = u64::from(!ticket.is_retry());
+            context.connector().server_errors.update(|events| if is_error { events + new_events } else { 0 });
+            self.emit_response(context, &event, &request, response).await.map_err(DeliveryError::Failed)
         };
         match exchange.await {
             Ok(()) => ticket.ack(),
-            Err(Failure::Failed(error)) if ticket.has_repeats_left() || !context.has_error_output() => {
+            Err(DeliveryError::Failed(error)) if ticket.has_retries_left() || !context.has_error_output() => {
                 ticket.fail(&error)
             }
-            Err(Failure::Invalid(error)) if !context.has_error_output() => ticket.refuse(&error),
-            Err(Failure::Unreachable(error)) if !context.has_error_output() => return Err(error),
-            Err(Failure::Failed(error) | Failure::Invalid(error) | Failure::Unreachable(error)) => {
-                context.admit().await;
+            Err(DeliveryError::Invalid(error)) if !context.has_error_output() => ticket.reject(&error),
+            Err(DeliveryError::Unreachable(error)) if !context.has_error_output() => return Err(error),
+            Err(DeliveryError::Failed(error) | DeliveryError::Invalid(error) | DeliveryError::Unreachable(error)) => {
+                context.wait_to_emit().await;
                 let value = event.data.parts().0.clone_static();
                 reply_outlet(context, local_origin("http_client", None), &event).emit_failed(&error, Some(value));
                 ticket.divert();
@@ -140,25 +140,31 @@ impl HttpClient {
         let origin = request.url().origin();
         let mut retry = context.retry();
         // A flow that calls many servers and handles their errors must not block on one of them.
-        let is_foreign = self.url.as_ref().is_none_or(|url| url.origin() != origin);
+        let is_other_origin = self.url.as_ref().is_none_or(|url| url.origin() != origin);
         loop {
             let error = match client.execute(request.try_clone().context("the body is a stream")?).await {
-                Ok(answer) if context.has_output() || !UNAVAILABLE.contains(&answer.status().as_u16()) => {
-                    return Ok(answer);
+                Ok(response) if context.has_output() || !UNAVAILABLE_STATUSES.contains(&response.status().as_u16()) => {
+                    return Ok(response);
                 }
-                Ok(answer) => anyhow!("the server responded with {}", answer.status()),
+                Ok(response) => anyhow!("the server responded with {}", response.status()),
                 // Report only the origin, because the rest of the URL may contain a secret.
                 Err(error) => error.without_url().into(),
             };
             let error = error.context(origin.ascii_serialization());
-            if is_foreign && context.has_error_output() && context.own().reconnect.is_none() {
+            if is_other_origin && context.has_error_output() && context.connector().reconnect.is_none() {
                 return Err(error);
             }
-            retry.failed(error).await?;
+            retry.back_off(error).await?;
         }
     }
 
-    async fn reply(&self, context: Context<'_>, event: &Event, request: &Request, response: Response) -> Result<()> {
+    async fn emit_response(
+        &self,
+        context: Context<'_>,
+        event: &Event,
+        request: &Request,
+        response: Response,
+    ) -> Result<()> {
         let url = request.url();
         let host = url.host_str().unwrap_or_default().to_owned();
         let (head, body) = hyper::Response::from(response).into_parts();
@@ -166,36 +172,37 @@ impl HttpClient {
         ensure!(context.has_output() || head.status.is_success(), "{host} responded with {}", head.status);
         if context.has_output() {
             let body = body?;
-            let asked = request_meta(request);
+            let request_fields = request_meta(request);
             let path = url.path().split('/').map(str::to_owned).collect();
             let origin = EventOriginUri { scheme: "http_client".to_owned(), host, port: url.port(), path };
             let mut outlet = reply_outlet(context, origin, event);
             let status = head.status.as_u16();
             let version = format!("{:?}", head.version);
-            let about = literal!({
-                "request": asked,
-                "request_id": outlet.stream().number + 1,
+            let fields = literal!({
+                "request": request_fields,
+                "request_id": outlet.stream_id().number + 1,
                 "response": {"status": status, "headers": headers_to_value(&head.headers), "version": version},
                 "content-length": body.len(),
             });
-            outlet.meta.try_insert("http_client", about);
-            outlet.emit_body(&body, self.formats.of(&head.headers)).await?;
+            outlet.meta.try_insert("http_client", fields);
+            outlet.emit_body(&body, self.formats.for_headers(&head.headers)).await?;
         }
         Ok(())
     }
 
     /// Builds the request. `$http_client.request` of the first event overrides the configuration.
-    async fn request(&self, client: &Client, event: &Event) -> Result<Request> {
+    async fn build_request(&self, client: &Client, event: &Event) -> Result<Request> {
         let elements: Vec<_> = event.elements().collect();
-        let wanted = elements.first().and_then(|(_, meta)| meta.get("http_client")?.get("request")).unwrap_or(&NULL);
-        let url = wanted.get_str("url").map(|url| self.config.parse_url(url)).transpose()?.or_else(|| self.url.clone());
+        let overrides = elements.first().and_then(|(_, meta)| meta.get("http_client")?.get("request")).unwrap_or(&NULL);
+        let url =
+            overrides.get_str("url").map(|url| self.config.parse_url(url)).transpose()?.or_else(|| self.url.clone());
         let url = url.context("no URL; set `url` in `config` or in $http_client.request")?;
         ensure!(matches!(url.scheme(), "http" | "https"), "the URL must start with http or https");
-        let method = wanted.get_str("method").map_or(Ok(self.method.clone()), method)?;
+        let method = overrides.get_str("method").map_or(Ok(self.method.clone()), parse_method)?;
         let mut headers = self.headers.clone();
-        headers.extend(headers_from_value(wanted.get("headers"))?);
-        let is_bare = matches!(method, Method::GET | Method::HEAD) && event.data.parts().0.is_null();
-        let body = if is_bare { Vec::new() } else { self.formats.body(&mut headers, &elements).await? };
+        headers.extend(headers_from_value(overrides.get("headers"))?);
+        let has_no_body = matches!(method, Method::GET | Method::HEAD) && event.data.parts().0.is_null();
+        let body = if has_no_body { Vec::new() } else { self.formats.encode_body(&mut headers, &elements).await? };
         let request = client.request(method, url).headers(headers).body(body);
         let request = match &self.config.auth {
             Auth::None => request,
@@ -206,7 +213,7 @@ impl HttpClient {
     }
 }
 
-fn method(name: &str) -> Result<Method> {
+fn parse_method(name: &str) -> Result<Method> {
     name.to_uppercase().parse().with_context(|| format!("invalid HTTP method '{name}'"))
 }
 

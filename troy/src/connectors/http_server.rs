@@ -2,11 +2,11 @@
 //! `$http_server.request_id`, or else to the requests that it originated from. If the input is not connected, the
 //! sinks' acknowledgements determine the response.
 
-use super::shared::http::{Formats, Mapping, headers_from_value, headers_to_value, read_body};
+use super::shared::http::{MimeFormats, MimeMapping, headers_from_value, headers_to_value, read_body};
 use super::shared::local_origin;
-use super::shared::net::{Address, Listen, SocketOptions, Stream};
+use super::shared::net::{Address, ListenOptions, SocketOptions, Stream};
 use super::shared::tls::ServerTls;
-use super::{Connector, Settings};
+use super::{Connector, ConnectorSettings};
 use crate::event::{Event, StreamId};
 use crate::hub::{Context, Delivery, Outlet, Phase};
 use crate::prelude::*;
@@ -28,16 +28,16 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 /// Covers reading the request body and waiting for the flow's response. Proxies commonly use the same timeout.
-const DEADLINE: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for the last responses to be sent when the flow closes.
-const LINGER: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Response = hyper::Response<Full<Bytes>>;
 
 pub(super) struct HttpServer {
     config: Config,
-    formats: Formats,
-    waiting: RefCell<HashMap<StreamId, oneshot::Sender<Response>>>,
+    formats: MimeFormats,
+    pending_requests: RefCell<HashMap<StreamId, oneshot::Sender<Response>>>,
 }
 
 #[derive(Deserialize)]
@@ -46,54 +46,60 @@ struct Config {
     url: Address,
     tls: Option<ServerTls>,
     #[serde(default)]
-    mime_mapping: Mapping,
+    mime_mapping: MimeMapping,
 }
 
 impl Connector for HttpServer {
-    const RECONNECTS: bool = true;
+    const SUPPORTS_RECONNECT: bool = true;
 
-    fn new(settings: &Settings) -> Result<Self> {
+    fn new(settings: &ConnectorSettings) -> Result<Self> {
         let config: Config = settings.config()?;
         ensure!(
             (config.url.scheme == "https") == config.tls.is_some(),
             "`tls` requires an https URL, and an https URL requires `tls`"
         );
-        Ok(Self { formats: Formats::new(settings, &config.mime_mapping)?, config, waiting: RefCell::default() })
+        Ok(Self {
+            formats: MimeFormats::new(settings, &config.mime_mapping)?,
+            config,
+            pending_requests: RefCell::default(),
+        })
     }
 
     async fn run(self, context: Context<'_>) -> Result<()> {
         let Config { url, tls, .. } = &self.config;
-        let listen = Listen { address: url, tls: tls.as_ref(), options: SocketOptions::default(), backlog: None };
-        let serve = listen.serve(context, async |(stream, _), _| self.serve(context, stream).await);
-        let answer = async {
+        let listen =
+            ListenOptions { address: url, tls: tls.as_ref(), options: SocketOptions::default(), backlog: None };
+        let serve = listen.serve(context, async |(stream, _), _| self.serve_connection(context, stream).await);
+        let respond = async {
             while let Some(Delivery { event, ticket, .. }) = context.input().next().await {
-                match self.answer(context, &event).await {
+                match self.respond(context, &event).await {
                     Ok(()) => ticket.ack(),
-                    Err(error) => ticket.refuse(&error),
+                    Err(error) => ticket.reject(&error),
                 }
             }
             Ok(())
         };
-        tokio::try_join!(serve, answer).map(drop)
+        tokio::try_join!(serve, respond).map(drop)
     }
 }
 
 impl HttpServer {
-    async fn serve(&self, context: Context<'_>, stream: Stream) -> Result<()> {
+    async fn serve_connection(&self, context: Context<'_>, stream: Stream) -> Result<()> {
         let service = service_fn(|request| async move {
-            let late = |_| Ok(plain(StatusCode::GATEWAY_TIMEOUT, "timed out waiting for the flow's response"));
-            timeout(DEADLINE, self.handle(context, request)).await.unwrap_or_else(late)
+            let on_timeout =
+                |_| Ok(text_response(StatusCode::GATEWAY_TIMEOUT, "timed out waiting for the flow's response"));
+            timeout(REQUEST_TIMEOUT, self.handle(context, request)).await.unwrap_or_else(on_timeout)
         });
         let mut builder = http1::Builder::new();
         // With `half_close`, a client that disconnects does not cancel the events of its request.
         let connection =
             builder.timer(TokioTimer::new()).half_close(true).serve_connection(TokioIo::new(stream), service);
         let mut connection = pin!(connection);
-        let result = match context.before(Phase::Closing, &mut connection).await {
+        let result = match context.run_until(Phase::Closing, &mut connection).await {
             Some(result) => result,
             None => {
                 connection.as_mut().graceful_shutdown();
-                timeout(LINGER, connection).await.unwrap_or(Ok(()))
+                timeout(SHUTDOWN_TIMEOUT, connection).await.unwrap_or(Ok(()))
             }
         };
         // Idle connections normally close with a timeout.
@@ -101,44 +107,44 @@ impl HttpServer {
     }
 
     async fn handle(&self, context: Context<'_>, request: Request<Incoming>) -> Result<Response> {
-        let stopping = || plain(StatusCode::SERVICE_UNAVAILABLE, "the flow is stopping");
+        let stopping = || text_response(StatusCode::SERVICE_UNAVAILABLE, "the flow is stopping");
         let (head, body) = request.into_parts();
         let read = async {
-            context.admit().await;
+            context.wait_to_emit().await;
             read_body(body).await
         };
-        let body = match context.before(Phase::Draining, read).await {
+        let body = match context.run_until(Phase::Draining, read).await {
             Some(Ok(body)) => body,
-            Some(Err(error)) => return Ok(plain(StatusCode::BAD_REQUEST, &error.to_string())),
+            Some(Err(error)) => return Ok(text_response(StatusCode::BAD_REQUEST, &error.to_string())),
             None => return Ok(stopping()),
         };
-        let busy = context.busy();
+        let busy = context.busy_guard();
         let mut outlet = Outlet::new(context, local_origin("http-server", None));
-        outlet.meta = self.meta(&head, outlet.stream());
-        let (response_tx, answered) = oneshot::channel();
+        outlet.meta = self.request_meta(&head, outlet.stream_id());
+        let (response_tx, response_rx) = oneshot::channel();
         let receipt = outlet.receipt();
-        self.waiting.borrow_mut().retain(|_, sender| !sender.is_closed());
-        self.waiting.borrow_mut().insert(outlet.stream(), response_tx);
-        let is_decoded = outlet.emit_body(&body, self.formats.of(&head.headers)).await?;
+        self.pending_requests.borrow_mut().retain(|_, sender| !sender.is_closed());
+        self.pending_requests.borrow_mut().insert(outlet.stream_id(), response_tx);
+        let is_decoded = outlet.emit_body(&body, self.formats.for_headers(&head.headers)).await?;
         drop((busy, body));
-        let unanswered = async {
+        let fallback_response = async {
             match receipt.await {
-                _ if !is_decoded => Some(plain(StatusCode::BAD_REQUEST, "the body cannot be decoded")),
+                _ if !is_decoded => Some(text_response(StatusCode::BAD_REQUEST, "the body cannot be decoded")),
                 // Another source may still produce the response.
                 Ok(true) if context.has_input() => None,
-                Ok(true) => Some(plain(StatusCode::ACCEPTED, "accepted")),
-                _ => Some(plain(StatusCode::INTERNAL_SERVER_ERROR, "the event failed; see the flow's log")),
+                Ok(true) => Some(text_response(StatusCode::ACCEPTED, "accepted")),
+                _ => Some(text_response(StatusCode::INTERNAL_SERVER_ERROR, "the event failed; see the flow's log")),
             }
         };
         Ok(tokio::select! {
             biased;
-            Ok(response) = answered => response,
-            Some(response) = unanswered => response,
-            () = context.reached(Phase::Closing) => stopping(),
+            Ok(response) = response_rx => response,
+            Some(response) = fallback_response => response,
+            () = context.wait_for_phase(Phase::Closing) => stopping(),
         })
     }
 
-    fn meta(&self, head: &Parts, stream: StreamId) -> Value<'static> {
+    fn request_meta(&self, head: &Parts, stream: StreamId) -> Value<'static> {
         let request = literal!({
             "headers": headers_to_value(&head.headers),
             "method": head.method.to_string(),
@@ -150,43 +156,43 @@ impl HttpServer {
     }
 
     /// Sends an input event as a response. The events of a batch may belong to different requests.
-    async fn answer(&self, context: Context<'_>, event: &Event) -> Result<()> {
-        let mut answers: HashMap<StreamId, Vec<_>> = HashMap::new();
+    async fn respond(&self, context: Context<'_>, event: &Event) -> Result<()> {
+        let mut responses: HashMap<StreamId, Vec<_>> = HashMap::new();
         for (element, watchers) in event.elements().zip(event.watchers_by_element()) {
             let streams = match element.1.get("http_server").get_u64("request_id") {
-                Some(id) => vec![context.stream(id.wrapping_sub(1))],
+                Some(id) => vec![context.stream_id(id.wrapping_sub(1))],
                 None => watchers.streams().collect(),
             };
             for stream in streams {
-                answers.entry(stream).or_default().push(element);
+                responses.entry(stream).or_default().push(element);
             }
         }
-        let mut is_used = false;
-        for (stream, elements) in answers {
-            let Some(response_tx) = self.waiting.borrow_mut().remove(&stream) else { continue };
-            is_used |= response_tx.send(self.response(&elements).await?).is_ok();
+        let mut is_delivered = false;
+        for (stream, elements) in responses {
+            let Some(response_tx) = self.pending_requests.borrow_mut().remove(&stream) else { continue };
+            is_delivered |= response_tx.send(self.build_response(&elements).await?).is_ok();
         }
-        ensure!(is_used, "dropped an event: no request is waiting for it");
+        ensure!(is_delivered, "dropped an event: no request is waiting for it");
         Ok(())
     }
 
-    async fn response(&self, elements: &[(&Value<'_>, &Value<'_>)]) -> Result<Response> {
-        let about = elements[0].1.get("http_server").unwrap_or(&NULL);
-        let wanted = about.get("response");
-        let status = match (wanted, about.get("request").get_str("method")) {
+    async fn build_response(&self, elements: &[(&Value<'_>, &Value<'_>)]) -> Result<Response> {
+        let fields = elements[0].1.get("http_server").unwrap_or(&NULL);
+        let overrides = fields.get("response");
+        let status = match (overrides, fields.get("request").get_str("method")) {
             (None, Some("POST")) => StatusCode::CREATED,
             (None, Some("DELETE")) => StatusCode::NO_CONTENT,
-            _ => wanted.get_u16("status").map_or(Ok(StatusCode::OK), StatusCode::from_u16)?,
+            _ => overrides.get_u16("status").map_or(Ok(StatusCode::OK), StatusCode::from_u16)?,
         };
-        let mut headers = headers_from_value(wanted.get("headers"))?;
-        let mut response = Response::new(self.formats.body(&mut headers, elements).await?.into());
+        let mut headers = headers_from_value(overrides.get("headers"))?;
+        let mut response = Response::new(self.formats.encode_body(&mut headers, elements).await?.into());
         *response.status_mut() = status;
         *response.headers_mut() = headers;
         Ok(response)
     }
 }
 
-fn plain(status: StatusCode, text: &str) -> Response {
+fn text_response(status: StatusCode, text: &str) -> Response {
     let mut response = Response::new(format!("{text}\n").into());
     *response.status_mut() = status;
     response

@@ -1,7 +1,7 @@
 //! `metrics`: emits the counters of all pipelines and connectors that set `metrics_interval_s`, as events.
 
 use super::shared::local_origin;
-use super::{Connector, Inputs, Settings};
+use super::{Connector, ConnectorSettings, InputPorts};
 use crate::event::Port;
 use crate::hub::{Context, Outlet, Phase};
 use crate::prelude::*;
@@ -14,16 +14,16 @@ use std::time::Duration;
 pub(super) struct Metrics {}
 
 impl Connector for Metrics {
-    fn new(settings: &Settings) -> Result<Self> {
+    fn new(settings: &ConnectorSettings) -> Result<Self> {
         settings.config()
     }
 
-    fn inputs(&self) -> Inputs {
+    fn inputs(&self) -> InputPorts {
         &[]
     }
 
     async fn run(self, context: Context<'_>) -> Result<()> {
-        context.ready();
+        context.mark_ready();
         let mut outlet = Outlet::new(context, local_origin("tremor-metrics", None));
         let measure = async {
             for second in 1.. {
@@ -33,7 +33,7 @@ impl Connector for Metrics {
                 }
             }
         };
-        context.before(Phase::Draining, measure).await;
+        context.run_until(Phase::Draining, measure).await;
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
 //! `metronome`: emits an event at a fixed interval. Ticks that are missed during a pause are skipped.
 
 use super::shared::local_origin;
-use super::{Connector, Inputs, Settings};
+use super::{Connector, ConnectorSettings, InputPorts};
 use crate::event::Port;
 use crate::hub::{Context, Outlet, Phase};
 use crate::prelude::*;
@@ -20,30 +20,30 @@ pub(super) struct Metronome {
 }
 
 impl Connector for Metronome {
-    fn new(settings: &Settings) -> Result<Self> {
+    fn new(settings: &ConnectorSettings) -> Result<Self> {
         settings.config()
     }
 
-    fn inputs(&self) -> Inputs {
+    fn inputs(&self) -> InputPorts {
         &[]
     }
 
     async fn run(self, context: Context<'_>) -> Result<()> {
-        let _busy = context.busy();
-        context.ready();
+        let _busy = context.busy_guard();
+        context.mark_ready();
         let mut outlet = Outlet::new(context, local_origin("tremor-metronome", Some(self.interval.to_string())));
         let mut timer = interval(Duration::from_nanos(self.interval.get()));
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         timer.reset();
-        let beat = async {
+        let emit_ticks = async {
             for id in 0_u64.. {
                 timer.tick().await;
-                context.admit().await;
+                context.wait_to_emit().await;
                 let value = literal!({"connector": "metronome", "ingest_ns": nanotime(), "id": id});
                 outlet.emit(Port::Out, value, Value::object()).await;
             }
         };
-        context.before(Phase::Draining, beat).await;
+        context.run_until(Phase::Draining, emit_ticks).await;
         Ok(())
     }
 }

@@ -6,9 +6,9 @@ mod source;
 
 use super::shared::broker::{Broker, durable_name};
 use super::shared::local_origin;
-use super::shared::net::WRITE;
-use super::shared::tls::TlsChoice;
-use super::{Connector, Settings};
+use super::shared::net::WRITE_TIMEOUT;
+use super::shared::tls::TlsSetting;
+use super::{Connector, ConnectorSettings};
 use crate::format::Format;
 use crate::hub::Context;
 use anyhow::{Result, anyhow, ensure};
@@ -17,8 +17,8 @@ use serde::Deserialize;
 use std::time::Duration;
 
 /// The protocol's limit. With a lower one, a large message would break every connection that it is redelivered on.
-const MAX_PACKET: usize = 256 << 20;
-const KEEP_ALIVE: Duration = Duration::from_secs(30);
+const MAX_PACKET_BYTES: usize = 256 << 20;
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) struct Mqtt {
     config: Config,
@@ -42,24 +42,24 @@ struct Config {
     clean_session: bool,
     username: Option<String>,
     password: Option<String>,
-    tls: Option<TlsChoice>,
+    tls: Option<TlsSetting>,
 }
 
 impl Connector for Mqtt {
-    const RECONNECTS: bool = true;
+    const SUPPORTS_RECONNECT: bool = true;
 
-    fn new(settings: &Settings) -> Result<Self> {
+    fn new(settings: &ConnectorSettings) -> Result<Self> {
         let mut config: Config = settings.config()?;
         let broker = Broker::new(&config.url, config.tls.as_ref(), [("mqtt", 1883), ("mqtts", 8883)])?;
         ensure!(broker.tls.as_ref().is_none_or(|tls| tls.domain.is_none()), "mqtt does not support `tls.domain`");
         ensure!(config.qos.is_none_or(|qos| qos <= 1), "`qos` must be 0 or 1");
         ensure!(config.password.is_none() || config.username.is_some(), "`password` requires `username`");
-        ensure!(config.client_id.as_ref().is_none_or(|id| is_valid_text(id.trim())), "invalid `client_id`");
+        ensure!(config.client_id.as_ref().is_none_or(|id| is_valid_mqtt_string(id.trim())), "invalid `client_id`");
         if config.topics.is_empty() {
             config.topics.extend(config.topic.clone());
         }
         for filter in config.topics.iter().chain(&config.topic) {
-            ensure!(is_valid_text(filter) && rumqttc::valid_filter(filter), "invalid topic {filter:?}");
+            ensure!(is_valid_mqtt_string(filter) && rumqttc::valid_filter(filter), "invalid topic {filter:?}");
         }
         let qos = if config.qos == Some(0) { QoS::AtMostOnce } else { QoS::AtLeastOnce };
         Ok(Self { config, broker, format: settings.format()?, qos })
@@ -77,7 +77,7 @@ impl Connector for Mqtt {
             ensure!(!self.config.topics.is_empty(), "a source requires `topic` or `topics`");
             context.hub.is_resuming.set(true);
         }
-        context.ready();
+        context.mark_ready();
         let source = async { if context.has_output() { self.subscribe(context, source).await } else { Ok(()) } };
         let sink = async { if context.has_input() { self.publish(context, sink).await } else { Ok(()) } };
         tokio::try_join!(source, sink).map(drop)
@@ -87,7 +87,7 @@ impl Connector for Mqtt {
 impl Mqtt {
     fn options(&self, id: String) -> Result<MqttOptions> {
         let mut options = MqttOptions::new(id, &self.broker.host, self.broker.port);
-        options.set_keep_alive(KEEP_ALIVE).set_max_packet_size(MAX_PACKET, MAX_PACKET);
+        options.set_keep_alive(KEEP_ALIVE_INTERVAL).set_max_packet_size(MAX_PACKET_BYTES, MAX_PACKET_BYTES);
         if let Some(username) = &self.config.username {
             options.set_credentials(username, self.config.password.as_deref().unwrap_or_default());
         }
@@ -99,11 +99,11 @@ impl Mqtt {
 }
 
 /// Creates a client, which connects on the first poll.
-fn client(options: &MqttOptions) -> (AsyncClient, EventLoop) {
+fn new_client(options: &MqttOptions) -> (AsyncClient, EventLoop) {
     // The request channel has capacity for one acknowledgement per packet id.
     let (client, mut events) = AsyncClient::new(options.clone(), u16::MAX.into());
     // The library uses this timeout for writes too.
-    events.network_options.set_connection_timeout(WRITE.as_secs());
+    events.network_options.set_connection_timeout(WRITE_TIMEOUT.as_secs());
     events.network_options.set_tcp_nodelay(true);
     (client, events)
 }
@@ -114,6 +114,6 @@ async fn poll(events: &mut EventLoop) -> Result<Event> {
 }
 
 /// Brokers disconnect a client that sends an invalid string.
-fn is_valid_text(text: &str) -> bool {
+fn is_valid_mqtt_string(text: &str) -> bool {
     (1..=u16::MAX.into()).contains(&text.len()) && !text.contains(char::is_control)
 }

@@ -5,9 +5,9 @@ mod sink;
 mod subscriber;
 
 use super::shared::broker::Broker;
-use super::shared::net::CONNECT;
-use super::shared::tls::TlsChoice;
-use super::{Connector, Settings};
+use super::shared::net::CONNECT_TIMEOUT;
+use super::shared::tls::TlsSetting;
+use super::{Connector, ConnectorSettings};
 use crate::format::Format;
 use crate::hub::{Context, Outlet, Phase};
 use crate::prelude::*;
@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// The library closes a connection after a few pings without a response.
-const PING: Duration = Duration::from_secs(15);
+const PING_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) struct Nats {
     config: Config,
@@ -37,13 +37,13 @@ struct Config {
     username: Option<String>,
     password: Option<String>,
     token: Option<String>,
-    tls: Option<TlsChoice>,
+    tls: Option<TlsSetting>,
 }
 
 impl Connector for Nats {
-    const RECONNECTS: bool = true;
+    const SUPPORTS_RECONNECT: bool = true;
 
-    fn new(settings: &Settings) -> Result<Self> {
+    fn new(settings: &ConnectorSettings) -> Result<Self> {
         let config: Config = settings.config()?;
         ensure!(config.consumer.is_none() || config.stream.is_some(), "`consumer` requires `stream`");
         ensure!(
@@ -69,11 +69,11 @@ impl Connector for Nats {
         let Config { subject, stream, .. } = &self.config;
         if context.has_output() {
             ensure!(subject.is_some() || stream.is_some(), "a source requires `subject` or `stream`");
-            context.hub.is_resuming.update(|is| is || stream.is_some());
+            context.hub.is_resuming.update(|is_resuming| is_resuming || stream.is_some());
         }
         // Fail at startup if a certificate is missing.
         self.options()?;
-        context.ready();
+        context.mark_ready();
         let source = async {
             match (stream, subject) {
                 (Some(stream), _) if context.has_output() => self.consume(context, stream).await,
@@ -89,25 +89,25 @@ impl Connector for Nats {
 /// One connection. The library's own reconnect is not used, because it ignores `reconnect` and does not resend.
 struct Connection {
     client: Client,
-    trouble: watch::Receiver<Trouble>,
+    errors: watch::Receiver<ConnectionErrors>,
 }
 
 #[derive(Default)]
-struct Trouble {
+struct ConnectionErrors {
     fatal: Option<String>,
-    forbidden_publishes: u64,
+    denied_publishes: u64,
 }
 
 impl Connection {
-    async fn lost(&self) -> anyhow::Error {
-        let _ = self.trouble.clone().wait_for(|trouble| trouble.fatal.is_some()).await;
-        anyhow!("{}", self.trouble.borrow().fatal.as_deref().unwrap_or("closed"))
+    async fn wait_for_disconnect(&self) -> anyhow::Error {
+        let _ = self.errors.clone().wait_for(|errors| errors.fatal.is_some()).await;
+        anyhow!("{}", self.errors.borrow().fatal.as_deref().unwrap_or("closed"))
     }
 
-    async fn unless_lost<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+    async fn while_connected<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
             biased;
-            error = self.lost() => Err(error),
+            error = self.wait_for_disconnect() => Err(error),
             result = work => result,
         }
     }
@@ -116,8 +116,8 @@ impl Connection {
 impl Nats {
     fn options(&self) -> Result<ConnectOptions> {
         let mut options = ConnectOptions::new()
-            .connection_timeout(CONNECT)
-            .ping_interval(PING)
+            .connection_timeout(CONNECT_TIMEOUT)
+            .ping_interval(PING_INTERVAL)
             .max_reconnects(1)
             .ignore_discovered_servers();
         if let Some((username, password)) = self.config.username.clone().zip(self.config.password.clone()) {
@@ -137,18 +137,18 @@ impl Nats {
 
     /// Returns `None` if the flow closes first.
     async fn connect(&self, context: Context<'_>) -> Result<Option<Connection>> {
-        let (sender, trouble) = watch::channel(Trouble::default());
+        let (sender, errors) = watch::channel(ConnectionErrors::default());
         let options = self.options()?.event_callback(move |event| {
             let text = event.to_string();
-            sender.send_modify(|trouble| match event {
-                Event::ServerError(error) if is_publish_denied(&error) => trouble.forbidden_publishes += 1,
-                Event::Disconnected | Event::Closed | Event::ServerError(_) => _ = trouble.fatal.get_or_insert(text),
+            sender.send_modify(|errors| match event {
+                Event::ServerError(error) if is_publish_denied(&error) => errors.denied_publishes += 1,
+                Event::Disconnected | Event::Closed | Event::ServerError(_) => _ = errors.fatal.get_or_insert(text),
                 _ => {}
             });
             async {}
         });
-        let connected = context.before(Phase::Closing, options.connect(self.broker.address())).await.transpose();
-        Ok(connected.map_err(|error| anyhow!("cannot connect: {error}"))?.map(|client| Connection { client, trouble }))
+        let connected = context.run_until(Phase::Closing, options.connect(self.broker.address())).await.transpose();
+        Ok(connected.map_err(|error| anyhow!("cannot connect: {error}"))?.map(|client| Connection { client, errors }))
     }
 
     async fn emit(&self, outlet: &mut Outlet<'_>, message: &Message) -> Result<()> {
@@ -156,23 +156,23 @@ impl Nats {
         for (name, values) in message.headers.iter().flat_map(|headers| headers.iter()) {
             headers.try_insert(name.to_string(), Vec::from_iter(values.iter().map(ToString::to_string)));
         }
-        let mut own = literal!({"source_subject": message.subject.to_string(), "source_headers": headers});
+        let mut nats_meta = literal!({"source_subject": message.subject.to_string(), "source_headers": headers});
         if self.config.stream.is_none()
             && let Some(reply) = &message.reply
         {
-            own.try_insert("reply", reply.to_string());
+            nats_meta.try_insert("reply", reply.to_string());
         }
-        outlet.meta = literal!({"nats": own});
+        outlet.meta = literal!({"nats": nats_meta});
         outlet.emit_message(&message.payload, &self.format).await.map(drop)
     }
 }
 
 fn is_valid_subject(subject: &str) -> bool {
     // The server closes the connection if a protocol line reaches 4,096 bytes.
-    const MAX_LENGTH: usize = 3072;
-    subject.len() <= MAX_LENGTH
+    const MAX_SUBJECT_BYTES: usize = 3072;
+    subject.len() <= MAX_SUBJECT_BYTES
         && !subject.split('.').any(str::is_empty)
-        && !subject.contains(|it: char| it == ' ' || it.is_control())
+        && !subject.contains(|c: char| c == ' ' || c.is_control())
 }
 
 /// Whether the server denied a publish. The NATS protocol reports that only as text, in `-ERR`.

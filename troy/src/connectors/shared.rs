@@ -12,7 +12,7 @@ pub(super) mod tls;
 pub(super) mod ws;
 
 use crate::format::MAX_MESSAGE_BYTES;
-use crate::hub::{Context, READ_SIZE};
+use crate::hub::{Context, READ_BUFFER_BYTES};
 use crate::socket::is_transient;
 use anyhow::Result;
 use std::num::NonZeroUsize;
@@ -24,16 +24,16 @@ pub(super) fn local_origin(scheme: &str, path: Option<String>) -> EventOriginUri
     EventOriginUri { scheme: scheme.to_owned(), host, port: None, path: path.into_iter().collect() }
 }
 
-pub(super) fn read_size(wanted: Option<NonZeroUsize>) -> usize {
-    wanted.map_or(READ_SIZE, |size| size.get().min(MAX_MESSAGE_BYTES))
+pub(super) fn read_size(configured: Option<NonZeroUsize>) -> usize {
+    configured.map_or(READ_BUFFER_BYTES, |size| size.get().min(MAX_MESSAGE_BYTES))
 }
 
 /// Retries an app socket call on transient errors, as far as the `reconnect` policy allows.
-pub(super) async fn persist<T>(context: Context<'_>, call: impl AsyncFn() -> Result<T>) -> Result<T> {
+pub(super) async fn retry_transient<T>(context: Context<'_>, call: impl AsyncFn() -> Result<T>) -> Result<T> {
     let mut retry = context.retry();
     loop {
         match call().await {
-            Err(error) if is_transient(&error) => retry.failed(error).await?,
+            Err(error) if is_transient(&error) => retry.back_off(error).await?,
             result => return result,
         }
     }

@@ -3,8 +3,8 @@
 use super::shared::client::StreamClient;
 use super::shared::dial::Dialer;
 use super::shared::net::{Address, SocketOptions};
-use super::shared::tls::TlsChoice;
-use super::{Connector, Settings};
+use super::shared::tls::TlsSetting;
+use super::{Connector, ConnectorSettings};
 use crate::hub::Context;
 use anyhow::Result;
 use serde::Deserialize;
@@ -20,22 +20,22 @@ pub(super) struct TcpClient {
 struct Config {
     url: Address,
     buf_size: Option<NonZeroUsize>,
-    tls: Option<TlsChoice>,
+    tls: Option<TlsSetting>,
     #[serde(default)]
     socket_options: SocketOptions,
 }
 
 impl Connector for TcpClient {
-    const RECONNECTS: bool = true;
+    const SUPPORTS_RECONNECT: bool = true;
 
-    fn new(settings: &Settings) -> Result<Self> {
+    fn new(settings: &ConnectorSettings) -> Result<Self> {
         let config: Config = settings.config()?;
         Ok(Self { client: StreamClient::new(settings, config.buf_size)?, config })
     }
 
     async fn run(self, context: Context<'_>) -> Result<()> {
         let Config { url, tls, socket_options, .. } = &self.config;
-        let dialer = Dialer::new(url, tls.as_ref().and_then(TlsChoice::settings), *socket_options)?;
+        let dialer = Dialer::new(url, tls.as_ref().and_then(TlsSetting::settings), *socket_options)?;
         self.client
             .run(context, &format!("{}:{}", url.host, url.port), async || dialer.connect(context, "tcp_client").await)
             .await

@@ -2,7 +2,7 @@
 
 use super::shared::messages::next_message;
 use super::shared::net::{Address, peer_meta};
-use super::{Connector, Inputs, Settings};
+use super::{Connector, ConnectorSettings, InputPorts};
 use crate::format::Format;
 use crate::hub::{Context, Outlet, Phase};
 use crate::prelude::*;
@@ -17,14 +17,14 @@ use std::time::{Duration, Instant};
 use tokio::net::{UdpSocket, lookup_host};
 use tokio::time::sleep;
 
-const MAX_DATAGRAM: usize = 65_535;
+const MAX_DATAGRAM_BYTES: usize = 65_535;
 /// Absorbs bursts. The kernel caps it at `net.core.rmem_max`.
-const RECEIVE_BUFFER: usize = 8 << 20;
+const RECEIVE_BUFFER_BYTES: usize = 8 << 20;
 /// The minimum space that a datagram occupies in the receive buffer.
-const DATAGRAM_OVERHEAD: usize = 256;
-const COUNT_DROPS: Duration = Duration::from_secs(1);
+const DATAGRAM_OVERHEAD_BYTES: usize = 256;
+const DROP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A UDP client cannot detect that the server has moved, so it resolves the host name again periodically.
-const RESOLVE: Duration = Duration::from_secs(60);
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "SCREAMING_SNAKE_CASE")]
@@ -64,23 +64,23 @@ struct ServerConfig {
 }
 
 impl Connector for Server {
-    const RECONNECTS: bool = true;
+    const SUPPORTS_RECONNECT: bool = true;
 
-    fn new(settings: &Settings) -> Result<Self> {
+    fn new(settings: &ConnectorSettings) -> Result<Self> {
         Ok(Self { config: settings.config()?, format: settings.format()? })
     }
 
-    fn inputs(&self) -> Inputs {
+    fn inputs(&self) -> InputPorts {
         &[]
     }
 
     async fn run(self, context: Context<'_>) -> Result<()> {
         let ServerConfig { url, socket_options, .. } = &self.config;
-        let socket = context.open(async || bind(resolve(url).await?, *socket_options)).await?;
-        SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER)?;
-        let mut drops = Drops { context, inode: rustix::fs::fstat(&socket)?.st_ino.to_string(), counted: 0 };
-        let _busy = context.busy();
-        context.ready();
+        let socket = context.open_with_retry(async || bind(resolve(url).await?, *socket_options)).await?;
+        SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
+        let mut drops = DropCounter { context, inode: rustix::fs::fstat(&socket)?.st_ino.to_string(), counted: 0 };
+        let _busy = context.busy_guard();
+        context.mark_ready();
         let origin = EventOriginUri {
             scheme: "udp-server".to_owned(),
             host: url.host.clone(),
@@ -88,9 +88,9 @@ impl Connector for Server {
             path: Vec::new(),
         };
         let mut outlet = Outlet::new(context, origin);
-        let mut buffer = vec![0; MAX_DATAGRAM];
+        let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
         let receive = async {
-            while let Some(received) = context.before(Phase::Draining, socket.recv_from(&mut buffer)).await {
+            while let Some(received) = context.run_until(Phase::Draining, socket.recv_from(&mut buffer)).await {
                 let (length, peer) = received?;
                 self.emit(&mut outlet, &buffer[..length], peer).await?;
             }
@@ -102,17 +102,17 @@ impl Connector for Server {
         }
         // Deliver the datagrams that are already in the receive buffer.
         let socket = socket.into_std()?;
-        let mut rest = Vec::new();
+        let mut remaining = Vec::new();
         let mut size = 0;
-        while size < 2 * RECEIVE_BUFFER
+        while size < 2 * RECEIVE_BUFFER_BYTES
             && let Ok((length, peer)) = socket.recv_from(&mut buffer)
         {
-            size += length + DATAGRAM_OVERHEAD;
-            rest.push((buffer[..length].to_vec(), peer));
+            size += length + DATAGRAM_OVERHEAD_BYTES;
+            remaining.push((buffer[..length].to_vec(), peer));
         }
-        drops.count();
+        drops.poll();
         drop(socket);
-        for (datagram, peer) in rest {
+        for (datagram, peer) in remaining {
             self.emit(&mut outlet, &datagram, peer).await?;
         }
         Ok(())
@@ -131,26 +131,27 @@ impl Server {
 }
 
 /// The kernel's drop counter of one socket.
-struct Drops<'a> {
+struct DropCounter<'a> {
     context: Context<'a>,
     inode: String,
     counted: u64,
 }
 
-impl Drops<'_> {
+impl DropCounter<'_> {
     async fn watch(&mut self) -> Infallible {
         loop {
-            sleep(COUNT_DROPS).await;
-            self.count();
+            sleep(DROP_POLL_INTERVAL).await;
+            self.poll();
         }
     }
 
-    fn count(&mut self) {
+    fn poll(&mut self) {
         const INODE_COLUMN: usize = 9;
         let total = ["/proc/net/udp", "/proc/net/udp6"].into_iter().find_map(|table| {
             let table = std::fs::read_to_string(table).ok()?;
-            let own = table.lines().find(|line| line.split_whitespace().nth(INODE_COLUMN) == Some(&self.inode))?;
-            own.split_whitespace().last()?.parse::<u64>().ok()
+            let socket_row =
+                table.lines().find(|line| line.split_whitespace().nth(INODE_COLUMN) == Some(&self.inode))?;
+            socket_row.split_whitespace().last()?.parse::<u64>().ok()
         });
         if let Some(total) = total.filter(|total| *total > self.counted) {
             let error = anyhow!("the receive buffer has overflowed; add a `wal`, or raise net.core.rmem_max");
@@ -175,25 +176,25 @@ struct ClientConfig {
 }
 
 impl Connector for Client {
-    const RECONNECTS: bool = true;
+    const SUPPORTS_RECONNECT: bool = true;
 
-    fn new(settings: &Settings) -> Result<Self> {
+    fn new(settings: &ConnectorSettings) -> Result<Self> {
         Ok(Self { config: settings.config()?, format: settings.format()? })
     }
 
     async fn run(self, context: Context<'_>) -> Result<()> {
         let Address { host, port, .. } = &self.config.url;
-        let mut link = None;
-        context.ready();
+        let mut connection = None;
+        context.mark_ready();
         while let Some((delivery, datagram)) = next_message(context.input(), &self.format).await {
             let mut retry = context.retry();
             loop {
-                match self.send(&mut link, &datagram).await {
+                match self.send(&mut connection, &datagram).await {
                     Ok(()) => break delivery.ticket.ack(),
                     Err(error) if error.downcast_ref().and_then(Errno::from_io_error) == Some(Errno::MSGSIZE) => {
-                        break delivery.ticket.refuse(&error);
+                        break delivery.ticket.reject(&error);
                     }
-                    Err(error) => retry.failed(error.context(format!("cannot send to {host}:{port}"))).await?,
+                    Err(error) => retry.back_off(error.context(format!("cannot send to {host}:{port}"))).await?,
                 }
             }
         }
@@ -202,17 +203,18 @@ impl Connector for Client {
 }
 
 impl Client {
-    async fn send(&self, link: &mut Option<(UdpSocket, Instant)>, datagram: &[u8]) -> Result<()> {
-        let (socket, since) = match link.take().filter(|(_, since)| since.elapsed() < RESOLVE) {
-            Some(link) => link,
-            None => (self.connect().await?, Instant::now()),
-        };
+    async fn send(&self, connection: &mut Option<(UdpSocket, Instant)>, datagram: &[u8]) -> Result<()> {
+        let (socket, resolved_at) =
+            match connection.take().filter(|(_, resolved_at)| resolved_at.elapsed() < RESOLVE_INTERVAL) {
+                Some(connection) => connection,
+                None => (self.connect().await?, Instant::now()),
+            };
         socket.send(datagram).await?;
         // A closed port on this machine reports its error immediately.
         if let Some(error) = socket.take_error()? {
             return Err(error.into());
         }
-        *link = Some((socket, since));
+        *connection = Some((socket, resolved_at));
         Ok(())
     }
 

@@ -1,14 +1,14 @@
 //! `unix_socket_server` and `unix_socket_client`: stream sockets, which behave like their TCP counterparts.
 
 use super::shared::client::StreamClient;
-use super::shared::disk::writable;
-use super::shared::messages::meta;
-use super::shared::net::{Stream, accept_all};
+use super::shared::disk::writable_path;
+use super::shared::messages::meta_field;
+use super::shared::net::{Stream, accept_loop};
 use super::shared::peers::Peers;
 use super::shared::{local_origin, read_size};
-use super::{Connector, Settings};
+use super::{Connector, ConnectorSettings};
 use crate::format::Format;
-use crate::hub::{Context, Outlet, measure};
+use crate::hub::{Context, Outlet, attach_gauge};
 use crate::prelude::*;
 use anyhow::{Context as _, Result};
 use serde::Deserialize;
@@ -37,9 +37,9 @@ struct ServerConfig {
 }
 
 impl Connector for Server {
-    const RECONNECTS: bool = true;
+    const SUPPORTS_RECONNECT: bool = true;
 
-    fn new(settings: &Settings) -> Result<Self> {
+    fn new(settings: &ConnectorSettings) -> Result<Self> {
         let config: ServerConfig = settings.config()?;
         let mode = config.permissions.as_deref().map(|text| {
             parse_mode(text).context("invalid `permissions`; expected a mode such as \"=660\" or \"ug=rw,o=\"")
@@ -49,33 +49,38 @@ impl Connector for Server {
 
     async fn run(self, context: Context<'_>) -> Result<()> {
         let name = &self.config.path;
-        let path = writable(&self.config.path);
+        let path = writable_path(&self.config.path);
         let peers = Peers::new();
         let listener = context
-            .open(async || self.bind(&path).await.with_context(|| format!("cannot listen on {}", path.display())))
+            .open_with_retry(async || {
+                self.bind(&path).await.with_context(|| format!("cannot listen on {}", path.display()))
+            })
             .await?;
         let connection = async |(stream, _): (UnixStream, _)| {
             let mut outlet = Outlet::new(context, local_origin("tremor-unix-socket-server", Some(name.clone())));
-            let peer = outlet.stream().number;
+            let peer = outlet.stream_id().number;
             outlet.meta = literal!({"unix_socket_server": {"path": name.clone(), "peer": peer}});
-            let (stream, gauge) = measure(stream);
-            let served = peers.add(context, peer, &mut outlet).stream(
+            let (stream, gauge) = attach_gauge(stream);
+            let serving = peers.add(context, peer, &mut outlet).serve_stream(
                 (Box::new(stream), gauge),
                 outlet,
                 &self.format,
                 read_size(self.config.buf_size),
             );
-            served.await.with_context(|| format!("connection {peer}"))
+            serving.await.with_context(|| format!("connection {peer}"))
         };
-        let serve = accept_all(context, async move || listener.accept().await, connection);
-        tokio::try_join!(serve, peers.route(context, |event| meta(event, "unix_socket_server", "peer")?.as_u64()))?;
-        Ok(remove_stale(&path).await?)
+        let serve = accept_loop(context, async move || listener.accept().await, connection);
+        tokio::try_join!(
+            serve,
+            peers.route(context, |event| meta_field(event, "unix_socket_server", "peer")?.as_u64())
+        )?;
+        Ok(remove_stale_socket(&path).await?)
     }
 }
 
 impl Server {
     async fn bind(&self, path: &Path) -> io::Result<UnixListener> {
-        remove_stale(path).await?;
+        remove_stale_socket(path).await?;
         let socket = UnixSocket::new_stream()?;
         socket.bind(path)?;
         // Set the mode before `listen`, so that no client can connect under the default mode.
@@ -87,7 +92,7 @@ impl Server {
 }
 
 /// Removes the path only if it is a socket without a listener.
-async fn remove_stale(path: &Path) -> io::Result<()> {
+async fn remove_stale_socket(path: &Path) -> io::Result<()> {
     let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
     if is_socket && UnixStream::connect(path).await.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) {
         fs::remove_file(path)?;
@@ -104,13 +109,13 @@ fn parse_mode(text: &str) -> Option<u32> {
         letters.chars().try_fold(0, |all, letter| Some(all | values[names.find(letter)?]))
     };
     text.split(',').try_fold(0, |mode, clause| {
-        let (who, what) = clause.split_once(['=', '+', '-'])?;
-        let mask = if who.is_empty() { 0o777 } else { bits(who, "ugoa", &[0o700, 0o070, 0o007, 0o777])? };
-        let chosen = mask & bits(what, "rwx", &[0o444, 0o222, 0o111])?;
-        Some(match clause.as_bytes()[who.len()] {
-            b'=' => mode & !mask | chosen,
-            b'+' => mode | chosen,
-            _ => mode & !chosen,
+        let (classes, permissions) = clause.split_once(['=', '+', '-'])?;
+        let mask = if classes.is_empty() { 0o777 } else { bits(classes, "ugoa", &[0o700, 0o070, 0o007, 0o777])? };
+        let selected = mask & bits(permissions, "rwx", &[0o444, 0o222, 0o111])?;
+        Some(match clause.as_bytes()[classes.len()] {
+            b'=' => mode & !mask | selected,
+            b'+' => mode | selected,
+            _ => mode & !selected,
         })
     })
 }
@@ -128,16 +133,16 @@ struct ClientConfig {
 }
 
 impl Connector for Client {
-    const RECONNECTS: bool = true;
+    const SUPPORTS_RECONNECT: bool = true;
 
-    fn new(settings: &Settings) -> Result<Self> {
+    fn new(settings: &ConnectorSettings) -> Result<Self> {
         let ClientConfig { path, buf_size } = settings.config()?;
         Ok(Self { path, client: StreamClient::new(settings, buf_size)? })
     }
 
     async fn run(self, context: Context<'_>) -> Result<()> {
         let connect = async || {
-            let (stream, gauge) = measure(UnixStream::connect(writable(&self.path)).await?);
+            let (stream, gauge) = attach_gauge(UnixStream::connect(writable_path(&self.path)).await?);
             // The buffer absorbs the empty write that probes a TCP connection for a reset. On a Unix socket that write
             // would fail after any close, and unread data is reported as a reset on the next read instead.
             let stream: Stream = Box::new(BufWriter::new(stream));

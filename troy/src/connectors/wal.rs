@@ -4,12 +4,12 @@
 mod record;
 mod store;
 
-use super::shared::disk::{Blocking, blocking, writable};
+use super::shared::disk::{Blocking, run_blocking, writable_path};
 use super::shared::local_origin;
-use super::shared::messages::next_at_once;
-use super::{Connector, Settings};
+use super::shared::messages::next_if_ready;
+use super::{Connector, ConnectorSettings};
 use crate::event::{Event, Port};
-use crate::hub::{Busy, Context, Delivery, Ledger, Outlet, Phase};
+use crate::hub::{BusyGuard, Context, Delivery, Ledger, Outlet, Phase};
 use crate::prelude::*;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use record::{MAX_PAYLOAD_BYTES, Record};
@@ -21,7 +21,7 @@ use store::Store;
 use tokio::sync::watch;
 
 /// Queued events are batched into one fsync, up to this size.
-const BATCH: u64 = 256 << 10;
+const MAX_BATCH_BYTES: u64 = 256 << 10;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -32,21 +32,23 @@ pub(super) struct Wal {
 }
 
 impl Connector for Wal {
-    const RECONNECTS: bool = true;
+    const SUPPORTS_RECONNECT: bool = true;
 
-    fn new(settings: &Settings) -> Result<Self> {
+    fn new(settings: &ConnectorSettings) -> Result<Self> {
         settings.config()
     }
 
     async fn run(self, context: Context<'_>) -> Result<()> {
         let open = async || {
-            let path = writable(&self.path);
+            let path = writable_path(&self.path);
             let chunk_size = self.chunk_size.get();
-            blocking(move || Store::open(&path, chunk_size)).await.with_context(|| format!("cannot open {}", self.path))
+            run_blocking(move || Store::open(&path, chunk_size))
+                .await
+                .with_context(|| format!("cannot open {}", self.path))
         };
-        let store = context.open(open).await?;
-        if store.torn > 0 {
-            context.report(&anyhow!("removed {} bytes of an incomplete final write", store.torn));
+        let store = context.open_with_retry(open).await?;
+        if store.torn_bytes > 0 {
+            context.log_error(&anyhow!("removed {} bytes of an incomplete final write", store.torn_bytes));
         }
         let first = store.acknowledged;
         if first > 0 {
@@ -57,17 +59,17 @@ impl Connector for Wal {
             context,
             ledger: Ledger::new(context),
             end: watch::Sender::new(store.end),
-            freed: watch::Sender::new(()),
-            has_unread: Cell::new(context.busy()),
+            space_freed: watch::Sender::new(()),
+            unread_guard: Cell::new(context.busy_guard()),
             store: Blocking::new(store),
         };
-        context.ready();
+        context.mark_ready();
         let read = async {
-            let result = context.before(Phase::Draining, buffer.read(first)).await;
-            buffer.has_unread.take();
+            let result = context.run_until(Phase::Draining, buffer.read(first)).await;
+            buffer.unread_guard.take();
             result.unwrap_or(Ok(()))
         };
-        tokio::try_join!(buffer.write(), read, buffer.release()).context(self.path.clone())?;
+        tokio::try_join!(buffer.write(), read, buffer.release_acknowledged()).context(self.path.clone())?;
         Ok(buffer.store.call(Store::close).await?)
     }
 }
@@ -79,18 +81,18 @@ struct Buffer<'a> {
     ledger: Ledger<'a, u64>,
     /// One past the number of the last synced record.
     end: watch::Sender<u64>,
-    freed: watch::Sender<()>,
+    space_freed: watch::Sender<()>,
     /// Keeps the flow running while there are unread records, even if its other sources are exhausted.
-    has_unread: Cell<Option<Busy>>,
+    unread_guard: Cell<Option<BusyGuard>>,
 }
 
 impl Buffer<'_> {
     async fn write(&self) -> Result<()> {
         let context = self.context;
-        let limit = BATCH.min(self.config.chunk_size.get());
+        let limit = MAX_BATCH_BYTES.min(self.config.chunk_size.get());
         loop {
             // During a stop, exceed the size limit rather than lose in-flight events.
-            context.before(Phase::Draining, self.room()).await;
+            context.run_until(Phase::Draining, self.wait_for_space()).await;
             let Some(first) = context.input().next().await else { return Ok(()) };
             let mut next = Some(first);
             let mut payloads = Vec::new();
@@ -104,9 +106,9 @@ impl Buffer<'_> {
                         payloads.extend(encoded);
                         tickets.push(ticket);
                     }
-                    Err(error) => ticket.refuse(&error),
+                    Err(error) => ticket.reject(&error),
                 }
-                next = if size < limit { next_at_once(context.input()).await } else { None };
+                next = if size < limit { next_if_ready(context.input()).await } else { None };
             }
             self.append(payloads.into()).await?;
             for ticket in tickets {
@@ -115,35 +117,35 @@ impl Buffer<'_> {
         }
     }
 
-    async fn room(&self) {
+    async fn wait_for_space(&self) {
         let capacity = self.config.chunk_size.saturating_mul(self.config.max_chunks).get();
-        let mut freed = self.freed.subscribe();
-        while self.store.call(|store| store.bytes()).await >= capacity {
-            let _ = freed.changed().await;
+        let mut space_freed = self.space_freed.subscribe();
+        while self.store.call(|store| store.total_bytes()).await >= capacity {
+            let _ = space_freed.changed().await;
         }
     }
 
     async fn append(&self, payloads: Arc<[Vec<u8>]>) -> Result<()> {
         let mut retry = self.context.retry();
         let mut stored = 0;
-        let mut step = payloads.len();
+        let mut batch_len = payloads.len();
         while stored < payloads.len() {
             let all = payloads.clone();
-            let part = stored..payloads.len().min(stored + step);
-            match self.store.call(move |store| store.append(&all[part]).map(|()| store.end)).await {
+            let range = stored..payloads.len().min(stored + batch_len);
+            match self.store.call(move |store| store.append(&all[range]).map(|()| store.end)).await {
                 Ok(end) => {
-                    stored += step;
-                    step = payloads.len().min(2 * step);
+                    stored += batch_len;
+                    batch_len = payloads.len().min(2 * batch_len);
                     if self.context.hub.phase() < Phase::Draining {
-                        self.has_unread.set(self.context.busy());
+                        self.unread_guard.set(self.context.busy_guard());
                     }
                     self.end.send_replace(end);
-                    retry.succeeded();
+                    retry.reset();
                 }
                 Err(error) => {
                     // A nearly full disk may never have space for the whole batch.
-                    step = step.div_ceil(2);
-                    retry.failed(anyhow!("cannot write to {}: {error}", self.config.path)).await?;
+                    batch_len = batch_len.div_ceil(2);
+                    retry.back_off(anyhow!("cannot write to {}: {error}", self.config.path)).await?;
                 }
             }
         }
@@ -158,46 +160,46 @@ impl Buffer<'_> {
         while self.context.has_output() {
             let known_end = *end.borrow_and_update();
             if next >= known_end {
-                self.has_unread.take();
+                self.unread_guard.take();
                 end.changed().await?;
                 continue;
             }
             let records = self.store.call(Store::read).await?;
             if records.is_empty() {
-                self.skip_damaged(next, known_end);
+                self.skip_corrupt(next, known_end);
                 next = known_end;
             }
             for Record { number, payload, .. } in records {
                 if number < next {
                     continue;
                 }
-                self.skip_damaged(next, number);
+                self.skip_corrupt(next, number);
                 next = number + 1;
                 match rmp_serde::from_slice::<(Value, Value)>(&payload) {
                     Ok((value, meta)) => {
                         outlet.emit(Port::Out, value.into_static(), meta.into_static()).await;
                         self.ledger.mark(next);
                     }
-                    Err(_) => self.skip_damaged(number, next),
+                    Err(_) => self.skip_corrupt(number, next),
                 }
             }
         }
         Ok(())
     }
 
-    fn skip_damaged(&self, first: u64, end: u64) {
+    fn skip_corrupt(&self, first: u64, end: u64) {
         if first < end {
             self.context.count_dropped(end - first, &anyhow!("records in {} are corrupt", self.config.path));
             self.ledger.mark(end);
         }
     }
 
-    async fn release(&self) -> Result<()> {
-        while let Some(number) = self.ledger.acknowledged().await.and_then(|mut done| done.pop()) {
+    async fn release_acknowledged(&self) -> Result<()> {
+        while let Some(number) = self.ledger.acknowledged().await.and_then(|mut positions| positions.pop()) {
             if let Err(error) = self.store.call(move |store| store.acknowledge(number)).await {
-                self.context.report(&anyhow!("cannot store the position, so events may be duplicated: {error}"));
+                self.context.log_error(&anyhow!("cannot store the position, so events may be duplicated: {error}"));
             }
-            self.freed.send_replace(());
+            self.space_freed.send_replace(());
         }
         Ok(())
     }
@@ -205,10 +207,10 @@ impl Buffer<'_> {
 
 /// Encodes an event, or each event of a batch, as `[value, metadata]` in MessagePack.
 fn encode(event: &Event) -> Result<Vec<Vec<u8>>> {
-    let each = event.elements().map(|(value, meta)| {
+    let payloads = event.elements().map(|(value, meta)| {
         let payload = rmp_serde::to_vec(&(value, meta))?;
         ensure!(payload.len() <= MAX_PAYLOAD_BYTES, "the event exceeds {MAX_PAYLOAD_BYTES} bytes");
         Ok(payload)
     });
-    each.collect()
+    payloads.collect()
 }

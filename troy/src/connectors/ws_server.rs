@@ -1,12 +1,14 @@
 //! `ws_server`: emits the events of all WebSocket connections. Input events are routed as in `tcp_server`.
 
-use super::shared::net::{Address, CONNECT, Listen, Measured, SocketOptions, WRITE, named_peer};
+use super::shared::net::{
+    Address, CONNECT_TIMEOUT, GaugedStream, ListenOptions, SocketOptions, WRITE_TIMEOUT, peer_from_meta,
+};
 use super::shared::peers::Peers;
 use super::shared::tls::ServerTls;
 use super::shared::ws::{self, Reader};
-use super::{Connector, Settings};
+use super::{Connector, ConnectorSettings};
 use crate::format::Format;
-use crate::hub::{Batch, Context, Outlet, Phase, Queue, Unacked};
+use crate::hub::{Context, Outlet, Phase, Queue, TicketBatch, UnackedEvents};
 use anyhow::{Context as _, Result, ensure};
 use futures_util::{SinkExt, StreamExt};
 use serde::Deserialize;
@@ -18,7 +20,7 @@ use tokio_tungstenite::accept_async_with_config;
 
 /// The total time for which a connection is still read during a stop, because the peer considers
 /// written data delivered.
-const LAST_READS: Duration = Duration::from_millis(500);
+const DRAIN_READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct WsServer {
     config: Config,
@@ -37,9 +39,9 @@ struct Config {
 }
 
 impl Connector for WsServer {
-    const RECONNECTS: bool = true;
+    const SUPPORTS_RECONNECT: bool = true;
 
-    fn new(settings: &Settings) -> Result<Self> {
+    fn new(settings: &ConnectorSettings) -> Result<Self> {
         let config: Config = settings.config()?;
         ensure!(config.url.scheme != "wss" || config.tls.is_some(), "wss:// requires the `tls` setting");
         Ok(Self { config, format: settings.format()?, peers: Peers::new() })
@@ -47,41 +49,41 @@ impl Connector for WsServer {
 
     async fn run(self, context: Context<'_>) -> Result<()> {
         let Config { url, tls, backlog, socket_options } = &self.config;
-        let listen = Listen { address: url, tls: tls.as_ref(), options: *socket_options, backlog: *backlog };
+        let listen = ListenOptions { address: url, tls: tls.as_ref(), options: *socket_options, backlog: *backlog };
         let serve = listen.serve(context, async |stream, peer| {
-            self.serve(context, stream, peer, listen.outlet(context, "ws_server", peer)).await
+            self.serve_connection(context, stream, peer, listen.outlet(context, "ws_server", peer)).await
         });
-        tokio::try_join!(serve, self.peers.route(context, |event| named_peer(event, "ws_server"))).map(drop)
+        tokio::try_join!(serve, self.peers.route(context, |event| peer_from_meta(event, "ws_server"))).map(drop)
     }
 }
 
 impl WsServer {
-    async fn serve(
+    async fn serve_connection(
         &self,
         context: Context<'_>,
-        (stream, gauge): Measured,
+        (stream, gauge): GaugedStream,
         peer: SocketAddr,
         mut outlet: Outlet<'_>,
     ) -> Result<()> {
-        let accept = timeout(CONNECT, accept_async_with_config(stream, Some(ws::config())));
-        let Some(socket) = context.before(Phase::Draining, accept).await else { return Ok(()) };
+        let accept = timeout(CONNECT_TIMEOUT, accept_async_with_config(stream, Some(ws::config())));
+        let Some(socket) = context.run_until(Phase::Draining, accept).await else { return Ok(()) };
         let (mut writer, reader) = socket.context("the WebSocket handshake timed out")??.split();
         let connection = self.peers.add(context, peer, &mut outlet);
         let queue = Rc::clone(&connection.queue);
-        let unacked = Unacked::new(context.hub, Some(gauge), WRITE);
+        let unacked = UnackedEvents::new(context.hub, Some(gauge), WRITE_TIMEOUT);
         let write = async {
             while let Some((delivery, message)) = ws::next_frame(&queue, &self.format).await {
-                let batch = Batch::default();
+                let batch = TicketBatch::default();
                 let length = message.len();
-                timeout(WRITE, writer.send(message)).await.context("timed out writing to the peer")??;
+                timeout(WRITE_TIMEOUT, writer.send(message)).await.context("timed out writing to the peer")??;
                 batch.add(delivery);
                 unacked.push(batch, length).await?;
             }
-            unacked.settle().await;
-            let _ = timeout(WRITE, writer.close()).await;
+            unacked.wait_until_empty().await;
+            let _ = timeout(WRITE_TIMEOUT, writer.close()).await;
             Ok(())
         };
-        connection.run(self.read(context, reader, outlet, &queue), unacked.during(write)).await
+        connection.run(self.read(context, reader, outlet, &queue), unacked.track(write)).await
     }
 
     async fn read(
@@ -89,20 +91,20 @@ impl WsServer {
         context: Context<'_>,
         mut reader: Reader,
         mut outlet: Outlet<'_>,
-        answers: &Queue,
+        responses: &Queue,
     ) -> Result<()> {
-        let _busy = context.busy();
-        let mut left = LAST_READS;
-        while !left.is_zero() {
+        let _busy = context.busy_guard();
+        let mut remaining = DRAIN_READ_TIMEOUT;
+        while !remaining.is_zero() {
             let next = async {
-                context.hub.until(|| !answers.is_full()).await;
+                context.hub.wait_until(|| !responses.is_full()).await;
                 reader.next().await
             };
-            let mut next = context.before(Phase::Draining, next).await;
+            let mut next = context.run_until(Phase::Draining, next).await;
             if next.is_none() {
                 let start = Instant::now();
-                next = timeout(left, reader.next()).await.ok();
-                left = left.saturating_sub(start.elapsed());
+                next = timeout(remaining, reader.next()).await.ok();
+                remaining = remaining.saturating_sub(start.elapsed());
             }
             let Some(message) = next.flatten().transpose()? else { break };
             ws::emit(&mut outlet, message, &self.format).await?;

@@ -1,13 +1,13 @@
 //! Executes the `create` and `connect` statements of a flow.
 
 use super::Engine;
-use crate::connectors::{self, Settings};
+use crate::connectors::{self, ConnectorSettings};
 use crate::event::Port;
 use crate::hub::{Link, Queue, WiredConnector, WiredPipeline};
-use crate::log::no_effect;
-use crate::pipeline::{Counted, Pipeline};
+use crate::log::reject_unused_setting;
+use crate::pipeline::{Pipeline, PortCounter};
 use crate::prelude::*;
-use crate::troy::{Flow, error_at, explain, from_value, helper};
+use crate::troy::{Flow, ast_helper, error_at, format_error, from_value};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, HashMap};
 use tremor_script::Result;
@@ -18,7 +18,7 @@ use tremor_script::errors::Error;
 
 /// The hub indexes of one flow's connectors and pipelines, by name.
 #[derive(Default)]
-struct Names<'a> {
+struct NameIndex<'a> {
     connectors: HashMap<&'a str, usize>,
     pipelines: HashMap<&'a str, usize>,
 }
@@ -26,12 +26,12 @@ struct Names<'a> {
 impl Engine {
     pub(crate) fn build(flows: &[Flow]) -> anyhow::Result<Self> {
         let mut engine = Self::default();
-        flows.iter().try_for_each(|flow| engine.add_flow(flow)).map_err(explain)?;
+        flows.iter().try_for_each(|flow| engine.add_flow(flow)).map_err(format_error)?;
         Ok(engine)
     }
 
     fn add_flow(&mut self, flow: &Flow) -> Result<()> {
-        let mut names = Names::default();
+        let mut names = NameIndex::default();
         // As in Tremor, if two have the same name, the later one is connected.
         for create in &flow.creates {
             match &create.defn {
@@ -54,16 +54,16 @@ impl Engine {
         create: &CreateStmt<'static>,
         definition: &ConnectorDefinition<'static>,
     ) -> Result<()> {
-        let wrong =
+        let connector_error =
             |error: anyhow::Error| error_at(definition, format!("connector `{}`: {error:#}", create.instance_alias));
-        let prepare = connectors::find(&definition.builtin_kind).map_err(wrong)?;
-        let settings = settings_of(create, definition)?;
-        let settings: Settings = from_value(&settings).map_err(|error| wrong(error.into()))?;
-        let connector = prepare(&settings).map_err(wrong)?;
+        let prepare = connectors::find_kind(&definition.builtin_kind).map_err(connector_error)?;
+        let settings = evaluate_settings(create, definition)?;
+        let settings: ConnectorSettings = from_value(&settings).map_err(|error| connector_error(error.into()))?;
+        let connector = prepare(&settings).map_err(connector_error)?;
         self.hub.connectors.push(WiredConnector {
             flow: flow.name.clone(),
             alias: create.instance_alias.clone(),
-            replies: connector.replies,
+            emits_replies: connector.emits_replies,
             queues: connector.inputs.iter().map(|_| Queue::default()).collect(),
             reconnect: settings.reconnect,
             metrics_interval_s: settings.metrics_interval_s,
@@ -79,11 +79,12 @@ impl Engine {
         create: &CreateStmt<'static>,
         definition: &PipelineDefinition<'static>,
     ) -> Result<()> {
-        let query = definition.to_query(&create.with, &mut helper())?;
+        let query = definition.to_query(&create.with, &mut ast_helper())?;
         let pipeline = Pipeline::build(format!("{}::{}", flow.name, create.instance_alias), &query)?;
-        for (name, _) in query.config.iter().filter(|(name, it)| *name != "metrics_interval_s" || it.as_u64().is_none())
+        for (name, _) in
+            query.config.iter().filter(|(name, value)| *name != "metrics_interval_s" || value.as_u64().is_none())
         {
-            no_effect(format!("this `#!config {name}`")).map_err(|error| error_at(definition, error))?;
+            reject_unused_setting(format!("this `#!config {name}`")).map_err(|error| error_at(definition, error))?;
         }
         self.hub.pipelines.push(WiredPipeline {
             links: vec![Vec::new(); pipeline.outputs.len()],
@@ -96,33 +97,33 @@ impl Engine {
         Ok(())
     }
 
-    fn connect(&mut self, connect: &ConnectStmt, names: &Names) -> Result<()> {
+    fn connect(&mut self, connect: &ConnectStmt, names: &NameIndex) -> Result<()> {
         let link = match connect {
             ConnectStmt::PipelineToConnector { to, .. } => {
-                let index = find(&names.connectors, "connector", to)?;
+                let index = find_endpoint(&names.connectors, "connector", to)?;
                 let inputs = self.connectors[index].inputs;
                 let queue = inputs.iter().position(|ports| ports.iter().any(|port| port == to.port()));
-                Link::Sink { index, queue: queue.ok_or_else(|| no_port(to, "input", inputs.concat()))? }
+                Link::Sink { index, queue: queue.ok_or_else(|| unknown_port_error(to, "input", inputs.concat()))? }
             }
             ConnectStmt::ConnectorToPipeline { to, .. } | ConnectStmt::PipelineToPipeline { to, .. } => {
-                let index = find(&names.pipelines, "pipeline", to)?;
+                let index = find_endpoint(&names.pipelines, "pipeline", to)?;
                 Link::Pipeline {
                     index,
-                    input: port(&self.hub.pipelines[index].pipeline.get_mut().inputs, "input", to)?,
+                    input: find_port(&self.hub.pipelines[index].pipeline.get_mut().inputs, "input", to)?,
                 }
             }
         };
         match connect {
             ConnectStmt::ConnectorToPipeline { from, .. } => {
-                let connector = &mut self.hub.connectors[find(&names.connectors, "connector", from)?];
+                let connector = &mut self.hub.connectors[find_endpoint(&names.connectors, "connector", from)?];
                 match from.port() {
                     Port::Out => connector.out.links.push(link),
                     Port::Err => connector.err.links.push(link),
-                    _ => return Err(no_port(from, "output", ["out", "err"])),
+                    _ => return Err(unknown_port_error(from, "output", ["out", "err"])),
                 }
             }
             ConnectStmt::PipelineToConnector { from, .. } | ConnectStmt::PipelineToPipeline { from, .. } => {
-                let index = find(&names.pipelines, "pipeline", from)?;
+                let index = find_endpoint(&names.pipelines, "pipeline", from)?;
                 if self.leads_to(link, index) {
                     return Err(error_at(
                         connect,
@@ -130,7 +131,7 @@ impl Engine {
                     ));
                 }
                 let wired = &mut self.hub.pipelines[index];
-                wired.links[port(&wired.pipeline.get_mut().outputs, "output", from)?].push(link);
+                wired.links[find_port(&wired.pipeline.get_mut().outputs, "output", from)?].push(link);
             }
         }
         Ok(())
@@ -143,37 +144,40 @@ impl Engine {
 }
 
 /// The topics that these statements reference. Connectors whose settings cannot be evaluated are skipped.
-pub(crate) fn topics_in(creates: &[CreateStmt<'static>]) -> BTreeSet<String> {
-    let each = creates.iter().filter_map(|create| match &create.defn {
+pub(crate) fn referenced_topics(creates: &[CreateStmt<'static>]) -> BTreeSet<String> {
+    let topics = creates.iter().filter_map(|create| match &create.defn {
         CreateTargetDefinition::Connector(definition) if definition.builtin_kind == "cluster_topic" => {
-            connectors::topic_of(&from_value(&settings_of(create, definition).ok()?).ok()?).ok()
+            connectors::configured_topic(&from_value(&evaluate_settings(create, definition).ok()?).ok()?).ok()
         }
         _ => None,
     });
-    each.collect()
+    topics.collect()
 }
 
-fn settings_of(create: &CreateStmt<'static>, definition: &ConnectorDefinition<'static>) -> Result<Value<'static>> {
+fn evaluate_settings(
+    create: &CreateStmt<'static>,
+    definition: &ConnectorDefinition<'static>,
+) -> Result<Value<'static>> {
     let mut params = definition.params.clone();
     params.ingest_creational_with(&create.with)?;
-    Ok(params.generate_config(&mut helper())?.into_static())
+    Ok(params.generate_config(&mut ast_helper())?.into_static())
 }
 
-fn find(names: &HashMap<&str, usize>, what: &str, end: &DeployEndpoint) -> Result<usize> {
-    let name = end.alias();
+fn find_endpoint(names: &HashMap<&str, usize>, kind: &str, endpoint: &DeployEndpoint) -> Result<usize> {
+    let name = endpoint.alias();
     names
         .get(name)
         .copied()
-        .ok_or_else(|| error_at(end, format!("there is no {what} `{name}`; add `create {what} {name};`")))
+        .ok_or_else(|| error_at(endpoint, format!("there is no {kind} `{name}`; add `create {kind} {name};`")))
 }
 
-fn port(ports: &[Counted], what: &str, end: &DeployEndpoint) -> Result<usize> {
-    let names = ports.iter().map(|counted| &counted.port);
-    names.clone().position(|port| port == end.port()).ok_or_else(|| no_port(end, what, names))
+fn find_port(ports: &[PortCounter], kind: &str, endpoint: &DeployEndpoint) -> Result<usize> {
+    let names = ports.iter().map(|counter| &counter.port);
+    names.clone().position(|port| port == endpoint.port()).ok_or_else(|| unknown_port_error(endpoint, kind, names))
 }
 
-fn no_port(end: &DeployEndpoint, what: &str, known: impl IntoIterator<Item: ToString>) -> Error {
+fn unknown_port_error(endpoint: &DeployEndpoint, kind: &str, known: impl IntoIterator<Item: ToString>) -> Error {
     let known: Vec<String> = known.into_iter().map(|port| port.to_string()).collect();
     let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-    error_at(end, format!("`{}` has no {what} `{}`; it has: {known}", end.alias(), end.port()))
+    error_at(endpoint, format!("`{}` has no {kind} `{}`; it has: {known}", endpoint.alias(), endpoint.port()))
 }

@@ -48,7 +48,7 @@ pub(crate) trait Watcher {
     }
 
     /// Whether a failure is reported to the event's sender, which then remains responsible for the event.
-    fn tells_sender(&self) -> bool {
+    fn notifies_sender(&self) -> bool {
         false
     }
 }
@@ -57,7 +57,7 @@ pub(crate) trait Watcher {
 pub(crate) struct Watchers {
     list: Vec<Rc<dyn Watcher>>,
     /// Whether a batch or window contains an event that no source or sender would resend.
-    has_unprotected: bool,
+    has_unrecoverable: bool,
     /// Whether the event was already emitted through its source's `err` port, where it must not be sent again.
     pub(crate) is_dead_letter: bool,
 }
@@ -70,14 +70,14 @@ impl Watchers {
             if self.positions().any(|old| old.ledger == new.ledger && old.sequence <= new.sequence) {
                 return;
             }
-            self.list.retain(|known| known.position().is_none_or(|old| old.ledger != new.ledger));
+            self.list.retain(|existing| existing.position().is_none_or(|old| old.ledger != new.ledger));
         }
-        self.list.retain(|known| known.is_waiting() && !Rc::ptr_eq(known, &watcher));
+        self.list.retain(|existing| existing.is_waiting() && !Rc::ptr_eq(existing, &watcher));
         self.list.push(watcher);
     }
 
     pub(crate) fn merge(&mut self, other: &Self) {
-        self.has_unprotected |= !other.is_protected();
+        self.has_unrecoverable |= !other.is_recoverable();
         self.is_dead_letter |= other.is_dead_letter;
         for watcher in &other.list {
             self.add(watcher.clone());
@@ -117,12 +117,13 @@ impl Watchers {
     }
 
     /// Whether the event can be left unfinished without data loss.
-    pub(crate) fn is_protected(&self) -> bool {
-        !self.has_unprotected && self.list.iter().any(|watcher| watcher.position().is_some() || watcher.tells_sender())
+    pub(crate) fn is_recoverable(&self) -> bool {
+        !self.has_unrecoverable
+            && self.list.iter().any(|watcher| watcher.position().is_some() || watcher.notifies_sender())
     }
 
     /// Returns a copy that has only the watchers of sources.
-    pub(crate) fn of_sources(&self) -> Self {
+    pub(crate) fn without_operators(&self) -> Self {
         let list = self.list.iter().filter(|watcher| watcher.stream().is_some() || watcher.position().is_some());
         Self { list: list.cloned().collect(), ..*self }
     }
@@ -132,22 +133,22 @@ impl Watchers {
 /// deliveries succeeded.
 pub(crate) struct Receipt {
     stream: StreamId,
-    is_good: Cell<bool>,
+    all_acked: Cell<bool>,
     done: Option<oneshot::Sender<bool>>,
     /// Whether the result is returned to the sender as its response.
-    pub(crate) is_answer: bool,
+    pub(crate) is_response: bool,
 }
 
 impl Receipt {
     pub(crate) fn new(stream: StreamId) -> (Self, oneshot::Receiver<bool>) {
         let (done, result) = oneshot::channel();
-        (Self { stream, is_good: Cell::new(true), done: Some(done), is_answer: false }, result)
+        (Self { stream, all_acked: Cell::new(true), done: Some(done), is_response: false }, result)
     }
 }
 
 impl Watcher for Receipt {
     fn report(&self, outcome: Outcome) {
-        self.is_good.set(self.is_good.get() && matches!(outcome, Outcome::Ack(_)));
+        self.all_acked.set(self.all_acked.get() && matches!(outcome, Outcome::Ack(_)));
     }
 
     fn stream(&self) -> Option<StreamId> {
@@ -158,15 +159,15 @@ impl Watcher for Receipt {
         self.done.as_ref().is_some_and(|done| !done.is_closed())
     }
 
-    fn tells_sender(&self) -> bool {
-        self.is_answer
+    fn notifies_sender(&self) -> bool {
+        self.is_response
     }
 }
 
 impl Drop for Receipt {
     fn drop(&mut self) {
         if let Some(done) = self.done.take() {
-            let _ = done.send(self.is_good.get());
+            let _ = done.send(self.all_acked.get());
         }
     }
 }

@@ -10,9 +10,9 @@ use std::mem::take;
 use xz2::write::XzEncoder;
 
 /// The highest level of gzip, zlib and xz.
-const BEST: u32 = 9;
+const MAX_LEVEL: u32 = 9;
 /// The default level of gzip, zlib and xz. At the highest level xz needs 674 MiB.
-const USUAL: u32 = 6;
+const DEFAULT_LEVEL: u32 = 6;
 
 #[derive(Clone, Copy, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -41,36 +41,36 @@ impl Compress {
             (_, None) => {}
             (Algorithm::Lz4 | Algorithm::Snappy, _) => bail!("lz4 and snappy have no compression level"),
             (Algorithm::Zstd, Some(level)) => ensure!((-7..=22).contains(&level), "the zstd level must be -7 to 22"),
-            (_, Some(level)) => ensure!(level >= 0, "the compression level must be 0 to {BEST}"),
+            (_, Some(level)) => ensure!(level >= 0, "the compression level must be 0 to {MAX_LEVEL}"),
         }
         Ok(self)
     }
 
-    pub(super) fn stream(&self) -> Result<Packer> {
-        let level = self.level.map_or(USUAL, i32::unsigned_abs).min(BEST);
+    pub(super) fn compressor(&self) -> Result<Compressor> {
+        let level = self.level.map_or(DEFAULT_LEVEL, i32::unsigned_abs).min(MAX_LEVEL);
         let out = Vec::new();
         Ok(match self.algorithm {
-            Algorithm::Gzip => Packer::Gzip(GzEncoder::new(out, Compression::new(level))),
-            Algorithm::Zlib => Packer::Zlib(ZlibEncoder::new(out, Compression::new(level))),
-            Algorithm::Xz2 => Packer::Xz(XzEncoder::new(out, level)),
-            Algorithm::Zstd => Packer::Zstd(zstd::Encoder::new(out, self.level.unwrap_or_default())?),
-            Algorithm::Lz4 => Packer::Lz4(lz4_flex::frame::FrameEncoder::new(out)),
-            Algorithm::Snappy => Packer::Snappy(Box::new(snap::write::FrameEncoder::new(out))),
+            Algorithm::Gzip => Compressor::Gzip(GzEncoder::new(out, Compression::new(level))),
+            Algorithm::Zlib => Compressor::Zlib(ZlibEncoder::new(out, Compression::new(level))),
+            Algorithm::Xz2 => Compressor::Xz(XzEncoder::new(out, level)),
+            Algorithm::Zstd => Compressor::Zstd(zstd::Encoder::new(out, self.level.unwrap_or_default())?),
+            Algorithm::Lz4 => Compressor::Lz4(lz4_flex::frame::FrameEncoder::new(out)),
+            Algorithm::Snappy => Compressor::Snappy(Box::new(snap::write::FrameEncoder::new(out))),
         })
     }
 }
 
 impl Postprocessor for Compress {
     fn write(&mut self, message: &[u8], out: &mut Vec<u8>) -> Result<()> {
-        let mut packer = self.stream()?;
-        packer.write(message, out)?;
-        out.extend(packer.finish()?);
+        let mut compressor = self.compressor()?;
+        compressor.write(message, out)?;
+        out.extend(compressor.finish()?);
         Ok(())
     }
 }
 
 /// Compresses all messages of a stream together.
-pub(super) enum Packer {
+pub(super) enum Compressor {
     Gzip(GzEncoder<Vec<u8>>),
     Zlib(ZlibEncoder<Vec<u8>>),
     Xz(XzEncoder<Vec<u8>>),
@@ -79,9 +79,9 @@ pub(super) enum Packer {
     Snappy(Box<snap::write::FrameEncoder<Vec<u8>>>),
 }
 
-impl Packer {
+impl Compressor {
     /// Runs `action` on the encoder, and takes the compressed bytes produced so far.
-    fn output(&mut self, action: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> Result<Vec<u8>> {
+    fn take_output(&mut self, action: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> Result<Vec<u8>> {
         Ok(take(match self {
             Self::Gzip(gzip) => action(gzip).map(|()| gzip.get_mut())?,
             Self::Zlib(zlib) => action(zlib).map(|()| zlib.get_mut())?,
@@ -93,16 +93,16 @@ impl Packer {
     }
 }
 
-impl Postprocessor for Packer {
+impl Postprocessor for Compressor {
     fn write(&mut self, message: &[u8], out: &mut Vec<u8>) -> Result<()> {
-        out.extend(self.output(|writer| writer.write_all(message))?);
+        out.extend(self.take_output(|writer| writer.write_all(message))?);
         Ok(())
     }
 
     fn flush(&mut self) -> Result<Vec<u8>> {
         // xz2 outputs the end of a flush only on the next call.
         let calls = if matches!(self, Self::Xz(_)) { 2 } else { 1 };
-        self.output(|writer| (0..calls).try_for_each(|_| writer.flush()))
+        self.take_output(|writer| (0..calls).try_for_each(|_| writer.flush()))
     }
 
     fn finish(&mut self) -> Result<Vec<u8>> {
@@ -114,6 +114,6 @@ impl Postprocessor for Packer {
             Self::Lz4(lz4) => lz4.try_finish()?,
             Self::Snappy(snappy) => snappy.flush()?,
         }
-        self.output(|_| Ok(()))
+        self.take_output(|_| Ok(()))
     }
 }

@@ -1,16 +1,16 @@
 //! The `decompress` preprocessor: detects the algorithm, and limits the output size against decompression bombs.
 
 use super::compression::Algorithm;
-use super::decompressor::{SNAPPY_MAGIC, Unpacker};
-use super::{MAX_MESSAGE_BYTES, Message, Neighbours, Preprocessor};
+use super::decompressor::{Decompressor, SNAPPY_MAGIC};
+use super::{FramingContext, MAX_MESSAGE_BYTES, Message, Preprocessor};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bytes::{Buf, BytesMut};
 use serde::Deserialize;
 use std::mem::take;
 
 /// Applies if no later step splits the output. gzip expands at most 1,032-fold, so a read of 64 KiB always fits.
-const MAX_UNPACKED: usize = 5 * MAX_MESSAGE_BYTES;
-const MAGIC: &[(&[u8], Algorithm)] = &[
+const MAX_DECOMPRESSED_BYTES: usize = 5 * MAX_MESSAGE_BYTES;
+const MAGIC_NUMBERS: &[(&[u8], Algorithm)] = &[
     (b"\x1f\x8b", Algorithm::Gzip),
     (b"\x78\x01", Algorithm::Zlib),
     (b"\x78\x5e", Algorithm::Zlib),
@@ -41,11 +41,11 @@ impl Config {
 /// Accepts compressed messages, or a compressed stream in arbitrary chunks.
 pub(super) struct Decompress {
     algorithm: Option<Algorithm>,
-    neighbours: Neighbours,
+    framing: FramingContext,
     unread: BytesMut,
     content: Content,
-    /// `Some` while a frame is being decompressed.
-    unpacker: Option<Unpacker>,
+    /// `KeepRandom` while a frame is being decompressed.
+    decompressor: Option<Decompressor>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -56,12 +56,12 @@ enum Content {
 }
 
 impl Decompress {
-    pub(super) fn new(algorithm: Option<Algorithm>, neighbours: Neighbours) -> Self {
-        Self { algorithm, neighbours, unread: BytesMut::new(), content: Content::Unknown, unpacker: None }
+    pub(super) fn new(algorithm: Option<Algorithm>, framing: FramingContext) -> Self {
+        Self { algorithm, framing, unread: BytesMut::new(), content: Content::Unknown, decompressor: None }
     }
 
     /// Starts the next frame, if enough of its header has arrived.
-    fn begin(&mut self) -> Result<()> {
+    fn start_frame(&mut self) -> Result<()> {
         if self.content == Content::Compressed {
             // Frames may be padded with zeros.
             self.unread.advance(self.unread.iter().take_while(|byte| **byte == 0).count());
@@ -69,14 +69,14 @@ impl Decompress {
         if self.unread.is_empty() || self.content == Content::Plain {
             return Ok(());
         }
-        let detected = MAGIC.iter().find(|(magic, _)| self.unread.starts_with(magic));
+        let detected = MAGIC_NUMBERS.iter().find(|(magic, _)| self.unread.starts_with(magic));
         match self.algorithm.or(detected.map(|(_, algorithm)| *algorithm)) {
             Some(algorithm) => {
-                self.unpacker = Some(Unpacker::new(algorithm)?);
+                self.decompressor = Some(Decompressor::new(algorithm)?);
                 self.content = Content::Compressed;
             }
-            None if !self.neighbours.split_before && MAGIC.iter().any(|(magic, _)| magic.starts_with(&self.unread)) => {
-            }
+            None if !self.framing.split_before
+                && MAGIC_NUMBERS.iter().any(|(magic, _)| magic.starts_with(&self.unread)) => {}
             None if self.content == Content::Compressed => bail!("unexpected data after the compressed data"),
             None => self.content = Content::Plain,
         }
@@ -84,23 +84,23 @@ impl Decompress {
     }
 
     /// Returns the next chunk of output, which is empty if more input is needed.
-    fn unpack(&mut self) -> Result<Vec<u8>> {
+    fn decompress_chunk(&mut self) -> Result<Vec<u8>> {
         let mut out = Vec::new();
-        while out.is_empty() || !self.neighbours.split_after {
-            if self.unpacker.is_none() {
-                self.begin()?;
+        while out.is_empty() || !self.framing.split_after {
+            if self.decompressor.is_none() {
+                self.start_frame()?;
             }
             if self.content == Content::Plain {
                 return Ok(take(&mut self.unread).into());
             }
-            let Some(unpacker) = &mut self.unpacker else { break };
+            let Some(decompressor) = &mut self.decompressor else { break };
             let before = (self.unread.len(), out.len());
-            if unpacker.step(&mut self.unread, &mut out)? {
-                self.unpacker = None;
+            if decompressor.step(&mut self.unread, &mut out)? {
+                self.decompressor = None;
             } else if before == (self.unread.len(), out.len()) {
                 break;
             }
-            ensure!(out.len() <= MAX_UNPACKED, "the output exceeds {MAX_UNPACKED} bytes");
+            ensure!(out.len() <= MAX_DECOMPRESSED_BYTES, "the output exceeds {MAX_DECOMPRESSED_BYTES} bytes");
         }
         // Events retain this buffer, so release its spare capacity.
         out.shrink_to_fit();
@@ -109,28 +109,28 @@ impl Decompress {
 
     fn is_between_frames(&self) -> bool {
         // Snappy has no end-of-frame marker.
-        self.unread.is_empty() && matches!(self.unpacker, None | Some(Unpacker::Snappy))
+        self.unread.is_empty() && matches!(self.decompressor, None | Some(Decompressor::Snappy))
     }
 }
 
 impl Preprocessor for Decompress {
     fn read(&mut self, bytes: Vec<u8>) -> Option<Message> {
-        let continues_snappy = self.unpacker.is_some() && matches!(bytes.first(), Some(0 | 1));
-        if self.neighbours.split_before && self.is_between_frames() && !continues_snappy {
+        let continues_snappy = self.decompressor.is_some() && matches!(bytes.first(), Some(0 | 1));
+        if self.framing.split_before && self.is_between_frames() && !continues_snappy {
             self.content = Content::Unknown;
-            self.unpacker = None;
+            self.decompressor = None;
         }
         self.unread.extend_from_slice(&bytes);
         self.next_buffered()
     }
 
     fn next_buffered(&mut self) -> Option<Message> {
-        let unpacked = self.unpack().context("cannot decompress");
-        if unpacked.is_err() {
+        let result = self.decompress_chunk().context("cannot decompress");
+        if result.is_err() {
             self.unread = BytesMut::new();
-            self.unpacker = None;
+            self.decompressor = None;
         }
-        if unpacked.as_ref().is_ok_and(Vec::is_empty) { None } else { Some(unpacked) }
+        if result.as_ref().is_ok_and(Vec::is_empty) { None } else { Some(result) }
     }
 
     fn finish(&mut self) -> Option<Message> {
@@ -138,7 +138,7 @@ impl Preprocessor for Decompress {
             return None;
         }
         let rest = take(&mut self.unread);
-        self.unpacker = None;
+        self.decompressor = None;
         Some(match self.content {
             Content::Compressed => Err(anyhow!("cannot decompress: the data is truncated")),
             _ => Ok(rest.into()),

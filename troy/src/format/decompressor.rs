@@ -12,12 +12,12 @@ pub(super) const SNAPPY_MAGIC: &[u8] = b"\xff\x06\0\0sNaPpY";
 /// Enough for `xz -9`, and equal to zstd's default limit.
 pub(super) const MAX_WINDOW_BYTES: u64 = 128 << 20;
 /// The output size of one step.
-const PIECE: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// The largest block of the lz4 frame format.
-const LZ4_BLOCK: usize = 4 << 20;
+const MAX_LZ4_BLOCK_BYTES: usize = 4 << 20;
 
 /// Decompresses one frame.
-pub(super) enum Unpacker {
+pub(super) enum Decompressor {
     GzipHeader,
     GzipBody(flate2::Decompress, Crc),
     GzipTrailer([u32; 2]),
@@ -28,7 +28,7 @@ pub(super) enum Unpacker {
     Snappy,
 }
 
-impl Unpacker {
+impl Decompressor {
     pub(super) fn new(algorithm: Algorithm) -> Result<Self> {
         Ok(match algorithm {
             Algorithm::Gzip => Self::GzipHeader,
@@ -44,23 +44,23 @@ impl Unpacker {
 
     /// Consumes input or appends output, unless more input is needed. Returns whether the frame is complete.
     pub(super) fn step(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<bool> {
-        out.reserve(PIECE);
+        out.reserve(CHUNK_BYTES);
         let start = out.len();
         match self {
             Self::GzipHeader => {
-                if let Some(length) = gzip_header(input)? {
+                if let Some(length) = gzip_header_len(input)? {
                     input.advance(length);
                     *self = Self::GzipBody(flate2::Decompress::new(false), Crc::new());
                 }
                 Ok(false)
             }
             Self::GzipBody(stream, crc) => {
-                let has_ended = inflate(stream, input, out)?;
+                let is_finished = inflate(stream, input, out)?;
                 crc.update(&out[start..]);
-                if has_ended {
+                if is_finished {
                     *self = Self::GzipTrailer([crc.sum(), crc.amount()]);
                 }
-                Ok(has_ended && self.step(input, out)?)
+                Ok(is_finished && self.step(input, out)?)
             }
             Self::GzipTrailer(expected) if input.len() < size_of_val(expected) => Ok(false),
             Self::GzipTrailer(expected) => {
@@ -76,14 +76,14 @@ impl Unpacker {
             }
             Self::Zstd(stream) => {
                 let mut source = InBuffer::around(input);
-                let wanted = stream.run(&mut source, &mut OutBuffer::around_pos(out, start))?;
+                let size_hint = stream.run(&mut source, &mut OutBuffer::around_pos(out, start))?;
                 let consumed = source.pos();
                 input.advance(consumed);
-                Ok(wanted == 0)
+                Ok(size_hint == 0)
             }
             Self::Lz4(frame) => frame.step(input, out),
             Self::Snappy => {
-                let length = first_word(input).map(|header| 4 + (header >> 8));
+                let length = peek_u32_le(input).map(|header| 4 + (header >> 8));
                 if let Some(length) = length.filter(|length| *length <= input.len()) {
                     let chunk = input.split_to(length);
                     snap::read::FrameDecoder::new(Read::chain(SNAPPY_MAGIC, &chunk[..])).read_to_end(out)?;
@@ -95,7 +95,7 @@ impl Unpacker {
 }
 
 /// The length of the header, once it is complete.
-fn gzip_header(input: &[u8]) -> Result<Option<usize>> {
+fn gzip_header_len(input: &[u8]) -> Result<Option<usize>> {
     let mut decoder = flate2::bufread::GzDecoder::new(input);
     if decoder.header().is_some() {
         return Ok(Some(input.len() - decoder.get_ref().len()));
@@ -108,15 +108,15 @@ fn gzip_header(input: &[u8]) -> Result<Option<usize>> {
 
 fn inflate(stream: &mut flate2::Decompress, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<bool> {
     let before = stream.total_in();
-    let mut piece = Vec::with_capacity(PIECE);
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
     // flate2 zeroes all spare capacity at each call, and `out` can have megabytes of it.
-    let status = stream.decompress_vec(input, &mut piece, FlushDecompress::None)?;
-    out.append(&mut piece);
+    let status = stream.decompress_vec(input, &mut chunk, FlushDecompress::None)?;
+    out.append(&mut chunk);
     input.advance((stream.total_in() - before) as usize);
     Ok(status == flate2::Status::StreamEnd)
 }
 
-fn first_word(input: &[u8]) -> Option<usize> {
+fn peek_u32_le(input: &[u8]) -> Option<usize> {
     input.first_chunk().map(|word| u32::from_le_bytes(*word) as usize)
 }
 
@@ -134,14 +134,16 @@ impl Lz4 {
     const UNCOMPRESSED: usize = 1 << 31;
 
     fn step(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<bool> {
-        let Some((flags, word)) = self.flags.or(input.get(4).copied()).zip(first_word(input)) else { return Ok(false) };
+        let Some((flags, word)) = self.flags.or(input.get(4).copied()).zip(peek_u32_le(input)) else {
+            return Ok(false);
+        };
         let optional = |flag: u8, length: usize| if flags & flag == 0 { 0 } else { length };
         let length = match (self.flags, word) {
             (None, _) => 7 + optional(Self::CONTENT_SIZE, 8),
             (_, 0) => 4 + optional(Self::CONTENT_CHECKSUM, 4),
             _ => 4 + (word & !Self::UNCOMPRESSED) + optional(Self::BLOCK_CHECKSUM, 4),
         };
-        ensure!(length <= LZ4_BLOCK + 8, "an lz4 block is too large");
+        ensure!(length <= MAX_LZ4_BLOCK_BYTES + 8, "an lz4 block is too large");
         if input.len() < length {
             return Ok(false);
         }

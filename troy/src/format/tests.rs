@@ -4,14 +4,14 @@ use super::*;
 use serde_json::json;
 
 fn format(pre: serde_json::Value, post: serde_json::Value) -> Format {
-    let list = |names| serde_json::from_value::<Vec<Named>>(names).unwrap();
-    Format::new(&Named::Plain("string".into()), &list(pre), &list(post)).unwrap()
+    let list = |names| serde_json::from_value::<Vec<NamedConfig>>(names).unwrap();
+    Format::new(&NamedConfig::Plain("string".into()), &list(pre), &list(post)).unwrap()
 }
 
 /// Returns the messages as text, with `!` for a malformed one.
-fn split(format: &Format, bytes: &[u8], piece: usize) -> Vec<String> {
+fn split(format: &Format, bytes: &[u8], chunk_size: usize) -> Vec<String> {
     let mut decoder = format.decoder().unwrap();
-    let messages = bytes.chunks(piece).chain([&[][..]]).flat_map(|bytes| {
+    let messages = bytes.chunks(chunk_size).chain([&[][..]]).flat_map(|bytes| {
         decoder.push(bytes);
         Vec::from_iter(std::iter::from_fn(|| decoder.next_message()))
     });
@@ -42,8 +42,8 @@ async fn messages_round_trip_in_chunks_of_any_size() {
     ] {
         let format = format(pre.clone(), post);
         let bytes = encode(&format, &messages).await;
-        for piece in [1, 7, usize::MAX] {
-            assert!(split(&format, &bytes, piece) == messages, "{pre} in chunks of {piece}");
+        for chunk_size in [1, 7, usize::MAX] {
+            assert!(split(&format, &bytes, chunk_size) == messages, "{pre} in chunks of {chunk_size}");
         }
     }
 }
@@ -51,21 +51,21 @@ async fn messages_round_trip_in_chunks_of_any_size() {
 #[tokio::test]
 async fn malformed_message_is_an_error_and_reading_continues() {
     let short = format(json!([{"name": "separate", "config": {"separator": "|", "max_length": 3}}]), json!([]));
-    for piece in 1..16 {
-        assert_eq!(split(&short, b"a|too long||end", piece), ["a", "!", "", "end"]);
+    for chunk_size in 1..16 {
+        assert_eq!(split(&short, b"a|too long||end", chunk_size), ["a", "!", "", "end"]);
     }
-    let packed = format(json!(["length-prefixed", "gzip"]), json!(["gzip", "length-prefixed"]));
-    let good = encode(&packed, &["good"]).await;
+    let compressed = format(json!(["length-prefixed", "gzip"]), json!(["gzip", "length-prefixed"]));
+    let good = encode(&compressed, &["good"]).await;
     let bytes = [&good[..], b"\0\0\0\0\0\0\0\x10this is not gzip", &good, &good[..10]].concat();
-    assert_eq!(split(&packed, &bytes, 5), ["good", "!", "good", "!"]);
-    assert_eq!(split(&packed, &[0xff; 100], 5), ["!"]);
+    assert_eq!(split(&compressed, &bytes, 5), ["good", "!", "good", "!"]);
+    assert_eq!(split(&compressed, &[0xff; 100], 5), ["!"]);
     assert_eq!(split(&format(json!(["gzip"]), json!([])), &good[8..good.len() - 2], 100), ["good", "!"]);
 }
 
 #[tokio::test]
 async fn a_message_that_would_exhaust_stack_or_memory_is_an_error() {
     let nested = |levels| "[".repeat(levels) + &"]".repeat(levels);
-    for (codec, message, is_good) in [
+    for (codec, message, is_valid) in [
         ("json", nested(256).into_bytes(), true),
         ("json", nested(1_000_000).into(), false),
         ("json", format!(r#"["\"{}"]"#, nested(1000)).into(), true),
@@ -74,9 +74,9 @@ async fn a_message_that_would_exhaust_stack_or_memory_is_an_error() {
         ("msgpack", b"\xdf\xff\xff\xff\xff".into(), false),
         ("msgpack", vec![0x91; 1_000_000], false),
     ] {
-        let mut decoder = Format::new(&Named::Plain(codec.into()), &[], &[]).unwrap().decoder().unwrap();
+        let mut decoder = Format::new(&NamedConfig::Plain(codec.into()), &[], &[]).unwrap().decoder().unwrap();
         let length = message.len();
-        assert_eq!(decoder.decode(message, Value::object(), 0).await.is_ok(), is_good, "{length} bytes of {codec}");
+        assert_eq!(decoder.decode(message, Value::object(), 0).await.is_ok(), is_valid, "{length} bytes of {codec}");
     }
 }
 
@@ -96,8 +96,11 @@ async fn every_algorithm_is_detected_in_messages_and_in_streams() {
         for name in ["compress", "streaming-compress"] {
             let format = format(json!(["decompress", "separate"]), json!(["separate", compress(name, algorithm)]));
             let bytes = encode(&format, &messages).await;
-            for piece in [1, 7, usize::MAX] {
-                assert!(split(&format, &bytes, piece) == messages, "{name} with {algorithm} in chunks of {piece}");
+            for chunk_size in [1, 7, usize::MAX] {
+                assert!(
+                    split(&format, &bytes, chunk_size) == messages,
+                    "{name} with {algorithm} in chunks of {chunk_size}"
+                );
             }
             assert!(split(&format, &bytes[..bytes.len() - 1], 99).contains(&"!".into()), "truncated {algorithm}");
             let mut encoder = format.encoder().unwrap();
@@ -114,22 +117,22 @@ async fn every_algorithm_is_detected_in_messages_and_in_streams() {
 
 #[test]
 fn decompression_limit_applies_per_message_not_per_stream() {
-    let packed = zstd::encode_all(&[vec![b'x'; 1 << 20], vec![b'\n']].concat().repeat(90)[..], 1).unwrap();
-    assert_eq!(split(&format(json!(["decompress", "separate"]), json!([])), &packed, usize::MAX).len(), 90);
-    assert_eq!(split(&format(json!(["decompress"]), json!([])), &packed, usize::MAX), ["!"]);
+    let compressed = zstd::encode_all(&[vec![b'x'; 1 << 20], vec![b'\n']].concat().repeat(90)[..], 1).unwrap();
+    assert_eq!(split(&format(json!(["decompress", "separate"]), json!([])), &compressed, usize::MAX).len(), 90);
+    assert_eq!(split(&format(json!(["decompress"]), json!([])), &compressed, usize::MAX), ["!"]);
 }
 
 #[test]
 fn octet_counting_recovers_at_the_next_line() {
     let format = format(json!(["textual-length-prefixed"]), json!([]));
-    for piece in 1..30 {
-        assert_eq!(split(&format, b"3 a\nb0 1 c\nno length\n2  d9 cut", piece), ["a\nb", "", "c", "!", " d", "!"]);
+    for chunk_size in 1..30 {
+        assert_eq!(split(&format, b"3 a\nb0 1 c\nno length\n2  d9 cut", chunk_size), ["a\nb", "", "c", "!", " d", "!"]);
     }
 }
 
 fn codec(name: &str, config: serde_json::Value) -> Format {
     Format::new(
-        &Named::Configured { name: name.into(), config: Some(config).filter(|config| !config.is_null()) },
+        &NamedConfig::Configured { name: name.into(), config: Some(config).filter(|config| !config.is_null()) },
         &[],
         &[],
     )
@@ -169,18 +172,20 @@ async fn yaml_avro_and_tremor_enforce_depth_and_size_limits() {
         ("avro", avro_container(&json!({"type": "array", "items": "null"}), b"\xfe\xff\xff\x7f\0"), "expands"),
     ] {
         let format = codec(name, if name == "avro" { json!({"schema": list}) } else { json!(null) });
-        let said =
+        let actual_error =
             format.decoder().unwrap().decode(message, Value::object(), 0).await.err().map(|error| error.to_string());
         assert!(
-            said.as_ref().map_or(error.is_empty(), |said| !error.is_empty() && said.contains(error)),
-            "{name}, {error}: {said:?}"
+            actual_error
+                .as_ref()
+                .map_or(error.is_empty(), |actual_error| !error.is_empty() && actual_error.contains(error)),
+            "{name}, {error}: {actual_error:?}"
         );
     }
 }
 
 #[tokio::test]
 async fn limit_checks_accept_valid_messages_and_never_panic_on_mutated_ones() {
-    let changed = |bytes: Vec<u8>| {
+    let mutations = |bytes: Vec<u8>| {
         (0..bytes.len() * 3).map(move |index| {
             let mut copy = bytes.clone();
             copy[index / 3] ^= [1, 0x80, 0xff][index % 3];
@@ -198,13 +203,13 @@ async fn limit_checks_accept_valid_messages_and_never_panic_on_mutated_ones() {
         format.encoder().unwrap().encode(&point, &NULL, &mut bytes).await.unwrap();
         let decoded = format.decoder().unwrap().decode(bytes.clone(), Value::object(), 0).await.unwrap().unwrap();
         assert_eq!(*decoded.parts().0, point);
-        for message in changed(bytes) {
+        for message in mutations(bytes) {
             let _ = format.limits.check(&message).await;
         }
     }
     for algorithm in ALGORITHMS {
         let format = format(json!([compress("decompress", algorithm)]), json!([compress("compress", algorithm)]));
-        for bytes in changed(encode(&format, &["one two one two"]).await) {
+        for bytes in mutations(encode(&format, &["one two one two"]).await) {
             let mut decoder = format.decoder().unwrap();
             decoder.push(&bytes);
             assert!(std::iter::from_fn(|| decoder.next_message()).take(9).count() <= 1);

@@ -1,8 +1,8 @@
 //! A connector's interface to its flow.
 
-use super::{Busy, Hub, Link, Phase, Queue, WiredConnector};
+use super::{BusyGuard, Hub, Link, Phase, Queue, WiredConnector};
 use crate::event::{Pressure, StreamId, VnodeId};
-use crate::log::say;
+use crate::log::log_line;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Context<'a> {
@@ -16,13 +16,13 @@ impl<'a> Context<'a> {
         Self { hub, index, vnode: None }
     }
 
-    pub(crate) fn own(self) -> &'a WiredConnector {
+    pub(crate) fn connector(self) -> &'a WiredConnector {
         &self.hub.connectors[self.index]
     }
 
     /// The queue of the `in` port.
     pub(crate) fn input(self) -> &'a Queue {
-        &self.own().queues[0]
+        &self.connector().queues[0]
     }
 
     pub(crate) fn has_input(self) -> bool {
@@ -31,59 +31,59 @@ impl<'a> Context<'a> {
     }
 
     pub(crate) fn has_output(self) -> bool {
-        !self.own().out.links.is_empty()
+        !self.connector().out.links.is_empty()
     }
 
     /// Whether the connector's `err` port is connected to a pipeline.
     pub(crate) fn has_error_output(self) -> bool {
-        !self.own().err.links.is_empty()
+        !self.connector().err.links.is_empty()
     }
 
     /// Signals that the connector's files and ports are open. Call this once. Sources start when all connectors have.
-    pub(crate) fn ready(self) {
-        self.hub.ready.update(|count| count + 1);
+    pub(crate) fn mark_ready(self) {
+        self.hub.ready_connectors.update(|count| count + 1);
         self.hub.activity.changed.notify_waiters();
     }
 
     /// Returns the guard that a source holds while it may emit events, or `None` if its output is not connected.
-    pub(crate) fn busy(self) -> Option<Busy> {
-        if self.has_output() { Some(Busy::new(&self.hub.activity)) } else { None }
+    pub(crate) fn busy_guard(self) -> Option<BusyGuard> {
+        if self.has_output() { Some(BusyGuard::new(&self.hub.activity)) } else { None }
     }
 
     /// Waits until the connector may emit events. Replies belong to in-flight work, so a pause does not apply to them.
-    pub(crate) async fn admit(self) {
-        let may = || self.own().replies || self.hub.phase() != Phase::Paused;
+    pub(crate) async fn wait_to_emit(self) {
+        let is_unpaused = || self.connector().emits_replies || self.hub.phase() != Phase::Paused;
         let is_open = || self.hub.pressure(&[self.index], self.vnode) == Pressure::Open;
         // When the flow is closing, events that were already read must reach the closed sinks to be counted there.
-        self.hub.until(|| self.hub.phase() == Phase::Closing || may() && is_open()).await;
+        self.hub.wait_until(|| self.hub.phase() == Phase::Closing || is_unpaused() && is_open()).await;
     }
 
     /// Waits until the flow is in this phase or a later one.
-    pub(crate) async fn reached(self, phase: Phase) {
+    pub(crate) async fn wait_for_phase(self, phase: Phase) {
         let _ = self.hub.phase.subscribe().wait_for(|now| *now >= phase).await;
     }
 
     /// Returns the result of `work`, or cancels it and returns `None` if the flow reaches `phase` first.
-    pub(crate) async fn before<T>(self, phase: Phase, work: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn run_until<T>(self, phase: Phase, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
-            () = self.reached(phase) => None,
+            () = self.wait_for_phase(phase) => None,
             result = work => Some(result),
         }
     }
 
-    pub(crate) fn stream(self, number: u64) -> StreamId {
+    pub(crate) fn stream_id(self, number: u64) -> StreamId {
         StreamId { source: self.index, number }
     }
 
     /// Counts and logs dropped events that have no ticket.
     pub(crate) fn count_dropped(self, events: u64, error: &anyhow::Error) {
-        self.own().dropped.update(|dropped| dropped + events);
-        self.report(&anyhow::anyhow!("{events} events dropped: {error:#}"));
+        self.connector().dropped.update(|dropped| dropped + events);
+        self.log_error(&anyhow::anyhow!("{events} events dropped: {error:#}"));
     }
 
     /// Logs a non-fatal error.
-    pub(crate) fn report(self, error: &anyhow::Error) {
-        say(format_args!("error: connector {}: {error:#}", self.own().name()));
+    pub(crate) fn log_error(self, error: &anyhow::Error) {
+        log_line(format_args!("error: connector {}: {error:#}", self.connector().name()));
     }
 }

@@ -7,9 +7,9 @@
 //! ```
 
 use super::ticket::Attempt;
-use super::{Busy, Delivery, Hub, Phase};
+use super::{BusyGuard, Delivery, Hub, Phase};
 use crate::event::{Event, EventId, Outcome, Watchers};
-use crate::log::say;
+use crate::log::log_line;
 use crate::prelude::*;
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -18,61 +18,61 @@ use tokio::sync::Notify;
 use tremor_common::time::nanotime;
 
 /// With exponential backoff these retries take 6.2 s, which is less than the stall timeout of a drain.
-const REPEATS: u32 = 5;
-const FIRST_PAUSE: Duration = Duration::from_millis(200);
+const MAX_RETRIES: u32 = 5;
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// After this many consecutive events get a server error, the errors are treated as an outage of the server.
-const OUTAGE_EVENTS: u64 = 3;
-const OUTAGE_PAUSE: Duration = Duration::from_secs(3);
+const OUTAGE_THRESHOLD_EVENTS: u64 = 3;
+const OUTAGE_RETRY_DELAY: Duration = Duration::from_secs(3);
 /// Sources wait while a sink has this many bytes scheduled for a retry.
-pub(super) const REPEAT_BYTES: usize = 1 << 20;
+pub(super) const MAX_RETRY_BYTES: usize = 1 << 20;
 
-pub(super) struct Failure {
+pub(super) struct DeliveryFailure {
     pub(super) attempt: Attempt,
     pub(super) error: Option<String>,
-    pub(super) is_final: bool,
+    pub(super) is_permanent: bool,
 }
 
 /// The due time, the sink and queue indexes, and the delivery.
-type DueRepeat = (Instant, (usize, usize), Delivery);
+type ScheduledRetry = (Instant, (usize, usize), Delivery);
 
 #[derive(Default)]
 pub(super) struct Failures {
-    new: RefCell<Vec<Failure>>,
+    pending: RefCell<Vec<DeliveryFailure>>,
     /// Events for the `err` port of the connector with the given index.
-    dead_letters: RefCell<Vec<(usize, Box<Event>, Busy)>>,
-    repeats: RefCell<Vec<DueRepeat>>,
-    arrived: Notify,
+    dead_letters: RefCell<Vec<(usize, Box<Event>, BusyGuard)>>,
+    retries: RefCell<Vec<ScheduledRetry>>,
+    notify: Notify,
     /// The number of events that their sources must replay.
     pub(super) unfinished: Cell<u64>,
 }
 
 impl Failures {
-    pub(super) fn push(&self, failure: Failure) {
-        self.new.borrow_mut().push(failure);
-        self.arrived.notify_one();
+    pub(super) fn push(&self, failure: DeliveryFailure) {
+        self.pending.borrow_mut().push(failure);
+        self.notify.notify_one();
     }
 }
 
 impl Attempt {
-    pub(super) fn has_repeats_left(&self) -> bool {
-        self.event.is_some() && self.repeats < REPEATS
+    pub(super) fn has_retries_left(&self) -> bool {
+        self.event.is_some() && self.retries < MAX_RETRIES
     }
 }
 
 impl Hub {
     pub(crate) async fn handle_failures(&self) -> Infallible {
         loop {
-            self.activity.failures.arrived.notified().await;
-            self.settle();
+            self.activity.failures.notify.notified().await;
+            self.process_failures();
             tokio::task::yield_now().await;
         }
     }
 
     /// Handles all pending failures.
-    pub(crate) fn settle(&self) {
+    pub(crate) fn process_failures(&self) {
         let failures = &self.activity.failures;
-        for failure in failures.new.take() {
-            self.decide(failure);
+        for failure in failures.pending.take() {
+            self.handle_failure(failure);
         }
         for (source, event, _busy) in failures.dead_letters.take() {
             let err = &self.connectors[source].err;
@@ -85,55 +85,56 @@ impl Hub {
     }
 
     /// Requeues the retries that are due. When the flow is closing, all are due.
-    pub(super) fn repeat(&self) {
+    pub(super) fn requeue_due_retries(&self) {
         let now = Instant::now();
-        let mut repeats = self.activity.failures.repeats.borrow_mut();
+        let mut retries = self.activity.failures.retries.borrow_mut();
         let is_closing = self.phase() == Phase::Closing;
-        for (_, (sink, queue), delivery) in repeats.extract_if(.., |(due, ..)| is_closing || *due <= now) {
-            self.connectors[sink].repeat_bytes.update(|bytes| bytes - delivery.size);
+        for (_, (sink, queue), delivery) in retries.extract_if(.., |(due, ..)| is_closing || *due <= now) {
+            self.connectors[sink].retry_bytes.update(|bytes| bytes - delivery.size);
             // If the queue rejects the delivery, dropping its ticket reports another failure.
             let _ = self.connectors[sink].queues[queue].push(delivery);
         }
     }
 
-    fn decide(&self, Failure { mut attempt, error, is_final }: Failure) {
+    fn handle_failure(&self, DeliveryFailure { mut attempt, error, is_permanent }: DeliveryFailure) {
         let sink = &self.connectors[attempt.sink];
-        let is_outage = self.waits_out_errors(&attempt);
-        let is_last = is_final || !(is_outage || attempt.has_repeats_left());
+        let is_outage = self.is_outage(&attempt);
+        let is_last = is_permanent || !(is_outage || attempt.has_retries_left());
         if let Some(error) = &error
-            && (is_last || attempt.repeats == 0)
+            && (is_last || attempt.retries == 0)
         {
-            let next = if is_last { "" } else { "; the event will be retried" };
-            say(format_args!("error: connector {}: {error}{next}", sink.name()));
+            let suffix = if is_last { "" } else { "; the event will be retried" };
+            log_line(format_args!("error: connector {}: {error}{suffix}", sink.name()));
         }
         let error = error.as_deref().unwrap_or("the event was not delivered");
-        let lost = match attempt.event.clone() {
+        let dropped_events = match attempt.event.clone() {
             Some(event) if sink.queues[attempt.queue].is_closed() => self.leave_unfinished(&attempt, &event),
             Some(event) if !is_last => {
-                let pause = if is_outage { OUTAGE_PAUSE } else { FIRST_PAUSE * 2_u32.pow(attempt.repeats) };
-                let due = Instant::now() + pause;
-                attempt.repeats = if is_outage { 1 } else { attempt.repeats + 1 };
-                let place = (attempt.sink, attempt.queue);
-                let delivery = Delivery::of(event, attempt);
-                sink.repeat_bytes.update(|bytes| bytes + delivery.size);
-                return self.activity.failures.repeats.borrow_mut().push((due, place, delivery));
+                let delay =
+                    if is_outage { OUTAGE_RETRY_DELAY } else { INITIAL_RETRY_DELAY * 2_u32.pow(attempt.retries) };
+                let due = Instant::now() + delay;
+                attempt.retries = if is_outage { 1 } else { attempt.retries + 1 };
+                let target = (attempt.sink, attempt.queue);
+                let delivery = Delivery::with_attempt(event, attempt);
+                sink.retry_bytes.update(|bytes| bytes + delivery.size);
+                return self.activity.failures.retries.borrow_mut().push((due, target, delivery));
             }
             Some(event) => {
                 let error = format!("connector {}: {error}", sink.name());
-                event.elements().filter(|data| !self.dead_letter(&attempt.watchers, &error, *data)).count() as u64
+                event.elements().filter(|data| !self.send_dead_letter(&attempt.watchers, &error, *data)).count() as u64
             }
-            None if attempt.watchers.is_protected() => 0,
+            None if attempt.watchers.is_recoverable() => 0,
             None => attempt.events,
         };
-        sink.dropped.update(|dropped| dropped + lost);
-        self.activity.advance();
+        sink.dropped.update(|dropped| dropped + dropped_events);
+        self.activity.record_progress();
     }
 
     /// Whether the server is failing all events and giving up would lose this event's only copy. The event is then
     /// retried without limit. The sink is not marked as down, so that a later event can detect the server's recovery.
-    fn waits_out_errors(&self, Attempt { sink, watchers, .. }: &Attempt) -> bool {
+    fn is_outage(&self, Attempt { sink, watchers, .. }: &Attempt) -> bool {
         let has_err = |connector: usize| !self.connectors[connector].err.links.is_empty();
-        self.connectors[*sink].server_errors.get() >= OUTAGE_EVENTS
+        self.connectors[*sink].server_errors.get() >= OUTAGE_THRESHOLD_EVENTS
             && !has_err(*sink)
             && (watchers.is_dead_letter || !watchers.positions().any(|position| has_err(position.ledger.source)))
             // A file in `read` mode still has its lines, and its flow must terminate.
@@ -144,15 +145,16 @@ impl Hub {
     fn leave_unfinished(&self, attempt: &Attempt, event: &Event) -> u64 {
         attempt.watchers.report(Outcome::Unfinished);
         let elements = event.elements().zip(event.watchers_by_element());
-        let lost = elements.filter(|(_, watchers)| !watchers.is_protected() && !attempt.watchers.is_protected()).count()
-            as u64;
-        self.activity.failures.unfinished.update(|events| events + attempt.events - lost);
-        lost
+        let dropped_events = elements
+            .filter(|(_, watchers)| !watchers.is_recoverable() && !attempt.watchers.is_recoverable())
+            .count() as u64;
+        self.activity.failures.unfinished.update(|events| events + attempt.events - dropped_events);
+        dropped_events
     }
 
     /// Emits a failed event through the `err` port of its tracked source. Returns false if no such port is connected,
     /// or if the event already is a dead letter.
-    pub(super) fn dead_letter(&self, watchers: &Watchers, error: &str, (value, meta): (&Value, &Value)) -> bool {
+    pub(super) fn send_dead_letter(&self, watchers: &Watchers, error: &str, (value, meta): (&Value, &Value)) -> bool {
         if watchers.is_dead_letter {
             return false;
         }
@@ -164,10 +166,10 @@ impl Hub {
         meta.try_insert("error", error.to_owned());
         let value = literal!({"error": error.to_owned(), "event": value.clone_static(), "source": name});
         let mut event = Box::new(Event::new(EventId::default(), (value, meta).into(), nanotime()));
-        event.watchers = watchers.of_sources();
+        event.watchers = watchers.without_operators();
         event.watchers.is_dead_letter = true;
-        self.activity.failures.dead_letters.borrow_mut().push((source, event, self.busy()));
-        self.activity.failures.arrived.notify_one();
+        self.activity.failures.dead_letters.borrow_mut().push((source, event, self.busy_guard()));
+        self.activity.failures.notify.notify_one();
         true
     }
 }

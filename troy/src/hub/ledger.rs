@@ -17,7 +17,7 @@ pub(crate) struct Ledger<'a, P> {
     context: Context<'a>,
     pub(super) tracker: Rc<Tracker>,
     marks: RefCell<VecDeque<Mark<P>>>,
-    thin_at: Cell<usize>,
+    compact_at: Cell<usize>,
 }
 
 struct Mark<P> {
@@ -31,7 +31,7 @@ pub(super) struct Tracker {
     next: Cell<Position>,
     current: RefCell<Weak<Hold>>,
     /// The lowest sequence number with an unfinished event.
-    unfinished: Cell<u64>,
+    first_unfinished: Cell<u64>,
     changed: Notify,
 }
 
@@ -43,11 +43,11 @@ struct Hold {
 impl<'a, P> Ledger<'a, P> {
     pub(crate) fn new(context: Context<'a>) -> Self {
         let activity = &context.hub.activity;
-        let ledger = context.stream(activity.next_id());
+        let ledger = context.stream_id(activity.next_id());
         let next = Cell::new(Position { ledger, sequence: 0, vnode: context.vnode, expires: true });
         let tracker =
-            Tracker { next, current: RefCell::default(), unfinished: u64::MAX.into(), changed: Notify::new() };
-        Self { context, tracker: Rc::new(tracker), marks: RefCell::default(), thin_at: MAX_MARKS.into() }
+            Tracker { next, current: RefCell::default(), first_unfinished: u64::MAX.into(), changed: Notify::new() };
+        Self { context, tracker: Rc::new(tracker), marks: RefCell::default(), compact_at: MAX_MARKS.into() }
     }
 
     /// Disables the default maximum age, for a finite input whose end closes all windows anyway.
@@ -60,10 +60,11 @@ impl<'a, P> Ledger<'a, P> {
     pub(crate) fn mark(&self, position: P) {
         let tracker = &self.tracker;
         let mut marks = self.marks.borrow_mut();
-        if marks.len() >= self.thin_at.get() {
-            let mut next_is_open = marks.iter().skip(1).map(|mark| self.is_open(mark)).collect::<Vec<_>>().into_iter();
-            marks.retain(|mark| next_is_open.next().unwrap_or(true) || self.is_open(mark));
-            self.thin_at.set(MAX_MARKS.max(2 * marks.len()));
+        if marks.len() >= self.compact_at.get() {
+            let mut next_is_pending =
+                marks.iter().skip(1).map(|mark| self.is_pending(mark)).collect::<Vec<_>>().into_iter();
+            marks.retain(|mark| next_is_pending.next().unwrap_or(true) || self.is_pending(mark));
+            self.compact_at.set(MAX_MARKS.max(2 * marks.len()));
         }
         let sequence = tracker.next.get().sequence;
         marks.push_back(Mark { sequence, hold: tracker.current.take(), position });
@@ -74,30 +75,30 @@ impl<'a, P> Ledger<'a, P> {
     /// Waits for the next acknowledged positions, in order. Returns `None` once the flow is closing. Cancel safe.
     pub(crate) async fn acknowledged(&self) -> Option<Vec<P>> {
         loop {
-            let done = self.take();
-            if !done.is_empty() {
-                return Some(done);
+            let positions = self.take_acknowledged();
+            if !positions.is_empty() {
+                return Some(positions);
             }
             if self.context.hub.phase() == Phase::Closing {
                 return None;
             }
-            self.context.before(Phase::Closing, self.tracker.changed.notified()).await;
+            self.context.run_until(Phase::Closing, self.tracker.changed.notified()).await;
         }
     }
 
     /// Removes and returns the positions that are already acknowledged.
-    pub(crate) fn take(&self) -> Vec<P> {
+    pub(crate) fn take_acknowledged(&self) -> Vec<P> {
         let mut marks = self.marks.borrow_mut();
-        std::iter::from_fn(|| Some(marks.pop_front_if(|mark| !self.is_open(mark))?.position)).collect()
+        std::iter::from_fn(|| Some(marks.pop_front_if(|mark| !self.is_pending(mark))?.position)).collect()
     }
 
     /// The number of marks that can still be acknowledged.
     pub(crate) fn pending(&self) -> usize {
-        self.marks.borrow().partition_point(|mark| mark.sequence < self.tracker.unfinished.get())
+        self.marks.borrow().partition_point(|mark| mark.sequence < self.tracker.first_unfinished.get())
     }
 
-    fn is_open(&self, mark: &Mark<P>) -> bool {
-        mark.hold.strong_count() > 0 || mark.sequence >= self.tracker.unfinished.get()
+    fn is_pending(&self, mark: &Mark<P>) -> bool {
+        mark.hold.strong_count() > 0 || mark.sequence >= self.tracker.first_unfinished.get()
     }
 }
 
@@ -115,7 +116,7 @@ impl Tracker {
 impl Watcher for Hold {
     fn report(&self, outcome: Outcome) {
         if outcome == Outcome::Unfinished {
-            self.tracker.unfinished.update(|lowest| lowest.min(self.position.sequence));
+            self.tracker.first_unfinished.update(|lowest| lowest.min(self.position.sequence));
         }
     }
 
@@ -149,10 +150,10 @@ mod tests {
         let ledger = Ledger::new(Context::new(&hub, 0));
         let [first, second, third, fourth] = [1, 2, 3, 4].map(|position| emit(&ledger, position));
         drop(second);
-        assert!(ledger.take().is_empty());
+        assert!(ledger.take_acknowledged().is_empty());
         third.report(Outcome::Unfinished);
         drop((first, third, fourth));
-        assert_eq!(ledger.take(), [1, 2]);
+        assert_eq!(ledger.take_acknowledged(), [1, 2]);
         assert_eq!(ledger.pending(), 0);
     }
 
@@ -163,9 +164,9 @@ mod tests {
         let mut window = Watchers::default();
         emit(&ledger, 0);
         (1..=3 * MAX_MARKS).for_each(|position| window.merge(&emit(&ledger, position)));
-        assert_eq!((ledger.take(), window.positions().count()), (vec![0], 1));
+        assert_eq!((ledger.take_acknowledged(), window.positions().count()), (vec![0], 1));
         assert!(ledger.pending() <= MAX_MARKS);
         drop(window);
-        assert_eq!(ledger.take().last(), Some(&(3 * MAX_MARKS)));
+        assert_eq!(ledger.take_acknowledged().last(), Some(&(3 * MAX_MARKS)));
     }
 }

@@ -1,7 +1,7 @@
 //! Counts the events that have passed each port since the flow started.
 
 use super::{Hub, Queue, WiredConnector};
-use crate::pipeline::Counted;
+use crate::pipeline::PortCounter;
 use crate::prelude::*;
 use crate::socket::Losses;
 use serde_json::{Map, json};
@@ -12,7 +12,7 @@ impl WiredConnector {
         [("in", self.received.get()), ("out", self.out.events.get()), ("err", self.err.events.get())]
     }
 
-    pub(crate) fn waiting(&self) -> usize {
+    pub(crate) fn queued_events(&self) -> usize {
         self.queues.iter().map(Queue::len).sum()
     }
 }
@@ -41,7 +41,7 @@ impl Hub {
     /// All counters, as the response to the `metrics` request.
     pub(crate) fn metrics(&self) -> serde_json::Value {
         let Losses { dropped, invalid } = self.losses();
-        let ports = |ports: &[Counted]| {
+        let ports = |ports: &[PortCounter]| {
             Map::from_iter(ports.iter().map(|counter| (counter.port.to_string(), counter.events.into())))
         };
         let pipelines = self.pipelines.iter().map(|wired| {
@@ -51,11 +51,11 @@ impl Hub {
             (pipeline.name.clone(), json!({"inputs": inputs, "outputs": outputs, "errors": pipeline.errors}))
         });
         let connectors = self.connectors.iter().map(|connector| {
-            let figures = connector
+            let counters = connector
                 .counts()
                 .into_iter()
-                .chain([("waiting", connector.waiting() as u64), ("dropped", connector.dropped.get())]);
-            (connector.name(), figures.collect())
+                .chain([("waiting", connector.queued_events() as u64), ("dropped", connector.dropped.get())]);
+            (connector.name(), counters.collect())
         });
         let pipelines = Map::from_iter(pipelines);
         let connectors = Map::from_iter(connectors);
@@ -76,7 +76,7 @@ impl Hub {
         for wired in self.pipelines.iter().filter(|wired| is_due(wired.metrics_interval_s)) {
             let pipeline = wired.pipeline.borrow();
             for (direction, ports) in [("input", &pipeline.inputs), ("output", &pipeline.outputs)] {
-                for Counted { port, events } in ports {
+                for PortCounter { port, events } in ports {
                     let name = pipeline.name.clone();
                     let port = port.to_string();
                     let tags = literal!({"pipeline": name, "node": port.clone(), "direction": direction, "port": port});

@@ -16,21 +16,21 @@ use tokio::time::timeout;
 use tremor_common::time::nanotime;
 
 /// The size of one read, which is the capacity of a pipe.
-pub(crate) const READ_SIZE: usize = 64 << 10;
+pub(crate) const READ_BUFFER_BYTES: usize = 64 << 10;
 /// A source yields to the sinks after this many events, while the events are still in the CPU cache.
-const TURN: usize = 160;
+const EVENTS_PER_YIELD: usize = 160;
 /// During a stop, a connection is read until it has been idle for this long in total.
-const LAST_WAIT: Duration = Duration::from_millis(200);
+const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Limits the bytes read from a connection during a stop. It exceeds the socket buffers of both sides.
-const LAST_BYTES: usize = 16 << 20;
+const MAX_DRAIN_BYTES: usize = 16 << 20;
 
 pub(crate) struct Outlet<'a> {
     context: Context<'a>,
-    next: EventId,
+    next_id: EventId,
     origin: Rc<EventOriginUri>,
     watchers: Watchers,
     /// The number of messages and bytes since the last yield.
-    since_turn: (usize, usize),
+    since_yield: (usize, usize),
     tracker: Option<Rc<Tracker>>,
     /// Overrides the current time as the ingest time of the following events.
     pub(crate) ingest_ns: Option<u64>,
@@ -39,25 +39,25 @@ pub(crate) struct Outlet<'a> {
     /// The metadata of decoded events.
     pub(crate) meta: Value<'static>,
     /// The queue of responses to this stream. Reading pauses while it is full.
-    pub(crate) answers: Option<&'a Queue>,
+    pub(crate) responses: Option<&'a Queue>,
 }
 
 impl<'a> Outlet<'a> {
     pub(crate) fn new(context: Context<'a>, origin: EventOriginUri) -> Self {
-        let streams = &context.own().streams;
-        let next = EventId { stream: context.stream(streams.replace(streams.get() + 1)), event: 0, pull: 0 };
+        let streams = &context.connector().next_stream_number;
+        let next = EventId { stream: context.stream_id(streams.replace(streams.get() + 1)), event: 0, pull: 0 };
         let watchers = Watchers::default();
         Self {
             context,
-            next,
+            next_id: next,
             origin: Rc::new(origin),
             watchers,
-            since_turn: (TURN, 0),
+            since_yield: (EVENTS_PER_YIELD, 0),
             tracker: None,
             is_client: false,
             ingest_ns: None,
             meta: Value::object(),
-            answers: None,
+            responses: None,
         }
     }
 
@@ -66,14 +66,14 @@ impl<'a> Outlet<'a> {
         Self { tracker: Some(ledger.tracker.clone()), ..self }
     }
 
-    pub(crate) fn stream(&self) -> StreamId {
-        self.next.stream
+    pub(crate) fn stream_id(&self) -> StreamId {
+        self.next_id.stream
     }
 
     /// Returns a channel that reports whether all events succeeded, once this outlet and its events are dropped.
     pub(crate) fn receipt(&mut self) -> oneshot::Receiver<bool> {
-        let (mut receipt, result) = Receipt::new(self.stream());
-        receipt.is_answer = !self.context.has_input();
+        let (mut receipt, result) = Receipt::new(self.stream_id());
+        receipt.is_response = !self.context.has_input();
         self.watchers.add(Rc::new(receipt));
         result
     }
@@ -82,14 +82,14 @@ impl<'a> Outlet<'a> {
     /// connection that the request came from.
     pub(crate) fn replying_to(mut self, request: &Watchers) -> Self {
         self.context.vnode = request.vnode();
-        Self { watchers: request.of_sources(), ..self }
+        Self { watchers: request.without_operators(), ..self }
     }
 
     /// Emits one value through `out` or `err`.
     pub(crate) async fn emit(&mut self, port: Port, value: Value<'static>, meta: Value<'static>) {
-        self.context.admit().await;
+        self.context.wait_to_emit().await;
         self.send(&port, (value, meta).into(), nanotime());
-        self.next.pull += 1;
+        self.next_id.pull += 1;
     }
 
     pub(crate) fn emit_error(&mut self, error: &anyhow::Error) {
@@ -101,8 +101,8 @@ impl<'a> Outlet<'a> {
         let error = format!("{error:#}");
         let mut meta = self.meta.clone();
         meta.try_insert("error", error.clone());
-        let source = self.context.own().name();
-        let EventId { stream, pull, .. } = self.next;
+        let source = self.context.connector().name();
+        let EventId { stream, pull, .. } = self.next_id;
         let mut value = literal!({"error": error, "source": source, "stream_id": stream.number, "pull_id": pull});
         if let Some(event) = event {
             value.try_insert("event", event);
@@ -133,68 +133,70 @@ impl<'a> Outlet<'a> {
     /// Emits the events of a stream, until it ends or the flow stops.
     pub(crate) async fn read(mut self, mut reader: impl AsyncRead + Unpin, format: &Format, size: usize) -> Result<()> {
         let context = self.context;
-        let _busy = self.context.busy();
+        let _busy = self.context.busy_guard();
         let mut decoder = format.decoder()?;
         let mut buffer = vec![0; size];
         loop {
             let read = async {
-                context.hub.until(|| !self.answers.is_some_and(Queue::is_full)).await;
-                context.admit().await;
+                context.hub.wait_until(|| !self.responses.is_some_and(Queue::is_full)).await;
+                context.wait_to_emit().await;
                 reader.read(&mut buffer).await
             };
-            let Some(length) = context.before(Phase::Draining, read).await.transpose()? else { break };
+            let Some(length) = context.run_until(Phase::Draining, read).await.transpose()? else { break };
             self.feed(&mut decoder, &buffer[..length]).await;
             if length == 0 {
                 return Ok(());
             }
         }
         // The flow is stopping. A peer considers written data delivered, so read what it has already sent.
-        let mut wait = LAST_WAIT;
+        let mut idle_budget = DRAIN_IDLE_TIMEOUT;
         let mut bytes = 0;
-        while (self.is_client || self.answers.is_some()) && bytes < LAST_BYTES {
+        while (self.is_client || self.responses.is_some()) && bytes < MAX_DRAIN_BYTES {
             let start = Instant::now();
-            let Ok(length) = timeout(wait, reader.read(&mut buffer)).await else { break };
+            let Ok(length) = timeout(idle_budget, reader.read(&mut buffer)).await else { break };
             let length = length?;
-            wait = wait.saturating_sub(start.elapsed());
+            idle_budget = idle_budget.saturating_sub(start.elapsed());
             bytes += length;
             self.feed(&mut decoder, &buffer[..length]).await;
             if length == 0 {
                 break;
             }
         }
-        if bytes >= LAST_BYTES {
-            context.report(&anyhow!("a peer kept sending during the stop; discarding the rest of its data"));
+        if bytes >= MAX_DRAIN_BYTES {
+            context.log_error(&anyhow!("a peer kept sending during the stop; discarding the rest of its data"));
         }
         Ok(())
     }
 
     /// Emits the events that these bytes complete. An empty slice ends the stream. Returns whether all were decoded.
     pub(crate) async fn feed(&mut self, decoder: &mut Decoder, bytes: &[u8]) -> bool {
-        let mut turn = Vec::new();
-        let mut is_good = true;
+        let mut decoded_batch = Vec::new();
+        let mut all_decoded = true;
         decoder.push(bytes);
         let mut next = decoder.next_message();
         while next.is_some() {
             // The counters persist across calls, so that sources of small messages yield too.
-            if self.since_turn.0 >= TURN || self.since_turn.1 >= READ_SIZE {
-                self.since_turn = (0, 0);
+            if self.since_yield.0 >= EVENTS_PER_YIELD || self.since_yield.1 >= READ_BUFFER_BYTES {
+                self.since_yield = (0, 0);
                 yield_now().await;
             }
-            self.context.admit().await;
+            self.context.wait_to_emit().await;
             let now = self.ingest_ns.unwrap_or_else(nanotime);
             let mut size = 0;
             // Decoding a whole batch before sending it keeps the code of each stage in the CPU cache.
-            while let Some(message) = next.take_if(|_| turn.len() < TURN && size < READ_SIZE) {
+            while let Some(message) =
+                next.take_if(|_| decoded_batch.len() < EVENTS_PER_YIELD && size < READ_BUFFER_BYTES)
+            {
                 size += message.as_ref().map_or(0, Vec::len);
-                turn.push(match message {
+                decoded_batch.push(match message {
                     Ok(message) => decoder.decode(message, self.meta.clone(), now).await,
                     Err(error) => Err(error),
                 });
                 next = decoder.next_message();
             }
-            self.since_turn = (self.since_turn.0 + turn.len(), self.since_turn.1 + size);
-            for decoded in turn.drain(..) {
-                is_good &= decoded.is_ok();
+            self.since_yield = (self.since_yield.0 + decoded_batch.len(), self.since_yield.1 + size);
+            for decoded in decoded_batch.drain(..) {
+                all_decoded &= decoded.is_ok();
                 match decoded {
                     Ok(Some(data)) => self.send(&Port::Out, data, now),
                     Ok(None) => {}
@@ -202,8 +204,8 @@ impl<'a> Outlet<'a> {
                 }
             }
         }
-        self.next.pull += 1;
-        is_good
+        self.next_id.pull += 1;
+        all_decoded
     }
 
     fn send(&mut self, port: &Port, data: EventPayload, ingest_ns: u64) {
@@ -214,13 +216,13 @@ impl<'a> Outlet<'a> {
             watchers.is_dead_letter = *port == Port::Err;
         }
         let ingest_ns = self.ingest_ns.unwrap_or(ingest_ns);
-        let event = Box::new(Event { id: self.next, data, ingest_ns, origin, batch: None, watchers });
-        self.next.event += 1;
-        let own = self.context.own();
-        let output = if *port == Port::Err { &own.err } else { &own.out };
+        let event = Box::new(Event { id: self.next_id, data, ingest_ns, origin, batch: None, watchers });
+        self.next_id.event += 1;
+        let connector = self.context.connector();
+        let output = if *port == Port::Err { &connector.err } else { &connector.out };
         output.events.update(|events| events + 1);
         if output.links.is_empty() && *port == Port::Err {
-            report_unhandled(&format!("connector {}", own.name()), &event);
+            report_unhandled(&format!("connector {}", connector.name()), &event);
         }
         self.context.hub.send(&output.links, self.context.vnode, event);
     }

@@ -1,6 +1,6 @@
 //! A sink's event queue, and the loop that writes it to a byte stream.
 
-use super::{Batch, Context, Delivery, Phase, Unacked};
+use super::{Context, Delivery, Phase, TicketBatch, UnackedEvents};
 use crate::format::{Encoder, Format};
 use anyhow::{Context as _, Result, ensure};
 use std::cell::{Cell, RefCell};
@@ -12,19 +12,19 @@ use tokio::task::yield_now;
 use tokio::time::timeout;
 
 /// Sources wait when the queue reaches this size. It is small so that a slow sink can drain it when the flow stops.
-const FULL: usize = 32 << 10;
+const HIGH_WATER_BYTES: usize = 32 << 10;
 /// Events fail above this size. Only events that cannot wait reach it: window results and replies.
 const MAX_BYTES: usize = 256 << 20;
 /// Queued events are coalesced into writes of about this size.
-const WRITE_SIZE: usize = 128 << 10;
+const WRITE_BATCH_BYTES: usize = 128 << 10;
 
 #[derive(Default)]
 pub(crate) struct Queue {
-    waiting: RefCell<VecDeque<Delivery>>,
+    deliveries: RefCell<VecDeque<Delivery>>,
     bytes: Cell<usize>,
     is_closed: Cell<bool>,
     is_interrupted: Cell<bool>,
-    arrived: Notify,
+    notify: Notify,
 }
 
 impl Queue {
@@ -32,19 +32,19 @@ impl Queue {
         ensure!(!self.is_closed.get(), "dropped an event: the output is closed");
         ensure!(self.bytes.get() < MAX_BYTES, "dropped an event: the queue has reached its limit of {MAX_BYTES} bytes");
         if self.bytes.replace(self.bytes.get() + delivery.size) == 0 {
-            self.arrived.notify_one();
+            self.notify.notify_one();
         }
-        self.waiting.borrow_mut().push_back(delivery);
+        self.deliveries.borrow_mut().push_back(delivery);
         Ok(())
     }
 
     /// Returns dequeued events to the front of the queue. `deliveries` is ordered oldest first.
-    pub(crate) fn put_back(&self, deliveries: Vec<Delivery>) {
+    pub(crate) fn requeue(&self, deliveries: Vec<Delivery>) {
         for delivery in deliveries.into_iter().rev() {
             self.bytes.update(|bytes| bytes + delivery.size);
-            self.waiting.borrow_mut().push_front(delivery);
+            self.deliveries.borrow_mut().push_front(delivery);
         }
-        self.arrived.notify_one();
+        self.notify.notify_one();
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -53,11 +53,11 @@ impl Queue {
 
     pub(crate) fn close(&self) {
         self.is_closed.set(true);
-        self.arrived.notify_one();
+        self.notify.notify_one();
     }
 
     /// Closes the queue, and fails the queued events.
-    pub(crate) fn abandon(&self) {
+    pub(crate) fn abort(&self) {
         self.close();
         self.resume();
         while self.pop().is_some() {}
@@ -66,7 +66,7 @@ impl Queue {
     /// Makes the queue appear closed and empty until [`Self::resume`].
     pub(crate) fn interrupt(&self) {
         self.is_interrupted.set(true);
-        self.arrived.notify_one();
+        self.notify.notify_one();
     }
 
     pub(crate) fn resume(&self) {
@@ -74,11 +74,11 @@ impl Queue {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.waiting.borrow().len()
+        self.deliveries.borrow().len()
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.bytes.get() >= FULL
+        self.bytes.get() >= HIGH_WATER_BYTES
     }
 
     /// Waits for the next event. Returns `None` when the queue is closed and empty.
@@ -86,7 +86,7 @@ impl Queue {
         // A connector that feeds its own input must not monopolize the thread.
         consume_budget().await;
         while self.len() == 0 && !self.is_closed.get() && !self.is_interrupted.get() {
-            self.arrived.notified().await;
+            self.notify.notified().await;
         }
         self.pop()
     }
@@ -96,7 +96,7 @@ impl Queue {
         if self.is_interrupted.get() {
             return None;
         }
-        let mut delivery = self.waiting.borrow_mut().pop_front()?;
+        let mut delivery = self.deliveries.borrow_mut().pop_front()?;
         let was_full = self.is_full();
         self.bytes.update(|bytes| bytes - delivery.size);
         if was_full && !self.is_full() {
@@ -112,9 +112,9 @@ impl Queue {
         context: Context<'_>,
         writer: impl AsyncWrite + Unpin,
         format: &Format,
-        unacked: Unacked<'_>,
+        unacked: UnackedEvents<'_>,
     ) -> Result<()> {
-        unacked.during(self.write_all(context, writer, format, &unacked)).await
+        unacked.track(self.write_all(context, writer, format, &unacked)).await
     }
 
     async fn write_all(
@@ -122,29 +122,29 @@ impl Queue {
         context: Context<'_>,
         mut writer: impl AsyncWrite + Unpin,
         format: &Format,
-        unacked: &Unacked<'_>,
+        unacked: &UnackedEvents<'_>,
     ) -> Result<()> {
         let mut write = async |bytes: &[u8]| {
             let written = async { writer.write_all(bytes).await.and(writer.flush().await) };
-            anyhow::Ok(timeout(unacked.deadline, written).await.context("timed out writing to the peer")??)
+            anyhow::Ok(timeout(unacked.stall_timeout, written).await.context("timed out writing to the peer")??)
         };
         let mut encoder = format.encoder()?;
         let mut bytes = Vec::new();
-        let mut is_used = false;
+        let mut has_written = false;
         let mut events = 0;
         self.is_interrupted.set(false);
         while let Some(first) = self.next().await {
-            is_used = true;
+            has_written = true;
             let mut next = Some(first);
-            let batch = Batch::with_capacity(events);
+            let batch = TicketBatch::with_capacity(events);
             // Use smaller writes during a drain, so that a slow reader still shows progress.
-            let size = if context.hub.phase() >= Phase::Draining { WRITE_SIZE / 32 } else { WRITE_SIZE };
+            let size = if context.hub.phase() >= Phase::Draining { WRITE_BATCH_BYTES / 32 } else { WRITE_BATCH_BYTES };
             while let Some(delivery) = next {
                 if delivery.event.batch.is_none() {
                     encode(&mut encoder, delivery, &mut bytes, &batch).await;
                 } else {
-                    for one in delivery.unbatch() {
-                        encode(&mut encoder, one, &mut bytes, &batch).await;
+                    for element in delivery.unbatch() {
+                        encode(&mut encoder, element, &mut bytes, &batch).await;
                     }
                 }
                 // Yielding twice guarantees that a source in the middle of a read has been polled again.
@@ -161,9 +161,9 @@ impl Queue {
             unacked.push(batch, bytes.len()).await?;
             bytes.clear();
         }
-        unacked.settle().await;
+        unacked.wait_until_empty().await;
         // An unused output must stay empty, so it gets no compression trailer.
-        if is_used {
+        if has_written {
             encoder.finish(&mut bytes)?;
         }
         write(&bytes).await
@@ -171,10 +171,10 @@ impl Queue {
 }
 
 /// Encodes the event and adds it to the batch, or rejects it if it cannot be encoded.
-async fn encode(encoder: &mut Encoder, delivery: Delivery, out: &mut Vec<u8>, batch: &Batch) {
+async fn encode(encoder: &mut Encoder, delivery: Delivery, out: &mut Vec<u8>, batch: &TicketBatch) {
     let (value, meta) = delivery.event.data.parts();
     if let Err(error) = encoder.encode(value, meta, out).await {
-        return delivery.ticket.refuse(&error);
+        return delivery.ticket.reject(&error);
     }
     batch.add(delivery);
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tremor_common::time::nanotime;
 
 /// Caps the backoff, so that a recovered peer is used again soon.
-const LONGEST_PAUSE_MS: u64 = 5000;
+const MAX_BACKOFF_MS: u64 = 5000;
 /// Limits repeats of the same error, so that a long outage does not flood the log.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -34,10 +34,10 @@ impl Default for Backoff {
 }
 
 impl Backoff {
-    fn pause(&self, retries: u64) -> Duration {
-        let grown = (self.interval_ms as f64 * self.growth_rate.powf(retries as f64)) as u64;
-        let pause = grown.clamp(1, LONGEST_PAUSE_MS.max(self.interval_ms));
-        Duration::from_millis(pause - if self.randomized { nanotime() % pause / 4 } else { 0 })
+    fn delay(&self, retries: u64) -> Duration {
+        let uncapped_ms = (self.interval_ms as f64 * self.growth_rate.powf(retries as f64)) as u64;
+        let delay = uncapped_ms.clamp(1, MAX_BACKOFF_MS.max(self.interval_ms));
+        Duration::from_millis(delay - if self.randomized { nanotime() % delay / 4 } else { 0 })
     }
 }
 
@@ -54,11 +54,11 @@ impl<'a> Context<'a> {
     }
 
     /// Opens a port or file. Retries only if `reconnect` is set.
-    pub(crate) async fn open<T>(self, mut try_open: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    pub(crate) async fn open_with_retry<T>(self, mut try_open: impl AsyncFnMut() -> Result<T>) -> Result<T> {
         let mut retry = self.retry();
         loop {
             match try_open().await {
-                Err(error) if self.own().reconnect.is_some() => retry.failed(error).await?,
+                Err(error) if self.connector().reconnect.is_some() => retry.back_off(error).await?,
                 result => return result,
             }
         }
@@ -67,48 +67,48 @@ impl<'a> Context<'a> {
 
 impl Retry<'_> {
     /// Waits until the next attempt is due, or returns the error if `reconnect` allows no more attempts.
-    pub(crate) async fn failed(&mut self, error: anyhow::Error) -> Result<()> {
-        let backoff = match self.context.own().reconnect {
+    pub(crate) async fn back_off(&mut self, error: anyhow::Error) -> Result<()> {
+        let backoff = match self.context.connector().reconnect {
             Some(Reconnect::None) => return Err(error),
             Some(Reconnect::Retry(backoff)) => backoff,
             None => Backoff::default(),
         };
-        if backoff.max_retries.is_some_and(|most| self.retries >= most) {
+        if backoff.max_retries.is_some_and(|max_retries| self.retries >= max_retries) {
             return Err(error);
         }
-        self.down();
+        self.mark_down();
         self.log(&error);
         self.retries += 1;
-        tokio::time::sleep(backoff.pause(self.retries - 1)).await;
+        tokio::time::sleep(backoff.delay(self.retries - 1)).await;
         Ok(())
     }
 
-    pub(crate) fn succeeded(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.retries = 0;
-        self.up();
+        self.mark_up();
     }
 
     /// Applies back-pressure to the sources, for example until the first connection is established.
-    pub(crate) fn down(&mut self) {
+    pub(crate) fn mark_down(&mut self) {
         if !std::mem::replace(&mut self.is_down, true) {
-            self.context.own().down.update(|count| count + 1);
+            self.context.connector().down_count.update(|count| count + 1);
             self.context.hub.activity.changed.notify_waiters();
         }
     }
 
     /// Releases the back-pressure without resetting the backoff.
-    pub(crate) fn up(&mut self) {
+    pub(crate) fn mark_up(&mut self) {
         if std::mem::take(&mut self.is_down) {
-            self.context.own().down.update(|count| count - 1);
+            self.context.connector().down_count.update(|count| count - 1);
             self.context.hub.activity.changed.notify_waiters();
         }
     }
 
     fn log(&self, error: &anyhow::Error) {
         let text = format!("{error:#}");
-        let mut last = self.context.own().last_outage.borrow_mut();
+        let mut last = self.context.connector().last_logged_outage.borrow_mut();
         if last.as_ref().is_none_or(|(at, logged)| *logged != text || at.elapsed() >= LOG_INTERVAL) {
-            self.context.report(&anyhow::anyhow!("{text}; retrying"));
+            self.context.log_error(&anyhow::anyhow!("{text}; retrying"));
             *last = Some((Instant::now(), text));
         }
     }
@@ -116,6 +116,6 @@ impl Retry<'_> {
 
 impl Drop for Retry<'_> {
     fn drop(&mut self) {
-        self.up();
+        self.mark_up();
     }
 }

@@ -1,7 +1,7 @@
 //! An event that is queued for one sink, and the ticket through which the sink reports the outcome.
 
-use super::Busy;
-use super::failures::Failure;
+use super::BusyGuard;
+use super::failures::DeliveryFailure;
 use crate::event::{Event, Outcome, Watchers};
 use std::mem::take;
 use std::rc::Rc;
@@ -27,22 +27,25 @@ pub(super) struct Attempt {
     pub(super) event: Option<Rc<Event>>,
     /// The number of events, which is greater than one for a batch.
     pub(super) events: u64,
-    pub(super) repeats: u32,
+    pub(super) retries: u32,
     /// When the sink dequeued the event. Recorded only if the event has a watcher.
-    taken: Option<Instant>,
-    busy: Busy,
+    dequeued_at: Option<Instant>,
+    busy: BusyGuard,
 }
 
 impl Delivery {
-    pub(super) fn new(event: Box<Event>, sink: usize, queue: usize, busy: Busy) -> Self {
+    pub(super) fn new(event: Box<Event>, sink: usize, queue: usize, busy: BusyGuard) -> Self {
         let events = if event.batch.is_some() { event.elements().count() as u64 } else { 1 };
         let watchers = event.watchers.clone();
         let event = Rc::<Event>::from(event);
-        let kept = if watchers.is_tracked() { Some(event.clone()) } else { None };
-        Self::of(event, Attempt { sink, queue, watchers, event: kept, events, repeats: 0, taken: None, busy })
+        let retained = if watchers.is_tracked() { Some(event.clone()) } else { None };
+        Self::with_attempt(
+            event,
+            Attempt { sink, queue, watchers, event: retained, events, retries: 0, dequeued_at: None, busy },
+        )
     }
 
-    pub(super) fn of(event: Rc<Event>, attempt: Attempt) -> Self {
+    pub(super) fn with_attempt(event: Rc<Event>, attempt: Attempt) -> Self {
         Self { size: event.size(), event, ticket: Ticket(Some(attempt)) }
     }
 
@@ -51,57 +54,66 @@ impl Delivery {
         if self.event.batch.is_none() {
             return vec![self];
         }
-        let Some(whole) = self.ticket.0.take() else { return vec![self] };
-        let each = self.event.elements().zip(self.event.watchers_by_element()).map(|((value, meta), watchers)| {
-            let data = (value.clone_static(), meta.clone_static()).into();
-            let event = Rc::new(Event { watchers, ..Event::new(self.event.id, data, self.event.ingest_ns) });
-            let kept = whole.event.as_ref().map(|_| event.clone());
-            Self::of(event, Attempt { event: kept, events: 1, ..whole.clone() })
-        });
-        each.collect()
+        let Some(batch_attempt) = self.ticket.0.take() else { return vec![self] };
+        let deliveries =
+            self.event.elements().zip(self.event.watchers_by_element()).map(|((value, meta), watchers)| {
+                let data = (value.clone_static(), meta.clone_static()).into();
+                let event = Rc::new(Event { watchers, ..Event::new(self.event.id, data, self.event.ingest_ns) });
+                let retained = batch_attempt.event.as_ref().map(|_| event.clone());
+                Self::with_attempt(event, Attempt { event: retained, events: 1, ..batch_attempt.clone() })
+            });
+        deliveries.collect()
     }
 }
 
 impl Ticket {
     /// Reports that the peer has received the event.
     pub(crate) fn ack(mut self) {
-        if let Some(Attempt { watchers, taken, busy, .. }) = self.0.take() {
-            busy.0.advance();
-            watchers.report(Outcome::Ack(taken.map(|at| at.elapsed()).unwrap_or_default()));
+        if let Some(Attempt { watchers, dequeued_at, busy, .. }) = self.0.take() {
+            busy.0.record_progress();
+            watchers.report(Outcome::Ack(dequeued_at.map(|at| at.elapsed()).unwrap_or_default()));
         }
     }
 
     /// Reports that the delivery failed. The event is retried if its source is tracked.
     pub(crate) fn fail(mut self, error: &anyhow::Error) {
-        self.hand_back(|attempt| Failure { attempt, error: Some(format!("{error:#}")), is_final: false });
+        self.report_failure(|attempt| DeliveryFailure {
+            attempt,
+            error: Some(format!("{error:#}")),
+            is_permanent: false,
+        });
     }
 
     /// Reports a permanent failure. The event is not retried.
-    pub(crate) fn refuse(mut self, error: &anyhow::Error) {
-        self.hand_back(|attempt| Failure { attempt, error: Some(format!("{error:#}")), is_final: true });
+    pub(crate) fn reject(mut self, error: &anyhow::Error) {
+        self.report_failure(|attempt| DeliveryFailure {
+            attempt,
+            error: Some(format!("{error:#}")),
+            is_permanent: true,
+        });
     }
 
     /// Reports a failure that the sink has emitted through its own `err` port. The event is not retried, and does not
     /// count as dropped.
     pub(crate) fn divert(mut self) {
         if let Some(Attempt { watchers, busy, .. }) = self.0.take() {
-            busy.0.advance();
+            busy.0.record_progress();
             watchers.report(Outcome::Fail);
         }
     }
 
     /// Whether [`Self::fail`] would cause a retry.
-    pub(crate) fn has_repeats_left(&self) -> bool {
-        self.0.as_ref().is_some_and(Attempt::has_repeats_left)
+    pub(crate) fn has_retries_left(&self) -> bool {
+        self.0.as_ref().is_some_and(Attempt::has_retries_left)
     }
 
-    pub(crate) fn is_repeat(&self) -> bool {
-        self.0.as_ref().is_some_and(|attempt| attempt.repeats > 0)
+    pub(crate) fn is_retry(&self) -> bool {
+        self.0.as_ref().is_some_and(|attempt| attempt.retries > 0)
     }
 
     pub(super) fn start_clock(&mut self) {
         if let Some(attempt) = self.0.as_mut().filter(|attempt| !attempt.watchers.is_empty()) {
-            attempt.taken = Some(Instant::now());
+            attempt.dequeued_at = Some(Instant::now());
         }
     }
 
@@ -112,7 +124,7 @@ impl Ticket {
     }
 
     /// Queues the failure for the hub to handle later, because a ticket can be dropped while a pipeline is running.
-    fn hand_back(&mut self, failure: impl FnOnce(Attempt) -> Failure) {
+    fn report_failure(&mut self, failure: impl FnOnce(Attempt) -> DeliveryFailure) {
         if let Some(attempt) = take(&mut self.0) {
             attempt.watchers.report(Outcome::Fail);
             attempt.busy.0.clone().failures.push(failure(attempt));
@@ -123,7 +135,7 @@ impl Ticket {
 impl Drop for Ticket {
     fn drop(&mut self) {
         if self.0.is_some() {
-            self.hand_back(|attempt| Failure { attempt, error: None, is_final: false });
+            self.report_failure(|attempt| DeliveryFailure { attempt, error: None, is_permanent: false });
         }
     }
 }

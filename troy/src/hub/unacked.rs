@@ -6,7 +6,7 @@
 mod diag;
 mod gauge;
 
-pub(crate) use gauge::{Gauge, measure};
+pub(crate) use gauge::{SendQueueGauge, attach_gauge};
 
 use super::{Delivery, Hub, Phase, Ticket};
 use anyhow::{Result, ensure};
@@ -21,25 +21,25 @@ use tokio::time::sleep;
 /// The writer waits at this many unacknowledged events. The kernel's buffer could hold millions of small ones.
 const MAX_EVENTS: usize = 64 << 10;
 /// The writer also waits at this much event memory, which compression can make far larger than the bytes written.
-const MAX_MEMORY: usize = 32 << 20;
+const MAX_MEMORY_BYTES: usize = 32 << 20;
 /// The kernel has no notification for acknowledgements, so it is polled with exponential backoff between these bounds.
-const FIRST_PAUSE: Duration = Duration::from_millis(1);
-const LONGEST_PAUSE: Duration = Duration::from_millis(50);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(crate) struct Unacked<'a> {
+pub(crate) struct UnackedEvents<'a> {
     hub: &'a Hub,
-    gauge: Option<Gauge>,
+    gauge: Option<SendQueueGauge>,
     /// How long the peer may go without acknowledging any bytes.
-    pub(super) deadline: Duration,
+    pub(super) stall_timeout: Duration,
     /// Whether the stream is local and retains its bytes after this process exits.
-    is_inherited: bool,
+    outlives_process: bool,
     /// Each batch with its end offset in the stream, its number of events, and their memory usage.
-    batches: RefCell<VecDeque<(Batch, u64, usize, usize)>>,
+    batches: RefCell<VecDeque<(TicketBatch, u64, usize, usize)>>,
     written: Cell<u64>,
     acknowledged: Cell<u64>,
     /// The gauge's last reading, and when it last decreased.
     outstanding: Cell<u64>,
-    fallen: Cell<Instant>,
+    last_progress_at: Cell<Instant>,
     events: Cell<usize>,
     memory: Cell<usize>,
     changed: Notify,
@@ -47,9 +47,9 @@ pub(crate) struct Unacked<'a> {
 
 /// The tickets of one write. A clone retains the unacknowledged ones for the next connection.
 #[derive(Clone, Default)]
-pub(crate) struct Batch(Rc<RefCell<(Vec<Ticket>, usize)>>);
+pub(crate) struct TicketBatch(Rc<RefCell<(Vec<Ticket>, usize)>>);
 
-impl Batch {
+impl TicketBatch {
     pub(crate) fn with_capacity(events: usize) -> Self {
         Self(Rc::new(RefCell::new((Vec::with_capacity(events), 0))))
     }
@@ -69,19 +69,19 @@ impl Batch {
     }
 }
 
-impl<'a> Unacked<'a> {
+impl<'a> UnackedEvents<'a> {
     /// Without a gauge, events are acknowledged as soon as they are written.
-    pub(crate) fn new(hub: &'a Hub, gauge: Option<Gauge>, deadline: Duration) -> Self {
+    pub(crate) fn new(hub: &'a Hub, gauge: Option<SendQueueGauge>, stall_timeout: Duration) -> Self {
         Self {
             hub,
             gauge,
-            deadline,
-            is_inherited: false,
+            stall_timeout,
+            outlives_process: false,
             batches: RefCell::default(),
             written: Cell::new(0),
             acknowledged: Cell::new(0),
             outstanding: Cell::new(0),
-            fallen: Cell::new(Instant::now()),
+            last_progress_at: Cell::new(Instant::now()),
             events: Cell::new(0),
             memory: Cell::new(0),
             changed: Notify::new(),
@@ -90,62 +90,67 @@ impl<'a> Unacked<'a> {
 
     /// Creates a tracker for standard output or a pipe. The reader may be waiting for this process to exit, so the exit
     /// does not wait for the reader.
-    pub(crate) fn of_output(hub: &'a Hub, gauge: Gauge) -> Self {
+    pub(crate) fn for_output(hub: &'a Hub, gauge: SendQueueGauge) -> Self {
         let mut unacked = Self::new(hub, Some(gauge), Duration::MAX);
-        unacked.is_inherited = unacked.gauge.as_ref().is_some_and(Gauge::is_local);
+        unacked.outlives_process = unacked.gauge.as_ref().is_some_and(SendQueueGauge::is_local);
         unacked
     }
 
     /// Runs the writer while polling for acknowledgements.
-    pub(crate) async fn during<T>(&self, writer: impl Future<Output = Result<T>>) -> Result<T> {
+    pub(crate) async fn track<T>(&self, writer: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
             biased;
             result = writer => result,
-            Err(error) = self.follow() => Err(error),
+            Err(error) = self.poll_acks() => Err(error),
         }
     }
 
     /// Adds a batch whose `bytes` were written and flushed. Waits until there is capacity for more.
-    pub(crate) async fn push(&self, batch: Batch, bytes: usize) -> Result<()> {
+    pub(crate) async fn push(&self, batch: TicketBatch, bytes: usize) -> Result<()> {
         let events = batch.len();
         let memory = batch.0.borrow().1;
         self.written.update(|written| written + bytes as u64);
         self.batches.borrow_mut().push_back((batch, self.written.get(), events, memory));
-        self.count(|sum| sum + events, |sum| sum + memory);
-        self.check()?;
+        self.update_totals(|sum| sum + events, |sum| sum + memory);
+        self.poll_gauge()?;
         self.changed.notify_waiters();
-        self.until(|| self.events.get() < MAX_EVENTS && self.memory.get() < MAX_MEMORY).await;
+        self.wait_until(|| self.events.get() < MAX_EVENTS && self.memory.get() < MAX_MEMORY_BYTES).await;
         Ok(())
     }
 
     /// Waits until all events are acknowledged.
-    pub(crate) async fn settle(&self) {
-        self.until(|| self.is_empty()).await;
+    pub(crate) async fn wait_until_empty(&self) {
+        self.wait_until(|| self.is_empty()).await;
     }
 
     fn is_empty(&self) -> bool {
         self.batches.borrow().is_empty()
     }
 
-    async fn until(&self, condition: impl Fn() -> bool) {
+    async fn wait_until(&self, condition: impl Fn() -> bool) {
         while !condition() {
             self.changed.notified().await;
         }
     }
 
-    async fn follow(&self) -> Result<Infallible> {
+    async fn poll_acks(&self) -> Result<Infallible> {
         loop {
-            self.until(|| !self.is_empty()).await;
+            self.wait_until(|| !self.is_empty()).await;
             let start = Instant::now();
             let before = self.acknowledged.get();
-            let mut pause = FIRST_PAUSE;
+            let mut interval = MIN_POLL_INTERVAL;
             while !self.is_empty() && self.acknowledged.get() == before {
-                ensure!(start.max(self.fallen.get()).elapsed() < self.deadline, "timed out writing to the peer");
-                sleep(pause).await;
-                pause = LONGEST_PAUSE.min(2 * pause);
-                self.check()?;
+                ensure!(
+                    start.max(self.last_progress_at.get()).elapsed() < self.stall_timeout,
+                    "timed out writing to the peer"
+                );
+                sleep(interval).await;
+                interval = MAX_POLL_INTERVAL.min(2 * interval);
+                self.poll_gauge()?;
                 let hub = self.hub;
-                if self.is_inherited && (hub.phase() == Phase::Closing || hub.activity.busy.get() == hub.unread.get()) {
+                if self.outlives_process
+                    && (hub.phase() == Phase::Closing || hub.activity.busy_count.get() == hub.unread_events.get())
+                {
                     self.acknowledge(self.written.get());
                 }
             }
@@ -153,13 +158,13 @@ impl<'a> Unacked<'a> {
     }
 
     /// Reads the gauge and acknowledges events. Fails if the remaining bytes will never be acknowledged.
-    fn check(&self) -> Result<()> {
-        let (outstanding, error) = self.gauge.as_ref().map_or((Some(0), None), Gauge::read);
+    fn poll_gauge(&self) -> Result<()> {
+        let (outstanding, error) = self.gauge.as_ref().map_or((Some(0), None), SendQueueGauge::read);
         // A Unix socket reports buffer memory, which far exceeds the payload of small writes. Its peer can read for a
         // long time before any event is acknowledged, so every decrease counts as progress.
         if outstanding.is_some_and(|bytes| bytes < self.outstanding.replace(bytes)) {
-            self.fallen.set(Instant::now());
-            self.hub.activity.advance();
+            self.last_progress_at.set(Instant::now());
+            self.hub.activity.record_progress();
         }
         if let Some(position) = outstanding.and_then(|bytes| self.written.get().checked_sub(bytes)) {
             self.acknowledge(position);
@@ -174,27 +179,27 @@ impl<'a> Unacked<'a> {
         self.acknowledged.update(|before| before.max(position));
         let next = || self.batches.borrow_mut().pop_front_if(|(_, end, ..)| *end <= position);
         while let Some((batch, _, events, memory)) = next() {
-            self.count(|sum| sum - events, |sum| sum - memory);
+            self.update_totals(|sum| sum - events, |sum| sum - memory);
             batch.ack();
             self.changed.notify_waiters();
         }
     }
 
-    fn count(&self, events: impl Fn(usize) -> usize, memory: impl Fn(usize) -> usize) {
+    fn update_totals(&self, events: impl Fn(usize) -> usize, memory: impl Fn(usize) -> usize) {
         self.events.update(&events);
         self.memory.update(memory);
-        if self.is_inherited {
-            self.hub.unread.update(events);
+        if self.outlives_process {
+            self.hub.unread_events.update(events);
         }
     }
 }
 
-impl Drop for Unacked<'_> {
+impl Drop for UnackedEvents<'_> {
     fn drop(&mut self) {
         if !self.is_empty() {
-            let _ = self.check();
+            let _ = self.poll_gauge();
         }
         let events = self.events.get();
-        self.count(|sum| sum - events, |_| 0);
+        self.update_totals(|sum| sum - events, |_| 0);
     }
 }

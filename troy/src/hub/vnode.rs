@@ -2,7 +2,7 @@
 
 use super::{Context, Hub};
 use crate::event::VnodeId;
-use crate::operators::Drain;
+use crate::operators::DrainMode;
 use crate::pipeline::Pipeline;
 use std::cell::Cell;
 use std::rc::Rc;
@@ -32,7 +32,7 @@ impl<'a> Vnode<'a> {
 
     /// Emits the vnode's partial batches, and leaves its open windows for the next holder to replay.
     pub(crate) fn drain(&self) {
-        self.context.hub.drain_copies(Some(self.id), Drain::Replay);
+        self.context.hub.drain_copies(Some(self.id), DrainMode::Replay);
     }
 }
 

@@ -1,6 +1,6 @@
 //! `generic::batch`: combines events into one batch event, which sinks split again.
 
-use super::{Drain, Emitted, MAX_AGE, Operator};
+use super::{DEFAULT_MAX_AGE_NS, DrainMode, EmittedEvents, Operator};
 use crate::event::{Event, Port};
 use crate::prelude::*;
 use serde::Deserialize;
@@ -22,32 +22,34 @@ pub(super) struct Batch {
 }
 
 impl Operator for Batch {
-    fn on_event(&mut self, _: &Port, event: Box<Event>, out: &mut Emitted) -> Result<()> {
+    fn on_event(&mut self, _: &Port, event: Box<Event>, out: &mut EmittedEvents) -> Result<()> {
         let now = event.ingest_ns;
         self.expires |= event.watchers.expires();
         self.events.push(*event);
         if self.events.len() >= self.count.get() {
-            self.on_drain(Drain::Flush, out)?;
+            self.on_drain(DrainMode::Flush, out)?;
         }
         self.on_tick(now, out)
     }
 
-    fn on_tick(&mut self, now: u64, out: &mut Emitted) -> Result<()> {
+    fn on_tick(&mut self, now: u64, out: &mut EmittedEvents) -> Result<()> {
         let Some(first) = self.events.first() else { return Ok(()) };
         let age = now.saturating_sub(first.ingest_ns);
-        let timeout = self.timeout.or(self.expires.then_some(MAX_AGE));
+        let timeout = self.timeout.or(self.expires.then_some(DEFAULT_MAX_AGE_NS));
         if timeout.is_some_and(|timeout| age > timeout) {
-            self.on_drain(Drain::Flush, out)?;
+            self.on_drain(DrainMode::Flush, out)?;
         }
         Ok(())
     }
 
-    fn on_drain(&mut self, _: Drain, out: &mut Emitted) -> Result<()> {
+    fn on_drain(&mut self, _: DrainMode, out: &mut EmittedEvents) -> Result<()> {
         let Some(first) = self.events.first() else { return Ok(()) };
-        let elements: Vec<Value> = self.events.iter().map(element).collect();
-        let each = Rc::new(self.events.iter().map(|event| event.watchers.clone()).collect());
-        let mut batch =
-            Event { batch: Some(each), ..Event::new(first.id, Value::from(elements).into(), first.ingest_ns) };
+        let elements: Vec<Value> = self.events.iter().map(batch_element).collect();
+        let element_watchers = Rc::new(self.events.iter().map(|event| event.watchers.clone()).collect());
+        let mut batch = Event {
+            batch: Some(element_watchers),
+            ..Event::new(first.id, Value::from(elements).into(), first.ingest_ns)
+        };
         for event in self.events.drain(..) {
             batch.watchers.merge(&event.watchers);
         }
@@ -56,12 +58,12 @@ impl Operator for Batch {
         Ok(())
     }
 
-    fn awaits_tick(&self) -> bool {
+    fn needs_tick(&self) -> bool {
         self.timeout.is_some() && !self.events.is_empty()
     }
 }
 
-fn element(event: &Event) -> Value<'static> {
+fn batch_element(event: &Event) -> Value<'static> {
     let (value, meta) = event.data.parts();
     literal!({"data": {
         "value": value.clone_static(),

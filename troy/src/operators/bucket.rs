@@ -1,7 +1,7 @@
 //! `grouper::bucket`: a rate limiter that passes `$rate` events per `$time_range` milliseconds, for each `$class` and
 //! `$dimensions`.
 
-use super::{Emitted, Operator};
+use super::{EmittedEvents, Operator};
 use crate::event::{Event, Port};
 use crate::prelude::*;
 use lru::LruCache;
@@ -11,9 +11,9 @@ use std::num::NonZeroUsize;
 use tremor_script::Result;
 
 /// The number of dimensions tracked per class if `$cardinality` is not set. The defaults in this file are Tremor's.
-const CARDINALITY: NonZeroUsize = NonZeroUsize::new(1000).expect("not zero");
-const TIME_RANGE_MS: u64 = 1000;
-const SLOTS: u64 = 100;
+const DEFAULT_CARDINALITY: NonZeroUsize = NonZeroUsize::new(1000).expect("not zero");
+const DEFAULT_TIME_RANGE_MS: u64 = 1000;
+const DEFAULT_SLOTS: u64 = 100;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -23,8 +23,8 @@ pub(super) struct Buckets {
 }
 
 impl Operator for Buckets {
-    fn on_event(&mut self, _: &Port, event: Box<Event>, out: &mut Emitted) -> Result<()> {
-        let port = self.bucket(event.data.parts().1).map_or(Port::Err, |bucket| bucket.count(event.ingest_ns));
+    fn on_event(&mut self, _: &Port, event: Box<Event>, out: &mut EmittedEvents) -> Result<()> {
+        let port = self.bucket(event.data.parts().1).map_or(Port::Err, |bucket| bucket.admit(event.ingest_ns));
         out.push((port, event));
         Ok(())
     }
@@ -35,7 +35,7 @@ impl Buckets {
         let class = self.classes.entry(meta.get_str("class")?.to_owned()).or_insert_with(|| {
             // `LruCache::new` would preallocate its capacity, which an event controls.
             let mut class = LruCache::unbounded();
-            class.resize(meta.get_usize("cardinality").and_then(NonZeroUsize::new).unwrap_or(CARDINALITY));
+            class.resize(meta.get_usize("cardinality").and_then(NonZeroUsize::new).unwrap_or(DEFAULT_CARDINALITY));
             class
         });
         let dimensions = meta.get("dimensions").unwrap_or(&NULL).encode();
@@ -46,7 +46,7 @@ impl Buckets {
 /// A sliding window that advances in whole slots.
 struct Bucket {
     /// How many more events may pass now.
-    left: u64,
+    remaining: u64,
     slots: u64,
     slot_ns: u64,
     /// Slot numbers, each with the number of events that passed in that slot.
@@ -55,21 +55,21 @@ struct Bucket {
 
 impl Bucket {
     fn new(meta: &Value) -> Option<Self> {
-        let slots = meta.get_u64("windows").unwrap_or(SLOTS);
-        let range = meta.get_u64("time_range").unwrap_or(TIME_RANGE_MS).saturating_mul(1_000_000);
+        let slots = meta.get_u64("windows").unwrap_or(DEFAULT_SLOTS);
+        let range = meta.get_u64("time_range").unwrap_or(DEFAULT_TIME_RANGE_MS).saturating_mul(1_000_000);
         let slot_ns = range.checked_div(slots)?.max(1);
-        Some(Self { left: meta.get_u64("rate")?, slots, slot_ns, passed: VecDeque::new() })
+        Some(Self { remaining: meta.get_u64("rate")?, slots, slot_ns, passed: VecDeque::new() })
     }
 
-    fn count(&mut self, now: u64) -> Port {
+    fn admit(&mut self, now: u64) -> Port {
         let slot = now / self.slot_ns;
         while let Some((_, count)) = self.passed.pop_front_if(|(old, _)| slot.saturating_sub(*old) >= self.slots) {
-            self.left += count;
+            self.remaining += count;
         }
-        if self.left == 0 {
+        if self.remaining == 0 {
             return Port::Overflow;
         }
-        self.left -= 1;
+        self.remaining -= 1;
         match self.passed.back_mut() {
             Some((last, count)) if *last >= slot => *count += 1,
             _ => self.passed.push_back((slot, 1)),

@@ -1,6 +1,6 @@
 //! Operators that annotate each event: `generic::counter` and `debug::history`.
 
-use super::{Emitted, Operator};
+use super::{EmittedEvents, Operator};
 use crate::event::{Event, Port};
 use crate::prelude::*;
 use serde::Deserialize;
@@ -15,7 +15,7 @@ pub(super) struct Counter {
 }
 
 impl Operator for Counter {
-    fn on_event(&mut self, _: &Port, mut event: Box<Event>, out: &mut Emitted) -> Result<()> {
+    fn on_event(&mut self, _: &Port, mut event: Box<Event>, out: &mut EmittedEvents) -> Result<()> {
         self.count += 1;
         event.data.rent_mut(|data| {
             let value = data.value_mut();
@@ -35,7 +35,7 @@ pub(super) struct History {
 }
 
 impl Operator for History {
-    fn on_event(&mut self, _: &Port, mut event: Box<Event>, out: &mut Emitted) -> Result<()> {
+    fn on_event(&mut self, _: &Port, mut event: Box<Event>, out: &mut EmittedEvents) -> Result<()> {
         let step = format!("evt: {}({})", self.op, event.id);
         event.data.rent_mut(|data| {
             let meta = data.parts_mut().1;

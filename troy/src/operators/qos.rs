@@ -1,6 +1,6 @@
 //! Operators that react to the health of downstream sinks. Events that they shed are emitted through `overflow`.
 
-use super::{Emitted, Operator, highest};
+use super::{EmittedEvents, Operator, max_pressure};
 use crate::event::{Event, Outcome, Port, Pressure, Watcher};
 use serde::Deserialize;
 use std::cell::Cell;
@@ -10,11 +10,11 @@ use tremor_common::time::nanotime;
 use tremor_script::Result;
 
 /// Tremor's defaults.
-const STEPS_MS: &[u64] = &[50, 100, 250, 500, 1000, 5000, 10_000];
-const STEP_DOWN: f64 = 0.05;
-const STEP_UP: f64 = 0.001;
+const DEFAULT_STEPS_MS: &[u64] = &[50, 100, 250, 500, 1000, 5000, 10_000];
+const DEFAULT_STEP_DOWN: f64 = 0.05;
+const DEFAULT_STEP_UP: f64 = 0.001;
 
-fn is_good(outcome: Outcome, timeout: u64) -> bool {
+fn is_timely_ack(outcome: Outcome, timeout: u64) -> bool {
     matches!(outcome, Outcome::Ack(time) if time <= Duration::from_nanos(timeout))
 }
 
@@ -26,21 +26,23 @@ pub(super) struct RoundRobin {
     #[serde(skip)]
     down: Vec<Port>,
     #[serde(skip)]
-    turn: usize,
+    next_index: usize,
 }
 
 impl RoundRobin {
     /// The next output that is up, and the index to continue from.
-    fn next(&self) -> Option<(Port, usize)> {
-        let turns = (0..self.outputs.len()).map(|step| (self.turn + step) % self.outputs.len());
-        turns.map(|turn| (Port::from(self.outputs[turn].clone()), turn + 1)).find(|(port, _)| !self.down.contains(port))
+    fn next_output(&self) -> Option<(Port, usize)> {
+        let indexes = (0..self.outputs.len()).map(|step| (self.next_index + step) % self.outputs.len());
+        indexes
+            .map(|next_index| (Port::from(self.outputs[next_index].clone()), next_index + 1))
+            .find(|(port, _)| !self.down.contains(port))
     }
 }
 
 impl Operator for RoundRobin {
-    fn on_event(&mut self, _: &Port, event: Box<Event>, out: &mut Emitted) -> Result<()> {
-        let (port, turn) = self.next().unwrap_or((Port::Overflow, self.turn));
-        self.turn = turn;
+    fn on_event(&mut self, _: &Port, event: Box<Event>, out: &mut EmittedEvents) -> Result<()> {
+        let (port, next_index) = self.next_output().unwrap_or((Port::Overflow, self.next_index));
+        self.next_index = next_index;
         out.push((port, event));
         Ok(())
     }
@@ -48,7 +50,7 @@ impl Operator for RoundRobin {
     fn on_pressure(&mut self, ports: &[(Port, Pressure)]) -> Pressure {
         let (down, up): (Vec<_>, Vec<_>) = ports.iter().partition(|(_, pressure)| *pressure == Pressure::Down);
         self.down = down.into_iter().map(|(port, _)| port.clone()).collect();
-        self.next().map_or(Pressure::Down, |_| highest(up.into_iter()))
+        self.next_output().map_or(Pressure::Down, |_| max_pressure(up.into_iter()))
     }
 }
 
@@ -64,10 +66,10 @@ struct Backoff {
     #[serde(default)]
     method: Method,
     #[serde(skip)]
-    pause_ms: Cell<u64>,
+    delay_ms: Cell<u64>,
     /// When the next event may pass.
     #[serde(skip)]
-    until: Cell<u64>,
+    blocked_until_ns: Cell<u64>,
     #[serde(skip)]
     is_down: Cell<bool>,
 }
@@ -81,30 +83,30 @@ enum Method {
 }
 
 impl Backoff {
-    fn begin_pause(&self, now: u64) {
-        let pause = self.pause_ms.get().saturating_mul(1_000_000);
-        self.until.set(if pause == 0 { 0 } else { now.saturating_add(pause) });
+    fn start_delay(&self, now: u64) {
+        let delay_ns = self.delay_ms.get().saturating_mul(1_000_000);
+        self.blocked_until_ns.set(if delay_ns == 0 { 0 } else { now.saturating_add(delay_ns) });
     }
 }
 
 impl Watcher for Backoff {
     fn report(&self, outcome: Outcome) {
-        let steps = self.steps.as_deref().unwrap_or(STEPS_MS);
-        let longer = steps.iter().copied().find(|step| *step > self.pause_ms.get()).unwrap_or(self.pause_ms.get());
-        self.pause_ms.set(if is_good(outcome, self.timeout) { 0 } else { longer });
-        self.begin_pause(nanotime());
+        let steps = self.steps.as_deref().unwrap_or(DEFAULT_STEPS_MS);
+        let next_step = steps.iter().copied().find(|step| *step > self.delay_ms.get()).unwrap_or(self.delay_ms.get());
+        self.delay_ms.set(if is_timely_ack(outcome, self.timeout) { 0 } else { next_step });
+        self.start_delay(nanotime());
     }
 }
 
 impl Operator for Backpressure {
-    fn on_event(&mut self, _: &Port, mut event: Box<Event>, out: &mut Emitted) -> Result<()> {
+    fn on_event(&mut self, _: &Port, mut event: Box<Event>, out: &mut EmittedEvents) -> Result<()> {
         // Use the current time, because the ingest time may be a stored timestamp.
         let backoff = &self.0;
         let now = nanotime();
-        if backoff.method == Method::Discard && (backoff.is_down.get() || now < backoff.until.get()) {
+        if backoff.method == Method::Discard && (backoff.is_down.get() || now < backoff.blocked_until_ns.get()) {
             out.push((Port::Overflow, event));
         } else {
-            backoff.begin_pause(now);
+            backoff.start_delay(now);
             event.watchers.add(backoff.clone());
             out.push((Port::Out, event));
         }
@@ -115,47 +117,47 @@ impl Operator for Backpressure {
         let down = (Port::Out, Pressure::Down);
         self.0.is_down.set(ports.contains(&down));
         match self.0.method {
-            Method::Discard => highest(ports.iter().filter(|port| **port != down)),
-            Method::Pause if nanotime() < self.0.until.get() => Pressure::Down,
-            Method::Pause => highest(ports.iter()),
+            Method::Discard => max_pressure(ports.iter().filter(|port| **port != down)),
+            Method::Pause if nanotime() < self.0.blocked_until_ns.get() => Pressure::Down,
+            Method::Pause => max_pressure(ports.iter()),
         }
     }
 }
 
 /// `qos::percentile`: sheds a fraction of the events, which grows with each failed or slow delivery.
 #[derive(Deserialize)]
-pub(super) struct Percentile(Rc<Share>);
+pub(super) struct Percentile(Rc<ShedState>);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Share {
+struct ShedState {
     timeout: u64,
     step_down: Option<f64>,
     step_up: Option<f64>,
     #[serde(skip)]
-    held_back: Cell<f64>,
+    shed_ratio: Cell<f64>,
     /// Accumulates the shed ratio for each event. An event is shed whenever the sum reaches 1.
     #[serde(skip)]
-    due: Cell<f64>,
+    shed_credit: Cell<f64>,
 }
 
-impl Watcher for Share {
+impl Watcher for ShedState {
     fn report(&self, outcome: Outcome) {
-        let step = if is_good(outcome, self.timeout) {
-            -self.step_up.unwrap_or(STEP_UP)
+        let step = if is_timely_ack(outcome, self.timeout) {
+            -self.step_up.unwrap_or(DEFAULT_STEP_UP)
         } else {
-            self.step_down.unwrap_or(STEP_DOWN)
+            self.step_down.unwrap_or(DEFAULT_STEP_DOWN)
         };
         // Never shed all events, because only a delivery can show that the sink has recovered.
-        self.held_back.update(|share| (share + step).clamp(0.0, 1.0 - STEP_UP));
+        self.shed_ratio.update(|ratio| (ratio + step).clamp(0.0, 1.0 - DEFAULT_STEP_UP));
     }
 }
 
 impl Operator for Percentile {
-    fn on_event(&mut self, _: &Port, mut event: Box<Event>, out: &mut Emitted) -> Result<()> {
-        let due = self.0.due.get() + self.0.held_back.get();
-        self.0.due.set(due.fract());
-        if due >= 1.0 {
+    fn on_event(&mut self, _: &Port, mut event: Box<Event>, out: &mut EmittedEvents) -> Result<()> {
+        let shed_credit = self.0.shed_credit.get() + self.0.shed_ratio.get();
+        self.0.shed_credit.set(shed_credit.fract());
+        if shed_credit >= 1.0 {
             out.push((Port::Overflow, event));
         } else {
             event.watchers.add(self.0.clone());

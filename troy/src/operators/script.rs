@@ -1,9 +1,9 @@
 //! A script operator and its state. An event on which the script fails is emitted through the `err` port.
 
-use super::{Emitted, Operator};
+use super::{EmittedEvents, Operator};
 use crate::event::{Event, Port};
 use crate::prelude::*;
-use crate::troy::{LimitExtractors, error_at};
+use crate::troy::{ExtractorLimiter, error_at};
 use std::mem::take;
 use tremor_script::Result;
 use tremor_script::ast::optimizer::Optimizer;
@@ -24,10 +24,10 @@ impl Script {
         let mut rewriter = ArgsRewriter::new(definition.params.render()?, helper, definition.params.meta());
         rewriter.walk_script_defn(&mut definition)?;
         Optimizer::new(helper).walk_script_defn(&mut definition)?;
-        LimitExtractors::new().walk_script_defn(&mut definition)?;
+        ExtractorLimiter::new().walk_script_defn(&mut definition)?;
         let state = match &definition.script.state {
-            Some(first) => {
-                first.as_lit().ok_or_else(|| error_at(first, "the initial state must be a constant"))?.clone()
+            Some(initial) => {
+                initial.as_lit().ok_or_else(|| error_at(initial, "the initial state must be a constant"))?.clone()
             }
             None => Value::null(),
         };
@@ -36,10 +36,10 @@ impl Script {
 }
 
 impl Operator for Script {
-    fn on_event(&mut self, port: &Port, mut event: Box<Event>, out: &mut Emitted) -> Result<()> {
+    fn on_event(&mut self, port: &Port, mut event: Box<Event>, out: &mut EmittedEvents) -> Result<()> {
         let script = if *port == Port::In { Some(&self.definition.script) } else { self.definition.named.get(port) };
         let context = EventContext::new(event.ingest_ns, event.origin.as_deref());
-        let exit = event.data.rent_mut(|data| {
+        let output_port = event.data.rent_mut(|data| {
             let (value, meta) = data.parts_mut();
             let error = match script.map(|script| script.run(&context, AggrType::Emit, value, &mut self.state, meta)) {
                 Some(Ok(Return::Drop)) => return None,
@@ -54,7 +54,7 @@ impl Operator for Script {
             *value = literal!({"error": error, "event": take(value)});
             Some(Port::Err)
         });
-        if let Some(port) = exit {
+        if let Some(port) = output_port {
             out.push((port, event));
         }
         Ok(())

@@ -1,8 +1,8 @@
 //! Decides when a tumbling window closes: by count, by time, or by the result of its script.
 
-use super::MAX_AGE;
+use super::DEFAULT_MAX_AGE_NS;
 use crate::event::Event;
-use crate::log::no_effect;
+use crate::log::reject_unused_setting;
 use crate::prelude::*;
 use crate::troy::error_at;
 use tremor_script::Result;
@@ -16,7 +16,7 @@ pub(super) struct Window {
     pub(super) max_age: Option<u64>,
     definition: WindowDefinition<'static>,
     /// The initial state of each new group.
-    pub(super) start: Progress,
+    pub(super) initial: Progress,
 }
 
 /// The progress of one group's window towards closing.
@@ -29,7 +29,7 @@ pub(super) enum Progress {
 
 /// Whether an event closes the window, and on which side of the boundary it falls.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Close {
+pub(super) enum CloseDecision {
     No,
     /// The event is the first of the next window.
     Before,
@@ -44,9 +44,9 @@ impl Window {
         }
         for (name, _) in &definition.params.with.0 {
             if !matches!(name.as_str(), "size" | "interval" | "max_groups" | "max_age") {
-                let known = "Valid window settings are size, interval, max_groups and max_age";
-                no_effect(format!("`{name}` on a window"))
-                    .map_err(|error| error_at(name, format!("{error}. {known}")))?;
+                let hint = "Valid window settings are size, interval, max_groups and max_age";
+                reject_unused_setting(format!("`{name}` on a window"))
+                    .map_err(|error| error_at(name, format!("{error}. {hint}")))?;
             }
         }
         let settings = definition.params.render()?;
@@ -55,86 +55,87 @@ impl Window {
             (None, Some(interval), None) => Progress::Time { interval, end: None },
             (None, None, Some(state)) if definition.script.is_some() => Progress::State(state.clone()),
             _ => {
-                let rule = "a window requires exactly one of: numeric `size`, numeric `interval`, `state` with script";
-                return Err(error_at(&definition, rule));
+                let message =
+                    "a window requires exactly one of: numeric `size`, numeric `interval`, `state` with script";
+                return Err(error_at(&definition, message));
             }
         };
         for name in ["size", "interval", "max_groups", "max_age"] {
             if settings.get(name).is_some_and(|value| value.as_u64().is_none()) {
-                no_effect(format!("a `{name}` that is not a non-negative integer"))
+                reject_unused_setting(format!("a `{name}` that is not a non-negative integer"))
                     .map_err(|error| error_at(&definition, error))?;
             }
         }
         if definition.tick_script.is_some() && !matches!(start, Progress::State(_)) {
-            no_effect("`script from tick` on a window without `state`")
+            reject_unused_setting("`script from tick` on a window without `state`")
                 .map_err(|error| error_at(&definition, error))?;
         }
         let max_age = settings.get_u64("max_age");
         let max_groups = settings.get_usize("max_groups").unwrap_or(usize::MAX);
-        Ok(Self { name: definition.id.clone().into(), max_groups, max_age, definition, start })
+        Ok(Self { name: definition.id.clone().into(), max_groups, max_age, definition, initial: start })
     }
 
     /// The maximum age of these nested windows while they hold back a source. `None` if they close on time anyway.
     pub(super) fn default_max_age(windows: &[Self]) -> Option<u64> {
-        let interval = |window: &Self| if let Progress::Time { interval, .. } = window.start { interval } else { 0 };
+        let interval = |window: &Self| if let Progress::Time { interval, .. } = window.initial { interval } else { 0 };
         let is_timed =
             interval(windows.first()?) > 0 && windows.iter().all(|window| window.definition.script.is_none());
         if is_timed {
             return None;
         }
-        Some(windows.iter().map(|window| interval(window).saturating_mul(2)).fold(MAX_AGE, u64::max))
+        Some(windows.iter().map(|window| interval(window).saturating_mul(2)).fold(DEFAULT_MAX_AGE_NS, u64::max))
     }
 
     /// Whether a tick alone can close the window.
-    pub(super) fn follows_ticks(&self) -> bool {
-        match self.start {
+    pub(super) fn closes_on_tick(&self) -> bool {
+        match self.initial {
             Progress::Count { .. } => false,
             Progress::Time { .. } => self.definition.script.is_none(),
             Progress::State(_) => self.definition.tick_script.is_some(),
         }
     }
 
-    pub(super) fn on_event(&self, progress: &mut Progress, event: &mut Event) -> Result<Close> {
+    pub(super) fn on_event(&self, progress: &mut Progress, event: &mut Event) -> Result<CloseDecision> {
         progress.advance(self.definition.script.as_ref(), event)
     }
 
-    /// Returns whether the tick closes the window. Call this only if [`Self::follows_ticks`] is true.
+    /// Returns whether the tick closes the window. Call this only if [`Self::closes_on_tick`] is true.
     pub(super) fn on_tick(&self, progress: &mut Progress, tick: &mut Event) -> Result<bool> {
         let script = if matches!(progress, Progress::State(_)) { self.definition.tick_script.as_ref() } else { None };
-        Ok(progress.advance(script, tick)? != Close::No)
+        Ok(progress.advance(script, tick)? != CloseDecision::No)
     }
 }
 
 impl Progress {
-    fn advance(&mut self, script: Option<&Script<'static>>, event: &mut Event) -> Result<Close> {
+    fn advance(&mut self, script: Option<&Script<'static>>, event: &mut Event) -> Result<CloseDecision> {
         let ingest_ns = event.ingest_ns;
         let mut number = |default| {
             let Some(script) = script else { return Ok(default) };
-            let number = ask(script, event, &mut Value::null())?.as_u64();
+            let number = run_script(script, event, &mut Value::null())?.as_u64();
             number.ok_or_else(|| error_at(script, "the window's script must return a non-negative integer"))
         };
         match self {
             Self::Count { size, seen } => {
                 *seen = seen.saturating_add(number(1)?);
-                let Some(rest) = seen.checked_sub(*size) else { return Ok(Close::No) };
+                let Some(rest) = seen.checked_sub(*size) else { return Ok(CloseDecision::No) };
                 *seen = rest;
-                Ok(Close::After)
+                Ok(CloseDecision::After)
             }
             Self::Time { interval, end } => {
                 let now = number(ingest_ns)?;
-                let is_over = end.take_if(|end| *end <= now).is_some();
+                let has_expired = end.take_if(|end| *end <= now).is_some();
                 end.get_or_insert(now.saturating_add(*interval));
-                Ok(if is_over { Close::Before } else { Close::No })
+                Ok(if has_expired { CloseDecision::Before } else { CloseDecision::No })
             }
-            Self::State(state) => script.map_or(Ok(Close::No), |script| {
-                let rule = "the window's script must return a boolean, or two booleans as [emit, include]";
-                decision(&ask(script, event, state)?).ok_or_else(|| error_at(script, rule))
+            Self::State(state) => script.map_or(Ok(CloseDecision::No), |script| {
+                let message = "the window's script must return a boolean, or two booleans as [emit, include]";
+                parse_decision(&run_script(script, event, state)?).ok_or_else(|| error_at(script, message))
             }),
         }
     }
 }
 
-fn ask(script: &Script<'static>, event: &mut Event, state: &mut Value<'static>) -> Result<Value<'static>> {
+fn run_script(script: &Script<'static>, event: &mut Event, state: &mut Value<'static>) -> Result<Value<'static>> {
     let context = EventContext::new(event.ingest_ns, event.origin.as_deref());
     event.data.rent_mut(|data| {
         let (value, meta) = data.parts_mut();
@@ -146,14 +147,14 @@ fn ask(script: &Script<'static>, event: &mut Event, state: &mut Value<'static>) 
     })
 }
 
-fn decision(answer: &Value) -> Option<Close> {
-    let (emit, include) = match answer.as_array().map(Vec::as_slice) {
+fn parse_decision(result: &Value) -> Option<CloseDecision> {
+    let (emit, include) = match result.as_array().map(Vec::as_slice) {
         Some([emit, include]) => (emit.as_bool()?, include.as_bool()?),
-        _ => (answer.as_bool()?, true),
+        _ => (result.as_bool()?, true),
     };
     Some(match (emit, include) {
-        (false, _) => Close::No,
-        (true, false) => Close::Before,
-        (true, true) => Close::After,
+        (false, _) => CloseDecision::No,
+        (true, false) => CloseDecision::Before,
+        (true, true) => CloseDecision::After,
     })
 }

@@ -1,11 +1,11 @@
 //! Builds the operator graph from statements. Nested pipelines are inlined. Streams, pass-through selects, and nodes
 //! that cannot reach an output are eliminated.
 
-use super::{Counted, Node, Pipeline, Target};
+use super::{Node, Pipeline, PortCounter, Target};
 use crate::event::Port;
 use crate::operators::{self, Operator, Script};
 use crate::prelude::*;
-use crate::troy::{error_at, helper};
+use crate::troy::{ast_helper, error_at};
 use std::collections::HashMap;
 use std::mem::{replace, take};
 use tremor_script::Result;
@@ -20,13 +20,13 @@ impl Pipeline {
         let mut graph = Graph::default();
         let Ports { inputs, outputs } = graph.add_pipeline(query)?;
         for (output, (_, vertex)) in outputs.iter().enumerate() {
-            graph.vertices[*vertex].state = State::Leads(vec![Target::Output(output)]);
+            graph.vertices[*vertex].state = VertexState::Eliminated(vec![Target::Output(output)]);
         }
         let entries = inputs.iter().map(|(_, vertex)| graph.resolve(*vertex, &Port::In, query.extent()));
         let entries = entries.collect::<Result<_>>()?;
-        let counted = |ports: Vec<_>| ports.into_iter().map(|(port, _)| Counted { port, events: 0 }).collect();
-        let inputs = counted(inputs);
-        let outputs = counted(outputs);
+        let counters = |ports: Vec<_>| ports.into_iter().map(|(port, _)| PortCounter { port, events: 0 }).collect();
+        let inputs = counters(inputs);
+        let outputs = counters(outputs);
         let nodes = graph.nodes;
         Ok(Self {
             name,
@@ -34,9 +34,9 @@ impl Pipeline {
             outputs,
             errors: 0,
             rejected: Vec::new(),
-            entries,
+            input_targets: entries,
             nodes,
-            waiting: Vec::new(),
+            pending: Vec::new(),
             emitted: Vec::new(),
         })
     }
@@ -49,18 +49,18 @@ struct Graph {
 }
 
 struct Vertex {
-    state: State,
+    state: VertexState,
     edges: Vec<Edge>,
 }
 
-enum State {
+enum VertexState {
     /// Not resolved yet. A vertex without an operator is a stream.
-    New(Option<Box<dyn Operator>>),
+    Unresolved(Option<Box<dyn Operator>>),
     Resolving,
     /// Resolved to the node with this index.
     Node(usize),
     /// Has no node of its own. Its events go directly to these targets.
-    Leads(Vec<Target>),
+    Eliminated(Vec<Target>),
 }
 
 struct Edge {
@@ -80,10 +80,10 @@ struct Ports {
 #[derive(Default)]
 struct Scope {
     ports: Ports,
-    names: HashMap<String, Named>,
+    names: HashMap<String, ScopeEntry>,
 }
 
-enum Named {
+enum ScopeEntry {
     Vertex(usize),
     Pipeline(Ports),
 }
@@ -96,13 +96,13 @@ enum Side {
 
 impl Graph {
     fn add(&mut self, operator: Option<Box<dyn Operator>>) -> usize {
-        self.vertices.push(Vertex { state: State::New(operator), edges: Vec::new() });
+        self.vertices.push(Vertex { state: VertexState::Unresolved(operator), edges: Vec::new() });
         self.vertices.len() - 1
     }
 
     /// Returns the vertex of a port, adding it if it is new.
     fn port(&mut self, ports: &mut Vec<(Port, usize)>, port: Port) -> usize {
-        find(ports, &port).unwrap_or_else(|| {
+        find_port(ports, &port).unwrap_or_else(|| {
             let vertex = self.add(None);
             ports.push((port, vertex));
             vertex
@@ -110,12 +110,12 @@ impl Graph {
     }
 
     fn add_pipeline(&mut self, query: &Query<'static>) -> Result<Ports> {
-        let mut helper = helper();
+        let mut helper = ast_helper();
         helper.scope = query.scope.clone();
         let mut scope = Scope::default();
         for (names, ports) in [(&query.from, &mut scope.ports.inputs), (&query.into, &mut scope.ports.outputs)] {
             for name in names {
-                scope.names.insert(name.to_string(), Named::Vertex(self.port(ports, name.to_string().into())));
+                scope.names.insert(name.to_string(), ScopeEntry::Vertex(self.port(ports, name.to_string().into())));
             }
         }
         for statement in &query.stmts {
@@ -134,8 +134,8 @@ impl Graph {
         &mut self,
         statement: &'a Stmt<'static>,
         helper: &mut Helper<'static, '_>,
-    ) -> Result<Option<(&'a str, Named)>> {
-        let unknown = |what: &str, id: &NodeId| error_at(statement, format!("the {what} `{id}` is not defined"));
+    ) -> Result<Option<(&'a str, ScopeEntry)>> {
+        let unknown = |kind: &str, id: &NodeId| error_at(statement, format!("the {kind} `{id}` is not defined"));
         let (name, operator) = match statement {
             Stmt::StreamCreate(create) => (&create.id, None),
             Stmt::OperatorCreate(create) => {
@@ -154,11 +154,11 @@ impl Graph {
                 let found: Option<PipelineDefinition> = helper.get(&create.target)?;
                 let definition = found.ok_or_else(|| unknown("pipeline", &create.target))?;
                 let ports = self.add_pipeline(&definition.to_query(&create.params, helper)?)?;
-                return Ok(Some((&create.alias, Named::Pipeline(ports))));
+                return Ok(Some((&create.alias, ScopeEntry::Pipeline(ports))));
             }
             _ => return Ok(None),
         };
-        Ok(Some((name, Named::Vertex(self.add(operator)))))
+        Ok(Some((name, ScopeEntry::Vertex(self.add(operator)))))
     }
 
     fn add_select(
@@ -169,7 +169,7 @@ impl Graph {
     ) -> Result<()> {
         let (source, from) = self.endpoint(&select.stmt.from, Side::From, scope)?;
         let to = self.endpoint(&select.stmt.into, Side::Into, scope)?;
-        let vertex = self.add(operators::select(select, helper)?);
+        let vertex = self.add(operators::build_select(select, helper)?);
         let statement = select.extent();
         self.vertices[source].edges.push(Edge { from, to: (vertex, Port::In), statement });
         self.vertices[vertex].edges.push(Edge { from: Port::Out, to, statement });
@@ -178,11 +178,15 @@ impl Graph {
 
     fn endpoint(&mut self, (name, port): &(Ident, Ident), side: Side, scope: &mut Scope) -> Result<(usize, Port)> {
         let port = Port::from(port.to_string());
-        let no_port = || error_at(name, format!("the pipeline `{name}` has no port `{port}`"));
-        let named = scope.names.get(name.as_str()).ok_or_else(|| not_created(name))?;
-        Ok(match (named, side) {
-            (Named::Pipeline(inner), Side::From) => (find(&inner.outputs, &port).ok_or_else(no_port)?, Port::Out),
-            (Named::Pipeline(inner), Side::Into) => (find(&inner.inputs, &port).ok_or_else(no_port)?, Port::In),
+        let unknown_port = || error_at(name, format!("the pipeline `{name}` has no port `{port}`"));
+        let entry = scope.names.get(name.as_str()).ok_or_else(|| unknown_name_error(name))?;
+        Ok(match (entry, side) {
+            (ScopeEntry::Pipeline(inner), Side::From) => {
+                (find_port(&inner.outputs, &port).ok_or_else(unknown_port)?, Port::Out)
+            }
+            (ScopeEntry::Pipeline(inner), Side::Into) => {
+                (find_port(&inner.inputs, &port).ok_or_else(unknown_port)?, Port::In)
+            }
             // `in/NAME` and `out/NAME` are additional ports of this pipeline.
             (_, Side::From) if name.as_str() == "in" && port != Port::Out => {
                 (self.port(&mut scope.ports.inputs, port), Port::Out)
@@ -190,26 +194,26 @@ impl Graph {
             (_, Side::Into) if name.as_str() == "out" && port != Port::In => {
                 (self.port(&mut scope.ports.outputs, port), Port::In)
             }
-            (Named::Vertex(vertex), _) => (*vertex, port),
+            (ScopeEntry::Vertex(vertex), _) => (*vertex, port),
         })
     }
 
     /// Returns the final targets of the events that `statement` sends to this port of a vertex.
     fn resolve(&mut self, vertex: usize, port: &Port, statement: Span) -> Result<Vec<Target>> {
-        let state = match replace(&mut self.vertices[vertex].state, State::Resolving) {
-            State::New(operator) => self.place(vertex, operator)?,
+        let state = match replace(&mut self.vertices[vertex].state, VertexState::Resolving) {
+            VertexState::Unresolved(operator) => self.resolve_vertex(vertex, operator)?,
             state => state,
         };
         let targets = match &state {
-            State::Node(node) => vec![Target::Node(*node, port.clone())],
-            State::Leads(targets) => targets.clone(),
+            VertexState::Node(node) => vec![Target::Node(*node, port.clone())],
+            VertexState::Eliminated(targets) => targets.clone(),
             _ => return Err(error_at(&statement, "this select creates a cycle; a pipeline must be acyclic")),
         };
         self.vertices[vertex].state = state;
         Ok(targets)
     }
 
-    fn place(&mut self, vertex: usize, operator: Option<Box<dyn Operator>>) -> Result<State> {
+    fn resolve_vertex(&mut self, vertex: usize, operator: Option<Box<dyn Operator>>) -> Result<VertexState> {
         let mut routes: HashMap<Port, Vec<Target>> = HashMap::new();
         for Edge { from, to, statement } in take(&mut self.vertices[vertex].edges) {
             routes.entry(from).or_default().extend(self.resolve(to.0, &to.1, statement)?);
@@ -217,17 +221,17 @@ impl Graph {
         Ok(match operator {
             Some(operator) if routes.values().any(|targets| !targets.is_empty()) => {
                 self.nodes.push(Node { operator, routes: routes.into_iter().collect(), rank: vertex });
-                State::Node(self.nodes.len() - 1)
+                VertexState::Node(self.nodes.len() - 1)
             }
-            _ => State::Leads(routes.remove(&Port::Out).unwrap_or_default()),
+            _ => VertexState::Eliminated(routes.remove(&Port::Out).unwrap_or_default()),
         })
     }
 }
 
-fn find(ports: &[(Port, usize)], port: &Port) -> Option<usize> {
-    ports.iter().find(|(known, _)| known == port).map(|(_, vertex)| *vertex)
+fn find_port(ports: &[(Port, usize)], port: &Port) -> Option<usize> {
+    ports.iter().find(|(name, _)| name == port).map(|(_, vertex)| *vertex)
 }
 
-fn not_created(name: &Ident) -> Error {
+fn unknown_name_error(name: &Ident) -> Error {
     error_at(name, format!("there is no stream, script, operator or pipeline `{name}`; create it before this select"))
 }

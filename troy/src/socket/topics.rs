@@ -50,8 +50,8 @@ impl AppSocket {
         self.commit(topic, group, &[]).await?;
         let stored = self.fetch(|| self.client.call(topics::SHOW, [topic])).await?.offsets;
         let committed = self.fetch(|| self.client.call(topics::SHOW_GROUP, [topic, group])).await?.offsets;
-        let mut next: BTreeMap<u32, u64> = stored.iter().map(|each| (each.partition, each.start)).collect();
-        next.extend(committed.iter().map(|each| (each.partition, each.offset)));
+        let mut next: BTreeMap<u32, u64> = stored.iter().map(|entry| (entry.partition, entry.start)).collect();
+        next.extend(committed.iter().map(|entry| (entry.partition, entry.offset)));
         Ok(next)
     }
 
@@ -63,7 +63,7 @@ impl AppSocket {
     }
 
     pub(crate) async fn follow_records(&self, topic: &str, from: &[Offset]) -> Result<RecordStream> {
-        let from: Vec<_> = from.iter().map(|each| format!("{}:{}", each.partition, each.offset)).collect();
+        let from: Vec<_> = from.iter().map(|entry| format!("{}:{}", entry.partition, entry.offset)).collect();
         let query =
             RecordsQuery { from: Some(from.join(",")), follow: true, progress: true, ..RecordsQuery::default() };
         let response = self.send(|| self.client.call(topics::READ, [topic]).query(&query)).await?;

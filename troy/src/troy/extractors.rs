@@ -19,33 +19,33 @@ use tremor_script::registry::{FResult, mfa, to_runtime_error};
 use tremor_script::{Result, TremorFn};
 
 /// An AST visitor that inserts the checks.
-pub(crate) struct LimitExtractors {
+pub(crate) struct ExtractorLimiter {
     /// A template to clone, because only the parser can construct a call.
     call: Invoke<'static>,
 }
 
-impl LimitExtractors {
+impl ExtractorLimiter {
     pub(crate) fn new() -> Self {
-        thread_local!(static CALL: Invoke<'static> = any_call());
-        Self { call: CALL.with(Invoke::clone) }
+        thread_local!(static CALL_TEMPLATE: Invoke<'static> = parse_call_template());
+        Self { call: CALL_TEMPLATE.with(Invoke::clone) }
     }
 
-    fn guard(&self, target: &mut ImutExpr<'static>, checks: Vec<Check>) {
+    fn wrap_target(&self, target: &mut ImutExpr<'static>, checks: Vec<Check>) {
         if checks.is_empty() {
             return;
         }
         let mut call = self.call.clone();
-        let function = Checks { checks, line: target.s().line() }.into_function();
+        let function = CheckFunction { checks, line: target.s().line() }.into_function();
         call.invocable = Invocable::Intrinsic(function);
         call.args = vec![target.clone()];
         *target = ImutExpr::Invoke1(call);
     }
 }
 
-fn any_call() -> Invoke<'static> {
+fn parse_call_template() -> Invoke<'static> {
     let source = "core::extractor::limit(event)";
     let mut registry = Registry::default();
-    let parsed = tremor_script::Script::parse(source, registry.insert(Checks::default().into_function()));
+    let parsed = tremor_script::Script::parse(source, registry.insert(CheckFunction::default().into_function()));
     let call = match parsed.expect("the script is valid").script.exprs.pop() {
         Some(Expr::Emit(emit)) => Some(emit.expr),
         Some(Expr::Imut(call)) => Some(call),
@@ -57,15 +57,17 @@ fn any_call() -> Invoke<'static> {
     call
 }
 
-impl ImutExprWalker<'static> for LimitExtractors {}
-impl ExprWalker<'static> for LimitExtractors {}
-impl QueryWalker<'static> for LimitExtractors {}
+impl ImutExprWalker<'static> for ExtractorLimiter {}
+impl ExprWalker<'static> for ExtractorLimiter {}
+impl QueryWalker<'static> for ExtractorLimiter {}
 
 // Tremor's walkers skip function bodies, the arguments of aggregates, and the initial value of a fold.
-impl imut_expr::Visitor<'static> for LimitExtractors {
+impl imut_expr::Visitor<'static> for ExtractorLimiter {
     fn leave_expr(&mut self, expr: &mut ImutExpr<'static>) -> Result<()> {
         match expr {
-            ImutExpr::Match(it) => self.guard(&mut it.target, it.patterns.iter().flat_map(of_group).collect()),
+            ImutExpr::Match(node) => {
+                self.wrap_target(&mut node.target, node.patterns.iter().flat_map(group_checks).collect())
+            }
             ImutExpr::Comprehension(fold) => ImutExprWalker::walk_expr(self, &mut fold.initial)?,
             _ => {}
         }
@@ -78,18 +80,20 @@ impl imut_expr::Visitor<'static> for LimitExtractors {
     }
 }
 
-impl expr::Visitor<'static> for LimitExtractors {
+impl expr::Visitor<'static> for ExtractorLimiter {
     fn leave_expr(&mut self, expr: &mut Expr<'static>) -> Result<()> {
         match expr {
-            Expr::Match(it) => self.guard(&mut it.target, it.patterns.iter().flat_map(of_group).collect()),
-            Expr::IfElse(it) => self.guard(&mut it.target, of_pattern(&it.if_clause.pattern)),
+            Expr::Match(node) => {
+                self.wrap_target(&mut node.target, node.patterns.iter().flat_map(group_checks).collect())
+            }
+            Expr::IfElse(node) => self.wrap_target(&mut node.target, pattern_checks(&node.if_clause.pattern)),
             _ => {}
         }
         Ok(())
     }
 }
 
-impl query::Visitor<'static> for LimitExtractors {
+impl query::Visitor<'static> for ExtractorLimiter {
     fn visit_select_stmt(&mut self, select: &mut SelectStmt<'static>) -> Result<VisitRes> {
         for argument in select.aggregates.iter_mut().flat_map(|aggregate| &mut aggregate.args) {
             ImutExprWalker::walk_expr(self, argument)?;
@@ -102,7 +106,7 @@ impl query::Visitor<'static> for LimitExtractors {
 #[derive(Clone)]
 enum Check {
     Json,
-    Grok(Arc<grok::Limit>),
+    Grok(Arc<grok::GrokLimiter>),
     Field(String, Box<Self>),
     Index(usize, Box<Self>),
     Each(Box<Self>),
@@ -110,30 +114,34 @@ enum Check {
 
 impl Check {
     /// `time` is the remaining CPU time budget for `grok`.
-    fn run(&self, value: &Value, time: &mut Duration) -> anyhow::Result<()> {
+    fn run(&self, value: &Value, time_budget: &mut Duration) -> anyhow::Result<()> {
         match (self, value) {
             // Invalid JSON simply does not match, and the parser detects it without recursion.
             (Self::Json, Value::String(text)) => check_nesting(text.as_bytes()).or_else(|error| {
                 ensure!(simd_json::to_tape(&mut text.as_bytes().to_vec()).is_err(), "json||: {error}");
                 Ok(())
             }),
-            (Self::Grok(limit), Value::String(text)) => limit.check(text, time),
-            (Self::Field(name, inner), _) => value.get(name.as_str()).map_or(Ok(()), |field| inner.run(field, time)),
-            (Self::Index(index, inner), _) => value.get_idx(*index).map_or(Ok(()), |item| inner.run(item, time)),
-            (Self::Each(inner), Value::Array(items)) => items.iter().try_for_each(|item| inner.run(item, time)),
+            (Self::Grok(limit), Value::String(text)) => limit.check(text, time_budget),
+            (Self::Field(name, inner), _) => {
+                value.get(name.as_str()).map_or(Ok(()), |field| inner.run(field, time_budget))
+            }
+            (Self::Index(index, inner), _) => value.get_idx(*index).map_or(Ok(()), |item| inner.run(item, time_budget)),
+            (Self::Each(inner), Value::Array(items)) => items.iter().try_for_each(|item| inner.run(item, time_budget)),
             _ => Ok(()),
         }
     }
 }
 
-fn of_group<E: Expression>(group: &ClauseGroup<'static, E>) -> Vec<Check> {
+fn group_checks<E: Expression>(group: &ClauseGroup<'static, E>) -> Vec<Check> {
     let (precondition, checks) = match group {
-        ClauseGroup::Single { precondition, pattern: clause } => (precondition, of_pattern(&clause.pattern)),
+        ClauseGroup::Single { precondition, pattern: clause } => (precondition, pattern_checks(&clause.pattern)),
         ClauseGroup::Simple { precondition, patterns: clauses }
         | ClauseGroup::SearchTree { precondition, rest: clauses, .. } => {
-            (precondition, clauses.iter().flat_map(|clause| of_pattern(&clause.pattern)).collect())
+            (precondition, clauses.iter().flat_map(|clause| pattern_checks(&clause.pattern)).collect())
         }
-        ClauseGroup::Combined { precondition, groups } => (precondition, groups.iter().flat_map(of_group).collect()),
+        ClauseGroup::Combined { precondition, groups } => {
+            (precondition, groups.iter().flat_map(group_checks).collect())
+        }
     };
     // The optimizer moves a field that all patterns of a group test into its precondition.
     let Some(ClausePreCondition { path: Path::Local(path) }) = precondition else { return checks };
@@ -141,27 +149,27 @@ fn of_group<E: Expression>(group: &ClauseGroup<'static, E>) -> Vec<Check> {
     checks.into_iter().map(|check| Check::Field(key.key().to_owned(), Box::new(check))).collect()
 }
 
-fn of_pattern(pattern: &Pattern) -> Vec<Check> {
+fn pattern_checks(pattern: &Pattern) -> Vec<Check> {
     match pattern {
-        Pattern::Extract(test) => of_test(test),
-        Pattern::Assign(assign) => of_pattern(&assign.pattern),
-        Pattern::Record(record) => of_record(record),
-        Pattern::Array(array) => of_items(&array.exprs, |_, check| Check::Each(check)),
-        Pattern::Tuple(tuple) => of_items(&tuple.exprs, Check::Index),
+        Pattern::Extract(test) => extractor_checks(test),
+        Pattern::Assign(assign) => pattern_checks(&assign.pattern),
+        Pattern::Record(record) => record_checks(record),
+        Pattern::Array(array) => item_checks(&array.exprs, |_, check| Check::Each(check)),
+        Pattern::Tuple(tuple) => item_checks(&tuple.exprs, Check::Index),
         Pattern::Expr(_) | Pattern::DoNotCare => Vec::new(),
     }
 }
 
-fn of_record(record: &RecordPattern) -> Vec<Check> {
+fn record_checks(record: &RecordPattern) -> Vec<Check> {
     let mut checks = Vec::new();
     for field in &record.fields {
         let (name, inner) = match field {
-            PredicatePattern::TildeEq { lhs, test, .. } => (lhs, of_test(test)),
-            PredicatePattern::RecordPatternEq { lhs, pattern, .. } => (lhs, of_record(pattern)),
+            PredicatePattern::TildeEq { lhs, test, .. } => (lhs, extractor_checks(test)),
+            PredicatePattern::RecordPatternEq { lhs, pattern, .. } => (lhs, record_checks(pattern)),
             PredicatePattern::ArrayPatternEq { lhs, pattern, .. } => {
-                (lhs, of_items(&pattern.exprs, |_, check| Check::Each(check)))
+                (lhs, item_checks(&pattern.exprs, |_, check| Check::Each(check)))
             }
-            PredicatePattern::TuplePatternEq { lhs, pattern, .. } => (lhs, of_items(&pattern.exprs, Check::Index)),
+            PredicatePattern::TuplePatternEq { lhs, pattern, .. } => (lhs, item_checks(&pattern.exprs, Check::Index)),
             _ => continue,
         };
         checks.extend(inner.into_iter().map(|check| Check::Field(name.to_string(), Box::new(check))));
@@ -169,12 +177,12 @@ fn of_record(record: &RecordPattern) -> Vec<Check> {
     checks
 }
 
-fn of_items(items: &[ArrayPredicatePattern], step: fn(usize, Box<Check>) -> Check) -> Vec<Check> {
+fn item_checks(items: &[ArrayPredicatePattern], step: fn(usize, Box<Check>) -> Check) -> Vec<Check> {
     let mut checks = Vec::new();
     for (index, item) in items.iter().enumerate() {
         let inner = match item {
-            ArrayPredicatePattern::Tilde(test) => of_test(test),
-            ArrayPredicatePattern::Record(record) => of_record(record),
+            ArrayPredicatePattern::Tilde(test) => extractor_checks(test),
+            ArrayPredicatePattern::Record(record) => record_checks(record),
             _ => continue,
         };
         checks.extend(inner.into_iter().map(|check| step(index, Box::new(check))));
@@ -182,31 +190,31 @@ fn of_items(items: &[ArrayPredicatePattern], step: fn(usize, Box<Check>) -> Chec
     checks
 }
 
-fn of_test(test: &TestExpr) -> Vec<Check> {
+fn extractor_checks(test: &TestExpr) -> Vec<Check> {
     match test.id.to_lowercase().as_str() {
         "json" => vec![Check::Json],
-        "grok" => vec![Check::Grok(Arc::new(grok::Limit::new(&test.test)))],
+        "grok" => vec![Check::Grok(Arc::new(grok::GrokLimiter::new(&test.test)))],
         _ => Vec::new(),
     }
 }
 
 /// The inserted function. It returns its argument if all checks pass.
 #[derive(Clone, Default)]
-struct Checks {
+struct CheckFunction {
     checks: Vec<Check>,
     line: usize,
 }
 
-impl Checks {
+impl CheckFunction {
     fn into_function(self) -> TremorFnWrapper {
         TremorFnWrapper::new("extractor".to_owned(), "limit".to_owned(), Box::new(self))
     }
 }
 
-impl TremorFn for Checks {
+impl TremorFn for CheckFunction {
     fn invoke<'event>(&self, _: &EventContext, args: &[&Value<'event>]) -> FResult<Value<'event>> {
-        let mut time = grok::MAX_TIME;
-        let checked = self.checks.iter().try_for_each(|check| check.run(args[0], &mut time));
+        let mut time_budget = grok::MAX_MATCH_TIME;
+        let checked = self.checks.iter().try_for_each(|check| check.run(args[0], &mut time_budget));
         checked.map(|()| args[0].clone()).map_err(|error| {
             to_runtime_error(mfa("extractor", "limit", 1), format!("match in line {}: {error}", self.line))
         })

@@ -1,7 +1,7 @@
 //! The flows of a file, and the binding of their arguments.
 
-use super::report::{explain, warn};
-use super::{Source, functions, helper, parse_json};
+use super::report::{format_error, warn};
+use super::{Source, ast_helper, functions, parse_json};
 use crate::prelude::*;
 use anyhow::{Context as _, Result, ensure};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +33,7 @@ impl Flow {
 impl Program {
     pub(crate) fn parse(source: &Source) -> Result<Self> {
         let (functions, aggregates) = functions::registries();
-        let parsed = Deploy::parse(&source.text, functions, aggregates).map_err(explain)?;
+        let parsed = Deploy::parse(&source.text, functions, aggregates).map_err(format_error)?;
         for warning in &parsed.warnings {
             warn(&warning.inner, &warning.msg);
         }
@@ -49,7 +49,7 @@ impl Program {
         self.0.iter_flows().map(|deploy| Flow::new(&deploy.instance_alias, deploy.defn.clone())).collect()
     }
 
-    pub(crate) fn warn_of_deploys(&self) {
+    pub(crate) fn warn_about_deploys(&self) {
         for deploy in self.0.iter_flows() {
             warn(deploy, "`deploy` is ignored in an app; start the flow with `longshore flow start`");
         }
@@ -62,8 +62,8 @@ impl Program {
         let is_blank =
             |token: &Token| matches!(token, Token::Whitespace(_) | Token::NewLine | Token::SingleLineComment(_));
         let tokens: Vec<_> = tokens.filter(|token| !is_blank(&token.value)).collect();
-        let defined = tokens.array_windows().filter_map(|[define, what, _name, _from, kind]| {
-            let (Token::Define, Token::Connector, Token::Ident(name, _)) = (&define.value, &what.value, &kind.value)
+        let defined = tokens.array_windows().filter_map(|[define, keyword, _name, _from, kind]| {
+            let (Token::Define, Token::Connector, Token::Ident(name, _)) = (&define.value, &keyword.value, &kind.value)
             else {
                 return None;
             };
@@ -79,11 +79,11 @@ impl Program {
     /// The arguments of a flow as stored in `app.json`: each with its default, or null if it is required.
     pub(crate) fn defaults(&self, flow: &str) -> Result<Args> {
         let mut params = self.definition(flow)?.params.clone();
-        let helper = helper();
-        Optimizer::new(&helper).walk_definitional_args(&mut params).map_err(explain)?;
+        let helper = ast_helper();
+        Optimizer::new(&helper).walk_definitional_args(&mut params).map_err(format_error)?;
         let mut defaults = Args::new();
         for (name, default) in params.args.0 {
-            let default = default.map(|default| default.try_into_value(&helper)).transpose().map_err(explain)?;
+            let default = default.map(|default| default.try_into_value(&helper)).transpose().map_err(format_error)?;
             if default.as_ref().is_some_and(Value::is_null) {
                 warn(&name, "a null default makes this argument required when the flow is started");
             }
@@ -92,41 +92,48 @@ impl Program {
         Ok(defaults)
     }
 
-    pub(crate) fn flow(&self, name: &str, args: &Args) -> Result<Flow> {
+    pub(crate) fn instantiate(&self, name: &str, args: &Args) -> Result<Flow> {
         let mut definition = self.definition(name)?.clone();
         let params = &mut definition.params.args.0;
         let known: BTreeSet<String> = params.iter().map(|(name, _)| name.to_string()).collect();
         let unknown: Vec<_> = args.keys().filter(|name| !known.contains(*name)).collect();
-        ensure!(unknown.is_empty(), "flow '{name}' has no argument {}; it has {}", list(unknown), list(&known));
+        ensure!(
+            unknown.is_empty(),
+            "flow '{name}' has no argument {}; it has {}",
+            quoted_list(unknown),
+            quoted_list(&known)
+        );
         let mut missing = Vec::new();
         for (name, value) in params {
-            if let Some(given) = args.get(name.as_str()) {
-                *value = Some(ImutExpr::literal(Box::new(name.meta().clone()), parse_json(given.to_string())?));
+            if let Some(arg) = args.get(name.as_str()) {
+                *value = Some(ImutExpr::literal(Box::new(name.meta().clone()), parse_json(arg.to_string())?));
             } else if value.is_none() {
                 missing.push(name.to_string());
             }
         }
-        ensure!(missing.is_empty(), "flow '{name}' needs the argument {}; add --arg NAME=VALUE", list(&missing));
-        pass_on_args(&mut definition).map_err(explain)?;
+        ensure!(missing.is_empty(), "flow '{name}' needs the argument {}; add --arg NAME=VALUE", quoted_list(&missing));
+        substitute_flow_args(&mut definition).map_err(format_error)?;
         Ok(Flow::new(name, definition))
     }
 
     fn definition(&self, name: &str) -> Result<&FlowDefinition<'static>> {
         let flows = self.definitions();
-        flows.get(name).with_context(|| format!("there is no flow '{name}'; the file has {}", list(flows.keys())))
+        flows
+            .get(name)
+            .with_context(|| format!("there is no flow '{name}'; the file has {}", quoted_list(flows.keys())))
     }
 }
 
 /// Substitutes the flow's arguments into its `create … with` clauses. Within a definition, `args` refers to that
 /// definition's own arguments.
-fn pass_on_args(flow: &mut FlowDefinition<'static>) -> tremor_script::Result<()> {
-    let mut helper = helper();
+fn substitute_flow_args(flow: &mut FlowDefinition<'static>) -> tremor_script::Result<()> {
+    let mut helper = ast_helper();
     Optimizer::new(&helper).walk_definitional_args(&mut flow.params)?;
     let args = flow.params.render()?;
     flow.creates.iter_mut().try_for_each(|create| create.with.substitute_args(&args, &mut helper))
 }
 
-fn list<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
+fn quoted_list<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
     let quoted: Vec<String> = names.into_iter().map(|name| format!("'{name}'")).collect();
     if quoted.is_empty() { "none".to_owned() } else { quoted.join(", ") }
 }

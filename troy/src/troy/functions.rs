@@ -13,7 +13,7 @@ static REGISTRIES: LazyLock<(Registry, AggrRegistry)> = LazyLock::new(|| {
     // Modules are always parsed with the global registry.
     let mut registry = FN_REGISTRY.write().unwrap_or_else(PoisonError::into_inner);
     for (module, name, value) in [("system", "instance", Value::from(instance)), ("cluster", "node_id", node.into())] {
-        registry.insert(TremorFnWrapper::new(module.to_owned(), name.to_owned(), Box::new(Fixed(value))));
+        registry.insert(TremorFnWrapper::new(module.to_owned(), name.to_owned(), Box::new(FixedValueFn(value))));
     }
     super::guards::install(&mut registry);
     (registry.clone(), tremor_script::aggr_registry())
@@ -26,9 +26,9 @@ pub(super) fn registries() -> &'static (Registry, AggrRegistry) {
 /// Returns a fixed value. It is not marked as constant, because an argument's default would then be evaluated on the
 /// machine that packs the app.
 #[derive(Clone)]
-struct Fixed(Value<'static>);
+struct FixedValueFn(Value<'static>);
 
-impl TremorFn for Fixed {
+impl TremorFn for FixedValueFn {
     fn invoke<'event>(&self, _: &EventContext, _: &[&Value<'event>]) -> FResult<Value<'event>> {
         Ok(self.0.clone())
     }

@@ -16,51 +16,56 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Large enough for a syslog datagram.
-const MAX_TEXT: usize = 64 << 10;
+const MAX_INPUT_BYTES: usize = 64 << 10;
 /// The CPU time budget for the patterns of one `match`. It is shorter than the time after which the matcher gives up,
 /// which would be indistinguishable from a mismatch.
-pub(super) const MAX_TIME: Duration = Duration::from_millis(50);
+pub(super) const MAX_MATCH_TIME: Duration = Duration::from_millis(50);
 /// Limits backtracking retries times input length, because each retry may scan the whole input. This takes a few
 /// milliseconds at worst.
-const QUICK_STEPS: usize = 1 << 23;
+const FAST_PATH_MAX_STEPS: usize = 1 << 23;
 /// If this file exists, Tremor prefers its definitions to the built-in ones.
-const SITE_PATTERNS: &str = "/etc/tremor/grok.patterns";
+const SYSTEM_PATTERNS_FILE: &str = "/etc/tremor/grok.patterns";
 
-pub(super) struct Limit {
+pub(super) struct GrokLimiter {
     rule: String,
     /// Searches the whole input in a single match attempt, because the backtracking limit applies per attempt.
-    copy: Option<Regex>,
+    bounded_regex: Option<Regex>,
 }
 
-impl Limit {
+impl GrokLimiter {
     pub(super) fn new(rule: &str) -> Self {
-        let expanded = if Path::new(SITE_PATTERNS).exists() { None } else { expand(rule) };
+        let expanded = if Path::new(SYSTEM_PATTERNS_FILE).exists() { None } else { expand(rule) };
         let start = if rule.starts_with('^') && !rule.contains('|') { r"(?:.*\n)*?" } else { "(?m:.*?)" };
-        Self { rule: rule.to_owned(), copy: expanded.and_then(|it| Regex::new(&format!("{start}(?:{it})")).ok()) }
+        Self {
+            rule: rule.to_owned(),
+            bounded_regex: expanded.and_then(|regex| Regex::new(&format!("{start}(?:{regex})")).ok()),
+        }
     }
 
     /// Subtracts the pattern's run time from the budget, and fails if the budget is exhausted.
-    pub(super) fn check(&self, text: &str, left: &mut Duration) -> Result<()> {
-        ensure!(text.len() <= MAX_TEXT, "grok||: the input exceeds {MAX_TEXT} bytes");
+    pub(super) fn check(&self, text: &str, time_budget: &mut Duration) -> Result<()> {
+        ensure!(text.len() <= MAX_INPUT_BYTES, "grok||: the input exceeds {MAX_INPUT_BYTES} bytes");
         let start = cpu_time(ClockId::ThreadCPUTime);
-        let time = if self.is_quick(text) {
+        let time = if self.passes_fast_path(text) {
             cpu_time(ClockId::ThreadCPUTime).saturating_sub(start)
         } else {
-            trial::time(&self.rule, text, *left)?
+            trial::measure_match(&self.rule, text, *time_budget)?
         };
-        *left = left.saturating_sub(time);
+        *time_budget = time_budget.saturating_sub(time);
         ensure!(
-            !left.is_zero(),
-            "grok||: matching takes more than {MAX_TIME:?}; anchor the pattern with ^, or use `re` or `dissect`"
+            !time_budget.is_zero(),
+            "grok||: matching takes more than {MAX_MATCH_TIME:?}; anchor the pattern with ^, or use `re` or `dissect`"
         );
         Ok(())
     }
 
-    fn is_quick(&self, text: &str) -> bool {
+    fn passes_fast_path(&self, text: &str) -> bool {
         let mut limit = MatchParam::default();
-        limit.set_retry_limit_in_match((QUICK_STEPS / text.len().max(256)) as u32);
+        limit.set_retry_limit_in_match((FAST_PATH_MAX_STEPS / text.len().max(256)) as u32);
         let options = SearchOptions::SEARCH_OPTION_NONE;
-        self.copy.as_ref().is_some_and(|copy| copy.match_with_param(text, 0, options, None, limit).is_ok())
+        self.bounded_regex
+            .as_ref()
+            .is_some_and(|bounded_regex| bounded_regex.match_with_param(text, 0, options, None, limit).is_ok())
     }
 }
 
@@ -90,8 +95,8 @@ mod tests {
     fn ordinary_lines_need_no_child_process() {
         let line = r#"10.0.0.1 - - [10/Oct/2026:13:55:36 +0000] "GET /a/b?c=d HTTP/1.1" 200 2326 "-" "curl/8""#;
         for rule in ["%{COMBINEDAPACHELOG}", "%{SYSLOGBASE} %{GREEDYDATA:text}", "^%{WORD:a} %{INT:b}$"] {
-            assert!(Limit::new(rule).is_quick(line), "{rule}");
+            assert!(GrokLimiter::new(rule).passes_fast_path(line), "{rule}");
         }
-        assert!(!Limit::new("%{DATA:a} %{DATA:b} %{DATA:c} %{INT:d}$").is_quick(&"a ".repeat(500)));
+        assert!(!GrokLimiter::new("%{DATA:a} %{DATA:b} %{DATA:c} %{INT:d}$").passes_fast_path(&"a ".repeat(500)));
     }
 }

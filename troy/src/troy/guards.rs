@@ -9,32 +9,32 @@ use tremor_script::TremorFn;
 use tremor_script::ast::warning::Class;
 use tremor_script::registry::{FResult, mfa, to_runtime_error};
 
-const MODULES: &[&str] = &["json", "random", "range"];
+const GUARDED_MODULES: &[&str] = &["json", "random", "range"];
 /// Limits the elements of a range and the characters of a random string, because events can supply these lengths.
-const MAX_GENERATED: u32 = 4 << 20;
+const MAX_GENERATED_LEN: u32 = 4 << 20;
 
-static IS_REPEATABLE: AtomicBool = AtomicBool::new(false);
+static IS_DETERMINISTIC: AtomicBool = AtomicBool::new(false);
 
 /// Seeds `std::random` with each event's ingest time, as Tremor does.
-pub(crate) fn make_random_repeatable() {
-    IS_REPEATABLE.store(true, Ordering::Relaxed);
+pub(crate) fn make_random_deterministic() {
+    IS_DETERMINISTIC.store(true, Ordering::Relaxed);
 }
 
 pub(super) fn install(registry: &mut Registry) {
-    for &module in MODULES {
+    for &module in GUARDED_MODULES {
         for (name, inner) in registry.find_module(module).cloned().into_iter().flatten() {
-            registry.insert(TremorFnWrapper::new(module.to_owned(), name, Box::new(Guarded { module, inner })));
+            registry.insert(TremorFnWrapper::new(module.to_owned(), name, Box::new(GuardedFn { module, inner })));
         }
     }
 }
 
 #[derive(Clone)]
-struct Guarded {
+struct GuardedFn {
     module: &'static str,
     inner: TremorFnWrapper,
 }
 
-impl Guarded {
+impl GuardedFn {
     fn check(&self, args: &[&Value]) -> Result<()> {
         let integer = |value: &Value| value.as_u64().map(i128::from).or(value.as_i64().map(i128::from)).unwrap_or(0);
         let length = match (self.module, self.inner.name(), args) {
@@ -43,17 +43,17 @@ impl Guarded {
             ("range", "range", [first, end]) => integer(end) - integer(first),
             _ => 0,
         };
-        ensure!(length <= MAX_GENERATED.into(), "the result would be longer than {MAX_GENERATED}");
+        ensure!(length <= MAX_GENERATED_LEN.into(), "the result would be longer than {MAX_GENERATED_LEN}");
         Ok(())
     }
 }
 
-impl TremorFn for Guarded {
+impl TremorFn for GuardedFn {
     fn invoke<'event>(&self, context: &EventContext, args: &[&Value<'event>]) -> FResult<Value<'event>> {
         let name = || mfa(self.module, self.inner.name(), args.len());
         self.check(args).map_err(|error| to_runtime_error(name(), error))?;
         // Tremor seeds with the ingest time, which many events share.
-        let needs_seed = self.module == "random" && !IS_REPEATABLE.load(Ordering::Relaxed);
+        let needs_seed = self.module == "random" && !IS_DETERMINISTIC.load(Ordering::Relaxed);
         let seeded = if needs_seed { Some(EventContext::new(rand::random(), None)) } else { None };
         self.inner.invoke(seeded.as_ref().unwrap_or(context), args)
     }

@@ -10,17 +10,17 @@ const EXTENSIONS: [&str; 3] = ["tremor", "trickle", "troy"];
 pub(super) const MAX_DEPTH: usize = 8;
 
 /// The content of a source file, normalized for the parser.
-pub(super) struct Text {
-    pub(super) clean: String,
+pub(super) struct SourceText {
+    pub(super) normalized: String,
     /// Whether normalization changed the content.
-    pub(super) differs: bool,
+    pub(super) was_changed: bool,
 }
 
 pub(super) fn is_source(path: &Path) -> bool {
     path.extension().is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known))
 }
 
-pub(super) fn read(file: &Path) -> io::Result<Text> {
+pub(super) fn read(file: &Path) -> io::Result<SourceText> {
     let bytes = fs::read(file)?;
     let text = longshore_input::decode(&bytes)?;
     let line_end = if text.contains('\n') { "\r\n" } else { "\r" };
@@ -29,22 +29,22 @@ pub(super) fn read(file: &Path) -> io::Result<Text> {
         let trimmed = line.trim_end();
         if trimmed.ends_with("\"\"\"") { trimmed } else { line }
     });
-    let clean = lines.collect::<Vec<_>>().join("\n");
-    Ok(Text { differs: clean.as_bytes() != bytes, clean })
+    let normalized = lines.collect::<Vec<_>>().join("\n");
+    Ok(SourceText { was_changed: normalized.as_bytes() != bytes, normalized })
 }
 
 /// The modules in `folders` that `main` may import, directly or transitively, keyed by relative path. The first
 /// directory that has a module wins.
-pub(super) fn modules(main: &str, folders: &[PathBuf]) -> BTreeMap<PathBuf, Text> {
+pub(super) fn referenced_modules(main: &str, dirs: &[PathBuf]) -> BTreeMap<PathBuf, SourceText> {
     let mut found = BTreeMap::new();
-    let mut users = vec![main.to_owned()];
-    while let Some(user) = users.pop() {
-        for folder in folders {
-            for path in named_in(&user, folder, Path::new("")) {
+    let mut importers = vec![main.to_owned()];
+    while let Some(importer) = importers.pop() {
+        for dir in dirs {
+            for path in referenced_sources(&importer, dir, Path::new("")) {
                 if !found.contains_key(&path)
-                    && let Ok(text) = read(&folder.join(&path))
+                    && let Ok(text) = read(&dir.join(&path))
                 {
-                    users.push(text.clean.clone());
+                    importers.push(text.normalized.clone());
                     found.insert(path, text);
                 }
             }
@@ -54,15 +54,15 @@ pub(super) fn modules(main: &str, folders: &[PathBuf]) -> BTreeMap<PathBuf, Text
 }
 
 /// Lists the source files under a subdirectory of `root` whose path components all occur in `text`.
-fn named_in(text: &str, root: &Path, inside: &Path) -> Vec<PathBuf> {
-    let is_named = |path: &PathBuf| path.file_stem().is_some_and(|stem| text.contains(&*stem.to_string_lossy()));
-    let entries = fs::read_dir(root.join(inside)).into_iter().flatten().flatten();
+fn referenced_sources(text: &str, root: &Path, subdir: &Path) -> Vec<PathBuf> {
+    let is_referenced = |path: &PathBuf| path.file_stem().is_some_and(|stem| text.contains(&*stem.to_string_lossy()));
+    let entries = fs::read_dir(root.join(subdir)).into_iter().flatten().flatten();
     let mut files = Vec::new();
-    for path in entries.map(|entry| inside.join(entry.file_name())).filter(is_named) {
+    for path in entries.map(|entry| subdir.join(entry.file_name())).filter(is_referenced) {
         if is_source(&path) {
             files.push(path);
         } else if path.iter().count() <= MAX_DEPTH {
-            files.extend(named_in(text, root, &path));
+            files.extend(referenced_sources(text, root, &path));
         }
     }
     files

@@ -1,11 +1,11 @@
 //! Tests of `mqtt` and `nats` against real servers.
 
 use crate::files::{lines, to_dead_sink};
-use crate::network::address;
-use crate::running::{PASS, Running, through};
+use crate::harness::{FlowProcess, PASSTHROUGH, route_through};
+use crate::network::unique_address;
 use crate::sockets::json_connector;
 use async_nats::jetstream::{self, consumer::pull, stream};
-use longshore_testkit::has_programs;
+use longshore_testkit::has_executables;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -21,9 +21,9 @@ struct Server {
 }
 
 impl Server {
-    fn start(program: &str, config: &str) -> Self {
+    fn start(executable: &str, config: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut command = Command::new(program);
+        let mut command = Command::new(executable);
         fs::write(dir.path().join("config"), config).unwrap();
         command.args(["-c", "config"]).current_dir(&dir).stderr(File::create(dir.path().join("log")).unwrap());
         Self { child: command.spawn().unwrap(), command, dir }
@@ -38,7 +38,7 @@ impl Server {
         self.child = self.command.spawn().unwrap();
     }
 
-    fn wait_log(&self, flow: &mut Running, text: &str, count: usize) {
+    fn wait_log(&self, flow: &mut FlowProcess, text: &str, count: usize) {
         flow.wait(|_| {
             (fs::read_to_string(self.dir.path().join("log")).unwrap().matches(text).count() >= count).then_some(())
         });
@@ -51,19 +51,19 @@ impl Drop for Server {
     }
 }
 
-fn source(kind: &str, config: &Value) -> Running {
-    Running::flow(&[json_connector("a", kind, config), through("a", "p", PASS, "io")])
+fn source(kind: &str, config: &Value) -> FlowProcess {
+    FlowProcess::flow(&[json_connector("a", kind, config), route_through("a", "p", PASSTHROUGH, "io")])
 }
 
-fn sink(kind: &str, config: &Value) -> Running {
-    Running::flow(&[json_connector("a", kind, config), through("io", "p", PASS, "a")])
+fn sink(kind: &str, config: &Value) -> FlowProcess {
+    FlowProcess::flow(&[json_connector("a", kind, config), route_through("io", "p", PASSTHROUGH, "a")])
 }
 
-fn wait_log(flow: &mut Running, text: &str) {
-    flow.wait(|flow| flow.file("log").contains(text).then_some(()));
+fn wait_log(flow: &mut FlowProcess, text: &str) {
+    flow.wait(|flow| flow.read_file("log").contains(text).then_some(()));
 }
 
-fn receive_all(flow: &mut Running, count: u64) {
+fn receive_all(flow: &mut FlowProcess, count: u64) {
     flow.wait(|flow| {
         BTreeSet::from_iter(flow.events().iter().filter_map(Value::as_u64)).into_iter().eq(0..count).then_some(())
     });
@@ -71,24 +71,24 @@ fn receive_all(flow: &mut Running, count: u64) {
 
 #[test]
 fn mqtt_redelivers_unacknowledged_messages_and_survives_broker_restart() {
-    if !has_programs(&["mosquitto", "mosquitto_pub"]) {
+    if !has_executables(&["mosquitto", "mosquitto_pub"]) {
         return;
     }
-    let address = address();
+    let address = unique_address();
     let settings = format!(
         "listener {} {}\nallow_anonymous true\nlog_type all\nmax_packet_size 500\n",
         address.port(),
         address.ip()
     );
     let mut server = Server::start("mosquitto", &settings);
-    let reading = json!({"url": address, "topics": ["+/till"], "client_id": "reader"});
-    let mut stuck = Running::flow(&[json_connector("a", "mqtt", &reading), to_dead_sink("a")]);
+    let reader_config = json!({"url": address, "topics": ["+/till"], "client_id": "reader"});
+    let mut stuck = FlowProcess::flow(&[json_connector("a", "mqtt", &reader_config), to_dead_sink("a")]);
     server.wait_log(&mut stuck, "SUBACK", 1);
     let mut writer = sink("mqtt", &json!({"url": address, "topic": "Århus/till", "retain": true}));
     writer.send(lines(0..300).trim_end());
     stuck.wait_events(1);
     drop(stuck);
-    let mut reader = source("mqtt", &reading);
+    let mut reader = source("mqtt", &reader_config);
     receive_all(&mut reader, 300);
 
     server.kill();
@@ -98,19 +98,19 @@ fn mqtt_redelivers_unacknowledged_messages_and_survives_broker_restart() {
     receive_all(&mut reader, 301);
     wait_log(writer.close_input(), "1 events dropped");
     reader.signal(Signal::TERM);
-    reader.end(0);
+    reader.wait_for_exit(0);
 
     let url = format!("mqtt://{address}/shop/till");
     assert!(Command::new("mosquitto_pub").args(["-L", &url, "-q", "1", "-m", "301"]).status().unwrap().success());
-    assert_eq!(source("mqtt", &reading).wait_events(1)[0], 301);
+    assert_eq!(source("mqtt", &reader_config).wait_events(1)[0], 301);
 }
 
 #[tokio::test]
 async fn jetstream_redelivers_unacknowledged_messages_and_full_stream_applies_backpressure() {
-    if !has_programs(&["nats-server"]) {
+    if !has_executables(&["nats-server"]) {
         return;
     }
-    let address = address();
+    let address = unique_address();
     let mut server =
         Server::start("nats-server", &format!("listen: \"{address}\"\njetstream {{ store_dir: \"store\" }}"));
     let config = json!({"url": address, "subject": "sales", "stream": "SALES", "consumer": "reader"});
@@ -127,15 +127,15 @@ async fn jetstream_redelivers_unacknowledged_messages_and_full_stream_applies_ba
     };
     let stream =
         jetstream::new(async_nats::connect(address.to_string()).await.unwrap()).create_stream(settings).await.unwrap();
-    let quick = pull::Config {
+    let consumer_config = pull::Config {
         durable_name: Some("reader".into()),
         filter_subject: "sales".into(),
         ack_wait: Duration::from_secs(1),
         ..Default::default()
     };
-    stream.create_consumer(quick).await.unwrap();
+    stream.create_consumer(consumer_config).await.unwrap();
     wait_log(&mut writer, "maximum messages");
-    Running::flow(&[json_connector("a", "nats", &config), to_dead_sink("a")]).wait_events(1);
+    FlowProcess::flow(&[json_connector("a", "nats", &config), to_dead_sink("a")]).wait_events(1);
     let mut reader = source("nats", &config);
     receive_all(&mut reader, 300);
 
@@ -144,23 +144,23 @@ async fn jetstream_redelivers_unacknowledged_messages_and_full_stream_applies_ba
     writer.send(lines(300..400).trim_end());
     server.restart();
     receive_all(&mut reader, 400);
-    writer.close_input().end(0);
+    writer.close_input().wait_for_exit(0);
 }
 
 #[test]
 fn core_nats_carries_subjects_and_headers_and_rejects_invalid_subject() {
-    if !has_programs(&["nats-server"]) {
+    if !has_executables(&["nats-server"]) {
         return;
     }
-    let address = address();
+    let address = unique_address();
     let server =
         Server::start("nats-server", &format!("listen: \"{address}\"\ntrace: true\nauthorization {{ token: \"t\" }}"));
     let route = r#"define script s script let $nats = {"subject": event, "headers": {"site": "7"}}; 1 end;
         create script s; select event from in into s; select event from s into out;"#;
-    let mut flow = Running::flow(&[
+    let mut flow = FlowProcess::flow(&[
         json_connector("a", "nats", &json!({"url": address, "subject": "shop.>", "queue": "q", "token": "t"})),
-        through("io", "p", route, "a"),
-        through("a", "q", "select $nats from in into out;", "io"),
+        route_through("io", "p", route, "a"),
+        route_through("a", "q", "select $nats from in into out;", "io"),
     ]);
     server.wait_log(&mut flow, "SUB shop.> q", 1);
     flow.send("\"shop.a b\"\n\"shop.till\"");

@@ -1,6 +1,6 @@
 //! Tests that no event is lost silently: reconnects, retries, dead letters, exact drop counts, and draining on stop.
 
-use crate::running::{JSON_LINES, PASS, PATIENCE, Running, connector, main_flow, through};
+use crate::harness::{FlowProcess, JSON_LINES, PASSTHROUGH, WAIT_TIMEOUT, connector, main_flow, route_through};
 use rustix::process::Signal;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -18,14 +18,14 @@ fn http_sink(settings: &str, status: impl Fn(u64, usize) -> u16 + Send + 'static
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let attempts = Attempts::default();
     let address = listener.local_addr().unwrap();
-    let seen = attempts.clone();
+    let recorded = attempts.clone();
     let serve = move |count, mut stream: TcpStream| {
         let mut reader = BufReader::new(&stream);
         let head: Vec<_> = (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
         let length = head.iter().find_map(|line| line.strip_prefix("content-length: "))?.parse().ok()?;
         let number = read_to_string(reader.take(length)).ok()?.parse().ok()?;
         let status = status(number, count);
-        seen.lock().unwrap().push((number, status));
+        recorded.lock().unwrap().push((number, status));
         (status > 0).then(|| write!(stream, "HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"))
     };
     std::thread::spawn(move || listener.incoming().flatten().enumerate().for_each(|(at, it)| drop(serve(at, it))));
@@ -43,15 +43,15 @@ fn lines(count: u64) -> String {
 }
 
 /// Starts a flow with a connector `numbers` that reads `count` numbers from a file.
-fn from_file(count: u64, statements: &[String], options: &[&str]) -> Running {
+fn start_file_flow(count: u64, statements: &[String], options: &[&str]) -> FlowProcess {
     let file =
         connector("numbers", "file", &format!(r#"{JSON_LINES}, config = {{"path": "numbers", "mode": "read"}}"#));
     let files = [("main.troy", &*main_flow(&(file + &statements.concat()))), ("numbers", &lines(count))];
-    Running::start(&[&["run", "main.troy"], options].concat(), &files)
+    FlowProcess::start(&[&["run", "main.troy"], options].concat(), &files)
 }
 
 /// Starts a flow that forwards TCP input to `sink`, and sends it `count` numbers.
-fn from_tcp(count: u64, sink: String, host: u8, stop_timeout: &str) -> Running {
+fn start_tcp_flow(count: u64, sink: String, host: u8, stop_timeout: &str) -> FlowProcess {
     let [.., high, low] = std::process::id().to_be_bytes();
     let address = SocketAddr::from(([127, high | 0x80, low, host], 14243));
     let server = connector(
@@ -59,8 +59,8 @@ fn from_tcp(count: u64, sink: String, host: u8, stop_timeout: &str) -> Running {
         "tcp_server",
         &format!(r#"{JSON_LINES}, config = {{"url": "{address}", "buf_size": 100}}"#),
     );
-    let text = main_flow(&[server, sink, through("server", "p", PASS, "sink")].concat());
-    let mut flow = Running::start(&["run", "main.troy", "--stop-timeout", stop_timeout], &[("main.troy", &text)]);
+    let text = main_flow(&[server, sink, route_through("server", "p", PASSTHROUGH, "sink")].concat());
+    let mut flow = FlowProcess::start(&["run", "main.troy", "--stop-timeout", stop_timeout], &[("main.troy", &text)]);
     flow.wait(|_| TcpStream::connect(address).ok()).write_all(lines(count).as_bytes()).unwrap();
     flow
 }
@@ -69,31 +69,31 @@ fn from_tcp(count: u64, sink: String, host: u8, stop_timeout: &str) -> Running {
 fn unavailable_http_server_does_not_consume_event_retries() {
     let reconnect = r#"reconnect = {"retry": {"interval_ms": 1, "growth_rate": 1.0}},"#;
     let (sink, attempts) = http_sink(reconnect, |_, count| if count < 60 { [0, 503][count % 2] } else { 200 });
-    from_file(300, &[sink, through("numbers", "p", PASS, "sink")], &[]).end(0);
+    start_file_flow(300, &[sink, route_through("numbers", "p", PASSTHROUGH, "sink")], &[]).wait_for_exit(0);
     assert_eq!(delivered(&attempts), Vec::from_iter(0..300));
 }
 
 #[test]
 fn flow_fails_when_reconnect_attempts_are_exhausted() {
     let (sink, attempts) = http_sink(r#"reconnect = {"retry": {"interval_ms": 1, "max_retries": 2}},"#, |_, _| 503);
-    let log = from_file(1, &[sink, through("numbers", "p", PASS, "sink")], &[]).end(1);
+    let log = start_file_flow(1, &[sink, route_through("numbers", "p", PASSTHROUGH, "sink")], &[]).wait_for_exit(1);
     assert!(log.contains("1 undelivered events remain in their sources") && !log.contains("dropped"), "{log}");
     assert_eq!(attempts.lock().unwrap().len(), 3);
 }
 
 #[test]
 fn failed_event_is_retried_then_dead_lettered_or_counted_as_dropped() {
-    let dead_letters = through("numbers/err", "dead", "select event.`event` from in into out;", "io");
+    let dead_letters = route_through("numbers/err", "dead", "select event.`event` from in into out;", "io");
     let runs = [dead_letters, String::new()].map(|errors| {
         let (sink, attempts) = http_sink("", |number, count| if number == 7 || count == 0 { 500 } else { 200 });
         let fails_on_9 = "select match event of case 9 => event.missing case _ => event end from in into out;";
-        (from_file(10, &[sink, through("numbers", "p", fails_on_9, "sink"), errors], &[]), attempts)
+        (start_file_flow(10, &[sink, route_through("numbers", "p", fails_on_9, "sink"), errors], &[]), attempts)
     });
     let [(mut handled, attempts), (mut unhandled, _)] = runs;
-    handled.end(0);
+    handled.wait_for_exit(0);
     assert_eq!((delivered(&attempts), handled.events()), (vec![0, 1, 2, 3, 4, 5, 6, 8], vec![json!(9), json!(7)]));
     assert_eq!(attempts.lock().unwrap().iter().filter(|it| it.0 == 7).count(), 6);
-    assert!(unhandled.end(1).contains("error: 1 events dropped (1 at connector main::sink)"));
+    assert!(unhandled.wait_for_exit(1).contains("error: 1 events dropped (1 at connector main::sink)"));
 }
 
 #[test]
@@ -101,12 +101,17 @@ fn wal_loses_no_events_while_server_fails_all_requests() {
     // Six errors per event would normally exhaust its retries.
     let (sink, attempts) = http_sink("", |_, count| if count < 6 * 10 { 500 } else { 200 });
     let wal = connector("buffer", "wal", r#"config = {"path": "wal", "chunk_size": 4096, "max_chunks": 4}"#);
-    let statements = [sink, wal, through("numbers", "p", PASS, "buffer"), through("buffer", "q", PASS, "sink")];
-    let mut flow = from_file(10, &statements, &[]);
+    let statements = [
+        sink,
+        wal,
+        route_through("numbers", "p", PASSTHROUGH, "buffer"),
+        route_through("buffer", "q", PASSTHROUGH, "sink"),
+    ];
+    let mut flow = start_file_flow(10, &statements, &[]);
     for round in 1..=6 {
         flow.wait(|_| (attempts.lock().unwrap().len() >= round * 10).then_some(()));
     }
-    flow.end(0);
+    flow.wait_for_exit(0);
     assert_eq!(delivered(&attempts), Vec::from_iter(0..10));
 }
 
@@ -116,20 +121,20 @@ fn stop_delivers_received_tcp_data_to_slow_sink() {
         std::thread::sleep(Duration::from_millis(2));
         200
     });
-    let mut flow = from_tcp(1000, sink, 1, "10m");
+    let mut flow = start_tcp_flow(1000, sink, 1, "10m");
     flow.wait(|_| delivered(&attempts).pop());
     flow.signal(Signal::TERM);
-    flow.end(0);
+    flow.wait_for_exit(0);
     assert_eq!(delivered(&attempts), Vec::from_iter(0..1000));
 }
 
 #[test]
 fn stalled_stop_reports_exact_drop_count() {
     let (sink, attempts) = http_sink("", |number, _| if number < 10 { 200 } else { 503 });
-    let mut flow = from_tcp(1000, sink, 2, "20s");
+    let mut flow = start_tcp_flow(1000, sink, 2, "20s");
     flow.wait(|_| (delivered(&attempts).len() == 10).then_some(()));
     flow.signal(Signal::TERM);
-    let log = flow.end(1);
+    let log = flow.wait_for_exit(1);
     assert!(log.contains("no progress") && log.contains("; 990 events dropped"), "{log}");
 }
 
@@ -137,11 +142,12 @@ fn stalled_stop_reports_exact_drop_count() {
 fn stop_timeout_drops_no_replayable_events() {
     let (sink, attempts) = http_sink("", |_, _| 503);
     let count = "define window w from tumbling with size = 100 end; select aggr::stats::count() from in[w] into out;";
-    let statements = [sink, through("numbers", "p", PASS, "sink"), through("numbers", "count", count, "io")];
-    let mut flow = from_file(20, &statements, &["--stop-timeout=6s"]);
+    let statements =
+        [sink, route_through("numbers", "p", PASSTHROUGH, "sink"), route_through("numbers", "count", count, "io")];
+    let mut flow = start_file_flow(20, &statements, &["--stop-timeout=6s"]);
     flow.wait(|_| attempts.lock().unwrap().pop());
     flow.signal(Signal::TERM);
-    let log = flow.end(0);
+    let log = flow.wait_for_exit(0);
     assert!(log.contains("stop timeout") && log.contains(" undelivered events remain in their sources"), "{log}");
     assert_eq!(flow.events(), [20], "the healthy sink must receive the open window");
 }
@@ -151,31 +157,36 @@ fn events_discarded_by_tcp_reset_are_resent() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
     let settings = format!(r#"{JSON_LINES}, config = {{"url": "{}"}}"#, listener.local_addr().unwrap());
-    let statements = [connector("sink", "tcp_client", &settings), through("numbers", "p", PASS, "sink")];
-    let mut flow = from_file(20_000, &statements, &[]);
-    let mut arrived = BTreeSet::new();
+    let statements = [connector("sink", "tcp_client", &settings), route_through("numbers", "p", PASSTHROUGH, "sink")];
+    let mut flow = start_file_flow(20_000, &statements, &[]);
+    let mut received = BTreeSet::new();
     // Closing with unread bytes resets the connection.
-    for wanted in [100, 5000, usize::MAX] {
+    for line_count in [100, 5000, usize::MAX] {
         let (stream, _) = flow.wait(|_| listener.accept().ok());
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let lines = BufReader::with_capacity(1, stream).lines();
-        arrived.extend(lines.take(wanted).map(|line| line.unwrap().parse::<u64>().unwrap()));
+        received.extend(lines.take(line_count).map(|line| line.unwrap().parse::<u64>().unwrap()));
     }
-    flow.end(0);
-    assert!(arrived.into_iter().eq(0..20_000));
+    flow.wait_for_exit(0);
+    assert!(received.into_iter().eq(0..20_000));
 }
 
 #[test]
 fn an_open_window_emits_at_its_maximum_age_and_at_a_stop() {
-    let count = |name: &str, more: &str| {
-        let window = format!("define window {name} from tumbling with size = 100 {more} end;");
-        through("io", name, &format!("{window} select [window, aggr::stats::count()] from in[{name}] into out;"), "io")
+    let count = |name: &str, extra_settings: &str| {
+        let window = format!("define window {name} from tumbling with size = 100 {extra_settings} end;");
+        route_through(
+            "io",
+            name,
+            &format!("{window} select [window, aggr::stats::count()] from in[{name}] into out;"),
+            "io",
+        )
     };
-    let mut flow = Running::flow(&[count("aged", ", max_age = 1000000"), count("open", "")]);
+    let mut flow = FlowProcess::flow(&[count("aged", ", max_age = 1000000"), count("open", "")]);
     flow.send("1\n2\n3");
     flow.wait_events(1);
     flow.signal(Signal::TERM);
-    flow.end(0);
+    flow.wait_for_exit(0);
     assert_eq!(flow.events(), [json!(["aged", 3]), json!(["open", 3])]);
 }
 
@@ -188,9 +199,13 @@ fn unused_setting_is_rejected_but_only_warns_in_archive() {
         ("http_client", r#"config = {"url": "127.0.0.1:1", "tls": {"domain": "other"}}"#),
     ] {
         let files = [("main.troy", &*format!("define flow main flow {} end;", connector("c", kind, settings)))];
-        assert!(Running::start(&["describe", "main.troy"], &files).end(1).contains("has no effect; remove it"));
+        assert!(
+            FlowProcess::start(&["describe", "main.troy"], &files)
+                .wait_for_exit(1)
+                .contains("has no effect; remove it")
+        );
         // The task proceeds until it needs the worker's socket.
-        let log = Running::start(&["task"], &files).end(1);
+        let log = FlowProcess::start(&["task"], &files).wait_for_exit(1);
         assert!(log.starts_with("warning: ") && log.contains("LONGSHORE_SOCKET is not set"), "{log}");
     }
 }
@@ -201,13 +216,13 @@ fn unused_window_setting_is_rejected_but_only_warns_in_archive() {
         let count = format!(
             "define window w from tumbling with size = 2 {rest} end; select aggr::stats::count() from in[w] into out;"
         );
-        let files = [("main.troy", &*main_flow(&through("io", "p", &count, "io")))];
+        let files = [("main.troy", &*main_flow(&route_through("io", "p", &count, "io")))];
         for command in ["describe", "run"] {
-            let log = Running::start(&[command, "main.troy"], &files).end(1);
+            let log = FlowProcess::start(&[command, "main.troy"], &files).wait_for_exit(1);
             assert!(log.contains("has no effect; remove it") && log.contains("main.troy:2:"), "{log}");
         }
         let files = [("main.troy", &*files[0].1.replace("use tremor::pipelines;", ""))];
-        let log = Running::start(&["task"], &files).end(1);
+        let log = FlowProcess::start(&["task"], &files).wait_for_exit(1);
         assert!(log.starts_with("warning: ") && log.contains("LONGSHORE_SOCKET is not set"), "{log}");
     }
 }
@@ -220,8 +235,8 @@ fn describe_omits_topics_that_depend_on_missing_arguments() {
         create connector b from t with name = args.given end;
         create connector c from t with name = args.missing end;
       end;"#;
-    let mut describe = Running::start(&["describe", "main.troy"], &[("main.troy", text)]);
-    describe.end(0);
+    let mut describe = FlowProcess::start(&["describe", "main.troy"], &[("main.troy", text)]);
+    describe.wait_for_exit(0);
     assert_eq!(describe.events()[0]["topics"], json!({"main": ["a", "b"]}));
 }
 
@@ -238,15 +253,16 @@ fn a_topic_source_joins_the_group_of_its_instance_or_of_its_task() {
             ("LONGSHORE_TASK", "shop-7"),
         ];
         let source = connector("t", "cluster_topic", &format!(r#"codec = "json", config = {{"topic": "t"{setting}}}"#));
-        let request = Running::with_variables(&variables, &[source, through("t", "p", PASS, "io")]).wait(|_| {
-            let (mut stream, _) = worker.accept().ok()?;
-            let request = BufReader::new(&stream).lines().next()?.ok()?;
-            let body = serde_json::to_string(&longshore_api::socket::TaskIdentity::default()).unwrap();
-            let response =
-                format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-            stream.write_all(response.as_bytes()).ok()?;
-            request.contains("/groups/").then_some(request)
-        });
+        let request =
+            FlowProcess::with_env(&variables, &[source, route_through("t", "p", PASSTHROUGH, "io")]).wait(|_| {
+                let (mut stream, _) = worker.accept().ok()?;
+                let request = BufReader::new(&stream).lines().next()?.ok()?;
+                let body = serde_json::to_string(&longshore_api::socket::TaskIdentity::default()).unwrap();
+                let response =
+                    format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+                stream.write_all(response.as_bytes()).ok()?;
+                request.contains("/groups/").then_some(request)
+            });
         assert_eq!(request, format!("PUT /v1/topics/t/groups/{group} HTTP/1.1"));
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of `file` and `wal` across restarts.
 
-use crate::network::address;
-use crate::running::{PASS, Running, connector, through};
+use crate::harness::{FlowProcess, PASSTHROUGH, connector, route_through};
+use crate::network::unique_address;
 use rustix::process::Signal;
 use serde_json::json;
 use std::fs::{self, File};
@@ -16,8 +16,8 @@ pub(crate) fn lines(numbers: Range<u64>) -> String {
 
 /// Routes a connector's events to an unreachable sink and to standard output.
 pub(crate) fn to_dead_sink(from: &str) -> String {
-    let dead = connector("dead", "http_client", &format!(r#"config = {{"url": "http://{}/"}}"#, address()));
-    dead + &through(from, "stuck", PASS, "dead") + &through(from, "printed", PASS, "io")
+    let dead = connector("dead", "http_client", &format!(r#"config = {{"url": "http://{}/"}}"#, unique_address()));
+    dead + &route_through(from, "stuck", PASSTHROUGH, "dead") + &route_through(from, "printed", PASSTHROUGH, "io")
 }
 
 fn file(name: &str, path: &Path, mode: &str) -> String {
@@ -40,10 +40,11 @@ fn file_source_resumes_at_acknowledged_position_without_truncating_sink() {
     let input = dir.path().join("in.gz");
     let output = dir.path().join("copy");
     append(&input, gzip(lines(0..3000)));
-    Running::with_data(dir.path(), &[file("a", &input, "read"), to_dead_sink("a")]).wait_events(1);
+    FlowProcess::with_data_dir(dir.path(), &[file("a", &input, "read"), to_dead_sink("a")]).wait_events(1);
     let copy = || {
-        let flow = [file("a", &input, "read"), file("b", &output, "truncate"), through("a", "p", PASS, "b")];
-        Running::with_data(dir.path(), &flow).end(0);
+        let flow =
+            [file("a", &input, "read"), file("b", &output, "truncate"), route_through("a", "p", PASSTHROUGH, "b")];
+        FlowProcess::with_data_dir(dir.path(), &flow).wait_for_exit(0);
         fs::read_to_string(&output).unwrap()
     };
     assert_eq!(copy(), lines(0..3000));
@@ -59,7 +60,12 @@ fn file_source_resumes_at_acknowledged_position_without_truncating_sink() {
 fn follow_handles_rotations_while_running_and_while_stopped() {
     let dir = tempfile::tempdir().unwrap();
     let log = |suffix: &str| dir.path().join(format!("app.log{suffix}"));
-    let start = || Running::with_data(dir.path(), &[file("a", &log(""), "follow"), through("a", "p", PASS, "io")]);
+    let start = || {
+        FlowProcess::with_data_dir(
+            dir.path(),
+            &[file("a", &log(""), "follow"), route_through("a", "p", PASSTHROUGH, "io")],
+        )
+    };
     let mut flow = start();
     append(&log(""), "10\n1");
     flow.wait_events(1);
@@ -78,8 +84,8 @@ fn follow_handles_rotations_while_running_and_while_stopped() {
     flow.signal(Signal::CONT);
     flow.wait_events(6);
     flow.signal(Signal::TERM);
-    flow.end(0);
-    assert_eq!(flow.file("out"), lines(10..16));
+    flow.wait_for_exit(0);
+    assert_eq!(flow.read_file("out"), lines(10..16));
 
     fs::remove_file(log(".2")).and(fs::rename(log(".1"), log(".3"))).unwrap();
     File::open(log(".3")).unwrap().set_modified(SystemTime::now() - Duration::from_secs(60)).unwrap();
@@ -93,13 +99,17 @@ fn follow_handles_rotations_while_running_and_while_stopped() {
 fn follow_detects_copytruncate_before_first_read() {
     let dir = tempfile::tempdir().unwrap();
     let log = dir.path().join("app.log");
-    let server = address();
+    let server = unique_address();
     append(&log, "1\n");
     File::open(&log).unwrap().set_modified(SystemTime::now() - Duration::from_secs(60)).unwrap();
-    let late = connector("b", "tcp_client", &format!(r#"codec = "json", config = {{"url": "{server}"}}"#));
-    let mut flow =
-        Running::flow(&[file("a", &log, "follow"), late, through("a", "p", PASS, "b"), through("a", "q", PASS, "io")]);
-    flow.wait(|flow| flow.file("log").contains("retrying").then_some(()));
+    let delayed_sink = connector("b", "tcp_client", &format!(r#"codec = "json", config = {{"url": "{server}"}}"#));
+    let mut flow = FlowProcess::flow(&[
+        file("a", &log, "follow"),
+        delayed_sink,
+        route_through("a", "p", PASSTHROUGH, "b"),
+        route_through("a", "q", PASSTHROUGH, "io"),
+    ]);
+    flow.wait(|flow| flow.read_file("log").contains("retrying").then_some(()));
     fs::copy(&log, dir.path().join("app.log.1")).unwrap();
     fs::write(&log, "2\n").unwrap();
     let _listener = std::net::TcpListener::bind(server).unwrap();
@@ -116,7 +126,10 @@ fn full_wal_applies_backpressure_and_survives_kill() {
     let input = dir.path().join("in");
     append(&input, lines(0..5000));
     let start = |rest| {
-        Running::with_data(dir.path(), &[file("a", &input, "read"), wal(), through("a", "p", PASS, "wal"), rest])
+        FlowProcess::with_data_dir(
+            dir.path(),
+            &[file("a", &input, "read"), wal(), route_through("a", "p", PASSTHROUGH, "wal"), rest],
+        )
     };
     let size = || -> u64 {
         fs::read_dir(dir.path().join("buffer"))
@@ -126,13 +139,13 @@ fn full_wal_applies_backpressure_and_survives_kill() {
             .sum()
     };
     let mut flow = start(to_dead_sink("wal"));
-    flow.wait(|flow| (size() >= 4 * 4096 && flow.file("log").contains("retrying")).then_some(()));
-    assert!(start(String::new()).end(1).contains("locked by another `wal`"));
+    flow.wait(|flow| (size() >= 4 * 4096 && flow.read_file("log").contains("retrying")).then_some(()));
+    assert!(start(String::new()).wait_for_exit(1).contains("locked by another `wal`"));
     drop(flow);
     assert!(size() < 6 * 4096, "{}", size());
 
-    let mut flow = start(through("wal", "q", PASS, "io"));
-    flow.end(0);
+    let mut flow = start(route_through("wal", "q", PASSTHROUGH, "io"));
+    flow.wait_for_exit(0);
     let first_arrivals: indexmap::IndexSet<u64> = flow.events().iter().map(|event| event.as_u64().unwrap()).collect();
     assert!(first_arrivals.into_iter().eq(0..5000));
     assert!(size() < 100);
@@ -142,16 +155,16 @@ fn full_wal_applies_backpressure_and_survives_kill() {
 fn wal_preserves_bytes_and_metadata_and_counts_corrupt_records() {
     let dir = tempfile::tempdir().unwrap();
     let mark = "define script s script let $n = event; [<<255:8>>, 1.0] end; create script s; select event from in into s; select event from s into out;";
-    let mut flow = Running::with_data(dir.path(), &[wal(), through("io", "p", mark, "wal")]);
+    let mut flow = FlowProcess::with_data_dir(dir.path(), &[wal(), route_through("io", "p", mark, "wal")]);
     flow.send("1\n2\n3");
-    flow.close_input().end(0);
+    flow.close_input().wait_for_exit(0);
     let chunk = dir.path().join("buffer/00000000000000000000.wal");
     let mut bytes = fs::read(&chunk).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     fs::write(chunk, bytes).unwrap();
     let show = "use std::type; select [$n, type::as_string(event[0]), event[1]] from in into out;";
-    let mut flow = Running::with_data(dir.path(), &[wal(), through("wal", "p", show, "io")]);
-    flow.wait(|flow| flow.file("log").contains("1 events dropped").then_some(()));
+    let mut flow = FlowProcess::with_data_dir(dir.path(), &[wal(), route_through("wal", "p", show, "io")]);
+    flow.wait(|flow| flow.read_file("log").contains("1 events dropped").then_some(()));
     assert_eq!(flow.wait_events(2), [json!([1, "bytes", 1.0]), json!([3, "bytes", 1.0])]);
 }

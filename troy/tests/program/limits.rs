@@ -1,13 +1,13 @@
 //! Tests that extractors and functions fail only the event that exceeds a limit.
 
-use crate::running::Running;
+use crate::harness::FlowProcess;
 use serde_json::{Value, json};
 use std::collections::HashSet;
 
 fn query(text: &str, events: &[Value], options: &[&str]) -> (Vec<Value>, String) {
-    let mut query = Running::start(&[&["query", "q.trickle"], options].concat(), &[("q.trickle", text)]);
+    let mut query = FlowProcess::start(&[&["query", "q.trickle"], options].concat(), &[("q.trickle", text)]);
     query.send(&Vec::from_iter(events.iter().map(Value::to_string)).join("\n"));
-    let log = query.close_input().end(0);
+    let log = query.close_input().wait_for_exit(0);
     (query.events(), log)
 }
 
@@ -48,8 +48,8 @@ fn nested_json_fails_its_event_wherever_it_is_extracted() {
 fn random_values_are_length_limited_and_differ_unless_clock_is_simulated() {
     let text = "use std::random; select [random::string(event), random::string(event)] from in into out;";
     let events = [vec![json!(1_u64 << 40)], vec![json!(16); 200]].concat();
-    let drawn = query(text, &events, &[]).0;
-    assert_eq!(drawn.iter().filter_map(Value::as_array).flatten().collect::<HashSet<_>>().len(), 400);
+    let generated = query(text, &events, &[]).0;
+    assert_eq!(generated.iter().filter_map(Value::as_array).flatten().collect::<HashSet<_>>().len(), 400);
     assert_eq!(query(text, &events, &["--clock", "1"]), query(text, &events, &["--clock", "1"]));
 }
 

@@ -4,11 +4,11 @@
 mod brokers;
 mod delivery;
 mod files;
-mod life;
+mod harness;
+mod lifecycle;
 mod limits;
-mod mistakes;
 mod network;
 mod queries;
-mod running;
 mod sockets;
 mod streams;
+mod validation;

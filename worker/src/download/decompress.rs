@@ -9,20 +9,20 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncRead, BufReader, ReadBu
 use tokio_util::either::Either;
 
 /// The first byte of an xz stream. No Zstandard frame starts with it.
-const XZ: u8 = 0xfd;
+const XZ_MAGIC_BYTE: u8 = 0xfd;
 /// Memory limit of the xz decoder. Control nodes compress with a 16 MiB dictionary.
 const MAX_MEMORY_KIB: u32 = 24 * 1024;
 
 /// Wraps `stream` in a decoder. Waits for the first byte, which identifies the format.
 pub(super) async fn decompress(stream: impl AsyncRead + Unpin) -> io::Result<impl AsyncRead + Unpin> {
     let mut input = BufReader::new(stream);
-    if input.fill_buf().await?.first() == Some(&XZ) {
+    if input.fill_buf().await?.first() == Some(&XZ_MAGIC_BYTE) {
         let decoder = Box::new(XzStream::new_mem_limit(true, MAX_MEMORY_KIB));
         return Ok(Either::Left(XzDecoder { input, decoder }));
     }
-    let mut frames = ZstdDecoder::new(input);
-    frames.multiple_members(true);
-    Ok(Either::Right(frames))
+    let mut decoder = ZstdDecoder::new(input);
+    decoder.multiple_members(true);
+    Ok(Either::Right(decoder))
 }
 
 struct XzDecoder<R> {
@@ -34,17 +34,17 @@ impl<R: AsyncBufRead + Unpin> AsyncRead for XzDecoder<R> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let Self { input, decoder } = self.get_mut();
         // Return already decoded bytes before reading more input, because the connection may have failed by now.
-        let mut step = decoder.process(&[], out.initialize_unfilled(), Action::Run)?;
-        while step.bytes_produced == 0 && step.status != Status::StreamEnd && out.remaining() > 0 {
+        let mut progress = decoder.process(&[], out.initialize_unfilled(), Action::Run)?;
+        while progress.bytes_produced == 0 && progress.status != Status::StreamEnd && out.remaining() > 0 {
             let bytes = ready!(Pin::new(&mut *input).poll_fill_buf(context))?;
             let action = if bytes.is_empty() { Action::Finish } else { Action::Run };
-            step = decoder.process(bytes, out.initialize_unfilled(), action)?;
-            Pin::new(&mut *input).consume(step.bytes_consumed);
-            if step.bytes_consumed + step.bytes_produced == 0 && step.status != Status::StreamEnd {
+            progress = decoder.process(bytes, out.initialize_unfilled(), action)?;
+            Pin::new(&mut *input).consume(progress.bytes_consumed);
+            if progress.bytes_consumed + progress.bytes_produced == 0 && progress.status != Status::StreamEnd {
                 return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the xz stream is incomplete")));
             }
         }
-        out.advance(step.bytes_produced);
+        out.advance(progress.bytes_produced);
         Poll::Ready(Ok(()))
     }
 }
@@ -56,18 +56,18 @@ mod tests {
     use std::io::Write as _;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-    fn packed(program: &[u8], dict_size: u32) -> Vec<u8> {
+    fn compress_xz(binary: &[u8], dict_size: u32) -> Vec<u8> {
         let mut options = XzOptions::with_preset(0);
         options.lzma_options.dict_size = dict_size;
         options.prepend_pre_filter(FilterType::BcjX86, 0);
         let mut writer = XzWriter::new(Vec::new(), options).unwrap();
-        writer.write_all(program).unwrap();
+        writer.write_all(binary).unwrap();
         writer.finish().unwrap()
     }
 
     /// Decompresses `bytes` delivered in chunks of the given size. Returns the output so far and the final result.
-    async fn unpacked(bytes: &[u8], piece: usize) -> (Vec<u8>, io::Result<usize>) {
-        let (mut writer, reader) = tokio::io::duplex(piece);
+    async fn decompress_in_chunks(bytes: &[u8], chunk_size: usize) -> (Vec<u8>, io::Result<usize>) {
+        let (mut writer, reader) = tokio::io::duplex(chunk_size);
         let mut out = Vec::new();
         let send = async move { drop(writer.write_all(bytes).await) };
         let ((), result) = tokio::join!(send, async { decompress(reader).await?.read_to_end(&mut out).await });
@@ -76,24 +76,24 @@ mod tests {
 
     #[tokio::test]
     async fn xz_stream_decodes_with_any_chunk_size() {
-        let program = std::fs::read("/bin/ls").unwrap();
-        for piece in [1, 1000, 1 << 20] {
-            let (out, result) = unpacked(&packed(&program, 16 << 20), piece).await;
-            assert!(result.unwrap() == program.len() && out == program);
+        let binary = std::fs::read("/bin/ls").unwrap();
+        for chunk_size in [1, 1000, 1 << 20] {
+            let (out, result) = decompress_in_chunks(&compress_xz(&binary, 16 << 20), chunk_size).await;
+            assert!(result.unwrap() == binary.len() && out == binary);
         }
     }
 
     /// Otherwise a download over a slow link that fails often would never make progress.
     #[tokio::test]
     async fn truncated_stream_yields_received_bytes_before_failing() {
-        let program = std::fs::read("/bin/ls").unwrap();
-        let (out, result) = unpacked(&packed(&program, 16 << 20)[..4096], 1000).await;
-        assert!(result.is_err() && out.len() >= 4096 && program.starts_with(&out), "{} bytes", out.len());
+        let binary = std::fs::read("/bin/ls").unwrap();
+        let (out, result) = decompress_in_chunks(&compress_xz(&binary, 16 << 20)[..4096], 1000).await;
+        assert!(result.is_err() && out.len() >= 4096 && binary.starts_with(&out), "{} bytes", out.len());
     }
 
     #[tokio::test]
     async fn oversized_dictionary_is_rejected() {
-        let (out, result) = unpacked(&packed(b"small", 32 << 20), 1000).await;
+        let (out, result) = decompress_in_chunks(&compress_xz(b"small", 32 << 20), 1000).await;
         assert!(result.is_err() && out.is_empty());
     }
 }

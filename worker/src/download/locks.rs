@@ -7,10 +7,10 @@ use tokio::sync::Mutex;
 
 /// A map of locks by digest. Only locks that are held or awaited are retained.
 #[derive(Default)]
-pub(crate) struct Locks(std::sync::Mutex<BTreeMap<Digest, Arc<Mutex<()>>>>);
+pub(crate) struct DigestLocks(std::sync::Mutex<BTreeMap<Digest, Arc<Mutex<()>>>>);
 
-impl Locks {
-    pub(crate) fn of(&self, digest: Digest) -> Arc<Mutex<()>> {
+impl DigestLocks {
+    pub(crate) fn get(&self, digest: Digest) -> Arc<Mutex<()>> {
         let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         Arc::clone(locks.entry(digest).or_default())

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 /// The owner's latest instruction about which control node the worker should be attached to.
 #[derive(Debug, Clone, Default)]
-pub(super) enum Directions {
+pub(super) enum OwnerDirective {
     /// The current owner still manages this worker.
     #[default]
     Stay,
@@ -30,18 +30,18 @@ pub(crate) struct Connection {
     pub(super) session: Session,
     /// The outer session, if `session` runs in a tunnel.
     pub(super) tunnel: Option<Session>,
-    pub(super) directions: watch::Receiver<Directions>,
+    pub(super) directive: watch::Receiver<OwnerDirective>,
 }
 
 impl Connection {
     /// The directly connected session: `session` itself, or the outer one of a tunnel. It can carry further tunnels.
-    pub(super) fn dialled(&self) -> &Session {
+    pub(super) fn direct_session(&self) -> &Session {
         self.tunnel.as_ref().unwrap_or(&self.session)
     }
 
     /// The transport of the direct session, which determines how the connection is protected.
     pub(super) fn carrier(&self) -> Carrier {
-        self.dialled().peer().carrier
+        self.direct_session().peer().carrier
     }
 }
 

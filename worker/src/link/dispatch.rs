@@ -2,18 +2,18 @@
 //!
 //! Every command and archive carries the owner's epoch, so a replaced owner is rejected on any session.
 
-use super::connection::{Directions, Owner};
-use super::secrets::{Secrets, UsedSecret};
+use super::connection::{Owner, OwnerDirective};
+use super::secrets::{Secrets, SessionSecret};
 use crate::background::Background;
 use crate::fence::Fence;
-use crate::services::Services;
+use crate::handlers::Handlers;
 use crate::socket::NodeLabels;
 use crate::tasks::Supervisor;
 use crate::tasks::archives::Archives;
 use bytes::Bytes;
-use longshore_transport::{Head, RefuseAll, Request, Service, Session, Stream};
+use longshore_transport::{Head, RejectAll, Request, Session, SessionHandler, Stream};
 use longshore_wire::secret::SecretValue;
-use longshore_wire::worker::{ArchiveHead, Moved, OwnerOrder};
+use longshore_wire::worker::{ArchiveHead, Moved, OwnerCommand};
 use longshore_wire::{ClusterUri, Code, Failure, class, decode, encode};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,46 +22,46 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 /// How long to wait for the sender of an archive to finish its stream.
-const FINISH: Duration = Duration::from_secs(10);
+const STREAM_FINISH_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this long, a fetch request responds that the download is still in progress.
-const FETCH_POLL: Duration = Duration::from_secs(20);
+const FETCH_POLL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The worker components to which incoming traffic is dispatched.
-pub(crate) struct Dispatch {
+pub(crate) struct Dispatcher {
     pub(crate) fence: Arc<Fence>,
     pub(crate) tasks: Supervisor,
     pub(crate) archives: Arc<Archives>,
-    pub(crate) services: Services,
+    pub(crate) handlers: Handlers,
     pub(crate) labels: Arc<NodeLabels>,
     pub(crate) secrets: Arc<Secrets>,
     pub(crate) background: Background,
 }
 
 /// Handles the requests, notifications and streams of one session with a control node.
-pub(super) struct ControlService {
-    pub(super) dispatch: Arc<Dispatch>,
+pub(super) struct ControlSessionHandler {
+    pub(super) dispatcher: Arc<Dispatcher>,
     /// Publishes the control node's directives to the connection loop.
-    pub(super) directions: watch::Sender<Directions>,
-    pub(super) secret: UsedSecret,
+    pub(super) directive: watch::Sender<OwnerDirective>,
+    pub(super) secret: SessionSecret,
 }
 
-impl Service for ControlService {
+impl SessionHandler for ControlSessionHandler {
     fn request(&self, session: &Session, request: Request) {
         match request.class.as_str() {
             class::LOGS => match decode(&request.body) {
-                Ok(wish) => {
-                    let tasks = self.dispatch.tasks.clone();
-                    request.spawn(async move { Ok(encode(&tasks.read_log(wish).await?).into()) });
+                Ok(log_request) => {
+                    let tasks = self.dispatcher.tasks.clone();
+                    request.spawn(async move { Ok(encode(&tasks.read_log(log_request).await?).into()) });
                 }
                 Err(error) => request.reply(Err(Failure::new(Code::Unsupported, error.to_string()))),
             },
             // A request addressed to this worker by id is for the handlers, and may come from a client. All other
             // requests come from the owner.
-            _ if request.worker.is_some() => self.dispatch.services.answer(request),
-            class::ORDER => match decode::<OwnerOrder>(&request.body) {
-                Ok(OwnerOrder { epoch, order, secrets }) => {
-                    let result = match unseal(session, &secrets) {
-                        Ok(secrets) => self.dispatch.tasks.order(epoch, order, secrets),
+            _ if request.worker.is_some() => self.dispatcher.handlers.handle_request(request),
+            class::ORDER => match decode::<OwnerCommand>(&request.body) {
+                Ok(OwnerCommand { epoch, command: order, secrets }) => {
+                    let result = match unseal_secrets(session, &secrets) {
+                        Ok(secrets) => self.dispatcher.tasks.submit(epoch, order, secrets),
                         Err(failure) => return request.reply(Err(failure)),
                     };
                     request.spawn(async move { result.await.map(|()| Bytes::new()) });
@@ -70,20 +70,20 @@ impl Service for ControlService {
             },
             class::FETCH => match decode(&request.body) {
                 Ok(archive) => {
-                    let dispatch = Arc::clone(&self.dispatch);
-                    request.spawn(async move { Ok(encode(&dispatch.fetch(archive).await?).into()) });
+                    let dispatcher = Arc::clone(&self.dispatcher);
+                    request.spawn(async move { Ok(encode(&dispatcher.fetch_archive(archive).await?).into()) });
                 }
                 Err(error) => request.reply(Err(Failure::new(Code::Unsupported, error.to_string()))),
             },
-            _ => RefuseAll.request(session, request),
+            _ => RejectAll.request(session, request),
         }
     }
 
     fn notify(&self, session: &Session, head: Head<'_>, body: Bytes) {
         if head.class == class::TICKET {
-            let secrets = Arc::clone(&self.dispatch.secrets);
+            let secrets = Arc::clone(&self.dispatcher.secrets);
             let fingerprint = self.secret.fingerprint;
-            self.dispatch.background.tracker.spawn_blocking(move || {
+            self.dispatcher.background.tracker.spawn_blocking(move || {
                 if let Err(error) = secrets.tickets.put(fingerprint, &body) {
                     tracing::warn!(%error, "cannot store the ticket that this worker needs after a cluster restore");
                 }
@@ -93,47 +93,49 @@ impl Service for ControlService {
         if head.class == class::LABELS
             && let Ok(labels) = decode(&body)
         {
-            return self.dispatch.labels.set(labels);
+            return self.dispatcher.labels.set(labels);
         }
         if head.class == class::NEW_SECRET
-            && let Ok(asked) = decode(&body)
+            && let Ok(rotation) = decode(&body)
         {
-            let renewing = Arc::clone(&self.dispatch.secrets).renew(session.clone(), self.secret, asked);
-            self.dispatch.background.tracker.spawn(renewing);
+            let renewal = Arc::clone(&self.dispatcher.secrets).renew(session.clone(), self.secret, rotation);
+            self.dispatcher.background.tracker.spawn(renewal);
             return;
         }
-        let directions = match head.class {
+        let directive = match head.class {
             class::MOVED => decode(&body)
                 .ok()
-                .map(|Moved { owner, name, addresses }| Directions::Moved(Owner { node: owner, name, addresses })),
+                .map(|Moved { owner, name, addresses }| OwnerDirective::Moved(Owner { node: owner, name, addresses })),
             class::CUT_OFF => decode(&body).ok().map(|addresses: Vec<ClusterUri>| match addresses.is_empty() {
-                true => Directions::Stay,
-                false => Directions::Search(addresses),
+                true => OwnerDirective::Stay,
+                false => OwnerDirective::Search(addresses),
             }),
             _ => None,
         };
-        match directions {
-            Some(directions) => drop(self.directions.send_replace(directions)),
-            None => RefuseAll.notify(session, head, body),
+        match directive {
+            Some(directive) => drop(self.directive.send_replace(directive)),
+            None => RejectAll.notify(session, head, body),
         }
     }
 
     fn open(&self, session: &Session, head: Head<'_>, body: Bytes, stream: Stream) {
-        let dispatch = Arc::clone(&self.dispatch);
-        let tracker = &self.dispatch.background.tracker;
-        let unreadable = |error: longshore_wire::DecodeError| Failure::new(Code::Unsupported, error.to_string());
+        let dispatcher = Arc::clone(&self.dispatcher);
+        let tracker = &self.dispatcher.background.tracker;
+        let decode_failure = |error: longshore_wire::DecodeError| Failure::new(Code::Unsupported, error.to_string());
         match head.class {
             class::ARCHIVE => match decode(&body) {
-                Ok(archive) => drop(tracker.spawn(async move { dispatch.receive(archive, stream).await })),
-                Err(error) => stream.reset(unreadable(error)),
+                Ok(archive) => drop(tracker.spawn(async move { dispatcher.receive_archive(archive, stream).await })),
+                Err(error) => stream.reset(decode_failure(error)),
             },
-            class::FORWARD | class::FILE_READ => self.dispatch.services.open(session, head.class, &body, stream),
-            _ => RefuseAll.open(session, head, body, stream),
+            class::FORWARD | class::FILE_READ => {
+                self.dispatcher.handlers.handle_stream(session, head.class, &body, stream)
+            }
+            _ => RejectAll.open(session, head, body, stream),
         }
     }
 }
 
-fn unseal(session: &Session, sealed: &[u8]) -> Result<Vec<SecretValue>, Failure> {
+fn unseal_secrets(session: &Session, sealed: &[u8]) -> Result<Vec<SecretValue>, Failure> {
     if sealed.is_empty() {
         return Ok(Vec::new());
     }
@@ -142,32 +144,32 @@ fn unseal(session: &Session, sealed: &[u8]) -> Result<Vec<SecretValue>, Failure>
     values.ok_or_else(|| Failure::new(Code::Invalid, "the task's secrets were not sealed with the key of this session"))
 }
 
-impl Dispatch {
-    /// Downloads an archive. Returns `false` if the download is still in progress after [`FETCH_POLL`].
-    async fn fetch(&self, ArchiveHead { epoch, digest, size }: ArchiveHead) -> Result<bool, Failure> {
+impl Dispatcher {
+    /// Downloads an archive. Returns `false` if the download is still in progress after [`FETCH_POLL_TIMEOUT`].
+    async fn fetch_archive(&self, ArchiveHead { epoch, digest, size }: ArchiveHead) -> Result<bool, Failure> {
         self.fence.admit(epoch).await?;
-        match timeout(FETCH_POLL, self.archives.fetch(digest, Some(size))).await {
+        match timeout(FETCH_POLL_TIMEOUT, self.archives.fetch(digest, Some(size))).await {
             Ok(result) => result.map(|()| true),
             Err(_) => Ok(false),
         }
     }
 
     /// Receives an archive pushed by an owner of 0.1.0. Finishes the stream on success, or resets it with the error.
-    async fn receive(&self, ArchiveHead { epoch, digest, size }: ArchiveHead, mut stream: Stream) {
-        let receiving = async {
+    async fn receive_archive(&self, ArchiveHead { epoch, digest, size }: ArchiveHead, mut stream: Stream) {
+        let receive = async {
             self.fence.admit(epoch).await?;
             self.archives.receive(digest, size, &mut stream).await
         };
-        if let Err(failure) = receiving.await {
+        if let Err(failure) = receive.await {
             tracing::warn!(%digest, %failure, "rejected an archive");
             return stream.reset(failure);
         }
-        let finishing = async {
+        let finish = async {
             // If the archive was already cached, the sender is still transmitting it, so drain the stream.
             tokio::io::copy(&mut stream, &mut tokio::io::sink()).await?;
             stream.shutdown().await
         };
-        if !matches!(timeout(FINISH, finishing).await, Ok(Ok(()))) {
+        if !matches!(timeout(STREAM_FINISH_TIMEOUT, finish).await, Ok(Ok(()))) {
             tracing::debug!(%digest, "the sender of an archive did not close the stream cleanly");
         }
     }

@@ -7,13 +7,13 @@ use super::connection::Connection;
 use crate::background::Background;
 use crate::options::Listen;
 use crate::socket::CurrentSession;
-use longshore_transport::{ListenError, Listener, Pending};
+use longshore_transport::{ListenError, Listener, PendingConnection};
 use longshore_wire::{ClusterUri, Code, Failure};
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 
 /// Inbound connections queued for the connection loop, which takes one only while it is disconnected.
-const QUEUE: usize = 1;
+const INBOUND_QUEUE_CAPACITY: usize = 1;
 
 /// The worker's bound listeners.
 pub(crate) struct Listeners {
@@ -43,17 +43,17 @@ impl Listeners {
     pub(crate) fn serve(
         self,
         connector: &Arc<Connector>,
-        current: &watch::Receiver<CurrentSession>,
+        current_session: &watch::Receiver<CurrentSession>,
         background: &Background,
     ) -> mpsc::Receiver<Connection> {
-        let (accepted, connections) = mpsc::channel(QUEUE);
+        let (inbound, connections) = mpsc::channel(INBOUND_QUEUE_CAPACITY);
         for listener in self.listeners {
             let acceptor = Arc::new(Acceptor {
                 connector: Arc::clone(connector),
-                current: current.clone(),
-                accepted: accepted.clone(),
+                current_session: current_session.clone(),
+                inbound: inbound.clone(),
             });
-            background.spawn("listener", accept(listener, acceptor, background.clone()));
+            background.spawn("listener", accept_loop(listener, acceptor, background.clone()));
         }
         connections
     }
@@ -62,15 +62,15 @@ impl Listeners {
 /// Authenticates inbound connections and passes them to the connection loop.
 struct Acceptor {
     connector: Arc<Connector>,
-    current: watch::Receiver<CurrentSession>,
-    accepted: mpsc::Sender<Connection>,
+    current_session: watch::Receiver<CurrentSession>,
+    inbound: mpsc::Sender<Connection>,
 }
 
-async fn accept(listener: Listener, acceptor: Arc<Acceptor>, background: Background) {
+async fn accept_loop(listener: Listener, acceptor: Arc<Acceptor>, background: Background) {
     loop {
         match listener.accept().await {
             // The listener limits the number of unauthenticated connections.
-            Ok(pending) => drop(background.tracker.spawn(Arc::clone(&acceptor).enter(pending))),
+            Ok(pending) => drop(background.tracker.spawn(Arc::clone(&acceptor).handle_connection(pending))),
             Err(error) => {
                 tracing::error!(address = %listener.local_addr(), %error, "listener failed");
                 return;
@@ -80,7 +80,7 @@ async fn accept(listener: Listener, acceptor: Arc<Acceptor>, background: Backgro
 }
 
 impl Acceptor {
-    async fn enter(self: Arc<Self>, pending: Pending) {
+    async fn handle_connection(self: Arc<Self>, pending: PendingConnection) {
         let link = match pending.upgrade().await {
             Ok(link) => link,
             Err(error) => return tracing::debug!(%error, "cannot set up an inbound connection"),
@@ -94,14 +94,14 @@ impl Acceptor {
                 );
             }
         };
-        if self.current.borrow().is_ok() {
-            let refusal = Failure::new(Code::Conflict, "this worker is already connected");
-            return connection.session.close(refusal);
+        if self.current_session.borrow().is_ok() {
+            let rejection = Failure::new(Code::Conflict, "this worker is already connected");
+            return connection.session.close(rejection);
         }
         let peer = connection.session.peer();
         let remote = peer.remote.map(tracing::field::display);
         tracing::info!(node = %peer.node, remote, "a control node has dialled this worker");
         // If the queue is full, the worker already has another connection to use, and this one is closed.
-        let _ = self.accepted.try_send(connection);
+        let _ = self.inbound.try_send(connection);
     }
 }

@@ -17,14 +17,14 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 /// Changes within this window are sent as one report, because a starting task passes through several states.
-const GATHER: Duration = Duration::from_millis(50);
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
 /// Maximum time between reports to an owner without heartbeat support.
-const INTERVAL: Duration = Duration::from_secs(10);
-const RETRY: Duration = Duration::from_secs(1);
-const TIMEOUT: Duration = Duration::from_secs(5);
+const LEGACY_REPORT_INTERVAL: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A report that the owner has acknowledged, with the number that it assigned. Changes are computed against it.
-type Base = (u64, Report);
+type BaseReport = (u64, Report);
 
 /// Builds reports and sends them to the owner.
 #[derive(Clone)]
@@ -32,9 +32,9 @@ pub(crate) struct Reporter {
     status: watch::Receiver<Status>,
     tasks: watch::Receiver<Vec<TaskStatus>>,
     archives: watch::Receiver<BTreeSet<Digest>>,
-    index: LogIndex,
+    log_index: LogIndex,
     /// Signaled when the owner requests a report.
-    wanted: watch::Sender<()>,
+    report_requested: watch::Sender<()>,
     /// Other workers that have the same name as this one, as last logged.
     same_name: Arc<Mutex<Vec<ShortId>>>,
 }
@@ -45,37 +45,37 @@ impl Reporter {
         status: watch::Receiver<Status>,
         tasks: watch::Receiver<Vec<TaskStatus>>,
         archives: &Archives,
-        index: LogIndex,
+        log_index: LogIndex,
     ) -> Self {
         Self {
             status,
             tasks,
-            archives: archives.held(),
-            index,
-            wanted: watch::Sender::new(()),
+            archives: archives.cached(),
+            log_index,
+            report_requested: watch::Sender::new(()),
             same_name: Arc::default(),
         }
     }
 
     /// Builds a full report of the current state.
-    pub(super) fn report(&self) -> Report {
+    pub(super) fn build_report(&self) -> Report {
         let tasks = self.tasks.borrow().clone();
         let archives = self.archives.borrow().iter().copied().collect();
-        Report { state: self.status.borrow().reported(!tasks.is_empty()), tasks, archives }
+        Report { state: self.status.borrow().reported_state(!tasks.is_empty()), tasks, archives }
     }
 
     /// Triggers a report even if nothing has changed.
-    pub(super) fn report_soon(&self) {
-        self.wanted.send_replace(());
+    pub(super) fn request_report(&self) {
+        self.report_requested.send_replace(());
     }
 
     /// Records the log index and the name conflicts that the owner includes in every response.
-    pub(super) fn note_answer(&self, index: u64, same_name: Vec<ShortId>) {
-        self.index.note(index);
-        let mut known = self.same_name.lock().unwrap_or_else(PoisonError::into_inner);
-        if *known != same_name {
-            warn_of(&same_name);
-            *known = same_name;
+    pub(super) fn record_response(&self, log_index: u64, same_name: Vec<ShortId>) {
+        self.log_index.record(log_index);
+        let mut logged = self.same_name.lock().unwrap_or_else(PoisonError::into_inner);
+        if *logged != same_name {
+            warn_about_name_conflict(&same_name);
+            *logged = same_name;
         }
     }
 
@@ -84,23 +84,23 @@ impl Reporter {
     /// # Errors
     /// Fails if the owner does not acknowledge the report.
     pub(crate) async fn send(&self, session: &Session) -> Result<(), Failure> {
-        self.send_after(session, None).await.map(drop)
+        self.send_since(session, None).await.map(drop)
     }
 
     /// Sends the changes since `base`, or a full report without one. Returns the next base if the owner supports
     /// changes.
-    async fn send_after(&self, session: &Session, base: Option<Base>) -> Result<Option<Base>, Failure> {
-        let report = self.report();
+    async fn send_since(&self, session: &Session, base: Option<BaseReport>) -> Result<Option<BaseReport>, Failure> {
+        let report = self.build_report();
         let (class, body) = match base {
             Some((number, previous)) => (class::CHANGES, encode(&ReportChanges::between(number, &previous, &report))),
             None => (class::REPORT, encode(&report)),
         };
-        let reply = session.request(class, body, TIMEOUT).await?;
+        let reply = session.request(class, body, REPORT_TIMEOUT).await?;
         let decode_failure = |error: DecodeError| {
             Failure::unknown(Code::Internal, format!("cannot decode the owner's response: {error}"))
         };
-        let ReportReply { index, same_name, number } = decode(&reply).map_err(decode_failure)?;
-        self.note_answer(index, same_name);
+        let ReportReply { index: log_index, same_name, number } = decode(&reply).map_err(decode_failure)?;
+        self.record_response(log_index, same_name);
         Ok(number.map(|number| (number, report)))
     }
 
@@ -108,44 +108,44 @@ impl Reporter {
     pub(super) async fn run(mut self, session: Session, level: u32) {
         // The report inside the attach may predate the latest change.
         self.status.mark_changed();
-        let interval = (level < HEARTBEATS).then_some(INTERVAL);
-        let mut pause = interval;
+        let interval = (level < HEARTBEATS).then_some(LEGACY_REPORT_INTERVAL);
+        let mut delay = interval;
         let mut base = None;
-        let mut wanted = self.wanted.subscribe();
+        let mut report_requested = self.report_requested.subscribe();
         loop {
             tokio::select! {
                 _ = session.closed() => return,
                 Ok(()) = self.status.changed() => {}
                 Ok(()) = self.tasks.changed() => {}
                 Ok(()) = self.archives.changed() => {}
-                Ok(()) = wanted.changed() => {}
-                () = sleep(pause.unwrap_or_default()), if pause.is_some() => {}
+                Ok(()) = report_requested.changed() => {}
+                () = sleep(delay.unwrap_or_default()), if delay.is_some() => {}
             }
-            sleep(GATHER).await;
+            sleep(DEBOUNCE_DELAY).await;
             self.status.mark_unchanged();
             self.tasks.mark_unchanged();
             self.archives.mark_unchanged();
-            wanted.mark_unchanged();
+            report_requested.mark_unchanged();
             // The reported state changes without a signal when the stop notice period expires. Read the remaining time
             // before sending, because it may expire while the report is in flight.
-            let notice = self.status.borrow().notice();
-            pause = match self.send_after(&session, base.take()).await {
+            let notice_remaining = self.status.borrow().notice_remaining();
+            delay = match self.send_since(&session, base.take()).await {
                 Ok(next) => {
                     base = next;
-                    notice.or(interval)
+                    notice_remaining.or(interval)
                 }
                 // The owner does not have the base report, so send a full report immediately.
                 Err(Failure { code: Code::Conflict, .. }) => Some(Duration::ZERO),
                 Err(failure) => {
                     tracing::debug!(%failure, "cannot send a report to the owner");
-                    Some(RETRY)
+                    Some(RETRY_DELAY)
                 }
             };
         }
     }
 }
 
-fn warn_of(same_name: &[ShortId]) {
+fn warn_about_name_conflict(same_name: &[ShortId]) {
     if same_name.is_empty() {
         return;
     }

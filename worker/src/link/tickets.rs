@@ -6,25 +6,25 @@
 //!
 //! Every session delivers a new ticket, so a corrupt line is simply skipped.
 
-use crate::data_folder::replace;
+use crate::data_dir::replace_file;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use longshore_wire::Digest;
-use longshore_wire::handshake::MAX_TICKET;
+use longshore_wire::handshake::MAX_TICKET_BYTES;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Enough for the configured secret and the generated ones.
-const KEPT: usize = 4;
+const MAX_TICKETS: usize = 4;
 
 /// The tickets in a worker's data directory, keyed by secret fingerprint.
 #[derive(Debug)]
 pub struct Tickets {
     file: PathBuf,
-    known: Mutex<Vec<(Digest, Vec<u8>)>>,
+    entries: Mutex<Vec<(Digest, Vec<u8>)>>,
     /// Held while the file is written. It is a separate lock so that handshakes do not wait for the disk.
-    writing: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
 impl Tickets {
@@ -35,15 +35,15 @@ impl Tickets {
             let (fingerprint, ticket) = line.trim().split_once(' ')?;
             Some((fingerprint.parse().ok()?, BASE64_STANDARD.decode(ticket).ok()?))
         };
-        let known = String::from_utf8_lossy(&fs::read(&file).unwrap_or_default()).lines().filter_map(parse).collect();
-        Self { file, known: Mutex::new(known), writing: Mutex::default() }
+        let entries = String::from_utf8_lossy(&fs::read(&file).unwrap_or_default()).lines().filter_map(parse).collect();
+        Self { file, entries: Mutex::new(entries), write_lock: Mutex::default() }
     }
 
     /// Returns the ticket for the secret with this fingerprint.
     pub fn get(&self, fingerprint: Digest) -> Option<Vec<u8>> {
         // An oversized ticket would push every hello message over its size limit.
-        let fits = |(each, ticket): &&(Digest, Vec<u8>)| *each == fingerprint && ticket.len() <= MAX_TICKET;
-        self.known().iter().find(fits).map(|(_, ticket)| ticket.clone())
+        let is_usable = |(key, ticket): &&(Digest, Vec<u8>)| *key == fingerprint && ticket.len() <= MAX_TICKET_BYTES;
+        self.entries().iter().find(is_usable).map(|(_, ticket)| ticket.clone())
     }
 
     /// Stores the ticket for the secret with this fingerprint. Blocking.
@@ -51,19 +51,19 @@ impl Tickets {
     /// # Errors
     /// Fails if the file cannot be written. The ticket is retained in memory regardless.
     pub fn put(&self, fingerprint: Digest, ticket: &[u8]) -> io::Result<()> {
-        let _write_guard = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _write_guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let lines: Vec<String> = {
-            let mut known = self.known();
-            known.retain(|(each, _)| *each != fingerprint);
-            known.insert(0, (fingerprint, ticket.to_vec()));
-            known.truncate(KEPT);
-            known.iter().map(|(each, ticket)| format!("{each} {}\n", BASE64_STANDARD.encode(ticket))).collect()
+            let mut entries = self.entries();
+            entries.retain(|(key, _)| *key != fingerprint);
+            entries.insert(0, (fingerprint, ticket.to_vec()));
+            entries.truncate(MAX_TICKETS);
+            entries.iter().map(|(key, ticket)| format!("{key} {}\n", BASE64_STANDARD.encode(ticket))).collect()
         };
-        replace(&self.file, lines.concat().as_bytes())
+        replace_file(&self.file, lines.concat().as_bytes())
     }
 
-    fn known(&self) -> MutexGuard<'_, Vec<(Digest, Vec<u8>)>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn entries(&self) -> MutexGuard<'_, Vec<(Digest, Vec<u8>)>> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

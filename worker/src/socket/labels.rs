@@ -2,7 +2,7 @@
 //! them when the worker starts offline.
 
 use crate::background::Background;
-use crate::data_folder::replace;
+use crate::data_dir::replace_file;
 use longshore_wire::Labels;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,50 +12,50 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-const RETRY: Duration = Duration::from_secs(10);
+const WRITE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The labels from the configuration, and those that operators have set through the cluster.
 #[derive(Default)]
 pub(crate) struct NodeLabels {
     configured: Labels,
-    set: watch::Sender<Labels>,
+    assigned: watch::Sender<Labels>,
 }
 
 impl NodeLabels {
     /// Loads the persisted labels. A corrupt file is ignored, because every session delivers the labels again.
     pub(crate) async fn open(data_dir: &Path, configured: Labels, background: &Background) -> Arc<Self> {
         let file = data_dir.join("labels");
-        let set: Labels = tokio::fs::read_to_string(&file).await.unwrap_or_default().parse().unwrap_or_default();
-        let labels = Arc::new(Self { configured, set: watch::Sender::new(set) });
-        background.spawn("labels", Arc::clone(&labels).store(file, labels.changes()));
+        let assigned: Labels = tokio::fs::read_to_string(&file).await.unwrap_or_default().parse().unwrap_or_default();
+        let labels = Arc::new(Self { configured, assigned: watch::Sender::new(assigned) });
+        background.spawn("labels", Arc::clone(&labels).persist_loop(file, labels.changes()));
         labels
     }
 
     /// Returns a receiver that is signaled whenever the owner sends different labels.
     pub(crate) fn changes(&self) -> watch::Receiver<Labels> {
-        self.set.subscribe()
+        self.assigned.subscribe()
     }
 
     pub(crate) fn merged(&self) -> Labels {
-        self.configured.merged(&self.set.borrow(), &[])
+        self.configured.merged(&self.assigned.borrow(), &[])
     }
 
     /// Replaces the assigned labels. They take effect immediately, and are persisted in the background.
     pub(crate) fn set(&self, labels: Labels) {
-        self.set.send_if_modified(|current| std::mem::replace(current, labels) != *current);
+        self.assigned.send_if_modified(|current| std::mem::replace(current, labels) != *current);
     }
 
     /// Writes every change to the file, retrying on errors. Holds `self`, and with it the sender, so the loop never
     /// exits.
-    async fn store(self: Arc<Self>, file: PathBuf, mut changes: watch::Receiver<Labels>) {
+    async fn persist_loop(self: Arc<Self>, file: PathBuf, mut changes: watch::Receiver<Labels>) {
         while changes.changed().await.is_ok() {
             loop {
                 let file = file.clone();
                 let text = changes.borrow_and_update().to_string();
-                let written = spawn_blocking(move || replace(&file, text.as_bytes())).await;
-                let Err(error) = written.unwrap_or_else(|panic| Err(io::Error::other(panic))) else { break };
+                let result = spawn_blocking(move || replace_file(&file, text.as_bytes())).await;
+                let Err(error) = result.unwrap_or_else(|panic| Err(io::Error::other(panic))) else { break };
                 tracing::warn!(%error, "cannot persist this worker's labels for an offline start; retrying");
-                sleep(RETRY).await;
+                sleep(WRITE_RETRY_DELAY).await;
             }
         }
     }

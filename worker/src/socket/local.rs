@@ -7,7 +7,7 @@ use axum::Router;
 use axum::extract::State;
 use axum::middleware::map_response;
 use longshore_api::nodes::{self, DrainProgress, DrainQuery, NodeState};
-use longshore_http::{Input, Problem, Routes, convert, problem_from};
+use longshore_http::{Input, Problem, Routes, convert, convert_rejection};
 use longshore_wire::drain::DrainStatus;
 use longshore_wire::task::TaskStatus;
 use longshore_wire::worker::Drain;
@@ -27,36 +27,36 @@ pub(super) struct LocalWorker {
     pub(super) uplink: Uplink,
     pub(super) status: watch::Receiver<Status>,
     pub(super) tasks: watch::Receiver<Vec<TaskStatus>>,
-    pub(super) longest_stop: watch::Receiver<Option<u64>>,
+    pub(super) max_stop_timeout_ms: watch::Receiver<Option<u64>>,
 }
 
 pub(super) fn router(worker: LocalWorker) -> Router {
     Routes::new(worker)
-        .add(nodes::WORKER, describe)
+        .add(nodes::WORKER, get_worker)
         .add(nodes::DRAIN, drain)
-        .add(nodes::DRAIN_PROGRESS, |State(worker), _| progress(worker))
+        .add(nodes::DRAIN_PROGRESS, |State(worker), _| drain_progress(worker))
         .finish(|endpoint, request| endpoint.call(request))
         .fallback(async || Problem::from(Failure::new(Code::NotFound, "the worker's socket has no such path")))
         .method_not_allowed_fallback(async || Problem::method_not_allowed())
-        .layer(map_response(problem_from))
+        .layer(map_response(convert_rejection))
 }
 
-async fn describe(State(worker): State<LocalWorker>, _: Input<0>) -> Result<nodes::LocalWorker, Problem> {
+async fn get_worker(State(worker): State<LocalWorker>, _: Input<0>) -> Result<nodes::LocalWorker, Problem> {
     Ok(worker.describe())
 }
 
 async fn drain(State(worker): State<LocalWorker>, input: Input<0, DrainQuery>) -> Result<DrainProgress, Problem> {
-    worker.uplink.ask(class::DRAIN, encode(&Drain { grace_ms: input.query.deadline_ms })).await?;
-    progress(worker).await
+    worker.uplink.request_once(class::DRAIN, encode(&Drain { grace_ms: input.query.deadline_ms })).await?;
+    drain_progress(worker).await
 }
 
 /// Returns the worker's status, and whether the cluster has committed its drain (`null` if the owner's release cannot
 /// report that).
-async fn progress(worker: LocalWorker) -> Result<DrainProgress, Problem> {
-    let described = worker.describe();
+async fn drain_progress(worker: LocalWorker) -> Result<DrainProgress, Problem> {
+    let description = worker.describe();
     let mut status = Some(DrainStatus::default());
-    if described.state == NodeState::Stopped {
-        match timeout(CONFIRM_TIMEOUT, worker.uplink.ask(class::DRAIN_STATUS, Vec::new())).await {
+    if description.state == NodeState::Stopped {
+        match timeout(CONFIRM_TIMEOUT, worker.uplink.request_once(class::DRAIN_STATUS, Vec::new())).await {
             Ok(Ok(reply)) => status = decode(&reply).ok(),
             Ok(Err(failure)) if failure.code == Code::Unsupported => status = None,
             Ok(Err(_)) | Err(_) => (),
@@ -64,13 +64,18 @@ async fn progress(worker: LocalWorker) -> Result<DrainProgress, Problem> {
     }
     let committed = status.as_ref().map(|status| status.committed);
     let stranded = Some(status.unwrap_or_default().stranded.into_iter().map(convert::stranded).collect());
-    Ok(DrainProgress { worker: described, committed, stranded, stop_timeout_ms: *worker.longest_stop.borrow() })
+    Ok(DrainProgress {
+        worker: description,
+        committed,
+        stranded,
+        stop_timeout_ms: *worker.max_stop_timeout_ms.borrow(),
+    })
 }
 
 impl LocalWorker {
     fn describe(&self) -> nodes::LocalWorker {
         let tasks: Vec<String> = self.tasks.borrow().iter().map(|task| task.task.to_string()).collect();
-        let state = convert::node_state(self.status.borrow().reported(!tasks.is_empty()));
+        let state = convert::node_state(self.status.borrow().reported_state(!tasks.is_empty()));
         let connected = self.uplink.is_connected();
         nodes::LocalWorker { id: self.node.to_string(), name: self.name.clone(), state, connected, tasks }
     }

@@ -1,13 +1,13 @@
 //! The state that one run of a task shares with the supervisor through the app socket: readiness, partitions, event
 //! losses and the kill deadline. Also attaches the fence to the run's writes.
 
-use super::App;
+use super::AppState;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
 use longshore_api::socket::{self, KillDeadline, Losses, PARTITION, PartitionsEvent};
 use longshore_api::{Events, Raw};
-use longshore_http::follow::Follower;
+use longshore_http::follow::StreamBuilder;
 use longshore_http::{Input, Problem, Reply, Routes};
 use longshore_wire::worker::Fence;
 use longshore_wire::{Code, Failure};
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
 /// Loss reports wake the supervisor at most this often, because each change causes a write to disk and to the cluster.
-const LOSSES_PAUSE: Duration = Duration::from_secs(5);
+const MIN_LOSS_WAKEUP_INTERVAL: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
     /// The fence of the request being handled. It is task-local because the KV routes are shared with the HTTP API, and
@@ -29,9 +29,9 @@ tokio::task_local! {
 /// The partitions that a task holds, with their fencing numbers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Partitions {
-    pub(crate) keep: BTreeMap<u32, u64>,
+    pub(crate) held: BTreeMap<u32, u64>,
     /// The partitions that the task must release.
-    pub(crate) release: BTreeMap<u32, u64>,
+    pub(crate) to_release: BTreeMap<u32, u64>,
 }
 
 /// State shared between a run's socket and the supervisor.
@@ -43,18 +43,18 @@ pub(crate) struct RunState {
     /// The latest loss report, and when the supervisor was last woken for one.
     losses: Mutex<Option<(Losses, Instant)>>,
     kill_at: Mutex<Option<Instant>>,
-    news: Arc<Notify>,
+    supervisor_wakeup: Arc<Notify>,
 }
 
 impl RunState {
-    pub(super) fn new(partitions: Partitions, news: Arc<Notify>) -> Self {
+    pub(super) fn new(partitions: Partitions, supervisor_wakeup: Arc<Notify>) -> Self {
         Self {
             ready: false.into(),
             partitions: watch::Sender::new(partitions),
             released: Mutex::default(),
             kill_at: Mutex::default(),
             losses: Mutex::default(),
-            news,
+            supervisor_wakeup,
         }
     }
 
@@ -67,12 +67,13 @@ impl RunState {
     }
 
     /// Sets the time that remains until the task receives SIGKILL.
-    pub(crate) fn set_deadline(&self, left: Option<Duration>) {
-        *self.kill_at.lock().unwrap_or_else(PoisonError::into_inner) = left.map(|left| Instant::now() + left);
+    pub(crate) fn set_deadline(&self, remaining: Option<Duration>) {
+        *self.kill_at.lock().unwrap_or_else(PoisonError::into_inner) =
+            remaining.map(|remaining| Instant::now() + remaining);
     }
 
     /// Whether the task is currently watching its partitions.
-    pub(crate) fn is_followed(&self) -> bool {
+    pub(crate) fn is_watching_partitions(&self) -> bool {
         self.partitions.receiver_count() > 0
     }
 
@@ -82,10 +83,10 @@ impl RunState {
     }
 
     /// Updates the task's partitions, and notifies the task if they have changed.
-    pub(crate) fn tell(&self, new: Partitions) {
+    pub(crate) fn set_partitions(&self, new: Partitions) {
         let mut released = self.released();
         // A partition that has been assigned to the task again no longer counts as released.
-        released.retain(|number| !new.keep.contains_key(number));
+        released.retain(|number| !new.held.contains_key(number));
         self.partitions.send_if_modified(|current| std::mem::replace(current, new) != *current);
     }
 
@@ -94,7 +95,7 @@ impl RunState {
     }
 
     /// Parses the partition header into a partition number and a fencing number.
-    fn fence_of(&self, header: &str) -> Result<(u32, u64), Failure> {
+    fn parse_partition_header(&self, header: &str) -> Result<(u32, u64), Failure> {
         let invalid = |_| {
             Failure::new(
                 Code::Invalid,
@@ -106,73 +107,76 @@ impl RunState {
         }
         let number = header.parse().map_err(invalid)?;
         let partitions = self.partitions.borrow();
-        let fence = partitions.keep.get(&number).or(partitions.release.get(&number)).map(|fence| (number, *fence));
+        let fence = partitions.held.get(&number).or(partitions.to_release.get(&number)).map(|fence| (number, *fence));
         fence.ok_or_else(|| Failure::new(Code::Conflict, format!("this task does not hold partition {number}")))
     }
 }
 
-pub(super) fn routes(routes: Routes<App>) -> Routes<App> {
+pub(super) fn routes(routes: Routes<AppState>) -> Routes<AppState> {
     routes
-        .add(socket::READY, ready)
-        .add(socket::DEADLINE, deadline)
+        .add(socket::READY, mark_ready)
+        .add(socket::DEADLINE, get_deadline)
         .add(socket::LOSSES, report_losses)
-        .add(socket::PARTITIONS, follow)
-        .add(socket::RELEASE, release)
+        .add(socket::PARTITIONS, watch_partitions)
+        .add(socket::RELEASE, release_partition)
 }
 
 /// Middleware that sets [`FENCE`] for a request.
-pub(super) async fn fenced(State(app): State<App>, request: Request, next: Next) -> Result<Response, Problem> {
+pub(super) async fn with_fence(State(app): State<AppState>, request: Request, next: Next) -> Result<Response, Problem> {
     let header = request.headers().get(PARTITION).map(|header| header.to_str().unwrap_or_default());
-    let partition = header.map(|header| app.run.fence_of(header)).transpose()?;
+    let partition = header.map(|header| app.run.parse_partition_header(header)).transpose()?;
     Ok(FENCE.scope(Fence { revision: app.spec.revision, partition }, next.run(request)).await)
 }
 
-async fn ready(State(app): State<App>, _: Input<0>) -> Result<Reply<Raw>, Problem> {
+async fn mark_ready(State(app): State<AppState>, _: Input<0>) -> Result<Reply<Raw>, Problem> {
     if !app.run.ready.swap(true, Ordering::Relaxed) {
-        app.run.news.notify_one();
+        app.run.supervisor_wakeup.notify_one();
     }
     Ok(Reply::stream(()))
 }
 
-async fn deadline(State(app): State<App>, _: Input<0>) -> Result<KillDeadline, Problem> {
+async fn get_deadline(State(app): State<AppState>, _: Input<0>) -> Result<KillDeadline, Problem> {
     let kill_at = *app.run.kill_at.lock().unwrap_or_else(PoisonError::into_inner);
     Ok(KillDeadline { kill_in_ms: kill_at.map(|at| at.saturating_duration_since(Instant::now()).as_millis() as u64) })
 }
 
-async fn report_losses(State(app): State<App>, input: Input<0, (), Losses>) -> Result<Reply<Raw>, Problem> {
+async fn report_losses(State(app): State<AppState>, input: Input<0, (), Losses>) -> Result<Reply<Raw>, Problem> {
     let mut losses = app.run.losses.lock().unwrap_or_else(PoisonError::into_inner);
-    let woken = losses.as_ref().map(|(_, at)| *at).filter(|at| at.elapsed() < LOSSES_PAUSE);
-    *losses = Some((input.body, woken.unwrap_or_else(Instant::now)));
-    if woken.is_none() {
-        app.run.news.notify_one();
+    let recent_wakeup = losses.as_ref().map(|(_, at)| *at).filter(|at| at.elapsed() < MIN_LOSS_WAKEUP_INTERVAL);
+    *losses = Some((input.body, recent_wakeup.unwrap_or_else(Instant::now)));
+    if recent_wakeup.is_none() {
+        app.run.supervisor_wakeup.notify_one();
     }
     Ok(Reply::stream(()))
 }
 
 /// Streams the task's full set of partitions, initially and after every change.
-async fn follow(State(app): State<App>, _: Input<0>) -> Result<Reply<Events<PartitionsEvent>>, Problem> {
+async fn watch_partitions(State(app): State<AppState>, _: Input<0>) -> Result<Reply<Events<PartitionsEvent>>, Problem> {
     let partitions = app.run.partitions.subscribe();
-    app.run.news.notify_one();
-    let describe = |current: &Partitions| PartitionsEvent {
-        partitions: current.keep.clone(),
-        release: current.release.keys().copied().collect(),
+    app.run.supervisor_wakeup.notify_one();
+    let to_event = |current: &Partitions| PartitionsEvent {
+        partitions: current.held.clone(),
+        release: current.to_release.keys().copied().collect(),
     };
-    Ok(Reply::stream(Follower::events(&app.stop).latest("partitions", partitions, describe)))
+    Ok(Reply::stream(StreamBuilder::events(&app.stop).latest("partitions", partitions, to_event)))
 }
 
 /// Records that the task has released a partition. Idempotent.
-async fn release(State(app): State<App>, Input { path: [number], .. }: Input<1>) -> Result<Reply<Raw>, Problem> {
+async fn release_partition(
+    State(app): State<AppState>,
+    Input { path: [number], .. }: Input<1>,
+) -> Result<Reply<Raw>, Problem> {
     let number: u32 = number.parse().map_err(|_| Problem::invalid(format!("'{number}' is not a partition number")))?;
     let mut released = app.run.released();
     let partitions = app.run.partitions.borrow();
-    if partitions.keep.contains_key(&number) {
+    if partitions.held.contains_key(&number) {
         let message = format!(
             "partition {number} is still assigned to this task; release only the partitions listed in `release`"
         );
         return Err(Failure::new(Code::Conflict, message).into());
     }
-    if partitions.release.contains_key(&number) && released.insert(number) {
-        app.run.news.notify_one();
+    if partitions.to_release.contains_key(&number) && released.insert(number) {
+        app.run.supervisor_wakeup.notify_one();
     }
     Ok(Reply::stream(()))
 }

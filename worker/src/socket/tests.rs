@@ -1,8 +1,8 @@
 //! Tests of the app socket over a real Unix socket.
 
 use super::*;
-use crate::status::StatusKeeper;
-use crate::testing::{no_uplink, spec};
+use crate::status::StatusPublisher;
+use crate::testing::{disconnected_uplink, spec};
 use longshore_wire::TaskId;
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;
@@ -12,9 +12,9 @@ use tokio::net::UnixStream;
 fn open(dir: &Path) -> OpenSocket {
     let node = (NodeId::from_u128(5), "w1".to_owned());
     let sockets = Sockets::new(
-        SocketFolder::choose(dir).unwrap(),
-        no_uplink(),
-        StatusKeeper::new().watch(),
+        SocketDir::choose(dir).unwrap(),
+        disconnected_uplink(),
+        StatusPublisher::new().subscribe(),
         node,
         dir,
         TaskTracker::new(),
@@ -22,27 +22,27 @@ fn open(dir: &Path) -> OpenSocket {
     sockets.open(&spec("t-3", &["x"]), Partitions::default(), Some(ShortId(3)), None).unwrap()._open
 }
 
-async fn ask(socket: &OpenSocket, line: &str) -> String {
+async fn http_request(socket: &OpenSocket, request_line: &str) -> String {
     let mut stream = UnixStream::connect(socket.path()).await.unwrap();
-    let request = format!("{line} HTTP/1.1\r\nHost: app\r\nConnection: close\r\n\r\n");
+    let request = format!("{request_line} HTTP/1.1\r\nHost: app\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 #[tokio::test]
 async fn self_returns_the_task_identity_and_unknown_routes_return_problems() {
     let dir = tempfile::tempdir().unwrap();
     let socket = open(dir.path());
-    let answer = ask(&socket, "GET /v1/self").await;
-    let body: Value = serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap();
+    let response = http_request(&socket, "GET /v1/self").await;
+    let body: Value = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
     assert_eq!((&body["task"], &body["node"], &body["short_id"]), (&json!("t-3"), &json!("w1"), &json!(3)));
     assert_eq!(body["connected"], json!(false));
     for (line, status, code) in [("GET /v2", "404", "not_found"), ("POST /v1/self", "405", "unsupported")] {
-        let answer = ask(&socket, line).await;
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{line}: {answer}");
-        assert!(answer.contains(&format!("\"code\":\"{code}\"")), "{line}: {answer}");
+        let response = http_request(&socket, line).await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{line}: {response}");
+        assert!(response.contains(&format!("\"code\":\"{code}\"")), "{line}: {response}");
     }
 }
 
@@ -52,7 +52,7 @@ async fn each_task_has_its_own_socket_that_only_this_user_can_open() {
     let socket = open(dir.path());
     let path = socket.path().to_owned();
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-    assert_ne!(SocketFolder::choose(dir.path()).unwrap().path_of(&TaskId("t-4".into())), path);
+    assert_ne!(SocketDir::choose(dir.path()).unwrap().app_socket_path(&TaskId("t-4".into())), path);
     drop(socket);
     assert!(!path.exists());
 }

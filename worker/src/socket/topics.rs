@@ -1,7 +1,7 @@
 //! Topics on the app socket. The owner checks the task's permissions.
 
 use super::run_state::FENCE;
-use super::uplink::{TaskStore, may_pass};
+use super::uplink::{TaskStore, is_retryable};
 use longshore_http::topics::Store;
 use longshore_wire::kv::WriteId;
 use longshore_wire::topic::{TopicReply, TopicRequest};
@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 /// would otherwise exhaust.
 const MAX_FOLLOWERS: usize = 128;
 /// Prevents a follower from spinning during worker shutdown, when requests fail immediately.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// One task's access to topics.
 #[derive(Clone)]
@@ -38,10 +38,10 @@ impl TaskTopics {
         })?;
         loop {
             match self.store.uplink.call_topic(call).await {
-                Err(failure) if failure.code == Code::NotConnected || may_pass(failure.code) => {}
+                Err(failure) if failure.code == Code::NotConnected || is_retryable(failure.code) => {}
                 result => return result,
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }

@@ -3,18 +3,18 @@
 //! A request waits for a session, and is retried if the session is lost. All retries have the same [`WriteId`], so the
 //! cluster applies a write only once. A task notices a change of owner only as a slower response.
 
-use super::known_keys::{KnownKeys, Scope, scope_of};
+use super::key_cache::{KeyCache, Scope, scope_of};
 use super::run_state::FENCE;
 use crate::log_index::LogIndex;
 use bytes::Bytes;
-use longshore_http::kv::{Cached, Store};
+use longshore_http::kv::{CachedRead, Store};
 use longshore_transport::{Backoff, Session};
 use longshore_wire::data::{Removal, RemovalAction};
-use longshore_wire::kv::{Consistency, KvAnswer, KvReply, KvRequest, WriteId};
+use longshore_wire::kv::{Consistency, KvReply, KvRequest, KvResponse, WriteId};
 use longshore_wire::schedule::TickClaim;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::topic::TopicReply;
-use longshore_wire::worker::{TaskKv, TaskTopic, TopicAnswer};
+use longshore_wire::worker::{TaskKv, TaskTopic, TopicResponse};
 use longshore_wire::{Code, Failure, Outcome, RequestId, TaskId, class, decode, encode};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
@@ -25,13 +25,13 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use ulid::Ulid;
 
 /// How long a request waits for a session.
-const SESSION_WAIT: Duration = Duration::from_secs(10);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Total timeout for a request, including all retries.
-const DEADLINE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Limit for one task's concurrent requests. The session needs capacity for leases, reports and other tasks.
-const CALLS: usize = 128;
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const MAX_REQUESTS_PER_TASK: usize = 128;
+const RETRY_BACKOFF_INITIAL: Duration = Duration::from_millis(50);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The session with the owner, or the reason why there is none.
 pub(crate) type CurrentSession = Result<Session, String>;
@@ -41,33 +41,37 @@ pub(crate) type CurrentSession = Result<Session, String>;
 pub(super) struct TaskStore {
     pub(super) uplink: Uplink,
     pub(super) task: TaskId,
-    calls: Arc<Semaphore>,
-    known_keys: Arc<KnownKeys>,
+    permits: Arc<Semaphore>,
+    key_cache: Arc<KeyCache>,
     scope: Scope,
 }
 
 impl TaskStore {
-    pub(super) fn new(uplink: Uplink, spec: &TaskSpec, known_keys: Arc<KnownKeys>) -> Self {
+    pub(super) fn new(uplink: Uplink, spec: &TaskSpec, key_cache: Arc<KeyCache>) -> Self {
         let task = spec.task.clone();
-        let calls = Arc::new(Semaphore::new(CALLS));
-        Self { uplink, task, calls, known_keys, scope: scope_of(spec) }
+        let permits = Arc::new(Semaphore::new(MAX_REQUESTS_PER_TASK));
+        Self { uplink, task, permits, key_cache, scope: scope_of(spec) }
     }
 
     /// Acquires a permit for a request, and generates a write id unless the task has supplied one.
     pub(super) async fn admit(&self, id: Option<WriteId>) -> Result<(SemaphorePermit<'_>, WriteId), Failure> {
-        let busy =
-            |_| Failure::new(Code::Busy, format!("this task already has {CALLS} requests and watches in flight"));
-        let place = timeout_at(Instant::now() + DEADLINE, self.calls.acquire()).await.map_err(busy)?;
+        let busy = |_| {
+            Failure::new(
+                Code::Busy,
+                format!("this task already has {MAX_REQUESTS_PER_TASK} requests and watches in flight"),
+            )
+        };
+        let permit = timeout_at(Instant::now() + REQUEST_TIMEOUT, self.permits.acquire()).await.map_err(busy)?;
         let write = match id {
             Some(id) => id,
             None => {
                 // Wait for a session first, because it provides a recent log index. With an old index, the cluster
                 // could not tell whether this request is a retry.
-                self.uplink.session(Instant::now() + DEADLINE).await?;
-                WriteId { id: RequestId::from(Ulid::generate()), since: self.uplink.index.last() }
+                self.uplink.wait_for_session(Instant::now() + REQUEST_TIMEOUT).await?;
+                WriteId { id: RequestId::from(Ulid::generate()), since: self.uplink.log_index.last() }
             }
         };
-        Ok((place.expect("the semaphore is never closed"), write))
+        Ok((permit.expect("the semaphore is never closed"), write))
     }
 }
 
@@ -76,25 +80,25 @@ impl Store for TaskStore {
         let (_permit, write) = self.admit(id).await?;
         let task = self.task.clone();
         let fence = FENCE.try_get().ok();
-        let send = |request| self.uplink.call(TaskKv { task, fence, write: Some(write), request });
-        self.known_keys.observe(&self.scope, request, send).await
+        let send = |request| self.uplink.call_kv(TaskKv { task, fence, write: Some(write), request });
+        self.key_cache.observe(&self.scope, request, send).await
     }
 
-    async fn cached(&self, key: &str) -> Result<Cached, Failure> {
+    async fn read_cached(&self, key: &str) -> Result<CachedRead, Failure> {
         let request = KvRequest::Get { key: key.to_owned(), consistency: Consistency::Linearizable };
         let body = encode(&TaskKv { task: self.task.clone(), fence: FENCE.try_get().ok(), write: None, request });
         let uplink = self.uplink.clone();
-        let calls = Arc::clone(&self.calls);
+        let permits = Arc::clone(&self.permits);
         // Make a single attempt. On failure, the cache responds instead of a retry.
-        let cluster = async move {
-            let deadline = Instant::now() + DEADLINE;
+        let cluster_read = async move {
+            let deadline = Instant::now() + REQUEST_TIMEOUT;
             let busy = |_| Failure::new(Code::Busy, "this task has too many requests in flight");
-            let _permit = timeout_at(deadline, calls.acquire()).await.map_err(busy)?;
-            let KvAnswer { index, reply } = uplink.attempt(class::KV, body.into(), deadline).await?;
-            uplink.index.note(index);
+            let _permit = timeout_at(deadline, permits.acquire()).await.map_err(busy)?;
+            let KvResponse { index, reply } = uplink.attempt(class::KV, body.into(), deadline).await?;
+            uplink.log_index.record(index);
             Ok(reply)
         };
-        self.known_keys.read(&self.scope, key, self.uplink.is_connected().then_some(cluster)).await
+        self.key_cache.read(&self.scope, key, self.uplink.is_connected().then_some(cluster_read)).await
     }
 }
 
@@ -102,24 +106,24 @@ impl Store for TaskStore {
 #[derive(Clone)]
 pub(crate) struct Uplink {
     session: watch::Receiver<CurrentSession>,
-    index: LogIndex,
-    session_wait: Duration,
+    log_index: LogIndex,
+    session_timeout: Duration,
 }
 
 impl Uplink {
     /// Creates an uplink that uses the sessions published by the connection loop.
     pub(crate) const fn new(session: watch::Receiver<CurrentSession>, index: LogIndex) -> Self {
-        Self { session, index, session_wait: SESSION_WAIT }
+        Self { session, log_index: index, session_timeout: SESSION_TIMEOUT }
     }
 
     #[cfg(test)]
-    pub(crate) fn with_session_wait(self, session_wait: Duration) -> Self {
-        Self { session_wait, ..self }
+    pub(crate) fn with_session_timeout(self, session_timeout: Duration) -> Self {
+        Self { session_timeout, ..self }
     }
 
     /// The Raft log index from the cluster's most recent response.
-    pub(super) fn index(&self) -> u64 {
-        self.index.last()
+    pub(super) fn log_index(&self) -> u64 {
+        self.log_index.last()
     }
 
     /// Whether there is an open session with the owner.
@@ -131,18 +135,19 @@ impl Uplink {
     ///
     /// # Errors
     /// The last failure. Its outcome is *unknown* if any attempt may have been applied.
-    pub(crate) async fn call(&self, request: TaskKv) -> Result<KvReply, Failure> {
+    pub(crate) async fn call_kv(&self, request: TaskKv) -> Result<KvReply, Failure> {
         let body = Bytes::from(encode(&request));
-        let KvAnswer { index, reply } = retry(|deadline| self.attempt(class::KV, body.clone(), deadline)).await?;
-        self.index.note(index);
+        let KvResponse { index, reply } = retry(|deadline| self.attempt(class::KV, body.clone(), deadline)).await?;
+        self.log_index.record(index);
         Ok(reply)
     }
 
-    /// Like [`Uplink::call`], for a topic request.
+    /// Like [`Uplink::call_kv`], for a topic request.
     pub(super) async fn call_topic(&self, request: &TaskTopic) -> Result<TopicReply, Failure> {
         let body = Bytes::from(encode(request));
-        let TopicAnswer { index, reply } = retry(|deadline| self.attempt(class::TOPIC, body.clone(), deadline)).await?;
-        self.index.note(index);
+        let TopicResponse { index, reply } =
+            retry(|deadline| self.attempt(class::TOPIC, body.clone(), deadline)).await?;
+        self.log_index.record(index);
         Ok(reply)
     }
 
@@ -150,9 +155,9 @@ impl Uplink {
     ///
     /// # Errors
     /// The owner's failure; [`Code::NotConnected`] without a session.
-    pub(super) async fn ask(&self, class: &str, body: Vec<u8>) -> Result<Bytes, Failure> {
-        let deadline = Instant::now() + DEADLINE;
-        let session = self.session(deadline).await?;
+    pub(super) async fn request_once(&self, class: &str, body: Vec<u8>) -> Result<Bytes, Failure> {
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let session = self.wait_for_session(deadline).await?;
         session.request(class, body, deadline.saturating_duration_since(Instant::now())).await
     }
 
@@ -161,19 +166,19 @@ impl Uplink {
     /// # Errors
     /// [`Code::Conflict`] if permission is denied. After any other failure, the decision is unknown.
     pub(crate) async fn claim_tick(&self, claim: &TickClaim) -> Result<(), Failure> {
-        retry(|_| self.ask(class::CLAIM_TICK, encode(claim))).await.map(drop)
+        retry(|_| self.request_once(class::CLAIM_TICK, encode(claim))).await.map(drop)
     }
 
     /// Queries which of these apps have been removed. Returns an empty list if the query fails.
-    pub(crate) async fn removals(&self, apps: &BTreeSet<String>) -> Vec<Removal> {
+    pub(crate) async fn fetch_removals(&self, apps: &BTreeSet<String>) -> Vec<Removal> {
         if apps.is_empty() {
             return Vec::new();
         }
-        match self.ask(class::REMOVALS, encode(apps)).await {
+        match self.request_once(class::REMOVALS, encode(apps)).await {
             Ok(response) => decode(&response).unwrap_or_default(),
             // An owner of release 0.1.0 reports only the names of removed apps.
             Err(failure) if matches!(failure.code, Code::NotFound | Code::Unsupported | Code::Forbidden) => {
-                let response = self.ask(class::REMOVED_APPS, encode(apps)).await.unwrap_or_default();
+                let response = self.request_once(class::REMOVED_APPS, encode(apps)).await.unwrap_or_default();
                 let removed = decode::<Vec<String>>(&response).unwrap_or_default().into_iter();
                 removed
                     .map(|app| Removal { app, revision: 0, action: RemovalAction::SetAside, redeployed: false })
@@ -184,21 +189,21 @@ impl Uplink {
     }
 
     async fn attempt<A: DeserializeOwned>(&self, class: &str, body: Bytes, deadline: Instant) -> Result<A, Failure> {
-        let session = self.session(deadline).await?;
+        let session = self.wait_for_session(deadline).await?;
         let reply = session.request(class, body, deadline.saturating_duration_since(Instant::now())).await?;
         decode(&reply)
             .map_err(|error| Failure::unknown(Code::Internal, format!("cannot decode the owner's response: {error}")))
     }
 
-    pub(super) async fn session(&self, deadline: Instant) -> Result<Session, Failure> {
-        let until = deadline.min(Instant::now() + self.session_wait);
+    pub(super) async fn wait_for_session(&self, deadline: Instant) -> Result<Session, Failure> {
+        let wait_deadline = deadline.min(Instant::now() + self.session_timeout);
         let mut session = self.session.clone();
         let not_connected = |message: String| Failure::new(Code::NotConnected, message);
-        match timeout_at(until, session.wait_for(is_live)).await {
+        match timeout_at(wait_deadline, session.wait_for(is_live)).await {
             Ok(Ok(live)) => live.clone().map_err(not_connected),
             Ok(Err(_)) => Err(not_connected("this worker is stopping".to_owned())),
             Err(_) => {
-                let seconds = self.session_wait.as_secs();
+                let seconds = self.session_timeout.as_secs();
                 Err(not_connected(format!("no connection to the cluster for {seconds} s; try again later")))
             }
         }
@@ -209,26 +214,26 @@ impl Uplink {
 pub(super) async fn retry<T, F: Future<Output = Result<T, Failure>>>(
     attempt: impl Fn(Instant) -> F,
 ) -> Result<T, Failure> {
-    let deadline = Instant::now() + DEADLINE;
-    let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
-    let mut is_unknown = false;
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    let mut backoff = Backoff::new(RETRY_BACKOFF_INITIAL, RETRY_BACKOFF_MAX);
+    let mut may_have_applied = false;
     loop {
         let failure = match attempt(deadline).await {
             Ok(reply) => return Ok(reply),
             Err(failure) => failure,
         };
-        is_unknown |= failure.outcome == Outcome::Unknown;
-        let next = Instant::now() + backoff.next();
-        if !may_pass(failure.code) || next >= deadline {
+        may_have_applied |= failure.outcome == Outcome::Unknown;
+        let retry_at = Instant::now() + backoff.next();
+        if !is_retryable(failure.code) || retry_at >= deadline {
             let outcome = match failure.outcome {
                 // This attempt was rejected before it reached the store, which says nothing about earlier attempts.
-                Outcome::NotDone if is_unknown && !is_decided(failure.code) => Outcome::Unknown,
+                Outcome::NotDone if may_have_applied && !is_rejected_by_store(failure.code) => Outcome::Unknown,
                 outcome => outcome,
             };
             return Err(Failure { outcome, ..failure });
         }
         tracing::debug!(%failure, "retrying a request");
-        sleep_until(next).await;
+        sleep_until(retry_at).await;
     }
 }
 
@@ -237,11 +242,11 @@ fn is_live(session: &CurrentSession) -> bool {
 }
 
 /// Whether the key-value store itself rejected the request, in which case it rejects every retry in the same way.
-const fn is_decided(code: Code) -> bool {
+const fn is_rejected_by_store(code: Code) -> bool {
     matches!(code, Code::Invalid | Code::NotFound | Code::Conflict | Code::TooLarge)
 }
 
 /// Whether the failure is caused by the connection or by a transient cluster state, so that a retry may succeed.
-pub(super) const fn may_pass(code: Code) -> bool {
+pub(super) const fn is_retryable(code: Code) -> bool {
     matches!(code, Code::Unavailable | Code::NotOwner | Code::StaleEpoch | Code::NoQuorum | Code::Busy | Code::Timeout)
 }

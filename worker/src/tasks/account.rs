@@ -2,7 +2,7 @@
 //!
 //! See docs/decisions/0025-templates-and-accounts.md.
 
-use super::passage::own_mounts;
+use super::bind_mounts::unshare_mounts;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, unmount};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, Permissions};
@@ -11,7 +11,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 /// Without a prefix, an app could take the name of a real user and inherit that user's `sudoers` rules.
-const PREFIX: &str = "longshore-";
+const USER_NAME_PREFIX: &str = "longshore-";
 
 /// The Unix user and group of an app.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -24,24 +24,24 @@ pub(crate) struct Account {
 
 impl Account {
     /// Returns each file name in `/etc` with the line to append to that file.
-    pub(super) fn lines(&self) -> [(&'static str, String); 2] {
+    pub(super) fn etc_entries(&self) -> [(&'static str, String); 2] {
         let Self { app, id, home } = self;
         let home = home.to_str().filter(|home| !home.contains([':', '\n'])).unwrap_or("/");
         [
-            ("passwd", format!("{PREFIX}{app}:*:{id}:{id}::{home}:/bin/sh\n")),
-            ("group", format!("{PREFIX}{app}:*:{id}:\n")),
+            ("passwd", format!("{USER_NAME_PREFIX}{app}:*:{id}:{id}::{home}:/bin/sh\n")),
+            ("group", format!("{USER_NAME_PREFIX}{app}:*:{id}:\n")),
         ]
     }
 
     /// Moves the calling thread to a new mount namespace, and bind-mounts the copies over the originals. The copies are
     /// created in a tmpfs that is temporarily mounted on `scratch`.
     pub(super) fn mount(&self, scratch: &Path) -> io::Result<()> {
-        own_mounts()?;
+        unshare_mounts()?;
         mount("longshore", scratch, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, c"mode=0700")?;
-        let result = self.lines().into_iter().try_for_each(|(name, line)| {
+        let result = self.etc_entries().into_iter().try_for_each(|(name, line)| {
             let original = Path::new("/etc").join(name);
             let copy = scratch.join(name);
-            fs::write(&copy, with_line(fs::read(&original)?, &line))?;
+            fs::write(&copy, append_line(fs::read(&original)?, &line))?;
             fs::set_permissions(&copy, Permissions::from_mode(0o644))?;
             Ok(mount_bind(&copy, &original)?)
         });
@@ -50,7 +50,7 @@ impl Account {
     }
 }
 
-pub(super) fn with_line(mut text: Vec<u8>, line: &str) -> Vec<u8> {
+pub(super) fn append_line(mut text: Vec<u8>, line: &str) -> Vec<u8> {
     if text.last().is_some_and(|last| *last != b'\n') {
         text.push(b'\n');
     }

@@ -7,7 +7,7 @@
 mod fetch;
 
 use crate::background::Background;
-use crate::download::{Downloader, Locks};
+use crate::download::{DigestLocks, Downloader};
 use longshore_archive::{ArchiveError, Fingerprint, Limits, verify};
 use longshore_wire::Digest;
 use longshore_wire::app::MANIFEST_NAME;
@@ -21,67 +21,63 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::spawn_blocking;
 
 /// How long a verification stays valid. Until then, files with unchanged metadata are not hashed again.
-const TRUST: Duration = Duration::from_secs(3600);
+const VERIFICATION_TTL: Duration = Duration::from_secs(3600);
 /// How often to check for deleted archives and abandoned downloads.
-const SWEEP: Duration = Duration::from_secs(30);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The unpacked archives on this worker, and the downloads in progress.
 pub(crate) struct Archives {
-    folder: PathBuf,
+    dir: PathBuf,
     downloader: Downloader,
     background: Background,
-    held: watch::Sender<BTreeSet<Digest>>,
-    checking: Locks,
-    notes: Mutex<Notes>,
+    cached: watch::Sender<BTreeSet<Digest>>,
+    verification_locks: DigestLocks,
+    state: Mutex<CacheState>,
 }
 
 #[derive(Default)]
-struct Notes {
+struct CacheState {
     /// When each archive was last looked up.
-    used: BTreeMap<Digest, Instant>,
+    last_used: BTreeMap<Digest, Instant>,
     /// The metadata fingerprint of each archive, and when it was last hashed.
     verified: BTreeMap<Digest, (Fingerprint, Instant)>,
     /// The archives that running tasks use.
     running: BTreeSet<Digest>,
-    fetches: BTreeMap<Digest, fetch::Outcome>,
+    fetches: BTreeMap<Digest, fetch::FetchResultSender>,
 }
 
 impl Archives {
     /// Scans the cache directory, and removes any partially unpacked archives from it.
-    pub(crate) async fn start(
-        folder: PathBuf,
-        downloader: Downloader,
-        background: &Background,
-    ) -> io::Result<Arc<Self>> {
-        let listed = folder.clone();
-        let held = watch::Sender::new(super::blocking(move || list(listed)).await?);
+    pub(crate) async fn start(dir: PathBuf, downloader: Downloader, background: &Background) -> io::Result<Arc<Self>> {
+        let scan_dir = dir.clone();
+        let cached = watch::Sender::new(super::blocking(move || scan_cache(scan_dir)).await?);
         let archives = Arc::new(Self {
-            folder,
+            dir,
             downloader,
             background: background.clone(),
-            held,
-            checking: Locks::default(),
-            notes: Mutex::default(),
+            cached,
+            verification_locks: DigestLocks::default(),
+            state: Mutex::default(),
         });
         background.spawn("archives", Arc::clone(&archives).sweep());
         Ok(archives)
     }
 
     /// Subscribes to the set of cached archives.
-    pub(crate) fn held(&self) -> watch::Receiver<BTreeSet<Digest>> {
-        self.held.subscribe()
+    pub(crate) fn cached(&self) -> watch::Receiver<BTreeSet<Digest>> {
+        self.cached.subscribe()
     }
 
     /// Returns the directory of a cached archive, and refreshes its last-use time.
     pub(crate) fn find(&self, digest: Digest) -> Option<PathBuf> {
-        self.notes().used.insert(digest, Instant::now());
-        if self.held.borrow().contains(&digest) { Some(self.path(digest)) } else { None }
+        self.state().last_used.insert(digest, Instant::now());
+        if self.cached.borrow().contains(&digest) { Some(self.path(digest)) } else { None }
     }
 
     /// Whether an archive is cached and intact. This may read the whole archive.
     pub(crate) async fn check(self: &Arc<Self>, digest: Digest) -> bool {
         let archives = Arc::clone(self);
-        let lock = self.checking.of(digest).lock_owned().await;
+        let lock = self.verification_locks.get(digest).lock_owned().await;
         let is_intact = spawn_blocking(move || {
             let _lock = lock;
             archives.find(digest).is_some() && archives.verify(digest)
@@ -90,7 +86,7 @@ impl Archives {
     }
 
     /// Runs [`Archives::check`] in the background, and notifies `done` when the result is available.
-    pub(super) fn begin_check(self: &Arc<Self>, digest: Digest, done: Arc<Notify>) -> oneshot::Receiver<bool> {
+    pub(super) fn spawn_check(self: &Arc<Self>, digest: Digest, done: Arc<Notify>) -> oneshot::Receiver<bool> {
         let archives = Arc::clone(self);
         let (sender, result) = oneshot::channel();
         self.background.tracker.spawn(async move {
@@ -102,42 +98,50 @@ impl Archives {
 
     /// Sets the archives that running tasks use. If one of them is corrupt, it is repaired in place.
     pub(super) fn set_running(&self, digests: BTreeSet<Digest>) {
-        self.notes().running = digests;
+        self.state().running = digests;
     }
 
     /// Returns how long each archive has been unused, at most since the worker started.
-    pub(super) fn ages(&self) -> Vec<(Duration, Digest)> {
-        let held = self.held.borrow().clone();
-        let Notes { used, verified, .. } = &mut *self.notes();
-        used.retain(|digest, _| held.contains(digest));
-        verified.retain(|digest, _| held.contains(digest));
-        held.into_iter().map(|digest| (used.entry(digest).or_insert_with(Instant::now).elapsed(), digest)).collect()
+    pub(super) fn idle_times(&self) -> Vec<(Duration, Digest)> {
+        let cached = self.cached.borrow().clone();
+        let CacheState { last_used, verified, .. } = &mut *self.state();
+        last_used.retain(|digest, _| cached.contains(digest));
+        verified.retain(|digest, _| cached.contains(digest));
+        cached
+            .into_iter()
+            .map(|digest| (last_used.entry(digest).or_insert_with(Instant::now).elapsed(), digest))
+            .collect()
     }
 
     /// Removes an archive. The caller must ensure that nothing uses it. Blocks.
     pub(crate) fn remove(&self, digest: Digest) -> io::Result<()> {
-        let removed = self.folder.join(format!(".{digest}.removed"));
+        let removed = self.dir.join(format!(".{digest}.removed"));
         longshore_archive::remove(&removed)?;
         // Rename first, so that a partially deleted archive is never found under its digest.
         match fs::rename(self.path(digest), &removed) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => self.held.send_if_modified(|held| held.remove(&digest)),
+            _ => self.cached.send_if_modified(|cached| cached.remove(&digest)),
         };
         longshore_archive::remove(&removed)
     }
 
     fn verify(&self, digest: Digest) -> bool {
-        let known = self.notes().verified.get(&digest).filter(|(_, at)| at.elapsed() < TRUST).map(|(known, _)| *known);
-        match verify(&self.path(digest), &Limits::default(), known) {
-            Ok(found) if known == Some(found) => {}
-            Ok(found) => drop(self.notes().verified.insert(digest, (found, Instant::now()))),
+        let cached_fingerprint = self
+            .state()
+            .verified
+            .get(&digest)
+            .filter(|(_, at)| at.elapsed() < VERIFICATION_TTL)
+            .map(|(cached_fingerprint, _)| *cached_fingerprint);
+        match verify(&self.path(digest), &Limits::default(), cached_fingerprint) {
+            Ok(fingerprint) if cached_fingerprint == Some(fingerprint) => {}
+            Ok(fingerprint) => drop(self.state().verified.insert(digest, (fingerprint, Instant::now()))),
             // Keep the archive: evicting an intact one would prevent an offline worker from starting its task.
             Err(error @ ArchiveError::Io { .. }) => {
                 tracing::warn!(%digest, %error, "cannot verify the unpacked archive")
             }
             Err(error) => {
                 tracing::warn!(%digest, %error, "unpacked archive is corrupt and will be downloaded again");
-                self.held.send_if_modified(|held| held.remove(&digest));
+                self.cached.send_if_modified(|cached| cached.remove(&digest));
                 return false;
             }
         }
@@ -148,42 +152,42 @@ impl Archives {
     /// be down at a task's next start.
     async fn sweep(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(SWEEP).await;
+            tokio::time::sleep(SWEEP_INTERVAL).await;
             let archives = Arc::clone(&self);
-            let looking = spawn_blocking(move || {
-                archives.downloader.spool.sweep();
-                let mut deleted = archives.held.borrow().clone();
+            let scan = spawn_blocking(move || {
+                archives.downloader.spool.remove_abandoned();
+                let mut deleted = archives.cached.borrow().clone();
                 deleted.retain(|digest| !archives.path(*digest).join(MANIFEST_NAME).exists());
                 deleted
             });
-            for digest in looking.await.unwrap_or_default() {
+            for digest in scan.await.unwrap_or_default() {
                 self.check(digest).await;
             }
         }
     }
 
     fn path(&self, digest: Digest) -> PathBuf {
-        self.folder.join(digest.to_string())
+        self.dir.join(digest.to_string())
     }
 
-    fn notes(&self) -> MutexGuard<'_, Notes> {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, CacheState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn list(folder: PathBuf) -> io::Result<BTreeSet<Digest>> {
-    let mut held = BTreeSet::new();
-    for entry in fs::read_dir(folder)? {
+fn scan_cache(dir: PathBuf) -> io::Result<BTreeSet<Digest>> {
+    let mut cached = BTreeSet::new();
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if let Some(digest) = entry.file_name().to_str().and_then(|name| name.parse().ok()) {
-            held.insert(digest);
+            cached.insert(digest);
         } else if entry.path().is_dir()
             && let Err(error) = longshore_archive::remove(&entry.path())
         {
             tracing::warn!(path = %entry.path().display(), %error, "cannot remove a partially unpacked archive");
         }
     }
-    Ok(held)
+    Ok(cached)
 }
 
 #[cfg(test)]

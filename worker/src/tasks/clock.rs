@@ -16,15 +16,15 @@ pub(crate) fn boot_ms() -> u64 {
     now.tv_sec.unsigned_abs() * 1000 + millis(Duration::from_nanos(u64::try_from(now.tv_nsec).unwrap_or(0)))
 }
 
-/// Converts a duration to milliseconds, saturating at `u64::MAX`.
-pub(super) fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+/// Converts a duration to milliseconds, saturating at `u64::MAX_BYTES`.
+pub(super) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// A timer on the boot clock. Tokio's timers do not advance while the machine is suspended.
-pub(super) struct Timer(AsyncFd<OwnedFd>);
+pub(super) struct BootTimer(AsyncFd<OwnedFd>);
 
-impl Timer {
+impl BootTimer {
     #[expect(deprecated, reason = "the replacement is unsafe, and an `OwnedFd` already meets its safety contract")]
     pub(super) fn new() -> io::Result<Self> {
         let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;
@@ -32,12 +32,12 @@ impl Timer {
     }
 
     /// Sleeps until the given [`boot_ms`] time, or forever if it is `None`.
-    pub(super) async fn until(&self, at: Option<u64>) -> io::Result<()> {
-        let Some(at) = at else { return std::future::pending().await };
-        let it_value = Timespec::try_from(Duration::from_millis(at)).map_err(io::Error::other)?;
+    pub(super) async fn sleep_until(&self, deadline: Option<u64>) -> io::Result<()> {
+        let Some(deadline) = deadline else { return std::future::pending().await };
+        let it_value = Timespec::try_from(Duration::from_millis(deadline)).map_err(io::Error::other)?;
         let once = Itimerspec { it_interval: Timespec::default(), it_value };
         timerfd_settime(&self.0, TimerfdTimerFlags::ABSTIME, &once)?;
-        while boot_ms() < at {
+        while boot_ms() < deadline {
             self.0.readable().await?.clear_ready();
         }
         Ok(())

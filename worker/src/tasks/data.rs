@@ -6,7 +6,7 @@
 //!                                                             ─── app remove ──▶
 //! ```
 //!
-//! A directory is always at the path where release 0.1.0 expects it (docs/decisions/0016-data-folders.md). Unless it
+//! A directory is always at the path where release 0.1.0 expects it (docs/decisions/0016-data-directories.md). Unless it
 //! is empty or `scratch`, only an operator's command deletes it. All functions that access the disk block.
 
 mod commands;
@@ -17,9 +17,9 @@ mod tests;
 use super::clock::millis;
 use super::workload::Workload;
 use super::{log, request};
-use crate::data_folder::{DataFolder, make_private};
-use crate::users::{User, Users};
-use entry::{Entry, Record, children, instance_of, name, touch};
+use crate::data_dir::{DataDir, create_private_dir};
+use crate::users::{AppUser, AppUsers};
+use entry::{DataEntry, Record, file_name, instance_of, list_dir, touch};
 use longshore_wire::data::{Removal, RemovalAction};
 use longshore_wire::task::TaskSpec;
 use std::collections::BTreeSet;
@@ -33,54 +33,54 @@ use tokio::sync::watch;
 const UNKNOWN_APP: &str = "unknown.app";
 
 /// Identifies a data directory: the app name and the instance name.
-pub(super) type Owner = (String, String);
+pub(super) type DataKey = (String, String);
 
-pub(super) fn owner(spec: &TaskSpec) -> Owner {
+pub(super) fn data_key(spec: &TaskSpec) -> DataKey {
     (spec.app.clone(), instance_of(spec.task.as_str()).to_owned())
 }
 
 /// Manages all app data directories of a worker.
 pub(crate) struct DataStore {
-    folder: DataFolder,
-    users: Users,
+    data_dir: DataDir,
+    users: AppUsers,
     /// The directories whose instance has a task here. The actor adds a key before it calls [`DataStore::prepare`].
-    pub(super) in_use: watch::Sender<BTreeSet<Owner>>,
+    pub(super) in_use: watch::Sender<BTreeSet<DataKey>>,
     /// Held from a scan of the directories until the resulting renames are complete.
     lock: Mutex<()>,
 }
 
 impl DataStore {
-    pub(crate) fn new(folder: DataFolder, users: Users) -> Self {
-        Self { folder, users, in_use: watch::Sender::default(), lock: Mutex::default() }
+    pub(crate) fn new(data_dir: DataDir, users: AppUsers) -> Self {
+        Self { data_dir, users, in_use: watch::Sender::default(), lock: Mutex::default() }
     }
 
     /// Moves the instance's data into the task's directory, or creates an empty data directory. Returns the app's Unix
     /// user. No other task of the instance may be running.
-    pub(super) fn prepare(&self, workload: &Workload) -> io::Result<Option<User>> {
+    pub(super) fn prepare(&self, workload: &Workload) -> io::Result<Option<AppUser>> {
         let _lock = self.lock();
-        let own = Entry { holder: self.folder.task(&workload.task), app: workload.app.clone() };
+        let target = DataEntry { parent: self.data_dir.task_dir(&workload.task), app: workload.app.clone() };
         let record = Record {
             policy: workload.data.policy,
             revision: workload.revision.max(workload.data.app_removed),
             ..Record::default()
         };
-        own.unlink()?;
-        let found = self.scan(Some(own.instance()))?;
-        let (mut forwards, found): (Vec<_>, Vec<_>) = found.into_iter().partition(Entry::is_forward);
-        if let Some(data) = self.select(&own, found, workload.data.app_removed)?
-            && data != own
+        target.remove_redirect()?;
+        let entries = self.scan(Some(target.instance()))?;
+        let (mut redirects, entries): (Vec<_>, Vec<_>) = entries.into_iter().partition(DataEntry::is_redirect);
+        if let Some(source) = self.select(&target, entries, workload.data.app_removed)?
+            && source != target
         {
-            tracing::info!(task = %workload.task, from = %data.path().display(), "moving an instance's data to its task");
-            data.move_to(&own, record)?;
-            if data.copy().is_none() {
-                forwards.push(data);
+            tracing::info!(task = %workload.task, from = %source.path().display(), "moving an instance's data to its task");
+            source.move_to(&target, record)?;
+            if source.copy_id().is_none() {
+                redirects.push(source);
             }
         }
-        let user = self.users.make_data(&workload.task, &workload.app, workload.user.as_deref())?;
-        own.write(record)?;
-        for forward in forwards.iter().filter(|forward| forward.app == own.app) {
-            if let Err(error) = forward.forward(&own) {
-                tracing::warn!(path = %forward.path().display(), %error, "cannot link an old data path to the new one");
+        let user = self.users.create_task_data_dir(&workload.task, &workload.app, workload.user.as_deref())?;
+        target.write_record(record)?;
+        for redirect in redirects.iter().filter(|redirect| redirect.app == target.app) {
+            if let Err(error) = redirect.redirect_to(&target) {
+                tracing::warn!(path = %redirect.path().display(), %error, "cannot link an old data path to the new one");
             }
         }
         Ok(user)
@@ -88,86 +88,86 @@ impl DataStore {
 
     /// Selects the instance's directory that its task will use. Sets aside the directories of a removed app, and those
     /// that release 0.1.0 left under other short ids.
-    fn select(&self, own: &Entry, found: Vec<Entry>, app_removed: u64) -> io::Result<Option<Entry>> {
+    fn select(&self, target: &DataEntry, entries: Vec<DataEntry>, app_removed: u64) -> io::Result<Option<DataEntry>> {
         let mut current = Vec::new();
         let mut fallbacks = Vec::new();
-        for entry in found.into_iter().filter(|entry| [&*own.app, UNKNOWN_APP].contains(&&*entry.app)) {
-            let record = entry.record()?;
-            match entry.copy() {
+        for entry in entries.into_iter().filter(|entry| [&*target.app, UNKNOWN_APP].contains(&&*entry.app)) {
+            let record = entry.read_record()?;
+            match entry.copy_id() {
                 // The cluster was restored from a snapshot that predates this removal.
                 Some(_) if record.removal > Some(app_removed) && record.revision >= app_removed => {
                     fallbacks.push(entry)
                 }
                 Some(_) => {}
-                None if entry.app != own.app => fallbacks.push(entry),
-                None if record.revision >= app_removed || entry.is_undated()? => current.push(entry),
+                None if entry.app != target.app => fallbacks.push(entry),
+                None if record.revision >= app_removed || entry.lacks_revision()? => current.push(entry),
                 // Release 0.1.0 may have used it since without updating the record, so this removal must not delete
                 // the directory.
                 None if entry.is_for_requests() => {
-                    entry.write(Record { revision: app_removed, ..record })?;
+                    entry.write_record(Record { revision: app_removed, ..record })?;
                     self.set_aside(&entry, None)?;
                 }
                 None => self.set_aside(&entry, Some(app_removed))?,
             }
         }
-        current.sort_by_cached_key(|entry| (!entry.is_empty(), entry == own, entry.last_used()));
-        let selected = current.pop().or_else(|| fallbacks.into_iter().max_by_key(Entry::last_used));
+        current.sort_by_cached_key(|entry| (!entry.is_empty(), entry == target, entry.last_used()));
+        let selected = current.pop().or_else(|| fallbacks.into_iter().max_by_key(DataEntry::last_used));
         current.iter().try_for_each(|other| self.set_aside(other, None))?;
         Ok(selected)
     }
 
     /// Returns the apps that have unused data on this worker.
-    pub(super) fn idle_apps(&self) -> io::Result<BTreeSet<String>> {
+    pub(super) fn apps_with_unused_data(&self) -> io::Result<BTreeSet<String>> {
         Ok(self.scan(None)?.into_iter().filter(|entry| !self.is_used(entry)).map(|entry| entry.app).collect())
     }
 
     /// Sets aside or deletes the data of removed apps. Returns the task directories that contained it.
-    pub(super) fn apply(&self, removals: &[Removal]) -> io::Result<BTreeSet<PathBuf>> {
+    pub(super) fn apply_removals(&self, removals: &[Removal]) -> io::Result<BTreeSet<PathBuf>> {
         let _lock = self.lock();
         let mut emptied = BTreeSet::new();
         let mut result = Ok(());
-        for entry in self.scan(None)?.into_iter().filter(|entry| !entry.is_forward() && !self.is_used(entry)) {
-            let of_app: Vec<&Removal> = removals.iter().filter(|removal| removal.app == entry.app).collect();
-            if !of_app.is_empty() {
-                result = result.and(self.apply_to(&entry, &of_app));
-                if entry.copy().is_none() && !entry.instance().is_empty() && !entry.path().exists() {
-                    emptied.insert(entry.holder);
+        for entry in self.scan(None)?.into_iter().filter(|entry| !entry.is_redirect() && !self.is_used(entry)) {
+            let app_removals: Vec<&Removal> = removals.iter().filter(|removal| removal.app == entry.app).collect();
+            if !app_removals.is_empty() {
+                result = result.and(self.apply_removals_to(&entry, &app_removals));
+                if entry.copy_id().is_none() && !entry.instance().is_empty() && !entry.path().exists() {
+                    emptied.insert(entry.parent);
                 }
             }
         }
         result.map(|()| emptied)
     }
 
-    fn apply_to(&self, entry: &Entry, removals: &[&Removal]) -> io::Result<()> {
-        let may_be_newer = entry.copy().is_none() && (entry.is_for_requests() || entry.is_undated()?);
+    fn apply_removals_to(&self, entry: &DataEntry, removals: &[&Removal]) -> io::Result<()> {
+        let may_be_newer = entry.copy_id().is_none() && (entry.is_for_requests() || entry.lacks_revision()?);
         if may_be_newer && removals.iter().any(|removal| removal.redeployed) {
             return Ok(());
         }
-        let record = entry.record()?;
+        let record = entry.read_record()?;
         let applies =
             |removal: &&&Removal| record.revision < removal.revision || (removal.revision == 0 && !record.restored);
         let mut removals = removals.iter().filter(applies);
-        let first = removals.clone().map(|removal| removal.revision).min();
-        let cause = if entry.copy().is_some() { record.removal } else { first };
-        let is_due = removals.any(|removal| match removal.action {
+        let first_revision = removals.clone().map(|removal| removal.revision).min();
+        let set_aside_by = if entry.copy_id().is_some() { record.removal } else { first_revision };
+        let should_delete = removals.any(|removal| match removal.action {
             RemovalAction::Purge => true,
-            RemovalAction::Expire => cause == Some(removal.revision),
+            RemovalAction::Expire => set_aside_by == Some(removal.revision),
             RemovalAction::SetAside => false,
         });
-        match first {
-            _ if is_due => self.delete(entry),
-            Some(_) if entry.copy().is_none() => self.set_aside(entry, first),
+        match first_revision {
+            _ if should_delete => self.delete(entry),
+            Some(_) if entry.copy_id().is_none() => self.set_aside(entry, first_revision),
             _ => Ok(()),
         }
     }
 
     /// Updates the modification times of retained data. After a downgrade, release 0.1.0 would otherwise delete it as
     /// too old.
-    pub(super) fn refresh(&self) -> io::Result<()> {
+    pub(super) fn refresh_mtimes(&self) -> io::Result<()> {
         let _lock = self.lock();
         for entry in self.scan(None)? {
-            if entry.copy().is_none() && !entry.is_disposable()? {
-                touch(&if entry.is_for_requests() { entry.path() } else { entry.holder })?;
+            if entry.copy_id().is_none() && !entry.is_disposable()? {
+                touch(&if entry.is_for_requests() { entry.path() } else { entry.parent })?;
             }
         }
         Ok(())
@@ -175,78 +175,80 @@ impl DataStore {
 
     /// Returns the paths in a stopped task's directory that garbage collection may delete: the whole directory if it
     /// holds no retained data, otherwise only the log and the disposable data.
-    pub(super) fn disposable(&self, holder: &Path) -> io::Result<Vec<PathBuf>> {
-        let mut parts = Vec::new();
-        let mut is_needed = name(holder) == request::FOLDER;
-        for entry in Entry::all_in(holder)? {
+    pub(super) fn disposable_paths(&self, parent: &Path) -> io::Result<Vec<PathBuf>> {
+        let mut paths = Vec::new();
+        let mut is_needed = file_name(parent) == request::DIR_NAME;
+        for entry in DataEntry::list_in(parent)? {
             if !self.is_used(&entry) && entry.is_disposable()? {
-                parts.push(entry.path());
+                paths.push(entry.path());
             } else {
                 is_needed = true;
             }
         }
-        let log_dir = holder.join(log::FOLDER);
+        let log_dir = parent.join(log::DIR_NAME);
         if log_dir.exists() {
-            parts.push(log_dir);
+            paths.push(log_dir);
         }
-        Ok(if is_needed { parts } else { vec![holder.to_owned()] })
+        Ok(if is_needed { paths } else { vec![parent.to_owned()] })
     }
 
     /// Moves the disposable paths of a stopped task's directory to the trash.
-    pub(super) fn clean(&self, holder: &Path) -> io::Result<()> {
+    pub(super) fn trash_disposable(&self, parent: &Path) -> io::Result<()> {
         let _lock = self.lock();
-        if !holder.exists() {
+        if !parent.exists() {
             return Ok(());
         }
-        self.disposable(holder)?.iter().try_for_each(|path| self.folder.throw_away(path))
+        self.disposable_paths(parent)?.iter().try_for_each(|path| self.data_dir.move_to_trash(path))
     }
 
     /// Moves a directory to `aside/`, or deletes it if it is disposable. `removal` is the revision of the app removal
     /// that causes this, if any.
-    fn set_aside(&self, entry: &Entry, removal: Option<u64>) -> io::Result<()> {
+    fn set_aside(&self, entry: &DataEntry, removal: Option<u64>) -> io::Result<()> {
         if entry.is_disposable()? {
             return self.delete(entry);
         }
-        let aside = self.folder.aside();
-        make_private(&aside)?;
+        let aside = self.data_dir.aside_dir();
+        create_private_dir(&aside)?;
         // Ids must increase even if the clock goes back.
-        let last = self.scan(Some(entry.instance()))?.iter().filter_map(Entry::copy).max();
-        let id = (now_ms() / 1000).max(last.map_or(0, |last| last.saturating_add(1)));
-        let to = Entry { holder: aside.join(format!("{}-{id}", entry.instance())), app: entry.app.clone() };
-        let record = Record { removal, restored: false, short_id: entry.number().unwrap_or(0), ..entry.record()? };
-        entry.move_to(&to, record).inspect_err(|_| {
-            if !to.path().exists() {
-                to.remove_record();
+        let last_id = self.scan(Some(entry.instance()))?.iter().filter_map(DataEntry::copy_id).max();
+        let id = (unix_ms() / 1000).max(last_id.map_or(0, |last_id| last_id.saturating_add(1)));
+        let destination =
+            DataEntry { parent: aside.join(format!("{}-{id}", entry.instance())), app: entry.app.clone() };
+        let record =
+            Record { removal, restored: false, short_id: entry.numeric_suffix().unwrap_or(0), ..entry.read_record()? };
+        entry.move_to(&destination, record).inspect_err(|_| {
+            if !destination.path().exists() {
+                destination.remove_record();
             }
         })?;
-        tracing::info!(app = entry.app, instance = entry.instance(), path = %to.path().display(), "data set aside");
+        tracing::info!(app = entry.app, instance = entry.instance(), path = %destination.path().display(), "data set aside");
         Ok(())
     }
 
-    fn delete(&self, entry: &Entry) -> io::Result<()> {
-        self.folder.throw_away(&entry.path())?;
+    fn delete(&self, entry: &DataEntry) -> io::Result<()> {
+        self.data_dir.move_to_trash(&entry.path())?;
         entry.remove_record();
-        tracing::info!(app = entry.app, instance = entry.instance(), copy = entry.copy(), "data deleted");
+        tracing::info!(app = entry.app, instance = entry.instance(), copy = entry.copy_id(), "data deleted");
         Ok(())
     }
 
     /// Lists the data directories of one instance, or of all instances.
-    fn scan(&self, instance: Option<&str>) -> io::Result<Vec<Entry>> {
-        let mut holders = [children(&self.folder.tasks())?, children(&self.folder.aside())?].concat();
-        holders.retain(|holder| instance.is_none_or(|instance| instance_of(name(holder)) == instance));
-        holders.sort();
-        Ok(holders.iter().map(|holder| Entry::all_in(holder)).collect::<io::Result<Vec<_>>>()?.concat())
+    fn scan(&self, instance: Option<&str>) -> io::Result<Vec<DataEntry>> {
+        let mut parents = [list_dir(&self.data_dir.tasks_dir())?, list_dir(&self.data_dir.aside_dir())?].concat();
+        parents.retain(|parent| instance.is_none_or(|instance| instance_of(file_name(parent)) == instance));
+        parents.sort();
+        Ok(parents.iter().map(|parent| DataEntry::list_in(parent)).collect::<io::Result<Vec<_>>>()?.concat())
     }
 
     /// Whether the entry is the current data of a task or a running request handler.
-    fn is_used(&self, entry: &Entry) -> bool {
-        entry.copy().is_none() && self.is_active(entry)
+    fn is_used(&self, entry: &DataEntry) -> bool {
+        entry.copy_id().is_none() && self.has_workload(entry)
     }
 
     /// Whether the entry's instance has a task on this worker, or its app has a running request handler.
-    fn is_active(&self, entry: &Entry) -> bool {
+    fn has_workload(&self, entry: &DataEntry) -> bool {
         match entry.instance() {
-            "" => self.users.is_answering(&entry.app),
+            "" => self.users.has_active_request(&entry.app),
             instance => self.in_use.borrow().contains(&(entry.app.clone(), instance.to_owned())),
         }
     }
@@ -256,6 +258,6 @@ impl DataStore {
     }
 }
 
-fn now_ms() -> u64 {
+fn unix_ms() -> u64 {
     millis(UNIX_EPOCH.elapsed().unwrap_or_default())
 }

@@ -16,7 +16,7 @@ mod image;
 mod login;
 
 pub(super) use container::{Container, dirs};
-pub(super) use login::Login;
+pub(super) use login::RegistryLogin;
 
 use bollard::errors::Error;
 use bollard::query_parameters::{ListContainersOptions, RemoveContainerOptions};
@@ -30,15 +30,15 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 /// The engine's socket, unless `DOCKER_HOST` is set.
-const SOCKET: &str = "/var/run/docker.sock";
+const DEFAULT_SOCKET: &str = "/var/run/docker.sock";
 /// How long to wait for the engine to start responding to a request.
-const TIMEOUT_S: u64 = 120;
+const ENGINE_TIMEOUT_SECS: u64 = 120;
 /// The container label that identifies the worker. Several workers may share an engine.
 const WORKER_LABEL: &str = "longshore.worker";
 /// Delay between attempts to remove a container.
-const RETRY: Duration = Duration::from_millis(200);
+const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A sweep skips containers that were created or exited more recently. A new container may be about to start.
-const NEW: Duration = Duration::from_secs(2 * TIMEOUT_S);
+const SWEEP_MIN_AGE: Duration = Duration::from_secs(2 * ENGINE_TIMEOUT_SECS);
 
 /// A Docker engine on this machine.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -48,31 +48,33 @@ pub(super) struct Engine {
 
 impl Engine {
     /// Returns the local engine, if the current user can connect to it.
-    pub(super) fn find() -> Option<Self> {
-        let named = std::env::var("DOCKER_HOST").ok().filter(|host| !host.is_empty());
+    pub(super) fn detect() -> Option<Self> {
+        let docker_host = std::env::var("DOCKER_HOST").ok().filter(|host| !host.is_empty());
         // Only Unix sockets are accepted, because a remote engine could not mount the task's directories.
-        let socket = named.as_deref().map_or(Some(SOCKET), |host| host.strip_prefix("unix://"))?;
+        let socket = docker_host.as_deref().map_or(Some(DEFAULT_SOCKET), |host| host.strip_prefix("unix://"))?;
         let engine = Self { socket: socket.to_owned() };
-        engine.is_there().then_some(engine)
+        engine.is_reachable().then_some(engine)
     }
 
-    fn is_there(&self) -> bool {
+    fn is_reachable(&self) -> bool {
         UnixStream::connect(&self.socket).is_ok()
     }
 
     fn client(&self) -> Result<Docker, Error> {
-        Docker::connect_with_unix(&self.socket, TIMEOUT_S, API_DEFAULT_VERSION)
+        Docker::connect_with_unix(&self.socket, ENGINE_TIMEOUT_SECS, API_DEFAULT_VERSION)
     }
 
     /// Removes a container, and returns only once it can no longer run: a hung engine may still have a pending start
     /// request for it. An engine that has exited has none, and [`Engine::sweep`] removes the container later.
     async fn remove(&self, name: &str) {
         let options = RemoveContainerOptions { force: true, v: true, link: false };
-        while self.is_there()
+        while self.is_reachable()
             && let Ok(docker) = self.client()
         {
             match docker.remove_container(name, Some(options.clone())).await {
-                Err(error) if !is_missing(&error) && may_run(&docker, name).await => tokio::time::sleep(RETRY).await,
+                Err(error) if !is_not_found(&error) && may_run(&docker, name).await => {
+                    tokio::time::sleep(REMOVE_RETRY_DELAY).await
+                }
                 _ => return,
             }
         }
@@ -91,8 +93,8 @@ impl Engine {
             let created =
                 SystemTime::UNIX_EPOCH + Duration::from_secs(container.created.unwrap_or_default().unsigned_abs());
             if let Some(id) = container.id
-                && created.elapsed().is_ok_and(|age| age > NEW)
-                && !has_just_ended(&docker, &id).await
+                && created.elapsed().is_ok_and(|age| age > SWEEP_MIN_AGE)
+                && !exited_recently(&docker, &id).await
             {
                 self.remove(&id).await;
             }
@@ -107,17 +109,20 @@ pub(super) fn remove_container(socket: &str, name: &str) -> io::Result<()> {
 }
 
 /// Whether the container exited so recently that its launcher may not have read the exit code yet.
-async fn has_just_ended(docker: &Docker, name: &str) -> bool {
-    let ended = docker.inspect_container(name, None).await.ok().and_then(|found| found.state?.finished_at);
-    ended.and_then(|time| humantime::parse_rfc3339(&time).ok()).is_some_and(|time| time + NEW > SystemTime::now())
+async fn exited_recently(docker: &Docker, name: &str) -> bool {
+    let finished_at =
+        docker.inspect_container(name, None).await.ok().and_then(|container| container.state?.finished_at);
+    finished_at
+        .and_then(|time| humantime::parse_rfc3339(&time).ok())
+        .is_some_and(|time| time + SWEEP_MIN_AGE > SystemTime::now())
 }
 
 /// Whether the container is running or could still be started.
 async fn may_run(docker: &Docker, name: &str) -> bool {
     match docker.inspect_container(name, None).await {
         // A dead container is partially removed, and the engine never restarts it.
-        Ok(found) => found.state.is_none_or(|state| state.dead != Some(true)),
-        Err(error) => !is_missing(&error),
+        Ok(container) => container.state.is_none_or(|state| state.dead != Some(true)),
+        Err(error) => !is_not_found(&error),
     }
 }
 
@@ -128,12 +133,12 @@ fn block_on<T>(work: impl Future<Output = T>) -> io::Result<T> {
     Ok(result)
 }
 
-fn is_missing(error: &Error) -> bool {
+fn is_not_found(error: &Error) -> bool {
     matches!(error, Error::DockerResponseServerError { status_code: 404, .. })
 }
 
 /// Formats an error for users. If the engine responded, this is its own message.
-fn explain(error: Error) -> String {
+fn describe_error(error: Error) -> String {
     match error {
         Error::DockerResponseServerError { message, .. } | Error::DockerStreamError { error: message } => message,
         Error::IOError { err } => err.to_string(),

@@ -6,15 +6,15 @@
 //! ```
 //!
 //! This file defines the files and messages that worker and guard exchange. After an upgrade the two run different
-//! releases, so a new field needs a default, and no serialized name may change. [`link`] is the worker's side, and
+//! releases, so a new field needs a default, and no serialized name may change. [`handle`] is the worker's side, and
 //! [`process`] is the guard itself.
 
 mod cgroup;
 pub(super) mod check;
 mod cleaner;
 mod exec;
+pub(super) mod handle;
 mod launch;
-pub(super) mod link;
 mod output;
 mod process;
 mod renderer;
@@ -22,7 +22,7 @@ mod systemd;
 
 pub(super) use cgroup::Cgroup;
 pub(crate) use exec::{ExecGuard, ExecPlan};
-pub(super) use launch::{Launch, Variables};
+pub(super) use launch::{LaunchSpec, RenderedEnv};
 pub(super) use renderer::RenderJob;
 pub(crate) use systemd::TasksUnit;
 
@@ -43,29 +43,29 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 
 /// The hidden subcommands that [`run_guard`] dispatches.
-const GUARD: &str = "guard";
-const CHECK: &str = "guard-check";
-const EXEC: &str = "guard-exec";
-const LAUNCH: &str = "guard-launch";
-const RENDER: &str = "guard-render";
-pub(super) const REMOVE_CONTAINER: &str = "guard-remove-container";
-/// The file in the task's directory that holds the [`Plan`] of the latest run.
-const PLAN: &str = "run.json";
-/// The file in the task's directory that holds the [`Status`] of the latest run.
-const STATUS: &str = "guard.json";
-/// The environment variable that marks every process of a run with [`Plan::id`].
-pub(super) const MARK: &str = "LONGSHORE_RUN_ID";
+const GUARD_SUBCOMMAND: &str = "guard";
+const CHECK_SUBCOMMAND: &str = "guard-check";
+const EXEC_SUBCOMMAND: &str = "guard-exec";
+const LAUNCH_SUBCOMMAND: &str = "guard-launch";
+const RENDER_SUBCOMMAND: &str = "guard-render";
+pub(super) const REMOVE_CONTAINER_SUBCOMMAND: &str = "guard-remove-container";
+/// The file in the task's directory that holds the [`RunPlan`] of the latest run.
+const PLAN_FILE: &str = "run.json";
+/// The file in the task's directory that holds the [`GuardStatus`] of the latest run.
+const STATUS_FILE: &str = "guard.json";
+/// The environment variable that marks every process of a run with [`RunPlan::id`].
+pub(super) const RUN_ID_VAR: &str = "LONGSHORE_RUN_ID";
 
 /// Everything that a guard needs to start and supervise one run.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Plan {
+pub(super) struct RunPlan {
     /// Identifies the run uniquely on this machine.
     pub(super) id: String,
     /// The number of the run in the task's log, starting at 1.
     pub(super) run: u32,
     /// The app, flow and version, for the first line of the run's log.
     pub(super) title: String,
-    pub(super) launch: Launch,
+    pub(super) launch: LaunchSpec,
     /// If set, the launcher runs this container instead of an executable.
     pub(super) container: Option<Container>,
     pub(super) limits: Limits,
@@ -73,7 +73,7 @@ pub(super) struct Plan {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) soft_open_files: Option<u64>,
     pub(super) cgroup: Cgroup,
-    pub(super) pause: Pause,
+    pub(super) pause: PauseMode,
     /// For a container: the idempotent command that removes it, as binary, subcommand, engine socket and container
     /// name.
     pub(super) cleanup: Vec<OsString>,
@@ -85,13 +85,13 @@ pub(super) struct Plan {
     pub(super) rendered: Option<Digest>,
     /// The initial desired state. It lets the guard enforce the lease even if the worker never sends an update.
     #[serde(rename = "wish")]
-    pub(super) wish: Wish,
+    pub(super) desired: DesiredState,
 }
 
 /// How a task is paused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Pause {
+pub(super) enum PauseMode {
     /// Send SIGSTOP and SIGCONT to all processes of the task.
     Stop,
     /// Send SIGUSR1 and SIGUSR2 to the main process, once it is ready.
@@ -101,7 +101,7 @@ pub(super) enum Pause {
 /// The complete state that the worker requests of a guard. Each message replaces the previous one. Times are
 /// milliseconds of [`super::clock`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub(super) struct Wish {
+pub(super) struct DesiredState {
     /// When the worker requested the latest lease that it was granted. A guard retains the latest value it has seen.
     pub(super) lease: Option<u64>,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -115,13 +115,13 @@ pub(super) struct Wish {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Lease {
     /// When the worker sent the request. The lease counts from this time.
-    pub(super) asked: u64,
+    pub(super) requested_at: u64,
     pub(super) length: LeaseLength,
 }
 
 impl Lease {
     pub(super) const fn deadlines(self) -> Deadlines {
-        Deadlines { term: self.asked + self.length.term_ms(), kill: self.asked + self.length.kill_ms() }
+        Deadlines { term: self.requested_at + self.length.term_ms(), kill: self.requested_at + self.length.kill_ms() }
     }
 }
 
@@ -134,21 +134,21 @@ pub(super) struct Deadlines {
 
 impl Deadlines {
     /// Returns the earlier SIGTERM time and the earlier SIGKILL time of the two.
-    pub(super) fn or_earlier(self, other: Option<Self>) -> Self {
+    pub(super) fn earliest(self, other: Option<Self>) -> Self {
         other.map_or(self, |other| Self { term: self.term.min(other.term), kill: self.kill.min(other.kill) })
     }
 }
 
-impl Wish {
-    fn granted(&self) -> Option<Lease> {
-        self.lease.map(|asked| Lease { asked, length: self.lease_length })
+impl DesiredState {
+    fn granted_lease(&self) -> Option<Lease> {
+        self.lease.map(|requested_at| Lease { requested_at, length: self.lease_length })
     }
 
     /// Returns the state with the given lease, unless the current lease was requested later.
-    pub(super) fn renewed(self, lease: Option<Lease>) -> Self {
+    pub(super) fn with_lease(self, lease: Option<Lease>) -> Self {
         match lease {
-            Some(Lease { asked, length }) if self.lease < Some(asked) => {
-                Self { lease: Some(asked), lease_length: length, ..self }
+            Some(Lease { requested_at, length }) if self.lease < Some(requested_at) => {
+                Self { lease: Some(requested_at), lease_length: length, ..self }
             }
             _ => self,
         }
@@ -156,14 +156,14 @@ impl Wish {
 
     /// Returns the earlier of the lease's deadlines and those of a stop command, so no stop timeout outlasts the lease.
     pub(super) fn deadlines(&self) -> Option<Deadlines> {
-        self.granted().map(|lease| lease.deadlines().or_earlier(self.stop)).or(self.stop)
+        self.granted_lease().map(|lease| lease.deadlines().earliest(self.stop)).or(self.stop)
     }
 }
 
 /// The guard's status, which it sends to the worker. It is written to disk before the task's process starts, and again
 /// after the process has exited.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Status {
+struct GuardStatus {
     guard: Process,
     task: Option<Process>,
     /// The task's process has not started yet or has already exited, so the task must not become ready.
@@ -172,27 +172,27 @@ struct Status {
     #[serde(default, skip_serializing_if = "is_default")]
     lease_length: LeaseLength,
     /// Set if the guard is stopping the task on its own initiative.
-    cause: Option<Cause>,
-    end: Option<End>,
+    cause: Option<StopCause>,
+    end: Option<RunOutcome>,
 }
 
-impl Status {
-    fn granted(&self) -> Option<Lease> {
-        self.lease.map(|asked| Lease { asked, length: self.lease_length })
+impl GuardStatus {
+    fn granted_lease(&self) -> Option<Lease> {
+        self.lease.map(|requested_at| Lease { requested_at, length: self.lease_length })
     }
 }
 
 /// The part of a guard's status that the supervisor needs while the run is active.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct News {
+pub(super) struct GuardUpdate {
     pub(super) is_running: bool,
-    pub(super) cause: Option<Cause>,
+    pub(super) cause: Option<StopCause>,
 }
 
 /// Why a guard stops its task without a command from the worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Cause {
+pub(super) enum StopCause {
     /// The task's lease has expired.
     Lease,
     /// The guard received SIGTERM, for example because the machine is shutting down.
@@ -202,31 +202,31 @@ pub(super) enum Cause {
 /// The outcome of a run, known once none of its processes is left.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum End {
+pub(super) enum RunOutcome {
     /// The task's process never started.
     NotStarted {
         #[serde(rename = "why")]
-        why: String,
+        reason: String,
         /// Whether another attempt would fail in the same way.
         permanent: bool,
     },
     /// The task's process ran and has exited.
     #[serde(rename = "ran")]
-    Ran {
+    Exited {
         /// The exit code, which is unknown if the guard did not survive the process.
         code: Option<i32>,
-        cause: Option<Cause>,
+        cause: Option<StopCause>,
         /// Describes the exit for the task's log and status.
         #[serde(rename = "how")]
-        how: String,
+        description: String,
     },
 }
 
-impl End {
-    fn text(&self) -> &str {
+impl RunOutcome {
+    fn message(&self) -> &str {
         match self {
-            Self::NotStarted { why, .. } => why,
-            Self::Ran { how, .. } => how,
+            Self::NotStarted { reason, .. } => reason,
+            Self::Exited { description, .. } => description,
         }
     }
 }
@@ -234,37 +234,37 @@ impl End {
 /// Runs a guard or one of its helpers if the arguments name a hidden subcommand, and otherwise returns `None`. A binary
 /// that contains a worker must call this first, before it starts any thread.
 pub fn run_guard(mut arguments: impl Iterator<Item = OsString>) -> Option<ExitCode> {
-    let part = arguments.next()?;
+    let subcommand = arguments.next()?;
     let path = arguments.next()?;
-    let result = match part.to_str()? {
-        GUARD => process::run(path.as_ref()),
-        CHECK => check::serve(),
-        EXEC => exec::process::run(),
-        RENDER => renderer::serve(),
-        LAUNCH => launch::run(path.as_ref()),
-        REMOVE_CONTAINER => remove_container(path.to_str()?, arguments.next()?.to_str()?),
+    let result = match subcommand.to_str()? {
+        GUARD_SUBCOMMAND => process::run(path.as_ref()),
+        CHECK_SUBCOMMAND => check::serve(),
+        EXEC_SUBCOMMAND => exec::process::run(),
+        RENDER_SUBCOMMAND => renderer::serve(),
+        LAUNCH_SUBCOMMAND => launch::run(path.as_ref()),
+        REMOVE_CONTAINER_SUBCOMMAND => remove_container(path.to_str()?, arguments.next()?.to_str()?),
         _ => return None,
     };
     Some(result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
 }
 
 /// Builds a command that runs the current binary, even if its file has since been replaced or removed.
-fn own_program(part: &str, folder: &Path) -> Command {
+fn self_command(subcommand: &str, dir: &Path) -> Command {
     let mut command = Command::new("/proc/self/exe");
     if cfg!(test) {
         command.args(["--quiet", "--test-threads=1", "--exact", "testing::the_tests_can_be_a_guard"]);
     }
-    command.arg0("longshore").arg(part).arg(folder).current_dir("/").env_clear();
+    command.arg0("longshore").arg(subcommand).arg(dir).current_dir("/").env_clear();
     command
 }
 
-fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
+fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
     Ok(serde_json::from_slice(&std::fs::read(path)?)?)
 }
 
 /// Sends a line of JSON without blocking, so that a stopped peer cannot stall the sender. Errors are ignored, because
 /// the reading side detects a closed connection.
-fn send(socket: impl AsFd, message: &impl Serialize) {
+fn send_json(socket: impl AsFd, message: &impl Serialize) {
     let line = serde_json::to_string(message).expect("guard messages always serialize to JSON") + "\n";
     let _ = rustix::net::send(socket, line.as_bytes(), SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
 }

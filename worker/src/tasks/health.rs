@@ -3,11 +3,11 @@
 mod probe;
 
 use super::clock::boot_ms;
-use super::machine::{Run, Verdict};
+use super::machine::{HealthVerdict, Run};
 use super::{Context, blocking};
 use longshore_wire::health::HealthCheck;
 use longshore_wire::task::TaskSpec;
-use probe::Prepared;
+use probe::PreparedProbe;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,61 +16,61 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 /// How long a run has to pass its first check, unless its flow sets `start_timeout`.
-const START_TIMEOUT: u64 = 60_000;
+const DEFAULT_START_TIMEOUT_MS: u64 = 60_000;
 /// The maximum interval until the first check has passed, so that a long interval does not delay readiness.
-const START_INTERVAL: u64 = 1000;
+const MAX_START_INTERVAL_MS: u64 = 1000;
 /// Delay before another attempt to prepare a check.
-const RETRY: Duration = Duration::from_secs(10);
+const PREPARE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// A handle to the health checks of one run. Dropping it stops the checks.
-pub(super) struct Monitor {
-    verdicts: watch::Receiver<Option<Verdict>>,
+pub(super) struct HealthMonitor {
+    verdicts: watch::Receiver<Option<HealthVerdict>>,
     _checks: JoinSet<()>,
 }
 
-impl Monitor {
+impl HealthMonitor {
     /// Starts checking a run that has just started, resumed or been adopted. Returns `None` if it has no health check.
     pub(super) fn start(run: &Run, context: Arc<Context>) -> Option<Self> {
         let spec = run.spec().clone();
-        let mut tally = Tally {
+        let mut tracker = HealthTracker {
             check: spec.settings.health.clone()?,
-            begun: 0,
+            started_at: 0,
             has_passed: run.has_passed(),
-            is_unknown: run.is_unchecked(),
+            is_unknown: run.is_health_unknown(),
             failures: 0,
             missed: 0,
         };
         let (sender, verdicts) = watch::channel(None);
         let mut checks = JoinSet::new();
         checks.spawn(async move {
-            let tell = |verdict: Verdict| {
+            let publish = |verdict: HealthVerdict| {
                 sender.send_replace(Some(verdict));
-                context.sockets.news().notify_one();
+                context.sockets.supervisor_wakeup().notify_one();
             };
             let mut labels = context.sockets.labels().changes();
             // Retry while a template fails, as after a label is removed. The task could not restart then anyway.
             let probe = loop {
-                match prepare(&tally.check, &spec, &context).await {
+                match prepare(&tracker.check, &spec, &context).await {
                     Ok(probe) => break probe,
                     Err(error) => {
                         tracing::warn!(task = %spec.task, %error, "cannot prepare the health check");
-                        tell(tally.unknown(&error));
+                        publish(tracker.mark_unknown(&error));
                     }
                 }
-                let _ = timeout(RETRY, labels.changed()).await;
+                let _ = timeout(PREPARE_RETRY_DELAY, labels.changed()).await;
             };
-            tally.begun = boot_ms();
+            tracker.started_at = boot_ms();
             loop {
-                sleep(tally.pause()).await;
-                let verdict = match probe.run(tally.check.timeout_ms).await {
-                    Ok(result) => tally.count(result, boot_ms()),
+                sleep(tracker.next_delay()).await;
+                let verdict = match probe.run(tracker.check.timeout_ms).await {
+                    Ok(result) => tracker.record_result(result, boot_ms()),
                     Err(error) => {
                         tracing::warn!(task = %spec.task, %error, "cannot run the health check");
-                        tally.miss(&error)
+                        tracker.record_missed(&error)
                     }
                 };
                 if let Some(verdict) = verdict {
-                    tell(verdict);
+                    publish(verdict);
                 }
             }
         });
@@ -78,28 +78,28 @@ impl Monitor {
     }
 
     /// Returns the latest verdict, unless an earlier call has returned it.
-    pub(super) fn take(&mut self) -> Option<Verdict> {
+    pub(super) fn take_verdict(&mut self) -> Option<HealthVerdict> {
         let verdict = self.verdicts.borrow_and_update();
         if verdict.has_changed() { verdict.clone() } else { None }
     }
 
     /// Whether the background task has panicked.
-    pub(super) fn has_ended(&self) -> bool {
+    pub(super) fn has_panicked(&self) -> bool {
         self.verdicts.has_changed().is_err()
     }
 }
 
-async fn prepare(check: &HealthCheck, spec: &TaskSpec, context: &Arc<Context>) -> io::Result<Prepared> {
+async fn prepare(check: &HealthCheck, spec: &TaskSpec, context: &Arc<Context>) -> io::Result<PreparedProbe> {
     let check = check.clone();
     let spec = spec.clone();
     let context = Arc::clone(context);
-    blocking(move || Prepared::new(&check, &spec, &context)).await
+    blocking(move || PreparedProbe::new(&check, &spec, &context)).await
 }
 
 /// Counts the results of individual checks, and derives verdicts from them.
-struct Tally {
+struct HealthTracker {
     check: HealthCheck,
-    begun: u64,
+    started_at: u64,
     has_passed: bool,
     /// Whether a check could not run, and none has passed since.
     is_unknown: bool,
@@ -109,49 +109,52 @@ struct Tally {
     missed: u32,
 }
 
-impl Tally {
-    fn pause(&self) -> Duration {
+impl HealthTracker {
+    fn next_delay(&self) -> Duration {
         let configured = self.check.interval_ms;
-        let interval = if self.has_passed { configured } else { configured.min(START_INTERVAL) };
+        let interval = if self.has_passed { configured } else { configured.min(MAX_START_INTERVAL_MS) };
         Duration::from_millis(interval.max(1))
     }
 
-    fn unknown(&mut self, error: &io::Error) -> Verdict {
+    fn mark_unknown(&mut self, error: &io::Error) -> HealthVerdict {
         self.is_unknown = true;
-        Verdict::Unknown(error.to_string())
+        HealthVerdict::Unknown(error.to_string())
     }
 
     /// Records a check that the worker could not run. A brief shortage of descriptors or memory is tolerated as often
     /// as a failed check is.
-    fn miss(&mut self, error: &io::Error) -> Option<Verdict> {
+    fn record_missed(&mut self, error: &io::Error) -> Option<HealthVerdict> {
         self.missed = self.missed.saturating_add(1);
-        if self.missed == self.check.failures { Some(self.unknown(error)) } else { None }
+        if self.missed == self.check.failures { Some(self.mark_unknown(error)) } else { None }
     }
 
     /// Records the result of a check. Returns a verdict if there is a new one to report.
-    fn count(&mut self, result: Result<(), String>, now: u64) -> Option<Verdict> {
+    fn record_result(&mut self, result: Result<(), String>, now: u64) -> Option<HealthVerdict> {
         self.missed = 0;
-        let Err(why) = result else {
+        let Err(reason) = result else {
             let has_changed = self.is_unknown || !self.has_passed;
             self.failures = 0;
             self.has_passed = true;
             self.is_unknown = false;
-            return has_changed.then_some(Verdict::Healthy);
+            return has_changed.then_some(HealthVerdict::Healthy);
         };
         self.failures = self.failures.saturating_add(1);
         if self.has_passed {
-            return (self.failures >= self.check.failures).then_some(Verdict::Unhealthy(why));
+            return (self.failures >= self.check.failures).then_some(HealthVerdict::Unhealthy(reason));
         }
-        let allowed = self.check.start_timeout_ms.unwrap_or(START_TIMEOUT);
-        if now.saturating_sub(self.begun) >= allowed {
-            return Some(Verdict::Unhealthy(format!("no check passed within {}: {why}", duration(allowed))));
+        let start_timeout = self.check.start_timeout_ms.unwrap_or(DEFAULT_START_TIMEOUT_MS);
+        if now.saturating_sub(self.started_at) >= start_timeout {
+            return Some(HealthVerdict::Unhealthy(format!(
+                "no check passed within {}: {reason}",
+                format_millis(start_timeout)
+            )));
         }
         // Report with exponential backoff: the output may differ each time, and each new reason is a Raft log entry.
-        self.failures.is_power_of_two().then_some(Verdict::Starting(why))
+        self.failures.is_power_of_two().then_some(HealthVerdict::Starting(reason))
     }
 }
 
-fn duration(millis: u64) -> humantime::FormattedDuration {
+fn format_millis(millis: u64) -> humantime::FormattedDuration {
     humantime::format_duration(Duration::from_millis(millis))
 }
 
@@ -164,15 +167,16 @@ mod tests {
     fn verdicts(results: &str) -> String {
         let probe = Probe::Tcp(String::new());
         let check = HealthCheck { probe, interval_ms: 1, timeout_ms: 1, failures: 3, start_timeout_ms: Some(7000) };
-        let mut tally = Tally { check, begun: 0, has_passed: false, is_unknown: false, failures: 0, missed: 0 };
+        let mut tracker =
+            HealthTracker { check, started_at: 0, has_passed: false, is_unknown: false, failures: 0, missed: 0 };
         let record = |(symbol, second): (char, u64)| {
             let result = if symbol == '+' { Ok(()) } else { Err("x".into()) };
-            match tally.count(result, second * 1000) {
+            match tracker.record_result(result, second * 1000) {
                 None => '.',
-                Some(Verdict::Starting(_)) => 's',
-                Some(Verdict::Healthy) => 'H',
-                Some(Verdict::Unhealthy(_)) => 'U',
-                Some(Verdict::Unknown(_)) => '?',
+                Some(HealthVerdict::Starting(_)) => 's',
+                Some(HealthVerdict::Healthy) => 'H',
+                Some(HealthVerdict::Unhealthy(_)) => 'U',
+                Some(HealthVerdict::Unknown(_)) => '?',
             }
         };
         results.chars().zip(1..).map(record).collect()

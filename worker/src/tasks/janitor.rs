@@ -4,7 +4,7 @@
 //! starts with partially deleted files.
 
 use super::{Context, Message, blocking, record};
-use crate::data_folder::DataFolder;
+use crate::data_dir::DataDir;
 use crate::reserve;
 use longshore_wire::Digest;
 use longshore_wire::data::Removal;
@@ -24,33 +24,33 @@ const MAX_AGE: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Items used within this time are always retained, and do not count against the size budget.
 const MIN_AGE: Duration = Duration::from_secs(3600);
 /// The size budget for archives that have been unused for longer than [`MIN_AGE`].
-const ARCHIVE_BYTES: u64 = 1 << 30;
+const MAX_UNUSED_ARCHIVE_BYTES: u64 = 1 << 30;
 /// How often the owner is polled for removed apps. It is also polled when the set of cached archives changes.
-const ASK_EVERY: Duration = Duration::from_secs(40);
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(40);
 /// The poll interval on a metered link.
-const ASK_METERED: Duration = Duration::from_secs(600);
+const METERED_REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(600);
 /// How often ages and sizes are checked. The check is expensive, because it reads many directories.
-const MEASURE_EVERY: Duration = Duration::from_secs(600);
+const SCAN_INTERVAL: Duration = Duration::from_secs(600);
 /// Limits the cleanup of containers and images, so that a hung engine cannot block the removal of files.
-const ENGINE_WAIT: Duration = Duration::from_secs(15);
+const ENGINE_SWEEP_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to wait for the owner's list of removed apps.
-const OWNER_WAIT: Duration = Duration::from_secs(10);
+const REMOVAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the disk reserve is refilled. It is also refilled when a task is added or removed.
-const REFILL_EVERY: Duration = Duration::from_secs(10);
+const RESERVE_REFILL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The task directories and archives that can be deleted.
 #[derive(Debug, Default)]
 pub(super) struct Garbage {
-    pub(super) folders: BTreeSet<PathBuf>,
+    pub(super) dirs: BTreeSet<PathBuf>,
     pub(super) archives: Vec<Digest>,
 }
 
 /// Periodically refills the disk reserve, so that it stays large enough for all tasks.
-pub(super) async fn keep_reserve(context: Arc<Context>) {
+pub(super) async fn maintain_reserve(context: Arc<Context>) {
     let mut in_use = context.data.in_use.subscribe();
     let mut has_warned = false;
     loop {
-        let root = context.folder.root().to_owned();
+        let root = context.data_dir.root().to_owned();
         let tasks = in_use.borrow_and_update().len();
         let filled = blocking(move || reserve::fill(&root, tasks)).await;
         if let Err(error) = &filled
@@ -59,33 +59,38 @@ pub(super) async fn keep_reserve(context: Arc<Context>) {
             tracing::warn!(%error, "cannot refill the disk reserve; `longshore data list` shows the apps' disk usage");
         }
         has_warned = filled.is_err();
-        let _ = timeout(REFILL_EVERY, in_use.changed()).await;
+        let _ = timeout(RESERVE_REFILL_INTERVAL, in_use.changed()).await;
     }
 }
 
 pub(super) async fn run(context: Arc<Context>, actor: mpsc::Sender<Message>) {
-    let mut archives = context.archives.held();
-    let mut next_measure = Instant::now();
+    let mut archives = context.archives.cached();
+    let mut next_scan = Instant::now();
     loop {
-        if let Err(error) = sweep(&context, &actor, &mut next_measure).await {
+        if let Err(error) = sweep(&context, &actor, &mut next_scan).await {
             tracing::warn!(%error, "cannot remove unused files");
         }
-        let _ = timeout(ENGINE_WAIT, context.runtimes.sweep(&context.folder.archives())).await;
-        let _ = timeout(if context.metered { ASK_METERED } else { ASK_EVERY }, archives.changed()).await;
+        let _ = timeout(ENGINE_SWEEP_TIMEOUT, context.runtimes.sweep(&context.data_dir.archives_dir())).await;
+        let _ = timeout(
+            if context.metered { METERED_REMOVAL_POLL_INTERVAL } else { REMOVAL_POLL_INTERVAL },
+            archives.changed(),
+        )
+        .await;
     }
 }
 
-async fn sweep(context: &Arc<Context>, actor: &mpsc::Sender<Message>, next_measure: &mut Instant) -> io::Result<()> {
-    let measures = *next_measure <= Instant::now();
-    if measures {
-        *next_measure = Instant::now() + MEASURE_EVERY;
+async fn sweep(context: &Arc<Context>, actor: &mpsc::Sender<Message>, next_scan: &mut Instant) -> io::Result<()> {
+    let is_scan_due = *next_scan <= Instant::now();
+    if is_scan_due {
+        *next_scan = Instant::now() + SCAN_INTERVAL;
     }
-    let own = Arc::clone(context);
-    let garbage = blocking(move || Ok(if measures { measure(&own) } else { Garbage::default() })).await?;
+    let owned_context = Arc::clone(context);
+    let garbage =
+        blocking(move || Ok(if is_scan_due { find_garbage(&owned_context) } else { Garbage::default() })).await?;
     discard(actor, garbage).await;
     let applied = apply_removals(context, actor, None).await;
-    let folder = context.folder.clone();
-    blocking(move || empty_trash(&folder)).await.and(applied)
+    let dir = context.data_dir.clone();
+    blocking(move || empty_trash(&dir)).await.and(applied)
 }
 
 /// Applies the given app removals, or fetches them from the owner if none are given. The logs of a removed app are
@@ -93,20 +98,20 @@ async fn sweep(context: &Arc<Context>, actor: &mpsc::Sender<Message>, next_measu
 pub(super) async fn apply_removals(
     context: &Arc<Context>,
     actor: &mpsc::Sender<Message>,
-    given: Option<Vec<Removal>>,
+    explicit: Option<Vec<Removal>>,
 ) -> io::Result<()> {
-    let removals = match given {
+    let removals = match explicit {
         Some(removals) => removals,
         None => {
-            let own = Arc::clone(context);
-            let apps = blocking(move || own.data.idle_apps()).await?;
-            timeout(OWNER_WAIT, context.sockets.uplink().removals(&apps)).await.unwrap_or_default()
+            let owned_context = Arc::clone(context);
+            let apps = blocking(move || owned_context.data.apps_with_unused_data()).await?;
+            timeout(REMOVAL_REQUEST_TIMEOUT, context.sockets.uplink().fetch_removals(&apps)).await.unwrap_or_default()
         }
     };
     if !removals.is_empty() {
-        let own = Arc::clone(context);
-        let folders = blocking(move || own.data.apply(&removals)).await?;
-        discard(actor, Garbage { folders, archives: Vec::new() }).await;
+        let owned_context = Arc::clone(context);
+        let dirs = blocking(move || owned_context.data.apply_removals(&removals)).await?;
+        discard(actor, Garbage { dirs, archives: Vec::new() }).await;
     }
     Ok(())
 }
@@ -119,40 +124,45 @@ async fn discard(actor: &mpsc::Sender<Message>, garbage: Garbage) {
 }
 
 /// Deletes everything in the trash directory. Blocks.
-pub(super) fn empty_trash(folder: &DataFolder) -> io::Result<()> {
-    static EMPTYING: Mutex<()> = Mutex::new(());
-    let _lock = EMPTYING.lock().unwrap_or_else(PoisonError::into_inner);
-    entries(&folder.trash()).map(|path| remove(&path)).fold(Ok(()), Result::and)
+pub(super) fn empty_trash(dir: &DataDir) -> io::Result<()> {
+    static TRASH_LOCK: Mutex<()> = Mutex::new(());
+    let _lock = TRASH_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    list_dir(&dir.trash_dir()).map(|path| remove(&path)).fold(Ok(()), Result::and)
 }
 
-fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
+fn list_dir(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 /// Finds the stopped tasks' directories and the archives that exceed the age or size limits. Blocks.
-fn measure(context: &Context) -> Garbage {
-    if let Err(error) = context.data.refresh() {
+fn find_garbage(context: &Context) -> Garbage {
+    if let Err(error) = context.data.refresh_mtimes() {
         tracing::warn!(%error, "cannot update the modification times of data directories");
     }
     let age = |path: &Path| path.symlink_metadata().ok()?.modified().ok()?.elapsed().ok();
-    let stopped = entries(&context.folder.tasks()).filter(|path| path.is_dir() && !path.join(record::NAME).exists());
+    let stopped =
+        list_dir(&context.data_dir.tasks_dir()).filter(|path| path.is_dir() && !path.join(record::FILE_NAME).exists());
     // The directory's own mtime is only a fallback, because it is meaningless after the refresh above.
-    let idle = |path: &Path| ["stopped.json", "guard.json"].iter().filter_map(|file| age(&path.join(file))).min();
-    let folders = stopped.filter_map(|path| Some((idle(&path).or_else(|| age(&path))?, path))).collect();
-    let disposable = |path: &PathBuf| context.data.disposable(path).iter().flatten().map(|part| size(part)).sum();
-    let archives = context.folder.archives();
+    let idle_time = |path: &Path| ["stopped.json", "guard.json"].iter().filter_map(|file| age(&path.join(file))).min();
+    let dirs = stopped.filter_map(|path| Some((idle_time(&path).or_else(|| age(&path))?, path))).collect();
+    let disposable_bytes = |path: &PathBuf| {
+        context.data.disposable_paths(path).iter().flatten().map(|path_to_delete| disk_usage(path_to_delete)).sum()
+    };
+    let archives = context.data_dir.archives_dir();
     // Logs and scratch data cannot be downloaded again, so they are deleted early only when the disk is filling up.
-    let free =
-        rustix::fs::statvfs(context.folder.root()).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+    let free_bytes = rustix::fs::statvfs(context.data_dir.root())
+        .map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
     Garbage {
-        folders: excess(folders, free, disposable).into_iter().collect(),
-        archives: excess(context.archives.ages(), ARCHIVE_BYTES, |digest| size(&archives.join(digest.to_string()))),
+        dirs: select_evictions(dirs, free_bytes, disposable_bytes).into_iter().collect(),
+        archives: select_evictions(context.archives.idle_times(), MAX_UNUSED_ARCHIVE_BYTES, |digest| {
+            disk_usage(&archives.join(digest.to_string()))
+        }),
     }
 }
 
 /// Selects the items to evict from a list of items with their ages: those that are too old, and those that do not fit
 /// into `budget` after the newer ones.
-fn excess<T>(mut items: Vec<(Duration, T)>, mut budget: u64, size: impl Fn(&T) -> u64) -> Vec<T> {
+fn select_evictions<T>(mut items: Vec<(Duration, T)>, mut budget: u64, size: impl Fn(&T) -> u64) -> Vec<T> {
     items.sort_by_key(|(age, _)| *age);
     let mut evicted = Vec::new();
     for (age, item) in items {
@@ -169,14 +179,14 @@ fn excess<T>(mut items: Vec<(Duration, T)>, mut budget: u64, size: impl Fn(&T) -
 }
 
 /// Returns the disk usage of a directory tree in bytes, without following symlinks.
-pub(super) fn size(folder: &Path) -> u64 {
+pub(super) fn disk_usage(dir: &Path) -> u64 {
     let mut bytes = 0;
-    let mut paths = vec![folder.to_owned()];
+    let mut paths = vec![dir.to_owned()];
     while let Some(path) = paths.pop() {
-        let Ok(found) = path.symlink_metadata() else { continue };
-        bytes += found.blocks() * 512;
-        if found.is_dir() {
-            paths.extend(entries(&path));
+        let Ok(metadata) = path.symlink_metadata() else { continue };
+        bytes += metadata.blocks() * 512;
+        if metadata.is_dir() {
+            paths.extend(list_dir(&path));
         }
     }
     bytes
@@ -207,6 +217,6 @@ mod tests {
     fn evicts_expired_items_and_items_over_the_budget() {
         let items = [(200, 1), (4, 600), (0, 5000), (2, 700), (5, 300)];
         let items = items.map(|(hours, mib)| (Duration::from_secs(hours * 3600), mib));
-        assert_eq!(excess(items.into(), 1024, |mib| *mib), [600, 1]);
+        assert_eq!(select_evictions(items.into(), 1024, |mib| *mib), [600, 1]);
     }
 }

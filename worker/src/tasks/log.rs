@@ -3,7 +3,7 @@
 //! There is one writer at a time: the guard, or the worker if there is no guard. Writing never returns an error. Lines
 //! that cannot be written are counted, and a later line reports the loss. All functions block.
 
-use crate::data_folder::make_private;
+use crate::data_dir::create_private_dir;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
@@ -11,14 +11,14 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 /// The name of the log directory inside the task's directory.
-pub(super) const FOLDER: &str = "log";
+pub(super) const DIR_NAME: &str = "log";
 /// The rotation size. With [`MAX_FILES`] files retained, a task's log takes at most 16 MiB.
-const MAX_FILE: u64 = 4 * 1024 * 1024;
+const MAX_FILE_BYTES: u64 = 4 * 1024 * 1024;
 const MAX_FILES: usize = 4;
 
 /// Lists the files of a log with their start offsets, oldest first.
-pub(super) fn files(folder: &Path) -> Vec<(u64, PathBuf)> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+pub(super) fn list_files(dir: &Path) -> Vec<(u64, PathBuf)> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut files: Vec<_> =
         entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path()))).collect();
     files.sort();
@@ -27,7 +27,7 @@ pub(super) fn files(folder: &Path) -> Vec<(u64, PathBuf)> {
 
 /// Writes the lines of one run.
 pub(super) struct LogWriter {
-    folder: PathBuf,
+    dir: PathBuf,
     run: u32,
     /// The newest file, and its size.
     file: Option<(File, u64)>,
@@ -37,8 +37,8 @@ pub(super) struct LogWriter {
 
 impl LogWriter {
     /// Creates a writer for the given run of a task.
-    pub(super) fn new(task: &Path, run: u32) -> Self {
-        Self { folder: task.join(FOLDER), run, file: None, lost: None }
+    pub(super) fn new(task_dir: &Path, run: u32) -> Self {
+        Self { dir: task_dir.join(DIR_NAME), run, file: None, lost: None }
     }
 
     /// Writes a lifecycle event of the run, such as its start or exit.
@@ -51,58 +51,58 @@ impl LogWriter {
         if text.is_empty() {
             return 0;
         }
-        let head = format!("{} {}", humantime::format_rfc3339_millis(SystemTime::now()), self.run);
+        let prefix = format!("{} {}", humantime::format_rfc3339_millis(SystemTime::now()), self.run);
         let mut lines = Vec::new();
         let mut count = 0;
-        if let Some((lost, why)) = self.lost.take() {
-            lines.extend(format!("{head} event F up to {lost} lines of output were lost: {why}\n").bytes());
+        if let Some((lost, error)) = self.lost.take() {
+            lines.extend(format!("{prefix} event F up to {lost} lines of output were lost: {error}\n").bytes());
             count = lost;
         }
-        let full = format!("{head} {stream} F ");
-        let part = format!("{head} {stream} P ");
+        let full = format!("{prefix} {stream} F ");
+        let partial = format!("{prefix} {stream} P ");
         for line in text.split_inclusive(|byte| *byte == b'\n') {
-            let (head, line) = line.strip_suffix(b"\n").map_or((&part, line), |line| (&full, line));
-            lines.extend_from_slice(head.as_bytes());
+            let (prefix, line) = line.strip_suffix(b"\n").map_or((&partial, line), |line| (&full, line));
+            lines.extend_from_slice(prefix.as_bytes());
             lines.extend_from_slice(line);
             lines.push(b'\n');
             count += 1;
         }
-        self.lost = self.append(&lines).err().map(|why| (count, why));
+        self.lost = self.append(&lines).err().map(|error| (count, error));
         lines.len() as u64
     }
 
     fn append(&mut self, lines: &[u8]) -> io::Result<()> {
-        let more = lines.len() as u64;
+        let additional = lines.len() as u64;
         let (mut file, size) = match self.file.take() {
-            Some((file, size)) if size + more <= MAX_FILE => (file, size),
-            _ => self.open(more)?,
+            Some((file, size)) if size + additional <= MAX_FILE_BYTES => (file, size),
+            _ => self.open(additional)?,
         };
         file.write_all(lines)?;
-        self.file = Some((file, size + more));
+        self.file = Some((file, size + additional));
         Ok(())
     }
 
     /// Opens the newest file if it has capacity for the additional bytes, and otherwise rotates to a new file.
-    fn open(&self, more: u64) -> io::Result<(File, u64)> {
+    fn open(&self, additional: u64) -> io::Result<(File, u64)> {
         let open = |path: &Path| OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path);
-        let files = files(&self.folder);
+        let files = list_files(&self.dir);
         let mut position = 0;
         if let Some((start, path)) = files.last() {
             let file = open(path)?;
-            let size = cut_to_whole_lines(&file)?;
-            if size + more <= MAX_FILE {
+            let size = truncate_partial_line(&file)?;
+            if size + additional <= MAX_FILE_BYTES {
                 return Ok((file, size));
             }
             position = start + size;
         }
-        make_private(&self.folder)?;
+        create_private_dir(&self.dir)?;
         files.iter().rev().skip(MAX_FILES - 1).try_for_each(|(_, path)| fs::remove_file(path))?;
-        Ok((open(&self.folder.join(format!("{position:020}")))?, 0))
+        Ok((open(&self.dir.join(format!("{position:020}")))?, 0))
     }
 }
 
 /// Truncates an incomplete last line left by a full disk or a power failure. Returns the new size.
-fn cut_to_whole_lines(file: &File) -> io::Result<u64> {
+fn truncate_partial_line(file: &File) -> io::Result<u64> {
     let mut size = file.metadata()?.len();
     let mut block = [0; 4096];
     while size > 0 {
@@ -127,11 +127,11 @@ mod tests {
         let mut log = LogWriter::new(dir.path(), 1);
         let line = [b'x'; 16_000];
         let written: u64 = (0..1500).map(|_| log.write("stdout", &line)).sum();
-        let files = files(&log.folder);
+        let files = list_files(&log.dir);
         assert_eq!(files.len(), MAX_FILES);
         let end = files.iter().fold(files[0].0, |position, (start, path)| {
             let size = path.metadata().unwrap().len();
-            assert!(*start == position && size <= MAX_FILE);
+            assert!(*start == position && size <= MAX_FILE_BYTES);
             position + size
         });
         assert_eq!(end, written);
@@ -146,7 +146,7 @@ mod tests {
         log.file = Some((OpenOptions::new().write(true).open("/dev/full").unwrap(), 0));
         log.write("stdout", b"a\nb\n");
         log.write("stderr", b"c\n");
-        let text = fs::read_to_string(&files(&log.folder)[0].1).unwrap();
+        let text = fs::read_to_string(&list_files(&log.dir)[0].1).unwrap();
         let lines: Vec<_> = text.lines().map(|line| line.split_once("Z ").unwrap().1).collect();
         let lost = "2 event F up to 2 lines of output were lost: No space left on device (os error 28)";
         assert_eq!(lines, ["1 stdout F one", "1 stdout F ", "1 stdout P part", lost, "2 stderr F c"]);

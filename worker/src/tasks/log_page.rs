@@ -1,27 +1,27 @@
 //! Reads a page of a task's log while the guard may be appending to it or rotating it. All functions block.
 
-use super::log::files;
-use longshore_wire::log::{LogLine, LogPage, LogRequest, MAX_LOG_PAGE};
+use super::log::list_files;
+use longshore_wire::log::{LogLine, LogPage, LogRequest, MAX_LOG_PAGE_BYTES};
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Seek as _, SeekFrom};
 use std::ops::ControlFlow;
 use std::path::Path;
 
 /// One file of the log and its offset range. The file is held open, so it stays readable if it is rotated away.
-struct Part {
+struct Segment {
     start: u64,
     end: u64,
     file: File,
 }
 
 /// Reads the requested page from a log directory. Returns `None` if there is no log.
-pub(super) fn read(folder: &Path, request: &LogRequest) -> io::Result<Option<LogPage>> {
-    let parts = open(folder)?;
-    let (Some(first), Some(last)) = (parts.first(), parts.last()) else { return Ok(None) };
+pub(super) fn read(dir: &Path, request: &LogRequest) -> io::Result<Option<LogPage>> {
+    let segments = open_segments(dir)?;
+    let (Some(first), Some(last)) = (segments.first(), segments.last()) else { return Ok(None) };
     let from = match (request.from, request.tail) {
         // An offset past the end refers to a log that has since been removed.
         (Some(from), _) if from <= last.end => from,
-        (None, Some(lines)) => tail(&parts, request.run, lines)?.unwrap_or(first.start),
+        (None, Some(lines)) => tail_offset(&segments, request.run, lines)?.unwrap_or(first.start),
         _ => first.start,
     };
     let mut page = LogPage {
@@ -30,11 +30,11 @@ pub(super) fn read(folder: &Path, request: &LogRequest) -> io::Result<Option<Log
         end: last.end,
         missed: first.start.saturating_sub(from),
     };
-    let size = request.bytes.clamp(1, MAX_LOG_PAGE) as usize;
-    for part in parts.iter().filter(|part| part.end > from) {
-        part.each_line(from, |at, line| {
-            page.next = at + line.len() as u64;
-            if selected(line, request.run).is_some() {
+    let size = request.bytes.clamp(1, MAX_LOG_PAGE_BYTES) as usize;
+    for segment in segments.iter().filter(|segment| segment.end > from) {
+        segment.for_each_line(from, |offset, line| {
+            page.next = offset + line.len() as u64;
+            if parse_selected(line, request.run).is_some() {
                 page.lines.extend(line);
             }
             if page.lines.len() < size { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -46,63 +46,63 @@ pub(super) fn read(folder: &Path, request: &LogRequest) -> io::Result<Option<Log
     Ok(Some(page))
 }
 
-fn open(folder: &Path) -> io::Result<Vec<Part>> {
-    let mut parts = Vec::new();
-    for (start, path) in files(folder) {
+fn open_segments(dir: &Path) -> io::Result<Vec<Segment>> {
+    let mut segments = Vec::new();
+    for (start, path) in list_files(dir) {
         match File::open(path) {
-            Ok(file) => parts.push(Part { start, end: start + file.metadata()?.len(), file }),
-            Err(error) if error.kind() == ErrorKind::NotFound => parts.clear(),
+            Ok(file) => segments.push(Segment { start, end: start + file.metadata()?.len(), file }),
+            Err(error) if error.kind() == ErrorKind::NotFound => segments.clear(),
             Err(error) => return Err(error),
         }
     }
-    Ok(parts)
+    Ok(segments)
 }
 
 /// Parses a line. Returns `None` if it is corrupt, or belongs to another run than the requested one.
-fn selected(line: &[u8], run: Option<u32>) -> Option<LogLine<'_>> {
+fn parse_selected(line: &[u8], run: Option<u32>) -> Option<LogLine<'_>> {
     LogLine::parse(line).filter(|line| run.is_none_or(|run| line.run == run))
 }
 
 /// Returns the offset at which the last `lines` lines start, or `None` if the log has fewer.
-fn tail(parts: &[Part], run: Option<u32>, lines: u64) -> io::Result<Option<u64>> {
-    let mut missing = usize::try_from(lines).unwrap_or(usize::MAX);
-    for part in parts.iter().rev() {
+fn tail_offset(segments: &[Segment], run: Option<u32>, lines: u64) -> io::Result<Option<u64>> {
+    let mut remaining = usize::try_from(lines).unwrap_or(usize::MAX);
+    for segment in segments.iter().rev() {
         let mut starts = Vec::new();
-        let mut end = part.start;
+        let mut end = segment.start;
         let mut is_continuation = false;
         let mut consecutive_events = 0_usize;
-        part.each_line(part.start, |at, line| {
-            end = at + line.len() as u64;
-            if let Some(line) = selected(line, run) {
+        segment.for_each_line(segment.start, |offset, line| {
+            end = offset + line.len() as u64;
+            if let Some(line) = parse_selected(line, run) {
                 // The exit event of one run and the start event of the next do not count as lines. Further events,
                 // which come from runs without output, do.
                 consecutive_events = if line.is_event() { consecutive_events + 1 } else { 0 };
                 if !is_continuation && !(1..=2).contains(&consecutive_events) {
-                    starts.push(at);
+                    starts.push(offset);
                 }
                 is_continuation = line.is_partial;
             }
             ControlFlow::Continue(())
         })?;
-        match starts.len().checked_sub(missing) {
+        match starts.len().checked_sub(remaining) {
             Some(index) => return Ok(Some(starts.get(index).copied().unwrap_or(end))),
-            None => missing -= starts.len(),
+            None => remaining -= starts.len(),
         }
     }
     Ok(None)
 }
 
-impl Part {
+impl Segment {
     /// Visits each complete line from the given offset. An incomplete last line is left for a later page.
-    fn each_line(&self, from: u64, mut visit: impl FnMut(u64, &[u8]) -> ControlFlow<()>) -> io::Result<()> {
+    fn for_each_line(&self, from: u64, mut visit: impl FnMut(u64, &[u8]) -> ControlFlow<()>) -> io::Result<()> {
         let mut reader = BufReader::new(&self.file);
-        let mut at = from.max(self.start);
+        let mut offset = from.max(self.start);
         let mut line = Vec::new();
-        reader.seek(SeekFrom::Start(at - self.start))?;
+        reader.seek(SeekFrom::Start(offset - self.start))?;
         // Every pass must see the same lines, even though the task keeps writing.
-        let mut reader = reader.take(self.end.saturating_sub(at));
-        while reader.read_until(b'\n', &mut line)? > 0 && line.ends_with(b"\n") && visit(at, &line).is_continue() {
-            at += line.len() as u64;
+        let mut reader = reader.take(self.end.saturating_sub(offset));
+        while reader.read_until(b'\n', &mut line)? > 0 && line.ends_with(b"\n") && visit(offset, &line).is_continue() {
+            offset += line.len() as u64;
             line.clear();
         }
         Ok(())
@@ -150,8 +150,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut log = crate::tasks::log::LogWriter::new(dir.path(), 1);
         log.write("stdout", b"before\n");
-        let parts = open(&dir.path().join(crate::tasks::log::FOLDER)).unwrap();
+        let segments = open_segments(&dir.path().join(crate::tasks::log::DIR_NAME)).unwrap();
         log.write("stdout", b"meanwhile\n");
-        assert_eq!(tail(&parts, None, 1).unwrap(), Some(0));
+        assert_eq!(tail_offset(&segments, None, 1).unwrap(), Some(0));
     }
 }

@@ -18,43 +18,43 @@ mod run;
 mod scheduled;
 mod stored;
 
-use super::guard::{Cause, End, Lease};
+use super::guard::{Lease, RunOutcome, StopCause};
 use calendar::Calendar;
-pub(super) use health::Verdict;
+pub(super) use health::HealthVerdict;
 use longshore_wire::health::HealthStatus;
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState, TaskStatus};
-pub(super) use losses::Losses;
+pub(super) use losses::EventLosses;
 use run::StopReason;
-pub(super) use run::{Activity, LONGEST_GRACE, Run, stop_timeout};
+pub(super) use run::{MAX_STOP_TIMEOUT_MS, Run, SocketActivity, stop_timeout_ms};
 use std::collections::BTreeSet;
 pub(super) use stored::StoredTask;
 
 /// The delay before the first restart. It doubles with each consecutive failure.
-const FIRST_PAUSE: u64 = 1000;
+const RESTART_BACKOFF_INITIAL_MS: u64 = 1000;
 /// The upper bound of the restart delay.
-const LONGEST_PAUSE: u64 = 60_000;
+const RESTART_BACKOFF_MAX_MS: u64 = 60_000;
 /// A run that lasts at least this long resets the restart backoff.
-const STEADY: u64 = 60_000;
+const BACKOFF_RESET_AFTER_MS: u64 = 60_000;
 
 /// An action that the supervisor must take now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Call [`Machine::begin`], and start a guard.
+    /// Call [`TaskMachine::start_run`], and start a guard.
     Start,
     /// Remove the task. Its log and data directory remain until the janitor or an operator deletes them.
-    Forget,
+    Remove,
 }
 
 /// The state of one task on this worker, across its runs and revisions.
 #[derive(Debug, Clone)]
-pub(super) struct Machine {
+pub(super) struct TaskMachine {
     /// The specification of the latest start command. A run that is being replaced has an older one.
     spec: TaskSpec,
     /// Whether the owner has sent a stop command.
-    leaves: bool,
+    stop_requested: bool,
     run: Option<Run>,
-    history: History,
+    history: RunHistory,
     /// The schedule state, set once the task has had a schedule.
     calendar: Option<Calendar>,
     /// The last reported state, and when the task entered it, in Unix milliseconds.
@@ -62,12 +62,12 @@ pub(super) struct Machine {
     /// The latest lease for this revision. It is not stored, so a restarted worker must request a new one.
     lease: Option<Lease>,
     /// For an orphan: the revision whose start command may adopt the running process.
-    adoptable: Option<u64>,
+    adoptable_revision: Option<u64>,
 }
 
 /// The accumulated results of the runs of one revision.
 #[derive(Debug, Clone, Default)]
-struct History {
+struct RunHistory {
     /// The final state. Once it is set, the task does not start again.
     result: Option<TaskState>,
     /// For a complete task: the update that assigned its newest partition. The work of later updates was not done.
@@ -81,35 +81,38 @@ struct History {
     message: Option<String>,
     health: HealthStatus,
     /// The total event losses of the finished runs.
-    losses: Losses,
+    losses: EventLosses,
     /// The current restart delay.
-    pause: u64,
+    backoff_ms: u64,
     /// When the restart delay expires.
     next_start: u64,
-    /// Whether the task cannot start until the owner resends it. See [`Machine::keep_for_resend`].
+    /// Whether the task cannot start until the owner resends it. See [`TaskMachine::await_resend`].
     awaits_resend: bool,
 }
 
-impl Machine {
+impl TaskMachine {
     /// Creates a task that starts as soon as it is allowed to.
     pub(super) fn new(spec: TaskSpec) -> Self {
         let calendar = spec.settings.schedule.as_ref().map(|_| Calendar::new(&spec));
         Self {
             spec,
-            leaves: false,
+            stop_requested: false,
             run: None,
-            history: History::default(),
+            history: RunHistory::default(),
             calendar,
             since: None,
             lease: None,
-            adoptable: None,
+            adoptable_revision: None,
         }
     }
 
     /// Creates a task in the stopped state, for a revision that has already received a stop command.
     pub(super) fn stopped(spec: TaskSpec) -> Self {
         let message = Some("stopped by an earlier command; start it with `longshore task restart`".to_owned());
-        Self { history: History { result: Some(TaskState::Stopped), message, ..History::default() }, ..Self::new(spec) }
+        Self {
+            history: RunHistory { result: Some(TaskState::Stopped), message, ..RunHistory::default() },
+            ..Self::new(spec)
+        }
     }
 
     /// Returns the desired specification.
@@ -131,8 +134,8 @@ impl Machine {
     }
 
     /// Whether the task will start no further run.
-    pub(super) const fn is_over(&self) -> bool {
-        self.leaves || self.history.result.is_some()
+    pub(super) const fn is_finished(&self) -> bool {
+        self.stop_requested || self.history.result.is_some()
     }
 
     pub(super) fn needs_lease(&self) -> bool {
@@ -140,7 +143,7 @@ impl Machine {
     }
 
     /// Applies a start command. A higher revision replaces the current run. A duplicate or stale command is ignored.
-    pub(super) fn order(&mut self, spec: TaskSpec, now: u64) {
+    pub(super) fn apply_spec(&mut self, spec: TaskSpec, now: u64) {
         self.adopt(&spec);
         if spec.revision == self.spec.revision && std::mem::take(&mut self.history.awaits_resend) {
             self.history.message = None;
@@ -166,7 +169,7 @@ impl Machine {
 
     /// Applies a stop command: the task must exit within `grace` milliseconds, and is then removed.
     pub(super) fn stop(&mut self, grace: u64, now: u64) {
-        self.leaves = true;
+        self.stop_requested = true;
         self.interrupt(grace, now);
     }
 
@@ -178,12 +181,12 @@ impl Machine {
     }
 
     /// Records a lease that the owner has granted for the given revision.
-    pub(super) fn leased(&mut self, revision: u64, lease: Lease) {
+    pub(super) fn grant_lease(&mut self, revision: u64, lease: Lease) {
         if revision == self.spec.revision {
             self.lease = Some(lease);
         }
         if let Some(run) = &mut self.run {
-            run.leased(revision, lease);
+            run.grant_lease(revision, lease);
         }
     }
 
@@ -195,31 +198,32 @@ impl Machine {
     /// Whether an exclusive task lacks a lease that is fresh enough to start. If half of the lease has elapsed, the
     /// process might have to stop as soon as it is ready.
     fn lacks_lease(&self, now: u64) -> bool {
-        self.spec.exclusive && self.lease.is_none_or(|Lease { asked, length }| asked + length.term_ms() / 2 <= now)
+        self.spec.exclusive
+            && self.lease.is_none_or(|Lease { requested_at, length }| requested_at + length.term_ms() / 2 <= now)
     }
 
     /// Advances the state machine after an event or a deadline, and returns the action to take, if any.
-    pub(super) fn tick(&mut self, activity: Activity, now: u64) -> Option<Action> {
+    pub(super) fn tick(&mut self, activity: SocketActivity, now: u64) -> Option<Action> {
         let is_orphan = self.is_orphan();
         match &mut self.run {
             Some(run) => {
                 run.tick(activity, now);
                 None
             }
-            None if self.leaves || is_orphan => Some(Action::Forget),
+            None if self.stop_requested || is_orphan => Some(Action::Remove),
             None => {
                 let must_wait = self.spec.paused
                     || self.lacks_lease(now)
                     || now < self.history.next_start
                     || self.history.awaits_resend
                     || self.awaits_tick()
-                    || self.open_claim().is_some();
-                if must_wait || self.is_over() { None } else { Some(Action::Start) }
+                    || self.pending_claim().is_some();
+                if must_wait || self.is_finished() { None } else { Some(Action::Start) }
             }
         }
     }
 
-    /// Returns when [`Machine::tick`], last called at `now`, must be called again even if no event occurs.
+    /// Returns when [`TaskMachine::tick`], last called at `now`, must be called again even if no event occurs.
     pub(super) fn deadline(&self, now: u64) -> Option<u64> {
         let run_deadline = match &self.run {
             Some(run) => run.deadline(),
@@ -234,27 +238,27 @@ impl Machine {
     }
 
     /// Creates the next run. The supervisor calls this just before it starts the guard.
-    pub(super) fn begin(&mut self, now: u64) -> &Run {
+    pub(super) fn start_run(&mut self, now: u64) -> &Run {
         let history = &mut self.history;
         history.restarts = history.restarts.saturating_add(std::mem::take(&mut history.is_restart).into());
         if let Some(calendar) = &mut self.calendar {
-            calendar.begin(&self.spec);
+            calendar.start_run(&self.spec);
         }
         let lease = if self.spec.exclusive { self.lease } else { None };
         self.run.insert(Run::new(self.spec.clone(), lease, now))
     }
 
     /// Records the outcome of the current run once none of its processes is left, and applies the restart policy.
-    pub(super) fn ended(&mut self, end: End, now: u64) {
+    pub(super) fn finish_run(&mut self, outcome: RunOutcome, now: u64) {
         let Some(run) = self.run.take() else { return };
         if run.spec.settings.schedule.is_some() {
-            return self.scheduled_run_ended(&run, end, now);
+            return self.finish_scheduled_run(&run, outcome, now);
         }
         let history = &mut self.history;
         let policy = self.spec.settings.restart;
         if run.spec().revision != self.spec.revision {
             // An exit code without a restart tells the rollout that events were lost during the replacement.
-            if let End::Ran { code, .. } = end
+            if let RunOutcome::Exited { code, .. } = outcome
                 && run.has_failed_to_drain(code)
             {
                 history.exit_code = code;
@@ -262,52 +266,54 @@ impl Machine {
             }
             return;
         }
-        history.losses = history.losses.plus(run.losses);
-        let (code, cause, how) = match end {
-            End::NotStarted { why, permanent: true } => return history.finish(TaskState::Failed, Some(why)),
-            // Retry under every restart policy: the task never ran, so it cannot run twice.
-            End::NotStarted { why, .. } => {
-                history.is_restart = true;
-                return history.retry(&why, now);
+        history.losses = history.losses.saturating_add(run.losses);
+        let (code, cause, description) = match outcome {
+            RunOutcome::NotStarted { reason, permanent: true } => {
+                return history.finish(TaskState::Failed, Some(reason));
             }
-            End::Ran { code, cause, how } => (code, cause, how),
+            // Retry under every restart policy: the task never ran, so it cannot run twice.
+            RunOutcome::NotStarted { reason, .. } => {
+                history.is_restart = true;
+                return history.schedule_restart(&reason, now);
+            }
+            RunOutcome::Exited { code, cause, description } => (code, cause, description),
         };
-        if matches!(run.reason(), Some(StopReason::Partitions | StopReason::Labels)) {
+        if matches!(run.stop_reason(), Some(StopReason::Partitions | StopReason::Labels)) {
             history.message = None;
             return;
         }
         history.exit_code = code;
         history.is_restart = true;
-        if run.age(now) >= STEADY {
+        if run.age(now) >= BACKOFF_RESET_AFTER_MS {
             history.failures = 0;
         }
-        if let Some(why) = &run.failure {
+        if let Some(reason) = &run.failure {
             return match policy {
-                RestartPolicy::Never => history.finish(TaskState::Failed, Some(why.clone())),
-                RestartPolicy::OnFailure | RestartPolicy::Always => history.retry(why, now),
+                RestartPolicy::Never => history.finish(TaskState::Failed, Some(reason.clone())),
+                RestartPolicy::OnFailure | RestartPolicy::Always => history.schedule_restart(reason, now),
             };
         }
-        let is_stopped = cause.is_some() || run.reason().is_some();
+        let is_stopped = cause.is_some() || run.stop_reason().is_some();
         match policy {
-            _ if cause == Some(Cause::Lease) => history.message = Some(how),
+            _ if cause == Some(StopCause::Lease) => history.message = Some(description),
             RestartPolicy::Never if is_stopped => {
                 history.finish(TaskState::Stopped, Some("stopped with its worker; its restart policy is never".into()));
             }
-            _ if is_stopped => history.message = Some(how),
+            _ if is_stopped => history.message = Some(description),
             RestartPolicy::OnFailure | RestartPolicy::Never if code == Some(0) && history.losses.dropped == 0 => {
                 history.last_update = Some(run.held().values().copied().max().unwrap_or(0));
                 history.finish(TaskState::Complete, None);
             }
-            RestartPolicy::OnFailure if run.has_finished(code) => history.finish(TaskState::Failed, Some(how)),
-            RestartPolicy::Never => history.finish(TaskState::Failed, Some(how)),
-            RestartPolicy::OnFailure | RestartPolicy::Always => history.retry(&how, now),
+            RestartPolicy::OnFailure if run.has_finished(code) => history.finish(TaskState::Failed, Some(description)),
+            RestartPolicy::Never => history.finish(TaskState::Failed, Some(description)),
+            RestartPolicy::OnFailure | RestartPolicy::Always => history.schedule_restart(&description, now),
         }
     }
 
     /// Records the wall-clock time if the task's state has changed.
-    pub(super) fn stamp(&mut self, now: u64, unix_ms: u64) {
+    pub(super) fn record_state_change(&mut self, now: u64, unix_ms: u64) {
         let (state, _) = self.state(now);
-        if self.since.is_none_or(|(before, _)| before != state) {
+        if self.since.is_none_or(|(previous, _)| previous != state) {
             self.since = Some((state, unix_ms));
         }
     }
@@ -320,7 +326,7 @@ impl Machine {
         if let Some(run) = &self.run {
             partitions.extend(run.held().keys());
         }
-        if !self.leaves {
+        if !self.stop_requested {
             partitions.extend(self.spec.partitions.keys());
         }
         TaskStatus {
@@ -331,7 +337,7 @@ impl Machine {
             restarts: self.history.restarts,
             exit_code: self.history.exit_code,
             since_ms: self.since.map_or(0, |(_, since)| since),
-            message: self.with_losses(message).map(Into::into),
+            message: self.with_warnings(message).map(Into::into),
             health: spec.settings.health.as_ref().map(|_| self.history.health.clone()),
             schedule: spec.settings.schedule.as_ref().and(self.calendar.as_ref()).map(|calendar| calendar.status(spec)),
             partitions: partitions.into_iter().collect(),
@@ -339,10 +345,10 @@ impl Machine {
     }
 
     /// Prefixes a status message with warnings about lost events, a failed drain and failing templates.
-    fn with_losses(&self, message: Option<String>) -> Option<String> {
-        let History { exit_code, restarts, is_restart, losses, .. } = self.history;
-        let losses = self.run.as_ref().map_or(losses, |run| losses.plus(run.losses));
-        let mut parts: Vec<_> = losses.notes().collect();
+    fn with_warnings(&self, message: Option<String>) -> Option<String> {
+        let RunHistory { exit_code, restarts, is_restart, losses, .. } = self.history;
+        let losses = self.run.as_ref().map_or(losses, |run| losses.saturating_add(run.losses));
+        let mut parts: Vec<_> = losses.descriptions().collect();
         // Without a restart or a schedule, the exit code is that of the previous revision's process.
         if let Some(code) = exit_code
             && restarts == 0
@@ -360,10 +366,10 @@ impl Machine {
         let message = self.history.message.clone();
         match (&self.run, self.history.result) {
             (Some(run), _) => {
-                let (state, why) = run.state();
+                let (state, reason) = run.state();
                 // Control nodes show a running task as healthy, so report it as unknown. It still receives requests.
-                if run.is_unchecked() && matches!(state, TaskState::Starting | TaskState::Running) {
-                    return (TaskState::Unknown, run.unchecked.clone());
+                if run.is_health_unknown() && matches!(state, TaskState::Starting | TaskState::Running) {
+                    return (TaskState::Unknown, run.health_check_error.clone());
                 }
                 // Until a restarted task is ready, the exit of its last run is the more useful message.
                 if state == TaskState::Starting
@@ -373,7 +379,7 @@ impl Machine {
                     // The dashboard matches the text "its last run: ".
                     return (state, Some(format!("its last run: {last_exit}")));
                 }
-                (state, why.map(str::to_owned))
+                (state, reason.map(str::to_owned))
             }
             (None, Some(result)) => (result, message),
             (None, None) if self.history.awaits_resend => (TaskState::Pending, message),
@@ -383,27 +389,29 @@ impl Machine {
                 let prefix = message.map(|message| message + "; ").unwrap_or_default();
                 (TaskState::Pending, Some(prefix + "waiting for a lease from the control nodes"))
             }
-            (None, None) if now < self.history.next_start => {
-                (TaskState::Pending, message.map(|why| format!("{why}; restarting in {} s", self.history.pause / 1000)))
-            }
+            (None, None) if now < self.history.next_start => (
+                TaskState::Pending,
+                message.map(|reason| format!("{reason}; restarting in {} s", self.history.backoff_ms / 1000)),
+            ),
             (None, None) => (TaskState::Pending, message),
         }
     }
 }
 
-impl History {
+impl RunHistory {
     fn finish(&mut self, result: TaskState, message: Option<String>) {
         self.result = Some(result);
         self.message = message;
     }
 
     /// Schedules a restart with exponential backoff.
-    fn retry(&mut self, why: &str, now: u64) {
-        let pause = FIRST_PAUSE.saturating_mul(2_u64.saturating_pow(self.failures)).min(LONGEST_PAUSE);
+    fn schedule_restart(&mut self, reason: &str, now: u64) {
+        let backoff_ms =
+            RESTART_BACKOFF_INITIAL_MS.saturating_mul(2_u64.saturating_pow(self.failures)).min(RESTART_BACKOFF_MAX_MS);
         self.failures = self.failures.saturating_add(1);
-        self.message = Some(why.to_owned());
-        self.pause = pause;
-        self.next_start = now + pause;
+        self.message = Some(reason.to_owned());
+        self.backoff_ms = backoff_ms;
+        self.next_start = now + backoff_ms;
     }
 }
 

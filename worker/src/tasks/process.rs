@@ -3,7 +3,7 @@
 //! A pid alone may have been reused. Together with the start time from `/proc/PID/stat` and the kernel's boot id it is
 //! unique, so a restarted worker finds its tasks again and never signals an unrelated process.
 
-use crate::users::User;
+use crate::users::AppUser;
 use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions, kill_process, kill_process_group, pidfd_open, waitpid};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -16,9 +16,9 @@ use tokio::io::{Interest, unix::AsyncFd};
 use tokio::process::Child;
 
 /// How often a process is polled if the kernel has no pidfd support (before Linux 5.3).
-const POLL: Duration = Duration::from_millis(250);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The timeout for the helper process that kills all processes of a user.
-const KILLING: Duration = Duration::from_secs(2);
+const KILL_ALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The identity of a process that leads its own process group. It is safe against pid reuse.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,21 +33,21 @@ pub(crate) struct Process {
 impl Process {
     /// Identifies the process that currently has this pid. A zombie counts as not found.
     pub(crate) fn find(pid: i32) -> io::Result<Self> {
-        let start = running_since(&stat(pid)?).ok_or(io::ErrorKind::NotFound)?;
+        let start = parse_start_time(&stat(pid)?).ok_or(io::ErrorKind::NotFound)?;
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned();
         Ok(Self { pid, start, boot })
     }
 
     /// Identifies a child that has not been reaped yet.
-    pub(crate) fn of(child: &Child) -> Self {
+    pub(crate) fn from_child(child: &Child) -> Self {
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
         let pid = pid.expect("an unreaped child has a pid");
         // The child may have exited already.
-        Self::find(pid).unwrap_or_else(|_| Self::vanished(pid))
+        Self::find(pid).unwrap_or_else(|_| Self::already_exited(pid))
     }
 
     /// Returns a placeholder for a process that exited before it could be identified.
-    const fn vanished(pid: i32) -> Self {
+    const fn already_exited(pid: i32) -> Self {
         Self { pid, start: 0, boot: String::new() }
     }
 
@@ -60,7 +60,7 @@ impl Process {
     pub(crate) fn is_alive(&self) -> bool {
         use rustix::io::Errno;
         match Self::find(self.pid) {
-            Ok(found) => found == *self,
+            Ok(current) => current == *self,
             Err(error) => Errno::from_io_error(&error)
                 .is_some_and(|error| matches!(error, Errno::MFILE | Errno::NFILE | Errno::NOMEM)),
         }
@@ -82,8 +82,8 @@ impl Process {
     ///
     /// A child is still a zombie at that point, so its pid cannot have been reused. Any other process is reaped by
     /// init, and its group id could be reused only if the whole pid range wrapped around within microseconds.
-    pub(crate) async fn ended(self, child: Option<Child>) -> Option<i32> {
-        self.gone().await;
+    pub(crate) async fn wait_and_kill_group(self, child: Option<Child>) -> Option<i32> {
+        self.wait_for_exit().await;
         signal_group(self.pid, Signal::KILL);
         let Some(mut child) = child else { return self.reap() };
         match child.wait().await {
@@ -102,7 +102,7 @@ impl Process {
     }
 
     #[expect(deprecated, reason = "the replacement is unsafe, and an `OwnedFd` already meets its safety contract")]
-    async fn gone(&self) {
+    async fn wait_for_exit(&self) {
         let pidfd = Pid::from_raw(self.pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
         // Check after opening the pidfd, which proves that the pidfd refers to this process.
         if !self.is_alive() {
@@ -110,20 +110,20 @@ impl Process {
         }
         let Some(Ok(pidfd)) = pidfd.map(|pidfd| AsyncFd::with_interest(pidfd, Interest::READABLE)) else {
             while self.is_alive() {
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(EXIT_POLL_INTERVAL).await;
             }
             return;
         };
         if let Err(error) = pidfd.readable().await.map(drop) {
             tracing::warn!(pid = self.pid, %error, "cannot wait for a pidfd; polling the process");
             while self.is_alive() {
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(EXIT_POLL_INTERVAL).await;
             }
         }
     }
 }
 
-pub(super) fn signal_one(pid: i32, signal: Signal) {
+pub(super) fn signal_process(pid: i32, signal: Signal) {
     if let Some(pid) = Pid::from_raw(pid) {
         // The process may have exited already.
         let _ = kill_process(pid, signal);
@@ -152,7 +152,7 @@ fn stat(pid: i32) -> io::Result<String> {
 
 /// Parses the start time, field 22 of `/proc/PID/stat` (proc_pid_stat(5)). Returns `None` for a zombie or dead process.
 /// The name in field 2 may contain `)`, so fields are counted from the last `)`.
-fn running_since(stat: &str) -> Option<u64> {
+fn parse_start_time(stat: &str) -> Option<u64> {
     let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
     match fields.next()? {
         "Z" | "X" | "x" => None,
@@ -168,18 +168,18 @@ pub(super) fn descendants(except: Option<i32>) -> Vec<(i32, i32)> {
             children.entry(parent).or_default().push((pid, group));
         }
     }
-    let mut found = Vec::new();
+    let mut result = Vec::new();
     let mut parents = vec![std::process::id().cast_signed()];
     while let Some(parent) = parents.pop() {
-        let below = children.remove(&parent).unwrap_or_default();
-        parents.extend(below.iter().map(|(pid, _)| pid));
-        found.extend(below);
+        let direct_children = children.remove(&parent).unwrap_or_default();
+        parents.extend(direct_children.iter().map(|(pid, _)| pid));
+        result.extend(direct_children);
     }
-    found
+    result
 }
 
 /// Returns the pids of the processes whose environment contains the given `NAME=VALUE`.
-pub(super) fn marked(variable: &str) -> Vec<i32> {
+pub(super) fn pids_with_env(variable: &str) -> Vec<i32> {
     let has_variable = |environ: Vec<u8>| environ.split(|byte| *byte == 0).any(|entry| entry == variable.as_bytes());
     pids().filter(|pid| fs::read(format!("/proc/{pid}/environ")).is_ok_and(has_variable)).collect()
 }
@@ -189,26 +189,26 @@ pub(super) fn group_states(group: i32) -> String {
     if Pid::from_raw(group).is_none_or(|group| rustix::process::test_kill_process_group(group).is_err()) {
         return String::new();
     }
-    let members = pids().filter(|pid| parent_and_group(*pid).is_some_and(|(_, found)| found == group));
+    let members = pids().filter(|pid| parent_and_group(*pid).is_some_and(|(_, pgid)| pgid == group));
     let states = members.filter_map(|pid| stat(pid).ok()?.rsplit_once(") ")?.1.chars().next());
     states.filter(|state| !matches!(state, 'Z' | 'X' | 'x')).collect()
 }
 
 /// Kills all processes of an app's Unix user. Blocks.
-pub(super) fn kill_all_of(User(id): User) -> io::Result<()> {
+pub(super) fn kill_user_processes(AppUser(id): AppUser) -> io::Result<()> {
     // Kill the visible processes first: if the user is at its process limit, the helper below could not be spawned.
-    for pid in pids().filter(|pid| user_of(*pid) == Some(id)) {
-        signal_one(pid, Signal::KILL);
+    for pid in pids().filter(|pid| real_uid(*pid) == Some(id)) {
+        signal_process(pid, Signal::KILL);
     }
     // `kill -1` signals all processes of the calling user atomically, so none can escape by forking.
     let mut killer = Command::new("/bin/sh");
     killer.args(["-c", "kill -9 -1"]).uid(id).gid(id).env_clear().current_dir("/");
     killer.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut killer = killer.spawn()?;
-    let begun = Instant::now();
+    let started = Instant::now();
     while killer.try_wait()?.is_none() {
         // The app can send SIGSTOP to the helper, which runs as the same user.
-        if begun.elapsed() > KILLING {
+        if started.elapsed() > KILL_ALL_TIMEOUT {
             killer.kill()?;
         }
         std::thread::sleep(Duration::from_millis(1));
@@ -223,7 +223,7 @@ fn pids() -> impl Iterator<Item = i32> {
 }
 
 /// Returns the real uid of a process. The file owner of `/proc/PID` would be root for a non-dumpable process.
-fn user_of(pid: i32) -> Option<u32> {
+fn real_uid(pid: i32) -> Option<u32> {
     let status = fs::read(format!("/proc/{pid}/status")).ok()?;
     let status = String::from_utf8_lossy(&status);
     status.lines().find_map(|line| line.strip_prefix("Uid:")?.split_ascii_whitespace().next()?.parse().ok())
@@ -245,9 +245,9 @@ mod tests {
     #[test]
     fn start_time_is_parsed_after_any_command_name() {
         let line = "12 (a) Z) b) S 1 12 12 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 98765 1 2 3";
-        assert_eq!(running_since(line), Some(98765));
-        assert_eq!(running_since(&line.replace(") S 1", ") Z 1")), None);
-        assert_eq!(running_since("12"), None);
+        assert_eq!(parse_start_time(line), Some(98765));
+        assert_eq!(parse_start_time(&line.replace(") S 1", ") Z 1")), None);
+        assert_eq!(parse_start_time("12"), None);
     }
 
     #[test]
@@ -267,7 +267,7 @@ mod tests {
         if !longshore_testkit::has_root() {
             return;
         }
-        let user = User(2_100_000_007);
+        let user = AppUser(2_100_000_007);
         // Each process in this chain starts the next one and exits. All of them hold the pipe open.
         let next = r#"/bin/sh -c "$NEXT" &"#;
         let mut first = Command::new("/bin/sh");
@@ -275,7 +275,7 @@ mod tests {
         let mut first = first.spawn().unwrap();
         let mut pipe = first.stdout.take().unwrap();
         first.wait().unwrap();
-        kill_all_of(user).unwrap();
+        kill_user_processes(user).unwrap();
         let (sender, closed) = mpsc::sync_channel(1);
         std::thread::spawn(move || sender.send(pipe.read_to_end(&mut Vec::new())));
         closed.recv_timeout(Duration::from_secs(10)).expect("no process is left").unwrap();

@@ -6,9 +6,9 @@
 use super::spawn::spawn_request;
 use super::workload::Workload;
 use super::{Message, Supervisor};
-use crate::users::Answering;
+use crate::users::ActiveRequestGuard;
 use longshore_wire::app::check_name;
-use longshore_wire::ask::AppRequest;
+use longshore_wire::job::AppRequest;
 use longshore_wire::{Code, Failure};
 use std::fs::File;
 use std::time::SystemTime;
@@ -17,21 +17,21 @@ use tokio::sync::mpsc;
 
 /// The directory for request handlers, next to the task directories. It cannot collide with a task name, which always
 /// ends in a number.
-pub(super) const FOLDER: &str = "requests";
+pub(super) const DIR_NAME: &str = "requests";
 
 /// Marks a request handler as running, which protects the processes of the app's user. When it is dropped, the
 /// supervisor kills any leftover processes.
-pub(crate) struct Running {
+pub(crate) struct RunningHandler {
     app: String,
-    answering: Option<Answering>,
+    answering: Option<ActiveRequestGuard>,
     sender: mpsc::Sender<Message>,
 }
 
-impl Drop for Running {
+impl Drop for RunningHandler {
     fn drop(&mut self) {
         self.answering = None;
         // If the mailbox is full, a later request or task exit triggers the same cleanup.
-        let _ = self.sender.try_send(Message::Tidy { app: std::mem::take(&mut self.app) });
+        let _ = self.sender.try_send(Message::KillLeftovers { app: std::mem::take(&mut self.app) });
     }
 }
 
@@ -40,30 +40,32 @@ impl Supervisor {
     ///
     /// # Errors
     /// Fails if the app name is invalid, or the data directory or the process cannot be created.
-    pub(crate) async fn start_answer(&self, request: &AppRequest) -> Result<(Child, Running), Failure> {
-        check_name("app", &request.app).map_err(|why| Failure::new(Code::Invalid, why))?;
+    pub(crate) async fn start_handler(&self, request: &AppRequest) -> Result<(Child, RunningHandler), Failure> {
+        check_name("app", &request.app).map_err(|reason| Failure::new(Code::Invalid, reason))?;
         let workload = Workload::from(request);
         let name = request.name.clone();
         let entry = request.entry.clone();
         let context = self.context.clone();
         let sender = self.sender.clone();
         let start = tokio::task::spawn_blocking(move || {
-            let answering = Some(context.users.begin_answer(&workload.app));
-            let running = Running { app: workload.app.clone(), answering, sender };
-            let made = context.data.prepare(&workload).and_then(|user| {
+            let answering = Some(context.users.track_request(&workload.app));
+            let running = RunningHandler { app: workload.app.clone(), answering, sender };
+            let prepared = context.data.prepare(&workload).and_then(|user| {
                 // Release 0.1.0 deletes the directory based on its modification time.
-                File::open(context.folder.task_data(&workload.task, &workload.app))?.set_modified(SystemTime::now())?;
+                File::open(context.data_dir.task_data_dir(&workload.task, &workload.app))?
+                    .set_modified(SystemTime::now())?;
                 Ok(user)
             });
-            let user = made.map_err(|error| failed(&format!("cannot create its data directory: {error}")))?;
-            let child =
-                spawn_request(&workload, &name, &entry, &context, user).map_err(|error| failed(&error.to_string()))?;
+            let user =
+                prepared.map_err(|error| start_failure(&format!("cannot create its data directory: {error}")))?;
+            let child = spawn_request(&workload, &name, &entry, &context, user)
+                .map_err(|error| start_failure(&error.to_string()))?;
             Ok((child, running))
         });
-        start.await.map_err(|error| failed(&error.to_string()))?
+        start.await.map_err(|error| start_failure(&error.to_string()))?
     }
 }
 
-fn failed(why: &str) -> Failure {
-    Failure::new(Code::Internal, format!("cannot start the request handler: {why}"))
+fn start_failure(reason: &str) -> Failure {
+    Failure::new(Code::Internal, format!("cannot start the request handler: {reason}"))
 }

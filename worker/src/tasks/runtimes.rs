@@ -1,9 +1,9 @@
 //! The registry of runtimes by name. A runtime may become available at any time: Docker often starts after the worker.
 
 use super::docker::{Container, Engine};
-use super::guard::{Pause, Plan};
-use super::spawn::{SpawnError, use_entry};
-use longshore_upgrade::Upgrades;
+use super::guard::{PauseMode, RunPlan};
+use super::spawn::{SpawnError, set_entry};
+use longshore_upgrade::Upgrader;
 use longshore_wire::task::TaskSpec;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -13,10 +13,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 /// How often to check whether a missing runtime has become available.
-const SEARCH: Duration = Duration::from_secs(3);
+const DETECT_INTERVAL: Duration = Duration::from_secs(3);
 /// For this long after it starts, the worker offers the runtimes of its existing tasks even if they are missing.
 /// Otherwise each reboot would move those tasks away from their data.
-const GRACE: Duration = Duration::from_secs(120);
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(120);
 
 /// A runtime that is available on this machine.
 #[derive(Debug, Clone)]
@@ -36,20 +36,20 @@ pub(crate) struct Runtimes {
     allowed: Arc<[(String, OnceLock<Runtime>)]>,
     /// This binary's path, read at startup because the kernel marks it as deleted once the file is replaced.
     binary: Option<PathBuf>,
-    upgrades: Upgrades,
+    upgrades: Upgrader,
     offered: watch::Sender<Vec<String>>,
 }
 
 impl Runtimes {
     /// Detects which of the allowed runtimes this machine has.
-    pub(crate) fn find(allowed: &[String], upgrades: Upgrades) -> Self {
+    pub(crate) fn detect(allowed: &[String], upgrades: Upgrader) -> Self {
         for name in allowed.iter().filter(|name| !["exec", "troy", "docker"].contains(&name.as_str())) {
             tracing::warn!(name, "worker.runtimes names a runtime that does not exist");
         }
         let allowed = allowed.iter().map(|name| (name.clone(), OnceLock::new())).collect();
         let runtimes =
             Self { allowed, upgrades, binary: std::env::current_exe().ok(), offered: watch::Sender::default() };
-        runtimes.search();
+        runtimes.detect_missing();
         runtimes.offer(&BTreeSet::new());
         runtimes
     }
@@ -64,15 +64,15 @@ impl Runtimes {
     }
 
     /// Offers the runtimes in `in_use` immediately, and returns a future that keeps checking for missing runtimes.
-    pub(super) fn keep_searching(self, mut in_use: BTreeSet<String>) -> impl Future<Output = ()> {
+    pub(super) fn run_detection(self, mut in_use: BTreeSet<String>) -> impl Future<Output = ()> {
         self.offer(&in_use);
         let start = Instant::now();
         async move {
             loop {
-                sleep(SEARCH).await;
+                sleep(DETECT_INTERVAL).await;
                 let runtimes = self.clone();
-                let _ = tokio::task::spawn_blocking(move || runtimes.search()).await;
-                in_use.retain(|_| start.elapsed() < GRACE);
+                let _ = tokio::task::spawn_blocking(move || runtimes.detect_missing()).await;
+                in_use.retain(|_| start.elapsed() < STARTUP_GRACE_PERIOD);
                 if self.offer(&in_use) {
                     tracing::info!(runtimes = self.names().join(","), "available runtimes changed");
                 }
@@ -80,11 +80,11 @@ impl Runtimes {
         }
     }
 
-    fn search(&self) {
+    fn detect_missing(&self) {
         let find = |name: &str| match name {
             "exec" => Some(Runtime::Exec),
             "troy" => self.upgrades.troy_runtime().map(|_| Runtime::Troy),
-            "docker" => Some(Runtime::Docker(Engine::find()?, self.binary.clone()?)),
+            "docker" => Some(Runtime::Docker(Engine::detect()?, self.binary.clone()?)),
             _ => None,
         };
         for (name, slot) in self.allowed.iter().filter(|(_, slot)| slot.get().is_none()) {
@@ -98,20 +98,20 @@ impl Runtimes {
     fn offer(&self, expected: &BTreeSet<String>) -> bool {
         let offered = self.allowed.iter().filter(|(name, slot)| slot.get().is_some() || expected.contains(name));
         let names = offered.map(|(name, _)| name.clone()).collect();
-        self.offered.send_if_modified(|known| std::mem::replace(known, names) != *known)
+        self.offered.send_if_modified(|current| std::mem::replace(current, names) != *current)
     }
 
     /// Adds the runtime-specific settings, such as the executable or container, to a task's plan.
-    pub(super) fn adapt(&self, spec: &TaskSpec, plan: &mut Plan) -> Result<(), SpawnError> {
+    pub(super) fn complete_plan(&self, spec: &TaskSpec, plan: &mut RunPlan) -> Result<(), SpawnError> {
         match self.get(&spec.runtime)? {
-            Runtime::Exec => use_entry(&mut plan.launch, &spec.settings.entry)?,
-            Runtime::Docker(engine, program) => Container::add_to_plan(engine, program, spec, plan),
+            Runtime::Exec => set_entry(&mut plan.launch, &spec.settings.entry)?,
+            Runtime::Docker(engine, binary) => Container::add_to_plan(engine, binary, spec, plan),
             Runtime::Troy => {
                 let program =
-                    self.upgrades.troy_runtime().ok_or_else(|| SpawnError::RuntimeMissing(spec.runtime.clone()))?;
+                    self.upgrades.troy_runtime().ok_or_else(|| SpawnError::RuntimeUnavailable(spec.runtime.clone()))?;
                 plan.launch.program = program;
                 plan.launch.args = vec!["task".to_owned()];
-                plan.pause = Pause::Signals;
+                plan.pause = PauseMode::Signals;
             }
         }
         Ok(())
@@ -133,7 +133,7 @@ impl Runtimes {
 
     fn get(&self, name: &str) -> Result<&Runtime, SpawnError> {
         let found = self.allowed.iter().find(|(allowed, _)| allowed == name).map(|(_, slot)| slot);
-        let slot = found.ok_or_else(|| SpawnError::Runtime(name.to_owned(), self.names().join(", ")))?;
-        slot.get().ok_or_else(|| SpawnError::RuntimeMissing(name.to_owned()))
+        let slot = found.ok_or_else(|| SpawnError::UnknownRuntime(name.to_owned(), self.names().join(", ")))?;
+        slot.get().ok_or_else(|| SpawnError::RuntimeUnavailable(name.to_owned()))
     }
 }

@@ -4,13 +4,13 @@
 //! must not reach tasks.
 
 use super::account::Account;
-use super::docker::{Container, Login};
-use super::guard::{Cgroup, Launch, Pause, Plan, Variables, Wish};
-use super::passage::Passage;
-use super::render::{self, Reader};
+use super::bind_mounts::BindMounts;
+use super::docker::{Container, RegistryLogin};
+use super::guard::{Cgroup, DesiredState, LaunchSpec, PauseMode, RenderedEnv, RunPlan};
+use super::render::{self, FileOwner};
 use super::workload::Workload;
 use super::{Context, secrets};
-use crate::users::{Identity, User};
+use crate::users::{AppUser, UnixIdentity};
 use longshore_archive::template::Rendered;
 use longshore_wire::Digest;
 use longshore_wire::app::is_installed;
@@ -27,7 +27,7 @@ use tokio::runtime::Handle;
 use ulid::Ulid;
 
 /// The variables that a task inherits from the worker's environment.
-const INHERITED: [&str; 5] = ["PATH", "LANG", "LC_ALL", "LC_CTYPE", "TZ"];
+const INHERITED_VARS: [&str; 5] = ["PATH", "LANG", "LC_ALL", "LC_CTYPE", "TZ"];
 /// The `PATH` for tasks if the worker itself has none.
 const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 
@@ -35,23 +35,23 @@ const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SpawnError {
     #[error("this worker has no runtime '{0}'; it offers {1}")]
-    Runtime(String, String),
+    UnknownRuntime(String, String),
     #[error("the runtime '{0}' is not available on this machine yet")]
-    RuntimeMissing(String),
+    RuntimeUnavailable(String),
     #[error("'{0}' is built for another CPU or system: {1}; this worker is Linux on {arch}", arch = std::env::consts::ARCH)]
-    Foreign(String, &'static str),
+    ForeignBinary(String, &'static str),
     #[error("the flow's entry '{0}' is not a file in the archive")]
-    Entry(String),
+    InvalidEntry(String),
     #[error("cannot run tasks as user '{0}'; the worker must run as root and list that user in worker.users")]
-    User(String),
+    UserNotAllowed(String),
     #[error("archive {0} is not on this worker")]
-    Archive(Digest),
+    ArchiveMissing(Digest),
     #[error("cannot start the process: {0}")]
     Io(#[from] io::Error),
     #[error("{0}")]
-    Program(String),
+    Exec(String),
     #[error("the registry login is not of the form USER:PASSWORD; correct it with `longshore secret put {0}`")]
-    Login(String),
+    InvalidLogin(String),
     #[error("{0}")]
     Template(String),
 }
@@ -59,69 +59,81 @@ pub(super) enum SpawnError {
 impl SpawnError {
     /// Whether another attempt would fail in the same way. Errors in the archive are permanent, since it never changes.
     pub(super) const fn is_permanent(&self) -> bool {
-        matches!(self, Self::Runtime(..) | Self::Foreign(..) | Self::Entry(_) | Self::User(_))
+        matches!(
+            self,
+            Self::UnknownRuntime(..) | Self::ForeignBinary(..) | Self::InvalidEntry(_) | Self::UserNotAllowed(_)
+        )
     }
 }
 
 /// Renders a task's templates with the current labels and the stored secrets. Blocks.
-pub(super) fn rendered(spec: &TaskSpec, context: &Context) -> Result<Rendered, SpawnError> {
-    render::render(spec, context, secrets::values(&context.folder.task(&spec.task), spec)?)
+pub(super) fn render_templates(spec: &TaskSpec, context: &Context) -> Result<Rendered, SpawnError> {
+    render::render(spec, context, secrets::values(&context.data_dir.task_dir(&spec.task), spec)?)
 }
 
 /// Builds a task's user, working directory and complete environment, but leaves the executable unset.
-/// [`Launch::prepare`] applies the result to a command. Blocks.
-pub(super) fn task_launch(spec: &TaskSpec, context: &Context, rendered: &Rendered) -> Result<Launch, SpawnError> {
+/// [`LaunchSpec::apply_to`] applies the result to a command. Blocks.
+pub(super) fn task_launch_spec(
+    spec: &TaskSpec,
+    context: &Context,
+    rendered: &Rendered,
+) -> Result<LaunchSpec, SpawnError> {
     let user = context.users.find(&spec.app)?;
-    let mut launch = launch(&Workload::from(spec), context, user)?;
+    let mut launch = base_launch_spec(&Workload::from(spec), context, user)?;
     if let Some(name) = &spec.settings.user {
         let app_user = match user {
             Some(app_user) if context.allowed_users.contains(name) => app_user,
-            _ => return Err(SpawnError::User(name.clone())),
+            _ => return Err(SpawnError::UserNotAllowed(name.clone())),
         };
-        launch.user = Some(Identity::named(name, app_user)?);
+        launch.user = Some(UnixIdentity::for_named_user(name, app_user)?);
         launch.account = None;
     }
     let partitions: Vec<_> = spec.partitions.keys().map(ToString::to_string).collect();
-    let ours: [(&str, OsString); 8] = [
-        ("SOCKET", context.sockets.folder().path_of(&spec.task).into()),
+    let longshore_vars: [(&str, OsString); 8] = [
+        ("SOCKET", context.sockets.socket_dir().app_socket_path(&spec.task).into()),
         ("ARGS", serde_json::to_string(&spec.args).expect("the arguments were parsed from JSON").into()),
         ("FLOW", (&spec.flow).into()),
         ("INSTANCE", (&spec.instance).into()),
         ("TASK", spec.task.as_str().into()),
         ("PARTITIONS", partitions.join(",").into()),
-        ("STOP_TIMEOUT_MS", super::machine::stop_timeout(spec).to_string().into()),
+        ("STOP_TIMEOUT_MS", super::machine::stop_timeout_ms(spec).to_string().into()),
         ("LEASE", spec.revision.to_string().into()),
     ];
-    launch.env.extend(ours.map(|(name, value)| (format!("LONGSHORE_{name}"), value)));
+    launch.env.extend(longshore_vars.map(|(name, value)| (format!("LONGSHORE_{name}"), value)));
     if !spec.settings.files.is_empty() {
-        launch.env.push(("LONGSHORE_CONFIG".to_owned(), render::folder(spec, context).into()));
+        launch.env.push(("LONGSHORE_CONFIG".to_owned(), render::config_dir(spec, context).into()));
     }
-    launch.variables = Variables(rendered.env.clone());
+    launch.variables = RenderedEnv(rendered.env.clone());
     Ok(launch)
 }
 
 /// Builds the plan for the guard of a task's next run, and writes the task's rendered files. Blocks.
-pub(super) fn plan(spec: &TaskSpec, context: &Context, run: u32, wish: Wish) -> Result<Plan, SpawnError> {
-    let rendered = rendered(spec, context)?;
-    let launch = task_launch(spec, context, &rendered)?;
-    let reader = launch.user.as_ref().zip(context.users.find(&spec.app)?);
-    let reader = reader.map(|(user, group)| Reader { uid: user.uid, group });
-    render::write(&render::folder(spec, context), &rendered.files, reader)?;
+pub(super) fn build_plan(
+    spec: &TaskSpec,
+    context: &Context,
+    run: u32,
+    desired: DesiredState,
+) -> Result<RunPlan, SpawnError> {
+    let rendered = render_templates(spec, context)?;
+    let launch = task_launch_spec(spec, context, &rendered)?;
+    let file_owner = launch.user.as_ref().zip(context.users.find(&spec.app)?);
+    let file_owner = file_owner.map(|(user, group)| FileOwner { uid: user.uid, group });
+    render::write(&render::config_dir(spec, context), &rendered.files, file_owner)?;
     let id = format!("{}-{}", spec.task, Ulid::generate());
-    let mut plan = Plan {
-        cgroup: Cgroup::choose(&id),
+    let mut plan = RunPlan {
+        cgroup: Cgroup::for_run(&id),
         id,
         run,
         title: format!("{}/{}, version {}", spec.app, spec.flow, spec.version),
         launch,
         container: None,
         limits: spec.settings.limits.clone(),
-        soft_open_files: *super::descriptors::ORIGINAL,
-        pause: Pause::Stop,
+        soft_open_files: *super::descriptors::ORIGINAL_SOFT_LIMIT,
+        pause: PauseMode::Stop,
         cleanup: Vec::new(),
         stop_signal: spec.settings.stop_signal,
         rendered: render::fingerprint(&rendered),
-        wish,
+        desired,
     };
     let mut spec = spec.clone();
     if let Some(template) = spec.settings.entry.first_mut()
@@ -129,34 +141,37 @@ pub(super) fn plan(spec: &TaskSpec, context: &Context, run: u32, wish: Wish) -> 
     {
         *template = program;
     }
-    context.runtimes.adapt(&spec, &mut plan)?;
+    context.runtimes.complete_plan(&spec, &mut plan)?;
     if let Some(name) = &spec.settings.registry_login
         && plan.container.is_some()
     {
-        let value = secrets::values(&context.folder.task(&spec.task), &spec)?.remove(name).unwrap_or_default();
-        Login::parse(&value).ok_or_else(|| SpawnError::Login(format!("{}/{name}", spec.app)))?;
-        plan.launch.variables.0.insert(Login::VARIABLE.to_owned(), value);
+        let value = secrets::values(&context.data_dir.task_dir(&spec.task), &spec)?.remove(name).unwrap_or_default();
+        RegistryLogin::parse(&value).ok_or_else(|| SpawnError::InvalidLogin(format!("{}/{name}", spec.app)))?;
+        plan.launch.variables.0.insert(RegistryLogin::ENV_VAR.to_owned(), value);
     }
-    plan.launch.passage = passage(&plan.launch, context);
+    plan.launch.bind_mounts = bind_mounts_for(&plan.launch, context);
     Ok(plan)
 }
 
 /// Builds the launch settings of a health check command. They are those of the task's current run, whose plan is read
 /// from disk. Blocks.
-pub(super) fn check_plan(
+pub(super) fn check_launch_spec(
     spec: &TaskSpec,
     context: &Context,
-    mut words: Vec<String>,
-) -> io::Result<(Launch, Option<Container>)> {
-    let plan =
-        context.guard(&spec.task).plan().ok_or_else(|| io::Error::other("cannot read the plan of the current run"))?;
+    mut argv: Vec<String>,
+) -> io::Result<(LaunchSpec, Option<Container>)> {
+    let plan = context
+        .guard(&spec.task)
+        .read_plan()
+        .ok_or_else(|| io::Error::other("cannot read the plan of the current run"))?;
     let mut launch = plan.launch;
-    let program = if words.is_empty() { String::new() } else { words.remove(0) };
-    let archive_path = inside(&launch.folder, &program).filter(|path| plan.container.is_none() && path.is_file());
+    let program = if argv.is_empty() { String::new() } else { argv.remove(0) };
+    let archive_path =
+        resolve_in_archive(&launch.dir, &program).filter(|path| plan.container.is_none() && path.is_file());
     launch.is_installed = archive_path.is_none();
     launch.program = archive_path.unwrap_or_else(|| program.into());
-    launch.args = words;
-    launch.passage = passage(&launch, context);
+    launch.args = argv;
+    launch.bind_mounts = bind_mounts_for(&launch, context);
     Ok((launch, plan.container))
 }
 
@@ -166,14 +181,14 @@ pub(super) fn spawn_request(
     request_name: &str,
     entry: &[String],
     context: &Context,
-    user: Option<User>,
+    user: Option<AppUser>,
 ) -> Result<Child, SpawnError> {
     context.runtimes.check_exec()?;
-    let mut launch = launch(workload, context, user)?;
-    use_entry(&mut launch, entry)?;
+    let mut launch = base_launch_spec(workload, context, user)?;
+    set_entry(&mut launch, entry)?;
     let mut command = Command::new(&launch.program);
     command.process_group(0);
-    if let Some(User(id)) = user {
+    if let Some(AppUser(id)) = user {
         // If root started the worker in a terminal, an app that shared the terminal could inject commands there.
         if File::open("/dev/tty").is_ok() {
             // `setsid` creates the process group itself.
@@ -183,32 +198,32 @@ pub(super) fn spawn_request(
         // This also drops the worker's supplementary groups.
         command.uid(id).gid(id);
     }
-    launch.prepare(command.as_std_mut());
+    launch.apply_to(command.as_std_mut());
     command.env("LONGSHORE_REQUEST", request_name);
     // Kill on drop, because the caller may be cancelled before it receives the child.
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-    launch.passage = passage(&launch, context);
-    start(&mut command, &launch)?.map_err(|error| SpawnError::Program(launch.explain(&error)))
+    launch.bind_mounts = bind_mounts_for(&launch, context);
+    spawn_with_mounts(&mut command, &launch)?.map_err(|error| SpawnError::Exec(launch.describe_exec_error(&error)))
 }
 
 /// Builds the launch settings that tasks and request handlers share: everything but the executable and its arguments.
-fn launch(workload: &Workload, context: &Context, user: Option<User>) -> Result<Launch, SpawnError> {
-    let folder = context.archives.find(workload.digest).ok_or(SpawnError::Archive(workload.digest))?;
+fn base_launch_spec(workload: &Workload, context: &Context, user: Option<AppUser>) -> Result<LaunchSpec, SpawnError> {
+    let dir = context.archives.find(workload.digest).ok_or(SpawnError::ArchiveMissing(workload.digest))?;
     if let Some(user) = user {
-        open_archive(&folder, user)?;
+        grant_archive_access(&dir, user)?;
     }
-    let env = environment(workload, context, user);
-    let account = user.map(|User(id)| Account {
+    let env = base_env(workload, context, user);
+    let account = user.map(|AppUser(id)| Account {
         app: workload.app.clone(),
         id,
-        home: context.folder.task_data(&workload.task, &workload.app),
+        home: context.data_dir.task_data_dir(&workload.task, &workload.app),
     });
-    Ok(Launch { env, folder, user: user.map(Identity::of), account, ..Launch::default() })
+    Ok(LaunchSpec { env, dir, user: user.map(UnixIdentity::for_app), account, ..LaunchSpec::default() })
 }
 
 /// Sets the executable and its arguments from a flow's `entry`, which names a file in the archive or an installed
 /// command.
-pub(super) fn use_entry(launch: &mut Launch, entry: &[String]) -> Result<(), SpawnError> {
+pub(super) fn set_entry(launch: &mut LaunchSpec, entry: &[String]) -> Result<(), SpawnError> {
     let name = entry.first().map_or("", String::as_str);
     launch.args = entry.iter().skip(1).cloned().collect();
     launch.is_installed = is_installed(name);
@@ -217,41 +232,41 @@ pub(super) fn use_entry(launch: &mut Launch, entry: &[String]) -> Result<(), Spa
         launch.program = name.into();
         return Ok(());
     }
-    let program = inside(&launch.folder, name).filter(|program| program.is_file());
-    launch.program = program.ok_or_else(|| SpawnError::Entry(name.to_owned()))?;
-    if let Some(target) = super::foreign::built_for(&launch.program) {
-        return Err(SpawnError::Foreign(name.to_owned(), target));
+    let program = resolve_in_archive(&launch.dir, name).filter(|program| program.is_file());
+    launch.program = program.ok_or_else(|| SpawnError::InvalidEntry(name.to_owned()))?;
+    if let Some(target) = super::foreign_binary::unsupported_target(&launch.program) {
+        return Err(SpawnError::ForeignBinary(name.to_owned(), target));
     }
     Ok(())
 }
 
-fn passage(launch: &Launch, context: &Context) -> Option<Passage> {
+fn bind_mounts_for(launch: &LaunchSpec, context: &Context) -> Option<BindMounts> {
     // An installed executable in a restricted directory gets no bind mount, and stays inaccessible.
-    let program = if launch.is_installed { &launch.folder } else { &launch.program };
-    if launch.user.is_some() { Passage::find(context.folder.root(), program) } else { None }
+    let program = if launch.is_installed { &launch.dir } else { &launch.program };
+    if launch.user.is_some() { BindMounts::required_for(context.data_dir.root(), program) } else { None }
 }
 
 /// Makes an archive readable for one app's group, and for no other app.
-fn open_archive(archive: &Path, user: User) -> io::Result<()> {
+fn grant_archive_access(archive: &Path, user: AppUser) -> io::Result<()> {
     lchown(archive, None, Some(user.0))?;
     fs::set_permissions(archive, Permissions::from_mode(0o550))
 }
 
 /// Spawns a command with the mounts that it needs. The outer error is from mounting, and the inner one from the exec.
-fn start(command: &mut Command, launch: &Launch) -> Result<io::Result<Child>, SpawnError> {
+fn spawn_with_mounts(command: &mut Command, launch: &LaunchSpec) -> Result<io::Result<Child>, SpawnError> {
     let runtime = Handle::current();
-    let with_passage = || {
+    let mount_and_spawn = || {
         let _runtime = runtime.enter();
         launch.mount().map(|()| command.spawn())
     };
     // Use a dedicated thread, because a mount namespace stays with the thread that creates it.
-    let started = thread::scope(|scope| scope.spawn(with_passage).join());
+    let started = thread::scope(|scope| scope.spawn(mount_and_spawn).join());
     let started = started.unwrap_or_else(|_| Err(io::Error::other("the thread that spawns the process panicked")));
-    started.map_err(|error| SpawnError::Program(error.to_string()))
+    started.map_err(|error| SpawnError::Exec(error.to_string()))
 }
 
 /// Resolves a relative path within the archive. Returns `None` if the path would escape it, or is the archive itself.
-fn inside(archive: &Path, entry: &str) -> Option<PathBuf> {
+fn resolve_in_archive(archive: &Path, entry: &str) -> Option<PathBuf> {
     let mut path = archive.to_owned();
     for part in Path::new(entry).components() {
         match part {
@@ -264,32 +279,33 @@ fn inside(archive: &Path, entry: &str) -> Option<PathBuf> {
 }
 
 /// Returns the variables that child processes inherit from the worker. They always include `PATH`.
-pub(crate) fn inherited() -> Vec<(String, OsString)> {
+pub(crate) fn inherited_env() -> Vec<(String, OsString)> {
     let mut variables = vec![("PATH".to_owned(), DEFAULT_PATH.into())];
-    variables
-        .extend(INHERITED.into_iter().filter_map(|name| std::env::var_os(name).map(|value| (name.to_owned(), value))));
+    variables.extend(
+        INHERITED_VARS.into_iter().filter_map(|name| std::env::var_os(name).map(|value| (name.to_owned(), value))),
+    );
     variables
 }
 
 /// Returns the environment that tasks and request handlers share.
-fn environment(workload: &Workload, context: &Context, user: Option<User>) -> Vec<(String, OsString)> {
-    let data = context.folder.task_data(&workload.task, &workload.app);
-    let mut variables = inherited();
+fn base_env(workload: &Workload, context: &Context, user: Option<AppUser>) -> Vec<(String, OsString)> {
+    let data = context.data_dir.task_data_dir(&workload.task, &workload.app);
+    let mut variables = inherited_env();
     variables.push(("HOME".to_owned(), data.clone().into()));
     if user.is_some() {
         // Programs check these variables for the user name before they consult /etc/passwd.
         let user_name = workload.user.as_ref().unwrap_or(&workload.app);
         variables.extend(["USER", "LOGNAME"].map(|name| (name.to_owned(), OsString::from(user_name))));
     }
-    let short_id = context.fence.known().short_id;
-    let ours: [(&str, OsString); 5] = [
+    let short_id = context.fence.state().short_id;
+    let longshore_vars: [(&str, OsString); 5] = [
         ("APP", (&workload.app).into()),
         ("VERSION", workload.version.to_string().into()),
         ("NODE", (&context.name).into()),
         ("SHORT_ID", short_id.map(|id| id.to_string()).unwrap_or_default().into()),
         ("DATA", data.into()),
     ];
-    variables.extend(ours.into_iter().map(|(name, value)| (format!("LONGSHORE_{name}"), value)));
+    variables.extend(longshore_vars.into_iter().map(|(name, value)| (format!("LONGSHORE_{name}"), value)));
     variables
 }
 
@@ -300,9 +316,9 @@ mod tests {
     #[test]
     fn entries_stay_inside_the_archive() {
         let archive = Path::new("/cache/x");
-        assert_eq!(inside(archive, "./bin/run"), Some(archive.join("bin/run")));
-        for wrong in ["", ".", "/bin/sh", "../x", "a/../../b", ".."] {
-            assert_eq!(inside(archive, wrong), None, "{wrong}");
+        assert_eq!(resolve_in_archive(archive, "./bin/run"), Some(archive.join("bin/run")));
+        for invalid in ["", ".", "/bin/sh", "../x", "a/../../b", ".."] {
+            assert_eq!(resolve_in_archive(archive, invalid), None, "{invalid}");
         }
     }
 }

@@ -1,14 +1,14 @@
 //! The part of starting a process that tasks and request handlers share: the app, its archive, user and data directory.
 
 use super::request;
-use longshore_wire::ask::AppRequest;
 use longshore_wire::data::DataSpec;
+use longshore_wire::job::AppRequest;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Digest, TaskId};
 
 /// A task or a request handler, reduced to the fields that determine its data directory and base environment.
 pub(super) struct Workload {
-    /// The name of the directory under `tasks/`: the task's id, or [`request::FOLDER`] for a request handler.
+    /// The name of the directory under `tasks/`: the task's id, or [`request::DIR_NAME`] for a request handler.
     pub(super) task: TaskId,
     /// The task's revision; 0 for a request handler.
     pub(super) revision: u64,
@@ -37,7 +37,7 @@ impl From<&TaskSpec> for Workload {
 impl From<&AppRequest> for Workload {
     fn from(request: &AppRequest) -> Self {
         Self {
-            task: TaskId(request::FOLDER.to_owned()),
+            task: TaskId(request::DIR_NAME.to_owned()),
             revision: 0,
             app: request.app.clone(),
             version: request.version,

@@ -23,9 +23,9 @@ const FILES: &[(&str, &str)] = embed! {
 };
 
 pub(in crate::api) fn router() -> Router {
-    let to_index = || get(async || Redirect::temporary("/ui/"));
-    let mut router = Router::new().route("/", to_index()).route("/ui", to_index());
-    let policy = policy();
+    let redirect_to_index = || get(async || Redirect::temporary("/ui/"));
+    let mut router = Router::new().route("/", redirect_to_index()).route("/ui", redirect_to_index());
+    let policy = content_security_policy();
     for &(path, content) in FILES.iter().chain([&("", INDEX)]) {
         let headers = [
             (header::CONTENT_TYPE, media_type(path).to_owned()),
@@ -42,7 +42,7 @@ pub(in crate::api) fn router() -> Router {
 
 /// Builds the Content-Security-Policy of the index page. The only inline script is the import map. Trusted Types stop
 /// the browser from parsing any string as markup.
-fn policy() -> String {
+fn content_security_policy() -> String {
     let import_map = INDEX.split_once("<script type=\"importmap\">").and_then(|(_, rest)| rest.split_once("</script>"));
     let hash = BASE64_STANDARD.encode(Sha256::digest(import_map.expect("the page has an import map").0));
     format!(

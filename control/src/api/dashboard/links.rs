@@ -1,17 +1,17 @@
 //! One-time sign-in codes for the dashboard. They are stored only in the memory of the node that issued them.
 
-use crate::api::access::hash;
+use crate::api::access::hash_token;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use longshore_wire::{Code, Digest, Failure, NodeId};
 use std::sync::{Mutex, PoisonError};
 
 /// How long a code is valid: long enough to copy the link to another machine. After that, a link left in a terminal's
 /// scrollback is harmless.
-const LIFETIME_MS: u64 = 10 * 60 * 1000;
+const CODE_LIFETIME_MS: u64 = 10 * 60 * 1000;
 /// Maximum number of unused links per caller. An additional link replaces the oldest.
-const PER_CALLER: usize = 16;
+const MAX_LINKS_PER_CALLER: usize = 16;
 /// Each code starts with this many characters from the end of the issuing node's id.
-const ISSUER: usize = 4;
+const ISSUER_PREFIX_LEN: usize = 4;
 
 /// The access that a sign-in code grants.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,50 +23,50 @@ pub(super) struct Grant {
 }
 
 /// The sign-in links that this node has issued and that have not been used yet.
-pub(super) struct Links {
-    issuer: String,
+pub(super) struct SignInLinks {
+    issuer_prefix: String,
     /// Oldest first.
-    unused: Mutex<Vec<Unused>>,
+    unused: Mutex<Vec<UnusedLink>>,
 }
 
-struct Unused {
+struct UnusedLink {
     digest: Digest,
     expires_ms: u64,
     grant: Grant,
 }
 
-impl Links {
-    pub(super) fn new(me: NodeId) -> Self {
-        let id = me.to_string();
-        Self { issuer: id[id.len() - ISSUER..].to_owned(), unused: Mutex::default() }
+impl SignInLinks {
+    pub(super) fn new(node_id: NodeId) -> Self {
+        let id = node_id.to_string();
+        Self { issuer_prefix: id[id.len() - ISSUER_PREFIX_LEN..].to_owned(), unused: Mutex::default() }
     }
 
     /// Issues a code. Returns the code and its expiry time in Unix milliseconds.
-    pub(super) fn add(&self, grant: Grant, now_ms: u64) -> (String, u64) {
+    pub(super) fn issue(&self, grant: Grant, now_ms: u64) -> (String, u64) {
         // The base64 form of 16 bytes always ends with a letter. Terminals would cut trailing punctuation off a link.
-        let code = format!("{}{}", self.issuer, BASE64_URL_SAFE_NO_PAD.encode(rand::random::<[u8; 16]>()));
+        let code = format!("{}{}", self.issuer_prefix, BASE64_URL_SAFE_NO_PAD.encode(rand::random::<[u8; 16]>()));
         let mut unused = self.unused.lock().unwrap_or_else(PoisonError::into_inner);
         unused.retain(|link| link.expires_ms > now_ms);
         if let Some(oldest) = unused.iter().position(|link| link.grant.caller == grant.caller)
-            && unused.iter().filter(|link| link.grant.caller == grant.caller).count() >= PER_CALLER
+            && unused.iter().filter(|link| link.grant.caller == grant.caller).count() >= MAX_LINKS_PER_CALLER
         {
             unused.remove(oldest);
         }
-        unused.push(Unused { digest: hash(&code), expires_ms: now_ms + LIFETIME_MS, grant });
-        (code, now_ms + LIFETIME_MS)
+        unused.push(UnusedLink { digest: hash_token(&code), expires_ms: now_ms + CODE_LIFETIME_MS, grant });
+        (code, now_ms + CODE_LIFETIME_MS)
     }
 
     /// Consumes a code and returns its grant.
-    pub(super) fn take(&self, code: &str, now_ms: u64) -> Result<Grant, Failure> {
-        if !code.starts_with(&self.issuer) {
-            let why = "this link is from another control node; open it at that node's address";
-            return Err(Failure::new(Code::Unavailable, why));
+    pub(super) fn redeem(&self, code: &str, now_ms: u64) -> Result<Grant, Failure> {
+        if !code.starts_with(&self.issuer_prefix) {
+            let reason = "this link is from another control node; open it at that node's address";
+            return Err(Failure::new(Code::Unavailable, reason));
         }
-        let digest = hash(code);
+        let digest = hash_token(code);
         let mut unused = self.unused.lock().unwrap_or_else(PoisonError::into_inner);
         let found = unused.iter().position(|link| link.digest == digest && link.expires_ms > now_ms);
-        let spent = || Failure::new(Code::Unauthenticated, "this link was already used, or has expired");
-        Ok(unused.remove(found.ok_or_else(spent)?).grant)
+        let invalid_code = || Failure::new(Code::Unauthenticated, "this link was already used, or has expired");
+        Ok(unused.remove(found.ok_or_else(invalid_code)?).grant)
     }
 }
 
@@ -80,20 +80,20 @@ mod tests {
 
     #[test]
     fn code_is_valid_once_before_expiry_on_the_issuing_node() {
-        let [links, other] = [1, 2].map(|id| Links::new(ulid::Ulid::from(id as u128).into()));
-        let (code, expires) = links.add(grant("a"), 0);
-        assert_eq!(other.take(&code, 0).unwrap_err().code, Code::Unavailable);
-        assert_eq!(links.take(&code, expires).unwrap_err().code, Code::Unauthenticated);
-        assert_eq!(links.take(&code, expires - 1).unwrap(), grant("a"));
-        assert_eq!(links.take(&code, expires - 1).unwrap_err().code, Code::Unauthenticated);
+        let [links, other] = [1, 2].map(|id| SignInLinks::new(ulid::Ulid::from(id as u128).into()));
+        let (code, expires) = links.issue(grant("a"), 0);
+        assert_eq!(other.redeem(&code, 0).unwrap_err().code, Code::Unavailable);
+        assert_eq!(links.redeem(&code, expires).unwrap_err().code, Code::Unauthenticated);
+        assert_eq!(links.redeem(&code, expires - 1).unwrap(), grant("a"));
+        assert_eq!(links.redeem(&code, expires - 1).unwrap_err().code, Code::Unauthenticated);
     }
 
     #[test]
     fn caller_over_the_limit_evicts_only_its_own_links() {
-        let links = Links::new(ulid::Ulid::from(1_u128).into());
-        let (quiet, _) = links.add(grant("quiet"), 0);
-        let busy: Vec<_> = (0..100).map(|_| links.add(grant("busy"), 0).0).collect();
-        assert_eq!(busy.iter().filter(|code| links.take(code, 0).is_ok()).count(), PER_CALLER);
-        assert!(links.take(&quiet, 0).is_ok());
+        let links = SignInLinks::new(ulid::Ulid::from(1_u128).into());
+        let (quiet, _) = links.issue(grant("quiet"), 0);
+        let busy: Vec<_> = (0..100).map(|_| links.issue(grant("busy"), 0).0).collect();
+        assert_eq!(busy.iter().filter(|code| links.redeem(code, 0).is_ok()).count(), MAX_LINKS_PER_CALLER);
+        assert!(links.redeem(&quiet, 0).is_ok());
     }
 }

@@ -6,15 +6,15 @@ use crate::clock::now_ms;
 use crate::consensus::Group;
 use longshore_api::events::{GAP, HistoryEvent, HistoryQuery, parse_since};
 use longshore_api::{Consistency, Lines};
-use longshore_http::follow::{Feed, Follower, Step, line};
+use longshore_http::follow::{Feed, ReadResult, StreamBuilder, write_line};
 use longshore_http::{Input, Problem, Reply};
-use longshore_state::{CLUSTER, Event, RecordRef, Selector, State, check_kind, format_time, kind_matches};
+use longshore_state::{CLUSTER_ACTOR, Event, RecordRef, Selector, State, check_kind, format_time, kind_matches};
 use longshore_wire::level::TOPICS;
 use longshore_wire::{Code, Failure};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
 /// Approximate number of record bytes that one read scans.
-const CHUNK: usize = 64 * 1024;
+const SCAN_CHUNK_BYTES: usize = 64 * 1024;
 
 pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<Reply<Lines<HistoryEvent>>, Problem> {
     let site: Site = input.extension();
@@ -25,29 +25,31 @@ pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<R
     let kinds: Vec<String> =
         kind.iter().flat_map(|kinds| kinds.split(',')).map(|kind| kind.trim().to_owned()).collect();
     kinds.iter().try_for_each(|kind| check_kind(kind)).map_err(Problem::invalid)?;
-    let since =
-        since.map(|since| parse_since(&since)).transpose().map_err(|why| Problem::invalid(format!("since: {why}")))?;
-    let selector = selector.map(|text| read::selector(&text, &api.group.state())).transpose()?;
-    let permit = api.readers.enter()?;
+    let since = since
+        .map(|since| parse_since(&since))
+        .transpose()
+        .map_err(|reason| Problem::invalid(format!("since: {reason}")))?;
+    let selector = selector.map(|text| read::parse_selector(&text, &api.group.state())).transpose()?;
+    let permit = api.event_readers.try_acquire()?;
     if consistency == Consistency::Linearizable {
-        api.group.audit().queue.committed().await;
+        api.group.audit().queue.wait_until_committed().await;
     }
     api.read(consistency).await?;
-    if !api.group.reaches_level().await {
-        let why = format!("the event history needs feature level {TOPICS}; see `longshore cluster level`");
-        return Err(Failure::new(Code::Unsupported, why).into());
+    if !api.group.wait_for_history().await {
+        let reason = format!("the event history needs feature level {TOPICS}; see `longshore cluster level`");
+        return Err(Failure::new(Code::Unsupported, reason).into());
     }
-    let changed = api.group.advanced();
-    let last = api.group.state().last_event_id();
-    if after > Some(last) && consistency == Consistency::Linearizable {
-        return Err(Problem::invalid(format!("after: the newest event has the id {last}")));
+    let changed = api.group.subscribe_applied();
+    let last_id = api.group.state().last_event_id();
+    if after > Some(last_id) && consistency == Consistency::Linearizable {
+        return Err(Problem::invalid(format!("after: the newest event has the id {last_id}")));
     }
-    let end = before.map_or(last, |before| before.saturating_sub(1).min(last));
-    let feed = History {
+    let end = before.map_or(last_id, |before| before.saturating_sub(1).min(last_id));
+    let feed = HistoryFeed {
         group: api.group.clone(),
         changed,
         filter: Filter { since, kinds, selector, site },
-        complete_after: after.unwrap_or(last),
+        complete_after: after.unwrap_or(last_id),
         until: if follow { u64::MAX } else { end },
         _permit: permit,
     };
@@ -62,17 +64,17 @@ pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<R
             search.await.map_err(|error| Failure::new(Code::Internal, error.to_string()))?
         }
     };
-    Ok(Reply::stream(Follower::lines(api.lifecycle.stop_token()).keep_alive(" ").follow(feed, after)))
+    Ok(Reply::stream(StreamBuilder::lines(api.lifecycle.stop_token()).keep_alive(" ").follow(feed, after)))
 }
 
 /// A feed over the event history.
-struct History {
+struct HistoryFeed {
     group: Group,
     changed: watch::Receiver<u64>,
     filter: Filter,
     /// The reader expects every event after this id. Missing ones are reported as a gap.
     complete_after: u64,
-    /// The id of the last event to send, or `u64::MAX` to follow new events.
+    /// The id of the last event to send, or `u64::MAX_BYTES` to follow new events.
     until: u64,
     _permit: OwnedSemaphorePermit,
 }
@@ -85,7 +87,7 @@ struct Filter {
     site: Site,
 }
 
-impl History {
+impl HistoryFeed {
     /// Returns the position before the last `count` matching events in `(after, end]`. Searches backwards, and doubles
     /// the window at each step.
     fn start_of_tail(&self, mut count: usize, after: u64, mut end: u64) -> u64 {
@@ -94,7 +96,7 @@ impl History {
         let mut start = end.max(after);
         let is_selected = |record: RecordRef<'_>| {
             let mut line = Vec::new();
-            self.filter.write(record, &state, &mut line);
+            self.filter.write_if_matching(record, &state, &mut line);
             !line.is_empty()
         };
         while count > 0 && end > after {
@@ -110,11 +112,11 @@ impl History {
     }
 }
 
-impl Feed for History {
+impl Feed for HistoryFeed {
     /// The id of the last event that was scanned.
     type Position = u64;
 
-    async fn read(&mut self, after: &u64) -> Result<Step<u64>, Failure> {
+    async fn read(&mut self, after: &u64) -> Result<ReadResult<u64>, Failure> {
         let state = self.group.state();
         let mut out = Vec::new();
         let mut position = *after;
@@ -122,16 +124,16 @@ impl Feed for History {
         for (id, record) in state.topics().event_records(*after).take_while(|(id, _)| *id <= self.until) {
             let expected = position.max(self.complete_after) + 1;
             if id > expected {
-                line(&mut out, &gap(expected, id - 1));
+                write_line(&mut out, &gap_event(expected, id - 1));
             }
-            self.filter.write(record, &state, &mut out);
+            self.filter.write_if_matching(record, &state, &mut out);
             position = id;
             bytes += record.value.len();
-            if bytes >= CHUNK {
+            if bytes >= SCAN_CHUNK_BYTES {
                 break;
             }
         }
-        Ok(if position == *after { Step::CaughtUp } else { Step::Next(out.into(), position) })
+        Ok(if position == *after { ReadResult::CaughtUp } else { ReadResult::Next(out.into(), position) })
     }
 
     async fn changed(&mut self) -> bool {
@@ -141,9 +143,9 @@ impl Feed for History {
 
 impl Filter {
     /// Appends the record to `out` as a JSON line if it matches the filter.
-    fn write(&self, record: RecordRef<'_>, state: &State, out: &mut Vec<u8>) {
+    fn write_if_matching(&self, record: RecordRef<'_>, state: &State, out: &mut Vec<u8>) {
         let Self { since, kinds, selector, site } = self;
-        let is_wanted = |event: &Event| {
+        let is_match = |event: &Event| {
             since.as_ref().is_none_or(|since| event.time >= *since)
                 && selector.as_ref().is_none_or(|selector| event.concerns(selector, state))
         };
@@ -151,26 +153,26 @@ impl Filter {
             return;
         }
         if let Some(site) = site.selector() {
-            let event = Event::decode(record).and_then(|event| event.of_site(site, state));
+            let event = Event::decode(record).and_then(|event| event.filter_for_site(site, state));
             if let Some(event) = event
-                && is_wanted(&event)
+                && is_match(&event)
             {
-                line(out, &event);
+                write_line(out, &event);
             }
-        } else if (since.is_none() && selector.is_none()) || Event::decode(record).as_ref().is_some_and(is_wanted) {
+        } else if (since.is_none() && selector.is_none()) || Event::decode(record).as_ref().is_some_and(is_match) {
             out.extend_from_slice(record.value);
             out.push(b'\n');
         }
     }
 }
 
-fn gap(first: u64, last: u64) -> HistoryEvent {
-    let text = format!("events {first} to {last} are missing: they were trimmed, or the cluster was restored");
+fn gap_event(first: u64, last_id: u64) -> HistoryEvent {
+    let text = format!("events {first} to {last_id} are missing: they were trimmed, or the cluster was restored");
     HistoryEvent {
-        id: last,
+        id: last_id,
         time: format_time(now_ms()),
         kind: GAP.to_owned(),
-        who: CLUSTER.to_owned(),
+        who: CLUSTER_ACTOR.to_owned(),
         text,
         ..HistoryEvent::default()
     }

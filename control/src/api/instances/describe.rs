@@ -6,11 +6,11 @@ use crate::api::{Context, tasks};
 use crate::clock::now_ms;
 use longshore_api::instances as api;
 use longshore_state::placement::UnplacedCause;
-use longshore_state::{Instance, Node, Rollout, RolloutState, SkipReason, State, Wanted, WhenLost};
+use longshore_state::{DesiredInstanceState, Instance, Node, Rollout, RolloutState, SkipReason, State, WhenLost};
 use longshore_wire::task::TaskState;
 
 /// Maximum number of skipped workers listed by name for each reason. The rest are only counted.
-const MAX_NAMED: usize = 10;
+const MAX_LISTED_WORKERS: usize = 10;
 
 pub(super) fn instance(context: &Context, state: &State, instance: &Instance) -> api::Instance {
     let tasks = tasks::sorted(state, state.tasks_of_instance(&instance.name));
@@ -36,19 +36,19 @@ pub(super) fn brief(state: &State, instance: &Instance) -> api::Instance {
         specification: Some(instance.spec()),
         previous_specification: instance.previous_spec(),
         specifications: instance.spec_numbers().into_iter().map(|number| specification(instance, number)).collect(),
-        owner: instance.owner.clone(),
-        upgrade: instance.rollout.as_ref().map(|rollout| progress(state, instance, rollout)),
+        owner: instance.managed_by.clone(),
+        upgrade: instance.rollout.as_ref().map(|rollout| describe_rollout(state, instance, rollout)),
         completed: instance.completed,
         pending: unplaced.as_ref().map_or(0, |unplaced| unplaced.count),
         reason_code: unplaced.as_ref().map(|unplaced| pending_reason(unplaced.cause)),
         reason: unplaced.map(|unplaced| unplaced.reason),
         runtime: state.runtime_of(instance).cloned(),
-        skipped: state.skipped(instance).into_iter().map(|(reason, nodes)| skipped(reason, &nodes)).collect(),
+        skipped: state.skipped_workers(instance).into_iter().map(|(reason, nodes)| skipped(reason, &nodes)).collect(),
         version_warning: state.version_warning(instance).map(version_warning),
-        wanted: match instance.wanted {
-            Wanted::Running => api::InstanceState::Running,
-            Wanted::Paused => api::InstanceState::Paused,
-            Wanted::Stopped => api::InstanceState::Stopped,
+        wanted: match instance.desired_state {
+            DesiredInstanceState::Running => api::InstanceState::Running,
+            DesiredInstanceState::Paused => api::InstanceState::Paused,
+            DesiredInstanceState::Stopped => api::InstanceState::Stopped,
         },
         started: instance.started_ms,
         tasks: Vec::new(),
@@ -58,30 +58,30 @@ pub(super) fn brief(state: &State, instance: &Instance) -> api::Instance {
 
 /// Redacts an instance for a site token: omits the arguments and the fields that cover workers of other sites. The
 /// fields are an allowlist, so a new field is omitted until it is added here.
-pub(super) fn for_site(site: &Site, all: api::Instance) -> api::Instance {
+pub(super) fn redact_for_site(site: &Site, full: api::Instance) -> api::Instance {
     if site.selector().is_none() {
-        return all;
+        return full;
     }
     api::Instance {
-        instance: all.instance,
-        app: all.app,
-        version: all.version,
-        flow: all.flow,
-        on: all.on,
-        selector: all.selector,
-        when_lost: all.when_lost,
-        data: all.data,
-        previous_version: all.previous_version,
-        revision: all.revision,
-        specification: all.specification,
-        previous_specification: all.previous_specification,
-        upgrade: all.upgrade.map(|rollout| api::Rollout { reason: None, waits: None, undoes: None, ..rollout }),
-        runtime: all.runtime,
-        skipped: all.skipped,
-        version_warning: all.version_warning,
-        wanted: all.wanted,
-        started: all.started,
-        tasks: all.tasks,
+        instance: full.instance,
+        app: full.app,
+        version: full.version,
+        flow: full.flow,
+        on: full.on,
+        selector: full.selector,
+        when_lost: full.when_lost,
+        data: full.data,
+        previous_version: full.previous_version,
+        revision: full.revision,
+        specification: full.specification,
+        previous_specification: full.previous_specification,
+        upgrade: full.upgrade.map(|rollout| api::Rollout { reason: None, waits: None, undoes: None, ..rollout }),
+        runtime: full.runtime,
+        skipped: full.skipped,
+        version_warning: full.version_warning,
+        wanted: full.wanted,
+        started: full.started,
+        tasks: full.tasks,
         ..api::Instance::default()
     }
 }
@@ -125,18 +125,18 @@ pub(super) fn rollout_state(rollout: &Rollout) -> api::RolloutState {
     }
 }
 
-fn progress(state: &State, instance: &Instance, rollout: &Rollout) -> api::Rollout {
+fn describe_rollout(state: &State, instance: &Instance, rollout: &Rollout) -> api::Rollout {
     let mut tasks = 0;
     let mut ready = 0;
     let mut complete = 0;
     let mut away = 0;
-    for (task, node) in state.placed(instance) {
-        let works =
-            task.is_done() || ((task.state() == TaskState::Running || task.is_on_schedule()) && !node.is_away());
+    for (task, node) in state.placed_tasks(instance) {
+        let is_ready = task.is_done()
+            || ((task.state() == TaskState::Running || task.is_on_schedule()) && !node.is_disconnected());
         tasks += 1;
-        ready += usize::from(task.spec() == rollout.spec() && works);
+        ready += usize::from(task.spec() == rollout.spec() && is_ready);
         complete += usize::from(task.spec() == rollout.spec() && task.state() == TaskState::Complete);
-        away += usize::from(task.spec() != rollout.spec() && node.is_away());
+        away += usize::from(task.spec() != rollout.spec() && node.is_disconnected());
     }
     api::Rollout {
         id: rollout.revision,
@@ -150,7 +150,7 @@ fn progress(state: &State, instance: &Instance, rollout: &Rollout) -> api::Rollo
         away,
         failures: rollout.failures,
         reason: rollout.reason.clone(),
-        waits: state.upgrade_waits(instance, rollout).map(str::to_owned),
+        waits: state.rollout_wait_reason(instance, rollout).map(str::to_owned),
         undoes: rollout.undoes.as_ref().map(|failed| api::FailedRollout {
             id: failed.revision,
             to: failed.to,
@@ -168,6 +168,6 @@ fn skipped(reason: SkipReason, nodes: &[&Node]) -> api::SkippedWorkers {
         SkipReason::Standby => api::SkipReason::Standby,
         SkipReason::NotConnected => api::SkipReason::NotConnected,
     };
-    let names = nodes.iter().take(MAX_NAMED).map(|node| node.name.clone()).collect();
+    let names = nodes.iter().take(MAX_LISTED_WORKERS).map(|node| node.name.clone()).collect();
     api::SkippedWorkers { reason, count: nodes.len(), nodes: names }
 }

@@ -10,10 +10,10 @@ use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
 
 /// The label for a flow instance. Prometheus reserves `instance` for the scrape target.
-const INSTANCE: &str = "flow_instance";
+const INSTANCE_LABEL: &str = "flow_instance";
 
 /// Every state gets a series, even if its count is 0.
-const STATES: [TaskState; 12] = [
+const TASK_STATES: [TaskState; 12] = [
     TaskState::Pending,
     TaskState::Fetching,
     TaskState::Starting,
@@ -29,55 +29,61 @@ const STATES: [TaskState; 12] = [
 ];
 
 pub(super) fn write(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
-    workers(encoder, state)?;
-    tasks(encoder, state, now_ms)?;
-    health(encoder, state, now_ms)?;
-    schedules(encoder, state)?;
-    let failing = state.webhooks().iter().map(|each| ([each.name.clone()], u64::from(each.delivery.error.is_some())));
+    write_workers(encoder, state)?;
+    write_tasks(encoder, state, now_ms)?;
+    write_health(encoder, state, now_ms)?;
+    write_schedules(encoder, state)?;
+    let failing =
+        state.webhooks().iter().map(|webhook| ([webhook.name.clone()], u64::from(webhook.delivery.error.is_some())));
     write_family(
         encoder,
         ("longshore_webhook_failing", "Whether the last delivery to the webhook failed."),
         ["webhook"],
         failing,
     )?;
-    topics(encoder, state)
+    write_topics(encoder, state)
 }
 
-fn workers(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result {
+fn write_workers(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result {
     let up = state.workers().map(|worker| {
-        let is_up = !worker.is_away() && state.node_state(worker) != NodeState::Connecting;
+        let is_up = !worker.is_disconnected() && state.node_state(worker) != NodeState::Connecting;
         ([worker.name.clone(), worker.short_id.to_string()], u64::from(is_up))
     });
     write_family(encoder, ("longshore_worker_up", "Whether the worker is connected."), ["worker", "short_id"], up)
 }
 
-fn tasks(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
+fn write_tasks(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
     let counts = state.instances().flat_map(|instance| {
         let states = task_states(state, instance, now_ms);
-        let count = |wanted| states.iter().filter(|state| **state == wanted).count() as u64;
-        STATES.map(|state| ([instance.name.clone(), state.to_string()], count(state)))
+        let count = |counted_state| states.iter().filter(|state| **state == counted_state).count() as u64;
+        TASK_STATES.map(|state| ([instance.name.clone(), state.to_string()], count(state)))
     });
-    write_family(encoder, ("longshore_tasks", "Tasks by instance and state."), [INSTANCE, "state"], counts)?;
+    write_family(encoder, ("longshore_tasks", "Tasks by instance and state."), [INSTANCE_LABEL, "state"], counts)?;
 
     let unplaced = state.instances().map(|instance| {
         ([instance.name.clone()], state.unplaced(instance, now_ms).map_or(0, |unplaced| unplaced.count as u64))
     });
-    write_family(encoder, ("longshore_tasks_unplaced", "Tasks or partitions without a worker."), [INSTANCE], unplaced)?;
+    write_family(
+        encoder,
+        ("longshore_tasks_unplaced", "Tasks or partitions without a worker."),
+        [INSTANCE_LABEL],
+        unplaced,
+    )?;
 
     // This is a gauge because the sum decreases when a task is replaced.
     let restarts = state.instances().map(|instance| {
-        let reports = state.tasks_of_instance(&instance.name).filter_map(|task| task.current());
+        let reports = state.tasks_of_instance(&instance.name).filter_map(|task| task.current_status());
         ([instance.name.clone()], reports.map(|report| u64::from(report.restarts)).sum::<u64>())
     });
-    write_family(encoder, ("longshore_task_restarts", "Restarts of the current tasks."), [INSTANCE], restarts)
+    write_family(encoder, ("longshore_task_restarts", "Restarts of the current tasks."), [INSTANCE_LABEL], restarts)
 }
 
-fn health(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
+fn write_health(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
     let mut unhealthy = Vec::new();
     let mut failures = Vec::new();
     for instance in state.instances() {
         let tasks = || state.tasks_of_instance(&instance.name);
-        let counts = tasks().filter_map(|task| Some(u64::from(task.current()?.health.as_ref()?.failures)));
+        let counts = tasks().filter_map(|task| Some(u64::from(task.current_status()?.health.as_ref()?.failures)));
         let Some(sum) = counts.reduce(u64::saturating_add) else { continue };
         let states = tasks().zip(task_states(state, instance, now_ms));
         let count = states.filter(|(task, state)| health_of(task, *state) == Some(TaskHealth::Unhealthy)).count();
@@ -85,12 +91,12 @@ fn health(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fm
         failures.push(([instance.name.clone()], sum));
     }
     let help = "Tasks that fail their health check.";
-    write_family(encoder, ("longshore_tasks_unhealthy", help), [INSTANCE], unhealthy.into_iter())?;
+    write_family(encoder, ("longshore_tasks_unhealthy", help), [INSTANCE_LABEL], unhealthy.into_iter())?;
     let help = "Number of times that the current tasks have become unhealthy.";
-    write_family(encoder, ("longshore_task_health_failures", help), [INSTANCE], failures.into_iter())
+    write_family(encoder, ("longshore_task_health_failures", help), [INSTANCE_LABEL], failures.into_iter())
 }
 
-fn schedules(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result {
+fn write_schedules(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result {
     let sums = |count: fn(&ScheduleStatus) -> u64| {
         state.instances().filter_map(move |instance| {
             let counts = state.tasks_of_instance(&instance.name).filter_map(|task| task.schedule_status().map(count));
@@ -98,9 +104,9 @@ fn schedules(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result 
         })
     };
     let help = "Finished runs of the current scheduled tasks.";
-    write_family(encoder, ("longshore_scheduled_runs", help), [INSTANCE], sums(|status| status.runs))?;
+    write_family(encoder, ("longshore_scheduled_runs", help), [INSTANCE_LABEL], sums(|status| status.runs))?;
     let help = "Failed runs of the current scheduled tasks.";
-    write_family(encoder, ("longshore_scheduled_run_failures", help), [INSTANCE], sums(|status| status.failures))
+    write_family(encoder, ("longshore_scheduled_run_failures", help), [INSTANCE_LABEL], sums(|status| status.failures))
 }
 
 fn task_states(state: &State, instance: &Instance, now_ms: u64) -> Vec<TaskState> {
@@ -108,7 +114,7 @@ fn task_states(state: &State, instance: &Instance, now_ms: u64) -> Vec<TaskState
     state.tasks_of_instance(&instance.name).map(|task| state.task_view(task, worker(task.node), now_ms).state).collect()
 }
 
-fn topics(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result {
+fn write_topics(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result {
     let topics = state.topics();
     let (bytes, quota) = topics.usage();
     let usage = [

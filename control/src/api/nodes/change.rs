@@ -1,19 +1,19 @@
 //! `PATCH /v1/nodes`: sets the desired state and the labels of one node, or of all nodes that match a selector.
 
-use crate::api::read::selector;
+use crate::api::read::parse_selector;
 use crate::api::site::Site;
 use crate::api::{Api, Context};
 use longshore_api::Consistency;
 use longshore_api::nodes::{self, NodeSelector, NodeUpdate};
 use longshore_http::{Input, Problem};
-use longshore_state::{Command, MAX_NODES, Node};
-use longshore_wire::task::WantedState;
+use longshore_state::{Command, MAX_NODES_PER_COMMAND, Node};
+use longshore_wire::task::DesiredNodeState;
 use longshore_wire::{Code, Failure, Labels, NodeId};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<nodes::Node, Problem> {
-    let site = site(&input)?;
+    let site = authorize_site(&input)?;
     let Input { path: [name], body: change, .. } = input;
     let state = site.view(api.read(Consistency::Linearizable).await?);
     let node = state.find_node(&name)?;
@@ -28,33 +28,35 @@ pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<
     let state = site.view(api.read_after_write().await);
     let node =
         state.node(node.id).ok_or_else(|| Failure::new(Code::NotFound, "the node was removed during the update"))?;
-    Ok(api.describe(&state, node))
+    Ok(api.describe_node(&state, node))
 }
 
 pub(super) async fn update_all(
     api: Api,
     input: Input<0, NodeSelector, NodeUpdate>,
 ) -> Result<Vec<nodes::Node>, Problem> {
-    let site = site(&input)?;
-    let selector = selector(&input.query.selector, &site.view(api.group.state()))?;
+    let site = authorize_site(&input)?;
+    let selector = parse_selector(&input.query.selector, &site.view(api.group.state()))?;
     let change = input.body;
     let state = site.view(api.read(Consistency::Linearizable).await?);
-    let fits = |node: &&Node| change.state.is_none() || node.is_worker();
-    let nodes: Vec<NodeId> = state.select(&selector).into_iter().filter(fits).map(|node| node.id).collect();
+    let is_applicable = |node: &&Node| change.state.is_none() || node.is_worker();
+    let nodes: Vec<NodeId> = state.select(&selector).into_iter().filter(is_applicable).map(|node| node.id).collect();
     if nodes.is_empty() {
-        return Err(selector.matches_nothing().into());
+        return Err(selector.no_match_error().into());
     }
     apply(&api, &change, nodes.clone()).await?;
     let state = site.view(api.read_after_write().await);
-    Ok(nodes.iter().filter_map(|node| state.node(*node)).map(|node| api.describe(&state, node)).collect())
+    Ok(nodes.iter().filter_map(|node| state.node(*node)).map(|node| api.describe_node(&state, node)).collect())
 }
 
 /// Returns the caller's site. Site tokens cannot change labels, because labels determine which tasks and secrets a node
 /// gets and which tokens can control it.
-fn site<const N: usize, Q: DeserializeOwned + 'static>(input: &Input<N, Q, NodeUpdate>) -> Result<Site, Failure> {
+fn authorize_site<const N: usize, Q: DeserializeOwned + 'static>(
+    input: &Input<N, Q, NodeUpdate>,
+) -> Result<Site, Failure> {
     let site: Site = input.extension();
     if !input.body.labels.is_empty() {
-        site.refuse("change labels")?;
+        site.require_unrestricted("change labels")?;
     }
     Ok(site)
 }
@@ -62,25 +64,29 @@ fn site<const N: usize, Q: DeserializeOwned + 'static>(input: &Input<N, Q, NodeU
 async fn apply(api: &Context, change: &NodeUpdate, nodes: Vec<NodeId>) -> Result<(), Problem> {
     let wanted = match change.state {
         None => None,
-        Some(nodes::WantedState::Ready) => Some(WantedState::Ready),
-        Some(nodes::WantedState::Standby) => Some(WantedState::Standby),
-        Some(nodes::WantedState::Drained) => Some(WantedState::Drained),
+        Some(nodes::WantedState::Ready) => Some(DesiredNodeState::Ready),
+        Some(nodes::WantedState::Standby) => Some(DesiredNodeState::Standby),
+        Some(nodes::WantedState::Drained) => Some(DesiredNodeState::Drained),
         Some(nodes::WantedState::Other) => {
             return Err(Problem::invalid("state: expected one of `ready`, `standby`, `drained`"));
         }
     };
     let (set, removed) = parse_labels(change)?;
-    for nodes in nodes.chunks(MAX_NODES) {
+    for nodes in nodes.chunks(MAX_NODES_PER_COMMAND) {
         let mut commands = Vec::new();
         if !change.labels.is_empty() {
             if wanted.is_some() {
                 // Validate the labels first: the state must not change if they are rejected.
-                api.group.state().relabelled(nodes, &set, &removed)?;
+                api.group.state().labels_after_change(nodes, &set, &removed)?;
             }
             commands.push(Command::SetLabels { nodes: nodes.to_vec(), set: set.clone(), removed: removed.clone() });
         }
         if let Some(wanted) = wanted {
-            commands.push(Command::SetWanted { nodes: nodes.to_vec(), wanted, grace_ms: change.deadline_ms });
+            commands.push(Command::SetDesiredState {
+                nodes: nodes.to_vec(),
+                desired: wanted,
+                grace_ms: change.deadline_ms,
+            });
         }
         // Commit both in one log entry. Otherwise the placer could assign a task to a node that has its new labels
         // but is not yet on standby.
@@ -111,7 +117,7 @@ fn parse_labels(change: &NodeUpdate) -> Result<(Labels, Vec<String>), Problem> {
         if !label.items().eq([name.as_str()]) {
             return Err(Problem::invalid(format!("labels: '{name}' must be a single label")));
         }
-        set = set.with(&label, &[]).map_err(|error| Problem::invalid(format!("labels: {error}")))?;
+        set = set.with_changes(&label, &[]).map_err(|error| Problem::invalid(format!("labels: {error}")))?;
     }
     Ok((set, removed))
 }
@@ -135,10 +141,11 @@ mod tests {
 
     #[test]
     fn labels_are_set_and_removed() {
-        let read = labels(json!({"rack": 7, "dc": "eu", "gpu": true, "old": null}));
-        assert_eq!(read, Ok(("dc=eu, gpu, rack=7".to_owned(), vec!["old".to_owned()])));
-        for wrong in [json!({"a": "x, b"}), json!({"a,b": true}), json!({"a": ""}), json!({"a": []}), json!({"": 1})] {
-            assert!(labels(wrong.clone()).is_err(), "{wrong}");
+        let parsed = labels(json!({"rack": 7, "dc": "eu", "gpu": true, "old": null}));
+        assert_eq!(parsed, Ok(("dc=eu, gpu, rack=7".to_owned(), vec!["old".to_owned()])));
+        for invalid in [json!({"a": "x, b"}), json!({"a,b": true}), json!({"a": ""}), json!({"a": []}), json!({"": 1})]
+        {
+            assert!(labels(invalid.clone()).is_err(), "{invalid}");
         }
     }
 }

@@ -1,13 +1,13 @@
 //! Converts stored nodes to the API's types.
 
-use super::MAX_NAMED;
+use super::MAX_LISTED;
 use crate::api::Context;
 use crate::clock::now_ms;
 use longshore_api::nodes::{self, CloneAlarm, MachineSummary, OtherRole, Role};
 use longshore_http::convert;
 use longshore_state::{Node, State};
 use longshore_wire::info::NodeSummary;
-use longshore_wire::task::{NodeState, WantedState};
+use longshore_wire::task::{DesiredNodeState, NodeState};
 
 impl Context {
     /// Returns the current state of a node. Returns `None` if this control node is partitioned from the others and has
@@ -16,7 +16,7 @@ impl Context {
         let has_session = if node.is_worker() {
             self.proxies.attached(node.id).is_some()
         } else {
-            node.id == self.me || self.peers.session(node.id).is_some()
+            node.id == self.node_id || self.peers.session(node.id).is_some()
         };
         match (self.group.is_fresh(), has_session, node.is_worker()) {
             (true, ..) | (false, true, true) => Some(state.node_state(node)),
@@ -26,20 +26,20 @@ impl Context {
     }
 
     /// Like [`Self::node_state`], but as the API's type, with `Unknown` for `None`.
-    pub(super) fn shown_state(&self, state: &State, node: &Node) -> nodes::NodeState {
+    pub(super) fn api_node_state(&self, state: &State, node: &Node) -> nodes::NodeState {
         self.node_state(state, node).map_or(nodes::NodeState::Unknown, convert::node_state)
     }
 
     /// Describes the other node of a machine that has both roles.
     fn other_role(&self, state: &State, node: &Node) -> Option<OtherRole> {
         let other = state.other_role(node)?;
-        let state = self.shown_state(state, other);
+        let state = self.api_node_state(state, other);
         Some(OtherRole { role: role(other), id: other.id.to_string(), short_id: other.short_id.0, state })
     }
 
-    pub(super) fn describe(&self, state: &State, node: &Node) -> nodes::Node {
-        let owned = if node.is_worker() { state.owner_of(node.id) } else { None };
-        let owner_name = owned.and_then(|(owner, _)| state.node(owner)).map(|owner| owner.name.clone());
+    pub(super) fn describe_node(&self, state: &State, node: &Node) -> nodes::Node {
+        let ownership = if node.is_worker() { state.owner_of(node.id) } else { None };
+        let owner_name = ownership.and_then(|(owner, _)| state.node(owner)).map(|owner| owner.name.clone());
         // Only the control node that holds the session can measure the round-trip time.
         let session = if node.is_worker() {
             self.proxies.attached(node.id).map(|attached| attached.session)
@@ -48,15 +48,15 @@ impl Context {
         };
         let rtt = session.and_then(|session| session.rtt()).map(|rtt| rtt.as_secs_f64() * 1000.0);
         let via = node.via.as_ref();
-        let published = node.addresses.first().map(ToString::to_string);
-        let shown = self.shown_state(state, node);
-        let last_seen = match shown {
+        let advertised = node.addresses.first().map(ToString::to_string);
+        let api_state = self.api_node_state(state, node);
+        let last_seen = match api_state {
             nodes::NodeState::Unknown | nodes::NodeState::Launching => None,
             nodes::NodeState::NotConnected => Some(node.since_ms),
             _ => Some(now_ms()),
         };
-        let is_refused = shown == nodes::NodeState::NotConnected
-            && state.credential(&node.credential).is_some_and(|known| !known.accepts(node.secret));
+        let is_secret_invalid = api_state == nodes::NodeState::NotConnected
+            && state.credential(&node.credential).is_some_and(|credential| !credential.accepts(node.secret));
         let roles = [node.is_control().then_some(Role::Control), node.is_worker().then_some(Role::Worker)];
         let clone = node.clone.as_ref();
         nodes::Node {
@@ -65,22 +65,22 @@ impl Context {
             short_id: node.short_id.0,
             generation: node.generation.0,
             roles: roles.into_iter().flatten().collect(),
-            state: shown,
-            wanted: node.is_worker().then_some(wanted(node.wanted)),
-            reason: is_refused.then(|| "its secret is no longer valid".to_owned()),
+            state: api_state,
+            wanted: node.is_worker().then_some(desired_state(node.desired_state)),
+            reason: is_secret_invalid.then(|| "its secret is no longer valid".to_owned()),
             last_seen,
             alive: node.is_control().then_some(node.alive),
             labels: node.labels.merged(&node.set_labels, &[]).to_string(),
             labels_set: node.set_labels.to_string(),
             labels_configured: node.labels.to_string(),
             platform: node.platform.to_string(),
-            same_name: state.same_name(node).map(|other| other.short_id.0).take(MAX_NAMED).collect(),
+            same_name: state.workers_with_same_name(node).map(|other| other.short_id.0).take(MAX_LISTED).collect(),
             other_role: self.other_role(state, node),
-            owner: owned.map(|(owner, _)| owner.to_string()),
+            owner: ownership.map(|(owner, _)| owner.to_string()),
             owner_name,
-            epoch: owned.map(|(_, epoch)| epoch.0),
+            epoch: ownership.map(|(_, epoch)| epoch.0),
             transport: via.map(|via| via.transport.clone()),
-            address: via.and_then(|via| via.remote.clone()).or(published),
+            address: via.and_then(|via| via.remote.clone()).or(advertised),
             addresses: node.addresses.iter().map(ToString::to_string).collect(),
             clone: clone.map(|clone| CloneAlarm { boot: clone.boot.to_string(), address: clone.remote.clone() }),
             rtt_ms: rtt,
@@ -88,7 +88,7 @@ impl Context {
             runtimes: node.runtimes.to_vec(),
             version: node.version().to_owned(),
             build: node.build().map(str::to_owned),
-            feature_level: Some(if node.is_control() { node.level } else { node.known_level() }),
+            feature_level: Some(if node.is_control() { node.level } else { node.supported_level() }),
             since: node.since_ms,
             stranded: None,
             stop_timeout_ms: None,
@@ -111,10 +111,10 @@ pub(super) fn machine(summary: &NodeSummary) -> MachineSummary {
     }
 }
 
-const fn wanted(state: WantedState) -> nodes::WantedState {
+const fn desired_state(state: DesiredNodeState) -> nodes::WantedState {
     match state {
-        WantedState::Ready => nodes::WantedState::Ready,
-        WantedState::Standby => nodes::WantedState::Standby,
-        WantedState::Drained => nodes::WantedState::Drained,
+        DesiredNodeState::Ready => nodes::WantedState::Ready,
+        DesiredNodeState::Standby => nodes::WantedState::Standby,
+        DesiredNodeState::Drained => nodes::WantedState::Drained,
     }
 }

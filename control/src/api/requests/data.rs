@@ -1,12 +1,12 @@
 //! `/v1/data`: lists, removes and restores the apps' data directories on workers.
 
-use super::lines::{Streamed, done, failed, pending, stream_lines};
+use super::lines::{LinesResponse, done, failed, pending, stream_lines};
 use super::targets::{self, Targets};
 use crate::api::access::CallerName;
 use crate::api::site::Site;
 use crate::api::{Api, Context};
 use crate::clock::now_ms;
-use crate::workers::Question;
+use crate::workers::FanOutRequest;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use longshore_api::Consistency;
@@ -15,8 +15,8 @@ use longshore_api::requests::Timeout;
 use longshore_http::{Input, Problem};
 use longshore_state::{Command, Node, State};
 use longshore_wire::app::check_name;
-use longshore_wire::ask::service;
 use longshore_wire::data::{DataCopy, DataFilter, DataPolicy, DataRequest};
+use longshore_wire::job::handler;
 use longshore_wire::{Code, Failure, NodeId, decode, encode};
 use std::collections::HashMap;
 use std::future::ready;
@@ -24,26 +24,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Maximum number of worker responses whose data locations are committed concurrently.
-const COMMITS: usize = 16;
+const MAX_CONCURRENT_COMMITS: usize = 16;
 /// How long `app remove --purge` waits for workers. Workers that miss it delete the data when they next poll for
 /// removals.
-const PURGE_WAIT: Duration = Duration::from_secs(5);
+const PURGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn list(api: Api, input: Input<0, DataQuery>) -> Streamed<DataLine> {
+pub(super) async fn list(api: Api, input: Input<0, DataQuery>) -> LinesResponse<DataLine> {
     let CallerName(caller) = input.extension();
     let site = input.extension::<Site>();
-    let timeout = targets::timeout(input.query.timeout.map(Timeout::Text))?;
+    let timeout = targets::parse_timeout(input.query.timeout.map(Timeout::Text))?;
     let selector = Some(input.query.selector.unwrap_or_default());
-    let state = site.view(api.read_newest().await);
-    let targets = Targets { selector, nodes: Vec::new(), task: None }.find(&state)?;
-    ask(&api, targets, question(&DataRequest::List, caller, timeout), DataRequest::List)
+    let state = site.view(api.read_best_effort().await);
+    let targets = Targets { selector, nodes: Vec::new(), task: None }.resolve(&state)?;
+    send_to_workers(&api, targets, fan_out_request(&DataRequest::List, caller, timeout), DataRequest::List)
 }
 
-pub(super) async fn remove(api: Api, input: Input<0, (), DataSelection>) -> Streamed<DataLine> {
+pub(super) async fn remove(api: Api, input: Input<0, (), DataSelection>) -> LinesResponse<DataLine> {
     change(api, input, |filter, _| DataRequest::Remove(filter)).await
 }
 
-pub(super) async fn restore(api: Api, input: Input<0, (), DataSelection>) -> Streamed<DataLine> {
+pub(super) async fn restore(api: Api, input: Input<0, (), DataSelection>) -> LinesResponse<DataLine> {
     change(api, input, |filter, revision| DataRequest::Restore { filter, revision }).await
 }
 
@@ -51,45 +51,59 @@ async fn change(
     api: Api,
     input: Input<0, (), DataSelection>,
     make_request: fn(DataFilter, u64) -> DataRequest,
-) -> Streamed<DataLine> {
+) -> LinesResponse<DataLine> {
     let caller = input.extension::<CallerName>();
     let site = input.extension::<Site>();
     let DataSelection { selector, nodes, batch, timeout, instance, app, copy } = input.body;
-    let timeout = targets::timeout(timeout)?;
+    let timeout = targets::parse_timeout(timeout)?;
     check_name("instance", instance.strip_suffix("/requests").unwrap_or(&instance)).map_err(Problem::invalid)?;
     app.iter().try_for_each(|app| check_name("app", app)).map_err(Problem::invalid)?;
     let state = api.read(Consistency::Linearizable).await?;
-    let targets = Targets { selector, nodes, task: None }.find(&site.view(Arc::clone(&state)))?;
+    let targets = Targets { selector, nodes, task: None }.resolve(&site.view(Arc::clone(&state)))?;
     let request = make_request(DataFilter { instance, app, copy }, state.newest_revision());
     tracing::info!(target: "longshore::audit", who = caller.0, ?request, workers = targets.len(), "audit: data");
-    let batch = targets::batch(batch, targets.len())?;
-    ask(&api, targets, Question { batch, ..question(&request, caller.0, timeout) }, request)
+    let batch = targets::parse_batch(batch, targets.len())?;
+    send_to_workers(
+        &api,
+        targets,
+        FanOutRequest { max_concurrency: batch, ..fan_out_request(&request, caller.0, timeout) },
+        request,
+    )
 }
 
-fn question(request: &DataRequest, caller: String, timeout: Duration) -> Question {
-    let service = service::DATA;
+fn fan_out_request(request: &DataRequest, caller: String, timeout: Duration) -> FanOutRequest {
+    let service = handler::DATA;
     let body = encode(request);
-    Question { workers: Vec::new(), service, body, caller, timeout, batch: None, away: None }
+    FanOutRequest {
+        workers: Vec::new(),
+        handler: service,
+        body,
+        caller,
+        timeout,
+        max_concurrency: None,
+        disconnect_timeout: None,
+    }
 }
 
 /// Sends a request to the targets and streams one line per worker, after recording what that worker has changed.
-fn ask(
+fn send_to_workers(
     api: &Arc<Context>,
     targets: Vec<(NodeId, String)>,
-    template: Question,
+    template: FanOutRequest,
     request: DataRequest,
-) -> Streamed<DataLine> {
-    let answers =
-        api.fan_out.ask_whole(Question { workers: targets.iter().map(|(id, _)| *id).collect(), ..template })?;
+) -> LinesResponse<DataLine> {
+    let responses = api
+        .fan_out
+        .collect_responses(FanOutRequest { workers: targets.iter().map(|(id, _)| *id).collect(), ..template })?;
     let count = targets.len();
     let names = targets.into_iter().collect::<HashMap<_, _>>();
     let context = Arc::clone(api);
-    let lines = answers.map(move |(node, reply)| {
+    let lines = responses.map(move |(node, reply)| {
         let api = Arc::clone(&context);
         let request = request.clone();
         let result = pending(node, names.get(&node).map(String::as_str));
         async move {
-            [match record(&api, node, &request, reply).await {
+            [match record_locations(&api, node, &request, reply).await {
                 Ok((copies, updated)) => {
                     let state = api.group.state();
                     let data = Some(copies.into_iter().map(|copy| describe(&state, copy)).collect());
@@ -99,7 +113,7 @@ fn ask(
             }]
         }
     });
-    Ok(stream_lines(api, count, lines.buffer_unordered(COMMITS)))
+    Ok(stream_lines(api, count, lines.buffer_unordered(MAX_CONCURRENT_COMMITS)))
 }
 
 fn describe(state: &State, copy: DataCopy) -> DataFolder {
@@ -115,20 +129,21 @@ fn describe(state: &State, copy: DataCopy) -> DataFolder {
 
 /// Decodes a worker's reply and commits the data locations that it has deleted or restored, for the placer. Returns the
 /// data copies and whether anything was committed.
-async fn record(
+async fn record_locations(
     api: &Context,
     node: NodeId,
     request: &DataRequest,
     reply: Result<Bytes, Failure>,
 ) -> Result<(Vec<DataCopy>, bool), Failure> {
-    let unreadable = |error| Failure::unknown(Code::Internal, format!("cannot decode the worker's response: {error}"));
-    let copies: Vec<DataCopy> = decode(&reply?).map_err(unreadable)?;
+    let decode_error =
+        |error| Failure::unknown(Code::Internal, format!("cannot decode the worker's response: {error}"));
+    let copies: Vec<DataCopy> = decode(&reply?).map_err(decode_error)?;
     let commands = location_updates(&api.group.state(), node, request, &copies);
     let updated = !commands.is_empty();
     for command in commands {
         api.group.propose_one(command).await.map_err(|failure| {
-            let why = format!("done on the worker, but not recorded in the cluster; repeat the command: {failure}");
-            Failure::unknown(failure.code, why)
+            let reason = format!("done on the worker, but not recorded in the cluster; repeat the command: {failure}");
+            Failure::unknown(failure.code, reason)
         })?;
     }
     Ok((copies, updated))
@@ -145,7 +160,7 @@ fn location_updates(state: &State, node: NodeId, request: &DataRequest, copies: 
         // Update the location even if the worker had nothing to remove: a pin remains for an empty directory.
         DataRequest::Remove(filter) if filter.copy.is_none() => {
             let apps = state.apps_with_data(&filter.instance, node);
-            let apps = apps.filter(|app| filter.app.as_ref().is_none_or(|wanted| wanted == app));
+            let apps = apps.filter(|app| filter.app.as_ref().is_none_or(|filter_app| filter_app == app));
             apps.map(|app| command(filter, app, false)).collect()
         }
         DataRequest::Restore { filter, .. } if state.tracks_data() => {
@@ -158,13 +173,14 @@ fn location_updates(state: &State, node: NodeId, request: &DataRequest, copies: 
 
 /// Notifies the connected workers of an app's latest removal. Returns the number of workers that have not confirmed it.
 pub(in crate::api) async fn announce_removal(api: &Context, state: &State, app: &str, caller: String) -> usize {
-    let all = state.workers().count();
-    let Some(removal) = state.removals(app, now_ms()).pop() else { return all };
-    let workers = state.workers().filter(|node| !node.is_away()).map(|node| node.id).collect();
-    let request = Question { workers, ..question(&DataRequest::Apply(removal), caller, PURGE_WAIT) };
-    let Ok(answers) = api.fan_out.ask_whole(request) else { return all };
-    let confirmations = answers.take_until(tokio::time::sleep(PURGE_WAIT)).filter(|(_, reply)| ready(reply.is_ok()));
-    all - confirmations.count().await
+    let worker_count = state.workers().count();
+    let Some(removal) = state.removals(app, now_ms()).pop() else { return worker_count };
+    let workers = state.workers().filter(|node| !node.is_disconnected()).map(|node| node.id).collect();
+    let request = FanOutRequest { workers, ..fan_out_request(&DataRequest::Apply(removal), caller, PURGE_TIMEOUT) };
+    let Ok(responses) = api.fan_out.collect_responses(request) else { return worker_count };
+    let confirmations =
+        responses.take_until(tokio::time::sleep(PURGE_TIMEOUT)).filter(|(_, reply)| ready(reply.is_ok()));
+    worker_count - confirmations.count().await
 }
 
 /// Returns a warning if any of these workers runs an old release that deletes unused data after a timeout.

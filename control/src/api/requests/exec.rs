@@ -1,40 +1,40 @@
 //! `/v1/exec`: runs a command on workers.
 
-use super::lines::{Streamed, done, failed, pending, stream_lines};
-use super::parse;
+use super::lines::{LinesResponse, done, failed, pending, stream_lines};
+use super::parse_field;
 use super::targets::{self, Targets};
 use crate::api::Api;
 use crate::api::access::CallerName;
 use crate::api::site::Site;
-use crate::workers::{Answer as Part, Event, Question};
+use crate::workers::{FanOutRequest, ResponseEvent, WorkerResponse as Part};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::StreamExt as _;
 use longshore_api::files::UploadedFile;
 use longshore_api::requests::{Exec, ExecLine};
 use longshore_http::{Input, Problem};
-use longshore_wire::ask::{ExecInput, ExecOutput, ExecRequest, service};
 use longshore_wire::file::FileContent;
+use longshore_wire::job::{ExecInput, ExecOutput, ExecRequest, handler};
 use longshore_wire::{Code, Failure, NodeId, decode_all, encode, shorten};
 use std::collections::{HashMap, HashSet};
 
 /// The audit log truncates the command and the selector to this many bytes.
-const MAX_SHOWN: usize = 512;
+const MAX_LOGGED_BYTES: usize = 512;
 /// Number of workers that download a large standard input concurrently, unless the client sets `batch`.
-const DOWNLOADS: usize = 128;
+const DEFAULT_DOWNLOAD_BATCH: usize = 128;
 
-pub(super) async fn exec(api: Api, input: Input<0, (), Exec>) -> Streamed<ExecLine> {
+pub(super) async fn exec(api: Api, input: Input<0, (), Exec>) -> LinesResponse<ExecLine> {
     let CallerName(caller) = input.extension();
     let site = input.extension::<Site>();
     let Exec { selector, nodes, batch, timeout, command, stdin_base64, stdin_file } = input.body;
-    let timeout = targets::timeout(timeout)?;
+    let timeout = targets::parse_timeout(timeout)?;
     if command.is_empty() {
         return Err(Problem::invalid("command: expected an executable and its arguments, for example [\"uptime\"]"));
     }
-    let command_line = shorten(command.join(" "), MAX_SHOWN);
-    let to = shorten(selector.clone().unwrap_or_else(|| nodes.join(" ")), MAX_SHOWN);
-    let state = site.view(api.read_newest().await);
-    let targets = Targets { selector, nodes, task: None }.find(&state)?;
-    let (input, kept) = match (stdin_base64, stdin_file) {
+    let command_line = shorten(command.join(" "), MAX_LOGGED_BYTES);
+    let to = shorten(selector.clone().unwrap_or_else(|| nodes.join(" ")), MAX_LOGGED_BYTES);
+    let state = site.view(api.read_best_effort().await);
+    let targets = Targets { selector, nodes, task: None }.resolve(&state)?;
+    let (input, cached_file) = match (stdin_base64, stdin_file) {
         (None, None) => (None, None),
         (Some(text), None) => {
             let bytes =
@@ -42,10 +42,13 @@ pub(super) async fn exec(api: Api, input: Input<0, (), Exec>) -> Streamed<ExecLi
             (Some(ExecInput::Inline(bytes)), None)
         }
         (None, Some(UploadedFile { sha256, size, holder })) => {
-            let content =
-                FileContent { digest: parse("sha256", &sha256)?, holder: parse("holder", &holder)?, rate: None };
-            let kept = api.files.get(content).await?;
-            (Some(ExecInput::File { content: FileContent { holder: api.me, ..content }, size }), Some(kept))
+            let content = FileContent {
+                digest: parse_field("sha256", &sha256)?,
+                holder: parse_field("holder", &holder)?,
+                rate: None,
+            };
+            let cached_file = api.files.get(content).await?;
+            (Some(ExecInput::File { content: FileContent { holder: api.node_id, ..content }, size }), Some(cached_file))
         }
         (Some(_), Some(_)) => return Err(Problem::invalid("send either stdin_base64 or stdin_file, not both")),
     };
@@ -54,34 +57,35 @@ pub(super) async fn exec(api: Api, input: Input<0, (), Exec>) -> Streamed<ExecLi
         who = caller, command = command_line, to, workers = targets.len(),
         "audit: exec"
     );
-    let answers = api.fan_out.ask(Question {
+    let responses = api.fan_out.stream_responses(FanOutRequest {
         workers: targets.iter().map(|(id, _)| *id).collect(),
-        service: if input.is_some() { service::EXEC_WITH_INPUT } else { service::EXEC },
+        handler: if input.is_some() { handler::EXEC_WITH_INPUT } else { handler::EXEC },
         body: encode(&ExecRequest { command, input }),
         caller,
         timeout,
-        batch: targets::batch(batch, targets.len())?.or(kept.is_some().then_some(DOWNLOADS)),
-        away: None,
+        max_concurrency: targets::parse_batch(batch, targets.len())?
+            .or(cached_file.is_some().then_some(DEFAULT_DOWNLOAD_BATCH)),
+        disconnect_timeout: None,
     })?;
     let count = targets.len();
     let names = targets.into_iter().collect::<HashMap<NodeId, String>>();
-    let mut ended = HashSet::new();
-    let lines = answers.map(move |part| {
+    let mut finished = HashSet::new();
+    let lines = responses.map(move |part| {
         // Keeps the file on this node until the stream ends.
-        let _retained = &kept;
-        lines(&part, names.get(&part.worker).map(String::as_str), &mut ended)
+        let _retained = &cached_file;
+        output_lines(&part, names.get(&part.worker).map(String::as_str), &mut finished)
     });
     Ok(stream_lines(&api, count, lines))
 }
 
 /// Converts a part of a worker's response to output lines. `finished` holds the workers whose final line was sent.
-fn lines(part: &Part, name: Option<&str>, ended: &mut HashSet<NodeId>) -> Vec<ExecLine> {
+fn output_lines(part: &Part, name: Option<&str>, finished: &mut HashSet<NodeId>) -> Vec<ExecLine> {
     let node = || pending(part.worker, name);
-    let no_code = || Failure::unknown(Code::Internal, "the worker's response has no exit code");
+    let missing_exit_code = || Failure::unknown(Code::Internal, "the worker's response has no exit code");
     let (bytes, failure) = match &part.event {
-        Event::Part(bytes) => (Some(bytes), None),
-        Event::End(Ok(bytes)) => (Some(bytes), Some(no_code())),
-        Event::End(Err(failure)) => (None, Some(failure.clone())),
+        ResponseEvent::Part(bytes) => (Some(bytes), None),
+        ResponseEvent::End(Ok(bytes)) => (Some(bytes), Some(missing_exit_code())),
+        ResponseEvent::End(Err(failure)) => (None, Some(failure.clone())),
     };
     let mut lines = Vec::new();
     for output in decode_all::<ExecOutput>(bytes.map_or(&[][..], |bytes| &bytes[..])).unwrap_or_default() {
@@ -92,14 +96,14 @@ fn lines(part: &Part, name: Option<&str>, ended: &mut HashSet<NodeId>) -> Vec<Ex
             ExecOutput::Exit(code) => {
                 line.result = done(node());
                 line.exit_code = Some(code);
-                ended.insert(part.worker);
+                finished.insert(part.worker);
             }
         }
         lines.push(line);
     }
     // Ignore a failure that arrives after the exit code.
     if let Some(failure) = failure
-        && ended.insert(part.worker)
+        && finished.insert(part.worker)
     {
         lines.push(ExecLine { result: failed(node(), &failure), ..ExecLine::default() });
     }
@@ -113,10 +117,10 @@ mod tests {
     use serde_json::{Value, json};
 
     /// Returns the output lines for one worker's events, as JSON.
-    fn shown(events: Vec<Event>) -> Vec<Value> {
-        let mut ended = HashSet::new();
+    fn render(events: Vec<ResponseEvent>) -> Vec<Value> {
+        let mut finished = HashSet::new();
         let parts = events.into_iter().map(|event| Part { worker: NodeId::from_u128(7), event });
-        parts.flat_map(|part| lines(&part, Some("w1"), &mut ended)).map(|line| json!(line)).collect()
+        parts.flat_map(|part| output_lines(&part, Some("w1"), &mut finished)).map(|line| json!(line)).collect()
     }
 
     fn bytes(outputs: &[ExecOutput]) -> Bytes {
@@ -128,16 +132,20 @@ mod tests {
         let out = ExecOutput::Stdout(b"a\n".to_vec());
         let err = ExecOutput::Stderr(b"b\n".to_vec());
         let all = [out, err, ExecOutput::Exit(3)];
-        let whole = shown(vec![Event::End(Ok(bytes(&all)))]);
-        assert_eq!((&whole[0]["stdout"], &whole[1]["stderr"]), (&json!("a\n"), &json!("b\n")));
-        assert_eq!((&whole[2]["outcome"], &whole[2]["exit_code"]), (&json!("done"), &json!(3)));
+        let unchunked = render(vec![ResponseEvent::End(Ok(bytes(&all)))]);
+        assert_eq!((&unchunked[0]["stdout"], &unchunked[1]["stderr"]), (&json!("a\n"), &json!("b\n")));
+        assert_eq!((&unchunked[2]["outcome"], &unchunked[2]["exit_code"]), (&json!("done"), &json!(3)));
         let lost = Failure::unknown(Code::Unavailable, "connection lost after the exit code");
         for end in [Ok(Bytes::new()), Err(lost)] {
-            let parts = vec![Event::Part(bytes(&all[..2])), Event::Part(bytes(&all[2..])), Event::End(end)];
-            assert_eq!(shown(parts), whole);
+            let parts = vec![
+                ResponseEvent::Part(bytes(&all[..2])),
+                ResponseEvent::Part(bytes(&all[2..])),
+                ResponseEvent::End(end),
+            ];
+            assert_eq!(render(parts), unchunked);
         }
-        let failed = shown(vec![Event::End(Err(Failure::new(Code::Forbidden, "no")))]);
+        let failed = render(vec![ResponseEvent::End(Err(Failure::new(Code::Forbidden, "no")))]);
         assert_eq!((&failed[0]["outcome"], &failed[0]["error"]["code"]), (&json!("not_done"), &json!("forbidden")));
-        assert_eq!(shown(vec![Event::End(Ok(Bytes::new()))])[0]["outcome"], "unknown");
+        assert_eq!(render(vec![ResponseEvent::End(Ok(Bytes::new()))])[0]["outcome"], "unknown");
     }
 }

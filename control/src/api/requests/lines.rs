@@ -4,27 +4,27 @@ use crate::api::Context;
 use futures_util::{Stream, StreamExt as _};
 use longshore_api::requests::{NodeError, NodeResult, WORKERS};
 use longshore_api::{Bytes, Lines, Outcome};
-use longshore_http::follow::{self, Follower};
+use longshore_http::follow::{self, StreamBuilder};
 use longshore_http::{Problem, Reply, convert};
 use longshore_wire::{Failure, NodeId};
 use serde::Serialize;
 
-pub(super) type Streamed<T> = Result<Reply<Lines<T>>, Problem>;
+pub(super) type LinesResponse<T> = Result<Reply<Lines<T>>, Problem>;
 
 /// Streams groups of lines as they arrive. A response header carries the number of workers.
 pub(super) fn stream_lines<T: Serialize>(
     api: &Context,
-    workers: usize,
+    worker_count: usize,
     lines: impl Stream<Item: IntoIterator<Item = T>> + Send + 'static,
 ) -> Reply<Lines<T>> {
     let chunks = lines.map(|lines| {
         let mut chunk = Vec::new();
         for line in lines {
-            follow::line(&mut chunk, &line);
+            follow::write_line(&mut chunk, &line);
         }
         Bytes::from(chunk)
     });
-    Reply::stream(Follower::lines(api.lifecycle.stop_token()).stream(chunks)).header(WORKERS, workers)
+    Reply::stream(StreamBuilder::lines(api.lifecycle.stop_token()).stream(chunks)).header(WORKERS, worker_count)
 }
 
 /// Returns the result of a node that has not finished yet.

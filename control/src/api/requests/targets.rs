@@ -1,6 +1,6 @@
 //! Parses the parameters common to requests to workers: the target workers, the batch size and the timeout.
 
-use super::parse;
+use super::parse_field;
 use longshore_api::requests::{self, Timeout};
 use longshore_http::Problem;
 use longshore_state::{Batch, Node, State};
@@ -9,16 +9,16 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 /// The timeout per worker if the client sets none.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Parses the timeout per worker, and caps it at [`MAX_TIMEOUT`].
-pub(super) fn timeout(requested: Option<Timeout>) -> Result<Duration, Problem> {
+pub(super) fn parse_timeout(requested: Option<Timeout>) -> Result<Duration, Problem> {
     let duration = match requested {
-        None => TIMEOUT,
+        None => DEFAULT_TIMEOUT,
         Some(Timeout::Millis(millis)) => Duration::from_millis(millis),
-        Some(Timeout::Text(text)) => longshore_input::duration(&text)
-            .map_err(|why| Problem::invalid(format!("timeout: '{text:.80}' is not a duration: {why}")))?,
+        Some(Timeout::Text(text)) => longshore_input::parse_duration(&text)
+            .map_err(|reason| Problem::invalid(format!("timeout: '{text:.80}' is not a duration: {reason}")))?,
     };
     Ok(duration.min(MAX_TIMEOUT))
 }
@@ -34,13 +34,13 @@ pub(super) struct Targets<'a> {
 impl Targets<'_> {
     /// Resolves the targets to a non-empty list of distinct workers with their display names. A name that several
     /// workers share is followed by the short id.
-    pub(super) fn find(self, state: &State) -> Result<Vec<(NodeId, String)>, Problem> {
-        let found: Vec<&Node> = match (self.selector, self.nodes.as_slice(), self.task) {
+    pub(super) fn resolve(self, state: &State) -> Result<Vec<(NodeId, String)>, Problem> {
+        let selected: Vec<&Node> = match (self.selector, self.nodes.as_slice(), self.task) {
             (Some(selector), [], _) => {
-                let selector = crate::api::read::selector(&selector, state)?;
+                let selector = crate::api::read::parse_selector(&selector, state)?;
                 let workers: Vec<&Node> = state.select(&selector).into_iter().filter(|node| node.is_worker()).collect();
                 if workers.is_empty() {
-                    return Err(selector.matches_nothing().into());
+                    return Err(selector.no_match_error().into());
                 }
                 workers
             }
@@ -54,11 +54,11 @@ impl Targets<'_> {
                     "no workers specified: set `nodes`, or `where` with a selector (\"\" for all)",
                 ));
             }
-            (None, nodes, _) => nodes.iter().map(|node| worker_of(state, node)).collect::<Result<_, _>>()?,
+            (None, nodes, _) => nodes.iter().map(|node| find_worker(state, node)).collect::<Result<_, _>>()?,
         };
         let mut seen = HashSet::new();
-        let workers = found.into_iter().filter(|worker| seen.insert(worker.id));
-        let name = |worker: &Node| match state.same_name(worker).next() {
+        let workers = selected.into_iter().filter(|worker| seen.insert(worker.id));
+        let name = |worker: &Node| match state.workers_with_same_name(worker).next() {
             Some(_) => format!("{} ({})", worker.name, worker.short_id),
             None => worker.name.clone(),
         };
@@ -66,7 +66,7 @@ impl Targets<'_> {
     }
 }
 
-pub(in crate::api) fn worker_of<'a>(state: &'a State, node: &str) -> Result<&'a Node, Problem> {
+pub(in crate::api) fn find_worker<'a>(state: &'a State, node: &str) -> Result<&'a Node, Problem> {
     let worker = state.find_node(node)?;
     if !worker.is_worker() {
         return Err(Problem::invalid(format!("node '{}' is not a worker", worker.name)));
@@ -75,9 +75,9 @@ pub(in crate::api) fn worker_of<'a>(state: &'a State, node: &str) -> Result<&'a 
 }
 
 /// Parses how many workers are contacted concurrently: a number, or a percentage of `total`.
-pub(super) fn batch(requested: Option<requests::Batch>, total: usize) -> Result<Option<usize>, Problem> {
+pub(super) fn parse_batch(requested: Option<requests::Batch>, total: usize) -> Result<Option<usize>, Problem> {
     let Some(requested) = requested else { return Ok(None) };
-    Ok(Some(parse::<Batch>("batch", &requested.to_string())?.of(total)))
+    Ok(Some(parse_field::<Batch>("batch", &requested.to_string())?.size_for(total)))
 }
 
 #[cfg(test)]
@@ -87,21 +87,21 @@ mod tests {
 
     #[test]
     fn batch_is_a_number_or_a_percentage() {
-        let size = |wish: Value| batch(from_value(wish).ok()?, 45).ok().flatten();
+        let size = |value: Value| parse_batch(from_value(value).ok()?, 45).ok().flatten();
         assert_eq!(
             [size(json!(10)), size(json!("10")), size(json!("10%")), size(json!("1%"))],
             [10, 10, 5, 1].map(Some)
         );
-        for wrong in [json!(0), json!("0%"), json!("101%"), json!("-1"), json!("many"), json!([1])] {
-            assert!(size(wrong.clone()).is_none(), "{wrong}");
+        for invalid in [json!(0), json!("0%"), json!("101%"), json!("-1"), json!("many"), json!([1])] {
+            assert!(size(invalid.clone()).is_none(), "{invalid}");
         }
     }
 
     #[test]
     fn timeout_is_milliseconds_or_a_duration_string() {
-        let read = |wish: Value| timeout(from_value(wish).ok()?).ok();
-        assert_eq!([read(json!(500)), read(json!("500ms"))], [Some(Duration::from_millis(500)); 2]);
-        assert_eq!(read(json!("1000days")), Some(MAX_TIMEOUT));
-        assert!(read(json!("30")).is_none() && read(json!(-1)).is_none());
+        let parse_json = |value: Value| parse_timeout(from_value(value).ok()?).ok();
+        assert_eq!([parse_json(json!(500)), parse_json(json!("500ms"))], [Some(Duration::from_millis(500)); 2]);
+        assert_eq!(parse_json(json!("1000days")), Some(MAX_TIMEOUT));
+        assert!(parse_json(json!("30")).is_none() && parse_json(json!(-1)).is_none());
     }
 }

@@ -1,7 +1,7 @@
 //! Conversions between openraft's types and ours.
 
 use super::types::{Batch, LogId, Membership, RaftEntry, RaftVote, SnapshotMeta, StoredMembership};
-use longshore_storage::{Entry, Members, Meta, Payload, Position, Vote};
+use longshore_storage::{Entry, Members, Payload, Position, SnapshotMetadata, Vote};
 use longshore_wire::NodeId;
 use openraft::EntryPayload;
 use openraft::impls::leader_id_adv::LeaderId;
@@ -12,11 +12,11 @@ pub(in crate::consensus) fn position(id: &LogId) -> Position {
 }
 
 pub(in crate::consensus) fn log_id(position: Position) -> LogId {
-    LogId::new(leader(position.term, position.leader), position.index)
+    LogId::new(leader_id(position.term, position.leader), position.index)
 }
 
 /// Builds openraft's id for the leader of a term.
-pub(in crate::consensus) fn leader(term: u64, node: NodeId) -> LeaderId<u64, NodeId> {
+pub(in crate::consensus) fn leader_id(term: u64, node: NodeId) -> LeaderId<u64, NodeId> {
     LeaderId { term, node_id: node }
 }
 
@@ -61,16 +61,16 @@ pub(in crate::consensus) fn raft_entry(entry: Entry) -> RaftEntry {
     RaftEntry { log_id: log_id(entry.position), payload }
 }
 
-pub(in crate::consensus) fn stored_membership(meta: &Meta) -> StoredMembership {
+pub(in crate::consensus) fn stored_membership(meta: &SnapshotMetadata) -> StoredMembership {
     StoredMembership::new(meta.members_at.map(log_id), membership(&meta.members))
 }
 
-pub(in crate::consensus) fn snapshot_meta(meta: &Meta) -> SnapshotMeta {
+pub(in crate::consensus) fn snapshot_meta(meta: &SnapshotMetadata) -> SnapshotMeta {
     SnapshotMeta { last_log_id: meta.applied.map(log_id), last_membership: stored_membership(meta) }
 }
 
-pub(in crate::consensus) fn meta(meta: &SnapshotMeta) -> Meta {
-    Meta {
+pub(in crate::consensus) fn meta(meta: &SnapshotMeta) -> SnapshotMetadata {
+    SnapshotMetadata {
         applied: meta.last_log_id.as_ref().map(position),
         members: members(meta.last_membership.membership()),
         members_at: meta.last_membership.log_id().as_ref().map(position),

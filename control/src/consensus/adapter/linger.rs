@@ -1,8 +1,8 @@
 //! Reduces messages to followers by piggybacking a new commit index on the next entries, if any arrive within
-//! [`LINGER`].
+//! [`COMMIT_LINGER`].
 //!
 //! Under load this adds no latency, because entries arrive continuously. Otherwise followers apply an entry up to
-//! [`LINGER`] later than the leader. Writers do not wait for that, and a read on a follower makes the leader send
+//! [`COMMIT_LINGER`] later than the leader. Writers do not wait for that, and a read on a follower makes the leader send
 //! immediately.
 
 use super::types::Types;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// How long an append request without entries is delayed in case one with entries follows.
-pub(in crate::consensus) const LINGER: Duration = Duration::from_millis(1);
+pub(in crate::consensus) const COMMIT_LINGER: Duration = Duration::from_millis(1);
 
 type Request = AppendEntriesRequest<Types>;
 
@@ -49,7 +49,7 @@ async fn wait_for_entries(
     let linger_over = async {
         tokio::select! {
             () = sleep(linger) => (),
-            () = advertised.wanted_now() => (),
+            () = advertised.flush_requested() => (),
         }
     };
     tokio::pin!(linger_over);
@@ -74,17 +74,17 @@ mod tests {
     use longshore_wire::NodeId;
     use tokio::sync::mpsc;
 
-    fn at(index: u64) -> Position {
+    fn position(index: u64) -> Position {
         Position { term: 1, leader: NodeId::from(1), index }
     }
 
     fn message(entries: &[u64], committed: u64) -> Request {
-        let entry = |index: &u64| convert::raft_entry(Entry { position: at(*index), payload: Payload::Blank });
+        let entry = |index: &u64| convert::raft_entry(Entry { position: position(*index), payload: Payload::Blank });
         Request {
             vote: convert::vote(Vote { term: 1, node: NodeId::from(1), committed: true }),
             prev_log_id: None,
             entries: entries.iter().map(entry).collect(),
-            leader_commit: Some(convert::log_id(at(committed))),
+            leader_commit: Some(convert::log_id(position(committed))),
         }
     }
 
@@ -93,47 +93,47 @@ mod tests {
         (sender, Box::pin(stream::unfold(receiver, |mut receiver| async { Some((receiver.recv().await?, receiver)) })))
     }
 
-    fn seen(request: Option<Request>) -> (usize, u64) {
+    fn entry_count_and_commit(request: Option<Request>) -> (usize, u64) {
         let request = request.expect("a message");
         (request.entries.len(), request.leader_commit.expect("a commit").index)
     }
 
     /// Long enough that it never elapses in these tests.
-    const LONG: Duration = Duration::from_secs(3600);
+    const LONG_LINGER: Duration = Duration::from_secs(3600);
 
     #[tokio::test]
     async fn commit_index_is_piggybacked_on_the_next_entries() {
         let (sender, input) = messages();
-        let mut merged = merge_commits(input, AdvertisedCommit::default(), LONG);
+        let mut merged = merge_commits(input, AdvertisedCommit::default(), LONG_LINGER);
         for request in [message(&[1], 0), message(&[], 1), message(&[], 2), message(&[3], 2), message(&[], 3)] {
             sender.send(request).await.unwrap();
         }
         drop(sender);
-        assert_eq!(seen(merged.next().await), (1, 0));
-        assert_eq!(seen(merged.next().await), (1, 2));
-        assert_eq!(seen(merged.next().await), (0, 3), "the last commit index is still sent");
+        assert_eq!(entry_count_and_commit(merged.next().await), (1, 0));
+        assert_eq!(entry_count_and_commit(merged.next().await), (1, 2));
+        assert_eq!(entry_count_and_commit(merged.next().await), (0, 3), "the last commit index is still sent");
         assert!(merged.next().await.is_none());
     }
 
     #[tokio::test]
     async fn commit_index_is_sent_alone_when_the_linger_elapses() {
         let (sender, input) = messages();
-        let mut merged = merge_commits(input, AdvertisedCommit::default(), LINGER);
+        let mut merged = merge_commits(input, AdvertisedCommit::default(), COMMIT_LINGER);
         sender.send(message(&[], 1)).await.unwrap();
-        assert_eq!(seen(merged.next().await), (0, 1));
+        assert_eq!(entry_count_and_commit(merged.next().await), (0, 1));
     }
 
     #[tokio::test]
     async fn commit_index_is_sent_immediately_for_a_follower_read() {
         let (sender, input) = messages();
         let advertised = AdvertisedCommit::default();
-        let mut merged = merge_commits(input, advertised.clone(), LONG);
+        let mut merged = merge_commits(input, advertised.clone(), LONG_LINGER);
         sender.send(message(&[], 1)).await.unwrap();
         let follower_read = async {
             tokio::task::yield_now().await;
-            advertised.advertise_now();
+            advertised.request_flush();
         };
         let (request, ()) = tokio::join!(merged.next(), follower_read);
-        assert_eq!(seen(request), (0, 1));
+        assert_eq!(entry_count_and_commit(request), (0, 1));
     }
 }

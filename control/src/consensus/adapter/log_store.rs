@@ -11,7 +11,7 @@ use std::ops::{Bound, RangeBounds};
 
 /// Maximum size of the entries in one append request, which must fit in one control frame. A larger entry is sent
 /// alone.
-const MESSAGE_BYTES: usize = 1024 * 1024;
+const MAX_APPEND_BYTES: usize = 1024 * 1024;
 
 /// openraft's view of the log.
 #[derive(Debug, Clone)]
@@ -21,7 +21,7 @@ impl LogStore {
     /// Reads entries, and fails the log if they are corrupt: a node with a corrupt log must not vote or lead.
     fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<Entry>, io::Error> {
         let read = self.0.read(from, to, max_bytes);
-        read.inspect_err(|error| self.0.fail_if_damaged(error)).map_err(io::Error::other)
+        read.inspect_err(|error| self.0.fail_if_corrupt(error)).map_err(io::Error::other)
     }
 }
 
@@ -49,7 +49,7 @@ impl RaftLogReader<Types> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
-        let entries = self.read(start, end, MESSAGE_BYTES)?;
+        let entries = self.read(start, end, MAX_APPEND_BYTES)?;
         Ok(entries.into_iter().map(convert::raft_entry).collect())
     }
 }
@@ -58,7 +58,7 @@ impl RaftLogStorage<Types> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
-        let (purged, last) = self.0.ends();
+        let (purged, last) = self.0.bounds();
         Ok(LogState { last_purged_log_id: purged.map(convert::log_id), last_log_id: last.map(convert::log_id) })
     }
 

@@ -1,8 +1,8 @@
-//! Implements openraft's state machine traits on top of [`Machine`].
+//! Implements openraft's state machine traits on top of [`StateMachine`].
 
 use super::convert;
 use super::types::{LogId, Outcomes, SnapshotMeta, StoredMembership, Types};
-use crate::consensus::machine::{Image, Machine};
+use crate::consensus::machine::{StateImage, StateMachine};
 use crate::consensus::snapshot_transfer::HeldSnapshot;
 use futures_util::stream::{Stream, StreamExt as _};
 use longshore_storage::{DiskSpace, SnapshotFile, SnapshotFileError};
@@ -15,19 +15,19 @@ pub(in crate::consensus) type Raft = openraft::Raft<Types, MachineStore>;
 pub(in crate::consensus) type Snapshot = SmSnapshotOf<Types, MachineStore>;
 
 /// Maximum number of entries that are applied before the state is published to readers.
-const PORTION: usize = 256;
+const MAX_APPLY_BATCH: usize = 256;
 
 /// Adapts the state machine to openraft, which is its only writer.
 #[derive(Debug)]
 pub(crate) struct MachineStore {
-    pub(in crate::consensus) machine: Machine,
+    pub(in crate::consensus) machine: StateMachine,
     pub(in crate::consensus) held_snapshot: HeldSnapshot,
     pub(in crate::consensus) disk: DiskSpace,
 }
 
 /// Writes one snapshot.
-pub(crate) struct Builder {
-    image: Image,
+pub(crate) struct SnapshotBuilder {
+    image: StateImage,
     disk: DiskSpace,
 }
 
@@ -36,7 +36,7 @@ fn snapshot(file: SnapshotFile) -> Snapshot {
 }
 
 /// Runs file I/O on a blocking thread. Retries while the disk is full, because an error would stop the Raft engine.
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     disk: &DiskSpace,
     operation: &str,
     work: impl Fn() -> Result<T, SnapshotFileError> + Clone + Send + 'static,
@@ -45,21 +45,21 @@ async fn blocking<T: Send + 'static>(
         let task = tokio::task::spawn_blocking(work.clone());
         async move { task.await.map_err(io::Error::other)?.map_err(SnapshotFileError::into_io) }
     };
-    disk.retry_until_fits(operation, attempt).await
+    disk.retry_while_full(operation, attempt).await
 }
 
-impl RaftSnapshotBuilder<Types> for Builder {
+impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let image = self.image.clone();
-        blocking(&self.disk, "writing a snapshot", move || image.save()).await.map(snapshot)
+        run_blocking(&self.disk, "writing a snapshot", move || image.save()).await.map(snapshot)
     }
 }
 
 impl RaftStateMachine<Types> for MachineStore {
     type SnapshotData = SnapshotFile;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let meta = self.machine.meta();
@@ -72,7 +72,7 @@ impl RaftStateMachine<Types> for MachineStore {
     where
         Entries: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut batches = entries.ready_chunks(PORTION);
+        let mut batches = entries.ready_chunks(MAX_APPLY_BATCH);
         while let Some(batch) = batches.next().await {
             let mut responses = Vec::with_capacity(batch.len());
             for item in batch {
@@ -90,15 +90,15 @@ impl RaftStateMachine<Types> for MachineStore {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder { image: self.machine.image(), disk: self.disk.clone() }
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        SnapshotBuilder { image: self.machine.image(), disk: self.disk.clone() }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
         let meta = convert::meta(meta);
         let snapshots = self.machine.snapshots().clone();
         let disk = self.disk.clone();
-        let (state, meta) = blocking(&disk, "installing a snapshot", move || {
+        let (state, meta) = run_blocking(&disk, "installing a snapshot", move || {
             let state = snapshot.state()?;
             snapshots.save(&state, &meta)?;
             Ok((state, meta.clone()))
@@ -109,9 +109,9 @@ impl RaftStateMachine<Types> for MachineStore {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        if self.machine.snapshots().is_damaged() {
+        if self.machine.snapshots().is_newest_corrupt() {
             let image = self.machine.image();
-            return blocking(&self.disk, "writing a snapshot", move || image.save()).await.map(snapshot).map(Some);
+            return run_blocking(&self.disk, "writing a snapshot", move || image.save()).await.map(snapshot).map(Some);
         }
         Ok(self.held_snapshot.choose(self.machine.snapshots().newest()).map(snapshot))
     }

@@ -1,12 +1,12 @@
 //! Implements openraft's network traits: Raft messages are sent as requests on the sessions between control nodes.
 
 use super::convert;
-use super::linger::{self, LINGER};
+use super::linger::{self, COMMIT_LINGER};
 use super::machine_store::Snapshot;
 use super::types::{RaftVote, Types};
 use crate::consensus::confirm::AdvertisedCommit;
 use crate::consensus::messages::{
-    self, Append, AppendReply, Installed, SnapshotHead, TransferLeader, TransferReply, VoteMessage, VoteReply,
+    self, Append, AppendReply, InstallResult, SnapshotHeader, TransferLeader, TransferReply, VoteMessage, VoteReply,
 };
 use crate::consensus::snapshot_transfer;
 use crate::consensus::snapshot_transfer::HeldSnapshot;
@@ -29,9 +29,9 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// Delay before retrying an unreachable node. It is short because checking for a session costs nothing.
-const PAUSE: Duration = Duration::from_millis(200);
+const UNREACHABLE_BACKOFF: Duration = Duration::from_millis(200);
 
-/// Creates a [`Messenger`] for each other member.
+/// Creates a [`RaftClient`] for each other member.
 #[derive(Debug, Clone)]
 pub(in crate::consensus) struct Network {
     pub(in crate::consensus) peers: Peers,
@@ -42,7 +42,7 @@ pub(in crate::consensus) struct Network {
 
 /// Sends Raft RPCs to one node.
 #[derive(Debug)]
-pub(in crate::consensus) struct Messenger {
+pub(in crate::consensus) struct RaftClient {
     peers: Peers,
     held_snapshot: HeldSnapshot,
     snapshots: Snapshots,
@@ -51,24 +51,24 @@ pub(in crate::consensus) struct Messenger {
 }
 
 /// Delay before a snapshot is offered again to a node that lacked the disk space for it.
-const NO_ROOM: Duration = Duration::from_secs(2);
+const NO_SPACE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Timeout for sending and storing entries. It replaces openraft's default, the heartbeat interval, with which entries
 /// would be resent forever on a slow link. A dead link closes the session, which also cancels the wait.
-const APPEND: Duration = Duration::from_secs(10);
+const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 type RpcError = RPCError<Types>;
 
 impl RaftNetworkFactory<Types> for Network {
-    type Network = Messenger;
+    type Network = RaftClient;
 
-    async fn new_client(&mut self, target: NodeId, _node: &EmptyNode) -> Messenger {
+    async fn new_client(&mut self, target: NodeId, _node: &EmptyNode) -> RaftClient {
         let Self { peers, held_snapshot, snapshots, advertised } = self.clone();
-        Messenger { peers, held_snapshot, snapshots, advertised, target }
+        RaftClient { peers, held_snapshot, snapshots, advertised, target }
     }
 }
 
-impl Messenger {
+impl RaftClient {
     async fn send<M: Serialize, A: DeserializeOwned>(
         &self,
         class: &str,
@@ -80,12 +80,12 @@ impl Messenger {
     }
 
     /// Checks the local copy of a snapshot that the receiver reported as corrupt.
-    async fn is_damaged(&self, file: &SnapshotFile) -> bool {
+    async fn is_corrupt(&self, file: &SnapshotFile) -> bool {
         let (snapshots, file) = (self.snapshots.clone(), file.clone());
-        tokio::task::spawn_blocking(move || snapshots.examine(&file)).await.unwrap_or(false)
+        tokio::task::spawn_blocking(move || snapshots.quarantine_if_corrupt(&file)).await.unwrap_or(false)
     }
 
-    async fn ask_vote(
+    async fn request_vote(
         &self,
         class: &str,
         request: &VoteRequest<Types>,
@@ -112,7 +112,7 @@ fn rpc_error(failure: &Failure) -> RpcError {
     }
 }
 
-impl RaftNetworkV2<Types> for Messenger {
+impl RaftNetworkV2<Types> for RaftClient {
     type SnapshotData = SnapshotFile;
 
     async fn append_entries(
@@ -123,7 +123,7 @@ impl RaftNetworkV2<Types> for Messenger {
         if let Some(committed) = &rpc.leader_commit {
             self.advertised.record(committed.index);
         }
-        let timeout = if rpc.entries.is_empty() { option.hard_ttl() } else { APPEND };
+        let timeout = if rpc.entries.is_empty() { option.hard_ttl() } else { APPEND_TIMEOUT };
         let append = Append {
             leader: convert::stored_vote(&rpc.vote),
             previous: rpc.prev_log_id.as_ref().map(convert::position),
@@ -148,15 +148,15 @@ impl RaftNetworkV2<Types> for Messenger {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         let advertised = self.advertised.clone();
-        stream_append_sequential(self, linger::merge_commits(input, advertised, LINGER), option)
+        stream_append_sequential(self, linger::merge_commits(input, advertised, COMMIT_LINGER), option)
     }
 
     async fn vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> Result<VoteResponse<Types>, RpcError> {
-        self.ask_vote(class::RAFT_VOTE, &rpc, &option).await
+        self.request_vote(class::RAFT_VOTE, &rpc, &option).await
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> Result<VoteResponse<Types>, RpcError> {
-        self.ask_vote(class::RAFT_PRE_VOTE, &rpc, &option).await
+        self.request_vote(class::RAFT_PRE_VOTE, &rpc, &option).await
     }
 
     async fn transfer_leader(
@@ -190,12 +190,12 @@ impl RaftNetworkV2<Types> for Messenger {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let head = SnapshotHead { leader: convert::stored_vote(&vote), meta: convert::meta(&snapshot.meta) };
+        let head = SnapshotHeader { leader: convert::stored_vote(&vote), meta: convert::meta(&snapshot.meta) };
         let unreachable = |failure: &Failure| StreamingError::Unreachable(Unreachable::new(failure));
         let head = messages::pack(&head);
         let file = &snapshot.snapshot;
-        let open = encode(&SnapshotStream { head, size: file.size, stamp: file.stamp() });
-        let send_guard = self.held_snapshot.send(file);
+        let open = encode(&SnapshotStream { head, size: file.size, stamp: file.modified_nanos() });
+        let send_guard = self.held_snapshot.start_transfer(file);
         if let Some(applied) = file.meta.applied {
             self.advertised.record(applied.index);
         }
@@ -210,11 +210,11 @@ impl RaftNetworkV2<Types> for Messenger {
             }
         };
         let reply = sent.map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;
-        let installed = messages::unpack::<Installed>(&reply).and_then(|installed| installed);
+        let installed = messages::unpack::<InstallResult>(&reply).and_then(|installed| installed);
         if installed.as_ref().is_err_and(|failure| failure.code == Code::NoSpace) {
-            sleep(NO_ROOM).await;
+            sleep(NO_SPACE_RETRY_DELAY).await;
         }
-        if installed.as_ref().is_err_and(|failure| failure.code == Code::Corrupt) && self.is_damaged(file).await {
+        if installed.as_ref().is_err_and(|failure| failure.code == Code::Corrupt) && self.is_corrupt(file).await {
             send_guard.discard();
         }
         let vote = installed.map_err(|failure| unreachable(&failure))?;
@@ -222,6 +222,6 @@ impl RaftNetworkV2<Types> for Messenger {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        Some(Backoff::new(iter::repeat(PAUSE)))
+        Some(Backoff::new(iter::repeat(UNREACHABLE_BACKOFF)))
     }
 }

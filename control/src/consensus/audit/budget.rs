@@ -8,15 +8,15 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 /// Burst of records per caller and event kind. It is more than a person or a setup script writes at once.
-const BURST: u32 = 500;
+const RECORD_BURST: u32 = 500;
 /// After the burst, a caller gets one record per minute for each kind.
-const RECORD_LIMIT: Limit = Limit { tokens_per_second: 1.0 / 60.0, burst: BURST as f64 };
+const RECORD_LIMIT: Limit = Limit { tokens_per_second: 1.0 / 60.0, burst: RECORD_BURST as f64 };
 /// Maximum number of distinct objects that a summary lists.
 const MAX_OBJECTS: usize = 100;
 
 /// A token bucket for each caller and kind.
 #[derive(Debug, Default)]
-pub(crate) struct Budgets(Mutex<ByCaller>);
+pub(crate) struct AuditBudgets(Mutex<ByCaller>);
 
 type ByCaller = BTreeMap<String, BTreeMap<&'static str, Bucket>>;
 
@@ -29,36 +29,36 @@ struct Bucket {
     objects: BTreeSet<String>,
 }
 
-impl Budgets {
+impl AuditBudgets {
     /// Takes a token for a write. Returns whether the write gets a record of its own.
-    pub(crate) fn take(&self, who: &str, kind: &'static str) -> bool {
-        self.take_at(who, kind, Instant::now())
+    pub(crate) fn try_take(&self, caller: &str, kind: &'static str) -> bool {
+        self.try_take_at(caller, kind, Instant::now())
     }
 
-    fn take_at(&self, who: &str, kind: &'static str, now: Instant) -> bool {
-        self.change(who, kind, |bucket| bucket.tokens.try_take(RECORD_LIMIT, now))
+    fn try_take_at(&self, caller: &str, kind: &'static str, now: Instant) -> bool {
+        self.with_bucket(caller, kind, |bucket| bucket.tokens.try_take(RECORD_LIMIT, now))
     }
 
     /// Counts a write that got no record, unless it changed nothing.
-    pub(crate) fn count(&self, who: &str, kind: &'static str, objects: Vec<String>) {
-        self.change(who, kind, |bucket| {
+    pub(crate) fn count(&self, caller: &str, kind: &'static str, objects: Vec<String>) {
+        self.with_bucket(caller, kind, |bucket| {
             bucket.count += u64::from(!objects.is_empty());
-            let room = MAX_OBJECTS - bucket.objects.len();
-            bucket.objects.extend(objects.into_iter().take(room));
+            let capacity = MAX_OBJECTS - bucket.objects.len();
+            bucket.objects.extend(objects.into_iter().take(capacity));
         });
     }
 
     /// Resets the counts, and returns them as one summary event per caller and kind.
-    pub(crate) fn summaries(&self) -> Vec<(String, NewEvent)> {
+    pub(crate) fn take_summaries(&self) -> Vec<(String, NewEvent)> {
         let mut events = Vec::new();
-        for (who, kinds) in self.lock().iter_mut() {
+        for (caller, kinds) in self.lock().iter_mut() {
             for (kind, bucket) in kinds.iter_mut().filter(|(_, bucket)| bucket.count > 0) {
                 let count = std::mem::take(&mut bucket.count);
                 let objects = Vec::from_iter(std::mem::take(&mut bucket.objects));
                 let others = if objects.len() == MAX_OBJECTS { ", and possibly others" } else { "" };
                 let text = format!("{count} in total: {}{others}", list_names(&objects));
                 let event = NewEvent::new(Category::Summary, kind, text);
-                events.push((who.clone(), event.with("count", count).with("objects", objects)));
+                events.push((caller.clone(), event.with("count", count).with("objects", objects)));
             }
         }
         events
@@ -70,11 +70,11 @@ impl Budgets {
         self.lock().retain(|_, kinds| kinds.values().any(is_active));
     }
 
-    fn change<T>(&self, who: &str, kind: &'static str, update: impl FnOnce(&mut Bucket) -> T) -> T {
+    fn with_bucket<T>(&self, caller: &str, kind: &'static str, update: impl FnOnce(&mut Bucket) -> T) -> T {
         let mut callers = self.lock();
-        let kinds = match callers.get_mut(who) {
+        let kinds = match callers.get_mut(caller) {
             Some(kinds) => kinds,
-            None => callers.entry(who.to_owned()).or_default(),
+            None => callers.entry(caller.to_owned()).or_default(),
         };
         update(kinds.entry(kind).or_default())
     }
@@ -91,20 +91,20 @@ mod tests {
 
     #[test]
     fn budget_is_per_caller_and_kind() {
-        let budgets = Budgets::default();
-        assert_eq!((0..2 * BURST).filter(|_| budgets.take("busy", "kv.put")).count(), BURST as usize);
-        assert!(budgets.take("busy", "kv.delete") && budgets.take("other", "kv.put"));
+        let budgets = AuditBudgets::default();
+        assert_eq!((0..2 * RECORD_BURST).filter(|_| budgets.try_take("busy", "kv.put")).count(), RECORD_BURST as usize);
+        assert!(budgets.try_take("busy", "kv.delete") && budgets.try_take("other", "kv.put"));
         for number in 0..1000 {
             budgets.count("busy", "kv.put", vec![number.to_string()]);
         }
         assert_eq!(
-            budgets.change("busy", "kv.put", |bucket| (bucket.count, bucket.objects.len())),
+            budgets.with_bucket("busy", "kv.put", |bucket| (bucket.count, bucket.objects.len())),
             (1000, MAX_OBJECTS)
         );
-        assert_eq!((budgets.summaries().len(), budgets.summaries().len()), (1, 0));
+        assert_eq!((budgets.take_summaries().len(), budgets.take_summaries().len()), (1, 0));
         let later = Instant::now() + Duration::from_secs(60);
         budgets.evict_idle(later);
-        assert!(budgets.take_at("busy", "kv.put", later) && !budgets.take_at("busy", "kv.put", later));
+        assert!(budgets.try_take_at("busy", "kv.put", later) && !budgets.try_take_at("busy", "kv.put", later));
         assert_eq!(budgets.lock().len(), 1);
     }
 }

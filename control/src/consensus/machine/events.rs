@@ -5,7 +5,7 @@
 //! newest events are retained, in memory. A slow reader never blocks the writer; it gets a [`Gap`] instead.
 
 use longshore_state::{Change, History, HistoryItem, NodeView, Roster, State};
-use longshore_storage::{Meta, Position};
+use longshore_storage::{Position, SnapshotMetadata};
 use longshore_wire::NodeId;
 use prometheus_client::metrics::counter::Counter;
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ pub(crate) enum RaftRole {
 /// A membership event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Event {
-    pub(crate) at: Cursor,
+    pub(crate) id: Cursor,
     pub(crate) kind: EventKind,
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct MembershipView {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Gap {
     /// They have been evicted from the history.
-    Forgotten,
+    Evicted,
     /// This node started later, or installed a snapshot instead of applying their entries.
     NeverSeen,
     /// This node has not applied their entries yet.
@@ -73,22 +73,22 @@ pub(crate) enum Gap {
 
 /// A bounded history of the newest membership events. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Events {
-    kept: Arc<Mutex<Kept>>,
+pub(crate) struct MembershipEvents {
+    inner: Arc<Mutex<EventHistory>>,
     changed: Arc<watch::Sender<()>>,
     /// Number of times that a worker has changed owner since this node started.
-    pub(crate) moves: Counter,
+    pub(crate) owner_moves: Counter,
 }
 
 #[derive(Debug)]
-struct Kept {
+struct EventHistory {
     events: History<Event>,
     /// The cursor at which this node started recording events.
     first: Cursor,
     membership: MembershipView,
 }
 
-impl Kept {
+impl EventHistory {
     fn new(membership: MembershipView) -> Self {
         Self { events: History::new(membership.cursor()), first: membership.cursor(), membership }
     }
@@ -98,7 +98,7 @@ impl HistoryItem for Event {
     type Position = Cursor;
 
     fn position(&self) -> Cursor {
-        self.at
+        self.id
     }
 
     fn bytes(&self) -> usize {
@@ -108,14 +108,14 @@ impl HistoryItem for Event {
 
 impl Event {
     /// Whether the event is a worker moving from one owner to another.
-    fn is_move(&self) -> bool {
+    fn is_owner_move(&self) -> bool {
         matches!(&self.kind, EventKind::Node(Change::Owner { now, before: Some((before, _)) })
             if now.owner.is_some_and(|(owner, _)| owner != *before))
     }
 }
 
 impl MembershipView {
-    pub(super) fn of(state: &State, meta: &Meta) -> Self {
+    pub(super) fn new(state: &State, meta: &SnapshotMetadata) -> Self {
         let members = &meta.members;
         let role = |node: &NodeId| {
             if members.voters.iter().any(|voters| voters.contains(node)) { RaftRole::Voter } else { RaftRole::Learner }
@@ -125,9 +125,9 @@ impl MembershipView {
     }
 
     /// The membership after one more entry. Cheap for most entries, which do not change the roles.
-    pub(super) fn next(&self, state: &State, meta: &Meta) -> Self {
+    pub(super) fn next(&self, state: &State, meta: &SnapshotMetadata) -> Self {
         if self.roles_at != meta.members_at {
-            return Self::of(state, meta);
+            return Self::new(state, meta);
         }
         Self { applied: meta.applied, roster: state.roster(), ..self.clone() }
     }
@@ -141,7 +141,7 @@ impl MembershipView {
     pub(super) fn events_until(&self, next: &Self, index: u64) -> Vec<Event> {
         let mut kinds: Vec<EventKind> =
             next.roster.changes_since(&self.roster).into_iter().map(EventKind::Node).collect();
-        kinds.extend(self.roles_until(next));
+        kinds.extend(self.role_changes_until(next));
         let leader = |membership: &Self| membership.applied.map(|applied| (applied.term, applied.leader));
         if leader(self) != leader(next)
             && let Some((term, leader)) = leader(next)
@@ -150,10 +150,10 @@ impl MembershipView {
             kinds.push(EventKind::Leader { leader, view: next.roster.node_view(leader), term, before });
         }
         let numbered = (1..).zip(kinds);
-        numbered.map(|(position, kind)| Event { at: Cursor { index, position }, kind }).collect()
+        numbered.map(|(position, kind)| Event { id: Cursor { index, position }, kind }).collect()
     }
 
-    fn roles_until(&self, next: &Self) -> Vec<EventKind> {
+    fn role_changes_until(&self, next: &Self) -> Vec<EventKind> {
         if Arc::ptr_eq(&self.roles, &next.roles) {
             return Vec::new();
         }
@@ -170,18 +170,18 @@ impl MembershipView {
     }
 }
 
-impl Events {
+impl MembershipEvents {
     pub(super) fn new(membership: MembershipView) -> Self {
-        let history = Kept::new(membership);
-        Self { kept: Arc::new(Mutex::new(history)), changed: Arc::default(), moves: Counter::default() }
+        let history = EventHistory::new(membership);
+        Self { inner: Arc::new(Mutex::new(history)), changed: Arc::default(), owner_moves: Counter::default() }
     }
 
     /// Appends events, and stores the membership that results from them.
     pub(super) fn add(&self, events: Vec<Event>, membership: MembershipView) {
         let is_change = !events.is_empty();
-        let moved = events.iter().filter(|event| event.is_move()).count();
-        self.moves.inc_by(moved as u64);
-        let mut history = self.kept();
+        let moved = events.iter().filter(|event| event.is_owner_move()).count();
+        self.owner_moves.inc_by(moved as u64);
+        let mut history = self.lock();
         for event in events {
             history.events.push(event);
         }
@@ -196,15 +196,15 @@ impl Events {
 
     /// Discards all events and restarts from the membership of an installed snapshot.
     pub(super) fn reset(&self, membership: MembershipView) {
-        let mut history = self.kept();
-        *history = Kept::new(membership);
+        let mut history = self.lock();
+        *history = EventHistory::new(membership);
         drop(history);
         self.changed.send_replace(());
     }
 
     /// The current membership.
     pub(crate) fn membership(&self) -> MembershipView {
-        self.kept().membership.clone()
+        self.lock().membership.clone()
     }
 
     /// Returns up to `limit` events after `cursor`.
@@ -212,11 +212,11 @@ impl Events {
     /// # Errors
     /// Returns a [`Gap`] if some of them are not available.
     pub(crate) fn after(&self, cursor: Cursor, limit: usize) -> Result<Vec<Event>, Gap> {
-        let history = self.kept();
+        let history = self.lock();
         if cursor > history.membership.cursor() {
             return Err(Gap::Ahead);
         }
-        let gap = if history.events.start() == history.first { Gap::NeverSeen } else { Gap::Forgotten };
+        let gap = if history.events.start() == history.first { Gap::NeverSeen } else { Gap::Evicted };
         Ok(history.events.after(cursor).ok_or(gap)?.take(limit).cloned().collect())
     }
 
@@ -225,8 +225,8 @@ impl Events {
         self.changed.subscribe()
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, EventHistory> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

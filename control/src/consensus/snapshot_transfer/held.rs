@@ -12,41 +12,41 @@ use tokio::time::Instant;
 
 /// How long a snapshot is retained after the last attempt to send it. This leaves time for another attempt, or for
 /// replicating the log that follows it.
-const HOLD: Duration = Duration::from_secs(60);
+const HOLD_DURATION: Duration = Duration::from_secs(60);
 
 /// The snapshot that is being sent, if there is one. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(in crate::consensus) struct HeldSnapshot(Arc<Mutex<Held>>);
+pub(in crate::consensus) struct HeldSnapshot(Arc<Mutex<HoldState>>);
 
 #[derive(Debug, Default)]
-struct Held {
+struct HoldState {
     file: Option<SnapshotFile>,
     /// Number of transfers in progress.
-    sending: usize,
+    active_transfers: usize,
     /// When the hold expires, provided that no transfer is in progress.
-    until: Option<Instant>,
+    expires_at: Option<Instant>,
     /// The index up to which the log has been purged.
     purged: u64,
 }
 
 /// Keeps the snapshot held for the duration of one transfer.
 #[derive(Debug)]
-pub(in crate::consensus) struct Sending(HeldSnapshot);
+pub(in crate::consensus) struct TransferGuard(HeldSnapshot);
 
-fn index(file: &SnapshotFile) -> u64 {
+fn last_index(file: &SnapshotFile) -> u64 {
     file.meta.applied.map_or(0, |position| position.index)
 }
 
-impl Held {
+impl HoldState {
     fn current(&self) -> Option<&SnapshotFile> {
         let now = Instant::now();
-        let is_held = self.sending > 0 || self.until.is_some_and(|expiry| now < expiry);
+        let is_held = self.active_transfers > 0 || self.expires_at.is_some_and(|expiry| now < expiry);
         if is_held { self.file.as_ref() } else { None }
     }
 }
 
 impl HeldSnapshot {
-    fn state(&self) -> MutexGuard<'_, Held> {
+    fn state(&self) -> MutexGuard<'_, HoldState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -56,43 +56,43 @@ impl HeldSnapshot {
     }
 
     /// Marks a transfer of `file` as in progress until the returned guard is dropped.
-    pub(in crate::consensus) fn send(&self, file: &SnapshotFile) -> Sending {
+    pub(in crate::consensus) fn start_transfer(&self, file: &SnapshotFile) -> TransferGuard {
         let mut state = self.state();
-        let held = state.current().map(index);
+        let held = state.current().map(last_index);
         // A snapshot is not worth holding if the log after it has been purged.
-        if held.is_none_or(|held| held > index(file)) && index(file) >= state.purged {
+        if held.is_none_or(|held| held > last_index(file)) && last_index(file) >= state.purged {
             state.file = Some(file.clone());
         }
-        state.sending += 1;
-        Sending(self.clone())
+        state.active_transfers += 1;
+        TransferGuard(self.clone())
     }
 
     /// Caps the purge index `target` so that the log after the held snapshot is retained.
-    pub(in crate::consensus) fn limit(&self, target: u64) -> u64 {
-        self.state().current().map_or(target, |file| target.min(index(file)))
+    pub(in crate::consensus) fn cap_purge_index(&self, target: u64) -> u64 {
+        self.state().current().map_or(target, |file| target.min(last_index(file)))
     }
 
     /// Records that the log is purged up to `upto`, and releases the held snapshot if it ends before that.
-    pub(in crate::consensus) fn purge(&self, upto: u64) {
+    pub(in crate::consensus) fn record_purge(&self, upto: u64) {
         let mut state = self.state();
         state.purged = state.purged.max(upto);
-        if state.file.as_ref().is_some_and(|file| index(file) < upto) {
+        if state.file.as_ref().is_some_and(|file| last_index(file) < upto) {
             state.file = None;
         }
     }
 }
 
-impl Sending {
+impl TransferGuard {
     /// Releases a corrupt snapshot, so that the next attempt sends a different one.
     pub(in crate::consensus) fn discard(&self) {
         self.0.state().file = None;
     }
 }
 
-impl Drop for Sending {
+impl Drop for TransferGuard {
     fn drop(&mut self) {
         let mut state = self.0.state();
-        state.sending -= 1;
-        state.until = Some(Instant::now() + HOLD);
+        state.active_transfers -= 1;
+        state.expires_at = Some(Instant::now() + HOLD_DURATION);
     }
 }

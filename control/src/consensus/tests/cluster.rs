@@ -1,6 +1,6 @@
 //! Tests of a three-node group over real sessions on loopback, and the harness that other tests share.
 
-use crate::consensus::{Group, GroupError, GroupOptions, Limits};
+use crate::consensus::{CompactionLimits, Group, GroupError, GroupOptions};
 use crate::options::Bootstrap;
 use crate::peers::{Peers, PeersOptions};
 use longshore_discovery::{Discovery, ResolverOptions};
@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 /// Upper bound for any wait in these tests.
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 const SECRET: &[u8] = b"a secret of the control nodes";
 
 fn verifier() -> Verifier {
@@ -35,7 +35,7 @@ fn verifier() -> Verifier {
 }
 
 /// A control node that runs only the Raft group and its peer sessions.
-pub(super) struct Node {
+pub(super) struct TestNode {
     pub(super) id: NodeId,
     pub(super) address: SocketAddr,
     pub(super) peers: Peers,
@@ -72,46 +72,46 @@ async fn accept(listener: Listener, me: Identity, peers: Peers) {
     }
 }
 
-impl Node {
+impl TestNode {
     pub(super) async fn start(
-        folder: &Path,
+        dir: &Path,
         id: u64,
         bind: SocketAddr,
         uris: Vec<ClusterUri>,
         bootstrap: Option<Bootstrap>,
     ) -> Result<Self, GroupError> {
-        Self::start_within(folder, id, bind, uris, bootstrap, Limits::default()).await
+        Self::start_with_limits(dir, id, bind, uris, bootstrap, CompactionLimits::default()).await
     }
 
-    pub(super) async fn start_within(
-        folder: &Path,
+    pub(super) async fn start_with_limits(
+        dir: &Path,
         id: u64,
         bind: SocketAddr,
         uris: Vec<ClusterUri>,
         bootstrap: Option<Bootstrap>,
-        limits: Limits,
+        limits: CompactionLimits,
     ) -> Result<Self, GroupError> {
         let listener = listen(bind).await;
         let addresses = vec![uri(listener.local_addr())];
-        Self::start_as(folder, id, listener, addresses, (uris, bootstrap, limits)).await
+        Self::start_with_listener(dir, id, listener, addresses, (uris, bootstrap, limits)).await
     }
 
     /// Starts a node that advertises no address, so that others cannot dial it.
     pub(super) async fn start_hidden(
-        folder: &Path,
+        dir: &Path,
         id: u64,
         uris: Vec<ClusterUri>,
-        limits: Limits,
+        limits: CompactionLimits,
     ) -> Result<Self, GroupError> {
-        Self::start_as(folder, id, listen(anywhere()).await, vec![], (uris, None, limits)).await
+        Self::start_with_listener(dir, id, listen(any_port()).await, vec![], (uris, None, limits)).await
     }
 
-    pub(super) async fn start_as(
-        folder: &Path,
+    pub(super) async fn start_with_listener(
+        dir: &Path,
         id: u64,
         listener: Listener,
         addresses: Vec<ClusterUri>,
-        (uris, bootstrap, limits): (Vec<ClusterUri>, Option<Bootstrap>, Limits),
+        (uris, bootstrap, limits): (Vec<ClusterUri>, Option<Bootstrap>, CompactionLimits),
     ) -> Result<Self, GroupError> {
         let id = NodeId::from(id);
         let me = Identity::new(id, Role::Control, "test", "0");
@@ -133,7 +133,7 @@ impl Node {
             session: SessionOptions::default(),
         });
         let group = Group::start(GroupOptions {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             me: joiner.clone(),
             cluster: "test".to_owned(),
             bootstrap: bootstrap.is_some(),
@@ -141,7 +141,7 @@ impl Node {
             election: (Duration::from_millis(400), Duration::from_millis(800)),
             peers: peers.clone(),
             limits,
-            disk: DiskSpace::new(folder, 0, CancellationToken::new()),
+            disk: DiskSpace::new(dir, 0, CancellationToken::new()),
         })
         .await?;
         let mut accepting = JoinSet::new();
@@ -154,7 +154,7 @@ impl Node {
 
     /// Adds a joiner to the group once it is registered, as the leader's membership loop does.
     pub(super) async fn add(&self, joiner: &Self) {
-        self.until("the joiner registers", |group| group.state().node(joiner.id).is_some()).await;
+        self.wait_until("the joiner registers", |group| group.state().node(joiner.id).is_some()).await;
         self.group.add_learner(self.group.status().term, joiner.id).await.unwrap();
     }
 
@@ -173,17 +173,17 @@ impl Node {
     /// Closes all of the node's sessions and stops it.
     pub(super) async fn stop(mut self) {
         self.accepting.shutdown().await;
-        self.peers.stop(PATIENCE).await;
-        self.group.stop(PATIENCE).await;
+        self.peers.stop(TEST_TIMEOUT).await;
+        self.group.stop(TEST_TIMEOUT).await;
     }
 
-    pub(super) async fn until(&self, what: &str, condition: impl Fn(&Group) -> bool) {
+    pub(super) async fn wait_until(&self, what: &str, condition: impl Fn(&Group) -> bool) {
         let wait = async {
             while !condition(&self.group) {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        assert!(timeout(PATIENCE, wait).await.is_ok(), "{what}: {:?}", self.group.status());
+        assert!(timeout(TEST_TIMEOUT, wait).await.is_ok(), "{what}: {:?}", self.group.status());
     }
 
     pub(super) async fn put(&self, key: &str, value: &str) -> Result<u64, Failure> {
@@ -207,51 +207,53 @@ pub(super) fn bootstrap() -> Option<Bootstrap> {
     Some(Bootstrap { verifiers: vec![verifier()], voters: 3, force: false })
 }
 
-pub(super) fn anywhere() -> SocketAddr {
+pub(super) fn any_port() -> SocketAddr {
     "127.0.0.1:0".parse().unwrap()
 }
 
 /// Starts three voters. Nodes 2 and 3 know only the address of node 1.
-pub(super) async fn three() -> (Vec<TempDir>, Vec<Node>) {
-    let folders: Vec<TempDir> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
-    let first = Node::start(folders[0].path(), 1, anywhere(), vec![], bootstrap()).await.unwrap();
+pub(super) async fn start_three_voters() -> (Vec<TempDir>, Vec<TestNode>) {
+    let dirs: Vec<TempDir> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
+    let first = TestNode::start(dirs[0].path(), 1, any_port(), vec![], bootstrap()).await.unwrap();
     first.register().await;
     let known = vec![uri(first.address)];
     let mut nodes = vec![first];
     for id in 2..=3 {
-        let folder = folders[usize::try_from(id).unwrap() - 1].path();
-        let joiner = Node::start(folder, id, anywhere(), known.clone(), None).await.unwrap();
+        let dir = dirs[usize::try_from(id).unwrap() - 1].path();
+        let joiner = TestNode::start(dir, id, any_port(), known.clone(), None).await.unwrap();
         nodes[0].add(&joiner).await;
         nodes.push(joiner);
     }
     let all: BTreeSet<NodeId> = nodes.iter().map(|node| node.id).collect();
-    nodes[0].until("both nodes are learners", |group| group.status().learners.len() == 2).await;
+    nodes[0].wait_until("both nodes are learners", |group| group.status().learners.len() == 2).await;
     nodes[0].group.set_voters(nodes[0].group.status().term, all.clone()).await.unwrap();
     for node in &nodes {
-        node.until("all nodes are voters", |group| group.status().voters == all && group.status().leader.is_some())
-            .await;
+        node.wait_until("all nodes are voters", |group| {
+            group.status().voters == all && group.status().leader.is_some()
+        })
+        .await;
     }
-    (folders, nodes)
+    (dirs, nodes)
 }
 
-pub(super) fn leader_of(nodes: &[Node]) -> usize {
-    let is_leader = |node: &Node| node.group.leadership().borrow().is_leader;
+pub(super) fn leader_index(nodes: &[TestNode]) -> usize {
+    let is_leader = |node: &TestNode| node.group.leadership().borrow().is_leader;
     nodes.iter().position(is_leader).expect("one node is the leader")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_node_serves_writes_and_reads() {
-    let (_folders, nodes) = three().await;
+    let (_dirs, nodes) = start_three_voters().await;
     for (number, node) in nodes.iter().enumerate() {
         node.put("key", &number.to_string()).await.unwrap();
         for reader in &nodes {
             assert_eq!(reader.get("key").await, Some(number.to_string()), "read at {}", reader.id);
         }
     }
-    let follower = &nodes[(leader_of(&nodes) + 1) % 3];
-    let id = WriteId { id: RequestId::from_u128(1), since: follower.group.index() };
-    let first = follower.group.propose_as(Some(id), Command::Kv(put("once", "a"))).await;
-    let retry = nodes[leader_of(&nodes)].group.propose_as(Some(id), Command::Kv(put("once", "b"))).await;
+    let follower = &nodes[(leader_index(&nodes) + 1) % 3];
+    let id = WriteId { id: RequestId::from_u128(1), since: follower.group.committed_index() };
+    let first = follower.group.propose_with_id(Some(id), Command::Kv(put("once", "a"))).await;
+    let retry = nodes[leader_index(&nodes)].group.propose_with_id(Some(id), Command::Kv(put("once", "b"))).await;
     assert_eq!(first, retry, "a retry gets the first outcome, whichever node receives it");
     assert_eq!(follower.get("once").await, Some("a".to_owned()));
     for node in nodes {
@@ -262,9 +264,9 @@ async fn any_node_serves_writes_and_reads() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_proposals_are_batched_into_few_entries() {
     const WRITES: usize = 2000;
-    let (_folders, nodes) = three().await;
-    let follower = &nodes[(leader_of(&nodes) + 1) % 3];
-    let before = follower.group.status().last.unwrap();
+    let (_dirs, nodes) = start_three_voters().await;
+    let follower = &nodes[(leader_index(&nodes) + 1) % 3];
+    let before = follower.group.status().last_index.unwrap();
     let mut writes = JoinSet::new();
     for number in 0..WRITES {
         let group = follower.group.clone();
@@ -275,7 +277,7 @@ async fn concurrent_proposals_are_batched_into_few_entries() {
     }
     follower.group.read_index().await.unwrap();
     assert_eq!(follower.group.state().kv_list("k", None, 1000).0.len(), 1000);
-    let entries = follower.group.status().last.unwrap() - before;
+    let entries = follower.group.status().last_index.unwrap() - before;
     assert!(entries < WRITES as u64 / 10, "{entries} entries for {WRITES} writes");
     for node in nodes {
         node.stop().await;
@@ -284,14 +286,14 @@ async fn concurrent_proposals_are_batched_into_few_entries() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_index_covers_the_commit_index_sent_to_followers() {
-    let (_folders, nodes) = three().await;
-    let leader = leader_of(&nodes);
+    let (_dirs, nodes) = start_three_voters().await;
+    let leader = leader_index(&nodes);
     nodes[leader].put("k", "v").await.unwrap();
     // A follower that receives a commit index may apply it, and serve reads from it, before the leader does.
-    let advertised = nodes[leader].group.status().last.unwrap() + 1000;
+    let advertised = nodes[leader].group.status().last_index.unwrap() + 1000;
     nodes[leader].group.engine().advertised.record(advertised);
     for node in &nodes {
-        let index = node.group.ask_read_index().await.unwrap();
+        let index = node.group.fetch_read_index().await.unwrap();
         assert!(index >= Some(advertised), "{index:?}, but followers may have applied {advertised}");
     }
     for node in nodes {
@@ -301,9 +303,9 @@ async fn read_index_covers_the_commit_index_sent_to_followers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_survives_leader_loss_and_the_leader_rejoins() {
-    let (folders, mut nodes) = three().await;
+    let (dirs, mut nodes) = start_three_voters().await;
     nodes[1].put("before", "1").await.unwrap();
-    let dead = nodes.remove(leader_of(&nodes));
+    let dead = nodes.remove(leader_index(&nodes));
     let id = dead.id;
     let address = dead.address;
     dead.stop().await;
@@ -313,8 +315,8 @@ async fn group_survives_leader_loss_and_the_leader_rejoins() {
     let number = usize::try_from(id.as_u128()).unwrap() - 1;
     let raw_id = u64::try_from(id.as_u128()).unwrap();
     // The first node's unit file still passes --bootstrap, which must be harmless.
-    let restarted = Node::start(folders[number].path(), raw_id, address, vec![], bootstrap()).await.unwrap();
-    restarted.until("the node catches up", |group| group.state().kv_get("during").is_some()).await;
+    let restarted = TestNode::start(dirs[number].path(), raw_id, address, vec![], bootstrap()).await.unwrap();
+    restarted.wait_until("the node catches up", |group| group.state().kv_get("during").is_some()).await;
     assert_eq!(restarted.get("during").await, Some("2".to_owned()));
     restarted.put("after", "3").await.unwrap();
     for node in nodes {
@@ -326,11 +328,11 @@ async fn group_survives_leader_loss_and_the_leader_rejoins() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_transfer_takes_one_election_and_fences_the_old_term() {
-    let (_folders, nodes) = three().await;
-    let leader = &nodes[leader_of(&nodes)];
+    let (_dirs, nodes) = start_three_voters().await;
+    let leader = &nodes[leader_index(&nodes)];
     leader.put("before", "1").await.unwrap();
     let term = leader.group.status().term;
-    leader.group.transfer_leadership(PATIENCE).await;
+    leader.group.transfer_leadership(TEST_TIMEOUT).await;
     let status = leader.group.status();
     assert!(
         status.leader.is_some_and(|other| other != leader.id),
@@ -346,7 +348,7 @@ async fn leadership_transfer_takes_one_election_and_fences_the_old_term() {
     let owners = || vec![Command::SetRing { owners: vec![leader.id] }];
     let stale = leader.group.propose_as_leader(term, owners()).await.unwrap_err();
     assert_eq!((stale.code, stale.outcome), (Code::Unavailable, longshore_wire::Outcome::NotDone), "{stale}");
-    let successor = &nodes[leader_of(&nodes)];
+    let successor = &nodes[leader_index(&nodes)];
     successor.group.propose_as_leader(term, owners()).await.unwrap_err();
     successor.group.add_learner(term, NodeId::from(9)).await.unwrap_err();
     successor.group.propose_as_leader(term + 1, owners()).await.unwrap()[0].as_ref().unwrap();
@@ -357,7 +359,7 @@ async fn leadership_transfer_takes_one_election_and_fences_the_old_term() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_survives_a_restart_of_all_nodes() {
-    let (folders, nodes) = three().await;
+    let (dirs, nodes) = start_three_voters().await;
     nodes[2].put("durable", "1").await.unwrap();
     let addresses: Vec<SocketAddr> = nodes.iter().map(|node| node.address).collect();
     for node in nodes {
@@ -366,7 +368,7 @@ async fn data_survives_a_restart_of_all_nodes() {
     let mut restarted = Vec::new();
     for (number, address) in addresses.iter().enumerate() {
         let id = number as u64 + 1;
-        restarted.push(Node::start(folders[number].path(), id, *address, vec![], None).await.unwrap());
+        restarted.push(TestNode::start(dirs[number].path(), id, *address, vec![], None).await.unwrap());
     }
     for node in &restarted {
         assert_eq!(node.get("durable").await, Some("1".to_owned()));
@@ -378,12 +380,12 @@ async fn data_survives_a_restart_of_all_nodes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_without_a_majority_fails_as_not_done() {
-    let (_folders, mut nodes) = three().await;
-    let last = nodes.remove((leader_of(&nodes) + 1) % 3);
+    let (_dirs, mut nodes) = start_three_voters().await;
+    let last = nodes.remove((leader_index(&nodes) + 1) % 3);
     for node in nodes {
         node.stop().await;
     }
-    last.until("no leader is known", |group| group.leadership().borrow().leader.is_none()).await;
+    last.wait_until("no leader is known", |group| group.leadership().borrow().leader.is_none()).await;
     let failure = last.put("key", "value").await.unwrap_err();
     assert_eq!((failure.code, failure.outcome), (Code::NoQuorum, longshore_wire::Outcome::NotDone), "{failure}");
     last.stop().await;
@@ -391,32 +393,32 @@ async fn write_without_a_majority_fails_as_not_done() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_node_catches_up_from_a_snapshot() {
-    let (folders, mut nodes) = three().await;
-    let lagging = nodes.remove((leader_of(&nodes) + 1) % 3);
+    let (dirs, mut nodes) = start_three_voters().await;
+    let lagging = nodes.remove((leader_index(&nodes) + 1) % 3);
     let id = lagging.id;
     let address = lagging.address;
     lagging.stop().await;
-    let leader = &nodes[leader_of(&nodes)];
+    let leader = &nodes[leader_index(&nodes)];
     leader.put("key", "value").await.unwrap();
     leader.put("other", &"x".repeat(600_000)).await.unwrap();
     for node in &nodes {
         let raft = &node.group.engine().raft;
         let applied = node.group.status().applied.unwrap();
         raft.trigger().snapshot().await.unwrap();
-        node.until("a snapshot is taken", |group| group.status().snapshot >= Some(applied)).await;
+        node.wait_until("a snapshot is taken", |group| group.status().snapshot >= Some(applied)).await;
         raft.trigger().purge_log(applied).await.unwrap();
-        node.until("the log before it is purged", |group| group.status().purged >= Some(applied)).await;
+        node.wait_until("the log before it is purged", |group| group.status().purged >= Some(applied)).await;
     }
     let number = usize::try_from(id.as_u128()).unwrap() - 1;
     let raw_id = u64::try_from(id.as_u128()).unwrap();
-    let restarted = Node::start(folders[number].path(), raw_id, address, vec![], None).await.unwrap();
-    restarted.until("the node catches up", |group| group.state().kv_get("other").is_some()).await;
-    restarted.until("a snapshot replaces the purged entries", |group| group.status().snapshot.is_some()).await;
+    let restarted = TestNode::start(dirs[number].path(), raw_id, address, vec![], None).await.unwrap();
+    restarted.wait_until("the node catches up", |group| group.state().kv_get("other").is_some()).await;
+    restarted.wait_until("a snapshot replaces the purged entries", |group| group.status().snapshot.is_some()).await;
     assert_eq!(restarted.get("key").await, Some("value".to_owned()));
     restarted.stop().await;
 
     // Restart from that snapshot and the log after it.
-    let restored = Node::start(folders[number].path(), raw_id, address, vec![], None).await.unwrap();
+    let restored = TestNode::start(dirs[number].path(), raw_id, address, vec![], None).await.unwrap();
     assert_eq!(restored.get("key").await, Some("value".to_owned()));
     restored.stop().await;
     for node in nodes {
@@ -426,13 +428,13 @@ async fn lagging_node_catches_up_from_a_snapshot() {
 
 #[tokio::test]
 async fn data_dir_of_another_cluster_is_rejected() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = Node::start(folder.path(), 1, anywhere(), vec![], bootstrap()).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let first = TestNode::start(dir.path(), 1, any_port(), vec![], bootstrap()).await.unwrap();
     first.put("key", "value").await.unwrap();
     let peers = first.peers.clone();
     first.stop().await;
     let result = Group::start(GroupOptions {
-        folder: folder.path().to_owned(),
+        dir: dir.path().to_owned(),
         me: Join {
             node: NodeId::from(1),
             name: String::new(),
@@ -446,8 +448,8 @@ async fn data_dir_of_another_cluster_is_rejected() {
         heartbeat: Duration::from_millis(100),
         election: (Duration::from_millis(400), Duration::from_millis(800)),
         peers,
-        limits: Limits::default(),
-        disk: DiskSpace::new(folder.path(), 0, CancellationToken::new()),
+        limits: CompactionLimits::default(),
+        disk: DiskSpace::new(dir.path(), 0, CancellationToken::new()),
     })
     .await;
     let error = result.unwrap_err().to_string();

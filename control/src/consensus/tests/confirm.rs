@@ -1,15 +1,15 @@
 //! Tests that leadership is confirmed only by the stored votes of a majority.
 
-use super::cluster::{PATIENCE, leader_of, three};
-use crate::consensus::confirm::{Responsive, has_vote_of, read_index};
-use longshore_wire::peer::Confirm;
+use super::cluster::{TEST_TIMEOUT, leader_index, start_three_voters};
+use crate::consensus::confirm::{ResponsiveVoters, has_voted_for, read_index};
+use longshore_wire::peer::ConfirmLeaderRequest;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn current_leader_is_confirmed_and_former_leader_is_not() {
-    let (_folders, nodes) = three().await;
-    let former = leader_of(&nodes);
+    let (_dirs, nodes) = start_three_voters().await;
+    let former = leader_index(&nodes);
     nodes[former].put("key", "1").await.unwrap();
-    let mut responsive = Responsive::new();
+    let mut responsive = ResponsiveVoters::new();
     for _ in 0..2 {
         let applied = nodes[former].group.status().applied;
         assert!(
@@ -19,16 +19,21 @@ async fn current_leader_is_confirmed_and_former_leader_is_not() {
     }
     assert_eq!(responsive.len(), 2, "the leader and one follower");
     for node in nodes.iter().filter(|node| node.id != nodes[former].id) {
-        assert_eq!(read_index(node.group.engine(), &mut Responsive::new()).await, None, "{} does not lead", node.id);
+        assert_eq!(
+            read_index(node.group.engine(), &mut ResponsiveVoters::new()).await,
+            None,
+            "{} does not lead",
+            node.id
+        );
     }
-    let request = Confirm { leader: nodes[former].id, term: nodes[former].group.status().term };
-    nodes[former].group.transfer_leadership(PATIENCE).await;
-    let old_votes = nodes.iter().filter(|node| has_vote_of(node.group.engine(), request)).count();
+    let request = ConfirmLeaderRequest { leader: nodes[former].id, term: nodes[former].group.status().term };
+    nodes[former].group.transfer_leadership(TEST_TIMEOUT).await;
+    let old_votes = nodes.iter().filter(|node| has_voted_for(node.group.engine(), request)).count();
     assert!(old_votes <= 1, "a majority must have voted for the new leader: {old_votes}");
     assert_eq!(read_index(nodes[former].group.engine(), &mut responsive).await, None);
-    let leader = &nodes[leader_of(&nodes)];
+    let leader = &nodes[leader_index(&nodes)];
     leader.put("key", "2").await.unwrap();
-    assert!(read_index(leader.group.engine(), &mut Responsive::new()).await >= leader.group.status().applied);
+    assert!(read_index(leader.group.engine(), &mut ResponsiveVoters::new()).await >= leader.group.status().applied);
     for node in nodes {
         node.stop().await;
     }
@@ -36,10 +41,10 @@ async fn current_leader_is_confirmed_and_former_leader_is_not() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_without_a_majority_is_not_confirmed() {
-    let (_folders, mut nodes) = three().await;
-    let leader = nodes.remove(leader_of(&nodes));
+    let (_dirs, mut nodes) = start_three_voters().await;
+    let leader = nodes.remove(leader_index(&nodes));
     leader.put("key", "1").await.unwrap();
-    let mut responsive = Responsive::new();
+    let mut responsive = ResponsiveVoters::new();
     assert!(read_index(leader.group.engine(), &mut responsive).await.is_some());
     let last = nodes.pop().unwrap();
     for node in nodes {

@@ -1,10 +1,10 @@
 //! Tests of snapshot transfers that are interrupted, corrupt, or concurrent with writes.
 
-use super::cluster::{Node, PATIENCE, anywhere, bootstrap, uri};
-use crate::consensus::Limits;
-use crate::consensus::messages::{self, Installed, SnapshotHead};
+use super::cluster::{TEST_TIMEOUT, TestNode, any_port, bootstrap, uri};
+use crate::consensus::CompactionLimits;
+use crate::consensus::messages::{self, InstallResult, SnapshotHeader};
 use longshore_state::Command;
-use longshore_storage::{PartialId, SnapshotFile, Vote};
+use longshore_storage::{PartialSnapshotId, SnapshotFile, Vote};
 use longshore_transport::Stream;
 use longshore_wire::peer::{Join, SnapshotStream};
 use longshore_wire::{Code, NodeId, RequestId, class, encode};
@@ -18,59 +18,59 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-const CHUNK: usize = 100_000;
+const CHUNK_BYTES: usize = 100_000;
 
 /// Takes a snapshot of everything that the node has applied.
-async fn snapshot(node: &Node) -> SnapshotFile {
+async fn take_snapshot(node: &TestNode) -> SnapshotFile {
     let applied = node.group.status().applied.unwrap();
     node.group.engine().raft.trigger().snapshot().await.unwrap();
-    node.until("a snapshot is taken", |group| group.status().snapshot >= Some(applied)).await;
+    node.wait_until("a snapshot is taken", |group| group.status().snapshot >= Some(applied)).await;
     node.group.engine().snapshots.newest().unwrap()
 }
 
-async fn fill(node: &Node, values: usize) {
+async fn put_large_values(node: &TestNode, values: usize) {
     for number in 0..values {
         node.put(&format!("large/{number}"), &number.to_string().repeat(600_000)).await.unwrap();
     }
 }
 
 /// Opens a transfer manually. Returns the stream and the number of bytes that the receiver already has.
-async fn open(from: &Node, to: NodeId, file: &SnapshotFile, stamp: u64) -> (Stream, usize) {
-    let head = SnapshotHead { leader: Vote { term: 1, node: from.id, committed: true }, meta: file.meta.clone() };
+async fn open_transfer(from: &TestNode, to: NodeId, file: &SnapshotFile, stamp: u64) -> (Stream, usize) {
+    let head = SnapshotHeader { leader: Vote { term: 1, node: from.id, committed: true }, meta: file.meta.clone() };
     let open = encode(&SnapshotStream { head: messages::pack(&head), size: file.size, stamp });
     let mut stream = from.peers.open(to, class::RAFT_SNAPSHOT, open).await.unwrap();
     let mut offset = [0; 8];
-    timeout(PATIENCE, stream.read_exact(&mut offset)).await.unwrap().unwrap();
+    timeout(TEST_TIMEOUT, stream.read_exact(&mut offset)).await.unwrap().unwrap();
     (stream, usize::try_from(u64::from_be_bytes(offset)).unwrap())
 }
 
-async fn send(stream: &mut Stream, chunk: &[u8]) {
+async fn send_chunk(stream: &mut Stream, chunk: &[u8]) {
     let length = u32::try_from(chunk.len()).unwrap();
     stream.write_all(&length.to_be_bytes()).await.unwrap();
     stream.write_all(&crc32fast::hash(chunk).to_be_bytes()).await.unwrap();
     stream.write_all(chunk).await.unwrap();
 }
 
-async fn answer(mut stream: Stream) -> Installed {
+async fn read_result(mut stream: Stream) -> InstallResult {
     stream.shutdown().await.unwrap();
     let mut response = Vec::new();
-    timeout(PATIENCE, stream.read_to_end(&mut response)).await.unwrap().unwrap();
+    timeout(TEST_TIMEOUT, stream.read_to_end(&mut response)).await.unwrap().unwrap();
     messages::unpack(&response).unwrap()
 }
 
-fn parts(folder: &Path) -> Vec<String> {
-    let names = fs::read_dir(folder.join("snapshots")).unwrap().flatten();
+fn partial_files(dir: &Path) -> Vec<String> {
+    let names = fs::read_dir(dir.join("snapshots")).unwrap().flatten();
     names.map(|item| item.file_name().to_string_lossy().into_owned()).filter(|name| name.ends_with(".part")).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interrupted_transfer_resumes_and_corrupt_data_is_discarded() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let receiver_dir = tempfile::tempdir().unwrap();
-    let sender = Node::start(folder.path(), 1, anywhere(), vec![], bootstrap()).await.unwrap();
+    let sender = TestNode::start(dir.path(), 1, any_port(), vec![], bootstrap()).await.unwrap();
     // The receiver is in no group yet, and its discovery address is closed, so it cannot join one.
     let nowhere = uri("127.0.0.1:1".parse().unwrap());
-    let receiver = Node::start(receiver_dir.path(), 2, anywhere(), vec![nowhere], None).await.unwrap();
+    let receiver = TestNode::start(receiver_dir.path(), 2, any_port(), vec![nowhere], None).await.unwrap();
     let join = Join {
         node: receiver.id,
         name: "late".to_owned(),
@@ -80,55 +80,55 @@ async fn interrupted_transfer_resumes_and_corrupt_data_is_discarded() {
         level: longshore_state::LEVEL,
     };
     sender.group.propose_one(Command::RegisterControl(join.into())).await.unwrap();
-    fill(&sender, 1).await;
-    sender.until("the session is established", |_| sender.peers.session(receiver.id).is_some()).await;
-    let file = snapshot(&sender).await;
+    put_large_values(&sender, 1).await;
+    sender.wait_until("the session is established", |_| sender.peers.session(receiver.id).is_some()).await;
+    let file = take_snapshot(&sender).await;
     let bytes = file.read_at(0, usize::try_from(file.size).unwrap()).unwrap();
 
-    let (mut stream, offset) = open(&sender, receiver.id, &file, 1).await;
+    let (mut stream, offset) = open_transfer(&sender, receiver.id, &file, 1).await;
     assert_eq!(offset, 0);
-    send(&mut stream, &bytes[..CHUNK]).await;
-    send(&mut stream, &bytes[CHUNK..2 * CHUNK]).await;
+    send_chunk(&mut stream, &bytes[..CHUNK_BYTES]).await;
+    send_chunk(&mut stream, &bytes[CHUNK_BYTES..2 * CHUNK_BYTES]).await;
     let snapshot_receiver = &receiver.group.engine().snapshot_receiver;
-    receiver.until("two chunks arrive", |_| snapshot_receiver.received.get() == 2 * CHUNK as u64).await;
+    receiver.wait_until("two chunks arrive", |_| snapshot_receiver.received.get() == 2 * CHUNK_BYTES as u64).await;
     drop(stream);
 
-    let (mut stream, offset) = open(&sender, receiver.id, &file, 1).await;
-    assert_eq!(offset, 2 * CHUNK, "the transfer resumes");
-    stream.write_all(&(CHUNK as u32).to_be_bytes()).await.unwrap();
+    let (mut stream, offset) = open_transfer(&sender, receiver.id, &file, 1).await;
+    assert_eq!(offset, 2 * CHUNK_BYTES, "the transfer resumes");
+    stream.write_all(&(CHUNK_BYTES as u32).to_be_bytes()).await.unwrap();
     stream.write_all(&[0; 4]).await.unwrap();
-    stream.write_all(&bytes[offset..offset + CHUNK]).await.unwrap();
-    let failure = answer(stream).await.unwrap_err();
+    stream.write_all(&bytes[offset..offset + CHUNK_BYTES]).await.unwrap();
+    let failure = read_result(stream).await.unwrap_err();
     assert_eq!(failure.code, Code::Corrupt, "{failure}");
 
-    let (mut stream, offset) = open(&sender, receiver.id, &file, 1).await;
-    assert_eq!(offset, 2 * CHUNK, "the corrupt chunk is discarded");
-    send(&mut stream, &bytes[offset..]).await;
-    answer(stream).await.unwrap();
-    receiver.until("the snapshot is installed", |group| group.state().kv_get("large/0").is_some()).await;
-    assert_eq!(parts(receiver_dir.path()), [""; 0], "no partial file remains");
+    let (mut stream, offset) = open_transfer(&sender, receiver.id, &file, 1).await;
+    assert_eq!(offset, 2 * CHUNK_BYTES, "the corrupt chunk is discarded");
+    send_chunk(&mut stream, &bytes[offset..]).await;
+    read_result(stream).await.unwrap();
+    receiver.wait_until("the snapshot is installed", |group| group.state().kv_get("large/0").is_some()).await;
+    assert_eq!(partial_files(receiver_dir.path()), [""; 0], "no partial file remains");
 
     // A complete but corrupt file is discarded, and leaves the receiver's state intact.
-    fill(&sender, 2).await;
-    let file = snapshot(&sender).await;
+    put_large_values(&sender, 2).await;
+    let file = take_snapshot(&sender).await;
     let mut bytes = file.read_at(0, usize::try_from(file.size).unwrap()).unwrap();
-    bytes[CHUNK] ^= 1;
-    let (mut stream, _) = open(&sender, receiver.id, &file, 2).await;
-    for chunk in bytes.chunks(CHUNK) {
-        send(&mut stream, chunk).await;
+    bytes[CHUNK_BYTES] ^= 1;
+    let (mut stream, _) = open_transfer(&sender, receiver.id, &file, 2).await;
+    for chunk in bytes.chunks(CHUNK_BYTES) {
+        send_chunk(&mut stream, chunk).await;
     }
-    let failure = answer(stream).await.unwrap_err();
+    let failure = read_result(stream).await.unwrap_err();
     assert_eq!(failure.code, Code::Corrupt, "{failure}");
-    assert_eq!(parts(receiver_dir.path()), [""; 0]);
+    assert_eq!(partial_files(receiver_dir.path()), [""; 0]);
     assert!(receiver.group.state().kv_get("large/1").is_none());
 
     // Starting the transfer of a different snapshot removes the partial file of the previous one.
-    let (mut stream, _) = open(&sender, receiver.id, &file, 3).await;
-    send(&mut stream, &bytes[..CHUNK]).await;
-    receiver.until("a chunk is stored", |_| parts(receiver_dir.path()).len() == 1).await;
-    let before = parts(receiver_dir.path());
-    let (_stream, offset) = open(&sender, receiver.id, &file, 4).await;
-    let after = parts(receiver_dir.path());
+    let (mut stream, _) = open_transfer(&sender, receiver.id, &file, 3).await;
+    send_chunk(&mut stream, &bytes[..CHUNK_BYTES]).await;
+    receiver.wait_until("a chunk is stored", |_| partial_files(receiver_dir.path()).len() == 1).await;
+    let before = partial_files(receiver_dir.path());
+    let (_stream, offset) = open_transfer(&sender, receiver.id, &file, 4).await;
+    let after = partial_files(receiver_dir.path());
     assert!(offset == 0 && after.len() == 1 && before != after, "{before:?} {after:?}");
     receiver.stop().await;
     sender.stop().await;
@@ -136,26 +136,31 @@ async fn interrupted_transfer_resumes_and_corrupt_data_is_discarded() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_sends_only_the_missing_part_of_a_snapshot() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let follower_dir = tempfile::tempdir().unwrap();
-    let leader = Node::start(folder.path(), 1, anywhere(), vec![], bootstrap()).await.unwrap();
-    fill(&leader, 2).await;
-    let file = snapshot(&leader).await;
+    let leader = TestNode::start(dir.path(), 1, any_port(), vec![], bootstrap()).await.unwrap();
+    put_large_values(&leader, 2).await;
+    let file = take_snapshot(&leader).await;
     let applied = leader.group.status().applied.unwrap();
     leader.group.engine().raft.trigger().purge_log(applied).await.unwrap();
-    leader.until("the log before it is purged", |group| group.status().purged >= Some(applied)).await;
+    leader.wait_until("the log before it is purged", |group| group.status().purged >= Some(applied)).await;
 
     // Simulate an interrupted transfer, which left half of this snapshot behind.
-    let folder = follower_dir.path().join("snapshots");
-    fs::create_dir_all(&folder).unwrap();
+    let dir = follower_dir.path().join("snapshots");
+    fs::create_dir_all(&dir).unwrap();
     let half = usize::try_from(file.size / 2).unwrap();
-    let id = PartialId { sender: leader.id, applied: file.meta.applied, size: file.size, stamp: file.stamp() };
-    fs::write(folder.join(id.name()), file.read_at(0, half).unwrap()).unwrap();
+    let id = PartialSnapshotId {
+        sender: leader.id,
+        applied: file.meta.applied,
+        size: file.size,
+        stamp: file.modified_nanos(),
+    };
+    fs::write(dir.join(id.file_name()), file.read_at(0, half).unwrap()).unwrap();
 
-    let follower = Node::start(follower_dir.path(), 2, anywhere(), vec![uri(leader.address)], None).await.unwrap();
+    let follower = TestNode::start(follower_dir.path(), 2, any_port(), vec![uri(leader.address)], None).await.unwrap();
     leader.add(&follower).await;
-    follower.until("the follower catches up", |group| group.state().kv_get("large/1").is_some()).await;
-    follower.until("a snapshot is installed", |group| group.engine().metrics.snapshot_installs.get() == 1).await;
+    follower.wait_until("the follower catches up", |group| group.state().kv_get("large/1").is_some()).await;
+    follower.wait_until("a snapshot is installed", |group| group.engine().metrics.snapshot_installs.get() == 1).await;
     assert_eq!(follower.group.engine().snapshot_receiver.received.get(), file.size - half as u64);
     follower.stop().await;
     leader.stop().await;
@@ -163,44 +168,44 @@ async fn leader_sends_only_the_missing_part_of_a_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_corrupted_on_disk_is_rewritten() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let follower_dir = tempfile::tempdir().unwrap();
-    let leader = Node::start(folder.path(), 1, anywhere(), vec![], bootstrap()).await.unwrap();
-    fill(&leader, 1).await;
-    snapshot(&leader).await;
+    let leader = TestNode::start(dir.path(), 1, any_port(), vec![], bootstrap()).await.unwrap();
+    put_large_values(&leader, 1).await;
+    take_snapshot(&leader).await;
     let applied = leader.group.status().applied.unwrap();
     leader.group.engine().raft.trigger().purge_log(applied).await.unwrap();
-    leader.until("the log before it is purged", |group| group.status().purged >= Some(applied)).await;
-    let names = || fs::read_dir(folder.path().join("snapshots")).unwrap().flatten().map(|item| item.path());
+    leader.wait_until("the log before it is purged", |group| group.status().purged >= Some(applied)).await;
+    let names = || fs::read_dir(dir.path().join("snapshots")).unwrap().flatten().map(|item| item.path());
     let stored = names().next().unwrap();
     let mut bytes = fs::read(&stored).unwrap();
-    bytes[CHUNK] ^= 1;
+    bytes[CHUNK_BYTES] ^= 1;
     // Overwrite in place, because the node has the file open.
     fs::File::options().write(true).open(&stored).unwrap().write_all_at(&bytes, 0).unwrap();
 
-    let follower = Node::start(follower_dir.path(), 2, anywhere(), vec![uri(leader.address)], None).await.unwrap();
+    let follower = TestNode::start(follower_dir.path(), 2, any_port(), vec![uri(leader.address)], None).await.unwrap();
     leader.add(&follower).await;
-    follower.until("the follower catches up", |group| group.state().kv_get("large/0").is_some()).await;
+    follower.wait_until("the follower catches up", |group| group.state().kv_get("large/0").is_some()).await;
     let quarantined = stored.with_extension("snap-damaged");
     assert_eq!(fs::read(quarantined).unwrap(), bytes, "the corrupt file is retained");
-    assert!(leader.put("after", "1").await.is_ok() && !leader.group.is_damaged());
+    assert!(leader.put("after", "1").await.is_ok() && !leader.group.is_corrupt());
     follower.stop().await;
     leader.stop().await;
 }
 
 /// Proxies connections to `target` at about 1 MB/s.
-async fn slow(listener: TcpListener, target: SocketAddr) {
+async fn slow_proxy(listener: TcpListener, target: SocketAddr) {
     let mut links = JoinSet::new();
     while let Ok((client, _)) = listener.accept().await {
         let Ok(server) = TcpStream::connect(target).await else { continue };
         let (from_client, to_client) = client.into_split();
         let (from_server, to_server) = server.into_split();
-        links.spawn(carry(from_client, to_server));
-        links.spawn(carry(from_server, to_client));
+        links.spawn(copy_throttled(from_client, to_server));
+        links.spawn(copy_throttled(from_server, to_client));
     }
 }
 
-async fn carry(mut from: tokio::net::tcp::OwnedReadHalf, mut to: tokio::net::tcp::OwnedWriteHalf) {
+async fn copy_throttled(mut from: tokio::net::tcp::OwnedReadHalf, mut to: tokio::net::tcp::OwnedWriteHalf) {
     let mut buffer = vec![0; 16 * 1024];
     while let Ok(count @ 1..) = from.read(&mut buffer).await {
         sleep(Duration::from_micros(count as u64)).await;
@@ -213,18 +218,18 @@ async fn carry(mut from: tokio::net::tcp::OwnedReadHalf, mut to: tokio::net::tcp
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_follower_catches_up_under_continuous_writes() {
     /// Many times this number of entries are written during the snapshot transfer.
-    const ENTRIES: u64 = 50;
-    let limits = Limits {
-        pause: Duration::from_millis(20),
-        entries: ENTRIES,
-        snapshot_bytes: 4096,
-        snapshot_growth: 0,
-        ..Limits::default()
+    const TRAILING_ENTRIES: u64 = 50;
+    let limits = CompactionLimits {
+        check_interval: Duration::from_millis(20),
+        trailing_entries: TRAILING_ENTRIES,
+        snapshot_threshold_bytes: 4096,
+        snapshot_growth_factor: 0,
+        ..CompactionLimits::default()
     };
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let follower_dir = tempfile::tempdir().unwrap();
-    let leader = Node::start_within(folder.path(), 1, anywhere(), vec![], bootstrap(), limits).await.unwrap();
-    fill(&leader, 5).await;
+    let leader = TestNode::start_with_limits(dir.path(), 1, any_port(), vec![], bootstrap(), limits).await.unwrap();
+    put_large_values(&leader, 5).await;
     let group = leader.group.clone();
     let mut tasks = JoinSet::new();
     tasks.spawn(async move {
@@ -235,26 +240,31 @@ async fn new_follower_catches_up_under_continuous_writes() {
             sleep(Duration::from_millis(5)).await;
         }
     });
-    leader.until("the log is purged", |group| group.status().purged > Some(ENTRIES)).await;
-    let listener = TcpListener::bind(anywhere()).await.unwrap();
+    leader.wait_until("the log is purged", |group| group.status().purged > Some(TRAILING_ENTRIES)).await;
+    let listener = TcpListener::bind(any_port()).await.unwrap();
     let proxy = uri(listener.local_addr().unwrap());
-    tasks.spawn(slow(listener, leader.address));
-    let start_index = leader.group.status().last;
+    tasks.spawn(slow_proxy(listener, leader.address));
+    let start_index = leader.group.status().last_index;
 
-    let follower = Node::start_hidden(follower_dir.path(), 2, vec![proxy], limits).await.unwrap();
+    let follower = TestNode::start_hidden(follower_dir.path(), 2, vec![proxy], limits).await.unwrap();
     leader.add(&follower).await;
     follower
-        .until("the follower catches up", |group| {
+        .wait_until("the follower catches up", |group| {
             group.status().applied.is_some() && group.status().applied >= start_index
         })
         .await;
-    follower.until("a snapshot is installed", |group| group.engine().metrics.snapshot_installs.get() == 1).await;
+    follower.wait_until("a snapshot is installed", |group| group.engine().metrics.snapshot_installs.get() == 1).await;
     let installs = follower.group.engine().metrics.snapshot_installs.get();
-    let written = leader.group.status().last.unwrap() - start_index.unwrap();
-    assert!(written > 2 * ENTRIES, "only {written} entries were written during the transfer, too few for this test");
+    let written = leader.group.status().last_index.unwrap() - start_index.unwrap();
+    assert!(
+        written > 2 * TRAILING_ENTRIES,
+        "only {written} entries were written during the transfer, too few for this test"
+    );
     // The follower must continue from the log. Otherwise it would need a new snapshot for every batch of entries.
-    let last_index = leader.group.status().last.unwrap();
-    follower.until("replication continues", |group| group.status().applied >= Some(last_index + 2 * ENTRIES)).await;
+    let last_index = leader.group.status().last_index.unwrap();
+    follower
+        .wait_until("replication continues", |group| group.status().applied >= Some(last_index + 2 * TRAILING_ENTRIES))
+        .await;
     assert_eq!(
         (installs, follower.group.engine().metrics.snapshot_installs.get()),
         (1, 1),
@@ -262,11 +272,11 @@ async fn new_follower_catches_up_under_continuous_writes() {
     );
     // This entry takes longer to transfer than the heartbeat interval.
     leader.put("long", &"x".repeat(512 * 1024)).await.unwrap();
-    follower.until("the large entry arrives", |group| group.state().kv_get("long").is_some()).await;
+    follower.wait_until("the large entry arrives", |group| group.state().kv_get("long").is_some()).await;
     leader
-        .until("the log is bounded again", |group| {
+        .wait_until("the log is bounded again", |group| {
             let status = group.status();
-            status.last.unwrap() - status.purged.unwrap() < 100 * ENTRIES
+            status.last_index.unwrap() - status.purged.unwrap() < 100 * TRAILING_ENTRIES
         })
         .await;
     tasks.shutdown().await;

@@ -3,7 +3,7 @@
 use crate::consensus::adapter::log_store::LogStore;
 use crate::consensus::adapter::machine_store::MachineStore;
 use crate::consensus::adapter::types::Types;
-use crate::consensus::machine::Machine;
+use crate::consensus::machine::StateMachine;
 use crate::consensus::snapshot_transfer::HeldSnapshot;
 use longshore_storage::{DiskSpace, Log};
 use openraft::StorageError;
@@ -11,19 +11,19 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
-struct Builder;
+struct TestStoreBuilder;
 
-impl StoreBuilder<Types, LogStore, MachineStore, TempDir> for Builder {
+impl StoreBuilder<Types, LogStore, MachineStore, TempDir> for TestStoreBuilder {
     async fn build(&self) -> Result<(TempDir, LogStore, MachineStore), StorageError<Types>> {
-        let folder = tempfile::tempdir().unwrap();
-        let machine = Machine::restore(&folder.path().join("snapshots")).unwrap();
-        let log = Log::open(&folder.path().join("log")).unwrap();
-        let disk = DiskSpace::new(folder.path(), 0, CancellationToken::new());
-        Ok((folder, LogStore(log), MachineStore { machine, held_snapshot: HeldSnapshot::default(), disk }))
+        let dir = tempfile::tempdir().unwrap();
+        let machine = StateMachine::restore(&dir.path().join("snapshots")).unwrap();
+        let log = Log::open(&dir.path().join("log")).unwrap();
+        let disk = DiskSpace::new(dir.path(), 0, CancellationToken::new());
+        Ok((dir, LogStore(log), MachineStore { machine, held_snapshot: HeldSnapshot::default(), disk }))
     }
 }
 
 #[tokio::test]
 async fn stores_pass_the_openraft_suite() {
-    Suite::test_all(Builder).await.unwrap();
+    Suite::test_all(TestStoreBuilder).await.unwrap();
 }

@@ -10,43 +10,43 @@ use tokio::time::Instant;
 /// How long the first event of a batch waits for others with the same cause.
 const GROUP_WAIT: Duration = Duration::from_secs(2);
 /// The interval between messages grows by this much for each recent message.
-const STEP: Duration = Duration::from_secs(5);
+const INTERVAL_STEP: Duration = Duration::from_secs(5);
 /// Maximum interval between messages that contain a new subject.
 const MAX_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval between messages that contain only repeats.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 /// How long messages and subjects count as recent.
-const RECENT: Duration = Duration::from_secs(900);
+const RECENT_WINDOW: Duration = Duration::from_secs(900);
 /// How many times a subject is reported before it counts as a repeat.
-const NEWS: u8 = 2;
+const REPEAT_THRESHOLD: u8 = 2;
 /// Maximum number of tracked subjects: enough for a few per worker in a large fleet.
 const MAX_SUBJECTS: usize = 50_000;
 
 /// Tracks what was recently sent to a webhook.
 #[derive(Debug, Default)]
-pub(super) struct Pace {
+pub(super) struct Pacer {
     /// The send times of recent messages.
     messages: Vec<Instant>,
     /// For each subject: how many times it was reported, and the time of the last report.
     subjects: HashMap<u64, (u8, Instant)>,
 }
 
-impl Pace {
+impl Pacer {
     /// Returns when to send a batch with these subjects, given the arrival time of its first event.
-    pub(super) fn due(&self, opened: Instant, mut subjects: impl Iterator<Item = u64>) -> Instant {
-        let is_new = |subject| self.subjects.get(&subject).is_none_or(|(count, _)| *count < NEWS);
+    pub(super) fn due_at(&self, first_event_at: Instant, mut subjects: impl Iterator<Item = u64>) -> Instant {
+        let is_new = |subject| self.subjects.get(&subject).is_none_or(|(count, _)| *count < REPEAT_THRESHOLD);
         let interval = if subjects.any(is_new) {
-            MAX_INTERVAL.min(STEP * u32::try_from(self.messages.len()).unwrap_or(u32::MAX))
+            MAX_INTERVAL.min(INTERVAL_STEP * u32::try_from(self.messages.len()).unwrap_or(u32::MAX))
         } else {
             REPEAT_INTERVAL
         };
-        self.messages.last().map_or(opened, |last| *last + interval).max(opened + GROUP_WAIT)
+        self.messages.last().map_or(first_event_at, |last| *last + interval).max(first_event_at + GROUP_WAIT)
     }
 
-    pub(super) fn sent(&mut self, now: Instant, subjects: impl Iterator<Item = u64>) {
-        self.messages.retain(|sent| now - *sent < RECENT);
+    pub(super) fn record_sent(&mut self, now: Instant, subjects: impl Iterator<Item = u64>) {
+        self.messages.retain(|sent| now - *sent < RECENT_WINDOW);
         self.messages.push(now);
-        self.subjects.retain(|_, (_, sent)| now - *sent < RECENT);
+        self.subjects.retain(|_, (_, sent)| now - *sent < RECENT_WINDOW);
         for subject in subjects {
             let count = self.subjects.get(&subject).map_or(0, |(count, _)| *count);
             if count > 0 || self.subjects.len() < MAX_SUBJECTS {
@@ -64,18 +64,18 @@ mod tests {
     /// at each second, if there is one.
     fn simulate(event: impl Fn(u64) -> Option<u64>) -> Vec<u64> {
         let start = Instant::now();
-        let mut pace = Pace::default();
+        let mut pacer = Pacer::default();
         let mut waiting = Vec::new();
         let mut sent = Vec::new();
-        let mut opened = start;
+        let mut first_event_at = start;
         for second in 0..3600 {
             let now = start + Duration::from_secs(second);
             if waiting.is_empty() {
-                opened = now;
+                first_event_at = now;
             }
             waiting.extend(event(second));
-            if pace.due(opened, waiting.iter().copied()) <= now {
-                pace.sent(now, waiting.drain(..));
+            if pacer.due_at(first_event_at, waiting.iter().copied()) <= now {
+                pacer.record_sent(now, waiting.drain(..));
                 sent.push(second);
             }
         }

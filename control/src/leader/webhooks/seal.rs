@@ -1,32 +1,32 @@
 //! Encrypts the webhooks that were added below feature level 6, which stored them in plain text.
 
-use crate::leader::Leader;
+use crate::leader::LeaderContext;
 use crate::secret_keys::SecretKeys;
 use longshore_state::{Command, StoredTarget, WebhookCommand};
 use longshore_wire::encode;
-use longshore_wire::level::SERVICES;
+use longshore_wire::level::TASK_CONFIG;
 use std::time::Duration;
 use tokio::time::sleep;
 
 /// Delay after a failure, for example when too few control nodes can store the key.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-pub(in crate::leader) async fn run(mut leader: Leader, keys: SecretKeys) {
+pub(in crate::leader) async fn run(mut leader: LeaderContext, keys: SecretKeys) {
     loop {
-        let leading = leader.next_turn().await;
+        let tenure = leader.next_pass().await;
         let state = leader.group.state();
-        if state.level() < SERVICES {
+        if state.level() < TASK_CONFIG {
             continue;
         }
         for webhook in state.webhooks().iter() {
             let StoredTarget::Plain(target) = &webhook.target else { continue };
             let sealing = async {
                 let command = WebhookCommand::Seal { id: webhook.id, target: keys.seal(&encode(target)).await? };
-                leading.propose_one(&leader.group, Command::Webhook(command)).await
+                tenure.propose_one(&leader.group, Command::Webhook(command)).await
             };
             if let Err(failure) = sealing.await {
                 tracing::warn!(webhook = webhook.name, %failure, "failed to encrypt a webhook; retrying");
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
                 break;
             }
             tracing::warn!(

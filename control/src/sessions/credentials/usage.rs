@@ -12,16 +12,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-const ANSWER: Duration = Duration::from_secs(2);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of nodes that an error message lists.
-const SHOWN: usize = 10;
+const MAX_LISTED_NODES: usize = 10;
 
 /// The merged reports of the control nodes that responded.
 #[derive(Debug, Default)]
 pub(crate) struct UsageReport {
     uses: BTreeMap<(String, u32), CredentialUse>,
     /// The credential and secret with which each control node dials others.
-    own: BTreeMap<NodeId, (String, u32)>,
+    control_secrets: BTreeMap<NodeId, (String, u32)>,
     /// The workers, connected or not, by the secret with which they last authenticated.
     workers: BTreeMap<(Arc<str>, u32), Vec<NodeId>>,
 }
@@ -37,11 +37,11 @@ pub(crate) struct CredentialUsage {
 
 impl CredentialUsage {
     /// Reports the credentials in use on this node. Nodes are listed only for the credential `nodes_of`.
-    pub(crate) async fn here(&self, nodes_of: Option<&str>) -> CredentialReport {
+    pub(crate) async fn local_report(&self, nodes_of: Option<&str>) -> CredentialReport {
         let state = self.group.state();
         let keyring = self.peers.keyring();
         let secret = match state.credential(keyring.credential()) {
-            Some(credential) => own_secret(keyring, credential).await,
+            Some(credential) => own_secret_number(keyring, credential).await,
             None => 0,
         };
         let uses = self.live_sessions.uses(nodes_of);
@@ -49,23 +49,23 @@ impl CredentialUsage {
     }
 
     /// Collects the reports of all control nodes. Nodes that do not respond in time are omitted.
-    pub(crate) async fn everywhere(&self, nodes_of: Option<&str>) -> UsageReport {
-        let mut asking = JoinSet::new();
+    pub(crate) async fn cluster_report(&self, nodes_of: Option<&str>) -> UsageReport {
+        let mut requests = JoinSet::new();
         for node in self.peers.connected() {
             let peers = self.peers.clone();
             let request = encode(&CredentialUseRequest { nodes_of: nodes_of.map(str::to_owned) });
-            asking.spawn(async move {
-                let reply = peers.request(node, class::CREDENTIAL_USE, request, ANSWER).await;
-                let unreadable = |error: DecodeError| Failure::new(Code::Unsupported, error.to_string());
-                (node, reply.and_then(|reply| decode(&reply).map_err(unreadable)))
+            requests.spawn(async move {
+                let reply = peers.request(node, class::CREDENTIAL_USE, request, REPORT_TIMEOUT).await;
+                let decode_failure = |error: DecodeError| Failure::new(Code::Unsupported, error.to_string());
+                (node, reply.and_then(|reply| decode(&reply).map_err(decode_failure)))
             });
         }
         let mut report = UsageReport::default();
         for worker in self.group.state().workers() {
             report.workers.entry((Arc::clone(&worker.credential), worker.secret)).or_default().push(worker.id);
         }
-        report.add(self.me, self.here(nodes_of).await);
-        while let Some(Ok((node, result))) = asking.join_next().await {
+        report.add(self.me, self.local_report(nodes_of).await);
+        while let Some(Ok((node, result))) = requests.join_next().await {
             match result {
                 Ok(node_report) => report.add(node, node_report),
                 Err(failure) => {
@@ -81,27 +81,30 @@ impl CredentialUsage {
     ///
     /// # Errors
     /// [`Code::Conflict`], listing the voters that still need the secret.
-    pub(crate) async fn check_voters(
+    pub(crate) async fn check_quorum_without(
         &self,
         credential: &Credential,
-        ends: impl Fn(u32) -> bool + Send,
+        is_retired: impl Fn(u32) -> bool + Send,
     ) -> Result<(), Failure> {
         if credential.role != Role::Control {
             return Ok(());
         }
-        let report = self.everywhere(None).await;
+        let report = self.cluster_report(None).await;
         let voters = self.group.status().voters;
-        let lost: Vec<NodeId> = voters
+        let locked_out: Vec<NodeId> = voters
             .iter()
             .copied()
             .filter(|voter| {
-                report.own.get(voter).is_none_or(|(name, secret)| *name == credential.name && ends(*secret))
+                report
+                    .control_secrets
+                    .get(voter)
+                    .is_none_or(|(name, secret)| *name == credential.name && is_retired(*secret))
             })
             .collect();
-        if (voters.len() - lost.len()) * 2 > voters.len() {
+        if (voters.len() - locked_out.len()) * 2 > voters.len() {
             return Ok(());
         }
-        let names = name_all(&self.group.state(), &lost);
+        let names = format_node_names(&self.group.state(), &locked_out);
         let message = format!(
             "nothing was changed: these control nodes use the secret of credential '{0}' or do not respond, and without them there is no majority: {names}. Give them another secret first (`longshore credential rotate {0}`), and check with `longshore credential show {0}` that they use it",
             credential.name
@@ -112,47 +115,47 @@ impl CredentialUsage {
 
 impl UsageReport {
     fn add(&mut self, from: NodeId, report: CredentialReport) {
-        self.own.insert(from, (report.own, report.own_secret));
-        for each in report.uses {
-            let key = (each.credential.clone(), each.secret);
+        self.control_secrets.insert(from, (report.own, report.own_secret));
+        for usage in report.uses {
+            let key = (usage.credential.clone(), usage.secret);
             match self.uses.get_mut(&key) {
-                None => drop(self.uses.insert(key, each)),
-                Some(known) => {
-                    known.sessions += each.sessions;
-                    known.last_used_ms = known.last_used_ms.max(each.last_used_ms);
-                    known.nodes.extend(each.nodes);
-                    known.nodes.sort();
-                    known.nodes.dedup();
+                None => drop(self.uses.insert(key, usage)),
+                Some(merged) => {
+                    merged.sessions += usage.sessions;
+                    merged.last_used_ms = merged.last_used_ms.max(usage.last_used_ms);
+                    merged.nodes.extend(usage.nodes);
+                    merged.nodes.sort();
+                    merged.nodes.dedup();
                 }
             }
         }
     }
 
-    fn of(&self, credential: &str, secret: u32) -> Option<&CredentialUse> {
+    fn get(&self, credential: &str, secret: u32) -> Option<&CredentialUse> {
         self.uses.get(&(credential.to_owned(), secret))
     }
 
     /// The number of live sessions that authenticated with a secret.
     pub(crate) fn sessions(&self, credential: &str, secret: u32) -> u64 {
-        self.of(credential, secret).map_or(0, |known| known.sessions)
+        self.get(credential, secret).map_or(0, |merged| merged.sessions)
     }
 
     /// When a secret was last used, in Unix milliseconds. `None` if it has not been used since the control nodes
     /// started.
     pub(crate) fn last_used(&self, credential: &str, secret: u32) -> Option<u64> {
-        self.of(credential, secret).map(|known| known.last_used_ms)
+        self.get(credential, secret).map(|merged| merged.last_used_ms)
     }
 
     /// The nodes that use a secret: those with sessions, control nodes that dial with it, and disconnected workers that
     /// last authenticated with it.
     pub(crate) fn nodes(&self, credential: &str, secret: u32) -> Vec<NodeId> {
-        let mut nodes = self.of(credential, secret).map(|known| known.nodes.clone()).unwrap_or_default();
+        let mut nodes = self.get(credential, secret).map(|merged| merged.nodes.clone()).unwrap_or_default();
         // A worker that has switched to a newer secret briefly keeps its old session open.
         let key = |secret: u32| (Arc::<str>::from(credential), secret);
         let newer = self.workers.range(key(secret.saturating_add(1))..=key(u32::MAX));
-        let changed: BTreeSet<&NodeId> = newer.flat_map(|(_, workers)| workers).collect();
-        nodes.retain(|node| !changed.contains(node));
-        for (node, (name, number)) in &self.own {
+        let switched: BTreeSet<&NodeId> = newer.flat_map(|(_, workers)| workers).collect();
+        nodes.retain(|node| !switched.contains(node));
+        for (node, (name, number)) in &self.control_secrets {
             if name == credential && *number == secret {
                 nodes.push(*node);
             }
@@ -164,20 +167,20 @@ impl UsageReport {
     }
 }
 
-/// Formats the names of the first [`SHOWN`] nodes, followed by the number of omitted ones.
-pub(crate) fn name_all(state: &State, nodes: &[NodeId]) -> String {
+/// Formats the names of the first [`MAX_LISTED_NODES`] nodes, followed by the number of omitted ones.
+pub(crate) fn format_node_names(state: &State, nodes: &[NodeId]) -> String {
     let name = |node: &NodeId| state.node_name(*node);
-    let shown = nodes.iter().take(SHOWN).map(name).collect::<Vec<_>>().join(", ");
-    match nodes.len().saturating_sub(SHOWN) {
-        0 => shown,
-        more => format!("{shown} and {more} more"),
+    let names = nodes.iter().take(MAX_LISTED_NODES).map(name).collect::<Vec<_>>().join(", ");
+    match nodes.len().saturating_sub(MAX_LISTED_NODES) {
+        0 => names,
+        more => format!("{names} and {more} more"),
     }
 }
 
 /// Returns the number of the secret in this node's secret file, or 0 if it matches none of the credential's secrets.
-async fn own_secret(keyring: &Keyring, credential: &Credential) -> u32 {
+async fn own_secret_number(keyring: &Keyring, credential: &Credential) -> u32 {
     for secret in credential.secrets.iter().rev() {
-        if keyring.fits(&secret.verifier).await {
+        if keyring.matches_verifier(&secret.verifier).await {
             return secret.number;
         }
     }

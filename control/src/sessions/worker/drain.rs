@@ -2,24 +2,25 @@
 
 use crate::clock::now_ms;
 use crate::consensus::Group;
-use crate::consensus::audit::acting;
+use crate::consensus::audit::with_actor;
 use bytes::Bytes;
 use longshore_state::Command;
 use longshore_wire::drain::DrainStatus;
-use longshore_wire::task::WantedState;
+use longshore_wire::task::DesiredNodeState;
 use longshore_wire::worker::Drain;
 use longshore_wire::{Failure, NodeId, encode};
 
 pub(super) async fn start(group: &Group, worker: NodeId, Drain { grace_ms }: Drain) -> Result<Bytes, Failure> {
-    let command = Command::SetWanted { nodes: vec![worker], wanted: WantedState::Drained, grace_ms };
-    let who = format!("worker:{}", group.state().node_name(worker));
-    acting(who, group.propose_one(command)).await.0.map(|_| Bytes::new())
+    let command = Command::SetDesiredState { nodes: vec![worker], desired: DesiredNodeState::Drained, grace_ms };
+    let caller = format!("worker:{}", group.state().node_name(worker));
+    with_actor(caller, group.propose_one(command)).await.0.map(|_| Bytes::new())
 }
 
 pub(super) async fn status(group: Group, worker: NodeId) -> Result<Bytes, Failure> {
     group.read_index().await?;
     let state = group.state();
     let drained = state.node(worker).filter(|node| state.is_drained(node));
-    let status = drained.map(|node| DrainStatus { committed: true, stranded: state.shortages(now_ms()).of(node) });
+    let status =
+        drained.map(|node| DrainStatus { committed: true, stranded: state.shortages(now_ms()).for_worker(node) });
     Ok(encode(&status.unwrap_or_default()).into())
 }

@@ -2,127 +2,135 @@
 //!
 //! Every job passes through here, and is recorded unless its handler is listed as read-only.
 
-use super::Question;
+use super::FanOutRequest;
 use crate::consensus::Group;
 use crate::consensus::audit::mark_audited;
-use longshore_state::{Category, MAX_NODES, NewEvent};
-use longshore_wire::ask::{AppRequest, ExecRequest, service};
+use longshore_state::{Category, MAX_NODES_PER_COMMAND, NewEvent};
 use longshore_wire::data::{DataFilter, DataRequest};
 use longshore_wire::file::FileWrite;
+use longshore_wire::job::{AppRequest, ExecRequest, handler};
 use longshore_wire::{Failure, NodeId, Outcome, decode, shorten};
 use std::collections::BTreeMap;
 use ulid::Ulid;
 
 /// A recorded command or path is truncated to this length.
-const MAX_TEXT: usize = 16 * 1024;
+const MAX_TEXT_BYTES: usize = 16 * 1024;
 
 /// Collects the workers' outcomes, and records them when the last one has arrived or the caller has disconnected.
-pub(super) struct Outcomes {
+pub(super) struct OutcomeRecorder {
     group: Group,
-    who: String,
+    caller: String,
     kind: String,
-    action: String,
-    workers: usize,
-    waiting: usize,
+    action_id: String,
+    worker_count: usize,
+    pending_count: usize,
     not_done: BTreeMap<NodeId, Outcome>,
 }
 
 /// Records a request, and returns the recorder for its outcomes. Requests to apps are frequent, so their outcomes are
 /// not recorded.
-pub(super) fn begin(group: &Group, question: &Question) -> Option<Outcomes> {
+pub(super) fn record_start(group: &Group, request: &FanOutRequest) -> Option<OutcomeRecorder> {
     mark_audited();
-    let Question { workers, service, body, caller, .. } = question;
-    let event = match *service {
+    let FanOutRequest { workers, handler, body, caller, .. } = request;
+    let event = match *handler {
         // The API records upgrades, which include control nodes.
-        service::ECHO | service::NODE | service::OUTCOME | service::UPGRADE => return None,
-        service::APP => {
-            record_app_request(group, question, &decode(body).ok()?);
+        handler::ECHO | handler::NODE | handler::OUTCOME | handler::UPGRADE => return None,
+        handler::APP => {
+            record_app_request(group, request, &decode(body).ok()?);
             return None;
         }
-        service::EXEC | service::EXEC_WITH_INPUT => exec(decode(body).ok()?),
-        service::FILE | service::FILE_AS => file(decode(body).ok()?)?,
-        service::DATA => match decode(body).ok()? {
+        handler::EXEC | handler::EXEC_WITH_INPUT => exec_event(decode(body).ok()?),
+        handler::FILE | handler::FILE_AS => file_event(decode(body).ok()?)?,
+        handler::DATA => match decode(body).ok()? {
             // `Apply` only carries out a removal that `app.removed` has already recorded.
             DataRequest::List | DataRequest::Apply(_) => return None,
-            DataRequest::Remove(filter) => data("remove", filter),
-            DataRequest::Restore { filter, .. } => data("restore", filter),
+            DataRequest::Remove(filter) => data_event("remove", filter),
+            DataRequest::Restore { filter, .. } => data_event("restore", filter),
         },
         other => NewEvent::action("request", format!("called the handler {other}")),
     };
     let kind = event.kind().to_owned();
-    let action = Ulid::generate().to_string();
-    group.record_request(caller, &event.with("action", &action), workers);
+    let action_id = Ulid::generate().to_string();
+    group.record_request(caller, &event.with("action", &action_id), workers);
     let not_done: BTreeMap<_, _> = workers.iter().map(|worker| (*worker, Outcome::Unknown)).collect();
     let count = not_done.len();
-    Some(Outcomes { group: group.clone(), who: caller.clone(), kind, action, workers: count, waiting: count, not_done })
+    Some(OutcomeRecorder {
+        group: group.clone(),
+        caller: caller.clone(),
+        kind,
+        action_id,
+        worker_count: count,
+        pending_count: count,
+        not_done,
+    })
 }
 
-fn record_app_request(group: &Group, question: &Question, AppRequest { app, name, .. }: &AppRequest) {
+fn record_app_request(group: &Group, request: &FanOutRequest, AppRequest { app, name, .. }: &AppRequest) {
     let budgets = &group.audit().budgets;
     let class = shorten(format!("{app}/{name}"), 256);
-    if !budgets.take(&question.caller, "request") {
-        return budgets.count(&question.caller, "request", vec![class]);
+    if !budgets.try_take(&request.caller, "request") {
+        return budgets.count(&request.caller, "request", vec![class]);
     }
     let event = NewEvent::new(Category::Data, "request", format!("requested {class}"));
-    group.record_request(&question.caller, &event.with("app", app).with("class", class), &question.workers);
+    group.record_request(&request.caller, &event.with("app", app).with("class", class), &request.workers);
 }
 
-fn exec(ExecRequest { mut command, input }: ExecRequest) -> NewEvent {
+fn exec_event(ExecRequest { mut command, input }: ExecRequest) -> NewEvent {
     let line = command.join(" ");
     let event = NewEvent::action("exec", format!("asked to run `{line}`"));
-    let truncated = line.len() > MAX_TEXT;
+    let truncated = line.len() > MAX_TEXT_BYTES;
     if truncated {
-        command = vec![shorten(line, MAX_TEXT)];
+        command = vec![shorten(line, MAX_TEXT_BYTES)];
     }
     event.with("command", command).with("truncated", truncated.then_some(true)).with("input", input.map(|_| true))
 }
 
 /// Returns `None` for a request without content, which only checks the path.
-fn file(FileWrite { path, name, size, mode, owner, content, .. }: FileWrite) -> Option<NewEvent> {
-    let [path, name] = [path, name].map(|text| shorten(text, MAX_TEXT));
+fn file_event(FileWrite { path, name, size, mode, owner, content, .. }: FileWrite) -> Option<NewEvent> {
+    let [path, name] = [path, name].map(|text| shorten(text, MAX_TEXT_BYTES));
     let event = NewEvent::action("file.send", format!("asked to write {name} to {path}"));
     let event = event.with("path", path).with("name", name).with("size", size).with("sha256", content?.digest);
-    Some(event.with("mode", format!("{mode:o}")).with("owner", owner.map(|owner| shorten(owner, MAX_TEXT))))
+    Some(event.with("mode", format!("{mode:o}")).with("owner", owner.map(|owner| shorten(owner, MAX_TEXT_BYTES))))
 }
 
-fn data(verb: &str, DataFilter { instance, app, copy }: DataFilter) -> NewEvent {
-    let instance = shorten(instance, MAX_TEXT);
-    let app = app.map(|app| shorten(app, MAX_TEXT));
+fn data_event(verb: &str, DataFilter { instance, app, copy }: DataFilter) -> NewEvent {
+    let instance = shorten(instance, MAX_TEXT_BYTES);
+    let app = app.map(|app| shorten(app, MAX_TEXT_BYTES));
     let event = NewEvent::action(&format!("data.{verb}"), format!("asked to {verb} the data of {instance}"));
     event.with("instance", instance).with("app", app).with("copy", copy)
 }
 
-impl Outcomes {
-    pub(super) fn note<T>(&mut self, worker: NodeId, result: &Result<T, Failure>) {
+impl OutcomeRecorder {
+    pub(super) fn add<T>(&mut self, worker: NodeId, result: &Result<T, Failure>) {
         match result.as_ref().map_or_else(|failure| failure.outcome, |_| Outcome::Done) {
             Outcome::Done => self.not_done.remove(&worker),
             other => self.not_done.insert(worker, other),
         };
-        if self.waiting == 1 {
+        if self.pending_count == 1 {
             self.record();
         }
-        self.waiting = self.waiting.saturating_sub(1);
+        self.pending_count = self.pending_count.saturating_sub(1);
     }
 
     fn record(&self) {
         let state = self.group.state();
-        let [not_done, unknown] = [Outcome::NotDone, Outcome::Unknown].map(|wanted| {
-            let workers = self.not_done.iter().filter(|(_, outcome)| **outcome == wanted);
+        let [not_done, unknown] = [Outcome::NotDone, Outcome::Unknown].map(|selected| {
+            let workers = self.not_done.iter().filter(|(_, outcome)| **outcome == selected);
             workers.map(|(worker, _)| state.node_name(*worker)).collect::<Vec<_>>()
         });
-        let done = self.workers.saturating_sub(self.not_done.len());
+        let done = self.worker_count.saturating_sub(self.not_done.len());
         let text = format!("{}: {done} done, {} not done, {} unknown", self.kind, not_done.len(), unknown.len());
-        let event = NewEvent::action("action.finished", text).with("action", &self.action).with("done", done);
+        let event = NewEvent::action("action.finished", text).with("action", &self.action_id).with("done", done);
         let event = event.with("not_done", not_done.len()).with("unknown", unknown.len());
         // List the workers on which the action may not have taken effect.
-        let nodes: Vec<_> = not_done.iter().chain(&unknown).take(MAX_NODES).collect();
-        self.group.record(&self.who, event.with("nodes", nodes));
+        let nodes: Vec<_> = not_done.iter().chain(&unknown).take(MAX_NODES_PER_COMMAND).collect();
+        self.group.record(&self.caller, event.with("nodes", nodes));
     }
 }
 
-impl Drop for Outcomes {
+impl Drop for OutcomeRecorder {
     fn drop(&mut self) {
-        if self.waiting > 0 {
+        if self.pending_count > 0 {
             self.record();
         }
     }

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
 /// The delay before an unreachable worker is queried again.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Progress {
@@ -25,7 +25,7 @@ enum Progress {
 }
 
 /// The read state and the buffered lines of one task's log.
-pub(super) struct Source {
+pub(super) struct LogSource {
     origin: Arc<Origin>,
     tail: Option<u64>,
     /// Where the next page starts.
@@ -35,14 +35,15 @@ pub(super) struct Source {
     task: Option<(u64, bool)>,
     /// Lines that are buffered until they can be merged with those of other tasks.
     lines: VecDeque<(SystemTime, Bytes)>,
-    bytes: usize,
+    buffered_bytes: usize,
     /// The latest timestamp so far. Earlier timestamps are raised to it, because a worker's clock may be set back.
-    latest: SystemTime,
+    latest_time: SystemTime,
 }
 
-impl Source {
+impl LogSource {
     pub(super) fn new(instance: &str, node: &Node, tail: Option<u64>) -> Self {
-        let origin = Origin { task: TaskId::new(instance, node.short_id), worker: node.id, name: node.name.clone() };
+        let origin =
+            Origin { task: TaskId::new(instance, node.short_id), worker: node.id, worker_name: node.name.clone() };
         Self {
             origin: Arc::new(origin),
             tail,
@@ -50,8 +51,8 @@ impl Source {
             progress: Progress::Behind(None),
             task: None,
             lines: VecDeque::new(),
-            bytes: 0,
-            latest: SystemTime::UNIX_EPOCH,
+            buffered_bytes: 0,
+            latest_time: SystemTime::UNIX_EPOCH,
         }
     }
 
@@ -69,26 +70,26 @@ impl Source {
     }
 
     /// True before the buffer is empty, so that many sources fetch their pages in the same step.
-    pub(super) fn needs_page(&self, bytes: u32) -> bool {
-        self.is_behind() && self.bytes <= bytes as usize / 2
+    pub(super) fn needs_page(&self, page_bytes: u32) -> bool {
+        self.is_behind() && self.buffered_bytes <= page_bytes as usize / 2
     }
 
     /// Marks the source as retrying if a retry is due, and returns whether it did.
-    pub(super) fn begin_retry(&mut self) -> bool {
-        let is_due = matches!(self.progress, Progress::Failed(at) if at.elapsed() >= RETRY);
-        let begins = is_due && (self.task.is_some() || self.has_log());
-        if begins {
+    pub(super) fn try_start_retry(&mut self) -> bool {
+        let is_due = matches!(self.progress, Progress::Failed(at) if at.elapsed() >= RETRY_DELAY);
+        let should_retry = is_due && (self.task.is_some() || self.has_log());
+        if should_retry {
             self.progress = Progress::Retrying;
         }
-        begins
+        should_retry
     }
 
-    pub(super) fn memory(&self) -> usize {
-        size_of::<(Self, Origin)>() + self.bytes + self.lines.len() * size_of::<(SystemTime, LogItem)>()
+    pub(super) fn memory_bytes(&self) -> usize {
+        size_of::<(Self, Origin)>() + self.buffered_bytes + self.lines.len() * size_of::<(SystemTime, LogItem)>()
     }
 
     /// Updates the task's status. There may be new lines while the task runs, and once more after each change.
-    pub(super) fn note_task(&mut self, task: Option<(u64, bool)>) {
+    pub(super) fn update_task(&mut self, task: Option<(u64, bool)>) {
         let may_have_written = task != self.task || matches!(task, Some((_, false)));
         if may_have_written && matches!(self.progress, Progress::AtEnd | Progress::Behind(_)) {
             self.progress = Progress::Behind(None);
@@ -96,21 +97,21 @@ impl Source {
         self.task = task;
     }
 
-    pub(super) fn request(&self, run: Option<u32>, bytes: u32) -> LogRequest {
+    pub(super) fn page_request(&self, run: Option<u32>, bytes: u32) -> LogRequest {
         LogRequest { task: self.origin.task.clone(), from: self.position, tail: self.tail, run, bytes }
     }
 
-    pub(super) fn accept(&mut self, page: Result<LogPage, Failure>, news: &mut Vec<LogItem>) {
+    pub(super) fn handle_reply(&mut self, page: Result<LogPage, Failure>, status_items: &mut Vec<LogItem>) {
         let was_unreachable = self.progress == Progress::Retrying;
         match page {
             Ok(page) => {
                 if was_unreachable {
-                    news.push(self.item(LogContent::Reachable));
+                    status_items.push(self.item(LogContent::Reachable));
                 }
                 if page.missed > 0 {
-                    news.push(self.item(LogContent::Missed(page.missed)));
+                    status_items.push(self.item(LogContent::Missed(page.missed)));
                 }
-                self.add(page);
+                self.add_page(page);
             }
             // There is no log yet, so all later output is new, and `tail` no longer applies.
             Err(failure) if matches!(failure.code, Code::NotFound | Code::Unsupported) => {
@@ -119,21 +120,22 @@ impl Source {
             }
             Err(failure) => {
                 if !was_unreachable {
-                    news.push(self.item(LogContent::Unreachable(failure)));
+                    status_items.push(self.item(LogContent::Unreachable(failure)));
                 }
                 self.progress = Progress::Failed(Instant::now());
             }
         }
     }
 
-    fn add(&mut self, page: LogPage) {
+    fn add_page(&mut self, page: LogPage) {
         let text = Bytes::from(page.lines);
         let previous_count = self.lines.len();
         for line in text.split_inclusive(|byte| *byte == b'\n') {
             let Some(parsed) = LogLine::parse(line) else { continue };
-            self.latest = humantime::parse_rfc3339(parsed.time).map_or(self.latest, |time| time.max(self.latest));
-            self.lines.push_back((self.latest, text.slice_ref(line)));
-            self.bytes += line.len();
+            self.latest_time =
+                humantime::parse_rfc3339(parsed.time).map_or(self.latest_time, |time| time.max(self.latest_time));
+            self.lines.push_back((self.latest_time, text.slice_ref(line)));
+            self.buffered_bytes += line.len();
         }
         let end = if let Progress::Behind(Some(end)) = self.progress { end } else { page.end };
         // A worker that makes no progress must not block the others.
@@ -144,14 +146,14 @@ impl Source {
 
     /// The time up to which all lines have been received, or `None` if no more lines are expected.
     pub(super) fn complete_until(&self) -> Option<SystemTime> {
-        self.is_behind().then_some(self.latest)
+        self.is_behind().then_some(self.latest_time)
     }
 
     /// Removes and returns the buffered lines up to `until`, or all of them.
     pub(super) fn take_lines(&mut self, until: Option<SystemTime>) -> Vec<(SystemTime, LogItem)> {
         let mut taken = Vec::new();
         while let Some((time, line)) = self.lines.pop_front_if(|(time, _)| until.is_none_or(|until| *time <= until)) {
-            self.bytes -= line.len();
+            self.buffered_bytes -= line.len();
             taken.push((time, self.item(LogContent::Line(line))));
         }
         taken

@@ -10,8 +10,8 @@
 //! Each proposal and each command runs as a background job, so the actor's loop never waits for one. If a job fails,
 //! the next reconciliation finds the same difference and retries it.
 
-use super::connection::{View, WorkerConnection};
-use super::reconcile::{self, Step, StepKey, Wish};
+use super::connection::{ConnectionView, WorkerConnection};
+use super::reconcile::{self, DesiredState, Step, StepKey};
 use super::{Proxies, ProxyOptions};
 use super::{archive, report};
 use crate::clock::now_ms;
@@ -20,8 +20,8 @@ use longshore_state::{Command, State};
 use longshore_transport::Session;
 use longshore_wire::level::{DURABLE_WORKERS, TOPICS};
 use longshore_wire::task::NodeState;
-use longshore_wire::worker::{Order, OwnerOrder};
-use longshore_wire::{Code, Digest, Epoch, Failure, Labels, NodeId, Note, TaskId, class, encode};
+use longshore_wire::worker::{OwnerCommand, WorkerCommand};
+use longshore_wire::{Code, Digest, Epoch, Failure, Labels, NodeId, StatusMessage, TaskId, class, encode};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,15 +29,15 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 
 /// The actor reconciles at least this often.
-const EVERY: Duration = Duration::from_secs(10);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for a worker to acknowledge a command.
-const ORDER: Duration = Duration::from_secs(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// A command is sent again if its effect does not appear in the worker's reports within this time.
-const SHOWS: Duration = Duration::from_secs(2);
+const COMMAND_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The initial and maximum backoff after a failed job.
-const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
 /// The initial and maximum backoff after an archive was transferred completely and then rejected.
-const RESEND: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
+const RESEND_BACKOFF: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
 
 /// Identifies a background job. At most one job with the same identity runs at a time.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -48,7 +48,7 @@ enum Job {
     ReportTasks,
     ReportProblem,
     /// Notifies the worker whether this node is cut off.
-    TellCutOff,
+    NotifyCutOff,
     SendLabels,
 }
 
@@ -57,11 +57,11 @@ enum Job {
 struct Attempt {
     is_running: bool,
     /// The earliest time for the next attempt.
-    next: Instant,
+    next_at: Instant,
     failures: u32,
     /// The number of archive transfers that were wasted. See [`archive::is_costly`].
     resends: u32,
-    problem: Option<String>,
+    last_error: Option<String>,
 }
 
 /// The proxy of one worker. It drives the worker toward the desired state.
@@ -71,13 +71,13 @@ pub(crate) struct Actor {
     jobs: JoinSet<(Job, Result<(), Failure>)>,
     attempts: HashMap<Job, Attempt>,
     /// The id of the session at the last reconciliation.
-    session: Option<u64>,
+    session_id: Option<u64>,
     /// Whether the last notification over this session said that this node is cut off.
-    knows_cut_off: bool,
+    notified_cut_off: bool,
     /// The cut-off notification in flight: its session id, and its value.
-    telling: Option<(u64, bool)>,
+    pending_cut_off: Option<(u64, bool)>,
     /// The labels that were last sent over this session.
-    labels: Option<Arc<Labels>>,
+    sent_labels: Option<Arc<Labels>>,
 }
 
 impl Actor {
@@ -87,10 +87,10 @@ impl Actor {
             connection,
             jobs: JoinSet::new(),
             attempts: HashMap::new(),
-            session: None,
-            knows_cut_off: false,
-            telling: None,
-            labels: None,
+            session_id: None,
+            notified_cut_off: false,
+            pending_cut_off: None,
+            sent_labels: None,
         }
     }
 
@@ -98,88 +98,90 @@ impl Actor {
         self.connection.worker()
     }
 
-    fn shared(&self) -> &Arc<ProxyOptions> {
-        &self.proxies.shared
+    fn options(&self) -> &Arc<ProxyOptions> {
+        &self.proxies.options
     }
 
     /// Runs until this node no longer owns the worker.
     pub(crate) async fn run(mut self) {
-        let mut archives = self.shared().blobs.arrivals();
-        while let Some(next) = self.compare() {
+        let mut archive_arrivals = self.options().blobs.subscribe_arrivals();
+        while let Some(wake_at) = self.reconcile() {
             tokio::select! {
                 biased;
-                Some(done) = self.jobs.join_next() => self.finish(done),
+                Some(joined) = self.jobs.join_next() => self.finish_job(joined),
                 () = self.connection.changed() => (),
-                Ok(()) = archives.changed() => self.forget(|job| matches!(job, Job::Step(StepKey::Push(_)))),
-                () = tokio::time::sleep_until(next) => (),
+                Ok(()) = archive_arrivals.changed() => self.reset_backoff(|job| matches!(job, Job::Step(StepKey::Push(_)))),
+                () = tokio::time::sleep_until(wake_at) => (),
             }
         }
         // Boxed, because this runs only once, and would otherwise enlarge the future of every worker's actor.
-        Box::pin(self.leave()).await;
+        Box::pin(self.release_worker()).await;
     }
 
     /// Reconciles once. Returns the latest time for the next round, or `None` if this node no longer owns the worker.
-    fn compare(&mut self) -> Option<Instant> {
+    fn reconcile(&mut self) -> Option<Instant> {
         let now = Instant::now();
-        let state = self.shared().group.state();
-        let Some(epoch) = self.proxies.owned(self.worker()) else {
+        let state = self.options().group.state();
+        let Some(epoch) = self.proxies.owned_epoch(self.worker()) else {
             let is_retired = self.proxies.retire(self.worker());
             return if is_retired { None } else { Some(now) };
         };
         let view = self.connection.view();
-        let session = view.attached.as_ref().map(|attached| attached.number);
-        if self.session != session {
-            self.session = session;
-            self.knows_cut_off = false;
-            self.labels = None;
-            self.forget(|_| true);
+        let session_id = view.attached.as_ref().map(|attached| attached.id);
+        if self.session_id != session_id {
+            self.session_id = session_id;
+            self.notified_cut_off = false;
+            self.sent_labels = None;
+            self.reset_backoff(|_| true);
         }
-        self.forget_old_attempts(&view, now);
-        let is_cut_off = !self.shared().group.is_fresh();
-        self.tell_cut_off(&view, is_cut_off);
+        self.prune_attempts(&view, now);
+        let is_cut_off = !self.options().group.is_fresh();
+        self.sync_cut_off(&view, is_cut_off);
         if is_cut_off {
-            return Some(now + EVERY);
+            return Some(now + RECONCILE_INTERVAL);
         }
         self.report_level(&state, &view);
         self.send_labels(&state, &view);
-        let grace_ends = self.report_status(&state, &view, epoch);
+        let grace_deadline = self.report_status(&state, &view, epoch);
         self.report_tasks(&state, &view, epoch);
         self.send_commands(&state, &view, epoch);
-        let retry_times = self.attempts.values().filter(|attempt| !attempt.is_running).map(|attempt| attempt.next);
-        let wake_times = retry_times.chain(grace_ends).filter(|time| *time > now);
-        Some(wake_times.fold(now + EVERY, Instant::min))
+        let retry_times = self.attempts.values().filter(|attempt| !attempt.is_running).map(|attempt| attempt.next_at);
+        let wake_times = retry_times.chain(grace_deadline).filter(|time| *time > now);
+        Some(wake_times.fold(now + RECONCILE_INTERVAL, Instant::min))
     }
 
     /// Notifies the worker when this node is cut off, and when it recovers. Only one notification is in flight at a
     /// time, so they cannot be reordered.
-    fn tell_cut_off(&mut self, view: &View, is_cut_off: bool) {
+    fn sync_cut_off(&mut self, view: &ConnectionView, is_cut_off: bool) {
         let Some(attached) = &view.attached else { return };
-        if self.knows_cut_off == is_cut_off {
+        if self.notified_cut_off == is_cut_off {
             return;
         }
-        let session_id = attached.number;
+        let session_id = attached.id;
         let proxies = self.proxies.clone();
         let worker = self.worker();
         let session = attached.session.clone();
         let notify = async move { proxies.notify_cut_off(worker, &session, is_cut_off).await };
-        if self.start(Job::TellCutOff, notify) {
-            self.telling = Some((session_id, is_cut_off));
+        if self.try_start_job(Job::NotifyCutOff, notify) {
+            self.pending_cut_off = Some((session_id, is_cut_off));
         }
     }
 
     /// Clears the backoff of the matching jobs, so that they start immediately when needed.
-    fn forget(&mut self, predicate: impl Fn(&Job) -> bool) {
+    fn reset_backoff(&mut self, predicate: impl Fn(&Job) -> bool) {
         self.attempts.retain(|job, attempt| attempt.is_running || !predicate(job));
     }
 
-    fn forget_old_attempts(&mut self, view: &View, now: Instant) {
-        let is_shown = |job: &Job| match (job, &view.report) {
+    fn prune_attempts(&mut self, view: &ConnectionView, now: Instant) {
+        let is_reported = |job: &Job| match (job, &view.report) {
             (Job::Step(StepKey::Start(task, revision)), Some(report)) => {
                 report.tasks.iter().any(|status| status.task == *task && (status.revision, status.update) >= *revision)
             }
             _ => false,
         };
-        self.attempts.retain(|job, attempt| attempt.is_running || (attempt.next + EVERY > now && !is_shown(job)));
+        self.attempts.retain(|job, attempt| {
+            attempt.is_running || (attempt.next_at + RECONCILE_INTERVAL > now && !is_reported(job))
+        });
         if self.attempts.is_empty() {
             // Release the memory: there is an actor for every worker, and most workers are idle.
             self.attempts.shrink_to_fit();
@@ -188,82 +190,85 @@ impl Actor {
 
     /// Sends changed labels. No retry is needed: a notification fails only if its session closes, and the next session
     /// receives the labels again.
-    fn send_labels(&mut self, state: &State, view: &View) {
+    fn send_labels(&mut self, state: &State, view: &ConnectionView) {
         let (Some(attached), Some(node)) = (&view.attached, state.node(self.worker())) else { return };
-        if attached.level >= TOPICS && self.labels.as_ref() != Some(&node.set_labels) {
+        if attached.level >= TOPICS && self.sent_labels.as_ref() != Some(&node.set_labels) {
             let session = attached.session.clone();
             let body = encode(&node.set_labels);
-            if self.start(Job::SendLabels, async move { session.notify(class::LABELS, body).await }) {
-                self.labels = Some(Arc::clone(&node.set_labels));
+            if self.try_start_job(Job::SendLabels, async move { session.notify(class::LABELS, body).await }) {
+                self.sent_labels = Some(Arc::clone(&node.set_labels));
             }
         }
     }
 
-    fn report_level(&mut self, state: &State, view: &View) {
+    fn report_level(&mut self, state: &State, view: &ConnectionView) {
         let Some(attached) = &view.attached else { return };
         let level = state.worker_level_update(self.worker(), attached.boot, attached.level);
         if let Some(command) = level.or_else(|| state.platform_update(self.worker(), &attached.platform)) {
-            self.start(Job::ReportLevel, propose(self.shared().group.clone(), command));
+            self.try_start_job(Job::ReportLevel, propose(self.options().group.clone(), command));
         }
     }
 
     /// Proposes the worker's connection status if it differs from the state. If a missing session is still within its
     /// grace period, returns when that period ends.
-    fn report_status(&mut self, state: &State, view: &View, epoch: Epoch) -> Option<Instant> {
+    fn report_status(&mut self, state: &State, view: &ConnectionView, epoch: Epoch) -> Option<Instant> {
         let record = state.node(self.worker())?;
-        let grace_ends = report::grace_ends(view, self.shared().attach_grace, state.shortest_lease(record.id));
-        let in_grace = grace_ends > Instant::now();
+        let grace_deadline = report::grace_deadline(view, self.options().attach_grace, state.shortest_lease(record.id));
+        let in_grace = grace_deadline > Instant::now();
         // Report the end of its tasks first, so that no listing shows a stopped worker with a task.
-        let is_early = |status: &report::Status| {
+        let is_premature = |status: &report::ConnectionStatus| {
             (record.state, status.state) == (NodeState::Stopping, NodeState::Stopped)
                 && state.tasks_on(record.id).any(|task| !task.assigned)
         };
-        if let Some(status) = report::status(record, epoch, view, in_grace).filter(|status| !is_early(status)) {
+        if let Some(status) =
+            report::changed_status(record, epoch, view, in_grace).filter(|status| !is_premature(status))
+        {
             let command = Command::SetConnected {
                 node: self.worker(),
                 epoch,
-                owner: self.shared().me,
+                owner: self.options().me,
                 state: status.state,
-                since_ms: now_ms().saturating_sub(view.away_ms()),
+                since_ms: now_ms().saturating_sub(view.disconnected_ms()),
                 transport: status.via.as_ref().map(|via| via.transport.clone()).unwrap_or_default(),
                 remote: status.via.and_then(|via| via.remote),
                 clone: status.clone,
             };
-            self.start(Job::ReportStatus, propose(self.shared().group.clone(), command));
+            self.try_start_job(Job::ReportStatus, propose(self.options().group.clone(), command));
         }
-        (view.attached.is_none() && in_grace).then_some(grace_ends)
+        (view.attached.is_none() && in_grace).then_some(grace_deadline)
     }
 
-    fn report_tasks(&mut self, state: &State, view: &View, epoch: Epoch) {
+    fn report_tasks(&mut self, state: &State, view: &ConnectionView, epoch: Epoch) {
         let (Some(_), Some(report)) = (&view.attached, &view.report) else { return };
         let mut ended = state.ended_tasks(self.worker(), &report.tasks);
-        let is_proof = |task: &TaskId| view.has_reported || state.task(task).is_some_and(|task| !task.exclusive);
-        ended.retain(|(task, _)| is_proof(task) && !self.may_start(task));
+        let is_conclusive = |task: &TaskId| view.has_reported || state.task(task).is_some_and(|task| !task.exclusive);
+        ended.retain(|(task, _)| is_conclusive(task) && !self.is_start_pending(task));
         if let Some(command) = state.report_command(self.worker(), epoch, &report.tasks, ended) {
-            self.start(Job::ReportTasks, propose(self.shared().group.clone(), command));
+            self.try_start_job(Job::ReportTasks, propose(self.options().group.clone(), command));
         }
     }
 
     /// Whether a start command for the task is in flight, or was acknowledged too recently to appear in a report. If
     /// so, a report without the task does not prove that it has ended.
-    fn may_start(&self, task: &TaskId) -> bool {
+    fn is_start_pending(&self, task: &TaskId) -> bool {
         let now = Instant::now();
-        let starts = |job: &Job| matches!(job, Job::Step(StepKey::Start(started, _)) if started == task);
-        self.attempts.iter().any(|(job, attempt)| starts(job) && (attempt.is_running || attempt.next > now))
+        let is_start_job = |job: &Job| matches!(job, Job::Step(StepKey::Start(started, _)) if started == task);
+        self.attempts.iter().any(|(job, attempt)| is_start_job(job) && (attempt.is_running || attempt.next_at > now))
     }
 
     /// Starts a job for each step that brings the worker closer to its desired state.
-    fn send_commands(&mut self, state: &State, view: &View, epoch: Epoch) {
+    fn send_commands(&mut self, state: &State, view: &ConnectionView, epoch: Epoch) {
         let (Some(attached), Some(report)) = (&view.attached, &view.report) else { return };
         let Some(node) = state.node(self.worker()) else { return };
         if state.would_adopt(node.id, &report.tasks) {
             return;
         }
-        let wish = Wish::of(state, node, report);
-        self.report_problem(state, &wish);
+        let desired = DesiredState::for_worker(state, node, report);
+        self.report_problem(state, &desired);
         let referenced: HashSet<Digest> = state.blobs().into_keys().collect();
-        let repairs = if attached.level >= DURABLE_WORKERS { reconcile::repairs(&wish, report) } else { Vec::new() };
-        for step in reconcile::steps(&wish, report, &referenced).into_iter().chain(repairs) {
+        let repairs =
+            if attached.level >= DURABLE_WORKERS { reconcile::repair_steps(&desired, report) } else { Vec::new() };
+        for step in reconcile::steps(&desired, report, &referenced).into_iter().chain(repairs) {
             // The worker would ignore features above its level, so skip the step. An older version of the task keeps
             // running.
             if step.archive().is_some_and(|digest| state.archive_level(digest) > attached.level) {
@@ -271,7 +276,7 @@ impl Actor {
             }
             // Also skip a start while one of its secrets is missing.
             if let Step::Start(spec) = &step
-                && state.task(&spec.task).is_some_and(|task| state.secret_problem(task).is_some())
+                && state.task(&spec.task).is_some_and(|task| state.secret_error(task).is_some())
             {
                 continue;
             }
@@ -287,7 +292,7 @@ impl Actor {
                 session: attached.session.clone(),
                 epoch,
             };
-            self.start(Job::Step(step.key()), runner.run(step));
+            self.try_start_job(Job::Step(step.key()), runner.run(step));
         }
     }
 
@@ -297,18 +302,18 @@ impl Actor {
 
     /// Proposes the reason why a task cannot be delivered to the worker. A single failure is normal, and is not
     /// reported.
-    fn report_problem(&mut self, state: &State, wish: &Wish) {
+    fn report_problem(&mut self, state: &State, desired: &DesiredState) {
         let persistent_error = |step| {
             let attempt = self.attempt(step)?;
             let is_persistent = attempt.failures > 1 || (attempt.failures > 0 && attempt.resends > 0);
-            if is_persistent { attempt.problem.as_ref() } else { None }
+            if is_persistent { attempt.last_error.as_ref() } else { None }
         };
-        let new = wish.tasks.iter().find_map(|spec| {
+        let new = desired.tasks.iter().find_map(|spec| {
             let start_error = persistent_error(StepKey::Start(spec.task.clone(), (spec.revision, spec.update)));
             let push = self.attempt(StepKey::Push(spec.digest));
-            let has_recovered = push.is_some_and(|attempt| attempt.failures == 0 && attempt.problem.is_some());
-            let problem = Note::from(match start_error {
-                None if has_recovered && state.task(&spec.task)?.problem.is_some() => {
+            let has_recovered = push.is_some_and(|attempt| attempt.failures == 0 && attempt.last_error.is_some());
+            let problem = StatusMessage::from(match start_error {
+                None if has_recovered && state.task(&spec.task)?.start_error.is_some() => {
                     "it is being sent to its worker".to_owned()
                 }
                 Some(error) => format!("its worker did not accept it: {error}"),
@@ -319,63 +324,63 @@ impl Actor {
             });
             let task = state
                 .task(&spec.task)
-                .filter(|task| task.current().is_none() && task.problem.as_ref() != Some(&problem))?;
-            Some(Command::NoteProblem { task: task.id.clone(), revision: task.revision, problem })
+                .filter(|task| task.current_status().is_none() && task.start_error.as_ref() != Some(&problem))?;
+            Some(Command::SetStartError { task: task.id.clone(), revision: task.revision, error: problem })
         });
         if let Some(command) = new {
-            self.start(Job::ReportProblem, propose(self.shared().group.clone(), command));
+            self.try_start_job(Job::ReportProblem, propose(self.options().group.clone(), command));
         }
     }
 
     /// Starts a job, unless it is already running or backing off. Returns whether it was started.
-    fn start(&mut self, job: Job, work: impl Future<Output = Result<(), Failure>> + Send + 'static) -> bool {
+    fn try_start_job(&mut self, job: Job, work: impl Future<Output = Result<(), Failure>> + Send + 'static) -> bool {
         let now = Instant::now();
         let attempt = self.attempts.entry(job.clone()).or_insert(Attempt {
             is_running: false,
-            next: now,
+            next_at: now,
             failures: 0,
             resends: 0,
-            problem: None,
+            last_error: None,
         });
-        let starts = !attempt.is_running && attempt.next <= now;
-        if starts {
+        let should_start = !attempt.is_running && attempt.next_at <= now;
+        if should_start {
             attempt.is_running = true;
             self.jobs.spawn(async move { (job, work.await) });
         }
-        starts
+        should_start
     }
 
-    fn finish(&mut self, done: Result<(Job, Result<(), Failure>), JoinError>) {
-        let (job, result) = match done {
-            Ok(done) => done,
+    fn finish_job(&mut self, joined: Result<(Job, Result<(), Failure>), JoinError>) {
+        let (job, result) = match joined {
+            Ok(joined) => joined,
             // Jobs are never aborted, so this is a panic. Propagate it: the proxy cannot know what the job left undone.
             Err(error) => std::panic::resume_unwind(error.into_panic()),
         };
-        if job == Job::TellCutOff
-            && let Some((session_id, said)) = self.telling.take()
+        if job == Job::NotifyCutOff
+            && let Some((session_id, is_cut_off)) = self.pending_cut_off.take()
             && result.is_ok()
-            && self.session == Some(session_id)
+            && self.session_id == Some(session_id)
         {
-            self.knows_cut_off = said;
+            self.notified_cut_off = is_cut_off;
         }
         let worker = self.worker();
         let Some(attempt) = self.attempts.get_mut(&job) else { return };
         attempt.is_running = false;
         match result {
             Ok(()) if matches!(job, Job::Step(_)) => {
-                attempt.next = Instant::now() + SHOWS;
+                attempt.next_at = Instant::now() + COMMAND_REPORT_TIMEOUT;
                 attempt.failures = 0;
             }
             Ok(()) => drop(self.attempts.remove(&job)),
             Err(failure) => {
                 tracing::info!(%worker, ?job, code = %failure.code, %failure, "a job for a worker failed; will retry");
                 let is_costly = matches!(job, Job::Step(StepKey::Push(_))) && archive::is_costly(&failure);
-                let (base_delay, max_delay) = if is_costly { RESEND } else { RETRY };
+                let (base_delay, max_delay) = if is_costly { RESEND_BACKOFF } else { RETRY_BACKOFF };
                 let exponent = if is_costly { attempt.resends } else { attempt.failures };
                 let delay = base_delay.saturating_mul(2_u32.saturating_pow(exponent)).min(max_delay);
                 attempt.resends = attempt.resends.saturating_add(is_costly.into());
-                attempt.next = Instant::now() + delay;
-                attempt.problem = Some(failure.message);
+                attempt.next_at = Instant::now() + delay;
+                attempt.last_error = Some(failure.message);
                 attempt.failures = attempt.failures.saturating_add(1);
             }
         }
@@ -383,9 +388,9 @@ impl Actor {
 
     /// Notifies the worker of its new owner, and leaves the session open for the worker to close. Closes the session if
     /// the worker was removed.
-    async fn leave(self) {
+    async fn release_worker(self) {
         let Some(session) = self.connection.release() else { return };
-        if self.shared().group.state().node(self.worker()).is_none() {
+        if self.options().group.state().node(self.worker()).is_none() {
             session.close(Failure::new(Code::NotFound, "this worker was removed from the cluster"));
             return;
         }
@@ -410,26 +415,26 @@ struct StepRunner {
 impl StepRunner {
     async fn run(self, step: Step) -> Result<(), Failure> {
         match step {
-            Step::Push(digest) => self.proxies.deliver(&self.connection, digest, self.epoch).await,
+            Step::Push(digest) => self.proxies.deliver_archive(&self.connection, digest, self.epoch).await,
             Step::Start(spec) => {
                 let secrets = self.proxies.seal_secrets(&spec, self.session.peer())?;
-                let result = self.send(Order::Start(spec), secrets.sealed.clone()).await;
-                self.connection.note_start();
-                result.map_err(|failure| secrets.explain(failure))
+                let result = self.send_with_secrets(WorkerCommand::Start(spec), secrets.sealed.clone()).await;
+                self.connection.mark_report_outdated();
+                result.map_err(|failure| secrets.with_advice(failure))
             }
-            Step::Stop(task, grace_ms) => self.send_command(Order::Stop { task, grace_ms }).await,
-            Step::SetState(wanted) => self.send_command(Order::SetState { wanted }).await,
-            Step::DropArchives(digests) => self.send_command(Order::DropArchives { digests }).await,
+            Step::Stop(task, grace_ms) => self.send_command(WorkerCommand::Stop { task, grace_ms }).await,
+            Step::SetState(desired) => self.send_command(WorkerCommand::SetState { desired }).await,
+            Step::DropArchives(digests) => self.send_command(WorkerCommand::DropArchives { digests }).await,
         }
     }
 
-    async fn send_command(&self, command: Order) -> Result<(), Failure> {
-        self.send(command, Vec::new()).await
+    async fn send_command(&self, command: WorkerCommand) -> Result<(), Failure> {
+        self.send_with_secrets(command, Vec::new()).await
     }
 
-    async fn send(&self, command: Order, secrets: Vec<u8>) -> Result<(), Failure> {
-        let body = encode(&OwnerOrder { epoch: self.epoch, order: command, secrets });
-        self.session.request(class::ORDER, body, ORDER).await.map(drop)
+    async fn send_with_secrets(&self, command: WorkerCommand, secrets: Vec<u8>) -> Result<(), Failure> {
+        let body = encode(&OwnerCommand { epoch: self.epoch, command, secrets });
+        self.session.request(class::ORDER, body, COMMAND_TIMEOUT).await.map(drop)
     }
 }
 
@@ -439,10 +444,10 @@ mod tests {
 
     #[test]
     fn idle_actor_uses_little_memory() {
-        fn bytes<F: Future>(_: impl Fn(Actor) -> F) -> usize {
+        fn future_size<F: Future>(_: impl Fn(Actor) -> F) -> usize {
             size_of::<F>()
         }
-        let size = bytes(Actor::run);
+        let size = future_size(Actor::run);
         assert!(size <= 1536, "{size} bytes per worker");
     }
 }

@@ -2,7 +2,7 @@
 
 use super::connection::WorkerConnection;
 use super::{Proxies, ProxyOptions};
-use crate::services::blobs::{Part, push_file, send_part};
+use crate::resources::blobs::{SendOptions, push_file, send_file_with};
 use longshore_transport::Stream;
 use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::worker::ArchiveHead;
@@ -12,9 +12,9 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Time for an archive to arrive from another control node.
-const ARRIVAL: Duration = Duration::from_secs(10);
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for a worker to report whether its download is complete. On a slow link, the request queues behind the archive.
-const FETCH: Duration = Duration::from_secs(120);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Whether a retry would probably transfer the whole archive again, only to fail in the same way.
 pub(super) fn is_costly(failure: &Failure) -> bool {
@@ -23,13 +23,13 @@ pub(super) fn is_costly(failure: &Failure) -> bool {
 
 impl Proxies {
     /// Serves a worker's download of an archive.
-    pub(crate) async fn send_archive(&self, digest: Digest, part: Part, mut stream: Stream) {
-        let sending = async {
+    pub(crate) async fn send_archive(&self, digest: Digest, options: SendOptions, mut stream: Stream) {
+        let transfer = async {
             let (path, _) = self.local_archive(digest).await?;
-            let _permit = self.transfers.acquire().await;
-            send_part(&path, &part, &mut stream).await
+            let _permit = self.transfer_permits.acquire().await;
+            send_file_with(&path, &options, &mut stream).await
         };
-        if let Err(failure) = sending.await {
+        if let Err(failure) = transfer.await {
             tracing::debug!(%digest, %failure, "failed to send an archive");
             stream.reset(failure);
         }
@@ -37,40 +37,45 @@ impl Proxies {
 
     /// Serves `blob.get`, with which a 0.1.0 worker downloads the archive for a request.
     pub(crate) async fn send_whole_archive(&self, worker: NodeId, digest: Digest, stream: Stream) {
-        let needed = self.state().archive_level(digest);
-        if self.attached(worker).is_some_and(|attached| attached.level < needed) {
-            let message = format!("upgrade this worker: the app needs feature level {needed}");
+        let required_level = self.state().archive_level(digest);
+        if self.attached(worker).is_some_and(|attached| attached.level < required_level) {
+            let message = format!("upgrade this worker: the app needs feature level {required_level}");
             return stream.reset(Failure::new(Code::Unsupported, message));
         }
-        self.send_archive(digest, Part::default(), stream).await;
+        self.send_archive(digest, SendOptions::default(), stream).await;
     }
 
     /// Makes the worker download an archive. Also succeeds while the download is still in progress: the proxy repeats
     /// the command for as long as the archive is needed.
-    pub(super) async fn deliver(&self, worker: &WorkerConnection, digest: Digest, epoch: Epoch) -> Result<(), Failure> {
+    pub(super) async fn deliver_archive(
+        &self,
+        worker: &WorkerConnection,
+        digest: Digest,
+        epoch: Epoch,
+    ) -> Result<(), Failure> {
         let (path, size) = self.local_archive(digest).await?;
         let attached =
             worker.attached().ok_or_else(|| Failure::new(Code::NotConnected, "the worker is not connected"))?;
         let head = encode(&ArchiveHead { epoch, digest, size });
         let is_complete = if attached.level >= DURABLE_WORKERS {
-            let reply = attached.session.request(class::FETCH, head, FETCH).await;
+            let reply = attached.session.request(class::FETCH, head, FETCH_TIMEOUT).await;
             reply.map(|reply| matches!(decode(&reply), Ok(true)))
         } else {
-            check_room(worker, size)?;
-            let _permit = self.transfers.acquire().await;
+            check_free_space(worker, size)?;
+            let _permit = self.transfer_permits.acquire().await;
             push_file(&path, attached.session.open(class::ARCHIVE, head).await?).await.map(|()| true)
         };
-        if is_complete.map_err(|failure| self.classify(digest, failure))? {
-            worker.note_archive(digest);
+        if is_complete.map_err(|failure| self.handle_transfer_failure(digest, failure))? {
+            worker.add_archive(digest);
         }
         Ok(())
     }
 
     /// Invalidates the local copy if the worker found it corrupt, and maps a 0.1.0 worker's full disk to a costly
     /// failure.
-    fn classify(&self, digest: Digest, failure: Failure) -> Failure {
+    fn handle_transfer_failure(&self, digest: Digest, failure: Failure) -> Failure {
         if failure.code == Code::Corrupt {
-            self.shared.blobs.distrust(digest);
+            self.options.blobs.invalidate(digest);
         }
         if legacy::is_disk_full(&failure) { Failure { code: Code::TooLarge, ..failure } } else { failure }
     }
@@ -78,8 +83,8 @@ impl Proxies {
     /// Returns the path and size of this node's verified copy. Waits briefly if it must be fetched from another control
     /// node.
     async fn local_archive(&self, digest: Digest) -> Result<(PathBuf, u64), Failure> {
-        let ProxyOptions { blobs, replication, group, .. } = &*self.shared;
-        let mut arrivals = blobs.arrivals();
+        let ProxyOptions { blobs, replication, group, .. } = &*self.options;
+        let mut arrivals = blobs.subscribe_arrivals();
         loop {
             if let Some(size) = blobs.verify(digest).await {
                 return Ok((blobs.path(&digest), size));
@@ -88,7 +93,7 @@ impl Proxies {
                 return Err(Failure::new(Code::NotFound, format!("no app has the archive {digest}")));
             }
             replication.fetch_now();
-            if !matches!(timeout(ARRIVAL, arrivals.changed()).await, Ok(Ok(()))) {
+            if !matches!(timeout(REPLICATION_TIMEOUT, arrivals.changed()).await, Ok(Ok(()))) {
                 let message = format!(
                     "archive {digest} is missing or corrupt on this control node, and no other control node has supplied it yet; deploy the app again if this persists"
                 );
@@ -99,7 +104,7 @@ impl Proxies {
 }
 
 /// Checks that the archive fits on the worker's disk. A 0.1.0 worker does not check this itself.
-fn check_room(worker: &WorkerConnection, size: u64) -> Result<(), Failure> {
+fn check_free_space(worker: &WorkerConnection, size: u64) -> Result<(), Failure> {
     let Some(free) = worker.free_space().filter(|free| *free < size) else { return Ok(()) };
     let size_mib = size.div_ceil(1 << 20);
     let free_mib = free >> 20;

@@ -6,7 +6,7 @@
 //! original.
 
 use super::Proxies;
-use super::connection::Attached;
+use super::connection::AttachedSession;
 use longshore_state::CloneAlarm;
 use longshore_transport::{Head, Peer};
 use longshore_wire::worker::AttachReply;
@@ -14,26 +14,28 @@ use longshore_wire::{Code, Failure, RequestId, class};
 use std::time::Duration;
 
 /// Time for the connected process to respond to the probe.
-const PROBE: Duration = Duration::from_secs(2);
-const RETRY_MS: u64 = 10_000;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const CLONE_RETRY_AFTER_MS: u64 = 10_000;
 /// The alarm clears if no clone has attached for this long. This exceeds a clone's retry delay, including jitter.
-pub(super) const ALARM_ENDS_AFTER: Duration = Duration::from_secs(30);
+pub(super) const ALARM_TTL: Duration = Duration::from_secs(30);
 
 impl Proxies {
     /// Returns the rejection for a worker whose node id is in use by another live process, or `None` if it may attach.
-    pub(crate) async fn refuse_clone(&self, peer: &Peer, boot: RequestId) -> Option<AttachReply> {
+    pub(crate) async fn reject_if_clone(&self, peer: &Peer, boot: RequestId) -> Option<AttachReply> {
         let connection = self.read().get(&peer.node).cloned()?;
-        let Attached { boot: connected_boot, session, .. } =
+        let AttachedSession { boot: connected_boot, session, .. } =
             connection.attached().filter(|attached| attached.boot != boot)?;
         let probe = Head { worker: Some(peer.node), ..class::ECHO.into() };
         // Any other error is still a response, and proves that the process is alive.
-        if let Err(Failure { code: Code::Timeout | Code::Unavailable, .. }) = session.request(probe, "", PROBE).await {
+        if let Err(Failure { code: Code::Timeout | Code::Unavailable, .. }) =
+            session.request(probe, "", PROBE_TIMEOUT).await
+        {
             tracing::info!(worker = %peer.node, "worker reconnected; closing its old session, which does not respond");
             session.abort();
             return None;
         }
-        let connected = place(session.peer());
-        let clone = place(peer);
+        let connected = describe_remote(session.peer());
+        let clone = describe_remote(peer);
         let alarm = CloneAlarm { boot, remote: Some(clone.clone()) };
         if connection.raise_alarm(alarm) {
             tracing::warn!(
@@ -45,11 +47,11 @@ impl Proxies {
             "clone: another live process at {connected} has this node id {}; if this one's data directory was copied, empty its node.data_dir, so that it becomes a separate node",
             peer.node
         );
-        Some(AttachReply::Wait { retry_after_ms: RETRY_MS, reason })
+        Some(AttachReply::Wait { retry_after_ms: CLONE_RETRY_AFTER_MS, reason })
     }
 }
 
 /// Describes a peer's remote address for messages.
-fn place(peer: &Peer) -> String {
+fn describe_remote(peer: &Peer) -> String {
     peer.remote.map_or_else(|| format!("the other end of a {}", peer.carrier), |remote| remote.to_string())
 }

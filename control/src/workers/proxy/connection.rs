@@ -2,9 +2,9 @@
 //!
 //! The lock is held only briefly. A session is removed only when it closes itself, or when a newer one replaces it.
 
-use super::clones::ALARM_ENDS_AFTER;
+use super::clones::ALARM_TTL;
 use longshore_state::CloneAlarm;
-use longshore_transport::{Ending, Session};
+use longshore_transport::{CloseInfo, Session};
 use longshore_wire::heartbeat::ReportChanges;
 use longshore_wire::info::{NodeInfo, NodeSummary};
 use longshore_wire::worker::{LEASE_WAIT_MS, Report};
@@ -16,13 +16,13 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// The counter is global, because a session can outlive a [`WorkerConnection`].
-static REPORTS: AtomicU64 = AtomicU64::new(1);
+static NEXT_REPORT_NUMBER: AtomicU64 = AtomicU64::new(1);
 
 /// A session over which a worker has attached.
 #[derive(Debug, Clone)]
-pub(crate) struct Attached {
+pub(crate) struct AttachedSession {
     /// Distinguishes this session from other sessions of the same worker.
-    pub(crate) number: u64,
+    pub(crate) id: u64,
     /// Identifies the worker's process. It changes with every restart.
     pub(crate) boot: RequestId,
     /// The highest feature level that this process supports.
@@ -35,29 +35,29 @@ pub(crate) struct Attached {
 #[derive(Debug)]
 pub(crate) struct WorkerConnection {
     worker: NodeId,
-    state: Mutex<State>,
+    state: Mutex<ConnectionState>,
     changed: Notify,
 }
 
 #[derive(Debug)]
-struct State {
-    attached: Option<Attached>,
+struct ConnectionState {
+    attached: Option<AttachedSession>,
     report: Option<Report>,
     has_reported: bool,
     /// The report's number, if the report was stored unfiltered. Only then can it be the base of a delta.
-    base: Option<u64>,
+    base_number: Option<u64>,
     /// Whether the stored report contains an archive that the worker has not reported itself.
     assumes_archive: bool,
     /// When the last session closed, or this node became the owner.
-    without_since: Instant,
+    detached_at: Instant,
     /// When data last arrived over the last session, or this node became the owner.
-    last_heard: Instant,
+    last_received_at: Instant,
     /// Whether the worker has ever attached to this connection.
     was_attached: bool,
     /// The clone alarm, and when the clone last tried to attach.
     clone: Option<(CloneAlarm, Instant)>,
     /// When a clone replaced the connected process.
-    clone_attached: Option<Instant>,
+    clone_attached_at: Option<Instant>,
     /// The worker's last summary of its machine.
     summary: Option<Arc<NodeSummary>>,
     free_space: Option<u64>,
@@ -65,41 +65,41 @@ struct State {
 
 /// A snapshot of a [`WorkerConnection`], for its proxy.
 #[derive(Debug, Clone)]
-pub(crate) struct View {
-    pub(crate) attached: Option<Attached>,
+pub(crate) struct ConnectionView {
+    pub(crate) attached: Option<AttachedSession>,
     pub(crate) report: Option<Report>,
     /// Whether the report is newer than the attach and the last start command. If not, it may omit a running task.
     pub(crate) has_reported: bool,
     /// When the last session closed. Only meaningful without a session.
-    pub(crate) without_since: Instant,
+    pub(crate) detached_at: Instant,
     /// When data last arrived from the worker. Only meaningful without a session.
-    pub(crate) last_heard: Instant,
+    pub(crate) last_received_at: Instant,
     pub(crate) was_attached: bool,
     pub(crate) clone: Option<CloneAlarm>,
 }
 
-impl View {
+impl ConnectionView {
     /// The milliseconds since data last arrived from a disconnected worker, or 0 if it has a session.
-    pub(super) fn away_ms(&self) -> u64 {
-        let away = if self.attached.is_some() { Duration::ZERO } else { self.last_heard.elapsed() };
-        u64::try_from(away.as_millis()).unwrap_or(u64::MAX)
+    pub(super) fn disconnected_ms(&self) -> u64 {
+        let elapsed = if self.attached.is_some() { Duration::ZERO } else { self.last_received_at.elapsed() };
+        u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
     }
 }
 
 impl WorkerConnection {
     pub(crate) fn new(worker: NodeId) -> Self {
         let now = Instant::now();
-        let state = State {
+        let state = ConnectionState {
             attached: None,
             report: None,
             has_reported: false,
-            base: None,
+            base_number: None,
             assumes_archive: false,
-            without_since: now,
-            last_heard: now,
+            detached_at: now,
+            last_received_at: now,
             was_attached: false,
             clone: None,
-            clone_attached: None,
+            clone_attached_at: None,
             summary: None,
             free_space: None,
         };
@@ -110,24 +110,24 @@ impl WorkerConnection {
         self.worker
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ConnectionState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The live session, if there is one.
-    pub(crate) fn attached(&self) -> Option<Attached> {
+    pub(crate) fn attached(&self) -> Option<AttachedSession> {
         self.state().attached.clone().filter(|attached| !attached.session.is_closed())
     }
 
-    pub(crate) fn view(&self) -> View {
+    pub(crate) fn view(&self) -> ConnectionView {
         let mut state = self.state();
-        state.clone.take_if(|(_, last_seen)| last_seen.elapsed() >= ALARM_ENDS_AFTER);
-        View {
+        state.clone.take_if(|(_, last_seen)| last_seen.elapsed() >= ALARM_TTL);
+        ConnectionView {
             attached: state.attached.clone(),
             report: state.report.clone(),
             has_reported: state.has_reported,
-            without_since: state.without_since,
-            last_heard: state.last_heard,
+            detached_at: state.detached_at,
+            last_received_at: state.last_received_at,
             was_attached: state.was_attached,
             clone: state.clone.as_ref().map(|(alarm, _)| alarm.clone()),
         }
@@ -135,18 +135,18 @@ impl WorkerConnection {
 
     /// Records that a clone has tried to attach. Returns whether the clone is new.
     pub(crate) fn raise_alarm(&self, alarm: CloneAlarm) -> bool {
-        let before = self.state().clone.replace((alarm.clone(), Instant::now()));
+        let previous = self.state().clone.replace((alarm.clone(), Instant::now()));
         self.wake_proxy();
-        before.is_none_or(|(before, _)| before.boot != alarm.boot)
+        previous.is_none_or(|(previous, _)| previous.boot != alarm.boot)
     }
 
     /// Whether another process with this node id may still have a lease.
-    pub(super) fn clone_may_run(&self) -> bool {
-        self.state().clone_attached.is_some_and(|since| since.elapsed() < Duration::from_millis(LEASE_WAIT_MS))
+    pub(super) fn clone_may_hold_lease(&self) -> bool {
+        self.state().clone_attached_at.is_some_and(|since| since.elapsed() < Duration::from_millis(LEASE_WAIT_MS))
     }
 
     /// Marks the last report as outdated, because the worker may have started a task that it does not include.
-    pub(super) fn note_start(&self) {
+    pub(super) fn mark_report_outdated(&self) {
         self.state().has_reported = false;
     }
 
@@ -160,38 +160,38 @@ impl WorkerConnection {
     }
 
     /// Makes `attached` the worker's current session.
-    pub(crate) fn attach(&self, attached: Attached, report: Report) {
+    pub(crate) fn attach(&self, attached: AttachedSession, report: Report) {
         let boot = attached.boot;
-        let before = {
+        let previous = {
             let mut state = self.state();
             state.report = Some(report);
             state.has_reported = false;
-            state.base = None;
+            state.base_number = None;
             state.was_attached = true;
             if state.clone.as_ref().is_some_and(|(alarm, _)| alarm.boot == boot) {
-                state.clone_attached = Some(Instant::now());
+                state.clone_attached_at = Some(Instant::now());
             }
             state.attached.replace(attached)
         };
         // If the same process reconnects, it closes the old session itself, once no request is in flight there.
-        if let Some(before) = before.filter(|before| before.boot != boot) {
-            let why = "a newer session of the same worker has replaced this one";
-            before.session.close(Failure::new(Code::Conflict, why));
+        if let Some(previous) = previous.filter(|previous| previous.boot != boot) {
+            let message = "a newer session of the same worker has replaced this one";
+            previous.session.close(Failure::new(Code::Conflict, message));
         }
         self.wake_proxy();
     }
 
     /// Stores a report and returns its number. Returns `None` if it arrived over a session that is no longer current.
-    pub(crate) fn report(&self, session: u64, new_report: Report, is_whole: bool) -> Option<u64> {
-        let number = REPORTS.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn store_report(&self, session_id: u64, new_report: Report, is_unfiltered: bool) -> Option<u64> {
+        let number = NEXT_REPORT_NUMBER.fetch_add(1, Ordering::Relaxed);
         {
             let mut state = self.state();
-            if !state.uses(session) {
+            if !state.is_current_session(session_id) {
                 return None;
             }
             state.report = Some(new_report);
             state.has_reported = true;
-            state.base = is_whole.then_some(number);
+            state.base_number = is_unfiltered.then_some(number);
             state.assumes_archive = false;
         }
         self.wake_proxy();
@@ -199,20 +199,21 @@ impl WorkerConnection {
     }
 
     /// Returns the last report, if applying `changes` to it yields the worker's complete report.
-    pub(crate) fn base_of(&self, changes: &ReportChanges) -> Option<Report> {
+    pub(crate) fn base_report(&self, changes: &ReportChanges) -> Option<Report> {
         let state = self.state();
-        let is_applicable = state.base == Some(changes.base) && (!state.assumes_archive || changes.archives.is_some());
+        let is_applicable =
+            state.base_number == Some(changes.base) && (!state.assumes_archive || changes.archives.is_some());
         if is_applicable { state.report.clone() } else { None }
     }
 
     /// Whether the worker must send a report even if nothing has changed.
     pub(crate) fn needs_report(&self) -> bool {
         let state = self.state();
-        !state.has_reported || state.base.is_none() || state.assumes_archive
+        !state.has_reported || state.base_number.is_none() || state.assumes_archive
     }
 
     /// Stores the worker's description of its machine.
-    pub(crate) fn note_info(&self, info: &NodeInfo) {
+    pub(crate) fn store_node_info(&self, info: &NodeInfo) {
         let mut state = self.state();
         state.summary = Some(Arc::new(info.summary(self.worker)));
         state.free_space = info.disks.first().filter(|disk| disk.total > 0).map(|disk| disk.available);
@@ -230,7 +231,7 @@ impl WorkerConnection {
     }
 
     /// Adds an archive to the stored report, ahead of the worker's next report.
-    pub(crate) fn note_archive(&self, digest: Digest) {
+    pub(crate) fn add_archive(&self, digest: Digest) {
         let mut state = self.state();
         if let Some(report) = state.report.as_mut().filter(|report| !report.archives.contains(&digest)) {
             report.archives.push(digest);
@@ -239,35 +240,35 @@ impl WorkerConnection {
     }
 
     /// Removes a closed session, unless a newer one has replaced it.
-    pub(crate) fn detach(&self, number: u64) {
+    pub(crate) fn detach(&self, session_id: u64) {
         {
             let mut state = self.state();
-            let Some(ended) = state.attached.take_if(|attached| attached.number == number) else { return };
-            state.without_since = Instant::now();
-            state.last_heard = ended.session.last_heard();
+            let Some(closed) = state.attached.take_if(|attached| attached.id == session_id) else { return };
+            state.detached_at = Instant::now();
+            state.last_received_at = closed.session.last_received_at();
         }
         self.wake_proxy();
     }
 
     /// Closes the session, so that the worker attaches again after `delay`. This is needed after its proxy has
     /// panicked, because it is unknown what the proxy left undone.
-    pub(crate) fn restart(&self, pause: Duration) {
+    pub(crate) fn restart(&self, delay: Duration) {
         let session = {
             let mut state = self.state();
-            state.without_since = Instant::now();
-            state.last_heard = state.without_since;
+            state.detached_at = Instant::now();
+            state.last_received_at = state.detached_at;
             state.attached.take().map(|attached| attached.session)
         };
         if let Some(session) = session {
             let reason =
                 Failure::new(Code::Internal, "the control node's proxy for this worker failed and is restarting");
-            session.close(Ending { reason, retry_after: Some(pause), go_to: Vec::new() });
+            session.close(CloseInfo { reason, retry_after: Some(delay), redirect_to: Vec::new() });
         }
     }
 
     /// Whether this is the worker's current session.
-    pub(crate) fn uses(&self, number: u64) -> bool {
-        self.state().uses(number)
+    pub(crate) fn is_current_session(&self, session_id: u64) -> bool {
+        self.state().is_current_session(session_id)
     }
 
     /// Removes the current session without closing it, and returns it.
@@ -276,8 +277,8 @@ impl WorkerConnection {
     }
 }
 
-impl State {
-    fn uses(&self, number: u64) -> bool {
-        self.attached.as_ref().is_some_and(|attached| attached.number == number)
+impl ConnectionState {
+    fn is_current_session(&self, session_id: u64) -> bool {
+        self.attached.as_ref().is_some_and(|attached| attached.id == session_id)
     }
 }

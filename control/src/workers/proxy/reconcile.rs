@@ -3,23 +3,23 @@
 //! The functions here are pure. The actor executes the steps, waits for them, and tracks their attempts.
 
 use longshore_state::{Node, State, Task};
-use longshore_wire::task::{NodeState, TaskSpec, WantedState};
+use longshore_wire::task::{DesiredNodeState, NodeState, TaskSpec};
 use longshore_wire::worker::Report;
 use longshore_wire::{Digest, TaskId};
 use std::collections::HashSet;
 
 /// What a worker should be doing, according to the replicated state.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Wish {
-    pub(crate) state: WantedState,
+pub(crate) struct DesiredState {
+    pub(crate) state: DesiredNodeState,
     /// How long tasks may take to stop, in milliseconds. `None` means the default.
     pub(crate) grace_ms: Option<u64>,
     /// The tasks that the worker should run.
     pub(crate) tasks: Vec<TaskSpec>,
 }
 
-impl Wish {
-    pub(crate) fn of(state: &State, node: &Node, report: &Report) -> Self {
+impl DesiredState {
+    pub(crate) fn for_worker(state: &State, node: &Node, report: &Report) -> Self {
         let spec = |task: &Task| {
             let spec = state.task_spec(task)?;
             if !task.is_done() {
@@ -29,7 +29,11 @@ impl Wish {
             let status = report.tasks.iter().find(|status| status.task == task.id && !node.is_draining())?;
             Some(TaskSpec { revision: status.revision, update: status.update, ..spec })
         };
-        Self { state: node.wanted, grace_ms: node.grace_ms, tasks: state.tasks_of(node.id).filter_map(spec).collect() }
+        Self {
+            state: node.desired_state,
+            grace_ms: node.grace_ms,
+            tasks: state.desired_tasks_on(node.id).filter_map(spec).collect(),
+        }
     }
 }
 
@@ -43,7 +47,7 @@ pub(crate) enum Step {
     /// Stop this task, with a grace period in milliseconds.
     Stop(TaskId, Option<u64>),
     /// Set the worker to ready, standby or drained.
-    SetState(WantedState),
+    SetState(DesiredNodeState),
     /// Delete these unused archives.
     DropArchives(Vec<Digest>),
 }
@@ -55,7 +59,7 @@ pub(crate) enum StepKey {
     /// Includes the revision and update numbers, so that a newer start does not wait for an older one.
     Start(TaskId, (u64, u64)),
     Stop(TaskId),
-    SetState(WantedState),
+    SetState(DesiredNodeState),
     DropArchives,
 }
 
@@ -81,23 +85,23 @@ impl Step {
 }
 
 /// Whether a worker's reported state satisfies the desired one.
-fn obeys(reported: NodeState, wanted: WantedState) -> bool {
-    match wanted {
-        WantedState::Ready => !matches!(reported, NodeState::Standby | NodeState::Stopping | NodeState::Stopped),
-        WantedState::Standby => reported == NodeState::Standby,
-        WantedState::Drained => matches!(reported, NodeState::Stopping | NodeState::Stopped),
+fn satisfies(reported: NodeState, desired: DesiredNodeState) -> bool {
+    match desired {
+        DesiredNodeState::Ready => !matches!(reported, NodeState::Standby | NodeState::Stopping | NodeState::Stopped),
+        DesiredNodeState::Standby => reported == NodeState::Standby,
+        DesiredNodeState::Drained => matches!(reported, NodeState::Stopping | NodeState::Stopped),
     }
 }
 
 /// Returns the steps from `report` to the desired state. `referenced` holds the archives that some app references.
-pub(crate) fn steps(wish: &Wish, report: &Report, referenced: &HashSet<Digest>) -> Vec<Step> {
-    let wanted = &wish.tasks;
+pub(crate) fn steps(desired: &DesiredState, report: &Report, referenced: &HashSet<Digest>) -> Vec<Step> {
+    let desired_tasks = &desired.tasks;
     let mut steps = Vec::new();
-    if !obeys(report.state, wish.state) {
-        steps.push(Step::SetState(wish.state));
+    if !satisfies(report.state, desired.state) {
+        steps.push(Step::SetState(desired.state));
     }
     let mut pushed = HashSet::new();
-    for spec in wanted {
+    for spec in desired_tasks {
         // A higher revision on the worker means that this node's state is behind, and will catch up.
         if report
             .tasks
@@ -112,21 +116,21 @@ pub(crate) fn steps(wish: &Wish, report: &Report, referenced: &HashSet<Digest>) 
             steps.push(Step::Push(spec.digest));
         }
     }
-    let extra = report.tasks.iter().filter(|status| wanted.iter().all(|spec| spec.task != status.task));
-    steps.extend(extra.map(|status| Step::Stop(status.task.clone(), wish.grace_ms)));
+    let extra = report.tasks.iter().filter(|status| desired_tasks.iter().all(|spec| spec.task != status.task));
+    steps.extend(extra.map(|status| Step::Stop(status.task.clone(), desired.grace_ms)));
     // Delete archives only on an idle worker: during a change, an archive may be needed again shortly.
-    let useless: Vec<_> = report.archives.iter().filter(|digest| !referenced.contains(digest)).copied().collect();
-    if steps.is_empty() && !useless.is_empty() {
-        steps.push(Step::DropArchives(useless));
+    let unused: Vec<_> = report.archives.iter().filter(|digest| !referenced.contains(digest)).copied().collect();
+    if steps.is_empty() && !unused.is_empty() {
+        steps.push(Step::DropArchives(unused));
     }
     steps
 }
 
 /// Returns the steps that deliver again the archives that the worker has lost, if their tasks may still restart.
-pub(crate) fn repairs(wish: &Wish, report: &Report) -> Vec<Step> {
+pub(crate) fn repair_steps(desired: &DesiredState, report: &Report) -> Vec<Step> {
     let is_live =
         |spec: &&TaskSpec| report.tasks.iter().any(|status| status.task == spec.task && !status.state.is_final());
-    let lost = wish.tasks.iter().filter(|spec| !report.archives.contains(&spec.digest));
+    let lost = desired.tasks.iter().filter(|spec| !report.archives.contains(&spec.digest));
     lost.filter(is_live).map(|spec| Step::Push(spec.digest)).collect()
 }
 
@@ -160,57 +164,60 @@ mod tests {
         }
     }
 
-    fn wish(tasks: &[TaskSpec]) -> Wish {
-        Wish { state: WantedState::Ready, grace_ms: None, tasks: tasks.to_vec() }
+    fn desired_state(tasks: &[TaskSpec]) -> DesiredState {
+        DesiredState { state: DesiredNodeState::Ready, grace_ms: None, tasks: tasks.to_vec() }
     }
 
     #[test]
     fn state_is_set_until_the_worker_reports_it() {
-        let drained = Wish { state: WantedState::Drained, ..wish(&[]) };
-        let at = |state| steps(&drained, &Report { state, ..report(&[], &[]) }, &HashSet::new());
+        let drained = DesiredState { state: DesiredNodeState::Drained, ..desired_state(&[]) };
+        let steps_for = |state| steps(&drained, &Report { state, ..report(&[], &[]) }, &HashSet::new());
         for state in [NodeState::Ready, NodeState::Standby] {
-            assert_eq!(at(state), [Step::SetState(WantedState::Drained)]);
+            assert_eq!(steps_for(state), [Step::SetState(DesiredNodeState::Drained)]);
         }
-        assert_eq!((at(NodeState::Stopping), at(NodeState::Stopped)), (vec![], vec![]));
+        assert_eq!((steps_for(NodeState::Stopping), steps_for(NodeState::Stopped)), (vec![], vec![]));
         let stopped = Report { state: NodeState::Stopped, ..report(&[], &[]) };
-        assert_eq!(steps(&wish(&[]), &stopped, &HashSet::new()), [Step::SetState(WantedState::Ready)]);
+        assert_eq!(steps(&desired_state(&[]), &stopped, &HashSet::new()), [Step::SetState(DesiredNodeState::Ready)]);
     }
 
     #[test]
     fn missing_archive_is_pushed_once_before_its_tasks_start() {
-        let wanted = [spec("a-1", 5, 7), spec("b-1", 5, 7)];
-        assert_eq!(steps(&wish(&wanted), &report(&[], &[]), &HashSet::new()), [Step::Push(Digest([7; 32]))]);
-        let started = steps(&wish(&wanted), &report(&[("b-1", 5)], &[7]), &HashSet::from([Digest([7; 32])]));
-        assert_eq!(started, [Step::Start(Box::new(wanted[0].clone()))]);
+        let desired = [spec("a-1", 5, 7), spec("b-1", 5, 7)];
+        assert_eq!(steps(&desired_state(&desired), &report(&[], &[]), &HashSet::new()), [Step::Push(Digest([7; 32]))]);
+        let started = steps(&desired_state(&desired), &report(&[("b-1", 5)], &[7]), &HashSet::from([Digest([7; 32])]));
+        assert_eq!(started, [Step::Start(Box::new(desired[0].clone()))]);
     }
 
     #[test]
     fn lost_archive_of_a_running_task_is_sent_again() {
-        let wanted = wish(&[spec("a-1", 5, 7)]);
-        assert_eq!(repairs(&wanted, &report(&[("a-1", 5)], &[])), [Step::Push(Digest([7; 32]))]);
-        assert_eq!(repairs(&wanted, &report(&[("a-1", 5)], &[7])), []);
+        let desired = desired_state(&[spec("a-1", 5, 7)]);
+        assert_eq!(repair_steps(&desired, &report(&[("a-1", 5)], &[])), [Step::Push(Digest([7; 32]))]);
+        assert_eq!(repair_steps(&desired, &report(&[("a-1", 5)], &[7])), []);
     }
 
     #[test]
     fn task_is_started_only_if_its_reported_revision_is_older() {
-        let used = HashSet::from([Digest([7; 32])]);
-        let wanted = [spec("a-1", 5, 7)];
-        assert_eq!(steps(&wish(&wanted), &report(&[("a-1", 5)], &[7]), &used), []);
+        let referenced = HashSet::from([Digest([7; 32])]);
+        let desired = [spec("a-1", 5, 7)];
+        assert_eq!(steps(&desired_state(&desired), &report(&[("a-1", 5)], &[7]), &referenced), []);
         let updated = [TaskSpec { update: 9, ..spec("a-1", 5, 7) }];
-        assert_eq!(steps(&wish(&updated), &report(&[("a-1", 5)], &[7]), &used).len(), 1);
-        assert_eq!(steps(&wish(&wanted), &report(&[("a-1", 6)], &[7]), &used), []);
+        assert_eq!(steps(&desired_state(&updated), &report(&[("a-1", 5)], &[7]), &referenced).len(), 1);
+        assert_eq!(steps(&desired_state(&desired), &report(&[("a-1", 6)], &[7]), &referenced), []);
         assert_eq!(
-            steps(&wish(&wanted), &report(&[("a-1", 4)], &[7]), &used),
-            [Step::Start(Box::new(wanted[0].clone()))]
+            steps(&desired_state(&desired), &report(&[("a-1", 4)], &[7]), &referenced),
+            [Step::Start(Box::new(desired[0].clone()))]
         );
     }
 
     #[test]
     fn unwanted_tasks_and_archives_are_removed() {
-        let used = HashSet::new();
+        let referenced = HashSet::new();
         let stop = Step::Stop(TaskId("a-1".to_owned()), Some(5000));
-        let patient = Wish { grace_ms: Some(5000), ..wish(&[]) };
-        assert_eq!(steps(&patient, &report(&[("a-1", 5)], &[7]), &used), [stop]);
-        assert_eq!(steps(&wish(&[]), &report(&[], &[7]), &used), [Step::DropArchives(vec![Digest([7; 32])])]);
+        let with_grace = DesiredState { grace_ms: Some(5000), ..desired_state(&[]) };
+        assert_eq!(steps(&with_grace, &report(&[("a-1", 5)], &[7]), &referenced), [stop]);
+        assert_eq!(
+            steps(&desired_state(&[]), &report(&[], &[7]), &referenced),
+            [Step::DropArchives(vec![Digest([7; 32])])]
+        );
     }
 }

@@ -8,47 +8,47 @@ use longshore_wire::{Code, Failure, encode};
 
 /// The secrets that accompany a start command.
 #[derive(Default)]
-pub(super) struct Delivery {
-    /// For [`OwnerOrder::secrets`](longshore_wire::worker::OwnerOrder::secrets).
+pub(super) struct SealedSecrets {
+    /// For [`OwnerCommand::secrets`](longshore_wire::worker::OwnerCommand::secrets).
     pub(super) sealed: Vec<u8>,
     /// The name of a secret whose key is missing. The command is sent anyway, because the worker may have a cached
     /// copy.
     unreadable: Option<String>,
 }
 
-impl Delivery {
+impl SealedSecrets {
     /// Adds advice to the failure, if the worker has rejected the command because it lacks a secret's value.
-    pub(super) fn explain(&self, failure: Failure) -> Failure {
+    pub(super) fn with_advice(&self, failure: Failure) -> Failure {
         let Some(secret) = &self.unreadable else { return failure };
         if failure.code != Code::NotFound {
             return failure;
         }
-        let why = format!(
+        let message = format!(
             "the key of its secret is missing; run `longshore secret key load FILE`, or `longshore secret put {secret}` again"
         );
-        Failure::new(Code::NotFound, why)
+        Failure::new(Code::NotFound, message)
     }
 }
 
 impl Proxies {
     /// Seals the secret values that a specification references, so that only `peer` can open them.
-    pub(super) fn seal_secrets(&self, spec: &TaskSpec, peer: &Peer) -> Result<Delivery, Failure> {
+    pub(super) fn seal_secrets(&self, spec: &TaskSpec, peer: &Peer) -> Result<SealedSecrets, Failure> {
         if spec.secrets.is_empty() {
-            return Ok(Delivery::default());
+            return Ok(SealedSecrets::default());
         }
-        let state = self.shared.group.state();
+        let state = self.options.group.state();
         let mut values = Vec::new();
         let mut unreadable = None;
         // Authorize with the session's credential, because the worker's record may stem from another session.
         for stored in state.deliverable_secrets(spec, peer.node, &peer.credential)? {
-            let plain = stored.value.as_ref().and_then(|sealed| self.shared.secret_keys.unseal(sealed));
-            match plain.and_then(|plain| String::from_utf8(plain).ok()) {
+            let plaintext = stored.value.as_ref().and_then(|sealed| self.options.secret_keys.unseal(sealed));
+            match plaintext.and_then(|plaintext| String::from_utf8(plaintext).ok()) {
                 Some(value) => {
                     values.push(SecretValue { name: stored.secret.name.clone(), version: stored.version, value })
                 }
                 None => unreadable = Some(stored.secret.to_string()),
             }
         }
-        Ok(Delivery { sealed: peer.key.seal(&encode(&values)), unreadable })
+        Ok(SealedSecrets { sealed: peer.key.seal(&encode(&values)), unreadable })
     }
 }

@@ -2,7 +2,7 @@
 
 use super::Source;
 use crate::ArchiveError;
-use longshore_wire::secret::{MAX_PER_FLOW, check_name};
+use longshore_wire::secret::{MAX_SECRETS_PER_FLOW, check_name};
 use std::collections::BTreeSet;
 use toml::Spanned;
 
@@ -18,17 +18,17 @@ impl Source<'_> {
         if let Some(login) = login
             && !is_registry_image
         {
-            return Err(self.wrong(login.span().start, "a login needs an image from a registry".to_owned()));
+            return Err(self.error_at(login.span().start, "a login needs an image from a registry".to_owned()));
         }
         let mut names = BTreeSet::new();
         for name in declared.into_iter().chain(login.cloned()) {
             let offset = name.span().start;
             let invalid =
-                |rule| self.wrong(offset, format!("{rule}; set the value with `longshore secret put APP/NAME`"));
+                |rule| self.error_at(offset, format!("{rule}; set the value with `longshore secret put APP/NAME`"));
             check_name(name.get_ref()).map_err(invalid)?;
             names.insert(name.into_inner());
-            if names.len() > MAX_PER_FLOW {
-                return Err(self.wrong(offset, format!("a flow can have at most {MAX_PER_FLOW} secrets")));
+            if names.len() > MAX_SECRETS_PER_FLOW {
+                return Err(self.error_at(offset, format!("a flow can have at most {MAX_SECRETS_PER_FLOW} secrets")));
             }
         }
         Ok(names)

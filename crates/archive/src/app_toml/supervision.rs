@@ -1,6 +1,6 @@
 //! Parses a flow's `health` and `schedule` keys.
 
-use super::{RawRestart, Source, millis};
+use super::{RawRestart, Source, parse_duration_ms};
 use crate::{ArchiveError, timetable};
 use longshore_wire::health::{HealthCheck, Probe};
 use longshore_wire::schedule::Schedule;
@@ -8,9 +8,9 @@ use longshore_wire::task::RestartPolicy;
 use serde::Deserialize;
 use toml::Spanned;
 
-const INTERVAL_MS: u64 = 10_000;
-const TIMEOUT_MS: u64 = 2000;
-const FAILURES: u32 = 3;
+const DEFAULT_HEALTH_INTERVAL_MS: u64 = 10_000;
+const DEFAULT_HEALTH_TIMEOUT_MS: u64 = 2000;
+const DEFAULT_FAILURE_THRESHOLD: u32 = 3;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
@@ -34,45 +34,62 @@ pub(super) struct RawSchedule {
 
 impl Source<'_> {
     /// `flow_offset` is the byte offset of the flow's table, for errors that concern no single key.
-    pub(super) fn health(&self, at: usize, raw: RawHealth) -> Result<HealthCheck, ArchiveError> {
-        let checked = |probe: Probe| crate::probe::check(&probe).map(|()| probe);
-        let http = self.parsed(raw.http, "a URL", |text| checked(Probe::Http(text.to_owned())))?;
-        let tcp = self.parsed(raw.tcp, "an address", |text| checked(Probe::Tcp(text.to_owned())))?;
+    pub(super) fn health(&self, flow_offset: usize, raw: RawHealth) -> Result<HealthCheck, ArchiveError> {
+        let validate = |probe: Probe| crate::probe::check(&probe).map(|()| probe);
+        let http = self.parse_value(raw.http, "a URL", |text| validate(Probe::Http(text.to_owned())))?;
+        let tcp = self.parse_value(raw.tcp, "an address", |text| validate(Probe::Tcp(text.to_owned())))?;
         let command = raw.command.map(|words| {
-            checked(Probe::Command(words.get_ref().clone())).map_err(|why| self.wrong(words.span().start, why))
+            validate(Probe::Command(words.get_ref().clone()))
+                .map_err(|reason| self.error_at(words.span().start, reason))
         });
         let mut probes = [http, tcp, command.transpose()?].into_iter().flatten();
         let (Some(probe), None) = (probes.next(), probes.next()) else {
-            return Err(self.wrong(at, "health needs exactly one of http, tcp and command".to_owned()));
+            return Err(self.error_at(flow_offset, "health needs exactly one of http, tcp and command".to_owned()));
         };
         let count = |count: &i64| u32::try_from(*count).ok().filter(|count| *count > 0);
         Ok(HealthCheck {
             probe,
-            interval_ms: self.parsed(raw.interval, "a duration", positive)?.unwrap_or(INTERVAL_MS),
-            timeout_ms: self.parsed(raw.timeout, "a duration", positive)?.unwrap_or(TIMEOUT_MS),
-            failures: self.value(raw.failures, "a number of at least 1", count)?.unwrap_or(FAILURES),
-            start_timeout_ms: self.parsed(raw.start_timeout, "a duration", positive)?,
+            interval_ms: self
+                .parse_value(raw.interval, "a duration", parse_positive_duration_ms)?
+                .unwrap_or(DEFAULT_HEALTH_INTERVAL_MS),
+            timeout_ms: self
+                .parse_value(raw.timeout, "a duration", parse_positive_duration_ms)?
+                .unwrap_or(DEFAULT_HEALTH_TIMEOUT_MS),
+            failures: self
+                .convert_value(raw.failures, "a number of at least 1", count)?
+                .unwrap_or(DEFAULT_FAILURE_THRESHOLD),
+            start_timeout_ms: self.parse_value(raw.start_timeout, "a duration", parse_positive_duration_ms)?,
         })
     }
 
-    pub(super) fn schedule(&self, at: usize, raw: RawSchedule, restart: &RawRestart) -> Result<Schedule, ArchiveError> {
+    pub(super) fn schedule(
+        &self,
+        flow_offset: usize,
+        raw: RawSchedule,
+        restart: &RawRestart,
+    ) -> Result<Schedule, ArchiveError> {
         if let Some(policy) = restart.policy.as_ref().filter(|policy| *policy.get_ref() != RestartPolicy::Never) {
-            let why = "a scheduled flow runs once for each tick and is not restarted; remove this line";
-            return Err(self.wrong(policy.span().start, why.to_owned()));
+            let reason = "a scheduled flow runs once for each tick and is not restarted; remove this line";
+            return Err(self.error_at(policy.span().start, reason.to_owned()));
         }
-        let cron = self.parsed(raw.cron, "a cron expression", |text| timetable::cron(text).map(|_| text.to_owned()))?;
-        let zone = self.parsed(raw.time_zone, "a time zone", |text| timetable::zone(text).map(|_| text.to_owned()))?;
-        let missing = || self.wrong(at, "schedule.cron is missing; write for example cron = \"0 3 * * *\"".to_owned());
+        let cron = self
+            .parse_value(raw.cron, "a cron expression", |text| timetable::parse_cron(text).map(|_| text.to_owned()))?;
+        let zone = self.parse_value(raw.time_zone, "a time zone", |text| {
+            timetable::find_time_zone(text).map(|_| text.to_owned())
+        })?;
+        let missing = || {
+            self.error_at(flow_offset, "schedule.cron is missing; write for example cron = \"0 3 * * *\"".to_owned())
+        };
         Ok(Schedule {
             cron: cron.ok_or_else(missing)?,
             time_zone: zone.unwrap_or_else(|| "UTC".to_owned()),
-            timeout_ms: self.parsed(raw.timeout, "a duration", positive)?,
+            timeout_ms: self.parse_value(raw.timeout, "a duration", parse_positive_duration_ms)?,
         })
     }
 }
 
-fn positive(text: &str) -> Result<u64, String> {
-    match millis(text)? {
+fn parse_positive_duration_ms(text: &str) -> Result<u64, String> {
+    match parse_duration_ms(text)? {
         0 => Err("must be at least 1ms".to_owned()),
         duration_ms => Ok(duration_ms),
     }
@@ -90,19 +107,19 @@ mod tests {
 
     #[test]
     fn health_and_schedule_have_defaults() {
-        let read = flow("health.tcp = '[::1]:80'\nschedule.cron = '@daily'").unwrap();
+        let parsed = flow("health.tcp = '[::1]:80'\nschedule.cron = '@daily'").unwrap();
         let probe = Probe::Tcp("[::1]:80".into());
         let health = HealthCheck { probe, interval_ms: 10_000, timeout_ms: 2000, failures: 3, start_timeout_ms: None };
-        assert_eq!(read.settings.health, Some(health));
+        assert_eq!(parsed.settings.health, Some(health));
         assert_eq!(
-            read.settings.schedule,
+            parsed.settings.schedule,
             Some(Schedule { cron: "@daily".into(), time_zone: "UTC".into(), timeout_ms: None })
         );
     }
 
     #[test]
     fn invalid_health_and_schedule_keys_are_reported() {
-        for (lines, part) in [
+        for (lines, expected) in [
             ("health = {}", "exactly one"),
             ("health = { tcp = 'a:1', command = ['x'] }", "exactly one"),
             ("health = { tcp = '8080' }", "HOST:PORT"),
@@ -125,7 +142,7 @@ mod tests {
             ("schedule.cron = '@daily'\nrestart.policy = 'always'", "not restarted"),
         ] {
             let error = flow(lines).unwrap_err();
-            assert!(error.contains(part), "{lines}: {error}");
+            assert!(error.contains(expected), "{lines}: {error}");
         }
     }
 }

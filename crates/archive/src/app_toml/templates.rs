@@ -33,7 +33,7 @@ impl Source<'_> {
         convert: fn(Value) -> Result<String, &'static str>,
     ) -> Result<Table, ArchiveError> {
         let entry = |(name, value): (Spanned<String>, Value)| {
-            let invalid = |reason| self.wrong(name.span().start, reason);
+            let invalid = |reason| self.error_at(name.span().start, reason);
             check_name(name.get_ref()).map_err(invalid)?;
             Ok((name.get_ref().clone(), convert(value).map_err(|reason| invalid(reason.to_owned()))?))
         };

@@ -1,8 +1,8 @@
 //! Walks an app's directory and hashes the files to pack.
 
-use super::UNFINISHED;
+use super::TEMP_FILE_PREFIX;
 use crate::app_toml::APP_TOML;
-use crate::manifest::{EMPTY_MARKER, entry};
+use crate::manifest::{EMPTY_DIR_MARKER, entry};
 use crate::{ArchiveError, Hashing, Limits, link, path};
 use longshore_wire::app::{FileEntry, MANIFEST_NAME};
 use std::fs::{self, File};
@@ -11,7 +11,7 @@ use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::path::{Component, Path, PathBuf};
 
 /// Excluded at every depth, because version history is not part of the app.
-const LEFT_OUT: &str = ".git";
+const GIT_DIR: &str = ".git";
 
 /// Selects the files of an app's directory that are packed.
 pub(super) struct Selection {
@@ -53,9 +53,9 @@ impl Selection {
             let dir_entry = dir_entry.map_err(read_error)?;
             let name = dir_entry.file_name();
             let display_path = format!("{prefix}{}", name.display());
-            let is_reserved =
-                self.reserved.contains(&display_path) || name.as_encoded_bytes().starts_with(UNFINISHED.as_bytes());
-            if name == LEFT_OUT || is_reserved || !self.includes(display_path.as_ref()) {
+            let is_reserved = self.reserved.contains(&display_path)
+                || name.as_encoded_bytes().starts_with(TEMP_FILE_PREFIX.as_bytes());
+            if name == GIT_DIR || is_reserved || !self.includes(display_path.as_ref()) {
                 continue;
             }
             if files.len() as u64 >= limits.max_files {
@@ -65,35 +65,37 @@ impl Selection {
             let archive_path = path::check(&path_bytes)?;
             match dir_entry.file_type().map_err(read_error)? {
                 kind if kind.is_dir() => self.collect(&format!("{archive_path}/"), limits, files)?,
-                kind if kind.is_file() => files.push(hash(&dir_entry.path(), archive_path)?),
-                kind if kind.is_symlink() => files.push(self.link(archive_path)?),
-                kind => return Err(ArchiveError::SpecialFile { path: display_path, kind: special(kind) }),
+                kind if kind.is_file() => files.push(file_entry(&dir_entry.path(), archive_path)?),
+                kind if kind.is_symlink() => files.push(self.link_entry(archive_path)?),
+                kind => {
+                    return Err(ArchiveError::SpecialFile { path: display_path, kind: describe_special_file(kind) });
+                }
             }
         }
         if files.len() == initial_len && !prefix.is_empty() {
-            files.push(entry(&format!("{prefix}{EMPTY_MARKER}"), b""));
+            files.push(entry(&format!("{prefix}{EMPTY_DIR_MARKER}"), b""));
         }
         Ok(())
     }
 
     /// Returns the entry for a link. A target that archives do not allow is rewritten as a relative path to the same
     /// file, if that file is inside the app.
-    fn link(&self, archive_path: &str) -> Result<FileEntry, ArchiveError> {
+    fn link_entry(&self, archive_path: &str) -> Result<FileEntry, ArchiveError> {
         let path = self.root.join(archive_path);
         let original_target = fs::read_link(&path).map_err(|source| ArchiveError::io(path.display(), source))?;
-        let allowed = |target: PathBuf| {
+        let validate_target = |target: PathBuf| {
             let target = if target.as_os_str().is_empty() { "." } else { target.to_str()? };
             link::destination(archive_path, target).map(|_| target.to_owned())
         };
         let from_root = || {
             let up: PathBuf = path::parents(archive_path).map(|_| "..").collect();
-            allowed(without_dots(&up.join(path.canonicalize().ok()?.strip_prefix(&self.root).ok()?)))
+            validate_target(without_dots(&up.join(path.canonicalize().ok()?.strip_prefix(&self.root).ok()?)))
         };
         let outside = || ArchiveError::LinkOutside {
             path: archive_path.to_owned(),
             target: original_target.display().to_string(),
         };
-        let target = allowed(without_dots(&original_target)).or_else(from_root).ok_or_else(outside)?;
+        let target = validate_target(without_dots(&original_target)).or_else(from_root).ok_or_else(outside)?;
         Ok(FileEntry { link: Some(target.clone()), ..entry(archive_path, target.as_bytes()) })
     }
 }
@@ -102,7 +104,7 @@ fn without_dots(path: &Path) -> PathBuf {
     path.components().filter(|part| *part != Component::CurDir).collect()
 }
 
-fn special(kind: fs::FileType) -> &'static str {
+fn describe_special_file(kind: fs::FileType) -> &'static str {
     match kind {
         kind if kind.is_fifo() => "a pipe",
         kind if kind.is_socket() => "a socket",
@@ -111,7 +113,7 @@ fn special(kind: fs::FileType) -> &'static str {
     }
 }
 
-fn hash(path: &Path, archive_path: &str) -> Result<FileEntry, ArchiveError> {
+fn file_entry(path: &Path, archive_path: &str) -> Result<FileEntry, ArchiveError> {
     let read_error = |source| ArchiveError::io(path.display(), source);
     let file = File::open(path).map_err(read_error)?;
     let executable = file.metadata().map_err(read_error)?.permissions().mode() & 0o111 != 0;

@@ -12,39 +12,46 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Component, Path};
 
 /// Maximum number of warnings of one kind. A dependency directory may produce hundreds.
-const MAX_SHOWN: usize = 10;
+const MAX_WARNINGS_PER_KIND: usize = 10;
 /// The number of bytes of a `#!` line that Linux reads.
-const MAX_SHEBANG: u64 = 256;
-const SECRET_NAMES: [&str; 6] = [".envrc", ".netrc", ".pgpass", "id_rsa", "id_ecdsa", "id_ed25519"];
+const MAX_SHEBANG_BYTES: u64 = 256;
+const SECRET_FILE_NAMES: [&str; 6] = [".envrc", ".netrc", ".pgpass", "id_rsa", "id_ecdsa", "id_ed25519"];
 const TEMPLATE_SUFFIXES: [&str; 4] = [".example", ".sample", ".template", ".dist"];
 
 pub(super) fn find(selection: &Selection, files: &[FileEntry]) -> Vec<String> {
     // Sort by depth, so that the app's own files are reported before those of its dependencies.
     let mut files: Vec<&FileEntry> = files.iter().collect();
     files.sort_by_key(|file| path::parents(&file.path).count());
-    let kinds = [left_out(selection), secrets(selection, &files), scripts(&selection.root, &files), dangling(&files)];
-    kinds.into_iter().flat_map(shorten).collect()
+    let kinds = [
+        excluded_file_warnings(selection),
+        private_file_warnings(selection, &files),
+        shebang_warnings(&selection.root, &files),
+        dangling_link_warnings(&files),
+    ];
+    kinds.into_iter().flat_map(truncate_warnings).collect()
 }
 
-fn shorten(mut warnings: Vec<String>) -> Vec<String> {
-    if warnings.len() > MAX_SHOWN {
-        let more = warnings.split_off(MAX_SHOWN).len();
+fn truncate_warnings(mut warnings: Vec<String>) -> Vec<String> {
+    if warnings.len() > MAX_WARNINGS_PER_KIND {
+        let more = warnings.split_off(MAX_WARNINGS_PER_KIND).len();
         warnings.push(format!("and {more} more similar warnings"));
     }
     warnings
 }
 
 /// Warns about user files that have a reserved name, and `include` paths outside the app's directory.
-fn left_out(selection: &Selection) -> Vec<String> {
+fn excluded_file_warnings(selection: &Selection) -> Vec<String> {
     let limits = Limits::default();
-    let is_foreign = |name: &&String| {
+    let is_user_file = |name: &&String| {
         let path = selection.root.join(name);
-        let is_ours = |head: Vec<u8>| {
+        let is_pack_output = |head: Vec<u8>| {
             head.is_empty() || head.starts_with(MANIFEST_NAME.as_bytes()) || manifest::parse(&head, &limits).is_ok()
         };
-        selection.includes(name.as_ref()) && path.is_file() && !is_ours(head(&path, limits.max_manifest))
+        selection.includes(name.as_ref())
+            && path.is_file()
+            && !is_pack_output(read_head(&path, limits.max_manifest_bytes))
     };
-    let reserved = selection.reserved.iter().filter(is_foreign).map(|name| {
+    let reserved = selection.reserved.iter().filter(is_user_file).map(|name| {
         format!(
             "'{name}' is not packed: Longshore uses that name itself; rename the file or move it into a subdirectory"
         )
@@ -57,15 +64,15 @@ fn left_out(selection: &Selection) -> Vec<String> {
     reserved.chain(outside).collect()
 }
 
-fn secrets(selection: &Selection, files: &[&FileEntry]) -> Vec<String> {
+fn private_file_warnings(selection: &Selection, files: &[&FileEntry]) -> Vec<String> {
     let is_private =
         |path: &str| selection.root.join(path).metadata().is_ok_and(|file| file.permissions().mode() & 0o177 == 0);
     // Under umask 077 every file is private, so the mode is no signal.
-    let mode_tells = !is_private(APP_TOML) && !is_private(MAIN_TROY);
+    let is_mode_significant = !is_private(APP_TOML) && !is_private(MAIN_TROY);
     let paths = files.iter().map(|file| file.path.as_str());
     paths
         .filter(|path| !selection.include.iter().any(|included| included == Path::new(path)))
-        .filter(|path| has_secret_name(path) || (mode_tells && is_private(path)))
+        .filter(|path| has_secret_name(path) || (is_mode_significant && is_private(path)))
         .map(|path| {
             format!("'{path}' looks private, and is packed for every worker even if git ignores it; list what to pack in `include` of {APP_TOML}")
         })
@@ -75,12 +82,12 @@ fn secrets(selection: &Selection, files: &[&FileEntry]) -> Vec<String> {
 fn has_secret_name(path: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or(path);
     let is_template = TEMPLATE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
-    SECRET_NAMES.contains(&name) || name.ends_with(".env") || (name.starts_with(".env.") && !is_template)
+    SECRET_FILE_NAMES.contains(&name) || name.ends_with(".env") || (name.starts_with(".env.") && !is_template)
 }
 
-fn scripts(root: &Path, files: &[&FileEntry]) -> Vec<String> {
+fn shebang_warnings(root: &Path, files: &[&FileEntry]) -> Vec<String> {
     let warning = |file: &&FileEntry| {
-        let head = head(&root.join(&file.path), MAX_SHEBANG);
+        let head = read_head(&root.join(&file.path), MAX_SHEBANG_BYTES);
         let defect = match head.split(|byte| *byte == b'\n').next()? {
             [0xef, 0xbb, 0xbf, b'#', b'!', ..] => "a byte order mark before its #! line",
             [0xff, 0xfe, b'#', 0, b'!', ..] | [0xfe, 0xff, 0, b'#', 0, b'!', ..] => "UTF-16 encoding",
@@ -92,7 +99,7 @@ fn scripts(root: &Path, files: &[&FileEntry]) -> Vec<String> {
     files.iter().filter(|file| file.executable).filter_map(warning).collect()
 }
 
-fn dangling(files: &[&FileEntry]) -> Vec<String> {
+fn dangling_link_warnings(files: &[&FileEntry]) -> Vec<String> {
     let by_path: HashMap<&str, &FileEntry> = files.iter().map(|file| (file.path.as_str(), *file)).collect();
     let present: HashSet<&str> = by_path.keys().flat_map(|file| path::parents(file).chain([*file, ""])).collect();
     let links = files.iter().filter_map(|file| Some((&file.path, file.link.as_ref()?)));
@@ -103,7 +110,7 @@ fn dangling(files: &[&FileEntry]) -> Vec<String> {
 }
 
 /// Reads the start of a file. On an I/O error, returns the bytes read so far.
-fn head(path: &Path, max_bytes: u64) -> Vec<u8> {
+fn read_head(path: &Path, max_bytes: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
     let _ = File::open(path).and_then(|file| file.take(max_bytes).read_to_end(&mut bytes));
     bytes

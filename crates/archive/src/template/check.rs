@@ -1,8 +1,8 @@
 //! Template checks that run without a worker: names, syntax and variable references.
 
 use super::engine::Engine;
-use super::{Inputs, MAX_ENV, Mistake, Part, TemplateError, Templates};
-use crate::app_toml::advice;
+use super::{Inputs, MAX_ENV_BYTES, RenderError, Template, TemplateError, Templates};
+use crate::app_toml::suggestion;
 use crate::path;
 use minijinja::Value;
 use minijinja::value::Serde;
@@ -34,8 +34,8 @@ pub(crate) fn check_names(env: &BTreeMap<String, String>, files: &BTreeMap<Strin
     if env.len().max(files.len()) > MAX_ENTRIES {
         return Err(format!("a flow can have at most {MAX_ENTRIES} variables and {MAX_ENTRIES} files"));
     }
-    if env.values().map(String::len).sum::<usize>() > MAX_ENV {
-        return Err(format!("the variables exceed {} KiB; use `files` for large values", MAX_ENV >> 10));
+    if env.values().map(String::len).sum::<usize>() > MAX_ENV_BYTES {
+        return Err(format!("the variables exceed {} KiB; use `files` for large values", MAX_ENV_BYTES >> 10));
     }
     env.keys().try_for_each(|name| check_variable_name(name))?;
     files.keys().chain(files.values()).try_for_each(|name| check_file_name(name))?;
@@ -60,29 +60,29 @@ pub(crate) fn check_templates(
     }
     let mut context = inputs.context();
     context.insert("secrets", Value::from(Serde(BTreeMap::from_iter(secrets.iter().map(|name| (name, "1"))))));
-    templates.each(|engine, part, source| {
-        let names = engine.names(source)?;
+    templates.try_for_each(|engine, template, source| {
+        let names = engine.referenced_variables(source)?;
         for name in &names {
-            let result = match part {
-                Part::Program(_) if name.split('.').next() == Some("secrets") => {
+            let result = match template {
+                Template::Executable(_) if name.split('.').next() == Some("secrets") => {
                     Err("other users can see a command line; pass a secret in `env` or `files`".to_owned())
                 }
-                Part::Probe(_) if name.split('.').next() == Some("secrets") => {
+                Template::Probe(_) if name.split('.').next() == Some("secrets") => {
                     Err("health checks are visible in status reports; pass a secret to the command in `env`".to_owned())
                 }
                 _ => check_reference(name, &context),
             };
-            result.map_err(|reason| Mistake { line: Some(line_with(source, name)), why: reason })?;
+            result.map_err(|reason| RenderError { line: Some(line_of_reference(source, name)), reason })?;
         }
         let labels = names.iter().filter_map(|name| name.strip_prefix("labels.")).map(|name| (name, "1"));
         let mut context = context.clone();
         context.insert("labels", Value::from(Serde(labels.collect::<BTreeMap<_, _>>())));
-        engine.rehearse(source, context)
+        engine.dry_run(source, context)
     })
 }
 
 /// Renders an executable's template for each architecture. The result is empty if the template needs other inputs.
-pub(crate) fn programs(source: &str) -> Vec<String> {
+pub(crate) fn render_per_architecture(source: &str) -> Vec<String> {
     let render = |engine: &mut Engine, arch: &str| {
         let platform = Value::from(Serde(BTreeMap::from([("arch", arch), ("os", "linux")])));
         engine.render(source, BTreeMap::from([("node", platform.clone()), ("labels", platform)])).ok()
@@ -92,12 +92,12 @@ pub(crate) fn programs(source: &str) -> Vec<String> {
 
 fn check_reference(name: &str, context: &BTreeMap<&str, Value>) -> Result<(), String> {
     let mut parts = name.split('.');
-    let top = parts.next().unwrap_or_default();
-    let Some(table) = context.get(top) else {
-        return Err(format!("unknown name '{top}'; {}", advice(top, &Vec::from_iter(context.keys().copied()))));
+    let root = parts.next().unwrap_or_default();
+    let Some(table) = context.get(root) else {
+        return Err(format!("unknown name '{root}'; {}", suggestion(root, &Vec::from_iter(context.keys().copied()))));
     };
     let Some(key) = parts.next() else { return Ok(()) };
-    if top == "labels" {
+    if root == "labels" {
         return Ok(());
     }
     let known: Vec<String> = table.try_iter().into_iter().flatten().map(|key| key.to_string()).collect();
@@ -109,27 +109,27 @@ fn check_reference(name: &str, context: &BTreeMap<&str, Value>) -> Result<(), St
     if let Some(full_name) =
         known.iter().find(|name| name.strip_prefix(key).is_some_and(|rest| rest.starts_with(['-', '.'])))
     {
-        return Err(format!("unknown name '{top}.{key}'; write {top}[\"{full_name}\"]"));
+        return Err(format!("unknown name '{root}.{key}'; write {root}[\"{full_name}\"]"));
     }
-    Err(match top {
+    Err(match root {
         "args" => format!("the flow has no argument '{key}'; declare it in `args` or `required.args`"),
         "secrets" => format!("the flow has no secret '{key}'; declare it in `secrets`"),
-        _ => format!("unknown name '{top}.{key}'; {}", advice(key, &known)),
+        _ => format!("unknown name '{root}.{key}'; {}", suggestion(key, &known)),
     })
 }
 
 /// Returns the first line on which `name` occurs inside a tag. MiniJinja does not report the positions of names.
-fn line_with(source: &str, name: &str) -> usize {
+fn line_of_reference(source: &str, name: &str) -> usize {
     let is_word = |letter: char| letter.is_alphanumeric() || letter == '_';
-    let is_reference = |at: &usize| {
-        let before = &source[..*at];
-        let after = &source[at + name.len()..];
+    let is_reference = |offset: &usize| {
+        let before = &source[..*offset];
+        let after = &source[offset + name.len()..];
         let last = |marks: [&str; 2]| marks.map(|mark| before.rfind(mark)).into_iter().max();
         !before.ends_with(is_word)
             && !before.ends_with('.')
             && !after.starts_with(is_word)
             && last(["{{", "{%"]) > last(["}}", "%}"])
     };
-    let at = source.match_indices(name).map(|(at, _)| at).find(is_reference).unwrap_or(0);
-    1 + source[..at].matches('\n').count()
+    let offset = source.match_indices(name).map(|(offset, _)| offset).find(is_reference).unwrap_or(0);
+    1 + source[..offset].matches('\n').count()
 }

@@ -1,6 +1,6 @@
 //! Wraps MiniJinja with resource limits, and with error messages that do not leak secrets.
 
-use super::Mistake;
+use super::RenderError;
 use minijinja::syntax::SyntaxConfig;
 use minijinja::value::ValueKind;
 use minijinja::{AutoEscape, Environment, Error, ErrorKind, UndefinedBehavior, Value, escape_formatter};
@@ -9,11 +9,11 @@ use std::{io, thread};
 
 /// The fuel shared by all templates of a task. One unit covers an instruction or 64 bytes, so at most about 32 MB are
 /// allocated.
-const FUEL: u64 = 500_000;
+const MAX_FUEL: u64 = 500_000;
 /// The template compiler and value destructors are recursive. Only touched stack pages use memory.
-const STACK: usize = 64 << 20;
+const STACK_BYTES: usize = 64 << 20;
 /// Maximum length of a template excerpt or engine message quoted in an error.
-const QUOTED: usize = 120;
+const MAX_QUOTED_CHARS: usize = 120;
 
 pub(super) type Context = BTreeMap<&'static str, Value>;
 
@@ -25,7 +25,8 @@ impl Engine {
     /// Runs `work` on a thread with a large stack.
     pub(super) fn run<T: Send>(work: impl FnOnce(&mut Self) -> T + Send) -> io::Result<T> {
         thread::scope(|scope| {
-            let thread = thread::Builder::new().stack_size(STACK).spawn_scoped(scope, || work(&mut Self::new()))?;
+            let thread =
+                thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, || work(&mut Self::new()))?;
             thread.join().map_err(|_| io::Error::other("the template engine panicked"))
         })
     }
@@ -41,7 +42,7 @@ impl Engine {
             ValueKind::Bool => Ok(out.write_str(if value.is_true() { "true" } else { "false" })?),
             _ => escape_formatter(out, state, value),
         });
-        environment.set_fuel(Some(FUEL));
+        environment.set_fuel(Some(MAX_FUEL));
         // Debug mode makes errors name the undefined variable.
         environment.set_debug(true);
         // `debug` prints all inputs. `namespace` would let a template build a reference cycle, which is never freed.
@@ -51,31 +52,31 @@ impl Engine {
     }
 
     /// Returns the context variables that a template references, such as `labels.site`.
-    pub(super) fn names(&self, source: &str) -> Result<BTreeSet<String>, Mistake> {
-        let template = self.environment.template_from_str(source).map_err(|error| explain(&error))?;
+    pub(super) fn referenced_variables(&self, source: &str) -> Result<BTreeSet<String>, RenderError> {
+        let template = self.environment.template_from_str(source).map_err(|error| to_render_error(&error))?;
         let is_builtin = |name: &String| self.environment.globals().any(|(global, _)| global == name);
         Ok(template.undeclared_variables(true).into_iter().filter(|name| !is_builtin(name)).collect())
     }
 
-    pub(super) fn render(&mut self, source: &str, context: Context) -> Result<String, Mistake> {
+    pub(super) fn render(&mut self, source: &str, context: Context) -> Result<String, RenderError> {
         let has_secrets = context.contains_key("secrets");
         self.evaluate(source, context).map_err(|error| match error.kind() {
-            ErrorKind::OutOfFuel => explain(&error),
+            ErrorKind::OutOfFuel => to_render_error(&error),
             // The details may quote a value, or anything computed from it.
             kind if has_secrets => {
                 let line = source.lines().nth(error.line().unwrap_or(1).saturating_sub(1)).unwrap_or_default();
-                Mistake { line: error.line(), why: format!("{kind} in `{}`", shorten(line.trim())) }
+                RenderError { line: error.line(), reason: format!("{kind} in `{}`", truncate(line.trim())) }
             }
-            _ => explain(&error),
+            _ => to_render_error(&error),
         })
     }
 
     /// Renders with placeholder inputs, and reports only the errors that do not depend on the inputs.
-    pub(super) fn rehearse(&mut self, source: &str, context: Context) -> Result<(), Mistake> {
+    pub(super) fn dry_run(&mut self, source: &str, context: Context) -> Result<(), RenderError> {
         use ErrorKind::{UnknownFilter, UnknownFunction, UnknownMethod, UnknownTest};
         match self.evaluate(source, context) {
             Err(error) if matches!(error.kind(), UnknownFilter | UnknownFunction | UnknownMethod | UnknownTest) => {
-                Err(explain(&error))
+                Err(to_render_error(&error))
             }
             _ => Ok(()),
         }
@@ -90,15 +91,15 @@ impl Engine {
     }
 }
 
-fn explain(error: &Error) -> Mistake {
-    let why = match (error.kind(), error.detail()) {
+fn to_render_error(error: &Error) -> RenderError {
+    let reason = match (error.kind(), error.detail()) {
         (ErrorKind::OutOfFuel, _) => "the flow's templates exceed the CPU or memory limit".to_owned(),
-        (kind, Some(detail)) => format!("{kind}: {}", shorten(detail)),
+        (kind, Some(detail)) => format!("{kind}: {}", truncate(detail)),
         (kind, None) => kind.to_string(),
     };
-    Mistake { line: error.line(), why }
+    RenderError { line: error.line(), reason }
 }
 
-fn shorten(text: &str) -> String {
-    text.char_indices().nth(QUOTED).map_or_else(|| text.to_owned(), |(end, _)| format!("{}…", &text[..end]))
+fn truncate(text: &str) -> String {
+    text.char_indices().nth(MAX_QUOTED_CHARS).map_or_else(|| text.to_owned(), |(end, _)| format!("{}…", &text[..end]))
 }

@@ -17,13 +17,19 @@ fn render(source: impl AsRef<[u8]>) -> Result<String, String> {
         secrets: [("db".to_owned(), SECRET.to_owned())].into(),
         ..Inputs::default()
     };
-    let templates =
-        Templates { dir: dir.path(), flow: "main", program: None, probe: None, env: &BTreeMap::new(), files: &files };
+    let templates = Templates {
+        dir: dir.path(),
+        flow: "main",
+        executable: None,
+        probe: None,
+        env: &BTreeMap::new(),
+        files: &files,
+    };
     templates.render(&inputs).map(|rendered| rendered.files["a"].clone()).map_err(|error| error.to_string())
 }
 
 /// Packs an app with this flow, the template `a.j2` and the executable `x86_64/run`. Returns its feature level.
-fn packed(flow: &str, template: &str) -> Result<u32, String> {
+fn pack_app(flow: &str, template: &str) -> Result<u32, String> {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join(APP_TOML), format!("name = 'a'\n[flows.main]\n{flow}\n")).unwrap();
     fs::write(dir.path().join("a.j2"), template).unwrap();
@@ -108,17 +114,17 @@ fn packing_reports_errors_with_file_and_line() {
         ("files.a = '/etc/passwd'", "", "not a relative path"),
         ("stop.signal = 'KILL'", "", "expected one of TERM, INT"),
     ] {
-        let error = packed(&format!("entry = ['x86_64/run']\n{flow}"), template).unwrap_err();
+        let error = pack_app(&format!("entry = ['x86_64/run']\n{flow}"), template).unwrap_err();
         assert!(error.contains(expected), "{flow}: {error}");
     }
-    assert!(packed("entry = ['./{{ secrets.a }}']", "").unwrap_err().contains("command line"));
-    assert!(packed("entry = ['./{{ node.arch }}/rnu']", "").unwrap_err().contains("not in the archive"));
+    assert!(pack_app("entry = ['./{{ secrets.a }}']", "").unwrap_err().contains("command line"));
+    assert!(pack_app("entry = ['./{{ node.arch }}/rnu']", "").unwrap_err().contains("not in the archive"));
 }
 
 #[test]
 fn feature_level_depends_on_the_keys_in_use() {
-    use longshore_wire::level::{FIRST, SERVICES};
-    assert_eq!(packed("entry = ['x86_64/run', '{{.Id}}']\nstop.signal = 'TERM'", ""), Ok(FIRST));
+    use longshore_wire::level::{FIRST, TASK_CONFIG};
+    assert_eq!(pack_app("entry = ['x86_64/run', '{{.Id}}']\nstop.signal = 'TERM'", ""), Ok(FIRST));
     for flow in [
         "entry = ['/bin/true']",
         "entry = ['./{{ labels.arch }}/run']",
@@ -127,8 +133,8 @@ fn feature_level_depends_on_the_keys_in_use() {
         "entry = ['x86_64/run']\nfiles.'conf.d/a' = './a.j2'",
     ] {
         assert_eq!(
-            packed(flow, "{% for i in range(2) %}{{ loop.index }}{{ labels.a }}{% endfor %}"),
-            Ok(SERVICES),
+            pack_app(flow, "{% for i in range(2) %}{{ loop.index }}{{ labels.a }}{% endfor %}"),
+            Ok(TASK_CONFIG),
             "{flow}"
         );
     }

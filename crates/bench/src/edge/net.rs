@@ -21,19 +21,20 @@ impl Net {
         let net = Self(format!("longshore-bench-{}", std::process::id()));
         let server = net.namespace(SERVER);
         for host in HOSTS {
-            let own = net.namespace(host);
-            ip(&format!("netns add {own}")).context("cannot create a network namespace (requires root and `ip`)")?;
+            let namespace = net.namespace(host);
+            ip(&format!("netns add {namespace}"))
+                .context("cannot create a network namespace (requires root and `ip`)")?;
             if host == SERVER {
                 // A disconnected port must not accept packets, so the bridge has its own MAC address and the ports do
                 // not respond to ARP.
-                ip(&format!("-n {own} link add eth0 address 02:00:00:00:00:01 type bridge"))?;
+                ip(&format!("-n {namespace} link add eth0 address 02:00:00:00:00:01 type bridge"))?;
             } else {
-                ip(&format!("-n {own} link add eth0 type veth peer name {host} netns {server}"))?;
+                ip(&format!("-n {namespace} link add eth0 type veth peer name {host} netns {server}"))?;
                 ip(&format!("-n {server} link set {host} master eth0 arp off up"))?;
             }
-            ip(&format!("-n {own} addr add {}/24 dev eth0", Self::address(host)))?;
-            ip(&format!("-n {own} link set eth0 up"))?;
-            ip(&format!("-n {own} link set lo up"))?;
+            ip(&format!("-n {namespace} addr add {}/24 dev eth0", Self::address(host)))?;
+            ip(&format!("-n {namespace} link set eth0 up"))?;
+            ip(&format!("-n {namespace} link set lo up"))?;
         }
         Ok(net)
     }
@@ -48,8 +49,8 @@ impl Net {
     }
 
     /// Connects a worker to the bridge, or disconnects it so that its packets are silently dropped.
-    pub(super) fn plug(&self, worker: &str, is_plugged: bool) -> anyhow::Result<()> {
-        let master = if is_plugged { "master eth0" } else { "nomaster" };
+    pub(super) fn set_connected(&self, worker: &str, is_connected: bool) -> anyhow::Result<()> {
+        let master = if is_connected { "master eth0" } else { "nomaster" };
         ip(&format!("-n {} link set {worker} {master}", self.namespace(SERVER))).map(drop)
     }
 
@@ -83,7 +84,7 @@ impl Net {
             if let Some(line) = read("smaps_rollup").lines().find_map(|line| line.strip_prefix("Pss_Anon:"))
                 && read("comm").trim() != "sleep"
             {
-                kib += crate::node::kib(line)?;
+                kib += crate::node::parse_kib(line)?;
             }
         }
         anyhow::ensure!(kib > 0.0, "the kernel reports no Pss_Anon for the processes of {host}");
@@ -91,7 +92,7 @@ impl Net {
     }
 
     /// Kills every process on these hosts, because tasks outlive their workers.
-    pub(super) fn end_processes(&self) {
+    pub(super) fn kill_processes(&self) {
         // Repeat, because a process may have spawned another before it was killed.
         for _ in 0..10 {
             let pids: Vec<i32> = HOSTS.iter().flat_map(|host| self.pids(host).unwrap_or_default()).collect();
@@ -106,15 +107,15 @@ impl Net {
     }
 
     fn pids(&self, host: &str) -> anyhow::Result<Vec<i32>> {
-        let listed = ip(&format!("netns pids {}", self.namespace(host)))?;
-        let pids = listed.split_whitespace().map(str::parse).collect::<Result<Vec<i32>, _>>()?;
+        let output = ip(&format!("netns pids {}", self.namespace(host)))?;
+        let pids = output.split_whitespace().map(str::parse).collect::<Result<Vec<i32>, _>>()?;
         Ok(pids)
     }
 }
 
 impl Drop for Net {
     fn drop(&mut self) {
-        self.end_processes();
+        self.kill_processes();
         for host in HOSTS {
             drop(ip(&format!("netns del {}", self.namespace(host))));
         }

@@ -4,8 +4,8 @@
 //! and Nomad runs only in namespaces without a route to the outside.
 
 use super::net::{Net, SERVER};
-use super::{DEADLINE, Placement, Scheduler, TASKS, WORKERS};
-use crate::cluster::temporary_folder;
+use super::{Placement, Scheduler, TASKS_PER_WORKER, WAIT_TIMEOUT, WORKERS};
+use crate::cluster::temporary_dir;
 use crate::http::Connection;
 use crate::node::Node;
 use anyhow::Context as _;
@@ -15,82 +15,82 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-const API: u16 = 4646;
-const POLL: Duration = Duration::from_millis(100);
+const API_PORT: u16 = 4646;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A Nomad cluster of one server and two clients.
 pub(super) struct Nomad<'a> {
     net: &'a Net,
     nodes: Vec<Node>,
-    marks: PathBuf,
-    _folder: TempDir,
+    marker_dir: PathBuf,
+    _dir: TempDir,
 }
 
 /// Checks that `nomad` is on the PATH without running it, so that the benchmark does not fail halfway.
 pub(super) fn check_installed() -> anyhow::Result<()> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let is_there = std::env::split_paths(&path).any(|folder| folder.join("nomad").is_file());
-    anyhow::ensure!(is_there, "`nomad` is not on the PATH");
+    let is_installed = std::env::split_paths(&path).any(|dir| dir.join("nomad").is_file());
+    anyhow::ensure!(is_installed, "`nomad` is not on the PATH");
     Ok(())
 }
 
 impl<'a> Nomad<'a> {
-    pub(super) fn launch(net: &'a Net, marks: &Path) -> anyhow::Result<Self> {
-        let folder = temporary_folder(None)?;
+    pub(super) fn launch(net: &'a Net, marker_dir: &Path) -> anyhow::Result<Self> {
+        let dir = temporary_dir(None)?;
         let mut nodes = Vec::new();
         for host in [SERVER].into_iter().chain(WORKERS) {
-            let file = folder.path().join(format!("{host}.hcl"));
-            std::fs::write(&file, config(host, &folder.path().join(host)))?;
+            let file = dir.path().join(format!("{host}.hcl"));
+            std::fs::write(&file, config(host, &dir.path().join(host)))?;
             let command = ["netns", "exec", &net.namespace(host), "nomad", "agent", "-config"].map(Into::into);
             let mut node = Node {
-                program: "ip".into(),
+                executable: "ip".into(),
                 arguments: command.into_iter().chain([file.clone().into()]).collect(),
                 log: file.with_extension("log"),
-                address: (Net::address(host), API).into(),
+                address: (Net::address(host), API_PORT).into(),
                 child: None,
             };
             node.start()?;
             nodes.push(node);
         }
-        Ok(Self { net, nodes, marks: marks.to_owned(), _folder: folder })
+        Ok(Self { net, nodes, marker_dir: marker_dir.to_owned(), _dir: dir })
     }
 
     async fn call(&self, method: Method, path: &str, body: &Value) -> anyhow::Result<Value> {
-        let stream = self.net.connect(API)?;
+        let stream = self.net.connect(API_PORT)?;
         stream.set_nonblocking(true)?;
-        let mut connection = Connection::over(tokio::net::TcpStream::from_std(stream)?).await?;
+        let mut connection = Connection::from_stream(tokio::net::TcpStream::from_std(stream)?).await?;
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let response = tokio::time::timeout(DEADLINE, connection.send(method, path, body.into())).await;
+        let response = tokio::time::timeout(WAIT_TIMEOUT, connection.send(method, path, body.into())).await;
         Ok(serde_json::from_slice(&response.context("the request to nomad timed out")??)?)
     }
 
     /// Polls a list endpoint until its response satisfies the predicate.
-    async fn wait(&mut self, path: &str, wanted: impl Fn(&[Value]) -> bool) -> anyhow::Result<()> {
+    async fn wait(&mut self, path: &str, predicate: impl Fn(&[Value]) -> bool) -> anyhow::Result<()> {
         let started = Instant::now();
         loop {
             let result = self.call(Method::GET, path, &Value::Null).await;
-            if result.as_ref().ok().and_then(Value::as_array).is_some_and(|list| wanted(list)) {
+            if result.as_ref().ok().and_then(Value::as_array).is_some_and(|list| predicate(list)) {
                 return Ok(());
             }
             anyhow::ensure!(
-                started.elapsed() < DEADLINE,
+                started.elapsed() < WAIT_TIMEOUT,
                 "timed out polling nomad's {path}; last response: {result:?}"
             );
-            self.nodes.iter_mut().try_for_each(Node::check)?;
-            tokio::time::sleep(POLL).await;
+            self.nodes.iter_mut().try_for_each(Node::ensure_running)?;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
 impl Scheduler for Nomad<'_> {
     async fn start(&mut self, job: &str, placement: Placement) -> anyhow::Result<()> {
-        let on = |worker| json!([{"LTarget": "${node.unique.name}", "Operand": "=", "RTarget": worker}]);
+        let constrain_to = |worker| json!([{"LTarget": "${node.unique.name}", "Operand": "=", "RTarget": worker}]);
         let (kind, count, constraints) = match placement {
             Placement::Everywhere => ("system", 1, Value::Null),
-            Placement::Crowd(worker) => ("service", TASKS, on(worker)),
+            Placement::ManyOn(worker) => ("service", TASKS_PER_WORKER, constrain_to(worker)),
             Placement::Exclusive(_) => ("service", 1, Value::Null),
         };
-        let script = format!(": > \"{}/{job}.$WORKER.$$\"; exec sleep 3600", self.marks.display());
+        let script = format!(": > \"{}/{job}.$WORKER.$$\"; exec sleep 3600", self.marker_dir.display());
         let task = json!({
             "Name": "idle", "Driver": "raw_exec", "Config": {"command": "/bin/sh", "args": ["-c", script]},
             "Env": {"WORKER": "${node.unique.name}"}, "Resources": {"CPU": 20, "MemoryMB": 32},
@@ -102,8 +102,8 @@ impl Scheduler for Nomad<'_> {
 
     async fn stop(&mut self, job: &str) -> anyhow::Result<()> {
         self.call(Method::DELETE, &format!("/v1/job/{job}"), &Value::Null).await?;
-        let has_ended = |task: &Value| task["ClientStatus"] != "running" && task["ClientStatus"] != "pending";
-        self.wait(&format!("/v1/job/{job}/allocations"), |tasks| tasks.iter().all(has_ended)).await
+        let has_exited = |task: &Value| task["ClientStatus"] != "running" && task["ClientStatus"] != "pending";
+        self.wait(&format!("/v1/job/{job}/allocations"), |tasks| tasks.iter().all(has_exited)).await
     }
 
     async fn wait_ready(&mut self) -> anyhow::Result<()> {

@@ -4,10 +4,10 @@
 //! Both systems use their default settings, with one control node or one master. All minions run on this machine, so
 //! each has its own directory.
 
-use super::said;
-use crate::args::{Build, Fanout, Pace};
-use crate::cluster::{Cluster, temporary_folder};
-use crate::figures::{Case, Figures, Main, Other};
+use super::stderr_text;
+use crate::args::{Build, Fanout, Timing};
+use crate::cluster::{Cluster, temporary_dir};
+use crate::figures::{Case, Comparison, PrimaryMetric, Sample};
 use crate::node::{Node, free_address};
 use anyhow::Context as _;
 use serde_json::{Map, Value};
@@ -22,14 +22,14 @@ use tempfile::TempDir;
 use tokio::process::Command;
 use tokio::time::sleep;
 
-const WORKERS: u32 = 50;
-const FILE: u64 = 10 * 1024 * 1024;
+const DEFAULT_WORKERS: u32 = 50;
+const FILE_BYTES: u64 = 10 * 1024 * 1024;
 /// How long to wait for all minions to start.
-const START: Duration = Duration::from_secs(600);
-const POLL: Duration = Duration::from_secs(2);
-const MIB: f64 = 1024.0;
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const KIB_PER_MIB: f64 = 1024.0;
 
-/// The name and unit of each case, in the order of the values that [`ours`] and [`theirs`] return.
+/// The name and unit of each case, in the order of the values that [`measure_longshore`] and [`measure_salt`] return.
 const CASES: [(&str, &str); 4] = [
     ("`/bin/true` on all", "s"),
     ("a file of 10 MiB to all", "s"),
@@ -37,8 +37,8 @@ const CASES: [(&str, &str); 4] = [
     ("memory of the control node, or master", "MiB"),
 ];
 
-pub(super) async fn beside_salt(args: &Fanout, pace: Pace, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
-    let count = args.count.unwrap_or(WORKERS);
+pub(super) async fn compare_with_salt(args: &Fanout, timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
+    let count = args.count.unwrap_or(DEFAULT_WORKERS);
     let build = builds.first().context("no build to measure")?;
     let mut cluster = Cluster::start(build, None, 1, &[args.transport]).await?;
     cluster.add_fleet(count, args.transport).await?;
@@ -46,50 +46,50 @@ pub(super) async fn beside_salt(args: &Fanout, pace: Pace, builds: &[Build]) -> 
     let name = |name: &str| format!("{name}, {count} of them");
     let mut cases: Vec<Case> = CASES
         .iter()
-        .map(|(case, unit)| Case::new(name(case), unit, Main::Rate, &[Other::Peer("salt".to_owned())]))
+        .map(|(case, unit)| Case::new(name(case), unit, PrimaryMetric::Rate, &[Comparison::Peer("salt".to_owned())]))
         .collect();
-    for round in 0..pace.rounds {
+    for round in 0..timing.rounds {
         // Use a new file in each round, because Salt skips a file that the minions already have.
-        let file = salt.files().join(format!("file-{round}"));
-        std::io::copy(&mut File::open("/dev/urandom")?.take(FILE), &mut File::create(&file)?)?;
-        let figures = [ours(&cluster, &file).await?, theirs(&salt, &file).await?];
+        let file = salt.file_root().join(format!("file-{round}"));
+        std::io::copy(&mut File::open("/dev/urandom")?.take(FILE_BYTES), &mut File::create(&file)?)?;
+        let figures = [measure_longshore(&cluster, &file).await?, measure_salt(&salt, &file).await?];
         for (number, case) in cases.iter_mut().enumerate() {
-            case.add(figures.iter().map(|side| Figures::value(side[number])).collect());
+            case.add_round(figures.iter().map(|side| Sample::value(side[number])).collect());
         }
     }
     Ok(cases)
 }
 
-async fn ours(cluster: &Cluster, file: &Path) -> anyhow::Result<[f64; 4]> {
-    let run = timed(&mut cluster.command(0, &["exec", "--all", "--", "/bin/true"])).await?.0;
+async fn measure_longshore(cluster: &Cluster, file: &Path) -> anyhow::Result<[f64; 4]> {
+    let exec_seconds = run_timed(&mut cluster.command(0, &["exec", "--all", "--", "/bin/true"])).await?.0;
     let file = file.to_str().context("the path is not valid UTF-8")?;
-    let sent = timed(&mut cluster.command(0, &["file", "send", file, "--all"])).await?.0;
-    Ok([run, sent, memory(cluster.workers())?, memory(&cluster.control)?])
+    let send_seconds = run_timed(&mut cluster.command(0, &["file", "send", file, "--all"])).await?.0;
+    Ok([exec_seconds, send_seconds, memory_mib(cluster.workers())?, memory_mib(&cluster.control)?])
 }
 
-async fn theirs(salt: &Salt, file: &Path) -> anyhow::Result<[f64; 4]> {
-    let (run, codes) = salt.all(&["cmd.retcode", "/bin/true"]).await?;
+async fn measure_salt(salt: &Salt, file: &Path) -> anyhow::Result<[f64; 4]> {
+    let (exec_seconds, codes) = salt.run_on_all(&["cmd.retcode", "/bin/true"]).await?;
     anyhow::ensure!(codes.values().all(|code| code == 0), "the command failed on some minions: {codes:?}");
     let name = file.file_name().and_then(|name| name.to_str()).context("the path has no file name")?;
-    let (sent, paths) = salt.all(&["cp.cache_file", &format!("salt://{name}")]).await?;
+    let (send_seconds, paths) = salt.run_on_all(&["cp.cache_file", &format!("salt://{name}")]).await?;
     for path in paths.values() {
         let path = path.as_str().with_context(|| format!("a minion did not receive the file: {path}"))?;
-        anyhow::ensure!(std::fs::metadata(path)?.len() == FILE, "{path} is incomplete");
+        anyhow::ensure!(std::fs::metadata(path)?.len() == FILE_BYTES, "{path} is incomplete");
     }
-    Ok([run, sent, memory(&salt.minions)?, memory(std::slice::from_ref(&salt.master))?])
+    Ok([exec_seconds, send_seconds, memory_mib(&salt.minions)?, memory_mib(std::slice::from_ref(&salt.master))?])
 }
 
 /// Returns the total memory of these nodes and their child processes.
-fn memory(nodes: &[Node]) -> anyhow::Result<f64> {
-    Ok(nodes.iter().map(Node::family_memory).sum::<anyhow::Result<f64>>()? / MIB)
+fn memory_mib(nodes: &[Node]) -> anyhow::Result<f64> {
+    Ok(nodes.iter().map(Node::process_tree_pss_kib).sum::<anyhow::Result<f64>>()? / KIB_PER_MIB)
 }
 
 /// Runs a command that must succeed, and returns its duration in seconds and its standard output.
-async fn timed(command: &mut Command) -> anyhow::Result<(f64, Vec<u8>)> {
+async fn run_timed(command: &mut Command) -> anyhow::Result<(f64, Vec<u8>)> {
     let start = Instant::now();
     let output = command.output().await.context("are Salt's executables on the PATH? (pip install salt)")?;
     let time = start.elapsed().as_secs_f64();
-    anyhow::ensure!(output.status.success(), "{command:?} failed: {}", said(&output));
+    anyhow::ensure!(output.status.success(), "{command:?} failed: {}", stderr_text(&output));
     Ok((time, output.stdout))
 }
 
@@ -98,14 +98,14 @@ struct Salt {
     master: Node,
     minions: Vec<Node>,
     // Declared last, so that the processes are killed before their directory is removed.
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl Salt {
     /// Starts a master and `count` minions, and waits until all minions respond.
     async fn start(count: u32) -> anyhow::Result<Self> {
-        let folder = temporary_folder(None)?;
-        let path = folder.path();
+        let dir = temporary_dir(None)?;
+        let path = dir.path();
         std::fs::create_dir(path.join("files"))?;
         let publish = free_address()?;
         let returns = free_address()?;
@@ -127,31 +127,33 @@ impl Salt {
             minion.start()?;
             minions.push(minion);
         }
-        let mut salt = Self { master, minions, folder };
+        let mut salt = Self { master, minions, dir };
         let start = Instant::now();
         loop {
-            let ping = salt.all(&["test.ping"]).await;
+            let ping = salt.run_on_all(&["test.ping"]).await;
             match ping {
                 Ok(_) => return Ok(salt),
-                Err(error) => anyhow::ensure!(start.elapsed() < START, "not all minions responded: {error:#}"),
+                Err(error) => {
+                    anyhow::ensure!(start.elapsed() < STARTUP_TIMEOUT, "not all minions responded: {error:#}")
+                }
             }
-            salt.minions.iter_mut().chain([&mut salt.master]).try_for_each(Node::check)?;
-            sleep(POLL).await;
+            salt.minions.iter_mut().chain([&mut salt.master]).try_for_each(Node::ensure_running)?;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// The directory that the master serves to its minions.
-    fn files(&self) -> PathBuf {
-        self.folder.path().join("files")
+    fn file_root(&self) -> PathBuf {
+        self.dir.path().join("files")
     }
 
     /// Runs a function on all minions, and returns the duration in seconds and the result from each minion.
-    async fn all(&self, function: &[&str]) -> anyhow::Result<(f64, Map<String, Value>)> {
+    async fn run_on_all(&self, function: &[&str]) -> anyhow::Result<(f64, Map<String, Value>)> {
         let mut command = Command::new("salt");
-        command.arg("--config-dir").arg(self.folder.path().join("master"));
+        command.arg("--config-dir").arg(self.dir.path().join("master"));
         // The timeout for unresponsive minions is long enough that it never expires.
         command.args(["--out", "json", "--timeout", "60", "*"]).args(function);
-        let (time, output) = timed(command.stdin(Stdio::null()).kill_on_drop(true)).await?;
+        let (time, output) = run_timed(command.stdin(Stdio::null()).kill_on_drop(true)).await?;
         // Salt prints one JSON object per minion as the results arrive.
         let mut results = Map::new();
         for result in serde_json::Deserializer::from_slice(&output).into_iter::<Map<String, Value>>() {
@@ -164,16 +166,16 @@ impl Salt {
 
 /// Configures a master or minion in its own directory. Salt spawns processes that outlive their parent, so each node
 /// runs in a PID namespace, whose processes are all killed together.
-fn node(folder: &Path, name: &str, config: &str, address: SocketAddr) -> anyhow::Result<Node> {
-    let (program, file) = if name == "master" { ("salt-master", "master") } else { ("salt-minion", "minion") };
-    let own = folder.join(name);
-    std::fs::create_dir(&own)?;
-    std::fs::write(own.join(file), format!("root_dir: {}\n{config}", own.display()))?;
+fn node(dir: &Path, name: &str, config: &str, address: SocketAddr) -> anyhow::Result<Node> {
+    let (executable, file) = if name == "master" { ("salt-master", "master") } else { ("salt-minion", "minion") };
+    let node_dir = dir.join(name);
+    std::fs::create_dir(&node_dir)?;
+    std::fs::write(node_dir.join(file), format!("root_dir: {}\n{config}", node_dir.display()))?;
     let mut arguments: Vec<OsString> =
-        ["--pid", "--fork", "--kill-child", "--mount-proc", program, "--config-dir"].map(OsString::from).to_vec();
-    arguments.push(own.clone().into());
-    if program == "salt-minion" {
+        ["--pid", "--fork", "--kill-child", "--mount-proc", executable, "--config-dir"].map(OsString::from).to_vec();
+    arguments.push(node_dir.clone().into());
+    if executable == "salt-minion" {
         arguments.push("--disable-keepalive".into());
     }
-    Ok(Node { program: "unshare".into(), arguments, log: own.join("log"), address, child: None })
+    Ok(Node { executable: "unshare".into(), arguments, log: node_dir.join("log"), address, child: None })
 }

@@ -1,12 +1,12 @@
 //! A key-value client with its own connection and key.
 
-use super::{VALUE, etcd, key};
-use crate::session::{self, DEADLINE};
+use super::{VALUE_BYTES, etcd, key_name};
+use crate::session::{self, REQUEST_TIMEOUT};
 use bytes::Bytes;
 use longshore_api::{self as api, ReadQuery, health, kv};
 use longshore_transport::{Keyring, Session};
 use longshore_wire::client::ClientKv;
-use longshore_wire::kv::{Consistency, KvAnswer, KvReply, KvRequest};
+use longshore_wire::kv::{Consistency, KvReply, KvRequest, KvResponse};
 use longshore_wire::{Transport, class, decode, encode};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -40,10 +40,10 @@ pub(super) struct Target {
 pub(super) struct Client {
     /// The client's number, which determines its key.
     pub(super) number: u32,
-    connection: Connected,
+    connection: Connection,
 }
 
-enum Connected {
+enum Connection {
     Http(api::Client),
     Session(Session),
     Etcd(etcd::Client),
@@ -55,39 +55,42 @@ impl Client {
         let connecting = async {
             anyhow::Ok(match &target.protocol {
                 Protocol::Http(token) => {
-                    Connected::Http(api::Client::new(&format!("http://{address}"))?.with_token(token)?)
+                    Connection::Http(api::Client::new(&format!("http://{address}"))?.with_token(token)?)
                 }
                 Protocol::Session(keyring) => {
-                    Connected::Session(session::open(Transport::Tcp, address, keyring).await?)
+                    Connection::Session(session::open(Transport::Tcp, address, keyring).await?)
                 }
-                Protocol::Etcd => Connected::Etcd(etcd::Client::open(address).await?),
+                Protocol::Etcd => Connection::Etcd(etcd::Client::open(address).await?),
             })
         };
-        Ok(Self { number, connection: timeout(DEADLINE, connecting).await?? })
+        Ok(Self { number, connection: timeout(REQUEST_TIMEOUT, connecting).await?? })
     }
 
     /// Sends a request for this client's key and validates the response.
     pub(super) async fn run(&mut self, request: Request) -> anyhow::Result<()> {
-        let key = key(self.number);
-        let read = timeout(DEADLINE, async {
+        let key = key_name(self.number);
+        let response = timeout(REQUEST_TIMEOUT, async {
             match &mut self.connection {
-                Connected::Http(client) => over_http(client, request, &key).await,
-                Connected::Session(client) => over_session(client, request, key).await,
-                Connected::Etcd(client) => client.run(request, &key).await,
+                Connection::Http(client) => request_over_http(client, request, &key).await,
+                Connection::Session(client) => request_over_session(client, request, key).await,
+                Connection::Etcd(client) => client.run(request, &key).await,
             }
         });
-        let length = read.await??;
-        anyhow::ensure!(matches!(request, Request::Put | Request::Livez) || length >= VALUE, "the value is missing");
+        let length = response.await??;
+        anyhow::ensure!(
+            matches!(request, Request::Put | Request::Livez) || length >= VALUE_BYTES,
+            "the value is missing"
+        );
         Ok(())
     }
 }
 
 /// Returns the length of the response body.
-async fn over_http(client: &api::Client, request: Request, key: &str) -> anyhow::Result<usize> {
+async fn request_over_http(client: &api::Client, request: Request, key: &str) -> anyhow::Result<usize> {
     let get = |consistency| client.call(kv::GET, [key]).query(&ReadQuery { consistency }).send();
     let body = match request {
         Request::Put => {
-            client.call(kv::PUT, [key]).bytes(Bytes::from_static(&[b'x'; VALUE])).send().await?.bytes().await
+            client.call(kv::PUT, [key]).bytes(Bytes::from_static(&[b'x'; VALUE_BYTES])).send().await?.bytes().await
         }
         Request::Get => get(api::Consistency::Linearizable).await?.bytes().await,
         Request::GetLocal => get(api::Consistency::Local).await?.bytes().await,
@@ -97,15 +100,15 @@ async fn over_http(client: &api::Client, request: Request, key: &str) -> anyhow:
 }
 
 /// Returns the length of the value that was read, or 0 for a write.
-async fn over_session(session: &Session, request: Request, key: String) -> anyhow::Result<usize> {
+async fn request_over_session(session: &Session, request: Request, key: String) -> anyhow::Result<usize> {
     let request = match request {
-        Request::Put => KvRequest::put(key, [b'x'; VALUE]),
+        Request::Put => KvRequest::put(key, [b'x'; VALUE_BYTES]),
         Request::Get => KvRequest::Get { key, consistency: Consistency::Linearizable },
         Request::GetLocal => KvRequest::Get { key, consistency: Consistency::Local },
         Request::Livez => anyhow::bail!("sessions have no /livez"),
     };
     let request = encode(&ClientKv { write: None, request });
-    let response: KvAnswer = decode(&session.request(class::KV, request, DEADLINE).await?)?;
+    let response: KvResponse = decode(&session.request(class::KV, request, REQUEST_TIMEOUT).await?)?;
     match response.reply {
         KvReply::Written { .. } => Ok(0),
         KvReply::Entry(entry) => Ok(entry.map_or(0, |entry| entry.value.len())),

@@ -1,6 +1,6 @@
 //! Runs a three-node cluster of the installed etcd, with a minimal gRPC client.
 
-use super::VALUE;
+use super::VALUE_BYTES;
 use super::client::Request;
 use crate::http::Connection;
 use crate::node::{Node, free_address};
@@ -15,20 +15,20 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 /// The length of the prefix of a gRPC message: a compression flag and the message length.
-const HEAD: usize = 5;
+const GRPC_PREFIX_BYTES: usize = 5;
 
 /// Configures the nodes of one cluster without starting them.
-pub(super) fn nodes(folder: &Path) -> anyhow::Result<Vec<Node>> {
-    let mut places = Vec::new();
+pub(super) fn nodes(dir: &Path) -> anyhow::Result<Vec<Node>> {
+    let mut members = Vec::new();
     for number in 1..=super::NODES {
-        places.push((format!("etcd-{number}"), free_address()?, free_address()?));
+        members.push((format!("etcd-{number}"), free_address()?, free_address()?));
     }
-    let cluster: Vec<String> = places.iter().map(|(name, _, peers)| format!("{name}=http://{peers}")).collect();
+    let cluster: Vec<String> = members.iter().map(|(name, _, peers)| format!("{name}=http://{peers}")).collect();
     let cluster = cluster.join(",");
-    let nodes = places.into_iter().map(|(name, address, peers)| {
+    let nodes = members.into_iter().map(|(name, address, peers)| {
         let clients = format!("http://{address}");
         let peers = format!("http://{peers}");
-        let data = folder.join(&name);
+        let data = dir.join(&name);
         let arguments = [
             ("--name", name.as_str()),
             ("--data-dir", &data.to_string_lossy()),
@@ -41,13 +41,13 @@ pub(super) fn nodes(folder: &Path) -> anyhow::Result<Vec<Node>> {
             ("--log-level", "error"),
         ];
         let arguments = arguments.iter().flat_map(|(name, value)| [name.into(), value.into()]).collect();
-        Node { program: "etcd".into(), arguments, log: data.with_extension("log"), address, child: None }
+        Node { executable: "etcd".into(), arguments, log: data.with_extension("log"), address, child: None }
     });
     Ok(nodes.collect())
 }
 
 /// Whether the node at this address is the leader.
-pub(super) async fn leads(address: SocketAddr) -> anyhow::Result<bool> {
+pub(super) async fn is_leader(address: SocketAddr) -> anyhow::Result<bool> {
     let status = Connection::open(address).await?.send(Method::POST, "/v3/maintenance/status", "{}".into()).await?;
     let status: Value = serde_json::from_slice(&status)?;
     Ok(!status["leader"].is_null() && status["leader"] == status["header"]["member_id"])
@@ -82,8 +82,8 @@ impl Client {
         let method = match request {
             Request::Put => {
                 // The length is a varint: groups of seven bits, least significant first.
-                message.extend_from_slice(&[2 << 3 | 2, VALUE as u8 | 0x80, (VALUE >> 7) as u8]);
-                message.put_bytes(b'x', VALUE);
+                message.extend_from_slice(&[2 << 3 | 2, VALUE_BYTES as u8 | 0x80, (VALUE_BYTES >> 7) as u8]);
+                message.put_bytes(b'x', VALUE_BYTES);
                 "Put"
             }
             Request::Get => "Range",
@@ -101,7 +101,7 @@ impl Client {
             .header("content-type", "application/grpc")
             .header("te", "trailers")
             .body(())?;
-        let mut framed = BytesMut::with_capacity(HEAD + message.len());
+        let mut framed = BytesMut::with_capacity(GRPC_PREFIX_BYTES + message.len());
         framed.put_u8(0);
         framed.put_u32(message.len() as u32);
         framed.extend_from_slice(message);
@@ -116,6 +116,6 @@ impl Client {
             length += chunk_length;
         }
         // The response to a failed call contains no message.
-        length.checked_sub(HEAD).with_context(|| format!("etcd rejected the {method} call"))
+        length.checked_sub(GRPC_PREFIX_BYTES).with_context(|| format!("etcd rejected the {method} call"))
     }
 }

@@ -3,23 +3,23 @@
 use super::NODES;
 use super::client::{Client, Request};
 use super::store::Store;
-use crate::figures::{Case, Figures, Main, Other};
+use crate::figures::{Case, Comparison, PrimaryMetric, Sample};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// The number of clients that write the keys.
 const CLIENTS: u32 = 128;
 /// How long to wait for memory usage to settle after the last write.
-const SETTLE: Duration = Duration::from_secs(5);
+const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-pub(super) async fn keys(count: u32, stores: Vec<Store>, peers: &[Other]) -> anyhow::Result<Vec<Case>> {
+pub(super) async fn keys(count: u32, stores: Vec<Store>, peers: &[Comparison]) -> anyhow::Result<Vec<Case>> {
     let mut memory = Vec::new();
     let mut restart = Vec::new();
     for mut store in stores {
         fill(&store, count).await?;
-        tokio::time::sleep(SETTLE).await;
-        let all = store.nodes().iter().map(|node| node.memory()).sum::<anyhow::Result<f64>>()?;
-        memory.push(Figures::value(all / NODES as f64 / 1024.0));
+        tokio::time::sleep(SETTLE_TIME).await;
+        let total_kib = store.nodes().iter().map(|node| node.rss_kib()).sum::<anyhow::Result<f64>>()?;
+        memory.push(Sample::value(total_kib / NODES as f64 / 1024.0));
         for node in store.nodes() {
             node.kill().await?;
         }
@@ -27,16 +27,16 @@ pub(super) async fn keys(count: u32, stores: Vec<Store>, peers: &[Other]) -> any
         for node in store.nodes() {
             node.start()?;
         }
-        store.until_ready(Request::Get, count - 1).await?;
-        restart.push(Figures::value(start.elapsed().as_secs_f64()));
+        store.wait_until_ready(Request::Get, count - 1).await?;
+        restart.push(Sample::value(start.elapsed().as_secs_f64()));
     }
     let mut cases = Vec::new();
     for (name, unit, figures) in [
         (format!("memory of a node with {count} keys"), "MiB", memory),
         (format!("all nodes with {count} keys killed and started again: until each reads"), "s", restart),
     ] {
-        let mut case = Case::new(name, unit, Main::Rate, peers);
-        case.add(figures);
+        let mut case = Case::new(name, unit, PrimaryMetric::Rate, peers);
+        case.add_round(figures);
         cases.push(case);
     }
     Ok(cases)

@@ -2,8 +2,8 @@
 
 use super::client::{Client, Protocol, Request, Target};
 use super::{NODES, etcd};
-use crate::args::{Build, Over, Peer};
-use crate::cluster::{Cluster, temporary_folder};
+use crate::args::{Build, ClientProtocol, KvPeer};
+use crate::cluster::{Cluster, temporary_dir};
 use crate::node::Node;
 use anyhow::Context as _;
 use longshore_wire::{Role, Transport};
@@ -14,10 +14,10 @@ use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
 /// How long to wait for a store to start or to elect a leader.
-const START: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout of each probe while waiting.
-const ATTEMPT: Duration = Duration::from_secs(2);
-const POLL: Duration = Duration::from_millis(20);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A running store. Its nodes are killed on drop.
 pub(super) struct Store {
@@ -30,18 +30,22 @@ pub(super) struct Store {
 enum Nodes {
     Longshore(Box<Cluster>),
     // The nodes come before the directory, so that they are killed before it is removed.
-    Peer(Peer, Vec<Node>, #[expect(dead_code, reason = "removed when dropped")] TempDir),
+    Peer(KvPeer, Vec<Node>, #[expect(dead_code, reason = "removed when dropped")] TempDir),
 }
 
 impl Store {
     /// Starts a Longshore cluster.
-    pub(super) async fn longshore(build: &Build, data: Option<&Path>, over: Over) -> anyhow::Result<Self> {
+    pub(super) async fn longshore(
+        build: &Build,
+        data: Option<&Path>,
+        protocol: ClientProtocol,
+    ) -> anyhow::Result<Self> {
         let cluster = Cluster::start(build, data, NODES, &[Transport::Tcp]).await?;
         let keyring = Arc::new(cluster.keyring(Role::Client)?);
         let target = |node: usize| {
-            Ok(match over {
-                Over::Http => cluster_api(&cluster, node),
-                Over::Session => Target {
+            Ok(match protocol {
+                ClientProtocol::Http => cluster_api(&cluster, node),
+                ClientProtocol::Session => Target {
                     protocol: Protocol::Session(Arc::clone(&keyring)),
                     address: cluster.address(node, Transport::Tcp)?,
                 },
@@ -52,17 +56,17 @@ impl Store {
     }
 
     /// Starts a store to compare with.
-    pub(super) async fn peer(peer: Peer, data: Option<&Path>) -> anyhow::Result<Self> {
-        let folder = temporary_folder(data)?;
+    pub(super) async fn peer(peer: KvPeer, data: Option<&Path>) -> anyhow::Result<Self> {
+        let dir = temporary_dir(data)?;
         let (name, protocol, mut nodes) = match peer {
-            Peer::Etcd => ("etcd", Protocol::Etcd, etcd::nodes(folder.path())?),
+            KvPeer::Etcd => ("etcd", Protocol::Etcd, etcd::nodes(dir.path())?),
         };
         for node in &mut nodes {
             node.start().with_context(|| format!("is {name} installed? (apt-get install etcd-server)"))?;
         }
         let targets = nodes.iter().map(|node| Target { protocol: protocol.clone(), address: node.address }).collect();
-        let mut store = Self { name: name.to_owned(), targets, nodes: Nodes::Peer(peer, nodes, folder) };
-        store.until_ready(Request::Put, 0).await?;
+        let mut store = Self { name: name.to_owned(), targets, nodes: Nodes::Peer(peer, nodes, dir) };
+        store.wait_until_ready(Request::Put, 0).await?;
         Ok(store)
     }
 
@@ -87,14 +91,20 @@ impl Store {
     }
 
     /// Waits until this request for this key has succeeded on every node.
-    pub(super) async fn until_ready(&mut self, request: Request, key: u32) -> anyhow::Result<()> {
+    pub(super) async fn wait_until_ready(&mut self, request: Request, key: u32) -> anyhow::Result<()> {
         let start = Instant::now();
         for target in self.targets.clone() {
             let attempt = || async { Client::open(&target, key).await?.run(request).await };
-            while let Err(error) = timeout(ATTEMPT, attempt()).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-                self.nodes().iter_mut().try_for_each(Node::check)?;
-                anyhow::ensure!(start.elapsed() < START, "{} did not start within {START:?}: {error}", self.name);
-                sleep(POLL).await;
+            while let Err(error) =
+                timeout(ATTEMPT_TIMEOUT, attempt()).await.unwrap_or_else(|elapsed| Err(elapsed.into()))
+            {
+                self.nodes().iter_mut().try_for_each(Node::ensure_running)?;
+                anyhow::ensure!(
+                    start.elapsed() < STARTUP_TIMEOUT,
+                    "{} did not start within {STARTUP_TIMEOUT:?}: {error}",
+                    self.name
+                );
+                sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())
@@ -103,22 +113,22 @@ impl Store {
     /// Waits until there is a leader, and returns its index.
     pub(super) async fn leader(&self) -> anyhow::Result<usize> {
         let start = Instant::now();
-        while start.elapsed() < START {
+        while start.elapsed() < STARTUP_TIMEOUT {
             for node in 0..NODES {
-                if timeout(ATTEMPT, self.leads(node)).await.is_ok_and(|result| result.unwrap_or(false)) {
+                if timeout(ATTEMPT_TIMEOUT, self.is_leader(node)).await.is_ok_and(|result| result.unwrap_or(false)) {
                     return Ok(node);
                 }
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
-        anyhow::bail!("{} has no leader after {START:?}", self.name)
+        anyhow::bail!("{} has no leader after {STARTUP_TIMEOUT:?}", self.name)
     }
 
-    async fn leads(&self, node: usize) -> anyhow::Result<bool> {
+    async fn is_leader(&self, node: usize) -> anyhow::Result<bool> {
         let address = self.targets[node].address;
         match &self.nodes {
             Nodes::Longshore(cluster) => Ok(cluster.leader().await? == node),
-            Nodes::Peer(Peer::Etcd, ..) => etcd::leads(address).await,
+            Nodes::Peer(KvPeer::Etcd, ..) => etcd::is_leader(address).await,
         }
     }
 }

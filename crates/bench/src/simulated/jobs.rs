@@ -5,8 +5,8 @@
 
 use super::Shared;
 use bytes::Bytes;
-use longshore_transport::{Head, Request, Service, Session};
-use longshore_wire::ask::{Ask, More, Part};
+use longshore_transport::{Head, Request, Session, SessionHandler};
+use longshore_wire::job::{JobRequest, PartRequest, ResponsePart};
 use longshore_wire::{Code, Failure, NodeId, RequestId, class, decode, encode};
 use serde::de::DeserializeOwned;
 use std::collections::HashMap;
@@ -21,13 +21,13 @@ pub(super) struct Jobs {
     node: NodeId,
     boot: RequestId,
     /// Each response and the time at which it is ready. `None` marks a request that was reported as never received.
-    table: Mutex<HashMap<RequestId, Option<(Instant, Part)>>>,
+    responses: Mutex<HashMap<RequestId, Option<(Instant, ResponsePart)>>>,
     moved: Notify,
 }
 
 impl Jobs {
     pub(super) fn new(shared: Arc<Shared>, node: NodeId, boot: RequestId) -> Self {
-        Self { shared, node, boot, table: Mutex::default(), moved: Notify::new() }
+        Self { shared, node, boot, responses: Mutex::default(), moved: Notify::new() }
     }
 
     /// Waits for a notification that the worker has a new owner.
@@ -36,12 +36,12 @@ impl Jobs {
     }
 
     /// Executes a request unless it was already executed, and returns its response.
-    fn begin(&self, job: RequestId, ask: Ask) -> Result<(Instant, Part), Failure> {
-        let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+    fn execute(&self, job: RequestId, request: JobRequest) -> Result<(Instant, ResponsePart), Failure> {
+        let mut table = self.responses.lock().unwrap_or_else(PoisonError::into_inner);
         let response = table.entry(job).or_insert_with(|| {
-            *self.shared.carried_out.lock().unwrap_or_else(PoisonError::into_inner).entry(self.node).or_default() += 1;
-            let millis = std::str::from_utf8(&ask.body).ok().and_then(|text| text.parse().ok()).unwrap_or_default();
-            Some((Instant::now() + Duration::from_millis(millis), Part::Last(ask.body)))
+            *self.shared.executions.lock().unwrap_or_else(PoisonError::into_inner).entry(self.node).or_default() += 1;
+            let millis = std::str::from_utf8(&request.body).ok().and_then(|text| text.parse().ok()).unwrap_or_default();
+            Some((Instant::now() + Duration::from_millis(millis), ResponsePart::Last(request.body)))
         });
         response
             .clone()
@@ -49,24 +49,24 @@ impl Jobs {
     }
 
     /// Looks up the response to an earlier request.
-    fn find(&self, more: More) -> (Instant, Part) {
-        let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
-        match table.get(&more.job) {
+    fn find(&self, poll: PartRequest) -> (Instant, ResponsePart) {
+        let mut table = self.responses.lock().unwrap_or_else(PoisonError::into_inner);
+        match table.get(&poll.job) {
             Some(Some(response)) => response.clone(),
-            None if more.boot == Some(self.boot) => {
-                table.insert(more.job, None);
-                (Instant::now(), Part::NeverAsked)
+            None if poll.boot == Some(self.boot) => {
+                table.insert(poll.job, None);
+                (Instant::now(), ResponsePart::NeverReceived)
             }
-            _ => (Instant::now(), Part::Forgotten),
+            _ => (Instant::now(), ResponsePart::Forgotten),
         }
     }
 }
 
-impl Service for Jobs {
+impl SessionHandler for Jobs {
     fn request(&self, _: &Session, request: Request) {
         let response = match request.class.as_str() {
-            class::ASK => read(&request.body).and_then(|body| self.begin(request.id, body)),
-            class::MORE => read(&request.body).map(|poll| self.find(poll)),
+            class::ASK => decode_body(&request.body).and_then(|body| self.execute(request.id, body)),
+            class::MORE => decode_body(&request.body).map(|poll| self.find(poll)),
             class::FETCH => Err(Failure::new(Code::NotFound, "a simulated worker does not download archives")),
             // Commands are acknowledged but not executed.
             _ => return request.reply(Ok(Bytes::new())),
@@ -87,6 +87,6 @@ impl Service for Jobs {
     }
 }
 
-fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
+fn decode_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     decode(body).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))
 }

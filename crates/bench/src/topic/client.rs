@@ -18,7 +18,7 @@ pub(super) fn api(cluster: &Cluster, node: usize) -> anyhow::Result<longshore_ap
 
 impl Client {
     /// Connects `count` clients, distributed over the nodes starting with the leader.
-    pub(super) async fn spread(cluster: &Cluster, count: usize) -> anyhow::Result<Vec<Self>> {
+    pub(super) async fn connect_all(cluster: &Cluster, count: usize) -> anyhow::Result<Vec<Self>> {
         let leader = cluster.leader().await?;
         let mut clients = Vec::new();
         for number in 0..count {

@@ -1,7 +1,7 @@
 //! Three `nats-server` processes on loopback, with one replicated stream in file storage.
 
-use super::{Client, NODES, RETAINED, TOPIC, VALUE};
-use crate::cluster::temporary_folder;
+use super::{Client, NODES, RETAINED_RECORDS, TOPIC, VALUE};
+use crate::cluster::temporary_dir;
 use crate::node::{Node, free_address};
 use anyhow::Context as _;
 use async_nats::jetstream::consumer::{DeliverPolicy, push};
@@ -40,7 +40,7 @@ pub(super) struct Nats {
 
 impl Nats {
     pub(super) async fn start(data: Option<&Path>, sync: Durability) -> anyhow::Result<Self> {
-        let directory = temporary_folder(data)?;
+        let directory = temporary_dir(data)?;
         let peers = (0..NODES).map(|_| free_address()).collect::<anyhow::Result<Vec<_>>>()?;
         let routes: Vec<String> = peers.iter().map(|peer| format!("nats://{peer}")).collect();
         let sync = if sync == Durability::Always { "sync_interval: always" } else { "" };
@@ -56,13 +56,13 @@ impl Nats {
             );
             std::fs::write(&file, config)?;
             let arguments = vec!["-c".into(), file.into()];
-            let mut node = Node { program: "nats-server".into(), arguments, log, address, child: None };
+            let mut node = Node { executable: "nats-server".into(), arguments, log, address, child: None };
             node.start().context("is nats-server installed?")?;
             nodes.push(node);
         }
         let start = Instant::now();
         let leader = loop {
-            nodes.iter_mut().try_for_each(Node::check).context("nats-server 2.10 or later is needed")?;
+            nodes.iter_mut().try_for_each(Node::ensure_running).context("nats-server 2.10 or later is needed")?;
             match create_stream(&nodes[0]).await {
                 Err(_) if start.elapsed() < START_TIMEOUT => tokio::time::sleep(Duration::from_millis(200)).await,
                 leader => break leader?,
@@ -89,8 +89,12 @@ async fn connect(node: &Node) -> anyhow::Result<Context> {
 
 /// Creates the stream and returns the index of its leader.
 async fn create_stream(node: &Node) -> anyhow::Result<usize> {
-    let config =
-        stream::Config { name: TOPIC.to_owned(), num_replicas: NODES, max_messages: RETAINED, ..Default::default() };
+    let config = stream::Config {
+        name: TOPIC.to_owned(),
+        num_replicas: NODES,
+        max_messages: RETAINED_RECORDS,
+        ..Default::default()
+    };
     let stream = connect(node).await?.get_or_create_stream(config).await?;
     let leader = stream.cached_info().cluster.as_ref().and_then(|cluster| cluster.leader.as_ref());
     Ok(leader.context("the stream has no leader")?.parse()?)

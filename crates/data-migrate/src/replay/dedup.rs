@@ -6,9 +6,9 @@ use longshore_wire::RequestId;
 use longshore_wire::kv::KvReply;
 use std::collections::{HashMap, VecDeque};
 
-/// The maximum total weight. An outcome weighs 1, plus 1 for every [`UNIT`] bytes that it contains.
-const CAPACITY: usize = 65_536;
-const UNIT: usize = 256;
+/// The maximum total weight. An outcome weighs 1, plus 1 for every [`BYTES_PER_WEIGHT`] bytes that it contains.
+const MAX_WEIGHT: usize = 65_536;
+const BYTES_PER_WEIGHT: usize = 256;
 /// The size that the 64-bit build charged for each result of a transaction.
 const RESULT_BYTES: usize = 80;
 
@@ -28,7 +28,7 @@ impl Dedup {
     }
 
     pub(super) fn may_have_evicted(&self, request: RequestId) -> bool {
-        timestamp(request) <= self.evicted_ms
+        timestamp_ms(request) <= self.evicted_ms
     }
 
     pub(crate) fn insert(&mut self, request: RequestId, outcome: &Outcome) {
@@ -38,16 +38,16 @@ impl Dedup {
             Ok(Reply::Txn(reply)) => reply.results.len() * RESULT_BYTES + reply.unmet.as_ref().map_or(0, String::len),
             Ok(_) => 0,
         };
-        let weight = 1 + (bytes + read) / UNIT;
+        let weight = 1 + (bytes + read) / BYTES_PER_WEIGHT;
         self.read_bytes.insert(request, read);
         self.weights.push_back((request, weight));
         self.weight += weight;
-        while self.weight > CAPACITY
+        while self.weight > MAX_WEIGHT
             && let Some((oldest, weight)) = self.weights.pop_front()
         {
             self.read_bytes.remove(&oldest);
             self.weight -= weight;
-            self.evicted_ms = self.evicted_ms.max(timestamp(oldest));
+            self.evicted_ms = self.evicted_ms.max(timestamp_ms(oldest));
         }
     }
 
@@ -67,6 +67,6 @@ pub(super) fn read_bytes(outcome: &Outcome) -> usize {
 }
 
 /// The timestamp of a ULID, in Unix milliseconds.
-fn timestamp(request: RequestId) -> u64 {
+fn timestamp_ms(request: RequestId) -> u64 {
     (request.as_u128() >> 80) as u64
 }

@@ -1,7 +1,7 @@
 //! Tests of old rules that differ from the current ones and that the fixture's log does not exercise.
 
 use super::fixture;
-use crate::environment::environment;
+use crate::environment::rename_old_variables;
 use crate::replay::Replay;
 use crate::{selector, snapshot};
 use longshore_state::{Holder, Selector};
@@ -26,7 +26,7 @@ impl OldCluster {
         self.last_index += 1;
         let id = RequestId::from_u128(u128::from(timestamp) << 80);
         let entry = encode(&json!([{"request_id": id, "now_ms": 1, "command": command}]));
-        self.replay.entry(self.last_index, &[&[1], &entry[..]].concat()).unwrap();
+        self.replay.translate_entry(self.last_index, &[&[1], &entry[..]].concat()).unwrap();
     }
 
     fn apply(&mut self, command: Value) {
@@ -117,7 +117,7 @@ fn translated_selectors_match_the_same_workers() {
         let matched = nodes.into_iter().filter_map(|node| node.name.strip_prefix("worker-"));
         assert_eq!(matched.collect::<String>(), expected, "{text}");
     }
-    let translate = |text: &str| selector::accept(text, &old.replay.state);
+    let translate = |text: &str| selector::translate_if_old(text, &old.replay.state);
     assert_eq!([translate("core, !gpu"), translate("node=worker-1")], ["core && !gpu", "name=worker-1"]);
     for text in ["dc=eu, gpu", "node=unknown", "a || b, c", "core;group=a", "core;group!=a, b", "a b", "a,", ""] {
         assert_eq!(translate(text), text);
@@ -130,5 +130,5 @@ fn old_variables_are_renamed_and_new_ones_win() {
     let input = [("NODE_NAME", "old"), ("NODE__NAME", "new"), ("NODE_DATA_DIR", "data"), ("API_PORT", "1")];
     let data = std::path::absolute("data").unwrap();
     let expected = [("API_PORT", "1"), ("NODE__DATA_DIR", data.to_str().unwrap()), ("NODE__NAME", "new")];
-    assert_eq!(environment(input.into_iter().map(pair)).collect::<Vec<_>>(), expected.map(pair));
+    assert_eq!(rename_old_variables(input.into_iter().map(pair)).collect::<Vec<_>>(), expected.map(pair));
 }

@@ -8,11 +8,11 @@ use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::path::Path;
 
 /// The limits of the current log format. Older lines that exceed them remain only in the original files.
-const MAX_LINE: u64 = 16 * 1024;
-const MAX_FILE: usize = 4 * 1024 * 1024;
+const MAX_LINE_BYTES: u64 = 16 * 1024;
+const MAX_FILE_BYTES: usize = 4 * 1024 * 1024;
 const MAX_FILES: usize = 4;
 
-pub(super) fn convert(task: &Path, to: &Path) -> io::Result<()> {
+pub(super) fn convert(task: &Path, target: &Path) -> io::Result<()> {
     let mut files = VecDeque::new();
     let mut current = Vec::new();
     for path in [task.join("log.1"), task.join("log")].iter().filter(|path| path.is_file()) {
@@ -20,11 +20,11 @@ pub(super) fn convert(task: &Path, to: &Path) -> io::Result<()> {
         let time = humantime::format_rfc3339_millis(modified).to_string();
         let mut input = BufReader::new(File::open(path)?);
         let mut text = Vec::new();
-        while input.by_ref().take(MAX_LINE).read_until(b'\n', &mut text)? > 0 {
+        while input.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut text)? > 0 {
             // "F" marks a full line, and "P" a partial one.
             let tag = if text.pop_if(|last| *last == b'\n').is_some() { "F" } else { "P" };
             let line = [format!("{time} 1 stdout {tag} ").as_bytes(), &text, b"\n"].concat();
-            if current.len() + line.len() > MAX_FILE {
+            if current.len() + line.len() > MAX_FILE_BYTES {
                 files.push_back(std::mem::take(&mut current));
                 files.drain(..files.len().saturating_sub(MAX_FILES - 1));
             }
@@ -32,10 +32,10 @@ pub(super) fn convert(task: &Path, to: &Path) -> io::Result<()> {
             text.clear();
         }
     }
-    staging::make_folder(to)?;
+    staging::create_dir(target)?;
     let mut position = 0;
     for lines in files.into_iter().chain([current]) {
-        durable::replace(to, &format!("{position:020}"), |out| out.write_all(&lines))?;
+        durable::replace_file(target, &format!("{position:020}"), |out| out.write_all(&lines))?;
         position += lines.len();
     }
     Ok(())

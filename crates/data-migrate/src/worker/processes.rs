@@ -1,6 +1,6 @@
 //! Stops the processes that a worker of build 650837d left running.
 
-use crate::list;
+use crate::list_dir;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use std::collections::BTreeSet;
@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// The time between SIGTERM and SIGKILL, as in the old build.
-const GRACE: Duration = Duration::from_secs(10);
-const POLL: Duration = Duration::from_millis(50);
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The leader of a task's process group. The start time and boot id distinguish it from a later process with its pid.
 #[derive(Deserialize)]
@@ -23,7 +23,7 @@ pub(super) struct Process {
 }
 
 /// Returns the process group and start time of a running process.
-fn stat(pid: i32) -> Option<(i32, u64)> {
+fn group_and_start_time(pid: i32) -> Option<(i32, u64)> {
     let bytes = fs::read(format!("/proc/{pid}/stat")).ok()?;
     let text = String::from_utf8_lossy(&bytes);
     let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
@@ -36,29 +36,31 @@ fn stat(pid: i32) -> Option<(i32, u64)> {
 /// Stops the recorded process groups, and every process whose `LONGSHORE_DATA` points into one of `tasks`. The latter
 /// is needed because the worker may have died before recording a pid, and because a daemon leaves its group.
 pub(super) fn stop(recorded: Vec<Process>, tasks: &[PathBuf]) -> io::Result<()> {
-    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
-    let is_alive = |old: &&Process| old.boot == boot.trim() && stat(old.pid) == Some((old.pid, old.start));
+    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+    let is_alive =
+        |old: &&Process| old.boot == boot_id.trim() && group_and_start_time(old.pid) == Some((old.pid, old.start));
     let groups: BTreeSet<i32> = recorded.iter().filter(is_alive).map(|process| process.pid).collect();
-    let variable =
+    let data_variable =
         |task: &PathBuf| Ok([b"LONGSHORE_DATA=", task.canonicalize()?.as_os_str().as_bytes(), b"/data"].concat());
-    let variables = tasks.iter().map(variable).collect::<io::Result<BTreeSet<Vec<u8>>>>()?;
+    let variables = tasks.iter().map(data_variable).collect::<io::Result<BTreeSet<Vec<u8>>>>()?;
     let belongs_to_task = |pid: &i32| {
         if pid.cast_unsigned() == std::process::id() {
             return false;
         }
-        let Some((group, _)) = stat(*pid) else { return false };
+        let Some((group, _)) = group_and_start_time(*pid) else { return false };
         let environment = || fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
         groups.contains(&group) || environment().split(|byte| *byte == 0).any(|entry| variables.contains(entry))
     };
     let started = Instant::now();
     let mut signal = Some(Signal::TERM);
     loop {
-        let pids = list(Path::new("/proc"))?.into_iter().filter_map(|path| path.file_name()?.to_str()?.parse().ok());
+        let pids =
+            list_dir(Path::new("/proc"))?.into_iter().filter_map(|path| path.file_name()?.to_str()?.parse().ok());
         let remaining: Vec<i32> = pids.filter(belongs_to_task).collect();
         if remaining.is_empty() {
             return Ok(());
         }
-        if started.elapsed() > 3 * GRACE {
+        if started.elapsed() > 3 * GRACE_PERIOD {
             return Err(io::Error::other(format!("processes {remaining:?} of old tasks did not exit")));
         }
         if let Some(signal) = signal {
@@ -67,7 +69,7 @@ pub(super) fn stop(recorded: Vec<Process>, tasks: &[PathBuf]) -> io::Result<()> 
                 let _ = kill_process(pid, signal);
             }
         }
-        std::thread::sleep(POLL);
-        signal = if started.elapsed() > GRACE { Some(Signal::KILL) } else { None };
+        std::thread::sleep(POLL_INTERVAL);
+        signal = if started.elapsed() > GRACE_PERIOD { Some(Signal::KILL) } else { None };
     }
 }

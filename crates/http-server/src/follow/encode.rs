@@ -8,23 +8,23 @@ use std::io::Write as _;
 ///
 /// # Panics
 /// If the item cannot be serialized to JSON, which does not happen for the API's types.
-pub fn line(out: &mut Vec<u8>, item: &impl Serialize) {
+pub fn write_line(out: &mut Vec<u8>, item: &impl Serialize) {
     serde_json::to_writer(&mut *out, item).expect("the API's types serialize to JSON");
     out.push(b'\n');
 }
 
 /// Appends a server-sent event.
-pub fn event(out: &mut Vec<u8>, name: &str, id: impl Display, data: &impl Serialize) {
-    frame(out, name, Some(&id), data);
+pub fn write_event(out: &mut Vec<u8>, name: &str, id: impl Display, data: &impl Serialize) {
+    write_frame(out, name, Some(&id), data);
 }
 
-pub(super) fn frame(out: &mut Vec<u8>, name: &str, id: Option<&dyn Display>, data: &impl Serialize) {
+pub(super) fn write_frame(out: &mut Vec<u8>, name: &str, id: Option<&dyn Display>, data: &impl Serialize) {
     // Writing to a Vec cannot fail.
     let _ = match id {
         Some(id) => write!(out, "event: {name}\nid: {id}\ndata: "),
         None => write!(out, "event: {name}\ndata: "),
     };
     // Compact JSON has no line breaks, so one `data` line is enough.
-    line(out, data);
+    write_line(out, data);
     out.push(b'\n');
 }

@@ -5,21 +5,21 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 /// A feed that sends the odd numbers up to 3 and then fails. Each read first waits for a permit.
-struct Odd(Arc<Semaphore>);
+struct OddNumbers(Arc<Semaphore>);
 
-impl Feed for Odd {
+impl Feed for OddNumbers {
     type Position = u8;
 
-    async fn read(&mut self, after: &u8) -> Result<Step<u8>, Failure> {
+    async fn read(&mut self, after: &u8) -> Result<ReadResult<u8>, Failure> {
         self.0.acquire().await.unwrap().forget();
         let number = after + 1;
         let mut out = Vec::new();
         match number {
-            1 | 3 => event(&mut out, "odd", number, &"a\nb"),
+            1 | 3 => write_event(&mut out, "odd", number, &"a\nb"),
             2 => {}
             _ => return Err(Failure::new(Code::Unavailable, "gone")),
         }
-        Ok(Step::Next(out.into(), number))
+        Ok(ReadResult::Next(out.into(), number))
     }
 }
 
@@ -30,8 +30,9 @@ async fn body(response: Response) -> Option<Bytes> {
 #[tokio::test]
 async fn reader_resumes_after_its_position_and_gets_keep_alives_while_waiting() {
     let permits = Arc::new(Semaphore::new(0));
-    let follower = Follower { interval: Duration::from_millis(1), ..Follower::events(&CancellationToken::new()) };
-    let mut body = follower.first("head").follow(Odd(Arc::clone(&permits)), 1).into_body().into_data_stream();
+    let follower =
+        StreamBuilder { interval: Duration::from_millis(1), ..StreamBuilder::events(&CancellationToken::new()) };
+    let mut body = follower.first("head").follow(OddNumbers(Arc::clone(&permits)), 1).into_body().into_data_stream();
     assert_eq!(body.next().await.unwrap().unwrap(), "head");
     assert_eq!(body.next().await.unwrap().unwrap(), ": keep-alive\n\n");
     permits.add_permits(9);
@@ -43,18 +44,18 @@ async fn reader_resumes_after_its_position_and_gets_keep_alives_while_waiting() 
 #[tokio::test]
 async fn error_or_stop_aborts_json_lines_but_ends_events_normally() {
     let stop = CancellationToken::new();
-    assert_eq!(body(Follower::lines(&stop).follow(Odd(Semaphore::new(9).into()), 0)).await, None);
-    assert_eq!(body(Follower::lines(&stop).stream(stream::iter(["1\n".into()]))).await.unwrap(), "1\n");
+    assert_eq!(body(StreamBuilder::lines(&stop).follow(OddNumbers(Semaphore::new(9).into()), 0)).await, None);
+    assert_eq!(body(StreamBuilder::lines(&stop).stream(stream::iter(["1\n".into()]))).await.unwrap(), "1\n");
     stop.cancel();
-    assert_eq!(body(Follower::lines(&stop).stream(stream::pending())).await, None);
-    assert_eq!(body(Follower::events(&stop).stream(stream::pending())).await.unwrap(), "");
+    assert_eq!(body(StreamBuilder::lines(&stop).stream(stream::pending())).await, None);
+    assert_eq!(body(StreamBuilder::events(&stop).stream(stream::pending())).await.unwrap(), "");
 }
 
 #[tokio::test]
 async fn slow_reader_skips_to_the_latest_value() {
     let (sender, value) = watch::channel(1);
     let mut body =
-        Follower::events(&CancellationToken::new()).latest("n", value, |n| *n).into_body().into_data_stream();
+        StreamBuilder::events(&CancellationToken::new()).latest("n", value, |n| *n).into_body().into_data_stream();
     assert_eq!(body.next().await.unwrap().unwrap(), "event: n\ndata: 1\n\n");
     sender.send_replace(2);
     sender.send_replace(3);

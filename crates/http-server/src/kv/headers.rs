@@ -10,10 +10,10 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("x-longshore-request-id")
 const SINCE: HeaderName = HeaderName::from_static("x-longshore-since");
 
 /// Parses the precondition of a write (RFC 9110 §13.1): `If-Match: 17`, with or without quotes, or `If-None-Match: *`.
-pub(super) fn condition(headers: &HeaderMap) -> Result<Option<Condition>, Problem> {
-    match (single(headers, &header::IF_MATCH)?, single(headers, &header::IF_NONE_MATCH)?) {
+pub(super) fn parse_condition(headers: &HeaderMap) -> Result<Option<Condition>, Problem> {
+    match (single_header(headers, &header::IF_MATCH)?, single_header(headers, &header::IF_NONE_MATCH)?) {
         (None, None) => Ok(None),
-        (Some(revision), None) => revision_of(revision).map(Some),
+        (Some(revision), None) => parse_revision(revision).map(Some),
         (None, Some("*")) => Ok(Some(Condition::Absent)),
         (None, Some(_)) => Err(Problem::invalid("If-None-Match: only * is supported (write when the key is absent)")),
         (Some(_), Some(_)) => {
@@ -22,11 +22,11 @@ pub(super) fn condition(headers: &HeaderMap) -> Result<Option<Condition>, Proble
     }
 }
 
-fn revision_of(text: &str) -> Result<Condition, Problem> {
-    let bare = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(text);
+fn parse_revision(text: &str) -> Result<Condition, Problem> {
+    let unquoted = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(text);
     // `parse` alone would accept a sign.
-    let digits = bare.bytes().all(|byte| byte.is_ascii_digit());
-    let revision = if digits { bare.parse().ok() } else { None };
+    let is_digits = unquoted.bytes().all(|byte| byte.is_ascii_digit());
+    let revision = if is_digits { unquoted.parse().ok() } else { None };
     let invalid = || Problem::invalid(format!("If-Match: '{text}' is not a revision (expected an integer)"));
     revision.map(Condition::Revision).ok_or_else(invalid)
 }
@@ -36,7 +36,7 @@ fn revision_of(text: &str) -> Result<Condition, Problem> {
 /// # Errors
 /// Fails if a header is malformed, or only one of the two is present.
 pub fn write_id(headers: &HeaderMap) -> Result<Option<WriteId>, Problem> {
-    let (id, since) = match (single(headers, &REQUEST_ID)?, single(headers, &SINCE)?) {
+    let (id, since) = match (single_header(headers, &REQUEST_ID)?, single_header(headers, &SINCE)?) {
         (None, None) => return Ok(None),
         (Some(id), Some(since)) => (id, since),
         _ => {
@@ -63,7 +63,7 @@ pub fn default_since(headers: &mut HeaderMap, index: u64) {
 }
 
 /// Returns the trimmed value of a header that must occur at most once.
-fn single<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, Problem> {
+fn single_header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, Problem> {
     let mut values = headers.get_all(name).iter();
     let Some(value) = values.next() else { return Ok(None) };
     if values.next().is_some() {
@@ -84,20 +84,20 @@ mod tests {
 
     #[test]
     fn conditions_are_parsed_strictly() {
-        let read = |pairs: &[_]| condition(&headers(pairs)).map_err(|problem| problem.status().as_u16());
-        assert_eq!(read(&[]), Ok(None));
+        let parse = |pairs: &[_]| parse_condition(&headers(pairs)).map_err(|problem| problem.status().as_u16());
+        assert_eq!(parse(&[]), Ok(None));
         for revision in ["17", " 17 ", "\"17\""] {
-            assert_eq!(read(&[(header::IF_MATCH, revision)]), Ok(Some(Condition::Revision(17))));
+            assert_eq!(parse(&[(header::IF_MATCH, revision)]), Ok(Some(Condition::Revision(17))));
         }
-        assert_eq!(read(&[(header::IF_NONE_MATCH, "*")]), Ok(Some(Condition::Absent)));
-        for wrong in ["", "*", "+1", "-1", "1, 2", "\"", "99999999999999999999"] {
-            assert_eq!(read(&[(header::IF_MATCH, wrong)]), Err(400), "{wrong}");
+        assert_eq!(parse(&[(header::IF_NONE_MATCH, "*")]), Ok(Some(Condition::Absent)));
+        for malformed in ["", "*", "+1", "-1", "1, 2", "\"", "99999999999999999999"] {
+            assert_eq!(parse(&[(header::IF_MATCH, malformed)]), Err(400), "{malformed}");
         }
-        assert_eq!(read(&[(header::IF_NONE_MATCH, "1")]), Err(400));
-        assert_eq!(read(&[(header::IF_MATCH, "1"), (header::IF_NONE_MATCH, "*")]), Err(400));
+        assert_eq!(parse(&[(header::IF_NONE_MATCH, "1")]), Err(400));
+        assert_eq!(parse(&[(header::IF_MATCH, "1"), (header::IF_NONE_MATCH, "*")]), Err(400));
         let mut twice = headers(&[(header::IF_MATCH, "1")]);
         twice.append(header::IF_MATCH, HeaderValue::from_static("2"));
-        assert!(condition(&twice).is_err());
+        assert!(parse_condition(&twice).is_err());
     }
 
     #[test]
@@ -107,13 +107,13 @@ mod tests {
         assert_eq!(write_id(&headers(&[])).unwrap(), None);
         let both = write_id(&headers(&[(REQUEST_ID, ID), (SINCE, "7")])).unwrap();
         assert_eq!(both, Some(WriteId { id, since: 7 }));
-        for wrong in [
+        for malformed in [
             &[(REQUEST_ID, ID)][..],
             &[(SINCE, "7")],
             &[(REQUEST_ID, "1"), (SINCE, "7")],
             &[(REQUEST_ID, ID), (SINCE, "-1")],
         ] {
-            assert!(write_id(&headers(wrong)).is_err(), "{wrong:?}");
+            assert!(write_id(&headers(malformed)).is_err(), "{malformed:?}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of the key-value routes over a real Unix socket.
 
 use super::*;
-use crate::{Server as HttpServer, Socket, problem_from};
+use crate::{Server as HttpServer, Socket, convert_rejection};
 use longshore_transport::Budget;
 use longshore_wire::kv::Condition;
 use serde_json::{Value, json};
@@ -13,37 +13,38 @@ use tokio_util::sync::CancellationToken;
 
 /// A store that records each request and returns prepared replies.
 #[derive(Clone, Default)]
-struct Fake {
+struct FakeStore {
     requests: Arc<Mutex<Vec<KvRequest>>>,
     replies: Arc<Mutex<Vec<Result<KvReply, Failure>>>>,
 }
 
-impl Store for Fake {
+impl Store for FakeStore {
     async fn request(&self, _: Option<WriteId>, request: KvRequest) -> Result<KvReply, Failure> {
         self.requests.lock().unwrap().push(request);
         self.replies.lock().unwrap().remove(0)
     }
 }
 
-struct Server {
-    store: Fake,
+struct TestServer {
+    store: FakeStore,
     _serving: JoinSet<()>,
     dir: tempfile::TempDir,
 }
 
-impl Server {
+impl TestServer {
     fn start() -> Self {
-        let store = Fake::default();
+        let store = FakeStore::default();
         let dir = tempfile::tempdir().unwrap();
         let listener = UnixListener::bind(dir.path().join("socket")).unwrap();
-        let router =
-            routes(store.clone()).finish(crate::Endpoint::call).layer(axum::middleware::map_response(problem_from));
+        let router = routes(store.clone())
+            .finish(crate::Endpoint::call)
+            .layer(axum::middleware::map_response(convert_rejection));
         let mut serving = JoinSet::new();
         let server = HttpServer {
             socket: Socket::Unix(listener),
             router,
             budget: Budget::new("test", 64 * 1024 * 1024),
-            connections: 16,
+            max_connections: 16,
             caller_name: Some("test".to_owned()),
         };
         serving.spawn(server.serve(CancellationToken::new()));
@@ -52,7 +53,7 @@ impl Server {
 
     /// Sends one request, to which the store will return `reply`. Returns the response head in lower case, and the
     /// body.
-    async fn ask(&self, reply: Result<KvReply, Failure>, line: &str, headers: &str, body: &[u8]) -> (String, String) {
+    async fn send(&self, reply: Result<KvReply, Failure>, line: &str, headers: &str, body: &[u8]) -> (String, String) {
         *self.store.replies.lock().unwrap() = vec![reply];
         let mut stream = UnixStream::connect(self.dir.path().join("socket")).await.unwrap();
         let length = body.len();
@@ -61,10 +62,10 @@ impl Server {
         stream.write_all(head.as_bytes()).await.unwrap();
         // A server that rejects a body may close the connection before reading all of it.
         let _ = stream.write_all(body).await;
-        let mut answer = Vec::new();
-        let _ = stream.read_to_end(&mut answer).await;
-        let answer = String::from_utf8(answer).unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        let mut response = Vec::new();
+        let _ = stream.read_to_end(&mut response).await;
+        let response = String::from_utf8(response).unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
         (head.to_lowercase(), body.to_owned())
     }
 
@@ -79,9 +80,9 @@ fn entry(key: &str, value: &[u8]) -> KvEntry {
 
 #[tokio::test]
 async fn read_returns_the_value_and_its_revisions() {
-    let server = Server::start();
+    let server = TestServer::start();
     let reply = Ok(KvReply::Entry(Some(entry("a/b c", b"hello"))));
-    let (head, body) = server.ask(reply, "GET /v1/kv/a/b%20c?consistency=local", "", b"").await;
+    let (head, body) = server.send(reply, "GET /v1/kv/a/b%20c?consistency=local", "", b"").await;
     assert!(head.starts_with("http/1.1 200"), "{head}");
     for header in ["revision: 7", "created-revision: 5", "lease: 3", "consistency: local"] {
         assert!(head.contains(&format!("x-longshore-{header}")), "{head}");
@@ -89,55 +90,55 @@ async fn read_returns_the_value_and_its_revisions() {
     assert_eq!(body, "hello");
     assert_eq!(server.last_request(), KvRequest::Get { key: "a/b c".into(), consistency: Consistency::Local });
 
-    let (head, body) = server.ask(Ok(KvReply::Entry(None)), "GET /v1/kv/absent", "", b"").await;
+    let (head, body) = server.send(Ok(KvReply::Entry(None)), "GET /v1/kv/absent", "", b"").await;
     assert!(head.starts_with("http/1.1 404") && head.contains("application/problem+json"), "{head}");
     assert!(body.contains(r#""code":"not_found""#) && body.contains(r#""outcome":"not_done""#), "{body}");
 }
 
 #[tokio::test]
 async fn list_returns_text_and_binary_values() {
-    let server = Server::start();
+    let server = TestServer::start();
     let entries = vec![entry("a", b"x"), entry("b", &[0xff])];
     let reply = Ok(KvReply::Entries { entries, more: true, revision: 9 });
-    let (_, body) = server.ask(reply, "GET /v1/kv?prefix=p&after=q&limit=2", "", b"").await;
+    let (_, body) = server.send(reply, "GET /v1/kv?prefix=p&after=q&limit=2", "", b"").await;
     let body: Value = serde_json::from_str(&body).unwrap();
     assert_eq!((&body["more"], &body["revision"]), (&json!(true), &json!(9)));
     assert_eq!((&body["entries"][0]["value"], &body["entries"][1]["encoding"]), (&json!("x"), &json!("base64")));
     let prefix = "p".to_owned();
     let after = Some("q".to_owned());
-    let asked = KvRequest::List { prefix, after, limit: 2, consistency: Consistency::Linearizable };
-    assert_eq!(server.last_request(), asked);
+    let expected = KvRequest::List { prefix, after, limit: 2, consistency: Consistency::Linearizable };
+    assert_eq!(server.last_request(), expected);
 }
 
 #[tokio::test]
 async fn write_passes_its_condition_and_lease_to_the_store() {
-    let server = Server::start();
+    let server = TestServer::start();
     for (headers, expect) in [
         ("", None),
         ("If-Match: \"5\"\r\n", Some(Condition::Revision(5))),
         ("If-None-Match: *\r\n", Some(Condition::Absent)),
     ] {
         let reply = Ok(KvReply::Written { revision: 8, created: true });
-        let (head, body) = server.ask(reply, "PUT /v1/kv/k?lease=3", headers, b"v").await;
+        let (head, body) = server.send(reply, "PUT /v1/kv/k?lease=3", headers, b"v").await;
         assert!(head.starts_with("http/1.1 200") && head.contains("x-longshore-revision: 8"), "{head}");
         assert!(body.contains(r#""revision":8"#), "{body}");
-        let written = KvRequest::Put { key: "k".into(), value: b"v".to_vec(), lease: Some(3), expect: expect.clone() };
-        assert_eq!(server.last_request(), written);
+        let expected = KvRequest::Put { key: "k".into(), value: b"v".to_vec(), lease: Some(3), expect: expect.clone() };
+        assert_eq!(server.last_request(), expected);
 
         let reply = Ok(KvReply::Deleted { revision: 9, existed: false });
-        let (_, body) = server.ask(reply, "DELETE /v1/kv/k", headers, b"").await;
+        let (_, body) = server.send(reply, "DELETE /v1/kv/k", headers, b"").await;
         assert!(body.contains(r#""existed":false"#), "{body}");
         assert_eq!(server.last_request(), KvRequest::Delete { key: "k".into(), expect });
     }
-    let late = Err(Failure::unknown(Code::Timeout, "late"));
-    let (head, body) = server.ask(late, "PUT /v1/kv/k", "", b"").await;
+    let timeout = Err(Failure::unknown(Code::Timeout, "late"));
+    let (head, body) = server.send(timeout, "PUT /v1/kv/k", "", b"").await;
     assert!(head.starts_with("http/1.1 504") && body.contains(r#""outcome":"unknown""#), "{head} {body}");
 }
 
 #[tokio::test]
 async fn invalid_request_is_rejected_before_it_reaches_the_store() {
-    let server = Server::start();
-    let large = vec![0; MAX_VALUE + 1];
+    let server = TestServer::start();
+    let large = vec![0; MAX_VALUE_BYTES + 1];
     let cases: [(&str, &str, &[u8], &str, &str); 7] = [
         ("PUT /v1/kv/k", "If-Match: x\r\n", b"", "400", "invalid"),
         ("PUT /v1/kv/k", "If-Match: 1\r\nIf-None-Match: *\r\n", b"", "400", "invalid"),
@@ -148,7 +149,7 @@ async fn invalid_request_is_rejected_before_it_reaches_the_store() {
         ("GET /v1/kv/k?consistency=some", "", b"", "400", "invalid"),
     ];
     for (line, headers, body, status, code) in cases {
-        let (head, body) = server.ask(Ok(KvReply::Entry(None)), line, headers, body).await;
+        let (head, body) = server.send(Ok(KvReply::Entry(None)), line, headers, body).await;
         assert!(head.starts_with(&format!("http/1.1 {status}")), "{line}: {head}");
         assert!(body.contains(&format!("\"code\":\"{code}\"")), "{line}: {body}");
     }

@@ -9,8 +9,8 @@
 //!
 //! A binary value needs `"encoding": "base64"`.
 
-use super::{REVISION, Store, entry_json, unexpected, write_id};
-use crate::topics::{appended, new_record};
+use super::{REVISION, Store, api_entry, unexpected_reply, write_id};
+use crate::topics::{describe_appended, parse_record};
 use crate::{Input, Problem, Reply};
 use axum::extract::State;
 use longshore_api::Json;
@@ -20,53 +20,53 @@ use longshore_wire::kv::{Compare, Condition, KvReply, KvRequest, MAX_TXN_BYTES, 
 use longshore_wire::topic::{Append, Commit, CommitOffset, NewRecord};
 
 /// Maximum body size. It allows for base64 or escaped values, and for the JSON structure around them.
-pub(super) const MAX_BODY: usize = 4 * MAX_TXN_BYTES;
+pub(super) const MAX_BODY_BYTES: usize = 4 * MAX_TXN_BYTES;
 
 pub(super) async fn txn<S: Store>(
     State(store): State<S>,
     input: Input<0, (), api::Txn>,
 ) -> Result<Reply<Json<TxnResponse>>, Problem> {
     let id = write_id(&input.parts.headers)?;
-    let txn = txn_of(input.body)?;
-    let keys = |ops: &[TxnOp]| ops.iter().map(|op| key(op).to_owned()).collect::<Vec<_>>();
+    let txn = parse_txn(input.body)?;
+    let keys = |ops: &[TxnOp]| ops.iter().map(|op| key_or_topic(op).to_owned()).collect::<Vec<_>>();
     let then = keys(&txn.then);
     let otherwise = keys(&txn.otherwise);
     let TxnReply { revision, unmet, results } = match store.request(id, KvRequest::Txn(txn)).await? {
         KvReply::Txn(reply) => reply,
-        other => return Err(unexpected(&other)),
+        other => return Err(unexpected_reply(&other)),
     };
     let keys = if unmet.is_none() { then } else { otherwise };
-    let results = keys.into_iter().zip(results).map(|(key, reply)| result(key, reply)).collect();
+    let results = keys.into_iter().zip(results).map(|(key, reply)| txn_result(key, reply)).collect();
     Ok(Reply::json(&TxnResponse { succeeded: unmet.is_none(), unmet, revision, results }).header(REVISION, revision))
 }
 
-fn txn_of(body: api::Txn) -> Result<Txn, Problem> {
+fn parse_txn(body: api::Txn) -> Result<Txn, Problem> {
     Ok(Txn {
-        compare: body.compare.into_iter().map(compare).collect::<Result<_, _>>()?,
-        then: body.then.into_iter().map(op).collect::<Result<_, _>>()?,
-        otherwise: body.otherwise.into_iter().map(op).collect::<Result<_, _>>()?,
+        compare: body.compare.into_iter().map(parse_compare).collect::<Result<_, _>>()?,
+        then: body.then.into_iter().map(parse_op).collect::<Result<_, _>>()?,
+        otherwise: body.otherwise.into_iter().map(parse_op).collect::<Result<_, _>>()?,
     })
 }
 
-fn compare(body: api::Compare) -> Result<Compare, Problem> {
+fn parse_compare(body: api::Compare) -> Result<Compare, Problem> {
     let api::Compare { key, absent, exists, revision, value, encoding } = body;
     let condition = match (absent, exists, revision, value) {
         (Some(true), None, None, None) => Condition::Absent,
         (None, Some(true), None, None) => Condition::Exists,
         (None, None, Some(revision), None) => Condition::Revision(revision),
-        (None, None, None, Some(text)) => Condition::Value(bytes_of(&key, text, encoding)?),
+        (None, None, None, Some(text)) => Condition::Value(decode_value(&key, text, encoding)?),
         _ => {
-            let one = "one of \"absent\": true, \"exists\": true, \"revision\": N, \"value\": TEXT";
-            return Err(Problem::invalid(format!("the comparison of '{key}' needs {one}")));
+            let choices = "one of \"absent\": true, \"exists\": true, \"revision\": N, \"value\": TEXT";
+            return Err(Problem::invalid(format!("the comparison of '{key}' needs {choices}")));
         }
     };
     Ok(Compare { key, condition })
 }
 
 /// Parses an operation. Each kind takes its own fields out of `body`; if any field remains, the operation is rejected.
-fn op(mut body: api::TxnOp) -> Result<TxnOp, Problem> {
+fn parse_op(mut body: api::TxnOp) -> Result<TxnOp, Problem> {
     let op = if let Some(key) = body.put.take() {
-        let value = bytes_of(&key, body.value.take().ok_or_else(invalid_op)?, body.encoding)?;
+        let value = decode_value(&key, body.value.take().ok_or_else(invalid_op)?, body.encoding)?;
         TxnOp::Put { key, value, lease: body.lease.take() }
     } else if let Some(key) = body.delete.take() {
         TxnOp::Delete { key }
@@ -102,9 +102,9 @@ fn op(mut body: api::TxnOp) -> Result<TxnOp, Problem> {
 
 fn take_records(topic: &str, body: &mut api::TxnOp) -> Result<Vec<NewRecord>, Problem> {
     if let Some(records) = body.records.take_if(|_| body.encoding == Encoding::Utf8) {
-        return records.into_iter().map(|record| new_record(record).map_err(Problem::invalid)).collect();
+        return records.into_iter().map(|record| parse_record(record).map_err(Problem::invalid)).collect();
     }
-    let value = bytes_of(topic, body.value.take().ok_or_else(invalid_op)?, body.encoding)?;
+    let value = decode_value(topic, body.value.take().ok_or_else(invalid_op)?, body.encoding)?;
     Ok(vec![NewRecord { key: body.key.take(), value, partition: body.partition.take() }])
 }
 
@@ -116,22 +116,22 @@ fn invalid_op() -> Problem {
     ))
 }
 
-fn bytes_of(key: &str, text: String, encoding: Encoding) -> Result<Vec<u8>, Problem> {
+fn decode_value(key: &str, text: String, encoding: Encoding) -> Result<Vec<u8>, Problem> {
     encoding
         .decode(text)
         .ok_or_else(|| Problem::invalid(format!("the value of '{key}' is not base64 (RFC 4648 §4, with padding)")))
 }
 
-fn key(op: &TxnOp) -> &str {
+fn key_or_topic(op: &TxnOp) -> &str {
     op.key().or(op.topic()).unwrap_or_default()
 }
 
-fn result(key: String, reply: KvReply) -> TxnResult {
+fn txn_result(key: String, reply: KvReply) -> TxnResult {
     match reply {
         KvReply::Written { revision, created } => TxnResult::Written(KeyWritten { key, revision, created }),
         KvReply::Deleted { revision, existed } => TxnResult::Deleted(KeyDeleted { key, revision, existed }),
-        KvReply::Entry(Some(entry)) => TxnResult::Found(entry_json(entry)),
-        KvReply::Appended(ranges) => TxnResult::Appended(appended(key, &ranges)),
+        KvReply::Entry(Some(entry)) => TxnResult::Found(api_entry(entry)),
+        KvReply::Appended(ranges) => TxnResult::Appended(describe_appended(key, &ranges)),
         KvReply::Committed => TxnResult::Committed(TopicCommitted { topic: key, committed: true }),
         _ => TxnResult::Absent(KeyAbsent { key, absent: true }),
     }
@@ -141,8 +141,8 @@ fn result(key: String, reply: KvReply) -> TxnResult {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<Txn, Problem> {
-        txn_of(crate::json(&text.to_owned().into())?)
+    fn parse(text: &str) -> Result<Txn, Problem> {
+        parse_txn(crate::json(&text.to_owned().into())?)
     }
 
     #[test]
@@ -150,19 +150,19 @@ mod tests {
         let text = r#"{"if": [{"key": "a", "revision": 7}, {"key": "b", "absent": true}, {"key": "c", "exists": true},
             {"key": "d", "value": "//4=", "encoding": "base64"}],
             "then": [{"put": "a", "value": "", "lease": 12}, {"delete": "d"}], "else": [{"get": "a"}]}"#;
-        let txn = read(text).unwrap();
+        let txn = parse(text).unwrap();
         let conditions: Vec<_> = txn.compare.into_iter().map(|compare| compare.condition).collect();
         let value = Condition::Value(vec![0xff, 0xfe]);
         assert_eq!(conditions, [Condition::Revision(7), Condition::Absent, Condition::Exists, value]);
         let put = TxnOp::Put { key: "a".to_owned(), value: vec![], lease: Some(12) };
         assert_eq!(txn.then, [put, TxnOp::Delete { key: "d".to_owned() }]);
         assert_eq!(txn.otherwise, [TxnOp::Get { key: "a".to_owned() }]);
-        assert_eq!(read("{}").unwrap(), Txn::default());
+        assert_eq!(parse("{}").unwrap(), Txn::default());
     }
 
     #[test]
     fn ambiguous_transaction_is_rejected() {
-        for wrong in [
+        for invalid in [
             r#"{"if": [{"key": "a"}]}"#,
             r#"{"if": [{"key": "a", "absent": false}]}"#,
             r#"{"if": [{"key": "a", "absent": true, "revision": 1}]}"#,
@@ -177,7 +177,7 @@ mod tests {
             r#"{"then": [{"put": "a", "value": "b", "offset": 1}]}"#,
             r#"{"do": []}"#,
         ] {
-            assert!(read(wrong).is_err(), "{wrong}");
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
     }
 }

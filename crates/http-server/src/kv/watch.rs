@@ -1,8 +1,8 @@
 //! `GET /v1/kv/watch`: the event encoding that the API and the app socket share, and the route that watches a remote
 //! store.
 
-use super::{Store, entry_json, unexpected};
-use crate::follow::{Feed, Follower, Step, event, last_event_id};
+use super::{Store, api_entry, unexpected_reply};
+use crate::follow::{Feed, ReadResult, StreamBuilder, last_event_id, write_event};
 use crate::{Input, Problem, Reply, Routes, convert};
 use axum::extract::State;
 use bytes::Bytes;
@@ -24,18 +24,18 @@ pub fn first_revision(input: &Input<0, WatchQuery>) -> Result<Option<u64>, Probl
 
 /// Streams a watch as server-sent events. The feed's position is the last revision that was sent.
 pub fn respond(feed: impl Feed<Position = u64>, start: u64, stop: &CancellationToken) -> Reply<Events<WatchEvent>> {
-    Reply::stream(Follower::events(stop).first(position("start", start)).follow(feed, start))
+    Reply::stream(StreamBuilder::events(stop).first(position_event("start", start)).follow(feed, start))
 }
 
 /// Returns a `gap` event: changes up to `revision` may be missing.
-pub fn gap(revision: u64) -> Step<u64> {
-    Step::Next(position("gap", revision), revision)
+pub fn gap(revision: u64) -> ReadResult<u64> {
+    ReadResult::Next(position_event("gap", revision), revision)
 }
 
 /// Returns a `progress` event: no watched key changed between the revision `sent` and `revision`. Sends nothing if the
 /// revision has not advanced.
-pub fn idle(sent: u64, revision: u64) -> Step<u64> {
-    Step::Next(if revision > sent { position("progress", revision) } else { Bytes::new() }, revision)
+pub fn progress(sent: u64, revision: u64) -> ReadResult<u64> {
+    ReadResult::Next(if revision > sent { position_event("progress", revision) } else { Bytes::new() }, revision)
 }
 
 /// Encodes a `put` or `delete` event for each change.
@@ -43,28 +43,28 @@ pub fn encode(changes: impl IntoIterator<Item = KvChange>) -> Bytes {
     let mut out = Vec::new();
     for change in changes {
         match change {
-            KvChange::Put(put) => event(&mut out, "put", put.revision, &WatchEvent::Put(entry_json(put))),
+            KvChange::Put(put) => write_event(&mut out, "put", put.revision, &WatchEvent::Put(api_entry(put))),
             KvChange::Delete { key, revision, lease } => {
-                event(&mut out, "delete", revision, &WatchEvent::Delete { key, revision, lease });
+                write_event(&mut out, "delete", revision, &WatchEvent::Delete { key, revision, lease });
             }
         }
     }
     out.into()
 }
 
-fn position(name: &str, revision: u64) -> Bytes {
+fn position_event(name: &str, revision: u64) -> Bytes {
     let mut out = Vec::new();
-    event(&mut out, name, revision, &WatchEvent::Position { revision });
+    write_event(&mut out, name, revision, &WatchEvent::Position { revision });
     out.into()
 }
 
 /// Returns the watch route for a store on another node. Each poll is a separate request, so a watch survives a change
 /// of that node. It ends when the store is unreachable or `stop` is cancelled.
 pub fn remote_route<S: Store>(store: S, stop: CancellationToken) -> Routes<(S, CancellationToken)> {
-    Routes::new((store, stop)).add(watch::KEYS, remote::<S>)
+    Routes::new((store, stop)).add(watch::KEYS, watch_remote::<S>)
 }
 
-async fn remote<S: Store>(
+async fn watch_remote<S: Store>(
     State((store, stop)): State<(S, CancellationToken)>,
     input: Input<0, WatchQuery>,
 ) -> Result<Reply<Events<WatchEvent>>, Problem> {
@@ -76,7 +76,7 @@ async fn remote<S: Store>(
         KvReply::Changes { revision, .. } => {
             Ok(respond(watch, from.map_or(revision, |from| from.saturating_sub(1)), &stop))
         }
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_reply(&other)),
     }
 }
 
@@ -96,12 +96,12 @@ impl<S: Store> RemoteWatch<S> {
 impl<S: Store> Feed for RemoteWatch<S> {
     type Position = u64;
 
-    async fn read(&mut self, sent: &u64) -> Result<Step<u64>, Failure> {
+    async fn read(&mut self, sent: &u64) -> Result<ReadResult<u64>, Failure> {
         Ok(match self.request(Some(sent.saturating_add(1))).await? {
             KvReply::Changes { gap: true, revision, .. } => gap(revision),
-            KvReply::Changes { changes, revision, .. } if changes.is_empty() => idle(*sent, revision),
-            KvReply::Changes { changes, revision, .. } => Step::Next(encode(changes), revision),
-            _ => Step::CaughtUp,
+            KvReply::Changes { changes, revision, .. } if changes.is_empty() => progress(*sent, revision),
+            KvReply::Changes { changes, revision, .. } => ReadResult::Next(encode(changes), revision),
+            _ => ReadResult::CaughtUp,
         })
     }
 }

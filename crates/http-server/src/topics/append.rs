@@ -1,6 +1,6 @@
 //! `POST /v1/topics/T/records`: appends a raw body as one record, or an NDJSON body as a batch.
 
-use super::{Store, unexpected};
+use super::{Store, unexpected_reply};
 use crate::kv::write_id;
 use crate::{Input, Problem};
 use axum::extract::State;
@@ -8,11 +8,13 @@ use axum::http::{HeaderMap, header};
 use bytes::Bytes;
 use longshore_api::kv::Encoding;
 use longshore_api::topics::{self as api, AppendQuery, Appended, NDJSON};
-use longshore_wire::topic::{Append, MAX_BATCH, MAX_BATCH_BYTES, NewRecord, OffsetRange, TopicReply, TopicRequest};
+use longshore_wire::topic::{
+    Append, MAX_BATCH_BYTES, MAX_BATCH_RECORDS, NewRecord, OffsetRange, TopicReply, TopicRequest,
+};
 use longshore_wire::{Code, Failure};
 
 /// Maximum body size. It allows for a full batch of base64 or escaped values.
-pub(super) const MAX_BODY: usize = 4 * MAX_BATCH_BYTES;
+pub(super) const MAX_BODY_BYTES: usize = 4 * MAX_BATCH_BYTES;
 
 pub(super) async fn append<S: Store>(
     State(store): State<S>,
@@ -20,19 +22,19 @@ pub(super) async fn append<S: Store>(
 ) -> Result<Appended, Problem> {
     let Input { path: [topic], query, body, parts } = input;
     let records = if is_batch(&parts.headers) {
-        batch(body, &query)?
+        parse_batch(body, &query)?
     } else {
         check_size("record", body.len())?;
         vec![NewRecord { key: query.key, value: body.into(), partition: query.partition }]
     };
     let request = TopicRequest::Append(Append { topic: topic.clone(), records });
     match store.request(write_id(&parts.headers)?, request).await? {
-        TopicReply::Appended(ranges) => Ok(appended(topic, &ranges)),
-        _ => Err(unexpected().into()),
+        TopicReply::Appended(ranges) => Ok(describe_appended(topic, &ranges)),
+        _ => Err(unexpected_reply().into()),
     }
 }
 
-pub(crate) fn appended(topic: String, ranges: &[OffsetRange]) -> Appended {
+pub(crate) fn describe_appended(topic: String, ranges: &[OffsetRange]) -> Appended {
     let (partition, offset) = ranges.first().map(|first| (first.partition, first.offset)).unwrap_or_default();
     let convert =
         |&OffsetRange { partition, offset, count }| api::OffsetRange { partition, offset, count: count.into() };
@@ -40,7 +42,7 @@ pub(crate) fn appended(topic: String, ranges: &[OffsetRange]) -> Appended {
     Appended { topic, partition, offset, count: ranges.iter().map(|range| range.count).sum(), ranges }
 }
 
-pub(crate) fn new_record(record: api::NewRecord) -> Result<NewRecord, String> {
+pub(crate) fn parse_record(record: api::NewRecord) -> Result<NewRecord, String> {
     let json = record.value.get();
     let text = || serde_json::from_str::<String>(json).map_err(|_| "the value is not a valid string".to_owned());
     let value = if record.encoding == Encoding::Base64 {
@@ -59,22 +61,22 @@ fn is_batch(headers: &HeaderMap) -> bool {
     media.is_some_and(|media| names.iter().any(|name| name.eq_ignore_ascii_case(media.trim())))
 }
 
-fn batch(body: Bytes, defaults: &AppendQuery) -> Result<Vec<NewRecord>, Problem> {
+fn parse_batch(body: Bytes, defaults: &AppendQuery) -> Result<Vec<NewRecord>, Problem> {
     let text = longshore_input::decode(&body).map_err(|error| Problem::invalid(format!("invalid batch: {error}")))?;
     let mut records = Vec::new();
     let mut bytes = 0;
     for (number, line) in (1_u64..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty()) {
-        let invalid = |why| {
+        let invalid = |reason| {
             let example = r#"{"key": "k", "value": "v"}"#;
-            Problem::invalid(format!("line {number} of the batch is not a record such as {example}: {why}"))
+            Problem::invalid(format!("line {number} of the batch is not a record such as {example}: {reason}"))
         };
         let mut record = parse_line(line).map_err(invalid)?;
         record.key = record.key.or_else(|| defaults.key.clone());
         record.partition = record.partition.or(defaults.partition);
         bytes += record.key.as_ref().map_or(0, String::len) + record.value.len();
         check_size("batch", bytes)?;
-        if records.len() == MAX_BATCH {
-            let message = format!("the batch is too large: the limit is {MAX_BATCH} records");
+        if records.len() == MAX_BATCH_RECORDS {
+            let message = format!("the batch is too large: the limit is {MAX_BATCH_RECORDS} records");
             return Err(Failure::new(Code::TooLarge, message).into());
         }
         records.push(record);
@@ -87,7 +89,7 @@ fn parse_line(line: &str) -> Result<NewRecord, String> {
     if !line.starts_with('{') {
         return Err("expected a JSON object".to_owned());
     }
-    new_record(
+    parse_record(
         serde_json::from_str(line).map_err(|error| format!("{:.200}", error.to_string().replace("line 1 ", "")))?,
     )
 }
@@ -115,7 +117,7 @@ mod tests {
         let windows = format!("\u{feff}{}\r\n", lines.join("\r\n"));
         let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for body in [lines.join("\n").into(), windows.into(), utf16.into()] {
-            let records = batch(body, &AppendQuery { key: Some("k".into()), partition: None }).unwrap();
+            let records = parse_batch(body, &AppendQuery { key: Some("k".into()), partition: None }).unwrap();
             assert_eq!(records, [record("a", b"x\n"), record("k", br#"{"z":1.10}"#), record("k", b"\xff")]);
         }
     }

@@ -1,8 +1,8 @@
 //! `GET /v1/topics/T/records`: streams records as JSON lines. Each page is a separate request to the store, so a task's
 //! read survives a change of its worker's owner.
 
-use super::{Store, unexpected};
-use crate::follow::{Feed, Follower, Step, line};
+use super::{Store, unexpected_reply};
+use crate::follow::{Feed, ReadResult, StreamBuilder, write_line};
 use crate::{Input, Problem, Reply, convert};
 use longshore_api::Lines;
 use longshore_api::kv::Encoding;
@@ -22,60 +22,63 @@ pub(super) async fn read<S: Store>(
 ) -> Result<Reply<Lines<RecordLine>>, Problem> {
     let Input { path: [topic], query, .. } = input;
     let request = first_request(topic, &query)?;
-    let mut feed = Records { store, first: None, left: query.limit.unwrap_or(u64::MAX), query };
+    let mut feed = RecordFeed { store, first_page: None, remaining: query.limit.unwrap_or(u64::MAX), query };
     // Fetch the first page now, so that an error is returned before the response headers.
-    feed.first = Some(feed.fetch(&request).await?);
-    Ok(Reply::stream(Follower::lines(&stop).keep_alive(" ").follow(feed, request)))
+    feed.first_page = Some(feed.fetch(&request).await?);
+    Ok(Reply::stream(StreamBuilder::lines(&stop).keep_alive(" ").follow(feed, request)))
 }
 
-struct Records<S> {
+struct RecordFeed<S> {
     store: S,
     query: RecordsQuery,
     /// The page that was fetched before the response started.
-    first: Option<Page>,
+    first_page: Option<Page>,
     /// Number of records until the client's `limit` is reached.
-    left: u64,
+    remaining: u64,
 }
 
-impl<S: Store> Records<S> {
+impl<S: Store> RecordFeed<S> {
     async fn fetch(&mut self, request: &Read) -> Result<Page, Failure> {
-        if let Some(page) = self.first.take() {
+        if let Some(page) = self.first_page.take() {
             return Ok(page);
         }
-        let request = Read { limit: self.left.try_into().unwrap_or(u32::MAX), ..request.clone() };
+        let request = Read { limit: self.remaining.try_into().unwrap_or(u32::MAX), ..request.clone() };
         match self.store.request(None, TopicRequest::Read(request)).await? {
             TopicReply::Page(page) => Ok(page),
-            _ => Err(unexpected()),
+            _ => Err(unexpected_reply()),
         }
     }
 }
 
-impl<S: Store> Feed for Records<S> {
+impl<S: Store> Feed for RecordFeed<S> {
     type Position = Read;
 
-    async fn read(&mut self, request: &Read) -> Result<Step<Read>, Failure> {
+    async fn read(&mut self, request: &Read) -> Result<ReadResult<Read>, Failure> {
         let mut out = Vec::new();
         let Page { id, appended, items, next, caught_up } = match self.fetch(request).await {
             Ok(page) => page,
             Err(Failure { code, message, outcome }) => {
                 let error = ReadError { code: convert::code(code), message, outcome: convert::outcome(outcome) };
-                line(&mut out, &RecordLine::Error { error });
-                return Ok(Step::Last(out.into()));
+                write_line(&mut out, &RecordLine::Error { error });
+                return Ok(ReadResult::Last(out.into()));
             }
         };
         out.reserve(items.len() * 512);
         for item in items {
-            self.left = self.left.saturating_sub(matches!(item, Item::Record(_)).into());
-            line(&mut out, &describe(item));
+            self.remaining = self.remaining.saturating_sub(matches!(item, Item::Record(_)).into());
+            write_line(&mut out, &describe(item));
         }
         if self.query.progress {
             let position =
                 next.iter().map(|(number, offset)| format!("{number}:{offset}")).collect::<Vec<_>>().join(",");
-            line(&mut out, &RecordLine::Progress { progress: ReadProgress { position, caught_up, topic_id: id } });
+            write_line(
+                &mut out,
+                &RecordLine::Progress { progress: ReadProgress { position, caught_up, topic_id: id } },
+            );
         }
         let wait = self.query.follow;
-        if self.left == 0 || (caught_up && !wait) {
-            return Ok(Step::Last(out.into()));
+        if self.remaining == 0 || (caught_up && !wait) {
+            return Ok(ReadResult::Last(out.into()));
         }
         // A read without `follow` stops at the records that existed when it started. Otherwise a fast writer could
         // keep it from ever ending.
@@ -83,7 +86,7 @@ impl<S: Store> Feed for Records<S> {
         let topic = request.topic.clone();
         let from = Start::Position(next);
         let partitions = Vec::new();
-        Ok(Step::Next(out.into(), Read { topic, id: Some(id), partitions, from, until, wait, ..*request }))
+        Ok(ReadResult::Next(out.into(), Read { topic, id: Some(id), partitions, from, until, wait, ..*request }))
     }
 }
 
@@ -106,16 +109,20 @@ fn first_request(topic: String, query: &RecordsQuery) -> Result<Read, Problem> {
     let number = |text: &str| {
         text.trim().parse::<u32>().map_err(|_| Problem::invalid(format!("partition: '{text:.80}' is not a number")))
     };
-    let named = query.partition.iter().flat_map(|list| list.split(','));
-    let partitions = named.map(number).collect::<Result<Vec<_>, _>>()?;
+    let listed = query.partition.iter().flat_map(|list| list.split(','));
+    let partitions = listed.map(number).collect::<Result<Vec<_>, _>>()?;
     let from = match (&query.group, query.from.as_deref().map(str::trim)) {
         (Some(_), Some(_)) => return Err(Problem::invalid("`from` and `group` are mutually exclusive")),
         (Some(group), None) => Start::Group(group.clone()),
         (None, None | Some("start")) => Start::Oldest,
         (None, Some("end")) => Start::End,
-        (None, Some(text)) => text.parse().ok().map(Start::Offset).or_else(|| position(text)).ok_or_else(|| {
-            Problem::invalid(format!("from: '{text:.80}' is not start, end, an offset, or a position such as 0:17,1:9"))
-        })?,
+        (None, Some(text)) => {
+            text.parse().ok().map(Start::Offset).or_else(|| parse_position(text)).ok_or_else(|| {
+                Problem::invalid(format!(
+                    "from: '{text:.80}' is not start, end, an offset, or a position such as 0:17,1:9"
+                ))
+            })?
+        }
     };
     if let Start::Position(position) = &from
         && !partitions.is_empty()
@@ -130,7 +137,7 @@ fn first_request(topic: String, query: &RecordsQuery) -> Result<Read, Problem> {
     Ok(Read { topic, id: query.topic_id, partitions, from, consistency, ..Read::default() })
 }
 
-fn position(text: &str) -> Option<Start> {
+fn parse_position(text: &str) -> Option<Start> {
     let pair =
         |pair: &str| pair.split_once(':').and_then(|(number, offset)| number.parse().ok().zip(offset.parse().ok()));
     text.split(',').map(pair).collect::<Option<_>>().map(Start::Position)

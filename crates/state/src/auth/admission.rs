@@ -16,7 +16,7 @@ pub use ticket::{Ticket, TicketKey};
 
 use crate::auth::Auth;
 use crate::nodes::record::StoredSecret;
-use crate::outcome::{At, Outcome, Reply};
+use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::{Code, Failure, NodeId};
 use serde::{Deserialize, Serialize};
@@ -95,14 +95,14 @@ impl Auth {
 
     /// Iterates over the admissions whose secret has not been revoked or retired.
     pub fn admissions(&self) -> impl Iterator<Item = &Admission> {
-        self.admissions.values().map(Arc::as_ref).filter(|entry| self.honours(entry.node, &entry.ticket))
+        self.admissions.values().map(Arc::as_ref).filter(|entry| self.is_ticket_valid(entry.node, &entry.ticket))
     }
 
     /// Whether a worker is on the waiting list with this ticket or a newer one. Workers also try their older secrets.
     pub fn is_waiting(&self, node: NodeId, ticket: &Ticket) -> bool {
         let Some(entry) = self.admission(node) else { return false };
         entry.is_waiting()
-            && self.honours(node, &entry.ticket)
+            && self.is_ticket_valid(node, &entry.ticket)
             && (entry.ticket == *ticket || entry.ticket.secret.created_ms > ticket.secret.created_ms)
     }
 
@@ -110,33 +110,35 @@ impl Auth {
     ///
     /// # Errors
     /// [`Code::NotFound`] if nothing matches, [`Code::Conflict`] if several admissions do.
-    pub fn find_admission(&self, text: &str) -> Result<&Admission, Failure> {
-        let id = text.parse::<NodeId>().ok();
-        let mut found = self.admissions().filter(|entry| entry.ticket.name == text || Some(entry.node) == id);
+    pub fn find_admission(&self, name_or_id: &str) -> Result<&Admission, Failure> {
+        let id = name_or_id.parse::<NodeId>().ok();
+        let mut found = self.admissions().filter(|entry| entry.ticket.name == name_or_id || Some(entry.node) == id);
         let (code, reason) = match (found.next(), found.next()) {
             (Some(only), None) => return Ok(only),
-            (None, _) => (Code::NotFound, format!("no worker '{text}' is waiting")),
-            _ => (Code::Conflict, format!("several waiting workers are named '{text}', so specify the node id")),
+            (None, _) => (Code::NotFound, format!("no worker '{name_or_id}' is waiting")),
+            _ => (Code::Conflict, format!("several waiting workers are named '{name_or_id}', so specify the node id")),
         };
         Err(Failure::new(code, format!("{reason}; see `longshore node waiting`")))
     }
 
-    pub(crate) fn change_admission(&mut self, at: At, command: &AdmissionCommand) -> Outcome {
+    pub(crate) fn apply_admission_command(&mut self, ctx: ApplyContext, command: &AdmissionCommand) -> Outcome {
         match command {
             AdmissionCommand::CreateKey(key) => self.ticket_key = self.ticket_key.or(Some(*key)),
             AdmissionCommand::ReplaceKey(key) => self.ticket_key = Some(*key),
-            AdmissionCommand::Wait { node, ticket, address } => self.wait(at, *node, ticket, address.clone()),
-            AdmissionCommand::Admit(node) => return self.admit(at, *node),
+            AdmissionCommand::Wait { node, ticket, address } => {
+                self.add_to_waiting_list(ctx, *node, ticket, address.clone())
+            }
+            AdmissionCommand::Admit(node) => return self.admit(ctx, *node),
             AdmissionCommand::Remove(node) => {
                 let ticket = self.valid_ticket(*node)?;
-                self.put_admission(at, *node, ticket, AdmissionStatus::Removed);
+                self.put_admission(ctx, *node, ticket, AdmissionStatus::Removed);
             }
         }
         Ok(Reply::Done)
     }
 
-    fn wait(&mut self, at: At, node: NodeId, ticket: &Ticket, address: Option<String>) {
-        if self.is_waiting(node, ticket) || self.unadmitted(node, ticket).is_empty() {
+    fn add_to_waiting_list(&mut self, ctx: ApplyContext, node: NodeId, ticket: &Ticket, address: Option<String>) {
+        if self.is_waiting(node, ticket) || self.unadmitted_verifiers(node, ticket).is_empty() {
             return;
         }
         let removed = self.admission(node).is_some_and(|entry| {
@@ -148,20 +150,20 @@ impl Auth {
             let same_ticket = self.admissions.values().find(|entry| entry.ticket == *ticket).map(|entry| entry.node);
             self.admissions.remove(&same_ticket.unwrap_or(node));
         }
-        self.put_admission(at, node, ticket.clone(), AdmissionStatus::Waiting { removed, address });
+        self.put_admission(ctx, node, ticket.clone(), AdmissionStatus::Waiting { removed, address });
     }
 
-    fn admit(&mut self, at: At, node: NodeId) -> Outcome {
+    fn admit(&mut self, ctx: ApplyContext, node: NodeId) -> Outcome {
         let ticket = self.valid_ticket(node)?;
         let secret = self.redeem(node, &ticket);
-        self.put_admission(at, node, ticket, AdmissionStatus::Admitted(secret));
+        self.put_admission(ctx, node, ticket, AdmissionStatus::Admitted(secret));
         self.finish_admission(node);
         Ok(Reply::Done)
     }
 
     fn valid_ticket(&self, node: NodeId) -> Result<Ticket, Failure> {
         match self.admission(node) {
-            Some(entry) if self.honours(node, &entry.ticket) => Ok(entry.ticket.clone()),
+            Some(entry) if self.is_ticket_valid(node, &entry.ticket) => Ok(entry.ticket.clone()),
             _ => {
                 let message = format!("worker {node} is no longer waiting, or its secret was revoked or retired");
                 Err(Failure::new(Code::NotFound, message))
@@ -182,30 +184,30 @@ impl Auth {
 
     /// Saves a worker's own secret as an admission before its record is removed. Workers of release 0.1.0 have no
     /// ticket from which the secret could be recovered.
-    pub(crate) fn keep_own_secret(&mut self, at: At, id: NodeId) {
+    pub(crate) fn save_own_secret(&mut self, ctx: ApplyContext, id: NodeId) {
         if self.level() < DURABLE_WORKERS {
             return;
         }
         let Some(node) = self.node(id) else { return };
         let newest = node.own_secrets.iter().map(|own| own.number).max();
         if let Some(ticket) = newest.and_then(|number| self.ticket(Some(id), &node.credential, number)) {
-            self.put_admission(at, id, ticket, AdmissionStatus::Removed);
+            self.put_admission(ctx, id, ticket, AdmissionStatus::Removed);
         }
     }
 
     /// Admits an expired ephemeral worker in advance. No operator removed it, so it may return without `node admit`.
-    pub(crate) fn admit_expired(&mut self, at: At, node: NodeId) {
+    pub(crate) fn admit_expired(&mut self, ctx: ApplyContext, node: NodeId) {
         if self.admission(node).is_some_and(|entry| entry.status == AdmissionStatus::Removed) {
             // Fails only if the worker's secret was revoked or retired.
-            let _ = self.admit(at, node);
+            let _ = self.admit(ctx, node);
         }
     }
 
-    fn put_admission(&mut self, at: At, node: NodeId, ticket: Ticket, status: AdmissionStatus) {
+    fn put_admission(&mut self, ctx: ApplyContext, node: NodeId, ticket: Ticket, status: AdmissionStatus) {
         if self.admissions.len() >= MAX_ADMISSIONS && !self.admissions.contains_key(&node) {
             let oldest = self.admissions.values().min_by_key(|entry| (entry.is_waiting(), entry.since_ms));
             self.admissions.remove(&oldest.map_or(node, |entry| entry.node));
         }
-        self.admissions.insert(node, Arc::new(Admission { node, ticket, status, since_ms: at.now_ms }));
+        self.admissions.insert(node, Arc::new(Admission { node, ticket, status, since_ms: ctx.now_ms }));
     }
 }

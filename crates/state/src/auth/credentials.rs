@@ -7,7 +7,7 @@
 
 use crate::auth::Auth;
 use crate::nodes::record::StoredSecret;
-use crate::outcome::{At, Outcome, Reply};
+use crate::outcome::{ApplyContext, Outcome, Reply};
 use imbl::OrdMap;
 use longshore_wire::credential::{MAX_ITERATIONS, MIN_ITERATIONS, Verifier};
 use longshore_wire::{Code, Failure, Labels, NodeId, Role};
@@ -18,14 +18,14 @@ use std::sync::Arc;
 /// Maximum number of credentials: one per node of a large cluster, in a few tens of MiB.
 pub const MAX_CREDENTIALS: usize = 65_536;
 /// Maximum number of a credential's secrets that are valid at the same time.
-pub const MAX_VALID: usize = 2;
+pub const MAX_VALID_SECRETS: usize = 2;
 /// Retired secrets to retain per credential, so that a node that still uses one learns why it is rejected.
-const MAX_RETIRED: usize = 4;
-const MAX_NAME: usize = 64;
+const MAX_RETIRED_SECRETS: usize = 4;
+const MAX_NAME_BYTES: usize = 64;
 /// The allowed lengths of a salt.
-const SALTS: std::ops::RangeInclusive<usize> = 8..=64;
+const SALT_BYTES: std::ops::RangeInclusive<usize> = 8..=64;
 /// The length of a verifier's stored key and server key.
-const KEY: usize = 32;
+const KEY_BYTES: usize = 32;
 
 /// A named identity. A peer authenticates by proving that it knows one of the valid secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,7 +49,7 @@ pub struct Credential {
 
 impl Credential {
     /// Iterates over the secrets that are currently accepted, oldest first.
-    pub fn valid(&self) -> impl Iterator<Item = &StoredSecret> {
+    pub fn valid_secrets(&self) -> impl Iterator<Item = &StoredSecret> {
         let revoked = self.revoked_ms.is_some();
         self.secrets.iter().filter(move |secret| !revoked && secret.retired_ms.is_none())
     }
@@ -57,47 +57,47 @@ impl Credential {
     /// Whether a session that authenticated with this secret number may continue. Pass 0 if the number is unknown, as
     /// it is on the dialing side.
     pub fn accepts(&self, secret: u32) -> bool {
-        if secret == 0 { self.revoked_ms.is_none() } else { self.valid().any(|valid| valid.number == secret) }
+        if secret == 0 { self.revoked_ms.is_none() } else { self.valid_secrets().any(|valid| valid.number == secret) }
     }
 
-    fn new(at: At, verifier: &Verifier, holder: Option<Holder>) -> Self {
-        let secret = StoredSecret { number: 1, verifier: verifier.clone(), created_ms: at.now_ms, retired_ms: None };
+    fn new(ctx: ApplyContext, verifier: &Verifier, holder: Option<Holder>) -> Self {
+        let secret = StoredSecret { number: 1, verifier: verifier.clone(), created_ms: ctx.now_ms, retired_ms: None };
         Self {
             name: verifier.credential.clone(),
             role: verifier.role,
             holder,
             secrets: vec![secret],
-            created_ms: at.now_ms,
+            created_ms: ctx.now_ms,
             revoked_ms: None,
             labels: Labels::default(),
         }
     }
 
     /// Creates a shared credential whose first secret is `verifier`.
-    pub(crate) fn of_verifier(verifier: &Verifier, founded_ms: u64) -> Self {
-        Self::new(At { index: 0, now_ms: founded_ms, room: 0 }, verifier, None)
+    pub(crate) fn from_verifier(verifier: &Verifier, created_ms: u64) -> Self {
+        Self::new(ApplyContext { index: 0, now_ms: created_ms, reply_budget: 0 }, verifier, None)
     }
 
-    pub(crate) fn next_number(&self) -> u32 {
+    pub(crate) fn next_secret_number(&self) -> u32 {
         self.secrets.iter().map(|secret| secret.number).max().unwrap_or(0).saturating_add(1)
     }
 
-    fn shed_retired(&mut self) {
-        while self.secrets.len() - self.valid().count() > MAX_RETIRED {
+    fn prune_retired_secrets(&mut self) {
+        while self.secrets.len() - self.valid_secrets().count() > MAX_RETIRED_SECRETS {
             self.secrets.remove(0);
         }
     }
 }
 
 /// Builds the credentials with which a cluster is bootstrapped.
-pub(crate) fn founding(verifiers: &[Verifier], founded_ms: u64) -> OrdMap<String, Arc<Credential>> {
-    let credential = |verifier: &Verifier| Arc::new(Credential::of_verifier(verifier, founded_ms));
+pub(crate) fn initial_credentials(verifiers: &[Verifier], created_ms: u64) -> OrdMap<String, Arc<Credential>> {
+    let credential = |verifier: &Verifier| Arc::new(Credential::from_verifier(verifier, created_ms));
     verifiers.iter().map(|verifier| (verifier.credential.clone(), credential(verifier))).collect()
 }
 
 impl Auth {
     /// The control nodes whose connections must be rejected, each with the message to send.
-    pub fn banned(&self) -> BTreeMap<NodeId, &'static str> {
+    pub fn banned_control_nodes(&self) -> BTreeMap<NodeId, &'static str> {
         const REVOKED_MESSAGE: &str = "this control node's own credential was revoked; create another one with `longshore credential create control --node`";
         const REPLACED_MESSAGE: &str = "this control node's data is from before the cluster was recovered; stop it, empty its data directory and start it again";
         let mut with_revoked = BTreeSet::new();
@@ -120,7 +120,12 @@ impl Auth {
 
     /// Creates a credential. If it reuses the name of a revoked one, secret numbers continue from there, so that
     /// sessions of the old credential are not mistaken for sessions of the new one.
-    pub(crate) fn create_credential(&mut self, at: At, verifier: &Verifier, holder: Option<&Holder>) -> Outcome {
+    pub(crate) fn create_credential(
+        &mut self,
+        ctx: ApplyContext,
+        verifier: &Verifier,
+        holder: Option<&Holder>,
+    ) -> Outcome {
         check_verifier(verifier)?;
         if holder.is_some() && verifier.role == Role::Client {
             return Err(Failure::new(Code::Invalid, "a client credential cannot be bound to a node; omit `--node`"));
@@ -132,7 +137,7 @@ impl Auth {
                 return Err(Failure::new(Code::NotFound, message));
             }
         }
-        let mut credential = Credential::new(at, verifier, holder.cloned());
+        let mut credential = Credential::new(ctx, verifier, holder.cloned());
         match self.credentials.get(&verifier.credential) {
             Some(existing) if existing.revoked_ms.is_none() => {
                 let message = format!(
@@ -141,7 +146,7 @@ impl Auth {
                 );
                 return Err(Failure::new(Code::Conflict, message));
             }
-            Some(existing) => credential.secrets[0].number = existing.next_number(),
+            Some(existing) => credential.secrets[0].number = existing.next_secret_number(),
             None if self.credentials.len() >= MAX_CREDENTIALS => {
                 let message =
                     format!("the limit of {MAX_CREDENTIALS} credentials is reached; share one between several nodes");
@@ -155,12 +160,12 @@ impl Auth {
     }
 
     /// Starts a rotation by adding a second valid secret.
-    pub(crate) fn add_secret(&mut self, at: At, verifier: &Verifier) -> Outcome {
+    pub(crate) fn add_secret(&mut self, ctx: ApplyContext, verifier: &Verifier) -> Outcome {
         check_verifier(verifier)?;
-        let credential = self.live_credential(&verifier.credential)?;
+        let credential = self.active_credential_mut(&verifier.credential)?;
         let name = &credential.name;
-        let valid_count = credential.valid().count();
-        if valid_count >= MAX_VALID {
+        let valid_count = credential.valid_secrets().count();
+        if valid_count >= MAX_VALID_SECRETS {
             let message = format!(
                 "credential '{name}' has {valid_count} valid secrets; retire the older one first with `longshore credential rotate {name} --finish`"
             );
@@ -173,7 +178,7 @@ impl Auth {
         let has_same_parameters = |secret: &StoredSecret| {
             secret.verifier.salt == verifier.salt && secret.verifier.iterations == verifier.iterations
         };
-        if !credential.valid().all(has_same_parameters) {
+        if !credential.valid_secrets().all(has_same_parameters) {
             let message = format!("the new secret of credential '{name}' must be derived with its salt and rounds");
             return Err(Failure::new(Code::Invalid, message));
         }
@@ -181,37 +186,37 @@ impl Auth {
             let message = format!("credential '{name}' has already used this secret; generate another one");
             return Err(Failure::new(Code::Invalid, message));
         }
-        let number = credential.next_number();
-        let secret = StoredSecret { number, verifier: verifier.clone(), created_ms: at.now_ms, retired_ms: None };
+        let number = credential.next_secret_number();
+        let secret = StoredSecret { number, verifier: verifier.clone(), created_ms: ctx.now_ms, retired_ms: None };
         credential.secrets.push(secret);
         Ok(Reply::Secret { number })
     }
 
     /// Retires one of two valid secrets. Idempotent.
-    pub(crate) fn retire_secret(&mut self, at: At, name: &str, number: u32) -> Outcome {
-        let credential = self.live_credential(name)?;
-        let valid_count = credential.valid().count();
+    pub(crate) fn retire_secret(&mut self, ctx: ApplyContext, name: &str, number: u32) -> Outcome {
+        let credential = self.active_credential_mut(name)?;
+        let valid_count = credential.valid_secrets().count();
         let Some(secret) = credential.secrets.iter_mut().find(|secret| secret.number == number) else {
             return Err(Failure::new(Code::NotFound, format!("credential '{name}' has no secret {number}")));
         };
         if secret.retired_ms.is_some() {
             return Ok(Reply::Done);
         }
-        if valid_count < MAX_VALID {
+        if valid_count < MAX_VALID_SECRETS {
             let message = format!(
                 "secret {number} is the only secret of credential '{name}'; add another first with `longshore credential rotate {name}`"
             );
             return Err(Failure::new(Code::Conflict, message));
         }
-        secret.retired_ms = Some(at.now_ms);
+        secret.retired_ms = Some(ctx.now_ms);
         credential.secrets.sort_by_key(|secret| (secret.retired_ms.is_none(), secret.number));
-        credential.shed_retired();
+        credential.prune_retired_secrets();
         Ok(Reply::Done)
     }
 
     /// Revokes a credential permanently. Idempotent.
-    pub(crate) fn revoke_credential(&mut self, at: At, name: &str) -> Outcome {
-        let target = self.known_credential(name)?;
+    pub(crate) fn revoke_credential(&mut self, ctx: ApplyContext, name: &str) -> Outcome {
+        let target = self.find_credential(name)?;
         if target.revoked_ms.is_some() {
             return Ok(Reply::Done);
         }
@@ -225,8 +230,8 @@ impl Auth {
             );
             return Err(Failure::new(Code::Conflict, message));
         }
-        let credential = self.live_credential(name)?;
-        credential.revoked_ms = Some(at.now_ms);
+        let credential = self.active_credential_mut(name)?;
+        credential.revoked_ms = Some(ctx.now_ms);
         Ok(Reply::Done)
     }
 
@@ -235,20 +240,20 @@ impl Auth {
     /// A registered worker cannot become the holder. Otherwise any machine that has joined could impersonate a
     /// disconnected worker.
     pub(crate) fn bind_credential(&mut self, name: &str, node: NodeId) -> Outcome {
-        let known = self.node(node).filter(|node| node.is_worker()).map(|node| node.name.clone());
-        let credential = self.live_credential(name)?;
+        let worker_name = self.node(node).filter(|node| node.is_worker()).map(|node| node.name.clone());
+        let credential = self.active_credential_mut(name)?;
         match &credential.holder {
             None => Err(Failure::new(Code::Conflict, format!("credential '{name}' is not for a single node"))),
             Some(Holder::Node(holder)) if *holder == node => Ok(Reply::Done),
-            Some(Holder::Node(holder)) => Err(Failure::new(Code::Forbidden, not_its_holder(name, *holder, node))),
-            Some(Holder::Awaited(_)) => match known {
+            Some(Holder::Node(holder)) => Err(Failure::new(Code::Forbidden, wrong_holder_message(name, *holder, node))),
+            Some(Holder::Awaited(_)) => match worker_name {
                 None => {
                     credential.holder = Some(Holder::Node(node));
                     Ok(Reply::Done)
                 }
-                Some(known) => {
+                Some(worker_name) => {
                     let message = format!(
-                        "credential '{name}' is for a new worker, but this is '{known}' ({node}), which is already registered; use its own credential, or empty its node.data_dir to make it a new worker"
+                        "credential '{name}' is for a new worker, but this is '{worker_name}' ({node}), which is already registered; use its own credential, or empty its node.data_dir to make it a new worker"
                     );
                     Err(Failure::new(Code::Forbidden, message))
                 }
@@ -256,16 +261,17 @@ impl Auth {
         }
     }
 
-    pub(crate) fn known_credential(&self, name: &str) -> Result<&Credential, Failure> {
+    pub(crate) fn find_credential(&self, name: &str) -> Result<&Credential, Failure> {
         self.credential(name).ok_or_else(|| {
-            let display_name: String = name.chars().take(MAX_NAME).filter(|letter| !letter.is_control()).collect();
+            let display_name: String =
+                name.chars().take(MAX_NAME_BYTES).filter(|letter| !letter.is_control()).collect();
             Failure::new(Code::NotFound, format!("no credential '{display_name}'; see `longshore credential list`"))
         })
     }
 
     /// Looks up a credential for modification. Fails if it is revoked.
-    fn live_credential(&mut self, name: &str) -> Result<&mut Credential, Failure> {
-        if self.known_credential(name)?.revoked_ms.is_some() {
+    fn active_credential_mut(&mut self, name: &str) -> Result<&mut Credential, Failure> {
+        if self.find_credential(name)?.revoked_ms.is_some() {
             let message = format!("credential '{name}' is revoked; create a new one");
             return Err(Failure::new(Code::Conflict, message));
         }
@@ -275,34 +281,39 @@ impl Auth {
 }
 
 /// The error message for a node that uses a credential bound to another node.
-pub fn not_its_holder(name: &str, holder: NodeId, node: NodeId) -> String {
+pub fn wrong_holder_message(name: &str, holder: NodeId, node: NodeId) -> String {
     format!(
         "credential '{name}' belongs to node {holder}, not to node {node}; give this node its own credential (`longshore credential create`)"
     )
 }
 
 /// Whether `text` is a valid name for a credential, a token, or a node that has yet to join.
-pub(crate) fn is_name(text: &str) -> bool {
+pub(crate) fn is_valid_name(text: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    (1..=MAX_NAME).contains(&text.len()) && text.bytes().all(is_allowed)
+    (1..=MAX_NAME_BYTES).contains(&text.len()) && text.bytes().all(is_allowed)
 }
 
 /// Validates the properties of a verifier that the handshake relies on.
 pub(crate) fn check_verifier(verifier: &Verifier) -> Result<(), Failure> {
-    let why = if !is_name(&verifier.credential) {
-        format!("a credential name must have 1 to {MAX_NAME} characters: letters, digits, '-', '_' or '.'")
+    let message = if !is_valid_name(&verifier.credential) {
+        format!("a credential name must have 1 to {MAX_NAME_BYTES} characters: letters, digits, '-', '_' or '.'")
     } else if verifier.role == Role::Joiner {
         "a credential's role must be control, worker or client; to let a machine join, use a join token".to_owned()
-    } else if !SALTS.contains(&verifier.salt.len()) {
-        format!("the salt has {} bytes; {} to {} are allowed", verifier.salt.len(), SALTS.start(), SALTS.end())
+    } else if !SALT_BYTES.contains(&verifier.salt.len()) {
+        format!(
+            "the salt has {} bytes; {} to {} are allowed",
+            verifier.salt.len(),
+            SALT_BYTES.start(),
+            SALT_BYTES.end()
+        )
     } else if !(MIN_ITERATIONS..=MAX_ITERATIONS).contains(&verifier.iterations) {
         format!("the verifier uses {} rounds; {MIN_ITERATIONS} to {MAX_ITERATIONS} are allowed", verifier.iterations)
-    } else if verifier.stored_key.len() != KEY || verifier.server_key.len() != KEY {
-        format!("both keys of a verifier must have {KEY} bytes")
+    } else if verifier.stored_key.len() != KEY_BYTES || verifier.server_key.len() != KEY_BYTES {
+        format!("both keys of a verifier must have {KEY_BYTES} bytes")
     } else {
         return Ok(());
     };
-    Err(Failure::new(Code::Invalid, why))
+    Err(Failure::new(Code::Invalid, message))
 }
 
 /// The only node that may use a credential.

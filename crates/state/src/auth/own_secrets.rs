@@ -5,9 +5,9 @@
 
 use crate::auth::Auth;
 use crate::auth::admission::Admission;
-use crate::auth::credentials::{Credential, Holder, check_verifier, not_its_holder};
+use crate::auth::credentials::{Credential, Holder, check_verifier, wrong_holder_message};
 use crate::nodes::record::StoredSecret;
-use crate::outcome::{At, Outcome, Reply};
+use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::credential::Verifier;
 use longshore_wire::{Code, Failure, NodeId};
 
@@ -20,20 +20,26 @@ impl Auth {
     }
 
     /// Stores a secret that a worker has generated. Idempotent.
-    pub(crate) fn add_own_secret(&mut self, at: At, node: NodeId, number: u32, verifier: &Verifier) -> Outcome {
+    pub(crate) fn add_own_secret(
+        &mut self,
+        ctx: ApplyContext,
+        node: NodeId,
+        number: u32,
+        verifier: &Verifier,
+    ) -> Outcome {
         check_verifier(verifier)?;
         let name = &verifier.credential;
-        let credential = self.known_credential(name)?;
+        let credential = self.find_credential(name)?;
         if let Some(Holder::Node(holder)) = &credential.holder
             && *holder != node
         {
-            return Err(Failure::new(Code::Forbidden, not_its_holder(name, *holder, node)));
+            return Err(Failure::new(Code::Forbidden, wrong_holder_message(name, *holder, node)));
         }
         let has_same_parameters = |other: &Verifier| {
             (other.role, &other.salt, other.iterations) == (verifier.role, &verifier.salt, verifier.iterations)
         };
         if !credential
-            .valid()
+            .valid_secrets()
             .last()
             .is_some_and(|newest| newest.number == number && has_same_parameters(&newest.verifier))
         {
@@ -42,8 +48,8 @@ impl Auth {
             );
             return Err(Failure::new(Code::Conflict, message));
         }
-        let valid_numbers: Vec<u32> = credential.valid().map(|secret| secret.number).collect();
-        let own = StoredSecret { number, verifier: verifier.clone(), created_ms: at.now_ms, retired_ms: None };
+        let valid_numbers: Vec<u32> = credential.valid_secrets().map(|secret| secret.number).collect();
+        let own = StoredSecret { number, verifier: verifier.clone(), created_ms: ctx.now_ms, retired_ms: None };
         let worker = self.worker_mut(node)?;
         let retained = worker.own_secrets.iter().filter(|secret| {
             secret.verifier.credential == *name && secret.number != number && valid_numbers.contains(&secret.number)

@@ -1,10 +1,10 @@
 //! API tokens and join tokens. Only digests and verifiers are stored; tokens themselves never enter the log.
 
 use crate::auth::Auth;
-use crate::auth::credentials::{Credential, Holder, is_name};
+use crate::auth::credentials::{Credential, Holder, is_valid_name};
 use crate::nodes::selector::Selector;
 use crate::nodes::settings::check_set_labels;
-use crate::outcome::{At, Outcome, Reply};
+use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::credential::Verifier;
 use longshore_wire::{Code, Digest, Failure, Labels, NodeId, Role};
 use serde::{Deserialize, Serialize};
@@ -82,8 +82,8 @@ impl Auth {
         self.tokens.values().map(Arc::as_ref)
     }
 
-    pub(crate) fn create_token(&mut self, at: At, token: &Token) -> Outcome {
-        if !is_name(&token.name) {
+    pub(crate) fn create_token(&mut self, ctx: ApplyContext, token: &Token) -> Outcome {
+        if !is_valid_name(&token.name) {
             return Err(Failure::new(
                 Code::Invalid,
                 "a token name must have 1 to 64 characters: letters, digits, '-', '_' or '.'",
@@ -112,7 +112,7 @@ impl Auth {
             let message = format!("there are {MAX_TOKENS} tokens, which is the limit; revoke some");
             return Err(Failure::new(Code::Conflict, message));
         }
-        let token = Token { created_ms: at.now_ms, ..token.clone() };
+        let token = Token { created_ms: ctx.now_ms, ..token.clone() };
         self.tokens.insert(token.name.clone(), Arc::new(token));
         Ok(Reply::Done)
     }
@@ -134,7 +134,7 @@ impl Auth {
     }
 
     /// Creates a worker credential for a machine with a join token. A retry does not consume another use.
-    pub(crate) fn join(&mut self, at: At, token: &str, name: &str, verifier: &Verifier) -> Outcome {
+    pub(crate) fn join(&mut self, ctx: ApplyContext, token: &str, name: &str, verifier: &Verifier) -> Outcome {
         let reject = |reason: &str| {
             let advice = "request a new one (`longshore token create NAME --scope join`)";
             Err(Failure::new(Code::Forbidden, format!("the join token '{token}' {reason}; {advice}")))
@@ -149,19 +149,19 @@ impl Auth {
                 format!("credential '{}' already exists or was revoked; choose another name", credential.name);
             return Err(Failure::new(Code::Conflict, message));
         }
-        if expires_ms.is_some_and(|expires| expires <= at.now_ms) {
+        if expires_ms.is_some_and(|expires| expires <= ctx.now_ms) {
             return reject("has expired");
         }
         if grant.used >= grant.uses {
             return reject("has no uses left");
         }
-        if verifier.role != Role::Worker || !is_name(name) {
+        if verifier.role != Role::Worker || !is_valid_name(name) {
             return Err(Failure::new(
                 Code::Invalid,
                 "only a worker can join with a token, and its name must have 1 to 64 characters: letters, digits, '-', '_' or '.'",
             ));
         }
-        let reply = self.create_credential(at, verifier, Some(&Holder::Awaited(name.to_owned())))?;
+        let reply = self.create_credential(ctx, verifier, Some(&Holder::Awaited(name.to_owned())))?;
         if let Some(grant) = self.tokens.get_mut(token).and_then(|token| Arc::make_mut(token).join.as_mut()) {
             grant.used += 1;
             if let Some(credential) = self.credentials.get_mut(&verifier.credential) {
@@ -178,7 +178,7 @@ impl Auth {
             |entry: &Credential| !entry.labels.is_empty() && entry.holder == Some(Holder::Node(node));
         if self.credential(credential).is_some_and(has_pending_labels)
             && let Some(credential) = self.credentials.get_mut(credential)
-            && let Ok(worker) = self.below.worker_mut(node)
+            && let Ok(worker) = self.inner.worker_mut(node)
         {
             worker.set_labels = Arc::new(std::mem::take(&mut Arc::make_mut(credential).labels));
         }

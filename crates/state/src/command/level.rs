@@ -9,7 +9,7 @@ use crate::flows::rollout::WaveResult;
 use crate::nodes::record::{ControlNode, WorkerNode};
 use crate::nodes::selector::Selector;
 use longshore_wire::level::{
-    DURABLE_WORKERS, FIRST, FLEET, HEARTBEATS, SERVICES, SHORT_LEASES, SITE_TOKENS, TOPICS, WORKER_LEVELS,
+    DURABLE_WORKERS, FIRST, FLEET, HEARTBEATS, SHORT_LEASES, SITE_TOKENS, TASK_CONFIG, TOPICS, WORKER_LEVELS,
 };
 
 impl Command {
@@ -18,28 +18,28 @@ impl Command {
     #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub fn level(&self) -> u32 {
         match self {
-            Self::Secret(_) => SERVICES,
-            Self::Webhook(command) if command.is_sealed() => SERVICES,
+            Self::Secret(_) => TASK_CONFIG,
+            Self::Webhook(command) if command.is_sealed() => TASK_CONFIG,
             Self::Append(_) | Self::Topic(_) | Self::Webhook(_) | Self::Response(_) => TOPICS,
             Self::Txn(txn) if txn.operations().any(|op| op.topic().is_some()) => TOPICS,
             Self::PurgeApp { app: _ } | Self::SetDataLocation { instance: _, app: _, node: _, present: _ } => {
                 DURABLE_WORKERS
             }
             Self::Admission(_) | Self::EndLeaseWait | Self::ReleaseInstance(_) => DURABLE_WORKERS,
-            Self::RunNow { instance: _, node: _ } | Self::ClaimTick { node: _, claim: _ } => SERVICES,
-            Self::SetPlatform { node: _, platform: _ } => SERVICES,
+            Self::RunNow { instance: _, node: _ } | Self::ClaimTick { node: _, claim: _ } => TASK_CONFIG,
+            Self::SetPlatform { node: _, platform: _ } => TASK_CONFIG,
             Self::ReportChanges { node: _, epoch: _, tasks: _, gone: _, ended: _ } => HEARTBEATS,
             Self::ReleaseLeases { workers: _, up_to: _ } => SHORT_LEASES,
             Self::SetWorkerLevel { node: _, boot: _, level: _ } => WORKER_LEVELS,
-            Self::ForgetWorkers { workers: _ }
+            Self::RemoveExpiredWorkers { workers: _ }
             | Self::SetWorkerLimit { workers: _ }
-            | Self::SetWanted { nodes: _, wanted: _, grace_ms: _ }
+            | Self::SetDesiredState { nodes: _, desired: _, grace_ms: _ }
             | Self::SetLabels { nodes: _, set: _, removed: _ }
             | Self::AddOwnSecret { node: _, secret: _, verifier: _ }
             | Self::Join { token: _, name: _, verifier: _ } => FLEET,
             // An older node would ignore the selector, and grant everything.
             Self::CreateToken(token) if token.selector.is_some() || token.scope == Scope::Metrics => SITE_TOKENS,
-            Self::CreateToken(Token { join: Some(grant), .. }) if !grant.labels.is_empty() => SERVICES,
+            Self::CreateToken(Token { join: Some(grant), .. }) if !grant.labels.is_empty() => TASK_CONFIG,
             Self::CreateToken(Token {
                 name: _,
                 scope: _,
@@ -56,8 +56,8 @@ impl Command {
                 }
             }
             Self::InstallApp { manifest, digest: _, size: _ } => manifest.level(),
-            Self::By { who: _, command } => command.level().max(TOPICS),
-            Self::Record { who: _, time_ms: _, event: _ } => TOPICS,
+            Self::Audited { who: _, command } => command.level().max(TOPICS),
+            Self::RecordEvent { who: _, time_ms: _, event: _ } => TOPICS,
             Self::Fenced { task: _, fence: _, write } => write.level(),
             Self::StartInstance(InstanceSpec {
                 instance: _,
@@ -71,12 +71,12 @@ impl Command {
                 lease,
                 paused: _,
                 topic,
-                owner,
+                managed_by: owner,
             }) => {
                 if lease.is_some() {
                     SHORT_LEASES
                 } else if owner.is_some() {
-                    SERVICES
+                    TASK_CONFIG
                 } else if topic.is_some() {
                     TOPICS
                 } else if Selector::is_extended(selector) {
@@ -85,14 +85,14 @@ impl Command {
                     FIRST
                 }
             }
-            Self::Update(_) => SERVICES,
+            Self::Update(_) => TASK_CONFIG,
             Self::Upgrade {
                 instance: _,
                 to: _,
                 options: UpgradeOptions { batch: _, max_failures: _, deadline_ms: _, auto_rollback },
             } => {
                 if *auto_rollback {
-                    SERVICES
+                    TASK_CONFIG
                 } else {
                     FIRST
                 }
@@ -123,27 +123,27 @@ impl Command {
             }
             | Self::SetAlive { node: _, alive: _ }
             | Self::SetRing { owners: _ }
-            | Self::SetVoters { wanted: _ }
+            | Self::SetVoters { desired: _ }
             | Self::RemoveNode { node: _ }
             | Self::SetLevel { level: _ }
             | Self::Kv(_)
             | Self::Txn(_)
             | Self::GrantLease { ttl_ms: _ }
-            | Self::KeepLease { lease: _ }
+            | Self::RenewLease { lease: _ }
             | Self::RevokeLease { lease: _, renewals: _ }
             | Self::SetQuota { bytes: _ }
             | Self::SetWriteLimit { writes: _ }
-            | Self::SetRemembered { outcomes: _ }
+            | Self::SetDedupCapacity { outcomes: _ }
             | Self::RemoveApp { app: _ }
             | Self::DropVersions(_)
-            | Self::SetInstance { instance: _, wanted: _ }
-            | Self::EndWave(WaveResult { instance: _, wave_revision: _, good: _, failures: _, reason: _ })
+            | Self::SetInstance { instance: _, desired: _ }
+            | Self::EndWave(WaveResult { instance: _, wave_revision: _, succeeded: _, failures: _, reason: _ })
             | Self::RestartTask(_)
             | Self::StopTask(_)
             | Self::Assign(Assignment { instance: _, revision: _, moves: _ })
             | Self::CloseWorkers(_)
             | Self::ReleaseWorkers(_)
-            | Self::NoteProblem { task: _, revision: _, problem: _ }
+            | Self::SetStartError { task: _, revision: _, error: _ }
             | Self::ReportTasks { node: _, epoch: _, tasks: _, ended: _ }
             | Self::CreateCredential { verifier: _, holder: _ }
             | Self::AddSecret { verifier: _ }

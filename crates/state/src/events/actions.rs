@@ -8,29 +8,31 @@ use crate::auth::admission::AdmissionCommand;
 use crate::command::Command;
 use crate::event::NewEvent;
 use crate::flows::Flows;
-use crate::flows::options::Target;
-use crate::flows::record::Wanted;
+use crate::flows::options::UpgradeTarget;
+use crate::flows::record::DesiredInstanceState;
 use crate::outcome::Reply;
 use crate::secrets::{SecretCommand, SecretName};
 use crate::topics::TopicCommand;
 use crate::webhooks::WebhookCommand;
-use longshore_wire::task::WantedState;
+use longshore_wire::task::DesiredNodeState;
 use longshore_wire::{NodeId, TaskId};
 
 /// Builds the audit event of a successful command. `flows` is the state before the command.
 #[allow(clippy::too_many_lines, reason = "one arm for each command")]
 #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
-pub(crate) fn describe(flows: &Flows, command: &Command, reply: &Reply) -> Option<NewEvent> {
-    let names = |nodes: &[NodeId]| nodes.iter().map(|node| flows.node_name(*node)).collect::<Vec<_>>();
-    let node = |kind, verb, id: NodeId| {
+pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Option<NewEvent> {
+    let node_names = |nodes: &[NodeId]| nodes.iter().map(|node| flows.node_name(*node)).collect::<Vec<_>>();
+    let node_event = |kind, verb, id: NodeId| {
         let name = flows.node_name(id);
         NewEvent::action(kind, format!("{verb} node {name}")).with_node(id, &name)
     };
-    let instance =
-        |kind, verb, name| on(kind, verb, "instance", name).with("app", flows.instance(name).map(|found| &found.app));
-    let task = |kind, verb, id: &TaskId| {
+    let instance_event = |kind, verb, name| {
+        object_event(kind, verb, "instance", name).with("app", flows.instance(name).map(|found| &found.app))
+    };
+    let task_event = |kind, verb, id: &TaskId| {
         let task = flows.task(id)?;
-        let event = on(kind, verb, "task", id.as_str()).with("instance", &task.instance).with("app", &task.app);
+        let event =
+            object_event(kind, verb, "task", id.as_str()).with("instance", &task.instance).with("app", &task.app);
         Some(event.with_node(task.node, &flows.node_name(task.node)))
     };
     let version =
@@ -41,23 +43,23 @@ pub(crate) fn describe(flows: &Flows, command: &Command, reply: &Reply) -> Optio
         | Command::Append(_)
         | Command::GrantLease { .. }
         | Command::RevokeLease { .. }
-        | Command::Topic(TopicCommand::Commit(_)) => DataWrite::of(command)?.event(reply)?,
+        | Command::Topic(TopicCommand::Commit(_)) => DataWrite::from_command(command)?.into_event(reply)?,
 
-        Command::SetVoters { wanted } => setting("voters", Some(*wanted)),
-        Command::SetWorkerLimit { workers } => setting("worker_limit", *workers),
-        Command::SetQuota { bytes } => setting("quota", *bytes),
-        Command::SetWriteLimit { writes } => setting("write_limit", *writes),
-        Command::SetRemembered { outcomes } => setting("remembered", Some(*outcomes)),
-        Command::Topic(TopicCommand::SetQuota { bytes }) => setting("topic_quota", *bytes),
+        Command::SetVoters { desired } => setting_event("voters", Some(*desired)),
+        Command::SetWorkerLimit { workers } => setting_event("worker_limit", *workers),
+        Command::SetQuota { bytes } => setting_event("quota", *bytes),
+        Command::SetWriteLimit { writes } => setting_event("write_limit", *writes),
+        Command::SetDedupCapacity { outcomes } => setting_event("remembered", Some(*outcomes)),
+        Command::Topic(TopicCommand::SetQuota { bytes }) => setting_event("topic_quota", *bytes),
 
-        Command::RemoveNode { node: id } => node("node.removed", "removed", *id),
-        Command::SetWanted { nodes, wanted, .. } => {
-            let kind = match wanted {
-                WantedState::Ready => "node.ready",
-                WantedState::Standby => "node.standby",
-                WantedState::Drained => "node.drain",
+        Command::RemoveNode { node: id } => node_event("node.removed", "removed", *id),
+        Command::SetDesiredState { nodes, desired, .. } => {
+            let kind = match desired {
+                DesiredNodeState::Ready => "node.ready",
+                DesiredNodeState::Standby => "node.standby",
+                DesiredNodeState::Drained => "node.drain",
             };
-            NewEvent::action(kind, format!("requested state {wanted}")).on_nodes(&names(nodes))
+            NewEvent::action(kind, format!("requested state {desired}")).on_nodes(&node_names(nodes))
         }
         Command::SetLabels { nodes, set, removed } => {
             let mut parts = Vec::new();
@@ -68,87 +70,87 @@ pub(crate) fn describe(flows: &Flows, command: &Command, reply: &Reply) -> Optio
                 parts.push(format!("removed labels {}", removed.join(", ")));
             }
             let text = parts.join(" and ");
-            NewEvent::action("node.labelled", text).with("labels", set).with("removed", removed).on_nodes(&names(nodes))
+            NewEvent::action("node.labelled", text).with("labels", set).with("removed", removed).on_nodes(&node_names(nodes))
         }
-        Command::Admission(AdmissionCommand::Admit(id)) => node("admission.granted", "admitted", *id),
-        Command::Admission(AdmissionCommand::Remove(id)) => node("admission.removed", "dropped the admission of", *id),
+        Command::Admission(AdmissionCommand::Admit(id)) => node_event("admission.granted", "admitted", *id),
+        Command::Admission(AdmissionCommand::Remove(id)) => node_event("admission.removed", "dropped the admission of", *id),
         Command::Admission(AdmissionCommand::ReplaceKey(_)) => {
             NewEvent::action("admission.rekeyed", "replaced the ticket key".to_owned())
         }
 
         Command::InstallApp { manifest, digest, .. } => {
-            let event = on("app.deployed", &format!("deployed version {version} of"), "app", &manifest.name);
+            let event = object_event("app.deployed", &format!("deployed version {version} of"), "app", &manifest.name);
             event.with("version", version).with("sha256", digest)
         }
-        Command::RemoveApp { app } => on("app.removed", "removed", "app", app),
-        Command::PurgeApp { app } => on("app.purged", "purged", "app", app),
-        Command::StartInstance(spec) => on("flow.started", "started", "instance", &spec.instance)
+        Command::RemoveApp { app } => object_event("app.removed", "removed", "app", app),
+        Command::PurgeApp { app } => object_event("app.purged", "purged", "app", app),
+        Command::StartInstance(spec) => object_event("flow.started", "started", "instance", &spec.instance)
             .with("app", &spec.app)
             .with("flow", &spec.flow)
             .with("version", version)
             .with("on", spec.on.describe(spec.topic.as_deref()))
             .with("where", &spec.selector)
             .with("arg_names", Vec::from_iter(spec.args.keys())),
-        Command::SetInstance { instance: name, wanted } => match wanted {
-            Wanted::Running => instance("flow.resumed", "resumed", name),
-            Wanted::Paused => instance("flow.paused", "paused", name),
-            Wanted::Stopped => instance("flow.stopped", "stopped", name),
+        Command::SetInstance { instance: name, desired } => match desired {
+            DesiredInstanceState::Running => instance_event("flow.resumed", "resumed", name),
+            DesiredInstanceState::Paused => instance_event("flow.paused", "paused", name),
+            DesiredInstanceState::Stopped => instance_event("flow.stopped", "stopped", name),
         },
         Command::Upgrade { instance: name, to, .. } => match to {
-            Target::Back => instance("flow.rollback", "requested a rollback of", name),
-            Target::Newest | Target::Version(_) => instance("flow.upgrade", "requested an upgrade of", name),
+            UpgradeTarget::Previous => instance_event("flow.rollback", "requested a rollback of", name),
+            UpgradeTarget::Newest | UpgradeTarget::Version(_) => instance_event("flow.upgrade", "requested an upgrade of", name),
         }
-        .with("version", flows.instance(name).and_then(|instance| flows.version_for(instance, *to))),
-        Command::Update(update) => instance("flow.update", "requested an update of", &update.instance)
+        .with("version", flows.instance(name).and_then(|instance| flows.resolve_version(instance, *to))),
+        Command::Update(update) => instance_event("flow.update", "requested an update of", &update.instance)
             .with("version", update.version)
             .with("on", &update.on)
             .with("where", &update.selector)
             .with("arg_names", Vec::from_iter(update.args.keys().chain(&update.unset_args))),
-        Command::ReleaseInstance(name) => instance("flow.released", "released", name),
+        Command::ReleaseInstance(name) => instance_event("flow.released", "released", name),
         Command::RunNow { instance: name, node } => {
-            instance("flow.run", "requested a run of", name).with("worker", node.map(|node| flows.node_name(node)))
+            instance_event("flow.run", "requested a run of", name).with("worker", node.map(|node| flows.node_name(node)))
         }
-        Command::RestartTask(id) => task("task.restart", "requested a restart of", id)?,
-        Command::StopTask(id) => task("task.stop", "requested a stop of", id)?,
+        Command::RestartTask(id) => task_event("task.restart", "requested a restart of", id)?,
+        Command::StopTask(id) => task_event("task.stop", "requested a stop of", id)?,
 
-        Command::CreateCredential { verifier, .. } => on("credential.created", "created", "credential", &verifier.credential),
-        Command::AddSecret { verifier } => on("credential.rotated", "added a secret to", "credential", &verifier.credential),
-        Command::RetireSecret { credential, .. } => on("credential.retired", "retired a secret of", "credential", credential),
-        Command::RevokeCredential { credential } => on("credential.revoked", "revoked", "credential", credential),
+        Command::CreateCredential { verifier, .. } => object_event("credential.created", "created", "credential", &verifier.credential),
+        Command::AddSecret { verifier } => object_event("credential.rotated", "added a secret to", "credential", &verifier.credential),
+        Command::RetireSecret { credential, .. } => object_event("credential.retired", "retired a secret of", "credential", credential),
+        Command::RevokeCredential { credential } => object_event("credential.revoked", "revoked", "credential", credential),
         Command::Secret(SecretCommand::Put { secret: name, .. }) => secret_event("secret.put", "put", name),
         Command::Secret(SecretCommand::Remove(name)) => secret_event("secret.removed", "removed", name),
         Command::Secret(SecretCommand::UseKey { key, replaces }) => {
             if flows.secrets().key() != *replaces {
                 return None;
             }
-            on("secret.key_created", "created secret", "key", &format!("{key:016x}"))
+            object_event("secret.key_created", "created secret", "key", &format!("{key:016x}"))
         }
         Command::Webhook(WebhookCommand::Add(webhook)) => {
-            on("webhook.added", "added", "webhook", &webhook.name).with("kinds", &webhook.kinds)
+            object_event("webhook.added", "added", "webhook", &webhook.name).with("kinds", &webhook.kinds)
         }
-        Command::Webhook(WebhookCommand::Remove(name)) => on("webhook.removed", "removed", "webhook", name),
+        Command::Webhook(WebhookCommand::Remove(name)) => object_event("webhook.removed", "removed", "webhook", name),
         Command::CreateToken(token) => {
             let scope = if token.join.is_some() { "join".to_owned() } else { token.scope.to_string() };
-            on("token.created", "created", "token", &token.name).with("scope", scope).with("where", &token.selector)
+            object_event("token.created", "created", "token", &token.name).with("scope", scope).with("where", &token.selector)
         }
-        Command::RevokeToken { name } => on("token.revoked", "revoked", "token", name),
-        Command::Join { token, name, verifier } => on("token.used", "joined with", "token", token)
+        Command::RevokeToken { name } => object_event("token.revoked", "revoked", "token", name),
+        Command::Join { token, name, verifier } => object_event("token.used", "joined with", "token", token)
             .with("credential", &verifier.credential)
             .on_nodes(std::slice::from_ref(name)),
 
-        Command::Topic(TopicCommand::Create { topic, partitions, keep }) => on("topic.created", "created", "topic", topic)
+        Command::Topic(TopicCommand::Create { topic, partitions, keep }) => object_event("topic.created", "created", "topic", topic)
             .with("partitions", partitions)
             .with("keep", keep),
-        Command::Topic(TopicCommand::SetKeep { topic, keep }) => {
-            on("topic.updated", "changed the retention of", "topic", topic).with("keep", keep)
+        Command::Topic(TopicCommand::SetRetention { topic, keep }) => {
+            object_event("topic.updated", "changed the retention of", "topic", topic).with("keep", keep)
         }
-        Command::Topic(TopicCommand::Delete { topic }) => on("topic.deleted", "deleted", "topic", topic),
+        Command::Topic(TopicCommand::Delete { topic }) => object_event("topic.deleted", "deleted", "topic", topic),
         Command::Topic(TopicCommand::DeleteGroup { topic, group }) => {
-            on("topic.group_deleted", &format!("deleted group {group} of"), "topic", topic).with("group", group)
+            object_event("topic.group_deleted", &format!("deleted group {group} of"), "topic", topic).with("group", group)
         }
 
         // Not audited: lease renewals, and the bookkeeping for `data.remove` and `data.restore`.
-        Command::KeepLease { .. }
+        Command::RenewLease { .. }
         | Command::SetDataLocation { .. }
         // Internal.
         | Command::InitCluster { .. }
@@ -157,7 +159,7 @@ pub(crate) fn describe(flows: &Flows, command: &Command, reply: &Reply) -> Optio
         | Command::SetConnected { .. }
         | Command::SetAlive { .. }
         | Command::SetRing { .. }
-        | Command::ForgetWorkers { .. }
+        | Command::RemoveExpiredWorkers { .. }
         | Command::SetLevel { .. }
         | Command::SetWorkerLevel { .. }
         | Command::SetPlatform { .. }
@@ -169,7 +171,7 @@ pub(crate) fn describe(flows: &Flows, command: &Command, reply: &Reply) -> Optio
         | Command::ClaimTick { .. }
         | Command::ReleaseLeases { .. }
         | Command::ReportChanges { .. }
-        | Command::NoteProblem { .. }
+        | Command::SetStartError { .. }
         | Command::Fenced { .. }
         | Command::ReportTasks { .. }
         | Command::BindCredential { .. }
@@ -179,13 +181,13 @@ pub(crate) fn describe(flows: &Flows, command: &Command, reply: &Reply) -> Optio
         | Command::Webhook(WebhookCommand::Progress { .. } | WebhookCommand::Seal { .. })
         | Command::Topic(TopicCommand::Expire { .. })
         | Command::Response(_)
-        | Command::By { .. }
-        | Command::Record { .. } => return None,
+        | Command::Audited { .. }
+        | Command::RecordEvent { .. } => return None,
     })
 }
 
 /// Builds an event with the text "VERB FIELD NAME", and `name` in the detail `field`.
-fn on(kind: &str, verb: &str, field: &'static str, name: &str) -> NewEvent {
+fn object_event(kind: &str, verb: &str, field: &'static str, name: &str) -> NewEvent {
     NewEvent::action(kind, format!("{verb} {field} {name}")).with(field, name)
 }
 
@@ -194,7 +196,7 @@ fn secret_event(kind: &str, verb: &str, secret: &SecretName) -> NewEvent {
     event.with("app", &secret.app).with("secret", &secret.name).with("where", &secret.selector)
 }
 
-fn setting(name: &str, value: Option<impl Into<u64>>) -> NewEvent {
+fn setting_event(name: &str, value: Option<impl Into<u64>>) -> NewEvent {
     let value: Option<u64> = value.map(Into::into);
     let text = value.map_or_else(|| format!("reset {name} to its default"), |value| format!("set {name} to {value}"));
     NewEvent::action("cluster.configured", text).with("setting", name).with("value", value)

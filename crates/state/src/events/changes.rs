@@ -6,7 +6,7 @@ use crate::event::{Category, NewEvent};
 use crate::flows::Flows;
 use crate::flows::record::Instance;
 use crate::flows::rollout::{Rollout, RolloutState};
-use crate::nodes::key;
+use crate::nodes::diff_key;
 use crate::nodes::record::Node;
 use imbl::OrdMap;
 use longshore_wire::task::NodeState;
@@ -19,26 +19,27 @@ pub(crate) fn between(before: &Flows, now: &Flows) -> Vec<NewEvent> {
         let text = format!("the feature level is now {}", now.level());
         events.push(NewEvent::new(Category::Cluster, "cluster.level", text).with("level", now.level()));
     }
-    events.extend(changed(&before.nodes, &now.nodes).flat_map(|(was, is)| of_node(was, is)));
-    events.extend(changed(&before.instances, &now.instances).flat_map(|(was, is)| of_rollout(was, is)));
-    events.extend(changed(&before.tasks, &now.tasks).flat_map(|(was, is)| tasks::events(before, was, is)));
+    events.extend(changed_values(&before.nodes, &now.nodes).flat_map(|(old, new)| node_events(old, new)));
+    events.extend(changed_values(&before.instances, &now.instances).flat_map(|(old, new)| instance_events(old, new)));
+    events.extend(changed_values(&before.tasks, &now.tasks).flat_map(|(old, new)| tasks::events(before, old, new)));
     events
 }
 
 /// Iterates over the entries that differ, as pairs of old and new value.
-fn changed<'a, K: Ord + Clone, V: PartialEq>(
+fn changed_values<'a, K: Ord + Clone, V: PartialEq>(
     before: &'a OrdMap<K, Arc<V>>,
     now: &'a OrdMap<K, Arc<V>>,
 ) -> impl Iterator<Item = (Option<&'a V>, Option<&'a V>)> {
     let items = (!before.ptr_eq(now)).then(|| before.diff(now)).into_iter().flatten();
-    items.map(|item| (before.get(key(&item)).map(Arc::as_ref), now.get(key(&item)).map(Arc::as_ref)))
+    items.map(|item| (before.get(diff_key(&item)).map(Arc::as_ref), now.get(diff_key(&item)).map(Arc::as_ref)))
 }
 
-fn of_node(before: Option<&Node>, now: Option<&Node>) -> Vec<NewEvent> {
+fn node_events(before: Option<&Node>, now: Option<&Node>) -> Vec<NewEvent> {
     let Some(node) = now.or(before) else { return Vec::new() };
     let role = if node.is_worker() { "worker" } else { "control node" };
-    let event = |kind, what: &str| {
-        NewEvent::new(Category::Nodes, kind, format!("{role} {} {what}", node.name)).with_node(node.id, &node.name)
+    let event = |kind, description: &str| {
+        NewEvent::new(Category::Nodes, kind, format!("{role} {} {description}", node.name))
+            .with_node(node.id, &node.name)
     };
     let Some(before) = before else { return vec![event("node.joined", "joined").with("release", &node.release)] };
     if now.is_none() {
@@ -48,21 +49,21 @@ fn of_node(before: Option<&Node>, now: Option<&Node>) -> Vec<NewEvent> {
     if before.generation != node.generation {
         events.push(event("node.restarted", "restarted").with("release", &node.release));
     }
-    let was = state(before);
-    let is = state(node);
-    let change = match (was, is) {
-        _ if was == is => None,
+    let old = reported_state(before);
+    let new = reported_state(node);
+    let change = match (old, new) {
+        _ if old == new => None,
         (_, NodeState::NotConnected) => Some(event("node.lost", "is not connected")),
         (NodeState::NotConnected, _) => Some(event("node.connected", "is connected again")),
         (NodeState::Launching, _) => Some(event("node.connected", "is connected")),
-        _ => Some(event("node.state", &format!("is {is}"))),
+        _ => Some(event("node.state", &format!("is {new}"))),
     };
-    events.extend(change.map(|event| event.with("state", is).with("before", was)));
+    events.extend(change.map(|event| event.with("state", new).with("before", old)));
     events
 }
 
 /// The node's last reported state. The displayed state is unsuitable, since it changes whenever a worker's owner does.
-fn state(node: &Node) -> NodeState {
+fn reported_state(node: &Node) -> NodeState {
     match (node.is_worker(), node.alive) {
         (true, _) => node.state,
         (false, true) => NodeState::Ready,
@@ -70,7 +71,7 @@ fn state(node: &Node) -> NodeState {
     }
 }
 
-fn of_rollout(before: Option<&Instance>, now: Option<&Instance>) -> Vec<NewEvent> {
+fn instance_events(before: Option<&Instance>, now: Option<&Instance>) -> Vec<NewEvent> {
     let Some((before, Instance { rollout: Some(rollout), .. })) = before.zip(now) else { return Vec::new() };
     let mut events = Vec::new();
     // One command both fails a rollout and starts its automatic rollback.
@@ -89,8 +90,8 @@ fn rollout_events(before: &Instance, rollout: &Rollout) -> Vec<NewEvent> {
         Some(spec) if rollout.to == before.version => format!("specification {spec}"),
         _ => format!("version {}", rollout.to),
     };
-    let event = |kind, what: &str| {
-        let event = NewEvent::new(Category::Cluster, kind, format!("the rollout of {name} to {target} {what}"));
+    let event = |kind, description: &str| {
+        let event = NewEvent::new(Category::Cluster, kind, format!("the rollout of {name} to {target} {description}"));
         let event = event.with("instance", name).with("app", app).with("version", rollout.to);
         match rollout.spec {
             Some(spec) => event.with("specification", spec),

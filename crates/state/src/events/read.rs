@@ -77,15 +77,15 @@ impl Event {
             return nodes.node(id).map_or_else(|| matches_removed(id, name), matches);
         }
         let names = self.details.get("nodes").and_then(Value::as_array).into_iter().flatten();
-        names.filter_map(Value::as_str).any(|name| match nodes.named(name).next() {
-            Some(_) => nodes.named(name).any(matches),
+        names.filter_map(Value::as_str).any(|name| match nodes.nodes_named(name).next() {
+            Some(_) => nodes.nodes_named(name).any(matches),
             None => matches_removed(Default::default(), name),
         })
     }
 
     /// Filters the event for a site token. Returns `None` unless it names a node that the trusted selector currently
     /// matches, and removes the names of all other nodes.
-    pub fn of_site(mut self, selector: &Selector, nodes: &Nodes) -> Option<Self> {
+    pub fn filter_for_site(mut self, selector: &Selector, nodes: &Nodes) -> Option<Self> {
         if let Some(id) = self.detail("node") {
             return nodes.node(id.parse().ok()?)?.matches_trusted(selector).then_some(self);
         }
@@ -94,7 +94,7 @@ impl Event {
         let action = self.text.strip_suffix(&event_nodes_suffix(&list_names(&names)))?;
         // Workers choose their own names, so a worker must not expose the events of another one with the same name.
         names.retain(|name| {
-            let mut workers = nodes.named(name).filter(|node| node.is_worker()).peekable();
+            let mut workers = nodes.nodes_named(name).filter(|node| node.is_worker()).peekable();
             workers.peek().is_some() && workers.all(|node| node.matches_trusted(selector))
         });
         self.text = format!("{action}{}", event_nodes_suffix(&list_names(&names)));

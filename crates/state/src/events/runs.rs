@@ -36,24 +36,24 @@ pub(super) fn transitions(old: Option<&TaskStatus>, new: &TaskStatus, schedule: 
     transitions
 }
 
-pub(super) fn reason(result: &RunResult) -> String {
+pub(super) fn result_reason(result: &RunResult) -> String {
     result.failure.as_ref().map_or_else(|| "exit code 0".to_owned(), ToString::to_string)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use longshore_wire::schedule::KEPT_RUNS;
+    use longshore_wire::schedule::MAX_RUN_HISTORY;
     use serde_json::json;
 
     /// The status of a scheduled task after `runs` runs, of which the first three failed.
-    fn after(runs: u64) -> TaskStatus {
+    fn status_after(runs: u64) -> TaskStatus {
         let result = |run| RunResult {
             started_ms: run,
             failure: (run < 3).then(|| "no".to_owned().into()),
             ..RunResult::default()
         };
-        let results = (runs.saturating_sub(KEPT_RUNS as u64)..runs).map(result).collect();
+        let results = (runs.saturating_sub(MAX_RUN_HISTORY as u64)..runs).map(result).collect();
         let schedule = ScheduleStatus { runs, failures: runs.min(3), results, ..ScheduleStatus::default() };
         let status = json!({"task": "t-1", "revision": 1, "state": "scheduled", "restarts": 0, "since_ms": 0, "schedule": schedule});
         serde_json::from_value(status).unwrap()
@@ -61,8 +61,10 @@ mod tests {
 
     #[test]
     fn each_offline_run_is_counted_once() {
-        let between = |old: u64, new: u64| transitions(Some(&after(old)), &after(new), &after(new).schedule.unwrap());
-        assert_eq!([between(4, 4).len(), between(4, 6).len(), between(1, 30).len()], [0, 2, 1 + KEPT_RUNS]);
+        let between = |old: u64, new: u64| {
+            transitions(Some(&status_after(old)), &status_after(new), &status_after(new).schedule.unwrap())
+        };
+        assert_eq!([between(4, 4).len(), between(4, 6).len(), between(1, 30).len()], [0, 2, 1 + MAX_RUN_HISTORY]);
         let reason = "19 earlier runs, of which 2 failed".to_owned();
         assert_eq!(between(1, 30)[0], Transition::Ended { reason, exit_code: None, failed: true });
     }

@@ -23,16 +23,16 @@ pub(super) enum Transition {
 /// Returns the events for a change of one task. `flows` is the state before the change.
 pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -> Vec<NewEvent> {
     let Some(task) = now.or(before) else { return Vec::new() };
-    let [was, is] = [before, now].map(|task| task.and_then(|task| task.status.as_ref()));
+    let [old, new] = [before, now].map(|task| task.and_then(|task| task.status.as_ref()));
     // A task is `unknown` while its health check cannot run: its process is running, but does not count as ready.
-    let unchecked = was.filter(|was| was.state == TaskState::Unknown && was.health.is_some());
-    let unchecked = unchecked.map(|was| TaskStatus { state: Starting, ..was.clone() });
-    let transitions = match (unchecked.as_ref().or(was), is) {
-        (was, Some(is)) => with_health(was, is),
-        (Some(was), None) if is_live(was.state) || was.state == Paused => {
+    let unchecked = old.filter(|old| old.state == TaskState::Unknown && old.health.is_some());
+    let unchecked = unchecked.map(|old| TaskStatus { state: Starting, ..old.clone() });
+    let transitions = match (unchecked.as_ref().or(old), new) {
+        (old, Some(new)) => transitions_with_health(old, new),
+        (Some(old), None) if is_live(old.state) || old.state == Paused => {
             let (reason, failed) = match before {
-                _ if flows.node(task.node).is_none_or(|node| node.is_away()) => ("its worker was lost", true),
-                Some(before) if before.must_end() => ("it was stopped", false),
+                _ if flows.node(task.node).is_none_or(|node| node.is_disconnected()) => ("its worker was lost", true),
+                Some(before) if before.must_stop() => ("it was stopped", false),
                 _ if now.is_none() => ("it was removed from its worker", false),
                 _ => ("its worker no longer has it", true),
             };
@@ -41,8 +41,8 @@ pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -
         _ => Vec::new(),
     };
     let worker = flows.node_name(task.node);
-    let event = |kind, what: &str| {
-        let event = NewEvent::new(Category::Tasks, kind, format!("task {} on {worker} {what}", task.id));
+    let event = |kind, description: &str| {
+        let event = NewEvent::new(Category::Tasks, kind, format!("task {} on {worker} {description}", task.id));
         event
             .with("task", &task.id)
             .with("instance", &task.instance)
@@ -51,8 +51,8 @@ pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -
     };
     let describe = |transition| match transition {
         Transition::Started => event("task.started", "started")
-            .with("version", task.current().map(|_| task.version))
-            .with("restarts", is.map(|is| is.restarts)),
+            .with("version", task.current_status().map(|_| task.version))
+            .with("restarts", new.map(|new| new.restarts)),
         Transition::Ready => event("task.ready", "is ready"),
         Transition::Paused => event("task.paused", "is paused"),
         Transition::Resumed => event("task.resumed", "runs again"),
@@ -60,8 +60,8 @@ pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -
             .with("reason", reason)
             .with("exit_code", exit_code)
             .with("failed", failed),
-        Transition::RunEnded(run) => event("task.ended", &format!("ended: {}", super::runs::reason(&run)))
-            .with("reason", super::runs::reason(&run))
+        Transition::RunEnded(run) => event("task.ended", &format!("ended: {}", super::runs::result_reason(&run)))
+            .with("reason", super::runs::result_reason(&run))
             .with("exit_code", run.exit_code)
             .with("failed", run.failure.is_some())
             .with("started", run.started_ms)
@@ -75,22 +75,22 @@ pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -
     transitions.into_iter().map(describe).collect()
 }
 
-fn with_health(was: Option<&TaskStatus>, is: &TaskStatus) -> Vec<Transition> {
-    let mut seen = match &is.schedule {
-        Some(schedule) => super::runs::transitions(was, is, schedule),
-        None => transitions(was, is),
+fn transitions_with_health(old: Option<&TaskStatus>, new: &TaskStatus) -> Vec<Transition> {
+    let mut transitions = match &new.schedule {
+        Some(schedule) => super::runs::transitions(old, new, schedule),
+        None => process_transitions(old, new),
     };
-    let Some(now) = &is.health else { return seen };
-    let before = was.filter(|was| was.revision == is.revision).and_then(|was| was.health.as_ref());
-    let has_failed = now.failures > before.map_or(0, |before| before.failures);
+    let Some(health) = &new.health else { return transitions };
+    let old_health = old.filter(|old| old.revision == new.revision).and_then(|old| old.health.as_ref());
+    let has_failed = health.failures > old_health.map_or(0, |before| before.failures);
     if has_failed {
-        let reason = now.reason.as_ref().map_or_else(|| "it has recovered since".to_owned(), ToString::to_string);
-        seen.insert(0, Transition::Unhealthy(reason));
+        let reason = health.reason.as_ref().map_or_else(|| "it has recovered since".to_owned(), ToString::to_string);
+        transitions.insert(0, Transition::Unhealthy(reason));
     }
-    if now.reason.is_none() && (has_failed || before.is_some_and(|before| before.reason.is_some())) {
-        seen.push(Transition::Healthy);
+    if health.reason.is_none() && (has_failed || old_health.is_some_and(|before| before.reason.is_some())) {
+        transitions.push(Transition::Healthy);
     }
-    seen
+    transitions
 }
 
 /// Whether a task is being stopped deliberately, in which case its exit is not a failure.
@@ -102,40 +102,40 @@ fn is_unhealthy(status: &TaskStatus) -> bool {
     status.health.as_ref().is_some_and(|health| health.reason.is_some())
 }
 
-fn transitions(was: Option<&TaskStatus>, is: &TaskStatus) -> Vec<Transition> {
-    let mut seen = Vec::new();
-    if was.is_some_and(|was| was.revision != is.revision && is_live(was.state)) {
-        seen.push(Transition::Ended { reason: "it was replaced".to_owned(), exit_code: None, failed: false });
+fn process_transitions(old: Option<&TaskStatus>, new: &TaskStatus) -> Vec<Transition> {
+    let mut transitions = Vec::new();
+    if old.is_some_and(|old| old.revision != new.revision && is_live(old.state)) {
+        transitions.push(Transition::Ended { reason: "it was replaced".to_owned(), exit_code: None, failed: false });
     }
-    let was = was.filter(|was| was.revision == is.revision);
-    let was_stopping = was.is_some_and(is_stopping);
-    let is_bad = is.exit_code != Some(0) || is_unhealthy(is) || was.is_some_and(is_unhealthy);
+    let old = old.filter(|old| old.revision == new.revision);
+    let old_is_stopping = old.is_some_and(is_stopping);
+    let exit_is_failure = new.exit_code != Some(0) || is_unhealthy(new) || old.is_some_and(is_unhealthy);
     // An earlier run exited between the two reports. `exit_code` belongs to the most recent run that exited.
-    if is.restarts > was.map_or(0, |was| was.restarts.saturating_add(has_ended(was).into())) {
-        let exit_code = if has_ended(is) { None } else { is.exit_code };
-        let failed = !was_stopping && is_bad;
-        seen.push(Transition::Ended { reason: exit_reason(exit_code), exit_code, failed });
+    if new.restarts > old.map_or(0, |old| old.restarts.saturating_add(has_exited(old).into())) {
+        let exit_code = if has_exited(new) { None } else { new.exit_code };
+        let failed = !old_is_stopping && exit_is_failure;
+        transitions.push(Transition::Ended { reason: exit_reason(exit_code), exit_code, failed });
     }
-    let was = was.filter(|was| was.restarts == is.restarts);
-    let before = was.map_or(Pending, |was| was.state);
-    match is.state {
-        Paused if before != Paused => seen.push(Transition::Paused),
-        Running if before == Paused => seen.push(Transition::Resumed),
-        Running if before == Starting => seen.push(Transition::Ready),
-        Running if before != Running => seen.extend([Transition::Started, Transition::Ready]),
-        Starting if before != Starting => seen.push(Transition::Started),
-        Stopping if !is_live(before) && before != Paused => seen.push(Transition::Started),
-        state if (has_ended(is) && !was.is_some_and(has_ended)) || (state == Pending && is_live(before)) => {
-            if before != Paused && !is_live(before) && is.exit_code.is_some() {
-                seen.push(Transition::Started);
+    let old = old.filter(|old| old.restarts == new.restarts);
+    let old_state = old.map_or(Pending, |old| old.state);
+    match new.state {
+        Paused if old_state != Paused => transitions.push(Transition::Paused),
+        Running if old_state == Paused => transitions.push(Transition::Resumed),
+        Running if old_state == Starting => transitions.push(Transition::Ready),
+        Running if old_state != Running => transitions.extend([Transition::Started, Transition::Ready]),
+        Starting if old_state != Starting => transitions.push(Transition::Started),
+        Stopping if !is_live(old_state) && old_state != Paused => transitions.push(Transition::Started),
+        state if (has_exited(new) && !old.is_some_and(has_exited)) || (state == Pending && is_live(old_state)) => {
+            if old_state != Paused && !is_live(old_state) && new.exit_code.is_some() {
+                transitions.push(Transition::Started);
             }
-            let reason = is.message.as_ref().map_or_else(|| exit_reason(is.exit_code), ToString::to_string);
-            let failed = state == Failed || (state == Pending && !was_stopping && is_bad);
-            seen.push(Transition::Ended { reason, exit_code: is.exit_code, failed });
+            let reason = new.message.as_ref().map_or_else(|| exit_reason(new.exit_code), ToString::to_string);
+            let failed = state == Failed || (state == Pending && !old_is_stopping && exit_is_failure);
+            transitions.push(Transition::Ended { reason, exit_code: new.exit_code, failed });
         }
         _ => {}
     }
-    seen
+    transitions
 }
 
 const fn is_live(state: TaskState) -> bool {
@@ -144,7 +144,7 @@ const fn is_live(state: TaskState) -> bool {
 
 /// Whether the current run has exited. `restarts` only increases when the next run starts, so this includes a task that
 /// is waiting to be restarted.
-fn has_ended(status: &TaskStatus) -> bool {
+fn has_exited(status: &TaskStatus) -> bool {
     status.state.is_final() || (status.state == Pending && (status.exit_code.is_some() || status.restarts > 0))
 }
 
@@ -159,11 +159,11 @@ mod tests {
     use longshore_wire::task::TaskState::Complete;
 
     /// Formats the transitions between successive reports, each given as revision, restarts, state and exit code.
-    fn story(reports: &[(u64, u32, TaskState, Option<i32>)]) -> String {
-        let mut was = None;
+    fn format_transitions(reports: &[(u64, u32, TaskState, Option<i32>)]) -> String {
+        let mut old = None;
         let mut words = Vec::new();
         for &(revision, restarts, state, exit_code) in reports {
-            let is = TaskStatus {
+            let new = TaskStatus {
                 task: TaskId("t-1".into()),
                 revision,
                 update: 0,
@@ -176,14 +176,14 @@ mod tests {
                 schedule: None,
                 partitions: vec![],
             };
-            words.extend(transitions(was.as_ref(), &is).into_iter().map(|transition| match transition {
+            words.extend(process_transitions(old.as_ref(), &new).into_iter().map(|transition| match transition {
                 Transition::Ended { reason, failed, .. } => {
                     format!("{}({reason})", if failed { "Failed" } else { "Ended" })
                 }
                 other => format!("{other:?}"),
             }));
-            assert_eq!(transitions(Some(&is), &is), [], "a repeated report must cause no transition");
-            was = Some(is);
+            assert_eq!(process_transitions(Some(&new), &new), [], "a repeated report must cause no transition");
+            old = Some(new);
         }
         words.join(" ")
     }
@@ -200,10 +200,10 @@ mod tests {
             (1, 1, Starting, Some(3)),
             second,
         ];
-        assert_eq!(story(&all), "Started Ready Failed(exit code 3) Started Ready");
-        assert_eq!(story(&[first, second]), story(&all));
+        assert_eq!(format_transitions(&all), "Started Ready Failed(exit code 3) Started Ready");
+        assert_eq!(format_transitions(&[first, second]), format_transitions(&all));
         assert_eq!(
-            story(&[(1, 0, Pending, Some(3)), (1, 1, Pending, Some(4))]),
+            format_transitions(&[(1, 0, Pending, Some(3)), (1, 1, Pending, Some(4))]),
             "Started Failed(exit code 3) Started Failed(exit code 4)"
         );
     }
@@ -211,10 +211,10 @@ mod tests {
     #[test]
     fn completions_pauses_and_upgrades_are_not_failures() {
         let running = (1, 0, Running, None);
-        assert_eq!(story(&[(1, 0, Complete, Some(0))]), "Started Ended(exit code 0)");
-        assert_eq!(story(&[running, (1, 0, Paused, None), running]), "Started Ready Paused Resumed");
+        assert_eq!(format_transitions(&[(1, 0, Complete, Some(0))]), "Started Ended(exit code 0)");
+        assert_eq!(format_transitions(&[running, (1, 0, Paused, None), running]), "Started Ready Paused Resumed");
         assert_eq!(
-            story(&[running, (1, 0, Stopping, None), (2, 0, Starting, None)]),
+            format_transitions(&[running, (1, 0, Stopping, None), (2, 0, Starting, None)]),
             "Started Ready Ended(it was replaced) Started"
         );
     }

@@ -22,7 +22,7 @@ pub struct DataWrite {
 
 impl DataWrite {
     /// Summarizes a command; `None` if it does not write data.
-    pub fn of(command: &Command) -> Option<Self> {
+    pub fn from_command(command: &Command) -> Option<Self> {
         let write =
             |kind, verb, field, object| Self { kind, field, verb, objects: vec![object], otherwise: Vec::new() };
         Some(match command {
@@ -44,7 +44,7 @@ impl DataWrite {
     }
 
     /// The objects that the command actually changed, given its reply.
-    pub fn changed(self, reply: &Reply) -> Vec<String> {
+    pub fn changed_objects(self, reply: &Reply) -> Vec<String> {
         match reply {
             Reply::Kv(KvReply::Deleted { existed: false, .. }) => Vec::new(),
             Reply::Txn(reply) if reply.unmet.is_some() => self.otherwise,
@@ -53,9 +53,9 @@ impl DataWrite {
         }
     }
 
-    pub(super) fn event(self, reply: &Reply) -> Option<NewEvent> {
+    pub(super) fn into_event(self, reply: &Reply) -> Option<NewEvent> {
         let Self { kind, field, verb, .. } = self;
-        let objects = self.changed(reply);
+        let objects = self.changed_objects(reply);
         let event = NewEvent::new(Category::Data, kind, format!("{verb} {}", list_names(&objects)));
         Some(match (kind, objects.first()?.as_str()) {
             ("kv.put", HOLD_KEY) => NewEvent::action("cluster.level_held", "held the feature level".to_owned()),

@@ -1,11 +1,11 @@
 //! Apps and their versions. The state stores only digests and manifests, never the archives themselves.
 
 use crate::flows::Flows;
-use crate::flows::record::{App, AppVersion, Wanted};
+use crate::flows::record::{App, AppVersion, DesiredInstanceState};
 use crate::flows::tasks::Task;
-use crate::outcome::{At, Outcome, Reply};
+use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::app::{LINKS_FORMAT, MANIFEST_FORMAT, Manifest, check_name};
-use longshore_wire::ask::service;
+use longshore_wire::job::handler;
 use longshore_wire::level::FIRST;
 use longshore_wire::{Code, Digest, Failure};
 use std::collections::BTreeSet;
@@ -13,40 +13,40 @@ use std::sync::Arc;
 
 /// Retention limits for an app's unused versions, the newest of which are retained for `flow upgrade --to`: their
 /// number, total size, and age since deployment. Each one occupies disk space on every control node.
-const SPARE_VERSIONS: usize = 10;
-const SPARE_BYTES: u64 = 1 << 30;
-const SPARE_MS: u64 = 30 * 24 * 3600 * 1000;
+const MAX_UNUSED_VERSIONS: usize = 10;
+const MAX_UNUSED_BYTES: u64 = 1 << 30;
+const MAX_UNUSED_AGE_MS: u64 = 30 * 24 * 3600 * 1000;
 /// Length limit of `Cluster::removed_apps`.
-const REMOVED_APPS: usize = 256;
+const MAX_REMOVED_APPS: usize = 256;
 
 /// An archive that is stored on the control nodes.
-pub(crate) struct Stored {
+pub(crate) struct StoredArchive {
     pub(crate) digest: Digest,
     pub(crate) size: u64,
 }
 
 impl Flows {
-    pub(crate) fn install_app(&mut self, at: At, manifest: &Manifest, archive: Stored) -> Outcome {
+    pub(crate) fn install_app(&mut self, ctx: ApplyContext, manifest: &Manifest, archive: StoredArchive) -> Outcome {
         check_manifest(manifest)?;
-        let Stored { digest, size } = archive;
+        let StoredArchive { digest, size } = archive;
         let name = &manifest.name;
-        let known = self.apps.get(name).map(Arc::as_ref);
-        let newest = known.and_then(App::newest);
+        let existing = self.apps.get(name).map(Arc::as_ref);
+        let newest = existing.and_then(App::newest);
         if let Some(same) = newest.filter(|newest| newest.digest == digest) {
             return Ok(Reply::Installed { app: name.clone(), version: same.version });
         }
         let version = newest.map_or(1, |newest| newest.version + 1);
-        let mut app = known.cloned().unwrap_or_else(|| App { name: name.clone(), versions: Default::default() });
+        let mut app = existing.cloned().unwrap_or_else(|| App { name: name.clone(), versions: Default::default() });
         let manifest = Arc::new(manifest.clone());
         app.versions
-            .insert(version, AppVersion { version, manifest, digest, size, installed_ms: at.now_ms, warning: None });
+            .insert(version, AppVersion { version, manifest, digest, size, installed_ms: ctx.now_ms, warning: None });
         self.apps.insert(name.clone(), Arc::new(app));
-        self.drop_versions(at, name)?;
+        self.drop_versions(ctx, name)?;
         Ok(Reply::Installed { app: name.clone(), version })
     }
 
-    pub(crate) fn drop_versions(&mut self, at: At, name: &str) -> Outcome {
-        let prunable = self.old_versions(self.app(name).ok_or_else(|| app_not_found(name))?, at.now_ms);
+    pub(crate) fn drop_versions(&mut self, ctx: ApplyContext, name: &str) -> Outcome {
+        let prunable = self.prunable_versions(self.app(name).ok_or_else(|| app_not_found(name))?, ctx.now_ms);
         if let Some(app) = self.apps.get_mut(name) {
             Arc::make_mut(app).versions.retain(|version, _| !prunable.contains(version));
         }
@@ -55,11 +55,11 @@ impl Flows {
 
     /// The versions of an app that can be removed: all except the newest, those that an instance, task or rollback
     /// needs, and those within the retention limits.
-    pub fn old_versions(&self, app: &App, now_ms: u64) -> Vec<u32> {
+    pub fn prunable_versions(&self, app: &App, now_ms: u64) -> Vec<u32> {
         let mut needed = BTreeSet::new();
         for instance in self.instances().filter(|instance| instance.app == app.name) {
             needed.extend(self.tasks_of_instance(&instance.name).map(|task| task.version));
-            if instance.wanted != Wanted::Stopped {
+            if instance.desired_state != DesiredInstanceState::Stopped {
                 let next = instance.rollout.as_ref().map(|rollout| rollout.to);
                 needed.extend([Some(instance.version), instance.previous, next].into_iter().flatten());
             }
@@ -70,7 +70,7 @@ impl Flows {
         for (newer_count, version) in unused.enumerate() {
             bytes = bytes.saturating_add(version.size);
             let age_ms = now_ms.saturating_sub(version.installed_ms);
-            if newer_count >= SPARE_VERSIONS || bytes > SPARE_BYTES || age_ms > SPARE_MS {
+            if newer_count >= MAX_UNUSED_VERSIONS || bytes > MAX_UNUSED_BYTES || age_ms > MAX_UNUSED_AGE_MS {
                 prunable.push(version.version);
             }
         }
@@ -79,9 +79,11 @@ impl Flows {
 
     /// The app version that handles a request: the highest version in use by an instance that declares the request, or
     /// else the newest. A version that was never rolled out, or was rolled back, thus never displaces a working one.
-    pub fn answering(&self, app: &str, request: &str) -> Option<&AppVersion> {
+    pub fn version_for_request(&self, app: &str, request: &str) -> Option<&AppVersion> {
         let app = self.app(app)?;
-        let live = self.instances().filter(|instance| instance.app == app.name && instance.wanted != Wanted::Stopped);
+        let live = self
+            .instances()
+            .filter(|instance| instance.app == app.name && instance.desired_state != DesiredInstanceState::Stopped);
         let versions = live.filter_map(|instance| app.versions.get(&instance.version));
         versions
             .filter(|version| version.manifest.requests.contains_key(request))
@@ -101,14 +103,15 @@ impl Flows {
             return Err(app_not_found(name));
         }
         let app_instances = || self.instances().filter(|instance| instance.app == name);
-        let active = app_instances().filter(|instance| instance.wanted != Wanted::Stopped);
+        let active = app_instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped);
         let active: Vec<&str> = active.map(|instance| instance.name.as_str()).collect();
         if !active.is_empty() {
             let message = format!("the app '{name}' still has instances: {}; stop them first", active.join(", "));
             return Err(Failure::new(Code::Conflict, message));
         }
         // A disconnected worker stops unknown tasks when it reconnects, so only its exclusive tasks block the removal.
-        let blocks_removal = |task: &&Task| task.exclusive || self.node(task.node).is_some_and(|node| !node.is_away());
+        let blocks_removal =
+            |task: &&Task| task.exclusive || self.node(task.node).is_some_and(|node| !node.is_disconnected());
         if let Some(task) =
             app_instances().flat_map(|instance| self.tasks_of_instance(&instance.name)).find(blocks_removal)
         {
@@ -126,7 +129,7 @@ impl Flows {
         }
         if let Some(cluster) = self.cluster.as_mut().map(Arc::make_mut) {
             cluster.removed_apps.insert(0, name.to_owned());
-            cluster.removed_apps.truncate(REMOVED_APPS);
+            cluster.removed_apps.truncate(MAX_REMOVED_APPS);
         }
         self.apps.remove(name);
         Ok(Reply::Done)
@@ -147,7 +150,7 @@ pub(crate) fn app_not_found(name: &str) -> Failure {
 fn check_manifest(manifest: &Manifest) -> Result<(), Failure> {
     let invalid = |message: String| Failure::new(Code::Invalid, message);
     check_name("app", &manifest.name).map_err(invalid)?;
-    if [service::ECHO, service::NODE].contains(&manifest.name.as_str()) {
+    if [handler::ECHO, handler::NODE].contains(&manifest.name.as_str()) {
         let message =
             format!("'{}' is a built-in request handler on all workers; give the app another name", manifest.name);
         return Err(invalid(message));
@@ -175,28 +178,30 @@ fn check_manifest(manifest: &Manifest) -> Result<(), Failure> {
 mod tests {
     use super::*;
     use crate::snapshot::tests::{instance, manifest};
-    use crate::{On, State};
+    use crate::{Distribution, State};
 
     #[test]
     fn oldest_unused_versions_are_pruned_first() {
         let mut state = State::default();
-        let mut needs_first = instance("i", On::All);
+        let mut needs_first = instance("i", Distribution::All);
         needs_first.version = 3;
         needs_first.previous = Some(1);
         state.instances.insert("i".into(), Arc::new(needs_first));
         for version in 1..=20_u8 {
-            let at = At { index: version.into(), now_ms: 0, room: 0 };
-            let archive = Stored { digest: Digest([version; 32]), size: 1 };
-            state.install_app(at, &manifest(), archive).unwrap();
+            let ctx = ApplyContext { index: version.into(), now_ms: 0, reply_budget: 0 };
+            let archive = StoredArchive { digest: Digest([version; 32]), size: 1 };
+            state.install_app(ctx, &manifest(), archive).unwrap();
         }
         let versions = |state: &State| state.app("greeter").unwrap().versions.keys().copied().collect::<Vec<_>>();
         assert_eq!(versions(&state), [1, 3].into_iter().chain(10..=20).collect::<Vec<_>>());
-        let at = At { index: 21, now_ms: 0, room: 0 };
+        let ctx = ApplyContext { index: 21, now_ms: 0, reply_budget: 0 };
         for digest in [21, 22] {
-            state.install_app(at, &manifest(), Stored { digest: Digest([digest; 32]), size: SPARE_BYTES }).unwrap();
+            state
+                .install_app(ctx, &manifest(), StoredArchive { digest: Digest([digest; 32]), size: MAX_UNUSED_BYTES })
+                .unwrap();
         }
         assert_eq!(versions(&state), [1, 3, 21, 22]);
-        state.drop_versions(At { now_ms: SPARE_MS + 1, ..at }, "greeter").unwrap();
+        state.drop_versions(ApplyContext { now_ms: MAX_UNUSED_AGE_MS + 1, ..ctx }, "greeter").unwrap();
         assert_eq!(versions(&state), [1, 3, 22]);
     }
 }

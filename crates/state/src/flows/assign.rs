@@ -2,11 +2,11 @@
 //! exclusive work is never assigned twice.
 
 use crate::flows::Flows;
-use crate::flows::options::On;
-use crate::flows::record::{Instance, Wanted};
-use crate::flows::tasks::{Leaving, Task};
-use crate::outcome::{At, Outcome, Reply};
-use longshore_wire::task::WantedState;
+use crate::flows::options::Distribution;
+use crate::flows::record::{DesiredInstanceState, Instance};
+use crate::flows::tasks::{RevokedPartition, Task};
+use crate::outcome::{ApplyContext, Outcome, Reply};
+use longshore_wire::task::DesiredNodeState;
 use longshore_wire::{Code, Failure, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -32,48 +32,54 @@ pub enum Move {
     /// Updates the task to the instance's current specification.
     CatchUp,
     /// Assigns these free partitions to the task.
-    Give(Vec<u32>),
+    #[serde(rename = "give")]
+    AssignPartitions(Vec<u32>),
     /// Revokes these partitions, which the task must then release.
-    Take(Vec<u32>),
+    #[serde(rename = "take")]
+    RevokePartitions(Vec<u32>),
 }
 
 impl Flows {
-    pub(crate) fn assign(&mut self, at: At, assignment: &Assignment) -> Outcome {
+    pub(crate) fn assign(&mut self, ctx: ApplyContext, assignment: &Assignment) -> Outcome {
         let Assignment { instance: name, revision, moves } = assignment;
         let instance = self.find_instance(name)?.clone();
-        if instance.revision != *revision || instance.wanted == Wanted::Stopped {
+        if instance.revision != *revision || instance.desired_state == DesiredInstanceState::Stopped {
             return Err(Failure::new(
                 Code::Conflict,
                 format!("the instance '{name}' has changed since the plan was made; plan again"),
             ));
         }
-        let placing = instance.placing();
+        let placing = instance.for_placement();
         self.check_moves(&placing, moves)?;
-        let missed = self.passed_over(&placing, moves)?;
-        let stamp = self.next_stamp(at);
-        for (node, each) in moves {
+        let skipped_location = self.skipped_location(&placing, moves)?;
+        let new_revision = self.next_revision(ctx);
+        for (node, change) in moves {
             let Some(node) = self.node(*node) else { continue };
             let mut task = match self.task_at(name, node.id) {
-                Some(task) if task.is_wanted() => task.clone(),
-                None if *each == Move::Add => Task {
-                    data_note: missed.as_ref().and_then(|missed| self.data_note(missed, node.id)),
-                    ..Task::new(&placing, node, stamp)
+                Some(task) if task.should_run() => task.clone(),
+                None if *change == Move::Add => Task {
+                    data_note: skipped_location
+                        .as_ref()
+                        .and_then(|skipped_location| self.data_note(skipped_location, node.id)),
+                    ..Task::new(&placing, node, new_revision)
                 },
                 _ => continue,
             };
-            match each {
+            match change {
                 Move::Drop if !task.is_done() => task.assigned = false,
                 Move::CatchUp if instance.must_catch_up(&task, node) => {
-                    if self.inputs_differ(&instance, &task, &instance.specification(instance.spec())) {
-                        task.replace(stamp);
+                    if self.needs_restart(&instance, &task, &instance.specification(instance.spec())) {
+                        task.restart(new_revision);
                     }
                     task.set_spec(&instance, instance.spec());
                 }
-                Move::Give(partitions) => self.give(&mut task, partitions, stamp),
-                Move::Take(partitions) if !task.is_done() => {
+                Move::AssignPartitions(partitions) => self.assign_partitions(&mut task, partitions, new_revision),
+                Move::RevokePartitions(partitions) if !task.is_done() => {
                     let taken = partitions.iter().filter_map(|number| task.partitions.remove_entry(number));
-                    task.leaving.extend(taken.map(|(number, fence)| (number, Leaving { fence, update: stamp })));
-                    task.update = stamp;
+                    task.revoked.extend(
+                        taken.map(|(number, fence)| (number, RevokedPartition { fence, update: new_revision })),
+                    );
+                    task.update = new_revision;
                 }
                 _ => (),
             }
@@ -83,63 +89,64 @@ impl Flows {
     }
 
     /// Assigns partitions to a task. A completed task is restarted with only the new partitions.
-    fn give(&mut self, task: &mut Task, partitions: &[u32], stamp: u64) {
+    fn assign_partitions(&mut self, task: &mut Task, partitions: &[u32], new_revision: u64) {
         if task.is_done() {
             let completed = std::mem::take(&mut task.partitions).into_keys();
-            self.change_instance(&task.instance, |instance| instance.completed_partitions.extend(completed));
-            task.replace(stamp);
+            self.modify_instance(&task.instance, |instance| instance.completed_partitions.extend(completed));
+            task.restart(new_revision);
         }
-        task.partitions.extend(partitions.iter().map(|number| (*number, stamp)));
-        task.update = stamp;
+        task.partitions.extend(partitions.iter().map(|number| (*number, new_revision)));
+        task.update = new_revision;
     }
 
     fn check_moves(&self, instance: &Instance, moves: &[(NodeId, Move)]) -> Result<(), Failure> {
         let reject = |reason: String| Err(Failure::new(Code::Conflict, format!("{reason}; plan again")));
         let name = &instance.name;
-        let mut remaining = self.free_places(instance);
+        let mut remaining = self.remaining_task_count(instance);
         let mut free = self.free_partitions(instance);
-        for (id, each) in moves {
+        for (id, change) in moves {
             let Some(node) = self.node(*id).filter(|node| node.is_worker()) else {
                 return Err(Failure::new(Code::NotFound, format!("no worker {id}; plan again")));
             };
-            match each {
-                Move::Add if node.wanted != WantedState::Ready => {
+            match change {
+                Move::Add if node.desired_state != DesiredNodeState::Ready => {
                     return reject(format!("worker '{}' does not accept new tasks", node.name));
                 }
                 Move::Add if remaining == 0 => {
                     return reject(format!("the instance '{name}' already has all its tasks"));
                 }
                 Move::Add => remaining -= 1,
-                Move::Give(partitions) => {
+                Move::AssignPartitions(partitions) => {
                     if let Some(held) = partitions.iter().find(|number| !free.remove(number)) {
                         return reject(format!("partition {held} of '{name}' is not free"));
                     }
                 }
-                Move::Drop | Move::CatchUp | Move::Take(_) => (),
+                Move::Drop | Move::CatchUp | Move::RevokePartitions(_) => (),
             }
         }
         Ok(())
     }
 
     /// How many more tasks an instance may get. An unassigned exclusive task still counts until it has exited.
-    pub(crate) fn free_places(&self, instance: &Instance) -> usize {
-        let Some(count) = instance.on.count() else { return usize::MAX };
+    pub(crate) fn remaining_task_count(&self, instance: &Instance) -> usize {
+        let Some(count) = instance.on.task_count() else { return usize::MAX };
         // So does a task from before an update made the instance exclusive.
-        let is_own = |task: &Task| instance.spec.is_some() && task.revision > instance.revision;
-        let counts = |task: &&Task| task.assigned || ((task.exclusive || is_own(task)) && !task.state().is_final());
-        count.saturating_sub(instance.completed + self.tasks_of_instance(&instance.name).filter(counts).count())
+        let is_of_this_instance = |task: &Task| instance.spec.is_some() && task.revision > instance.revision;
+        let is_counted =
+            |task: &&Task| task.assigned || ((task.exclusive || is_of_this_instance(task)) && !task.state().is_final());
+        count.saturating_sub(instance.completed + self.tasks_of_instance(&instance.name).filter(is_counted).count())
     }
 
     /// The partitions that are neither held by a task nor completed.
     pub(crate) fn free_partitions(&self, instance: &Instance) -> BTreeSet<u32> {
-        let On::Partitions(count) = instance.on else { return BTreeSet::new() };
+        let Distribution::Partitions(count) = instance.on else { return BTreeSet::new() };
         // A task of a stopped instance with the same name may hold the same work under a different partitioning.
         let is_older = |task: &Task| task.exclusive && task.revision < instance.revision && !task.state().is_final();
         if self.tasks_of_instance(&instance.name).any(is_older) {
             return BTreeSet::new();
         }
         let mut free = vec![true; count as usize];
-        let held = self.tasks_of_instance(&instance.name).flat_map(Task::held);
+        let held = self.tasks_of_instance(&instance.name).flat_map(Task::held_partitions);
         for number in held.chain(instance.completed_partitions.iter().copied()) {
             if let Some(is_free) = free.get_mut(number as usize) {
                 *is_free = false;

@@ -6,7 +6,7 @@ mod removals;
 pub(crate) use locations::{Location, Locations};
 
 use crate::flows::Flows;
-use crate::flows::options::{InstanceSpec, On, WhenLost};
+use crate::flows::options::{Distribution, InstanceSpec, WhenLost};
 use crate::flows::record::Instance;
 use longshore_wire::app::Flow;
 use longshore_wire::data::DataPolicy;
@@ -25,28 +25,33 @@ impl Flows {
     }
 
     /// Rejects an upgrade that pins or unpins exclusive tasks, because whether they use leases was fixed at the start.
-    pub(crate) fn check_policy_change(&self, instance: &Instance, on: On, flow: &Flow) -> Result<(), Failure> {
+    pub(crate) fn check_policy_change(
+        &self,
+        instance: &Instance,
+        on: Distribution,
+        flow: &Flow,
+    ) -> Result<(), Failure> {
         let was_pinned = self.data_policy(instance) == DataPolicy::Pinned;
         let is_pinned = flow.data == DataPolicy::Pinned;
-        if was_pinned == is_pinned || (instance.on == On::All && on == On::All) {
+        if was_pinned == is_pinned || (instance.on == Distribution::All && on == Distribution::All) {
             return Ok(());
         }
         let name = &instance.name;
-        let why = format!(
+        let message = format!(
             "an upgrade cannot add or remove data = \"pinned\"; stop '{name}' and start it again, which keeps its data"
         );
-        Err(Failure::new(Code::Conflict, why))
+        Err(Failure::new(Code::Conflict, message))
     }
 }
 
 /// The `when_lost` of a new instance as set by the operator or implied by the data policy; `None` for the default.
-pub(crate) fn when_lost(spec: &InstanceSpec, flow: &Flow) -> Result<Option<WhenLost>, Failure> {
+pub(crate) fn explicit_when_lost(spec: &InstanceSpec, flow: &Flow) -> Result<Option<WhenLost>, Failure> {
     let option = match (spec.on, spec.when_lost) {
         _ if flow.data != DataPolicy::Pinned => return Ok(spec.when_lost),
-        (On::Partitions(_), _) => "--on partitions",
+        (Distribution::Partitions(_), _) => "--on partitions",
         (_, Some(WhenLost::Replace)) => "--when-lost replace",
         _ => return Ok(Some(WhenLost::Wait)),
     };
-    let why = format!("the flow '{}' has data = \"pinned\", but `{option}` moves work between workers", spec.flow);
-    Err(Failure::new(Code::Invalid, why))
+    let message = format!("the flow '{}' has data = \"pinned\", but `{option}` moves work between workers", spec.flow);
+    Err(Failure::new(Code::Invalid, message))
 }

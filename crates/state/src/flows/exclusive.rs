@@ -13,8 +13,8 @@ use crate::flows::options::{InstanceSpec, WhenLost};
 use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
 use crate::nodes::record::{Closing, Node};
-use crate::outcome::{At, Outcome, Reply};
-use longshore_wire::heartbeat::Grant;
+use crate::outcome::{ApplyContext, Outcome, Reply};
+use longshore_wire::heartbeat::LeaseGrant;
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::level::FIRST;
 use longshore_wire::task::TaskStatus;
@@ -23,11 +23,11 @@ use longshore_wire::{Code, Failure, NodeId, TaskId};
 use std::collections::BTreeSet;
 
 /// Maximum number of tasks that an error message lists.
-const MAX_NAMED: usize = 10;
+const MAX_LISTED_TASKS: usize = 10;
 
 impl Closing {
     /// Formats the time at which the wait for a lease of this length is over.
-    pub(crate) fn when(self, lease: LeaseLength, now_ms: u64) -> String {
+    pub(crate) fn format_deadline(self, lease: LeaseLength, now_ms: u64) -> String {
         let until_ms = self.until_ms.saturating_sub(LEASE_WAIT_MS - lease.wait_ms());
         let unix_s = until_ms.div_ceil(1000);
         match until_ms.saturating_sub(now_ms).div_ceil(1000) {
@@ -45,8 +45,8 @@ impl Closing {
 /// The length of a new instance's leases.
 pub(crate) fn lease_length(spec: &InstanceSpec, when_lost: WhenLost) -> Result<LeaseLength, Failure> {
     if spec.lease.is_some() && when_lost == WhenLost::Wait {
-        let why = "`--lease` applies only to tasks that move off a lost worker; tasks with `--on all`, `--when-lost wait` or pinned data have no lease";
-        return Err(Failure::new(Code::Invalid, why));
+        let message = "`--lease` applies only to tasks that move off a lost worker; tasks with `--on all`, `--when-lost wait` or pinned data have no lease";
+        return Err(Failure::new(Code::Invalid, message));
     }
     Ok(spec.lease.unwrap_or_default())
 }
@@ -68,20 +68,20 @@ impl Flows {
     /// The tasks for which a worker needs leases. Includes stopping tasks, because a drain may give them minutes to
     /// exit.
     pub fn leased_tasks(&self, worker: NodeId) -> impl Iterator<Item = &Task> {
-        self.tasks_on(worker).filter(|task| task.has_lease() && (task.is_wanted() || task.status.is_some()))
+        self.tasks_on(worker).filter(|task| task.has_lease() && (task.should_run() || task.status.is_some()))
     }
 
     /// The task revisions for which a worker is granted leases now. Only tasks in its last report qualify. A later
     /// report without the task thus proves that it is not running, even if a start command is still in flight.
-    pub fn covered(&self, worker: NodeId, reported: &[TaskStatus]) -> Vec<Grant> {
-        let is_open = !self.waits_for_old_leases() && self.node(worker).is_some_and(|node| node.closing.is_none());
+    pub fn lease_grants(&self, worker: NodeId, reported: &[TaskStatus]) -> Vec<LeaseGrant> {
+        let is_open = !self.is_waiting_for_old_leases() && self.node(worker).is_some_and(|node| node.closing.is_none());
         if !is_open {
             return Vec::new();
         }
         let mut grants = Vec::new();
         for task in self.leased_tasks(worker) {
             let Some(status) = reported.iter().find(|status| status.task == task.id) else { continue };
-            for revision in BTreeSet::from([task.oldest, status.revision, task.revision]) {
+            for revision in BTreeSet::from([task.oldest_revision, status.revision, task.revision]) {
                 if task.may_run(revision) {
                     grants.push((task.id.clone(), revision, task.lease));
                 }
@@ -90,10 +90,10 @@ impl Flows {
         grants
     }
 
-    pub(crate) fn close_workers(&mut self, at: At, workers: &[NodeId]) -> Outcome {
-        let closing = Closing { revision: self.next_stamp(at), until_ms: at.now_ms.saturating_add(LEASE_WAIT_MS) };
+    pub(crate) fn close_workers(&mut self, ctx: ApplyContext, workers: &[NodeId]) -> Outcome {
+        let closing = Closing { revision: self.next_revision(ctx), until_ms: ctx.now_ms.saturating_add(LEASE_WAIT_MS) };
         for worker in workers {
-            if let Some(node) = self.worker_mut(*worker).ok().filter(|node| node.is_away()) {
+            if let Some(node) = self.worker_mut(*worker).ok().filter(|node| node.is_disconnected()) {
                 node.closing.get_or_insert(closing);
             }
         }
@@ -104,7 +104,7 @@ impl Flows {
         for (worker, revision) in workers {
             let Ok(node) = self.worker_mut(*worker) else { continue };
             if node.closing.take_if(|closing| closing.revision == *revision).is_some() {
-                self.end_leased_tasks(*worker, LeaseLength::DEFAULT);
+                self.expire_leased_tasks(*worker, LeaseLength::DEFAULT);
             }
         }
         Ok(Reply::Done)
@@ -113,17 +113,17 @@ impl Flows {
     pub(crate) fn release_leases(&mut self, workers: &[(NodeId, u64)], up_to: LeaseLength) -> Outcome {
         for (worker, revision) in workers {
             if self.node(*worker).and_then(|node| node.closing).is_some_and(|closing| closing.revision == *revision) {
-                self.end_leased_tasks(*worker, up_to);
+                self.expire_leased_tasks(*worker, up_to);
             }
         }
         Ok(Reply::Done)
     }
 
-    fn end_leased_tasks(&mut self, worker: NodeId, up_to: LeaseLength) {
+    fn expire_leased_tasks(&mut self, worker: NodeId, up_to: LeaseLength) {
         let expired = self.tasks_on(worker).filter(|task| task.has_lease() && task.lease <= up_to);
         let instances: Vec<String> = expired.map(|task| task.instance.clone()).collect();
         for instance in &instances {
-            self.end_task(instance, worker);
+            self.mark_task_exited(instance, worker);
         }
     }
 
@@ -134,11 +134,11 @@ impl Flows {
     pub fn check_no_leases(&self, node: &Node, now_ms: u64) -> Result<(), Failure> {
         let running = || self.tasks_on(node.id).filter(|task| task.leased && !task.state().is_final());
         let Some(longest) = running().map(|task| task.lease).max() else { return Ok(()) };
-        let tasks = running().map(|task| task.id.as_str()).take(MAX_NAMED).collect::<Vec<_>>().join(", ");
+        let tasks = running().map(|task| task.id.as_str()).take(MAX_LISTED_TASKS).collect::<Vec<_>>().join(", ");
         let name = &node.name;
-        let why = if node.is_away() {
+        let message = if node.is_disconnected() {
             let upcoming = Closing { revision: 0, until_ms: now_ms.saturating_add(LEASE_WAIT_MS) };
-            let when = node.closing.unwrap_or(upcoming).when(longest, now_ms);
+            let when = node.closing.unwrap_or(upcoming).format_deadline(longest, now_ms);
             format!(
                 "exclusive tasks may still run on '{name}' ({tasks}) until their leases expire {when}. Then they move automatically, and the node can be removed; --force does not shorten this"
             )
@@ -147,7 +147,7 @@ impl Flows {
                 "exclusive tasks are running on '{name}' ({tasks}); move them first with `longshore node drain {name}`"
             )
         };
-        Err(Failure::new(Code::Conflict, why))
+        Err(Failure::new(Code::Conflict, message))
     }
 
     /// Checks that a task may write: until it is known to have exited, and under a partition until it has released it.
@@ -157,7 +157,7 @@ impl Flows {
             return reject(format!("lease {} of task {id} is no longer valid", fence.revision));
         };
         let Some((number, fencing_number)) = fence.partition else { return Ok(()) };
-        let held = task.partitions.get(&number).or_else(|| task.leaving.get(&number).map(|leaving| &leaving.fence));
+        let held = task.partitions.get(&number).or_else(|| task.revoked.get(&number).map(|leaving| &leaving.fence));
         if held != Some(&fencing_number) {
             return reject(format!(
                 "task {id} does not hold partition {number} with the fencing number {fencing_number}"

@@ -3,14 +3,14 @@
 use crate::flows::Flows;
 use crate::flows::apps::app_not_found;
 use crate::flows::numbered_specs::Specification;
-use crate::flows::options::{InstanceSpec, On, WhenLost};
-use crate::flows::record::{AppVersion, Instance, Wanted};
+use crate::flows::options::{Distribution, InstanceSpec, WhenLost};
+use crate::flows::record::{AppVersion, DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
 use crate::nodes::selector::Selector;
-use crate::outcome::{At, Outcome, Reply};
+use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::app::{Flow, check_name};
 use longshore_wire::data::DataSpec;
-use longshore_wire::level::{DURABLE_WORKERS, SERVICES};
+use longshore_wire::level::{DURABLE_WORKERS, TASK_CONFIG};
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure, NodeId};
 use serde_json::Value;
@@ -18,16 +18,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// How many stopped instances are retained, so that their logs stay accessible.
-const STOPPED_INSTANCES: usize = 100;
+const MAX_STOPPED_INSTANCES: usize = 100;
 
 impl Flows {
     /// Starts an instance. The name of a stopped instance can be reused immediately, but its remaining tasks count
     /// toward the new instance until they have exited.
-    pub(crate) fn start_instance(&mut self, at: At, spec: &InstanceSpec) -> Outcome {
+    pub(crate) fn start_instance(&mut self, ctx: ApplyContext, spec: &InstanceSpec) -> Outcome {
         let name = &spec.instance;
         let invalid = |message: String| Failure::new(Code::Invalid, message);
         check_name("instance", name).map_err(invalid)?;
-        if let Some(manager) = &spec.owner {
+        if let Some(manager) = &spec.managed_by {
             check_name("owner", manager).map_err(invalid)?;
         }
         if self.level() < DURABLE_WORKERS {
@@ -39,18 +39,18 @@ impl Flows {
         let app = spec.version.map_or(app.newest(), |version| app.versions.get(&version));
         let app = app.ok_or_else(|| Failure::new(Code::NotFound, missing()))?;
         let flow = app.manifest.flows.get(&spec.flow).ok_or_else(|| flow_not_found(spec, &app.manifest.flows))?;
-        if self.instance(name).is_some_and(|existing| existing.wanted != Wanted::Stopped) {
-            let why = format!("instance '{name}' already exists; stop it, or choose another name with `--name`");
-            return Err(Failure::new(Code::Conflict, why));
+        if self.instance(name).is_some_and(|existing| existing.desired_state != DesiredInstanceState::Stopped) {
+            let message = format!("instance '{name}' already exists; stop it, or choose another name with `--name`");
+            return Err(Failure::new(Code::Conflict, message));
         }
         check_args(spec, flow)?;
         super::topics::check_declared(spec.topic.as_deref(), flow, app.version)?;
-        let when_lost = when_lost(spec, flow)?;
+        let when_lost = resolve_when_lost(spec, flow)?;
         let lease = super::exclusive::lease_length(spec, when_lost)?;
         let version = app.version;
-        let revision = self.next_stamp(at);
+        let revision = self.next_revision(ctx);
         // Adoption carries over, because the stop did not reach workers that a restored snapshot does not know.
-        let is_unleased = spec.on != On::All && when_lost == WhenLost::Wait;
+        let is_unleased = spec.on != Distribution::All && when_lost == WhenLost::Wait;
         let adopt_after = if is_unleased { self.instance(name).and_then(|stopped| stopped.adopt_after) } else { None };
         let mut instance = Instance {
             name: name.clone(),
@@ -68,54 +68,60 @@ impl Flows {
             on: spec.on,
             topic: spec.topic.clone(),
             selector: spec.selector.clone(),
-            wanted: if spec.paused { Wanted::Paused } else { Wanted::Running },
-            started_ms: at.now_ms,
+            desired_state: if spec.paused { DesiredInstanceState::Paused } else { DesiredInstanceState::Running },
+            started_ms: ctx.now_ms,
             claims: Default::default(),
             adopt_after,
             specs: BTreeMap::new(),
             spec: None,
             previous_spec: None,
-            owner: spec.owner.clone(),
+            managed_by: spec.managed_by.clone(),
         };
-        if self.level() >= SERVICES {
+        if self.level() >= TASK_CONFIG {
             let first = Specification { secrets: revision, ..instance.specification(version).into_owned() };
             instance.spec = Some(instance.add_spec(first));
         }
         self.instances.insert(name.clone(), Arc::new(instance));
-        self.recall_lost_run(name);
+        self.prefer_lost_run_worker(name);
         self.update_pins(name);
-        self.forget_old_instances();
+        self.prune_stopped_instances();
         Ok(Reply::Started { revision, version })
     }
 
-    fn forget_old_instances(&mut self) {
+    fn prune_stopped_instances(&mut self) {
         let is_finished = |instance: &&Instance| {
-            instance.wanted == Wanted::Stopped && self.tasks_of_instance(&instance.name).next().is_none()
+            instance.desired_state == DesiredInstanceState::Stopped
+                && self.tasks_of_instance(&instance.name).next().is_none()
         };
         let finished: BTreeSet<_> =
             self.instances().filter(is_finished).map(|instance| (instance.revision, instance.name.clone())).collect();
-        for (_, name) in finished.into_iter().rev().skip(STOPPED_INSTANCES) {
+        for (_, name) in finished.into_iter().rev().skip(MAX_STOPPED_INSTANCES) {
             self.instances.remove(&name);
         }
     }
 
-    pub(crate) fn set_instance(&mut self, at: At, name: &str, wanted: Wanted) -> Outcome {
-        if self.find_instance(name)?.wanted == wanted {
+    pub(crate) fn set_instance(
+        &mut self,
+        ctx: ApplyContext,
+        name: &str,
+        desired_state: DesiredInstanceState,
+    ) -> Outcome {
+        if self.find_instance(name)?.desired_state == desired_state {
             return Ok(Reply::Done);
         }
-        self.live_instance(name)?;
-        self.change_instance(name, |instance| {
-            instance.wanted = wanted;
-            if wanted == Wanted::Stopped {
+        self.active_instance(name)?;
+        self.modify_instance(name, |instance| {
+            instance.desired_state = desired_state;
+            if desired_state == DesiredInstanceState::Stopped {
                 instance.rollout = None;
             }
         });
-        let stamp = self.next_stamp(at);
+        let new_revision = self.next_revision(ctx);
         let nodes: Vec<NodeId> = self.tasks_of_instance(name).map(|task| task.node).collect();
         for node in nodes {
-            self.change_task(name, node, |task| match wanted {
-                Wanted::Stopped => task.assigned = false,
-                Wanted::Running | Wanted::Paused => task.update = stamp,
+            self.modify_task(name, node, |task| match desired_state {
+                DesiredInstanceState::Stopped => task.assigned = false,
+                DesiredInstanceState::Running | DesiredInstanceState::Paused => task.update = new_revision,
             });
         }
         Ok(Reply::Done)
@@ -132,16 +138,16 @@ impl Flows {
     }
 
     /// Like [`Self::find_instance`], but fails if the instance is stopped.
-    pub(crate) fn live_instance(&self, name: &str) -> Result<&Instance, Failure> {
+    pub(crate) fn active_instance(&self, name: &str) -> Result<&Instance, Failure> {
         let instance = self.find_instance(name)?;
-        if instance.wanted == Wanted::Stopped {
-            let why = format!("the instance '{name}' is stopped; start it again with `longshore flow start`");
-            return Err(Failure::new(Code::Conflict, why));
+        if instance.desired_state == DesiredInstanceState::Stopped {
+            let message = format!("the instance '{name}' is stopped; start it again with `longshore flow start`");
+            return Err(Failure::new(Code::Conflict, message));
         }
         Ok(instance)
     }
 
-    pub(crate) fn change_instance(&mut self, name: &str, change: impl FnOnce(&mut Instance)) {
+    pub(crate) fn modify_instance(&mut self, name: &str, change: impl FnOnce(&mut Instance)) {
         if let Some(instance) = self.instances.get_mut(name) {
             change(Arc::make_mut(instance));
         }
@@ -161,7 +167,7 @@ impl Flows {
 
     /// Builds the specification that a worker needs to run a task; `None` if the task must stop.
     pub fn task_spec(&self, task: &Task) -> Option<TaskSpec> {
-        if !task.is_wanted() {
+        if !task.should_run() {
             return None;
         }
         let instance = self.instance(&task.instance)?;
@@ -181,7 +187,7 @@ impl Flows {
             run_request: task.run_request,
             secrets: self.task_secrets(task),
             data: DataSpec { policy: flow.data, app_removed: self.last_removal(&instance.app) },
-            paused: instance.wanted == Wanted::Paused,
+            paused: instance.desired_state == DesiredInstanceState::Paused,
             exclusive: task.leased,
             partitions: task.partitions.clone(),
             topic: instance.topic.clone(),
@@ -192,20 +198,20 @@ impl Flows {
     pub fn longest_stop_timeout(&self, worker: longshore_wire::NodeId) -> Option<u64> {
         let timeout =
             |task: &Task| self.flow_of(self.instance(&task.instance)?, task.version)?.1.settings.stop_timeout_ms;
-        self.tasks_of(worker).filter_map(timeout).max()
+        self.desired_tasks_on(worker).filter_map(timeout).max()
     }
 }
 
 /// Resolves a new instance's `when_lost` from the operator's choice, the data policy, or the default.
-pub(crate) fn when_lost(spec: &InstanceSpec, flow: &Flow) -> Result<WhenLost, Failure> {
-    match (spec.on, super::data::when_lost(spec, flow)?) {
-        (On::All, Some(WhenLost::Replace)) => {
-            let why =
+pub(crate) fn resolve_when_lost(spec: &InstanceSpec, flow: &Flow) -> Result<WhenLost, Failure> {
+    match (spec.on, super::data::explicit_when_lost(spec, flow)?) {
+        (Distribution::All, Some(WhenLost::Replace)) => {
+            let message =
                 "`--when-lost replace` cannot be used with `--on all`, whose tasks cannot move; choose another `--on`";
-            Err(Failure::new(Code::Invalid, why))
+            Err(Failure::new(Code::Invalid, message))
         }
-        (On::All, _) => Ok(WhenLost::Wait),
-        (_, given) => Ok(given.unwrap_or(WhenLost::Replace)),
+        (Distribution::All, _) => Ok(WhenLost::Wait),
+        (_, provided) => Ok(provided.unwrap_or(WhenLost::Replace)),
     }
 }
 
@@ -216,13 +222,13 @@ fn flow_not_found(spec: &InstanceSpec, flows: &BTreeMap<String, Flow>) -> Failur
 }
 
 /// The flow's arguments with their provided values, or else their defaults.
-pub(crate) fn fill_args(given: &BTreeMap<String, Value>, flow: &Flow) -> BTreeMap<String, Value> {
-    flow.args.iter().map(|(name, default)| (name.clone(), given.get(name).unwrap_or(default).clone())).collect()
+pub(crate) fn fill_args(provided: &BTreeMap<String, Value>, flow: &Flow) -> BTreeMap<String, Value> {
+    flow.args.iter().map(|(name, default)| (name.clone(), provided.get(name).unwrap_or(default).clone())).collect()
 }
 
 /// The names of required arguments that were not provided.
-pub(crate) fn missing_args(given: &BTreeMap<String, Value>, flow: &Flow) -> Vec<String> {
-    fill_args(given, flow).into_iter().filter(|(_, value)| value.is_null()).map(|(name, _)| name).collect()
+pub(crate) fn missing_args(provided: &BTreeMap<String, Value>, flow: &Flow) -> Vec<String> {
+    fill_args(provided, flow).into_iter().filter(|(_, value)| value.is_null()).map(|(name, _)| name).collect()
 }
 
 /// Checks that all required arguments are provided, and that the flow declares all provided ones.

@@ -5,11 +5,11 @@
 
 use crate::flows::Flows;
 use crate::flows::instances::fill_args;
-use crate::flows::options::{On, WhenLost};
+use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::record::Instance;
 use crate::flows::rollout::Rollout;
 use crate::flows::tasks::Task;
-use longshore_wire::level::SERVICES;
+use longshore_wire::level::TASK_CONFIG;
 use longshore_wire::task::TaskState;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -17,7 +17,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How many unused specifications are retained for `flow show`.
-const HISTORY: usize = 5;
+const MAX_UNUSED_SPECS: usize = 5;
 
 /// The settings of an instance that a rollout can change.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ pub struct Specification {
     /// The explicitly provided arguments, without defaults.
     pub args: BTreeMap<String, Value>,
     /// The number of tasks or partitions.
-    pub on: On,
+    pub on: Distribution,
     /// The selector of eligible workers, in text form.
     pub selector: String,
     /// What happens to a task whose worker is lost.
@@ -42,18 +42,18 @@ pub struct Specification {
 
 impl Specification {
     /// The revision at which this secret is pinned.
-    pub(crate) fn pin(&self, secret: &str) -> u64 {
+    pub(crate) fn secret_pin(&self, secret: &str) -> u64 {
         self.added_secrets.get(secret).copied().unwrap_or(self.secrets)
     }
 
     /// Whether both specifications put the same kind of task on the same workers.
-    pub(crate) fn places_like(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_placement(&self, other: &Self) -> bool {
         (self.on, &self.selector, self.when_lost) == (other.on, &other.selector, other.when_lost)
     }
 
     /// Whether both specifications are equal except for their secrets pins.
-    pub(crate) fn is_like(&self, other: &Self) -> bool {
-        self.places_like(other) && self.version == other.version && self.args == other.args
+    pub(crate) fn eq_ignoring_secrets(&self, other: &Self) -> bool {
+        self.has_same_placement(other) && self.version == other.version && self.args == other.args
     }
 }
 
@@ -103,7 +103,7 @@ impl Instance {
 
     /// The numbers of all stored specifications, and of the implied ones that the instance refers to.
     pub fn spec_numbers(&self) -> BTreeSet<u32> {
-        let referenced = [Some(self.spec()), self.previous_spec(), self.unfinished().map(Rollout::spec)];
+        let referenced = [Some(self.spec()), self.previous_spec(), self.unfinished_rollout().map(Rollout::spec)];
         self.specs.keys().copied().chain(referenced.into_iter().flatten()).collect()
     }
 
@@ -138,11 +138,11 @@ impl Flows {
     }
 
     /// Whether a task must be restarted to move from its specification to `to`.
-    pub(crate) fn inputs_differ(&self, instance: &Instance, task: &Task, to: &Specification) -> bool {
+    pub(crate) fn needs_restart(&self, instance: &Instance, task: &Task, to: &Specification) -> bool {
         let from = instance.specification(task.spec());
         // A new secret value does not rerun completed work. A task that is withheld from its worker has no process to
         // restart, and would fail every wave.
-        let is_withheld = || task.current().is_none() && self.secret_problem(task).is_some();
+        let is_withheld = || task.current_status().is_none() && self.secret_error(task).is_some();
         self.work_differs(instance, &from, to)
             || (task.state() != TaskState::Complete && self.secrets_differ(task, &from, to) && !is_withheld())
     }
@@ -154,9 +154,9 @@ impl Flows {
     }
 
     /// Returns a copy of the instance with its implied specifications stored, if the feature level allows that.
-    pub(crate) fn numbered(&self, instance: &Instance) -> Instance {
+    pub(crate) fn with_stored_specs(&self, instance: &Instance) -> Instance {
         let mut copy = instance.clone();
-        if instance.specs.is_empty() && self.level() >= SERVICES {
+        if instance.specs.is_empty() && self.level() >= TASK_CONFIG {
             let used = self.specs_in_use(instance).into_iter();
             copy.specs = used.map(|number| (number, instance.specification(number).into_owned())).collect();
             copy.spec = Some(instance.version);
@@ -165,18 +165,18 @@ impl Flows {
         copy
     }
 
-    /// Removes unused specifications beyond [`HISTORY`]. The newest is always retained, so numbers are never reused.
-    pub(crate) fn drop_old_specs(&self, instance: &mut Instance) {
+    /// Removes unused specifications beyond [`MAX_UNUSED_SPECS`]. The newest is always retained, so numbers are never reused.
+    pub(crate) fn prune_specs(&self, instance: &mut Instance) {
         let used = self.specs_in_use(instance);
         let unused = instance.specs.keys().rev().filter(|number| !used.contains(number));
-        for number in unused.skip(HISTORY).copied().collect::<Vec<_>>() {
+        for number in unused.skip(MAX_UNUSED_SPECS).copied().collect::<Vec<_>>() {
             instance.specs.remove(&number);
         }
     }
 
     pub(super) fn specs_in_use(&self, instance: &Instance) -> BTreeSet<u32> {
         let tasks = self.tasks_of_instance(&instance.name).filter(|task| task.assigned).map(Task::spec);
-        let target = instance.unfinished().map(Rollout::spec);
+        let target = instance.unfinished_rollout().map(Rollout::spec);
         tasks.chain([instance.spec()]).chain(instance.previous_spec()).chain(target).collect()
     }
 }

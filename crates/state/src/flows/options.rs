@@ -23,7 +23,7 @@ pub struct InstanceSpec {
     /// Arguments that differ from the flow's defaults.
     pub args: BTreeMap<String, Value>,
     /// The number of tasks or partitions.
-    pub on: On,
+    pub on: Distribution,
     /// The selector of eligible workers; empty for all workers.
     pub selector: String,
     /// `None` for the default: `wait` under `--on all`, and `replace` otherwise.
@@ -38,7 +38,8 @@ pub struct InstanceSpec {
     pub topic: Option<String>,
     /// The `name` of the apply file that manages the instance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub owner: Option<String>,
+    #[serde(rename = "owner")]
+    pub managed_by: Option<String>,
 }
 
 impl InstanceSpec {
@@ -66,7 +67,7 @@ pub enum WhenLost {
 
 /// How many workers an instance runs on. The text form is `all`, `one`, a number, or `partitions:N`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum On {
+pub enum Distribution {
     /// Every matching worker, including those that join later.
     #[default]
     All,
@@ -78,14 +79,14 @@ pub enum On {
     Partitions(u32),
 }
 
-impl On {
+impl Distribution {
     /// Formats the value as the operator wrote it, which is `partitions:TOPIC` if there is a topic.
     pub fn describe(self, topic: Option<&str>) -> String {
         topic.map_or_else(|| self.to_string(), |topic| format!("partitions:{topic}"))
     }
 
     /// The number of tasks, if it is fixed.
-    pub(crate) fn count(self) -> Option<usize> {
+    pub(crate) fn task_count(self) -> Option<usize> {
         match self {
             Self::All | Self::Partitions(_) => None,
             Self::One => Some(1),
@@ -94,7 +95,7 @@ impl On {
     }
 }
 
-impl FromStr for On {
+impl FromStr for Distribution {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -114,7 +115,7 @@ impl FromStr for On {
     }
 }
 
-impl fmt::Display for On {
+impl fmt::Display for Distribution {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::All => f.pad("all"),
@@ -125,13 +126,13 @@ impl fmt::Display for On {
     }
 }
 
-impl Serialize for On {
+impl Serialize for Distribution {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
     }
 }
 
-impl<'de> Deserialize<'de> for On {
+impl<'de> Deserialize<'de> for Distribution {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
     }
@@ -141,14 +142,14 @@ impl<'de> Deserialize<'de> for On {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PlacementSpec {
     /// `all`, `one`, a number, or `partitions:N`.
-    On(On),
+    On(Distribution),
     /// `partitions:TOPIC`: the matching workers share the partitions of this topic.
     TopicPartitions(String),
 }
 
 impl PlacementSpec {
     /// A task on every matching worker.
-    pub const ALL: Self = Self::On(On::All);
+    pub const ALL: Self = Self::On(Distribution::All);
 
     /// The topic of `partitions:TOPIC`.
     pub fn topic(&self) -> Option<&str> {
@@ -160,12 +161,12 @@ impl PlacementSpec {
 
     /// Whether this is `partitions:N` or `partitions:TOPIC`.
     pub fn is_partitioned(&self) -> bool {
-        matches!(self, Self::On(On::Partitions(_)) | Self::TopicPartitions(_))
+        matches!(self, Self::On(Distribution::Partitions(_)) | Self::TopicPartitions(_))
     }
 
     /// Whether this is `one` or `1`.
     pub fn is_single_task(&self) -> bool {
-        matches!(self, Self::On(on) if on.count() == Some(1))
+        matches!(self, Self::On(on) if on.task_count() == Some(1))
     }
 }
 
@@ -192,12 +193,13 @@ impl fmt::Display for PlacementSpec {
 /// The version that an upgrade moves an instance to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Target {
+pub enum UpgradeTarget {
     /// The app's newest version.
     Newest,
     Version(u32),
     /// A rollback: the version that the instance had before its last upgrade started.
-    Back,
+    #[serde(rename = "back")]
+    Previous,
 }
 
 /// The settings of a rollout.
@@ -232,7 +234,7 @@ pub enum Batch {
 
 impl Batch {
     /// The wave size for `total` items; at least one.
-    pub fn of(self, total: usize) -> usize {
+    pub fn size_for(self, total: usize) -> usize {
         match self {
             Self::Count(count) => count.max(1),
             Self::Percent(percent) => total.saturating_mul(percent).div_ceil(100).max(1),
@@ -259,10 +261,10 @@ mod tests {
     #[test]
     fn distribution_round_trips_and_rejects_invalid_text() {
         for text in ["all", "one", "12", "partitions:64"] {
-            assert_eq!(text.parse::<On>().unwrap().to_string(), text);
+            assert_eq!(text.parse::<Distribution>().unwrap().to_string(), text);
         }
         for invalid in ["", "0", "-1", "some", "vnodes:4", "99999999999", "partitions:0", "partitions:4097"] {
-            assert!(invalid.parse::<On>().is_err(), "{invalid}");
+            assert!(invalid.parse::<Distribution>().is_err(), "{invalid}");
         }
     }
 

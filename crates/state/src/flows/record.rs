@@ -1,9 +1,9 @@
 //! The records of apps and instances.
 
 use crate::flows::numbered_specs::Specification;
-use crate::flows::options::{On, WhenLost};
+use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::rollout::{Rollout, VersionWarning};
-use crate::flows::schedules::Claims;
+use crate::flows::schedules::TickClaims;
 use longshore_wire::Digest;
 use longshore_wire::app::Manifest;
 use longshore_wire::lease::LeaseLength;
@@ -46,7 +46,7 @@ pub struct AppVersion {
 /// The desired state of an instance, as set by an operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Wanted {
+pub enum DesiredInstanceState {
     Running,
     /// The tasks stay assigned, but do not run.
     Paused,
@@ -54,7 +54,7 @@ pub enum Wanted {
     Stopped,
 }
 
-impl Wanted {
+impl DesiredInstanceState {
     /// The name used in the API and in command output.
     pub const fn name(self) -> &'static str {
         match self {
@@ -91,18 +91,19 @@ pub struct Instance {
     /// Partitions whose work is complete, and that no task holds any more.
     pub completed_partitions: BTreeSet<u32>,
     /// The number of tasks or partitions.
-    pub on: On,
+    pub on: Distribution,
     /// The topic whose partitions the tasks share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic: Option<String>,
     /// The selector of eligible workers, in text form.
     pub selector: String,
-    pub wanted: Wanted,
+    #[serde(rename = "wanted")]
+    pub desired_state: DesiredInstanceState,
     /// Start time in Unix milliseconds.
     pub started_ms: u64,
     /// The claims of leased tasks on the newest claimed tick of the schedule.
     #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
-    pub(crate) claims: Claims,
+    pub(crate) claims: TickClaims,
     /// The last revision in the restored snapshot. Set after a restore, while the instance's tasks may be running on
     /// workers that have not reported yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -118,5 +119,6 @@ pub struct Instance {
     pub(crate) previous_spec: Option<u32>,
     /// The `name` of the apply file that manages the instance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub owner: Option<String>,
+    #[serde(rename = "owner")]
+    pub managed_by: Option<String>,
 }

@@ -4,20 +4,20 @@ use crate::flows::Flows;
 use crate::flows::options::MAX_PARTITIONS;
 use crate::flows::restore::instance_of;
 use crate::flows::tasks::Task;
-use crate::nodes::registry::stale;
+use crate::nodes::registry::stale_epoch_error;
 use crate::outcome::{Outcome, Reply};
 use longshore_wire::task::TaskStatus;
 use longshore_wire::worker::Report;
-use longshore_wire::{Epoch, NodeId, Note, TaskId};
+use longshore_wire::{Epoch, NodeId, StatusMessage, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How many unknown tasks, and how many unknown archives, are retained from one report.
-const MAX_UNKNOWN: usize = 16;
+const MAX_UNKNOWN_ITEMS: usize = 16;
 /// Length limit for the id of an unknown task: an instance name, a dash and a short id.
-const MAX_TASK_ID: usize = 64 + 1 + 10;
+const MAX_TASK_ID_BYTES: usize = 64 + 1 + 10;
 
 /// The effect of a report on one task.
-enum Change {
+enum TaskChange {
     Status(Option<TaskStatus>),
     Ended,
     /// The worker is ahead of the state: it has received commands that were lost in a recovery.
@@ -36,31 +36,31 @@ impl Flows {
     ) -> Outcome {
         match self.owner_of(worker) {
             Some((_, current)) if current == epoch => {}
-            current => return Err(stale(worker, epoch, current.map(|(_, epoch)| epoch))),
+            current => return Err(stale_epoch_error(worker, epoch, current.map(|(_, epoch)| epoch))),
         }
         self.adopt_tasks(worker, reported);
-        self.note_lost_runs(worker, reported);
+        self.record_lost_runs(worker, reported);
         let changes = self
-            .changes(worker, reported, gone, ended)
+            .task_changes(worker, reported, gone, ended)
             .into_iter()
             .map(|(task, change)| (task.instance.clone(), change));
         for (instance, change) in changes.collect::<Vec<_>>() {
             match change {
-                Change::Status(status) => self.change_task(&instance, worker, |task| task.take_status(status)),
-                Change::Ended => self.end_task(&instance, worker),
-                Change::Ahead => {
-                    self.stamp += 1;
-                    let new_revision = self.stamp;
-                    self.change_task(&instance, worker, |task| task.start_anew(new_revision));
+                TaskChange::Status(status) => self.modify_task(&instance, worker, |task| task.apply_status(status)),
+                TaskChange::Ended => self.mark_task_exited(&instance, worker),
+                TaskChange::Ahead => {
+                    self.last_revision += 1;
+                    let new_revision = self.last_revision;
+                    self.modify_task(&instance, worker, |task| task.restart_and_fence(new_revision));
                 }
             }
         }
         Ok(Reply::Done)
     }
 
-    pub(crate) fn note_problem(&mut self, id: &TaskId, revision: u64, problem: &Note) -> Outcome {
-        if let Some(task) = self.task(id).filter(|task| task.revision == revision && task.current().is_none()) {
-            self.insert_task(Task { problem: Some(problem.clone()), ..task.clone() });
+    pub(crate) fn set_start_error(&mut self, id: &TaskId, revision: u64, error: &StatusMessage) -> Outcome {
+        if let Some(task) = self.task(id).filter(|task| task.revision == revision && task.current_status().is_none()) {
+            self.insert_task(Task { start_error: Some(error.clone()), ..task.clone() });
         }
         Ok(Reply::Done)
     }
@@ -68,13 +68,13 @@ impl Flows {
     /// Reduces a report to the parts that the state knows, which bounds a proxy's memory however much the worker
     /// reports. A few unknown tasks and archives are retained. The owner has the worker stop or delete those, and the
     /// next report then shows the next few.
-    pub fn relevant(&self, worker: NodeId, mut report: Report) -> Report {
+    pub fn trim_report(&self, worker: NodeId, mut report: Report) -> Report {
         let mut tasks: BTreeSet<&TaskId> = self.tasks_on(worker).map(|task| &task.id).collect();
         let mut unknown = 0;
         let mut adopting = BTreeSet::new();
         report.tasks.retain_mut(|status| {
-            let has_valid_id = status.task.as_str().len() <= MAX_TASK_ID;
-            let adopter = if has_valid_id { self.adopting(worker, status) } else { None };
+            let has_valid_id = status.task.as_str().len() <= MAX_TASK_ID_BYTES;
+            let adopter = if has_valid_id { self.adopting_instance(worker, status) } else { None };
             if tasks.remove(&status.task) || adopter.is_some_and(|instance| adopting.insert(&instance.name)) {
                 status.partitions.retain(|partition| *partition < MAX_PARTITIONS);
                 status.partitions.sort_unstable();
@@ -85,14 +85,14 @@ impl Flows {
             unknown += 1;
             status.message = None;
             status.partitions = Vec::new();
-            unknown <= MAX_UNKNOWN && has_valid_id
+            unknown <= MAX_UNKNOWN_ITEMS && has_valid_id
         });
-        if report.archives.len() > MAX_UNKNOWN {
+        if report.archives.len() > MAX_UNKNOWN_ITEMS {
             let mut archives = self.blobs();
             let mut unknown = 0;
             report.archives.retain(|digest| {
                 unknown += usize::from(!archives.contains_key(digest));
-                archives.remove(digest).is_some() || unknown <= MAX_UNKNOWN
+                archives.remove(digest).is_some() || unknown <= MAX_UNKNOWN_ITEMS
             });
         }
         report.tasks.shrink_to_fit();
@@ -101,14 +101,14 @@ impl Flows {
     }
 
     /// Compares a full report with the state. Returns the statuses that changed, and the tasks that have disappeared.
-    pub(crate) fn news(
+    pub(crate) fn diff_report(
         &self,
         worker: NodeId,
         reported: &[TaskStatus],
         ended: &[(TaskId, u64)],
     ) -> (Vec<TaskStatus>, Vec<TaskId>) {
         let mut changed: BTreeSet<_> =
-            self.changes(worker, reported, None, ended).into_iter().map(|(task, _)| &task.id).collect();
+            self.task_changes(worker, reported, None, ended).into_iter().map(|(task, _)| &task.id).collect();
         let tasks = reported.iter().filter(|status| changed.remove(&status.task)).cloned().collect();
         (tasks, changed.into_iter().cloned().collect())
     }
@@ -116,7 +116,7 @@ impl Flows {
     /// The tasks on a worker that must stop and are absent from its report, with their revisions. The worker's proxy
     /// must exclude those for which a start command is still in flight.
     pub fn ended_tasks(&self, worker: NodeId, reported: &[TaskStatus]) -> Vec<(TaskId, u64)> {
-        let ended = self.tasks_on(worker).filter(|task| task.must_end());
+        let ended = self.tasks_on(worker).filter(|task| task.must_stop());
         // After a restore, the task may still be running under an id with the worker's earlier short id.
         let ended = ended.filter(|task| reported.iter().all(|status| instance_of(&status.task) != task.instance));
         ended.map(|task| (task.id.clone(), task.revision)).collect()
@@ -124,31 +124,32 @@ impl Flows {
 
     /// Computes the changes that a report causes. Unknown tasks and older assignments are ignored, since the proxy
     /// stops or replaces them.
-    fn changes(
+    fn task_changes(
         &self,
         worker: NodeId,
         reported: &[TaskStatus],
         gone: Option<&[TaskId]>,
         ended: &[(TaskId, u64)],
-    ) -> Vec<(&Task, Change)> {
+    ) -> Vec<(&Task, TaskChange)> {
         let by_id: BTreeMap<&TaskId, &TaskStatus> = reported.iter().map(|status| (&status.task, status)).collect();
         let is_ahead = |status: &TaskStatus, task: &Task| {
-            (status.revision, status.update) > (task.revision, task.update) && status.revision <= self.stamp
+            (status.revision, status.update) > (task.revision, task.update) && status.revision <= self.last_revision
         };
         // A scheduled task reports revision 0 to request its specification again, but its results still count.
-        let counts = |status: &TaskStatus, task: &Task| {
+        let is_applicable = |status: &TaskStatus, task: &Task| {
             task.may_run(status.revision) || (status.revision == 0 && status.schedule.is_some())
         };
         let change = |task: &Task| match by_id.get(&task.id) {
             _ if task.is_done() => None,
             None if gone.is_some_and(|gone| !gone.contains(&task.id)) => None,
-            None if task.must_end() => {
-                ended.iter().any(|(id, revision)| *id == task.id && *revision == task.revision).then_some(Change::Ended)
-            }
-            None => task.status.is_some().then_some(Change::Status(None)),
-            Some(status) if task.is_wanted() && is_ahead(status, task) => Some(Change::Ahead),
-            Some(status) if !counts(status, task) || task.status.as_ref() == Some(status) => None,
-            Some(status) => Some(Change::Status(Some((*status).clone()))),
+            None if task.must_stop() => ended
+                .iter()
+                .any(|(id, revision)| *id == task.id && *revision == task.revision)
+                .then_some(TaskChange::Ended),
+            None => task.status.is_some().then_some(TaskChange::Status(None)),
+            Some(status) if task.should_run() && is_ahead(status, task) => Some(TaskChange::Ahead),
+            Some(status) if !is_applicable(status, task) || task.status.as_ref() == Some(status) => None,
+            Some(status) => Some(TaskChange::Status(Some((*status).clone()))),
         };
         self.tasks_on(worker).filter_map(|task| Some((task, change(task)?))).collect()
     }
@@ -157,13 +158,13 @@ impl Flows {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::snapshot::tests::full;
+    use crate::snapshot::tests::populated_state;
     use longshore_wire::Digest;
     use longshore_wire::task::{NodeState, TaskState};
 
     #[test]
     fn oversized_report_is_trimmed_to_known_tasks_and_archives() {
-        let state = full();
+        let state = populated_state();
         let worker = NodeId::from_u128(2);
         let known = state.tasks_on(worker).next().unwrap().id.clone();
         let status = |task: TaskId| TaskStatus {
@@ -183,12 +184,12 @@ mod tests {
         let tasks = [TaskId("x".repeat(1000))].into_iter().chain(unknown).chain([known.clone(), known.clone()]);
         let archives = (0..1000_u16).map(|number| Digest([number.to_be_bytes()[1]; 32])).collect();
         let report = Report { state: NodeState::Ready, tasks: tasks.map(status).collect(), archives };
-        let trimmed = state.relevant(worker, report);
+        let trimmed = state.trim_report(worker, report);
         let with_reason: Vec<&TaskId> =
             trimmed.tasks.iter().filter(|status| status.message.is_some()).map(|status| &status.task).collect();
         assert_eq!(with_reason, [&known]);
-        assert!(trimmed.tasks.len() <= MAX_UNKNOWN + 1, "{}", trimmed.tasks.len());
-        assert!(trimmed.archives.contains(&Digest([7; 32])) && trimmed.archives.len() <= MAX_UNKNOWN + 1);
-        assert_eq!(state.relevant(worker, trimmed.clone()), trimmed);
+        assert!(trimmed.tasks.len() <= MAX_UNKNOWN_ITEMS + 1, "{}", trimmed.tasks.len());
+        assert!(trimmed.archives.contains(&Digest([7; 32])) && trimmed.archives.len() <= MAX_UNKNOWN_ITEMS + 1);
+        assert_eq!(state.trim_report(worker, trimmed.clone()), trimmed);
     }
 }

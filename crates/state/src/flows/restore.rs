@@ -9,8 +9,8 @@ mod lost_history;
 pub(crate) use adoption::instance_of;
 
 use crate::flows::Flows;
-use crate::flows::options::{On, WhenLost};
-use crate::flows::record::Wanted;
+use crate::flows::options::{Distribution, WhenLost};
+use crate::flows::record::DesiredInstanceState;
 use crate::flows::tasks::Task;
 use crate::outcome::{Outcome, Reply};
 use longshore_wire::level::DURABLE_WORKERS;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 impl Flows {
     /// Whether leases from before a restore may still be valid.
-    pub fn waits_for_old_leases(&self) -> bool {
+    pub fn is_waiting_for_old_leases(&self) -> bool {
         self.cluster().is_some_and(|cluster| cluster.lease_wait)
     }
 
@@ -41,15 +41,15 @@ impl Flows {
         if let Some(cluster) = &mut self.cluster {
             Arc::make_mut(cluster).lease_wait = true;
         }
-        let live = self.instances().filter(|instance| instance.wanted != Wanted::Stopped);
-        let unleased = live.filter(|instance| instance.on != On::All && instance.when_lost == WhenLost::Wait);
+        let live = self.instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped);
+        let unleased = live.filter(|instance| instance.on != Distribution::All && instance.when_lost == WhenLost::Wait);
         let names: Vec<String> = unleased.map(|instance| instance.name.clone()).collect();
-        let snapshot_revision = self.stamp;
+        let snapshot_revision = self.last_revision;
         for name in names {
-            self.change_instance(&name, |instance| {
+            self.modify_instance(&name, |instance| {
                 instance.adopt_after = instance.adopt_after.or(Some(snapshot_revision))
             });
-            let active = self.tasks_of_instance(&name).filter(|task| task.is_wanted() && !task.is_done());
+            let active = self.tasks_of_instance(&name).filter(|task| task.should_run() && !task.is_done());
             for task in active.cloned().collect::<Vec<_>>() {
                 self.insert_task(Task { unconfirmed: true, ..task });
             }
@@ -65,14 +65,14 @@ impl Flows {
     }
 
     /// The reason why a restore is blocking this task, if it is.
-    pub(crate) fn restore_reason(&self, task: &Task) -> Option<String> {
-        if !task.is_wanted() {
+    pub(crate) fn restore_wait_reason(&self, task: &Task) -> Option<String> {
+        if !task.should_run() {
             return None;
         }
         if task.unconfirmed {
             return Some(adoption_reason(&task.instance));
         }
-        if !task.has_lease() || !self.waits_for_old_leases() {
+        if !task.has_lease() || !self.is_waiting_for_old_leases() {
             return None;
         }
         let seconds = LEASE_WAIT_MS / 1000;

@@ -4,18 +4,18 @@
 //! The instance retains its old specification until the last wave succeeds, so new tasks and reconnecting workers get
 //! one that is known to work.
 
-mod begin;
 mod checks;
 mod moves;
-mod verdict;
+mod outcomes;
+mod start;
 mod waves;
 
-pub use begin::Update;
-pub use verdict::VersionWarning;
+pub use outcomes::VersionWarning;
+pub use start::Update;
 
 use crate::flows::Flows;
 use crate::flows::options::UpgradeOptions;
-use crate::flows::record::{Instance, Wanted};
+use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use serde::{Deserialize, Serialize};
@@ -27,12 +27,15 @@ pub struct Rollout {
     pub revision: u64,
     /// The revision of the first rollout in the current series of unfinished ones. Tasks with a later revision were
     /// restarted by one of these rollouts.
-    pub(crate) first: u64,
+    #[serde(rename = "first")]
+    pub(crate) first_revision: u64,
     /// Whether this is a rollback. Retrying a rollback must not reverse it.
-    pub(crate) goes_back: bool,
+    #[serde(rename = "goes_back")]
+    pub(crate) is_rollback: bool,
     /// Whether the tasks being replaced were long-running, unlike those of a job.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) service: bool,
+    #[serde(rename = "service")]
+    pub(crate) long_running: bool,
     /// The target app version.
     pub to: u32,
     pub options: UpgradeOptions,
@@ -42,7 +45,8 @@ pub struct Rollout {
     /// The revision assigned to the tasks of the current wave.
     pub(crate) wave_revision: u64,
     /// The number of tasks that succeeded in their waves.
-    pub good: usize,
+    #[serde(rename = "good")]
+    pub succeeded: usize,
     /// The number of tasks that failed.
     pub failures: usize,
     /// A description of the most recent failure.
@@ -78,7 +82,8 @@ pub enum RolloutState {
 pub struct WaveResult {
     pub(crate) instance: String,
     pub(crate) wave_revision: u64,
-    pub(crate) good: usize,
+    #[serde(rename = "good")]
+    pub(crate) succeeded: usize,
     pub(crate) failures: usize,
     pub(crate) reason: Option<String>,
 }
@@ -91,7 +96,7 @@ impl Rollout {
 
     /// Whether a task belongs to the current wave.
     pub(crate) fn is_in_wave(&self, task: &Task) -> bool {
-        task.is_wanted()
+        task.should_run()
             && task.revision >= self.wave_revision
             && (task.spec() == self.spec() || Some(task.spec()) == self.wave_spec)
     }
@@ -104,27 +109,27 @@ impl Instance {
     }
 
     /// The current rollout, if it is running or has failed.
-    pub(crate) fn unfinished(&self) -> Option<&Rollout> {
+    pub(crate) fn unfinished_rollout(&self) -> Option<&Rollout> {
         self.rollout.as_ref().filter(|rollout| rollout.state != RolloutState::Complete)
     }
 
     /// The current rollout, if it is running.
-    pub(crate) fn rolling(&self) -> Option<&Rollout> {
+    pub(crate) fn running_rollout(&self) -> Option<&Rollout> {
         self.rollout.as_ref().filter(|rollout| rollout.state == RolloutState::Running)
     }
 
     /// Whether a task must be updated to the instance's specification outside of a wave.
     pub(crate) fn must_catch_up(&self, task: &Task, node: &Node) -> bool {
-        if !task.is_wanted() || task.spec() == self.spec() {
+        if !task.should_run() || task.spec() == self.spec() {
             return false;
         }
-        match self.unfinished() {
+        match self.unfinished_rollout() {
             // The worker disconnected before it received its wave's specification, which may be faulty.
-            _ if node.is_away() => task.current().is_none(),
-            _ if self.wanted == Wanted::Paused => false,
+            _ if node.is_disconnected() => task.current_status().is_none(),
+            _ if self.desired_state == DesiredInstanceState::Paused => false,
             Some(rollout) => {
                 rollout.state == RolloutState::Failed
-                    && task.revision < rollout.first
+                    && task.revision < rollout.first_revision
                     && ![task.spec(), self.spec()].contains(&rollout.spec())
             }
             None => true,
@@ -134,18 +139,22 @@ impl Instance {
 
 impl Flows {
     /// The reason why a running rollout cannot proceed at the moment, if any.
-    pub fn upgrade_waits(&self, instance: &Instance, rollout: &Rollout) -> Option<&'static str> {
-        let is_untried = rollout.good == 0 && rollout.spec() != instance.spec();
-        let mut placed = self.placed(instance).peekable();
+    pub fn rollout_wait_reason(&self, instance: &Instance, rollout: &Rollout) -> Option<&'static str> {
+        let is_untried = rollout.succeeded == 0 && rollout.spec() != instance.spec();
+        let mut placed = self.placed_tasks(instance).peekable();
         match rollout.state {
-            RolloutState::Running if self.placed(instance).any(|(task, _)| self.restore_reason(task).is_some()) => {
+            RolloutState::Running
+                if self.placed_tasks(instance).any(|(task, _)| self.restore_wait_reason(task).is_some()) =>
+            {
                 Some("its tasks are waiting after a restore")
             }
-            RolloutState::Running if instance.wanted == Wanted::Paused => Some("the instance is paused"),
+            RolloutState::Running if instance.desired_state == DesiredInstanceState::Paused => {
+                Some("the instance is paused")
+            }
             RolloutState::Running
                 if is_untried
                     && placed.peek().is_some()
-                    && placed.all(|(_, node)| node.is_away())
+                    && placed.all(|(_, node)| node.is_disconnected())
                     && !self.can_move(instance, rollout) =>
             {
                 Some("no worker of the instance is connected")
@@ -155,8 +164,8 @@ impl Flows {
     }
 
     /// The tasks of an instance that should run, with their workers. Excludes draining workers.
-    pub fn placed(&self, instance: &Instance) -> impl Iterator<Item = (&Task, &Node)> {
-        let tasks = self.tasks_of_instance(&instance.name).filter(|task| task.is_wanted());
+    pub fn placed_tasks(&self, instance: &Instance) -> impl Iterator<Item = (&Task, &Node)> {
+        let tasks = self.tasks_of_instance(&instance.name).filter(|task| task.should_run());
         tasks.filter_map(|task| Some((task, self.node(task.node).filter(|node| !node.is_draining())?)))
     }
 }

@@ -1,10 +1,10 @@
 //! Scheduled tasks: manual runs, and the claims that prevent a tick from running twice when a task moves.
 
 use crate::flows::Flows;
-use crate::flows::options::On;
-use crate::flows::record::Wanted;
+use crate::flows::options::Distribution;
+use crate::flows::record::DesiredInstanceState;
 use crate::flows::tasks::Task;
-use crate::outcome::{At, Outcome, Reply};
+use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::schedule::{RunResult, Schedule, ScheduleStatus, TickClaim};
 use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, NodeId};
@@ -12,17 +12,17 @@ use serde::{Deserialize, Serialize};
 
 /// How far a claimed tick may be ahead of the leader's clock. A claim from a worker with a wrong clock would block all
 /// earlier ticks.
-const MAX_AHEAD_MS: u64 = 60_000;
+const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 
 /// The newest claimed tick of an instance, and the tasks that have claimed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Claims {
+pub(crate) struct TickClaims {
     tick_ms: u64,
-    holders: Vec<Holder>,
+    holders: Vec<Claimant>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Holder {
+struct Claimant {
     node: NodeId,
     token: u64,
     partitions: Vec<u32>,
@@ -31,7 +31,7 @@ struct Holder {
 impl Task {
     /// Whether the worker has accepted the task's schedule. Rollouts treat such a task as ready.
     pub fn is_on_schedule(&self) -> bool {
-        self.current().is_some_and(|status| status.schedule.is_some())
+        self.current_status().is_some_and(|status| status.schedule.is_some())
             && matches!(self.state(), TaskState::Scheduled | TaskState::Starting | TaskState::Running)
     }
 
@@ -42,7 +42,7 @@ impl Task {
 
     /// The most recent run, if it failed and belongs to the current revision.
     pub(crate) fn failed_run(&self) -> Option<&RunResult> {
-        let last = self.current()?.schedule.as_ref()?.results.last()?;
+        let last = self.current_status()?.schedule.as_ref()?.results.last()?;
         (last.revision == self.revision && last.failure.is_some()).then_some(last)
     }
 }
@@ -54,13 +54,13 @@ impl Flows {
     }
 
     /// Triggers an unscheduled run of all tasks of an instance, or only of the one on `node`.
-    pub(crate) fn run_now(&mut self, at: At, name: &str, node: Option<NodeId>) -> Outcome {
-        let instance = self.live_instance(name)?;
-        let conflict = |why: String| Err(Failure::new(Code::Conflict, format!("the instance '{name}' {why}")));
-        if instance.wanted == Wanted::Paused {
+    pub(crate) fn run_now(&mut self, ctx: ApplyContext, name: &str, node: Option<NodeId>) -> Outcome {
+        let instance = self.active_instance(name)?;
+        let conflict = |reason: String| Err(Failure::new(Code::Conflict, format!("the instance '{name}' {reason}")));
+        if instance.desired_state == DesiredInstanceState::Paused {
             return conflict(format!("is paused; see `longshore flow resume {name}`"));
         }
-        let mut tasks: Vec<&Task> = self.placed(instance).map(|(task, _)| task).collect();
+        let mut tasks: Vec<&Task> = self.placed_tasks(instance).map(|(task, _)| task).collect();
         tasks.retain(|task| node.is_none_or(|node| task.node == node));
         if tasks.is_empty() {
             let location = node.map(|node| format!(" on '{}'", self.node_name(node))).unwrap_or_default();
@@ -71,11 +71,11 @@ impl Flows {
         if nodes.is_empty() {
             return conflict("has no schedule; to run a task again, use `longshore task restart`".to_owned());
         }
-        let stamp = self.next_stamp(at);
+        let new_revision = self.next_revision(ctx);
         for node in nodes {
-            self.change_task(name, node, |task| {
-                task.run_request = stamp;
-                task.update = stamp;
+            self.modify_task(name, node, |task| {
+                task.run_request = new_revision;
+                task.update = new_revision;
             });
         }
         Ok(Reply::Done)
@@ -83,30 +83,30 @@ impl Flows {
 
     /// Grants a tick to at most the instance's task count, and once per partition. [`Code::Conflict`] means that the
     /// worker must not retry.
-    pub(crate) fn claim_tick(&mut self, at: At, node: NodeId, claim: &TickClaim) -> Outcome {
+    pub(crate) fn claim_tick(&mut self, ctx: ApplyContext, node: NodeId, claim: &TickClaim) -> Outcome {
         let TickClaim { task: id, revision, tick_ms, token } = claim;
-        let holds = |task: &&Task| task.node == node && task.is_wanted() && task.may_run(*revision);
+        let is_current = |task: &&Task| task.node == node && task.should_run() && task.may_run(*revision);
         // Retryable: the worker may get a new revision of the task, which inherits the tick.
         let lease_expired =
             || Failure::new(Code::NotFound, format!("lease {revision} of task {id} is no longer valid"));
-        let task = self.task(id).filter(holds).ok_or_else(lease_expired)?;
-        let instance = self.live_instance(&task.instance)?;
-        if *tick_ms > at.now_ms.saturating_add(MAX_AHEAD_MS) {
+        let task = self.task(id).filter(is_current).ok_or_else(lease_expired)?;
+        let instance = self.active_instance(&task.instance)?;
+        if *tick_ms > ctx.now_ms.saturating_add(MAX_CLOCK_SKEW_MS) {
             return Err(Failure::new(Code::Invalid, "the worker's clock is ahead of the control nodes' clocks"));
         }
-        let Claims { tick_ms: newest, mut holders } = instance.claims.clone();
+        let TickClaims { tick_ms: newest, mut holders } = instance.claims.clone();
         if newest != *tick_ms {
             holders.clear();
         }
         if holders.iter().any(|holder| (holder.node, holder.token) == (node, *token)) {
             return Ok(Reply::Done);
         }
-        let partitions: Vec<u32> = task.held().collect();
+        let partitions: Vec<u32> = task.held_partitions().collect();
         let is_free = match instance.on {
-            On::All => true,
-            On::One => holders.is_empty(),
-            On::Count(count) => holders.len() < count.get() as usize,
-            On::Partitions(_) => {
+            Distribution::All => true,
+            Distribution::One => holders.is_empty(),
+            Distribution::Count(count) => holders.len() < count.get() as usize,
+            Distribution::Partitions(_) => {
                 holders.iter().flat_map(|holder| &holder.partitions).all(|taken| !partitions.contains(taken))
             }
         };
@@ -116,9 +116,9 @@ impl Flows {
                 "this scheduled run is already claimed, or was due before the instance started",
             ));
         }
-        holders.push(Holder { node, token: *token, partitions });
+        holders.push(Claimant { node, token: *token, partitions });
         let name = instance.name.clone();
-        self.change_instance(&name, |instance| instance.claims = Claims { tick_ms: *tick_ms, holders });
+        self.modify_instance(&name, |instance| instance.claims = TickClaims { tick_ms: *tick_ms, holders });
         Ok(Reply::Done)
     }
 }

@@ -4,10 +4,10 @@ use crate::auth::credentials::Holder;
 use crate::flows::Flows;
 use crate::flows::numbered_specs::Specification;
 use crate::flows::options::UpgradeOptions;
-use crate::flows::record::{Instance, Wanted};
+use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
-use crate::outcome::{At, Outcome, Reply};
+use crate::outcome::{ApplyContext, Outcome, Reply};
 use crate::secrets::{SecretCommand, SecretName, SecretVersion, Secrets};
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure, NodeId};
@@ -20,13 +20,13 @@ impl Flows {
     }
 
     /// The reason why a task cannot be sent to its worker, if one of its secrets is missing or may not be delivered.
-    pub fn secret_problem(&self, task: &Task) -> Option<String> {
+    pub fn secret_error(&self, task: &Task) -> Option<String> {
         let node = self.node(task.node)?;
         self.resolve_secrets(task).into_iter().find_map(|(name, found)| match found {
             Some(stored) => {
                 self.check_recipient(stored, node.id, &node.credential).err().map(|failure| failure.message)
             }
-            None => Some(self.missing_secret(&task.app, name, node)),
+            None => Some(self.missing_secret_message(&task.app, name, node)),
         })
     }
 
@@ -48,7 +48,7 @@ impl Flows {
 
     /// The instances that declare a secret and have a rollout in progress.
     pub fn secret_rollouts(&self, app: &str, name: &str) -> Vec<String> {
-        let rolling = self.declaring(app, name).filter(|instance| instance.rolling().is_some());
+        let rolling = self.instances_declaring(app, name).filter(|instance| instance.running_rollout().is_some());
         rolling.map(|instance| instance.name.clone()).collect()
     }
 
@@ -60,7 +60,7 @@ impl Flows {
             .collect()
     }
 
-    pub(crate) fn change_secrets(&mut self, at: At, command: &SecretCommand) -> Outcome {
+    pub(crate) fn apply_secret_command(&mut self, ctx: ApplyContext, command: &SecretCommand) -> Outcome {
         match command {
             SecretCommand::UseKey { key, replaces } => self.secrets.use_key(*key, *replaces),
             SecretCommand::Put { secret, value } => {
@@ -68,37 +68,37 @@ impl Flows {
                 let version = match newest {
                     Some(newest) => newest.version,
                     None => {
-                        self.secrets.check_room(secret, value)?;
-                        let version = self.next_stamp(at);
+                        self.secrets.check_limits(secret, value)?;
+                        let version = self.next_revision(ctx);
                         let value = Some(value.clone());
                         self.secrets.insert(SecretVersion {
                             secret: secret.clone(),
                             version,
-                            created_ms: at.now_ms,
+                            created_ms: ctx.now_ms,
                             value,
                         })?;
                         version
                     }
                 };
-                self.roll_out_secret(at, secret, version);
+                self.roll_out_secret(ctx, secret, version);
             }
-            SecretCommand::Remove(secret) => self.remove_secret(at, secret)?,
+            SecretCommand::Remove(secret) => self.remove_secret(ctx, secret)?,
         }
         Ok(Reply::Done)
     }
 
     /// Restarts those tasks on `workers` whose secret values have changed since `before` without a rollout, for example
     /// because of a label change.
-    pub(crate) fn refresh_secrets(&mut self, at: At, before: &Self, workers: &[NodeId]) {
+    pub(crate) fn refresh_secrets(&mut self, ctx: ApplyContext, before: &Self, workers: &[NodeId]) {
         let has_changed = |task: &&Task| {
             let earlier = before.task_at(&task.instance, task.node).filter(|earlier| earlier.revision == task.revision);
             !task.is_done()
                 && !task.unconfirmed
                 && earlier.is_some_and(|earlier| before.task_secrets(earlier) != self.task_secrets(task))
         };
-        let changed = workers.iter().flat_map(|worker| self.tasks_of(*worker)).filter(has_changed);
+        let changed = workers.iter().flat_map(|worker| self.desired_tasks_on(*worker)).filter(has_changed);
         for mut task in changed.cloned().collect::<Vec<_>>() {
-            task.replace(self.next_stamp(at));
+            task.restart(self.next_revision(ctx));
             self.insert_task(task);
         }
     }
@@ -113,7 +113,7 @@ impl Flows {
         self.secrets = secrets;
     }
 
-    fn remove_secret(&mut self, at: At, secret: &SecretName) -> Result<(), Failure> {
+    fn remove_secret(&mut self, ctx: ApplyContext, secret: &SecretName) -> Result<(), Failure> {
         let SecretName { app, name, .. } = secret;
         if self.secrets.newest(secret).is_none() {
             return Err(Failure::new(
@@ -122,26 +122,27 @@ impl Flows {
             ));
         }
         let mut after = self.clone();
-        let version = after.next_stamp(at);
-        after.secrets.insert(SecretVersion { secret: secret.clone(), version, created_ms: at.now_ms, value: None })?;
+        let version = after.next_revision(ctx);
+        after.secrets.insert(SecretVersion { secret: secret.clone(), version, created_ms: ctx.now_ms, value: None })?;
         let has_value = |flows: &Self, node| flows.secrets.resolve(app, name, node, u64::MAX).is_some();
         let mut workers = Vec::new();
-        let tasks = self.live_instances_of(app).flat_map(|instance| {
-            self.placed(instance).filter(|(task, _)| !task.is_done() && self.declares(instance, task.version, name))
+        let tasks = self.active_instances_of(app).flat_map(|instance| {
+            self.placed_tasks(instance)
+                .filter(|(task, _)| !task.is_done() && self.declares(instance, task.version, name))
         });
         for (task, node) in tasks {
             if has_value(self, node) && !has_value(&after, node) {
                 let id = &task.id;
                 let instance = &task.instance;
-                let why = format!(
+                let message = format!(
                     "task {id} needs the secret {app}/{name} and would be left without a value; put another value, or run `longshore flow stop {instance}` first"
                 );
-                return Err(Failure::new(Code::Conflict, why));
+                return Err(Failure::new(Code::Conflict, message));
             }
             workers.push(node.id);
         }
-        after.roll_out_secret(at, secret, version);
-        after.refresh_secrets(at, self, &workers);
+        after.roll_out_secret(ctx, secret, version);
+        after.refresh_secrets(ctx, self, &workers);
         *self = after;
         Ok(())
     }
@@ -155,14 +156,14 @@ impl Flows {
             return Ok(());
         }
         let node = self.node_name(worker);
-        let why = format!(
+        let message = format!(
             "a site-specific value of the secret {app}/{name} requires a worker with its own credential; run `longshore credential create worker --node {node}` and install it there"
         );
-        Err(Failure::new(Code::Forbidden, why))
+        Err(Failure::new(Code::Forbidden, message))
     }
 
-    fn missing_secret(&self, app: &str, name: &str, node: &Node) -> String {
-        if !self.secrets.has(app, name) {
+    fn missing_secret_message(&self, app: &str, name: &str, node: &Node) -> String {
+        if !self.secrets.has_value(app, name) {
             return format!("its secret is missing; run `longshore secret put {app}/{name}`");
         }
         format!(
@@ -173,15 +174,15 @@ impl Flows {
 
     /// Each secret that a task declares, with its value at the task's pin.
     fn resolve_secrets(&self, task: &Task) -> Vec<(&str, Option<&SecretVersion>)> {
-        self.stored_spec(task).map(|spec| self.resolve_at(task, spec)).unwrap_or_default()
+        self.stored_spec(task).map(|spec| self.resolve_for_spec(task, spec)).unwrap_or_default()
     }
 
-    fn resolve_at(&self, task: &Task, spec: &Specification) -> Vec<(&str, Option<&SecretVersion>)> {
+    fn resolve_for_spec(&self, task: &Task, spec: &Specification) -> Vec<(&str, Option<&SecretVersion>)> {
         let flow = self.instance(&task.instance).and_then(|instance| self.flow_of(instance, task.version));
         let Some(((_, flow), node)) = flow.zip(self.node(task.node)) else { return Vec::new() };
         flow.secrets
             .iter()
-            .map(|name| (name.as_str(), self.secrets.resolve(&task.app, name, node, spec.pin(name))))
+            .map(|name| (name.as_str(), self.secrets.resolve(&task.app, name, node, spec.secret_pin(name))))
             .collect()
     }
 
@@ -189,7 +190,7 @@ impl Flows {
     /// version is used for both.
     pub(super) fn secrets_differ(&self, task: &Task, from: &Specification, to: &Specification) -> bool {
         let versions = |spec: &Specification| {
-            self.resolve_at(task, spec).into_iter().map(|(_, found)| found.map(|secret| secret.version))
+            self.resolve_for_spec(task, spec).into_iter().map(|(_, found)| found.map(|secret| secret.version))
         };
         (from.secrets != to.secrets || from.added_secrets != to.added_secrets) && versions(from).ne(versions(to))
     }
@@ -197,40 +198,48 @@ impl Flows {
     /// Pins, at the current revision, the secrets that `version` declares and the instance's base specification does
     /// not.
     pub(super) fn added_secrets(&self, instance: &Instance, version: u32) -> BTreeMap<String, u64> {
-        let base = instance.base().version;
+        let base = instance.base_spec().version;
         let declared = self.flow_of(instance, version).into_iter().flat_map(|(_, flow)| flow.secrets.iter());
-        declared.filter(|name| !self.declares(instance, base, name)).map(|name| (name.clone(), self.stamp)).collect()
+        declared
+            .filter(|name| !self.declares(instance, base, name))
+            .map(|name| (name.clone(), self.last_revision))
+            .collect()
     }
 
     fn declares(&self, instance: &Instance, version: u32, name: &str) -> bool {
         self.flow_of(instance, version).is_some_and(|(_, flow)| flow.secrets.contains(name))
     }
 
-    fn live_instances_of(&self, app: &str) -> impl Iterator<Item = &Instance> {
-        self.instances().filter(move |instance| instance.app == app && instance.wanted != Wanted::Stopped)
+    fn active_instances_of(&self, app: &str) -> impl Iterator<Item = &Instance> {
+        self.instances()
+            .filter(move |instance| instance.app == app && instance.desired_state != DesiredInstanceState::Stopped)
     }
 
     /// The instances whose newest specification declares a secret.
-    fn declaring(&self, app: &str, name: &str) -> impl Iterator<Item = &Instance> {
-        self.live_instances_of(app).filter(move |instance| self.declares(instance, instance.base().version, name))
+    fn instances_declaring(&self, app: &str, name: &str) -> impl Iterator<Item = &Instance> {
+        self.active_instances_of(app)
+            .filter(move |instance| self.declares(instance, instance.base_spec().version, name))
     }
 
     /// The pins that refer to a secret: those of existing tasks, of new tasks, and of the rollback target.
     fn pins_of(&self, app: &str, name: &str) -> Vec<u64> {
         let mut pins = Vec::new();
-        for instance in self.live_instances_of(app) {
+        for instance in self.active_instances_of(app) {
             let specs = self.specs_in_use(instance).into_iter().map(|number| instance.specification(number));
-            pins.extend(specs.filter(|spec| self.declares(instance, spec.version, name)).map(|spec| spec.pin(name)));
+            pins.extend(
+                specs.filter(|spec| self.declares(instance, spec.version, name)).map(|spec| spec.secret_pin(name)),
+            );
         }
         pins
     }
 
-    fn roll_out_secret(&mut self, at: At, secret: &SecretName, version: u64) {
-        let outdated =
-            self.declaring(&secret.app, &secret.name).filter(|instance| instance.base().pin(&secret.name) < version);
+    fn roll_out_secret(&mut self, ctx: ApplyContext, secret: &SecretName, version: u64) {
+        let outdated = self
+            .instances_declaring(&secret.app, &secret.name)
+            .filter(|instance| instance.base_spec().secret_pin(&secret.name) < version);
         for name in outdated.map(|instance| instance.name.clone()).collect::<Vec<_>>() {
             // Fails only for a stopped instance.
-            let _ = self.roll_secrets(at, &name, UpgradeOptions::default());
+            let _ = self.roll_out_instance_secrets(ctx, &name, UpgradeOptions::default());
         }
     }
 }

@@ -4,13 +4,13 @@
 //! to have exited.
 
 use crate::flows::Flows;
-use crate::flows::options::{On, WhenLost};
+use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::record::Instance;
 use crate::nodes::record::Node;
-use crate::outcome::{At, Outcome, Reply};
+use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::lease::LeaseLength;
-use longshore_wire::task::{TaskState, TaskStatus, WantedState};
-use longshore_wire::{Code, Failure, NodeId, Note, TaskId};
+use longshore_wire::task::{DesiredNodeState, TaskState, TaskStatus};
+use longshore_wire::{Code, Failure, NodeId, StatusMessage, TaskId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +30,8 @@ pub struct Task {
     /// The revision of the assignment. It increases when the process must be replaced.
     pub revision: u64,
     /// The oldest revision whose process may still be running.
-    pub(crate) oldest: u64,
+    #[serde(rename = "oldest")]
+    pub(crate) oldest_revision: u64,
     /// Increases when the task is paused or resumed, and when its partitions change.
     pub(crate) update: u64,
     /// The revision at which an operator requested an unscheduled run; 0 once that run has finished.
@@ -50,15 +51,17 @@ pub struct Task {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) unconfirmed: bool,
     /// Set if an operator has stopped the task.
-    pub(crate) stop: Option<Stop>,
+    pub(crate) stop: Option<StopState>,
     /// The task's partitions, with their fencing numbers.
     pub partitions: BTreeMap<u32, u64>,
     /// Revoked partitions that the task has not released yet.
-    pub(crate) leaving: BTreeMap<u32, Leaving>,
+    #[serde(rename = "leaving")]
+    pub(crate) revoked: BTreeMap<u32, RevokedPartition>,
     /// The last reported status, which may belong to an older revision.
     pub(crate) status: Option<TaskStatus>,
     /// Why the owner could not start the task on its worker.
-    pub problem: Option<Note>,
+    #[serde(rename = "problem")]
+    pub start_error: Option<StatusMessage>,
     /// Set if the task was placed on a worker that lacks its instance's newest data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_note: Option<String>,
@@ -67,14 +70,15 @@ pub struct Task {
 /// The progress of an operator's request to stop a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Stop {
-    Ordered,
+pub(crate) enum StopState {
+    #[serde(rename = "ordered")]
+    Requested,
     Done,
 }
 
 /// A partition that was revoked from a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Leaving {
+pub(crate) struct RevokedPartition {
     pub(crate) fence: u64,
     /// The update that revoked the partition. Only a report of this or a later update can prove that it was released.
     pub(crate) update: u64,
@@ -90,50 +94,50 @@ impl Task {
             spec: instance.spec,
             node: node.id,
             revision,
-            oldest: revision,
+            oldest_revision: revision,
             update: 0,
             run_request: 0,
             assigned: true,
-            exclusive: instance.on != On::All,
+            exclusive: instance.on != Distribution::All,
             leased: instance.when_lost == WhenLost::Replace,
             lease: instance.lease,
             unconfirmed: false,
             stop: None,
             partitions: BTreeMap::new(),
-            leaving: BTreeMap::new(),
+            revoked: BTreeMap::new(),
             status: None,
-            problem: None,
+            start_error: None,
             data_note: None,
         }
     }
 
     /// The last reported status, if it belongs to the current revision.
-    pub fn current(&self) -> Option<&TaskStatus> {
+    pub fn current_status(&self) -> Option<&TaskStatus> {
         self.status.as_ref().filter(|status| status.revision == self.revision)
     }
 
     /// The state of the current revision; `Pending` until the worker has reported it.
     pub fn state(&self) -> TaskState {
         match self.stop {
-            Some(Stop::Done) => TaskState::Stopped,
-            _ => self.current().map_or(TaskState::Pending, |status| status.state),
+            Some(StopState::Done) => TaskState::Stopped,
+            _ => self.current_status().map_or(TaskState::Pending, |status| status.state),
         }
     }
 
     /// Whether the worker should run the task.
-    pub(crate) fn is_wanted(&self) -> bool {
+    pub(crate) fn should_run(&self) -> bool {
         self.assigned && self.stop.is_none()
     }
 
     /// Whether the cluster is waiting for the task to exit.
-    pub(crate) fn must_end(&self) -> bool {
-        !self.assigned || self.stop == Some(Stop::Ordered)
+    pub(crate) fn must_stop(&self) -> bool {
+        !self.assigned || self.stop == Some(StopState::Requested)
     }
 
     /// Whether the task has completed or was stopped by an operator. Such a task is never replaced, whatever happens to
     /// its worker.
     pub fn is_done(&self) -> bool {
-        !self.must_end() && (self.stop.is_some() || self.state() == TaskState::Complete)
+        !self.must_stop() && (self.stop.is_some() || self.state() == TaskState::Complete)
     }
 
     /// Whether the worker is granted a lease for this task.
@@ -143,47 +147,47 @@ impl Task {
 
     /// Whether a process of this revision may still be running for the task.
     pub(crate) fn may_run(&self, revision: u64) -> bool {
-        (self.oldest..=self.revision).contains(&revision) && self.stop != Some(Stop::Done)
+        (self.oldest_revision..=self.revision).contains(&revision) && self.stop != Some(StopState::Done)
     }
 
     /// The partitions that no other task may get: the task's own, and revoked ones that it has not released.
-    pub(crate) fn held(&self) -> impl Iterator<Item = u32> {
-        self.partitions.keys().chain(self.leaving.keys()).copied()
+    pub(crate) fn held_partitions(&self) -> impl Iterator<Item = u32> {
+        self.partitions.keys().chain(self.revoked.keys()).copied()
     }
 
     /// Moves the task to a new revision, which makes the worker replace its process.
-    pub(crate) fn replace(&mut self, revision: u64) {
-        if self.stop.take() == Some(Stop::Done) {
-            self.oldest = revision;
+    pub(crate) fn restart(&mut self, revision: u64) {
+        if self.stop.take() == Some(StopState::Done) {
+            self.oldest_revision = revision;
         }
         self.revision = revision;
-        self.problem = None;
+        self.start_error = None;
     }
 
     /// Restarts the task, and immediately invalidates the leases and fencing numbers of all earlier revisions.
-    pub(crate) fn start_anew(&mut self, revision: u64) {
-        self.replace(revision);
-        self.oldest = revision;
+    pub(crate) fn restart_and_fence(&mut self, revision: u64) {
+        self.restart(revision);
+        self.oldest_revision = revision;
         self.update = revision;
         for fence in self.partitions.values_mut() {
             *fence = revision;
         }
     }
 
-    pub(crate) fn take_status(&mut self, status: Option<TaskStatus>) {
+    pub(crate) fn apply_status(&mut self, status: Option<TaskStatus>) {
         if let Some(status) = status.as_ref().filter(|status| status.revision == self.revision) {
-            self.problem = None;
-            self.leaving.retain(|number, revoked| status.update < revoked.update || status.partitions.contains(number));
+            self.start_error = None;
+            self.revoked.retain(|number, revoked| status.update < revoked.update || status.partitions.contains(number));
             if status.state == TaskState::Complete {
                 // The task completed before it received its newer partitions, so their work is still outstanding.
                 self.partitions.retain(|_, fence| *fence <= status.update);
-                self.leaving.clear();
+                self.revoked.clear();
             }
             if status.schedule.as_ref().is_some_and(|schedule| schedule.run_request >= self.run_request) {
                 self.run_request = 0;
             }
             if matches!(status.state, TaskState::Running | TaskState::Scheduled) || status.state.is_final() {
-                self.oldest = self.revision;
+                self.oldest_revision = self.revision;
             }
         }
         self.status = status;
@@ -200,21 +204,21 @@ impl Flows {
         self.task(id).ok_or_else(missing)
     }
 
-    pub(crate) fn restart_task(&mut self, at: At, id: &TaskId) -> Outcome {
+    pub(crate) fn restart_task(&mut self, ctx: ApplyContext, id: &TaskId) -> Outcome {
         let mut task = self.find_task(id)?.clone();
-        let instance = self.live_instance(&task.instance)?;
-        if !task.assigned || self.node(task.node).is_some_and(|node| node.wanted == WantedState::Drained) {
-            let why = format!(
+        let instance = self.active_instance(&task.instance)?;
+        if !task.assigned || self.node(task.node).is_some_and(|node| node.desired_state == DesiredNodeState::Drained) {
+            let message = format!(
                 "the task '{id}' is being removed from its worker; see `longshore flow show {}`",
                 task.instance
             );
-            return Err(Failure::new(Code::Conflict, why));
+            return Err(Failure::new(Code::Conflict, message));
         }
         // Rollouts skip stopped tasks, so this one may have an outdated specification.
         if task.stop.is_some() {
             task.set_spec(instance, instance.spec());
         }
-        task.replace(self.next_stamp(at));
+        task.restart(self.next_revision(ctx));
         self.insert_task(task.clone());
         if task.unconfirmed {
             self.confirm_task(&task.instance, task.node, task.revision);
@@ -224,33 +228,33 @@ impl Flows {
 
     pub(crate) fn stop_task(&mut self, id: &TaskId) -> Outcome {
         let task = self.find_task(id)?;
-        if task.is_wanted() && !task.is_done() {
-            self.insert_task(Task { stop: Some(Stop::Ordered), ..task.clone() });
+        if task.should_run() && !task.is_done() {
+            self.insert_task(Task { stop: Some(StopState::Requested), ..task.clone() });
         }
         Ok(Reply::Done)
     }
 
     /// Records that no process of the task is running or can still start.
-    pub(crate) fn end_task(&mut self, instance: &str, node: NodeId) {
+    pub(crate) fn mark_task_exited(&mut self, instance: &str, node: NodeId) {
         if !self.task_at(instance, node).is_some_and(|task| task.assigned && task.stop.is_some()) {
             return self.remove_task(instance, node);
         }
-        self.remember_data(instance, node);
-        self.change_task(instance, node, |task| {
-            task.stop = Some(Stop::Done);
+        self.record_task_data(instance, node);
+        self.modify_task(instance, node, |task| {
+            task.stop = Some(StopState::Done);
             task.status = None;
             task.run_request = 0;
             task.partitions.clear();
-            task.leaving.clear();
+            task.revoked.clear();
         });
     }
 
     /// Removes the tasks of a removed worker. Completed work is recorded in their instances.
-    pub(crate) fn forget_tasks_on(&mut self, node: NodeId) {
+    pub(crate) fn remove_tasks_on(&mut self, node: NodeId) {
         let tasks: Vec<Task> = self.tasks_on(node).cloned().collect();
         for task in tasks {
             if task.exclusive && task.assigned && task.state() == TaskState::Complete {
-                self.change_instance(&task.instance, |instance| {
+                self.modify_instance(&task.instance, |instance| {
                     instance.completed += 1;
                     instance.completed_partitions.extend(task.partitions.keys());
                 });
@@ -263,7 +267,7 @@ impl Flows {
         self.tasks.get(&(Arc::from(instance), node)).map(Arc::as_ref)
     }
 
-    pub(crate) fn change_task(&mut self, instance: &str, node: NodeId, change: impl FnOnce(&mut Task)) {
+    pub(crate) fn modify_task(&mut self, instance: &str, node: NodeId, change: impl FnOnce(&mut Task)) {
         if let Some(task) = self.tasks.get_mut(&(Arc::from(instance), node)) {
             change(Arc::make_mut(task));
         }
@@ -277,7 +281,7 @@ impl Flows {
     }
 
     pub(crate) fn remove_task(&mut self, instance: &str, node: NodeId) {
-        self.remember_data(instance, node);
+        self.record_task_data(instance, node);
         self.tasks.remove(&(instance.into(), node));
         self.tasks_by_node.remove(&(node, instance.into()));
     }

@@ -1,7 +1,7 @@
 //! Topic permissions of tasks, and the rules for instances that share a topic's partitions.
 
 use crate::flows::Flows;
-use crate::flows::record::Wanted;
+use crate::flows::record::DesiredInstanceState;
 use crate::flows::tasks::Task;
 use longshore_wire::app::Flow;
 use longshore_wire::topic::Commit;
@@ -15,8 +15,8 @@ impl Flows {
     pub fn check_topic_access(&self, task: &Task, topic: &str) -> Result<(), Failure> {
         // A process that is being replaced must be able to finish its work. Its version is not recorded, and neither is
         // its flow once the instance's name has been reused. So until it exits, any of the app's declarations counts.
-        let is_replaced = task.oldest < task.revision;
-        let instance = self.instance(&task.instance).filter(|instance| instance.revision <= task.oldest);
+        let is_replaced = task.oldest_revision < task.revision;
+        let instance = self.instance(&task.instance).filter(|instance| instance.revision <= task.oldest_revision);
         let mut flows = self
             .app(&task.app)
             .into_iter()
@@ -27,28 +27,28 @@ impl Flows {
         if flows.any(|(_, flow)| flow.topics.contains(topic)) {
             return Ok(());
         }
-        Err(Failure::new(Code::Forbidden, undeclared(topic, task.version)))
+        Err(Failure::new(Code::Forbidden, undeclared_topic_message(topic, task.version)))
     }
 
     /// Checks that a task only commits offsets of partitions that it holds, even if the write has no fencing number.
-    pub(crate) fn check_holder(&self, id: &TaskId, commit: &Commit) -> Result<(), Failure> {
+    pub(crate) fn check_partition_holder(&self, id: &TaskId, commit: &Commit) -> Result<(), Failure> {
         let topic_of = |task: &Task| self.instance(&task.instance)?.topic.as_ref();
         let Some(task) = self.task(id).filter(|task| topic_of(task) == Some(&commit.topic)) else { return Ok(()) };
-        let is_foreign = |number: &u32| !task.partitions.contains_key(number) && !task.leaving.contains_key(number);
+        let is_foreign = |number: &u32| !task.partitions.contains_key(number) && !task.revoked.contains_key(number);
         let Some(number) = commit.offsets.iter().map(|offset| offset.partition).find(is_foreign) else { return Ok(()) };
-        let why =
+        let message =
             format!("task {id} does not hold partition {number} of topic '{}'; nothing was written", commit.topic);
-        Err(Failure::new(Code::Conflict, why))
+        Err(Failure::new(Code::Conflict, message))
     }
 
     /// Rejects deleting a topic that an instance consumes. If it were recreated with more partitions, some of them
     /// would have no task.
     pub(crate) fn check_no_consumer(&self, topic: &str) -> Result<(), Failure> {
-        let mut active = self.instances().filter(|instance| instance.wanted != Wanted::Stopped);
+        let mut active = self.instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped);
         let Some(instance) = active.find(|instance| instance.topic.as_deref() == Some(topic)) else { return Ok(()) };
         let name = &instance.name;
-        let why = format!("the instance '{name}' runs on topic '{topic}'; run `longshore flow stop {name}` first");
-        Err(Failure::new(Code::Conflict, why))
+        let message = format!("the instance '{name}' runs on topic '{topic}'; run `longshore flow stop {name}` first");
+        Err(Failure::new(Code::Conflict, message))
     }
 }
 
@@ -56,11 +56,13 @@ impl Flows {
 /// do not support topics.
 pub(super) fn check_declared(topic: Option<&str>, flow: &Flow, version: u32) -> Result<(), Failure> {
     match topic {
-        Some(topic) if !flow.topics.contains(topic) => Err(Failure::new(Code::Invalid, undeclared(topic, version))),
+        Some(topic) if !flow.topics.contains(topic) => {
+            Err(Failure::new(Code::Invalid, undeclared_topic_message(topic, version)))
+        }
         _ => Ok(()),
     }
 }
 
-fn undeclared(topic: &str, version: u32) -> String {
+fn undeclared_topic_message(topic: &str, version: u32) -> String {
     format!("version {version} of the flow does not declare topic '{topic:.80}'; add it to `topics` in app.toml")
 }

@@ -21,30 +21,32 @@ pub struct TaskView {
 impl Flows {
     /// The displayed state of a task at `now_ms`. `worker` is the displayed state of its worker, if known.
     pub fn task_view(&self, task: &Task, worker: Option<NodeState>, now_ms: u64) -> TaskView {
-        let status = task.current();
-        let last = task.state();
-        let is_over = last.is_final();
+        let status = task.current_status();
+        let last_state = task.state();
+        let is_final = last_state.is_final();
         let reported = TaskView {
-            state: if task.is_wanted() || is_over { last } else { TaskState::Stopping },
+            state: if task.should_run() || is_final { last_state } else { TaskState::Stopping },
             since_ms: status.map(|status| status.since_ms),
-            reason: reason(task),
+            reason: not_running_reason(task),
         };
         let name = self.node_name(task.node);
         let never_started = task.status.is_none() && task.assigned;
         let lease_note = match self.node(task.node).and_then(|node| node.closing) {
-            Some(closing) if task.leased => format!("; its lease expires {}", closing.when(task.lease, now_ms)),
+            Some(closing) if task.leased => {
+                format!("; its lease expires {}", closing.format_deadline(task.lease, now_ms))
+            }
             _ => String::new(),
         };
-        let is_being_delivered = never_started && task.is_wanted() && task.problem.is_none();
-        if task.is_wanted()
-            && (status.is_none() || (last == TaskState::Pending && task.lease != LeaseLength::DEFAULT))
+        let is_being_delivered = never_started && task.should_run() && task.start_error.is_none();
+        if task.should_run()
+            && (status.is_none() || (last_state == TaskState::Pending && task.lease != LeaseLength::DEFAULT))
             && matches!(worker, Some(NodeState::Ready | NodeState::Standby))
-            && let Some(reason) = self.needs_newer_worker(task).or_else(|| self.secret_problem(task))
+            && let Some(reason) = self.worker_too_old_reason(task).or_else(|| self.secret_error(task))
         {
             return TaskView { state: TaskState::Pending, since_ms: None, reason: Some(reason) };
         }
         if matches!(worker, Some(NodeState::Ready | NodeState::Standby))
-            && let Some(reason) = self.restore_reason(task)
+            && let Some(reason) = self.restore_wait_reason(task)
         {
             return TaskView { state: TaskState::Pending, since_ms: None, reason: Some(reason) };
         }
@@ -59,7 +61,7 @@ impl Flows {
                 TaskView { state: TaskState::Fetching, ..reported }
             }
             Some(NodeState::Ready | NodeState::Standby | NodeState::Stopping | NodeState::Stopped) => reported,
-            _ if is_over => reported,
+            _ if is_final => reported,
             _ if never_started => {
                 TaskView { reason: Some(format!("its worker '{name}' is not connected{lease_note}")), ..reported }
             }
@@ -70,24 +72,24 @@ impl Flows {
                     state: if is_lost { TaskState::Lost } else { TaskState::Unknown },
                     since_ms: Some(since),
                     reason: Some(format!(
-                        "its worker '{name}' is not connected; before that, the task was {last}{lease_note}"
+                        "its worker '{name}' is not connected; before that, the task was {last_state}{lease_note}"
                     )),
                 }
             }
             Some(NodeState::Launching | NodeState::Connecting) | None => TaskView {
                 state: TaskState::Unknown,
                 since_ms: None,
-                reason: Some(format!("no status from its worker '{name}'; before that, the task was {last}")),
+                reason: Some(format!("no status from its worker '{name}'; before that, the task was {last_state}")),
             },
         }
     }
 
     /// The reason why a task is not sent to its worker, if the worker's binary is too old for it.
-    pub(crate) fn needs_newer_worker(&self, task: &Task) -> Option<String> {
-        let node = self.node(task.node).filter(|node| node.known_level() < self.level())?;
+    pub(crate) fn worker_too_old_reason(&self, task: &Task) -> Option<String> {
+        let node = self.node(task.node).filter(|node| node.supported_level() < self.level())?;
         let (app, _) = self.flow_of(self.instance(&task.instance)?, task.version)?;
         let needed = app.manifest.level().max(task.lease.level());
-        let supported = node.known_level();
+        let supported = node.supported_level();
         if needed <= supported {
             return None;
         }
@@ -98,8 +100,8 @@ impl Flows {
 }
 
 /// The reason why a task on a connected worker is not running.
-fn reason(task: &Task) -> Option<String> {
-    match (task.current(), &task.problem) {
+fn not_running_reason(task: &Task) -> Option<String> {
+    match (task.current_status(), &task.start_error) {
         _ if task.assigned && task.stop.is_some() => {
             Some(format!("stopped by an operator; `longshore task restart {}` starts it again", task.id))
         }

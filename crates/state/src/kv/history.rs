@@ -8,7 +8,7 @@ use super::record::KvRecord;
 use crate::history::HistoryItem;
 
 /// The memory that a change uses in addition to its key and value.
-const OVERHEAD: usize = 64;
+const OVERHEAD_BYTES: usize = 64;
 
 /// Some of the requested changes have been compacted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,7 +26,7 @@ impl HistoryItem for KvRecord {
 
     /// Counts the full record, as if it were not shared with the store.
     fn bytes(&self) -> usize {
-        self.weight() + OVERHEAD
+        self.size() + OVERHEAD_BYTES
     }
 }
 

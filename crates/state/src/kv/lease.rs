@@ -17,7 +17,7 @@ pub const MIN_TTL_MS: u64 = 1_000;
 pub const MAX_TTL_MS: u64 = 24 * 60 * 60 * 1_000;
 const MAX_LEASES: usize = 65_536;
 /// Bounds the work of revoking a lease, which deletes all its keys in one command.
-const MAX_KEYS: usize = 10_000;
+const MAX_KEYS_PER_LEASE: usize = 10_000;
 
 /// A lease to which keys can be attached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,38 +30,39 @@ pub struct Lease {
 }
 
 #[derive(Clone)]
-struct Held {
+struct LeaseEntry {
     lease: Lease,
     keys: OrdSet<Arc<str>>,
 }
 
 #[derive(Clone, Default)]
-pub(super) struct Leases(OrdMap<u64, Held>);
+pub(super) struct Leases(OrdMap<u64, LeaseEntry>);
 
 impl Leases {
-    pub(super) fn restore(&mut self, lease: Lease) {
-        self.0.insert(lease.id, Held { lease, keys: OrdSet::new() });
+    pub(super) fn insert(&mut self, lease: Lease) {
+        self.0.insert(lease.id, LeaseEntry { lease, keys: OrdSet::new() });
     }
 
     /// Checks that `key` can be attached to this lease.
-    pub(super) fn check(&self, lease: u64, key: &str) -> Result<(), Failure> {
-        let held = self.0.get(&lease).ok_or_else(|| missing(lease))?;
-        if held.keys.len() >= MAX_KEYS && !held.keys.contains(key) {
-            let message = format!("lease {lease} already has {MAX_KEYS} keys, which is the limit; grant another lease");
+    pub(super) fn check_attach(&self, lease: u64, key: &str) -> Result<(), Failure> {
+        let entry = self.0.get(&lease).ok_or_else(|| lease_not_found(lease))?;
+        if entry.keys.len() >= MAX_KEYS_PER_LEASE && !entry.keys.contains(key) {
+            let message =
+                format!("lease {lease} already has {MAX_KEYS_PER_LEASE} keys, which is the limit; grant another lease");
             return Err(Failure::new(Code::TooLarge, message));
         }
         Ok(())
     }
 
     pub(super) fn attach(&mut self, lease: u64, key: &str) {
-        if let Some(held) = self.0.get_mut(&lease) {
-            held.keys.insert(Arc::from(key));
+        if let Some(entry) = self.0.get_mut(&lease) {
+            entry.keys.insert(Arc::from(key));
         }
     }
 
     pub(super) fn detach(&mut self, lease: u64, key: &str) {
-        if let Some(held) = self.0.get_mut(&lease) {
-            held.keys.remove(key);
+        if let Some(entry) = self.0.get_mut(&lease) {
+            entry.keys.remove(key);
         }
     }
 }
@@ -69,13 +70,13 @@ impl Leases {
 impl Store {
     /// Iterates over all leases in id order, each with its number of keys.
     pub(crate) fn leases(&self) -> impl Iterator<Item = (Lease, usize)> {
-        self.leases.0.values().map(|held| (held.lease, held.keys.len()))
+        self.leases.0.values().map(|entry| (entry.lease, entry.keys.len()))
     }
 
     /// Looks up a lease and its keys.
     pub(crate) fn lease(&self, id: u64) -> Option<(Lease, impl Iterator<Item = &str>)> {
-        let held = self.leases.0.get(&id)?;
-        Some((held.lease, held.keys.iter().map(AsRef::as_ref)))
+        let entry = self.leases.0.get(&id)?;
+        Some((entry.lease, entry.keys.iter().map(AsRef::as_ref)))
     }
 
     pub(crate) fn grant(&mut self, id: u64, ttl_ms: u64) -> Outcome {
@@ -87,23 +88,23 @@ impl Store {
             let message = format!("there are {MAX_LEASES} leases, which is the limit; revoke some, or share them");
             return Err(Failure::new(Code::TooLarge, message));
         }
-        self.leases.restore(Lease { id, ttl_ms, renewals: 0 });
+        self.leases.insert(Lease { id, ttl_ms, renewals: 0 });
         Ok(Reply::Lease { lease: id, ttl_ms })
     }
 
-    pub(crate) fn keep(&mut self, id: u64) -> Outcome {
-        let held = self.leases.0.get_mut(&id).ok_or_else(|| missing(id))?;
-        held.lease.renewals += 1;
-        Ok(Reply::Lease { lease: id, ttl_ms: held.lease.ttl_ms })
+    pub(crate) fn renew(&mut self, id: u64) -> Outcome {
+        let entry = self.leases.0.get_mut(&id).ok_or_else(|| lease_not_found(id))?;
+        entry.lease.renewals += 1;
+        Ok(Reply::Lease { lease: id, ttl_ms: entry.lease.ttl_ms })
     }
 
     pub(crate) fn revoke(&mut self, id: u64, renewals: Option<u64>) -> Outcome {
-        let held = self.leases.0.get(&id).ok_or_else(|| missing(id))?;
-        if renewals.is_some_and(|seen| seen != held.lease.renewals) {
+        let entry = self.leases.0.get(&id).ok_or_else(|| lease_not_found(id))?;
+        if renewals.is_some_and(|seen| seen != entry.lease.renewals) {
             let message = format!("lease {id} was renewed in the meantime");
             return Err(Failure::new(Code::Conflict, message));
         }
-        let keys = held.keys.clone();
+        let keys = entry.keys.clone();
         for key in &keys {
             self.remove(key);
         }
@@ -112,7 +113,7 @@ impl Store {
     }
 }
 
-fn missing(lease: u64) -> Failure {
+fn lease_not_found(lease: u64) -> Failure {
     Failure::new(
         Code::NotFound,
         format!(

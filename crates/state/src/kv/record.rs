@@ -13,7 +13,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 /// The size of the fixed fields before the key.
-const HEAD: usize = 28;
+const HEADER_BYTES: usize = 28;
 
 /// The state of a key after one put or delete. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub struct KvRecord(Arc<[u8]>);
 impl KvRecord {
     /// Creates the record of a put. `created` is the revision that created the key, and must not be 0.
     pub(super) fn written(revision: u64, created: u64, lease: Option<NonZeroU64>, key: &str, value: &[u8]) -> Self {
-        let mut bytes = Vec::with_capacity(HEAD + key.len() + value.len());
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + key.len() + value.len());
         for number in [revision, created, lease.map_or(0, NonZeroU64::get)] {
             bytes.extend_from_slice(&number.to_le_bytes());
         }
@@ -39,17 +39,17 @@ impl KvRecord {
 
     /// The revision of the write.
     pub fn revision(&self) -> u64 {
-        self.number(0)
+        self.read_u64(0)
     }
 
     /// The revision of the write that created the key; 0 for a deletion.
     pub fn created_revision(&self) -> u64 {
-        self.number(8)
+        self.read_u64(8)
     }
 
     /// The lease that the key is attached to, or was until its deletion.
     pub fn lease(&self) -> Option<u64> {
-        Some(self.number(16)).filter(|lease| *lease != 0)
+        Some(self.read_u64(16)).filter(|lease| *lease != 0)
     }
 
     pub fn key(&self) -> &str {
@@ -73,25 +73,25 @@ impl KvRecord {
     }
 
     /// The size of the key and value in bytes.
-    pub(super) fn weight(&self) -> usize {
-        self.0.len() - HEAD
+    pub(super) fn size(&self) -> usize {
+        self.0.len() - HEADER_BYTES
     }
 
     pub(super) fn key_bytes(&self) -> &[u8] {
-        self.0.get(HEAD..self.value_at()).unwrap_or_default()
+        self.0.get(HEADER_BYTES..self.value_offset()).unwrap_or_default()
     }
 
     pub(super) fn value_bytes(&self) -> &[u8] {
-        self.0.get(self.value_at()..).unwrap_or_default()
+        self.0.get(self.value_offset()..).unwrap_or_default()
     }
 
-    fn value_at(&self) -> usize {
+    fn value_offset(&self) -> usize {
         let length = self.0.get(24..).and_then(|rest| rest.first_chunk()).copied().map_or(0, u32::from_le_bytes);
-        HEAD + length as usize
+        HEADER_BYTES + length as usize
     }
 
-    fn number(&self, at: usize) -> u64 {
-        self.0.get(at..).and_then(|rest| rest.first_chunk()).copied().map_or(0, u64::from_le_bytes)
+    fn read_u64(&self, offset: usize) -> u64 {
+        self.0.get(offset..).and_then(|rest| rest.first_chunk()).copied().map_or(0, u64::from_le_bytes)
     }
 }
 
@@ -119,7 +119,7 @@ mod tests {
             let entry = record.entry().unwrap();
             assert_eq!((entry.key.as_str(), entry.value.as_slice()), (key, value));
             assert_eq!((entry.revision, entry.created_revision, entry.lease), (u64::MAX - 1, 3, Some(u64::MAX)));
-            assert_eq!((record.key(), record.weight()), (key, key.len() + value.len()));
+            assert_eq!((record.key(), record.size()), (key, key.len() + value.len()));
         }
         let deleted = KvRecord::deleted(9, None, "k");
         assert_eq!(

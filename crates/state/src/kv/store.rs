@@ -5,7 +5,7 @@ use super::lease::{Lease, Leases};
 use super::record::KvRecord;
 use crate::history::History;
 use imbl::OrdSet;
-use longshore_wire::kv::{Condition, KvEntry, KvReply, KvRequest, MAX_KEY, MAX_LIST, MAX_VALUE};
+use longshore_wire::kv::{Condition, KvEntry, KvReply, KvRequest, MAX_KEY_BYTES, MAX_LIST_ENTRIES, MAX_VALUE_BYTES};
 use longshore_wire::{Code, Failure};
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -13,7 +13,7 @@ use std::num::NonZeroU64;
 use std::ops::Bound;
 
 /// The default limit on the total bytes of keys and values. Every control node holds them in memory.
-pub const KV_QUOTA: u64 = 1024 * 1024 * 1024;
+pub const DEFAULT_KV_QUOTA_BYTES: u64 = 1024 * 1024 * 1024;
 /// A listing stops after the entry that reaches this size, so that it fits into one message.
 const MAX_LIST_BYTES: usize = 512 * 1024;
 
@@ -32,7 +32,7 @@ impl Default for Store {
     fn default() -> Self {
         let history = History::new(0);
         let leases = Leases::default();
-        Self { entries: OrdSet::new(), revision: 0, bytes: 0, quota: KV_QUOTA, history, leases }
+        Self { entries: OrdSet::new(), revision: 0, bytes: 0, quota: DEFAULT_KV_QUOTA_BYTES, history, leases }
     }
 }
 
@@ -84,15 +84,15 @@ impl Store {
 
     pub(super) fn put(&mut self, key: &str, value: &[u8], lease: Option<u64>) -> Result<KvReply, Failure> {
         check_key(key)?;
-        if value.len() > MAX_VALUE {
-            let message = format!("the value of '{key}' is {} bytes long; the limit is {MAX_VALUE}", value.len());
+        if value.len() > MAX_VALUE_BYTES {
+            let message = format!("the value of '{key}' is {} bytes long; the limit is {MAX_VALUE_BYTES}", value.len());
             return Err(Failure::new(Code::TooLarge, message));
         }
         if let Some(lease) = lease {
-            self.leases.check(lease, key)?;
+            self.leases.check_attach(lease, key)?;
         }
-        let old = self.found(key);
-        let bytes = self.bytes - old.map_or(0, |old| old.weight() as u64) + weight(key, value);
+        let old = self.record(key);
+        let bytes = self.bytes - old.map_or(0, |old| old.size() as u64) + entry_size(key, value);
         if bytes > self.quota && bytes > self.bytes {
             let message = format!(
                 "the key-value store is full: it would hold {bytes} bytes, the quota is {}; delete keys, or raise it with `longshore cluster quota`",
@@ -104,7 +104,7 @@ impl Store {
         let old_lease = old.and_then(KvRecord::lease);
         self.bytes = bytes;
         self.revision += 1;
-        self.hold(key, old_lease, lease);
+        self.reassign_lease(key, old_lease, lease);
         let revision = self.revision;
         let lease = lease.and_then(NonZeroU64::new);
         let record = KvRecord::written(revision, created.unwrap_or(revision), lease, key, value);
@@ -114,14 +114,14 @@ impl Store {
     }
 
     /// Detaches a key from its old lease and attaches it to the new one.
-    fn hold(&mut self, key: &str, before: Option<u64>, after: Option<u64>) {
-        if before == after {
+    fn reassign_lease(&mut self, key: &str, old_lease: Option<u64>, new_lease: Option<u64>) {
+        if old_lease == new_lease {
             return;
         }
-        if let Some(before) = before {
+        if let Some(before) = old_lease {
             self.leases.detach(before, key);
         }
-        if let Some(after) = after {
+        if let Some(after) = new_lease {
             self.leases.attach(after, key);
         }
     }
@@ -135,15 +135,15 @@ impl Store {
     /// Removes a key, and returns whether it existed.
     pub(super) fn remove(&mut self, key: &str) -> bool {
         let Some(ByKey(old)) = self.entries.remove(key.as_bytes()) else { return false };
-        self.bytes -= old.weight() as u64;
+        self.bytes -= old.size() as u64;
         self.revision += 1;
-        self.hold(key, old.lease(), None);
+        self.reassign_lease(key, old.lease(), None);
         self.history.push(KvRecord::deleted(self.revision, old.lease().and_then(NonZeroU64::new), key));
         true
     }
 
     fn check_expected(&self, key: &str, expect: Option<&Condition>) -> Result<(), Failure> {
-        match expect.and_then(|condition| self.unmet(key, condition)) {
+        match expect.and_then(|condition| self.unmet_condition(key, condition)) {
             Some(unmet) => Err(Failure::new(Code::Conflict, unmet)),
             None => Ok(()),
         }
@@ -158,7 +158,7 @@ impl Store {
         self.revision
     }
 
-    pub(super) fn found(&self, key: &str) -> Option<&KvRecord> {
+    pub(super) fn record(&self, key: &str) -> Option<&KvRecord> {
         self.entries.get(key.as_bytes()).map(|ByKey(record)| record)
     }
 
@@ -178,11 +178,11 @@ impl Store {
     }
 
     pub(crate) fn set_quota(&mut self, bytes: Option<u64>) {
-        self.quota = bytes.unwrap_or(KV_QUOTA);
+        self.quota = bytes.unwrap_or(DEFAULT_KV_QUOTA_BYTES);
     }
 
     pub(crate) fn get(&self, key: &str) -> Option<KvEntry> {
-        self.found(key)?.entry()
+        self.record(key)?.entry()
     }
 
     pub(crate) fn list(&self, prefix: &str, after: Option<&str>, limit: u32) -> (Vec<KvEntry>, bool) {
@@ -190,7 +190,7 @@ impl Store {
             Some(after) if after >= prefix => Bound::Excluded(after.as_bytes()),
             _ => Bound::Included(prefix.as_bytes()),
         };
-        let limit = usize::try_from(limit.min(MAX_LIST)).unwrap_or(usize::MAX);
+        let limit = usize::try_from(limit.min(MAX_LIST_ENTRIES)).unwrap_or(usize::MAX);
         let mut bytes = 0;
         let mut entries = Vec::new();
         for ByKey(record) in self.entries.range::<_, [u8]>((from, Bound::Unbounded)) {
@@ -200,7 +200,7 @@ impl Store {
             if entries.len() == limit || bytes >= MAX_LIST_BYTES {
                 return (entries, true);
             }
-            bytes += record.weight();
+            bytes += record.size();
             entries.extend(record.entry());
         }
         (entries, false)
@@ -213,8 +213,8 @@ impl Store {
 
     /// Restores an entry from a snapshot.
     pub(crate) fn restore(&mut self, entry: KvEntry) {
-        self.bytes += weight(&entry.key, &entry.value);
-        self.hold(&entry.key, None, entry.lease);
+        self.bytes += entry_size(&entry.key, &entry.value);
+        self.reassign_lease(&entry.key, None, entry.lease);
         let lease = entry.lease.and_then(NonZeroU64::new);
         let KvEntry { key, value, revision, created_revision, .. } = entry;
         // A creation revision of 0 marks a deletion, so raise it even if the snapshot has 0.
@@ -229,19 +229,21 @@ impl Store {
 
     /// Restores a lease from a snapshot. Must be called before its keys are restored.
     pub(crate) fn restore_lease(&mut self, lease: Lease) {
-        self.leases.restore(lease);
+        self.leases.insert(lease);
     }
 }
 
-fn weight(key: &str, value: &[u8]) -> u64 {
+fn entry_size(key: &str, value: &[u8]) -> u64 {
     (key.len() + value.len()) as u64
 }
 
 pub(super) fn check_key(key: &str) -> Result<(), Failure> {
     match key.len() {
         0 => Err(Failure::new(Code::Invalid, "a key must not be empty")),
-        1..=MAX_KEY => Ok(()),
-        length => Err(Failure::new(Code::TooLarge, format!("the key is {length} bytes long; the limit is {MAX_KEY}"))),
+        1..=MAX_KEY_BYTES => Ok(()),
+        length => {
+            Err(Failure::new(Code::TooLarge, format!("the key is {length} bytes long; the limit is {MAX_KEY_BYTES}")))
+        }
     }
 }
 
@@ -279,9 +281,9 @@ mod tests {
     fn key_and_value_sizes_are_limited() {
         let mut store = Store::default();
         assert_eq!(put(&mut store, "", b"").unwrap_err().code, Code::Invalid);
-        assert_eq!(put(&mut store, &"k".repeat(MAX_KEY + 1), b"").unwrap_err().code, Code::TooLarge);
-        put(&mut store, &"k".repeat(MAX_KEY), &vec![0; MAX_VALUE]).unwrap();
-        assert_eq!(put(&mut store, "k", &vec![0; MAX_VALUE + 1]).unwrap_err().code, Code::TooLarge);
+        assert_eq!(put(&mut store, &"k".repeat(MAX_KEY_BYTES + 1), b"").unwrap_err().code, Code::TooLarge);
+        put(&mut store, &"k".repeat(MAX_KEY_BYTES), &vec![0; MAX_VALUE_BYTES]).unwrap();
+        assert_eq!(put(&mut store, "k", &vec![0; MAX_VALUE_BYTES + 1]).unwrap_err().code, Code::TooLarge);
     }
 
     #[test]

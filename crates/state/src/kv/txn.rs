@@ -3,8 +3,8 @@
 //! The branch runs on a clone of the store, which is cheap. If any operation is rejected, the clone is discarded.
 
 use super::store::Store;
-use longshore_wire::kv::{Condition, KvReply, MAX_TXN, MAX_TXN_BYTES, Txn, TxnOp, TxnReply};
-use longshore_wire::topic::MAX_BATCH;
+use longshore_wire::kv::{Condition, KvReply, MAX_TXN_BYTES, MAX_TXN_OPS, Txn, TxnOp, TxnReply};
+use longshore_wire::topic::MAX_BATCH_RECORDS;
 use longshore_wire::{Code, Failure};
 
 impl Store {
@@ -13,50 +13,50 @@ impl Store {
     pub(crate) fn txn(
         &mut self,
         txn: &Txn,
-        room: usize,
+        reply_budget: usize,
         mut topics: impl FnMut(&TxnOp) -> Result<KvReply, Failure>,
     ) -> Result<TxnReply, Failure> {
-        let unmet = txn.compare.iter().find_map(|compare| self.unmet(&compare.key, &compare.condition));
+        let unmet = txn.compare.iter().find_map(|compare| self.unmet_condition(&compare.key, &compare.condition));
         let branch = if unmet.is_none() { &txn.then } else { &txn.otherwise };
-        let mut tried = self.clone();
+        let mut staged = self.clone();
         let mut results = Vec::with_capacity(branch.len());
         let mut bytes = 0;
         for op in branch {
             let result = match op {
-                TxnOp::Put { key, value, lease } => tried.put(key, value, *lease)?,
-                TxnOp::Delete { key } => tried.delete(key)?,
-                TxnOp::Get { key } => KvReply::Entry(tried.get(key)),
+                TxnOp::Put { key, value, lease } => staged.put(key, value, *lease)?,
+                TxnOp::Delete { key } => staged.delete(key)?,
+                TxnOp::Get { key } => KvReply::Entry(staged.get(key)),
                 TxnOp::Append(_) | TxnOp::Commit(_) => topics(op)?,
             };
             if let KvReply::Entry(Some(entry)) = &result {
                 bytes += entry.key.len() + entry.value.len();
-                check_answer(bytes, room)?;
+                check_reply_size(bytes, reply_budget)?;
             }
             results.push(result);
         }
-        *self = tried;
+        *self = staged;
         Ok(TxnReply { revision: self.revision(), unmet, results })
     }
 
     /// Describes why a condition does not hold for a key; `None` if it holds.
-    pub(super) fn unmet(&self, key: &str, condition: &Condition) -> Option<String> {
-        let found = self.found(key).map(|record| (record.revision(), record.value_bytes()));
+    pub(super) fn unmet_condition(&self, key: &str, condition: &Condition) -> Option<String> {
+        let found = self.record(key).map(|record| (record.revision(), record.value_bytes()));
         match (condition, found) {
             (Condition::Absent, None) | (Condition::Exists, Some(_)) => None,
             (Condition::Absent, Some((revision, _))) => {
                 Some(format!("the key '{key}' exists (revision {revision}); it must not exist"))
             }
             (Condition::Exists, None) => Some(format!("there is no key '{key}'; it must exist")),
-            (Condition::Revision(wanted), None) => {
-                Some(format!("there is no key '{key}'; it must have revision {wanted}"))
+            (Condition::Revision(expected), None) => {
+                Some(format!("there is no key '{key}'; it must have revision {expected}"))
             }
-            (Condition::Revision(wanted), Some((revision, _))) => {
-                (*wanted != revision).then(|| format!("the key '{key}' has revision {revision}, not {wanted}"))
+            (Condition::Revision(expected), Some((revision, _))) => {
+                (*expected != revision).then(|| format!("the key '{key}' has revision {revision}, not {expected}"))
             }
             (Condition::Value(_), None) => Some(format!("there is no key '{key}'; it must have the expected value")),
-            (Condition::Value(wanted), Some((revision, value))) => {
+            (Condition::Value(expected), Some((revision, value))) => {
                 let mismatch = || format!("the key '{key}' does not have the expected value (revision {revision})");
-                (wanted != value).then(mismatch)
+                (expected != value).then(mismatch)
             }
         }
     }
@@ -67,10 +67,10 @@ impl Store {
 /// # Errors
 /// [`Code::TooLarge`] or [`Code::Invalid`], with the limit that was violated.
 pub fn check_txn(txn: &Txn) -> Result<(), Failure> {
-    let most = txn.compare.len().max(txn.then.len()).max(txn.otherwise.len());
-    if most > MAX_TXN {
+    let longest = txn.compare.len().max(txn.then.len()).max(txn.otherwise.len());
+    if longest > MAX_TXN_OPS {
         let message =
-            format!("the transaction has {most} comparisons or operations in one list; the limit is {MAX_TXN}");
+            format!("the transaction has {longest} comparisons or operations in one list; the limit is {MAX_TXN_OPS}");
         return Err(Failure::new(Code::TooLarge, message));
     }
     let compared = txn.compare.iter().map(|compare| match &compare.condition {
@@ -92,22 +92,22 @@ pub fn check_txn(txn: &Txn) -> Result<(), Failure> {
     }
     let records: usize =
         txn.operations().map(|op| if let TxnOp::Append(append) = op { append.records.len() } else { 0 }).sum();
-    if records > MAX_BATCH {
+    if records > MAX_BATCH_RECORDS {
         return Err(Failure::new(
             Code::TooLarge,
-            format!("the transaction has {records} records; the limit is {MAX_BATCH}"),
+            format!("the transaction has {records} records; the limit is {MAX_BATCH_RECORDS}"),
         ));
     }
     let compared = txn.compare.iter().map(|compare| compare.key.as_str());
     compared.chain(txn.operations().filter_map(TxnOp::key)).try_for_each(super::store::check_key)
 }
 
-fn check_answer(bytes: usize, room: usize) -> Result<(), Failure> {
+fn check_reply_size(bytes: usize, reply_budget: usize) -> Result<(), Failure> {
     if bytes > MAX_TXN_BYTES {
         let message = format!("the transaction would read more than {MAX_TXN_BYTES} bytes; split it");
         return Err(Failure::new(Code::TooLarge, message));
     }
-    if bytes > room {
+    if bytes > reply_budget {
         // The outcome is unknown, because another copy of the same request may still be in flight.
         let message = "concurrent transactions are reading too much data; retry the same request";
         return Err(Failure::unknown(Code::Busy, message));

@@ -1,9 +1,9 @@
 //! Commands that span flows and topics: starting a topic consumer, and fenced writes.
 
 use crate::command::Command;
-use crate::flows::options::{InstanceSpec, On};
+use crate::flows::options::{Distribution, InstanceSpec};
 use crate::machine::State;
-use crate::outcome::{At, Outcome};
+use crate::outcome::{ApplyContext, Outcome};
 use crate::topics::TopicCommand;
 use longshore_wire::TaskId;
 use longshore_wire::kv::TxnOp;
@@ -11,28 +11,34 @@ use longshore_wire::topic::Commit;
 use longshore_wire::worker::Fence;
 
 impl State {
-    pub(super) fn start_flow(&mut self, at: At, spec: &InstanceSpec) -> Outcome {
-        let Some(topic) = &spec.topic else { return self.start_instance(at, spec) };
-        let on = On::Partitions(self.topics.find(topic)?.partitions());
+    pub(super) fn start_flow(&mut self, ctx: ApplyContext, spec: &InstanceSpec) -> Outcome {
+        let Some(topic) = &spec.topic else { return self.start_instance(ctx, spec) };
+        let on = Distribution::Partitions(self.topics.find(topic)?.partitions());
         // Create the group now. Otherwise another group's commit could delete records before a task has read them.
         let mut topics = self.topics.clone();
         topics.commit(&Commit { topic: topic.clone(), group: spec.instance.clone(), offsets: Vec::new() })?;
-        let started = self.start_instance(at, &InstanceSpec { on, ..spec.clone() })?;
+        let started = self.start_instance(ctx, &InstanceSpec { on, ..spec.clone() })?;
         self.topics = topics;
         Ok(started)
     }
 
     /// Applies an exclusive task's write, after checking its fence.
-    pub(super) fn fenced(&mut self, at: At, task: &TaskId, fence: Fence, write: &Command) -> Outcome {
+    pub(super) fn execute_fenced(
+        &mut self,
+        ctx: ApplyContext,
+        task: &TaskId,
+        fence: Fence,
+        write: &Command,
+    ) -> Outcome {
         self.check_fence(task, fence)?;
         match write {
-            Command::Topic(TopicCommand::Commit(commit)) => self.check_holder(task, commit)?,
+            Command::Topic(TopicCommand::Commit(commit)) => self.check_partition_holder(task, commit)?,
             Command::Txn(txn) => txn.operations().try_for_each(|op| match op {
-                TxnOp::Commit(commit) => self.check_holder(task, commit),
+                TxnOp::Commit(commit) => self.check_partition_holder(task, commit),
                 _ => Ok(()),
             })?,
             _ => (),
         }
-        self.execute(at, write)
+        self.execute(ctx, write)
     }
 }

@@ -2,34 +2,34 @@
 
 use super::State;
 use crate::command::Command;
-use crate::event::CLUSTER;
+use crate::event::CLUSTER_ACTOR;
 use crate::events::read::Event;
 use crate::events::{actions, changes};
-use crate::outcome::{At, Outcome};
+use crate::outcome::{ApplyContext, Outcome};
 use crate::topics::TopicCommand;
 use longshore_wire::level::TOPICS;
 
 impl State {
-    pub(super) fn execute_and_record(&mut self, at: At, command: &Command) -> Outcome {
+    pub(super) fn execute_and_record(&mut self, ctx: ApplyContext, command: &Command) -> Outcome {
         let (who, command) = match command {
-            Command::By { who, command } => (Some(who), &**command),
+            Command::Audited { who, command } => (Some(who), &**command),
             // These frequent commands change no node, task or rollout, so skip comparing the states.
             Command::Kv(_) | Command::Txn(_) | Command::Append(_) | Command::Topic(_) | Command::Fenced { .. } => {
-                return self.execute(at, command);
+                return self.execute(ctx, command);
             }
             _ => (None, command),
         };
         // Creating a topic that exists changes nothing.
         if matches!(command, Command::Topic(TopicCommand::Create { topic, .. }) if self.topics.get(topic).is_some()) {
-            return self.execute(at, command);
+            return self.execute(ctx, command);
         }
-        let before = self.below.clone();
-        let outcome = self.execute(at, command);
+        let before = self.inner.clone();
+        let outcome = self.execute(ctx, command);
         if self.level() < TOPICS {
             return outcome;
         }
         if let Command::SetLabels { nodes, .. } = command {
-            self.refresh_secrets(at, &before, nodes);
+            self.refresh_secrets(ctx, &before, nodes);
         }
         // These commands may remove the last task that uses an old specification.
         let moves_tasks = matches!(command, Command::Assign(_) | Command::RestartTask(_) | Command::RemoveNode { .. });
@@ -38,14 +38,14 @@ impl State {
         }
         let mut changes = changes::between(&before, self);
         if let (Some(who), Ok(reply)) = (who, &outcome)
-            && let Some(action) = actions::describe(&before, command, reply)
+            && let Some(action) = actions::audit_event(&before, command, reply)
         {
             // Avoid a duplicate: an operator's removal of a node is both an action and a change of the same kind.
             changes.retain(|change| change.kind != action.kind);
-            self.topics.record(who, at.now_ms, &action);
+            self.topics.record_event(who, ctx.now_ms, &action);
         }
         for change in &changes {
-            self.topics.record(CLUSTER, at.now_ms, change);
+            self.topics.record_event(CLUSTER_ACTOR, ctx.now_ms, change);
         }
         outcome
     }

@@ -8,7 +8,7 @@ use longshore_wire::{Code, Failure};
 use std::sync::Arc;
 
 /// The smallest allowed quota: enough for one key and value of maximum size.
-const MIN_QUOTA: u64 = 2 * 1024 * 1024;
+const MIN_QUOTA_BYTES: u64 = 2 * 1024 * 1024;
 
 impl State {
     /// The revision of the last write to the key-value store; 0 before the first.
@@ -57,8 +57,8 @@ impl State {
     }
 
     pub(crate) fn set_quota(&mut self, bytes: Option<u64>) -> Outcome {
-        if bytes.is_some_and(|bytes| bytes < MIN_QUOTA) {
-            let message = format!("the quota of the key-value store must be at least {MIN_QUOTA} bytes");
+        if bytes.is_some_and(|bytes| bytes < MIN_QUOTA_BYTES) {
+            let message = format!("the quota of the key-value store must be at least {MIN_QUOTA_BYTES} bytes");
             return Err(Failure::new(Code::Invalid, message));
         }
         if let Some(cluster) = &mut self.cluster {

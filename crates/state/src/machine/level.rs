@@ -65,7 +65,7 @@ impl State {
     pub fn worker_level_update(&self, node: NodeId, boot: RequestId, level: u32) -> Option<Command> {
         let record =
             self.node(node).filter(|record| !record.is_control() && record.boot(Role::Worker) == Some(boot))?;
-        let needs_update = self.level() >= WORKER_LEVELS && record.known_level() != level.max(FLEET);
+        let needs_update = self.level() >= WORKER_LEVELS && record.supported_level() != level.max(FLEET);
         needs_update.then_some(Command::SetWorkerLevel { node, boot, level })
     }
 }

@@ -4,23 +4,23 @@
 use crate::command::Command;
 use crate::machine::State;
 use crate::outcome::{Outcome, Reply};
-use longshore_wire::level::SERVICES;
+use longshore_wire::level::TASK_CONFIG;
 use longshore_wire::{Code, Failure, Labels, NodeId};
 use std::sync::Arc;
 
 /// Size limit of both labels together.
-const MAX_PLATFORM: usize = 64;
+const MAX_PLATFORM_BYTES: usize = 64;
 
 impl State {
     /// The command that records a worker's reported platform, if the record differs and the cluster can store it.
     pub fn platform_update(&self, node: NodeId, platform: &Labels) -> Option<Command> {
         let record = self.node(node).filter(|record| record.is_worker())?;
-        let needs_update = self.level() >= SERVICES && *record.platform != *platform && is_platform(platform);
+        let needs_update = self.level() >= TASK_CONFIG && *record.platform != *platform && is_valid_platform(platform);
         needs_update.then(|| Command::SetPlatform { node, platform: platform.clone() })
     }
 
     pub(super) fn set_platform(&mut self, node: NodeId, platform: &Labels) -> Outcome {
-        if !is_platform(platform) {
+        if !is_valid_platform(platform) {
             return Err(Failure::new(Code::Invalid, "a platform must have the labels `arch` and `os`"));
         }
         self.worker_mut(node)?.platform = Arc::new(platform.clone());
@@ -30,6 +30,6 @@ impl State {
 
 /// Whether the labels are a valid platform. Older releases report none, which leaves the recorded platform in place,
 /// since the machine is the same.
-fn is_platform(labels: &Labels) -> bool {
-    labels.items().eq(["arch", "os"]) && labels.to_string().len() <= MAX_PLATFORM
+fn is_valid_platform(labels: &Labels) -> bool {
+    labels.items().eq(["arch", "os"]) && labels.to_string().len() <= MAX_PLATFORM_BYTES
 }

@@ -1,7 +1,7 @@
 //! Moves the state to a new control group, when a snapshot is restored or a lost quorum is recovered.
 
 use crate::auth::credentials::{Credential, Holder};
-use crate::event::{CLUSTER, NewEvent};
+use crate::event::{CLUSTER_ACTOR, NewEvent};
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::responses::Responses;
@@ -43,9 +43,9 @@ impl State {
     /// - Every slot's next owner gets an epoch above `epoch`. Workers reject epochs below the highest that they have
     ///   seen, and this state may be older than that.
     /// - All cached outcomes are evicted, because the old group may have applied requests that this state lacks.
-    pub fn restore(&mut self, index: u64, former: Option<NodeId>, founder: NodeId, epoch: u64) {
+    pub fn restore(&mut self, index: u64, old_node: Option<NodeId>, new_node: NodeId, epoch: u64) {
         self.applied = index;
-        self.dedup = Arc::new(self.dedup.forgotten_up_to(index));
+        self.dedup = Arc::new(self.dedup.evicted_up_to(index));
         if self.level() >= longshore_wire::level::TOPICS {
             self.responses = Responses::evicted_up_to(index);
         }
@@ -63,44 +63,48 @@ impl State {
             }
             self.unregister(index, &node);
         }
-        let former = former.map(Holder::Node);
+        let old_node = old_node.map(Holder::Node);
         let is_rebound = |credential: &&Credential| {
-            credential.role == Role::Control && credential.holder.is_some() && credential.holder == former
+            credential.role == Role::Control && credential.holder.is_some() && credential.holder == old_node
         };
         let names: Vec<String> =
             self.credentials().filter(is_rebound).map(|credential| credential.name.clone()).collect();
         for name in names {
             if let Some(credential) = self.credentials.get_mut(&name) {
-                Arc::make_mut(credential).holder = Some(Holder::Node(founder));
+                Arc::make_mut(credential).holder = Some(Holder::Node(new_node));
             }
         }
         self.cancel_deletions();
         self.ring.reset_owners(epoch);
         self.hold_exclusive_tasks();
-        let snapshot_revision = self.stamp;
-        self.skip_counters(epoch);
-        self.begin_lost_history(snapshot_revision);
+        let snapshot_revision = self.last_revision;
+        self.advance_counters(epoch);
+        self.start_lost_history(snapshot_revision);
     }
 
     /// Advances all counters past any value that the old group can have issued, assuming fewer than a million revisions
     /// and fencing numbers per second. `seconds` is the current Unix time.
-    fn skip_counters(&mut self, seconds: u64) {
-        let least = seconds.saturating_mul(1_000_000).max(self.applied);
-        self.stamp = least.max(self.stamp + 1);
+    fn advance_counters(&mut self, seconds: u64) {
+        let min_revision = seconds.saturating_mul(1_000_000).max(self.applied);
+        self.last_revision = min_revision.max(self.last_revision + 1);
         // The key history restarts here, so every older watch gets a gap.
-        self.kv.restore_revision(least.max(self.kv.revision() + 1));
-        self.topics.skip_to(least);
+        self.kv.restore_revision(min_revision.max(self.kv.revision() + 1));
+        self.topics.skip_to(min_revision);
         if self.level() >= TOPICS {
             let text = "the cluster was restored or recovered; events before this one may be missing".to_owned();
-            self.topics.record(CLUSTER, seconds.saturating_mul(1000), &NewEvent::action("cluster.restored", text));
+            self.topics.record_event(
+                CLUSTER_ACTOR,
+                seconds.saturating_mul(1000),
+                &NewEvent::action("cluster.restored", text),
+            );
         }
         for mut node in self.nodes().cloned().collect::<Vec<_>>() {
             node.generation.0 = node.generation.0.max(seconds);
             self.insert_node(node);
         }
-        let leased = self.tasks.values().filter(|task| task.is_wanted() && task.has_lease());
+        let leased = self.tasks.values().filter(|task| task.should_run() && task.has_lease());
         for mut task in leased.map(|task| Task::clone(task)).collect::<Vec<_>>() {
-            task.start_anew(self.stamp);
+            task.restart_and_fence(self.last_revision);
             self.insert_task(task);
         }
     }
@@ -120,12 +124,12 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use crate::snapshot::tests::full;
+    use crate::snapshot::tests::populated_state;
     use longshore_wire::{NodeId, SLOTS, Slot};
 
     #[test]
     fn restore_removes_only_control_nodes() {
-        let before = full();
+        let before = populated_state();
         let mut after = before.clone();
         let index = before.applied() + 1;
         let restoring_node = NodeId::from_u128(99);

@@ -14,10 +14,10 @@ impl State {
     ///
     /// Keys, topics and credentials are not filtered, because they do not belong to a node.
     #[must_use]
-    pub fn of_site(&self, selector: &Selector) -> Self {
+    pub fn filter_for_site(&self, selector: &Selector) -> Self {
         let mut site = self.clone();
-        let Nodes { applied, stamp, cluster, ring, .. } = self.below.below.below.clone();
-        site.below.below.below = Nodes { applied, stamp, cluster, ring, ..Nodes::default() };
+        let Nodes { applied, last_revision: stamp, cluster, ring, .. } = self.inner.inner.inner.clone();
+        site.inner.inner.inner = Nodes { applied, last_revision: stamp, cluster, ring, ..Nodes::default() };
         site.instances.clear();
         site.tasks.clear();
         site.tasks_by_node.clear();

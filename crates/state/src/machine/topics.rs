@@ -1,8 +1,8 @@
 //! Topic commands, and transactions, which span keys and topics.
 
 use crate::kv::check_txn;
-use crate::machine::{ROOM, State};
-use crate::outcome::{At, Outcome, RANGE_BYTES, Reply};
+use crate::machine::{MAX_ENTRY_REPLY_BYTES, State};
+use crate::outcome::{ApplyContext, Outcome, RANGE_BYTES, Reply};
 use crate::topics::{TopicCommand, Topics};
 use longshore_wire::kv::{KvReply, Txn, TxnOp};
 use longshore_wire::topic::Append;
@@ -13,24 +13,24 @@ impl State {
         &self.topics
     }
 
-    pub(super) fn append(&mut self, at: At, append: &Append) -> Outcome {
-        self.room_after(at.room, append)?;
-        self.topics.append(append, at.now_ms).map(Reply::Appended)
+    pub(super) fn append(&mut self, ctx: ApplyContext, append: &Append) -> Outcome {
+        self.budget_after_append(ctx.reply_budget, append)?;
+        self.topics.append(append, ctx.now_ms).map(Reply::Appended)
     }
 
     /// Applies a transaction atomically. Topics are changed in a clone, which is discarded if any operation is
     /// rejected.
-    pub(super) fn txn(&mut self, at: At, txn: &Txn) -> Outcome {
+    pub(super) fn txn(&mut self, ctx: ApplyContext, txn: &Txn) -> Outcome {
         check_txn(txn)?;
-        let room = txn.operations().try_fold(at.room, |room, op| match op {
-            TxnOp::Append(append) => self.room_after(room, append),
-            _ => Ok(room),
+        let reply_budget = txn.operations().try_fold(ctx.reply_budget, |reply_budget, op| match op {
+            TxnOp::Append(append) => self.budget_after_append(reply_budget, append),
+            _ => Ok(reply_budget),
         })?;
         let mut topics = self.topics.clone();
         // The first reply in an entry gets the full budget, so that a transaction within the limits can always succeed.
-        let room = if at.room == ROOM { ROOM } else { room };
-        let reply = self.kv.txn(txn, room, |op| match op {
-            TxnOp::Append(append) => topics.append(append, at.now_ms).map(KvReply::Appended),
+        let reply_budget = if ctx.reply_budget == MAX_ENTRY_REPLY_BYTES { MAX_ENTRY_REPLY_BYTES } else { reply_budget };
+        let reply = self.kv.txn(txn, reply_budget, |op| match op {
+            TxnOp::Append(append) => topics.append(append, ctx.now_ms).map(KvReply::Appended),
             TxnOp::Commit(commit) => topics.commit(commit).map(|()| KvReply::Committed),
             _ => Err(Failure::new(Code::Internal, "not a topic operation")),
         })?;
@@ -39,25 +39,27 @@ impl State {
     }
 
     /// The reply budget that remains after the largest reply that this append can produce.
-    fn room_after(&self, room: usize, append: &Append) -> Result<usize, Failure> {
+    fn budget_after_append(&self, reply_budget: usize, append: &Append) -> Result<usize, Failure> {
         let partitions = self.topics.get(&append.topic).map_or(0, |topic| topic.partitions() as usize);
         // The outcome is unknown, because another copy of the same request may still be in flight.
         let busy = || Failure::unknown(Code::Busy, "too many large replies at once; retry the same request");
-        room.checked_sub(append.records.len().min(partitions) * RANGE_BYTES).ok_or_else(busy)
+        reply_budget.checked_sub(append.records.len().min(partitions) * RANGE_BYTES).ok_or_else(busy)
     }
 
-    pub(super) fn change_topics(&mut self, at: At, command: &TopicCommand) -> Outcome {
+    pub(super) fn apply_topic_command(&mut self, ctx: ApplyContext, command: &TopicCommand) -> Outcome {
         match command {
             TopicCommand::Create { topic, partitions, keep } if self.topics.get(topic).is_none() => {
-                let id = self.next_stamp(at);
+                let id = self.next_revision(ctx);
                 self.topics.create(id, topic, partitions.unwrap_or(1), keep.unwrap_or_default())
             }
-            TopicCommand::Create { topic, partitions, keep } => self.topics.check_same(topic, *partitions, *keep),
-            TopicCommand::SetKeep { topic, keep } => self.topics.set_keep(topic, *keep),
+            TopicCommand::Create { topic, partitions, keep } => {
+                self.topics.check_same_settings(topic, *partitions, *keep)
+            }
+            TopicCommand::SetRetention { topic, keep } => self.topics.set_retention(topic, *keep),
             TopicCommand::Delete { topic } => self.check_no_consumer(topic).and_then(|()| self.topics.delete(topic)),
             TopicCommand::Commit(commit) => self.topics.commit(commit),
             TopicCommand::DeleteGroup { topic, group } => self.topics.delete_group(topic, group),
-            TopicCommand::Expire { topic } => self.topics.expire(topic, at.now_ms),
+            TopicCommand::Expire { topic } => self.topics.expire(topic, ctx.now_ms),
             TopicCommand::SetQuota { bytes } => self.topics.set_quota(*bytes),
         }?;
         Ok(Reply::Done)

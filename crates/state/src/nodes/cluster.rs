@@ -10,9 +10,11 @@ use std::ops::Range;
 pub struct Cluster {
     pub id: ClusterId,
     pub name: String,
-    pub voters_wanted: u32,
+    #[serde(rename = "voters_wanted")]
+    pub desired_voters: u32,
     /// Bootstrap time in Unix milliseconds.
-    pub founded_ms: u64,
+    #[serde(rename = "founded_ms")]
+    pub created_ms: u64,
     /// How many bytes of keys and values the key-value store may hold; `None` for the default.
     pub kv_quota: Option<u64>,
     /// The cluster-wide limit of key-value writes per second; `None` for no limit.

@@ -19,7 +19,7 @@ impl Node {
     }
 
     /// The highest feature level that this worker is known to support.
-    pub fn known_level(&self) -> u32 {
+    pub fn supported_level(&self) -> u32 {
         self.level.max(FLEET)
     }
 }
@@ -29,7 +29,7 @@ impl Node {
 #[error(
     "the cluster uses feature level {level}, and this binary supports only level {supported}; install release {release} of longshore or a newer one"
 )]
-pub struct TooOld {
+pub struct BinaryTooOldError {
     /// The cluster's level.
     pub level: u32,
     /// The highest level that the binary supports.
@@ -47,18 +47,18 @@ impl Nodes {
     /// Checks that a binary that supports this level can use the state.
     ///
     /// # Errors
-    /// [`TooOld`] if the cluster's level is higher.
-    pub fn check_program(&self, supported: u32) -> Result<(), TooOld> {
+    /// [`BinaryTooOldError`] if the cluster's level is higher.
+    pub fn check_binary_level(&self, supported: u32) -> Result<(), BinaryTooOldError> {
         match self.cluster() {
             Some(cluster) if cluster.level > supported => {
-                Err(TooOld { level: cluster.level, supported, release: cluster.level_release.clone() })
+                Err(BinaryTooOldError { level: cluster.level, supported, release: cluster.level_release.clone() })
             }
             _ => Ok(()),
         }
     }
 
     /// The control nodes that support a lower level than others, and so prevent the cluster's level from rising.
-    pub fn holding_back(&self) -> impl Iterator<Item = &Node> {
+    pub fn outdated_controls(&self) -> impl Iterator<Item = &Node> {
         let highest = self.controls().map(|node| node.level).max();
         self.controls().filter(move |node| Some(node.level) < highest)
     }

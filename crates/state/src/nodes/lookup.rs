@@ -9,7 +9,7 @@ use longshore_wire::{Code, Failure, NodeId, Role, ShortId};
 use std::collections::BTreeSet;
 
 /// Maximum number of candidates that the error for an ambiguous name lists.
-const SHOWN_CANDIDATES: usize = 5;
+const MAX_LISTED_CANDIDATES: usize = 5;
 
 impl Nodes {
     /// Looks up a node by name, node id, short id, or node id prefix.
@@ -30,7 +30,7 @@ impl Nodes {
         match (found.as_slice(), with_role.as_slice()) {
             ([node], _) => Ok(node),
             (all, [node]) if all.iter().all(|other| other.name == node.name) => Ok(node),
-            (all, _) => Err(unresolved(text, all)),
+            (all, _) => Err(lookup_error(text, all)),
         }
     }
 
@@ -44,13 +44,13 @@ impl Nodes {
         match found.as_slice() {
             [_] => Ok(found),
             [control, worker] if self.other_role(control).is_some_and(|other| other.id == worker.id) => Ok(found),
-            all => Err(unresolved(text, all)),
+            all => Err(lookup_error(text, all)),
         }
     }
 
     /// The other record of a machine with both roles.
     pub fn other_role(&self, node: &Node) -> Option<&Node> {
-        let mut others = self.named(&node.name).filter(|other| other.id != node.id);
+        let mut others = self.nodes_named(&node.name).filter(|other| other.id != node.id);
         others.next().filter(|other| other.roles.is_disjoint(&node.roles) && others.next().is_none())
     }
 
@@ -61,7 +61,7 @@ impl Nodes {
         let by_id = id.parse::<NodeId>().ok().filter(|parsed| parsed.to_string() == id);
         let short_id = text.parse().ok().map(ShortId).filter(|parsed| parsed.to_string() == text);
         let by_short_id = short_id.and_then(|short_id| self.short_ids.get(&short_id).copied());
-        let by_name = self.named(text).map(|node| node.id);
+        let by_name = self.nodes_named(text).map(|node| node.id);
         let exact: BTreeSet<NodeId> = by_name.chain(by_id).chain(by_short_id).collect();
         let mut found: Vec<&Node> = exact.into_iter().filter_map(|id| self.node(id)).collect();
         if found.is_empty() {
@@ -76,16 +76,16 @@ impl Nodes {
     }
 }
 
-fn unresolved(text: &str, candidates: &[&Node]) -> Failure {
+fn lookup_error(text: &str, candidates: &[&Node]) -> Failure {
     if candidates.is_empty() {
         return Failure::new(Code::NotFound, format!("no node '{text}'; see `longshore node list`"));
     }
     let listed: Vec<String> = candidates
         .iter()
-        .take(SHOWN_CANDIDATES)
+        .take(MAX_LISTED_CANDIDATES)
         .map(|node| format!("{} (short id {}, {})", node.name, node.short_id, node.id))
         .collect();
-    let more = match candidates.len().saturating_sub(SHOWN_CANDIDATES) {
+    let more = match candidates.len().saturating_sub(MAX_LISTED_CANDIDATES) {
         0 => String::new(),
         rest => format!(" and {rest} more"),
     };

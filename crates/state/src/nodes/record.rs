@@ -2,7 +2,7 @@
 
 use longshore_wire::credential::Verifier;
 use longshore_wire::peer::Join;
-use longshore_wire::task::{NodeState, WantedState};
+use longshore_wire::task::{DesiredNodeState, NodeState};
 use longshore_wire::{ClusterUri, Epoch, Generation, Labels, NodeId, RequestId, Role, ShortId, Slot};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,8 @@ pub struct Node {
     pub boots: Arc<BTreeMap<Role, RequestId>>,
     pub roles: Arc<BTreeSet<Role>>,
     /// The state that an operator has requested (workers).
-    pub wanted: WantedState,
+    #[serde(rename = "wanted")]
+    pub desired_state: DesiredNodeState,
     /// How long tasks may take to stop while the worker is drained, in milliseconds; `None` for the default.
     pub grace_ms: Option<u64>,
     /// The worker's last reported state; [`NodeState::Launching`] until its owner reports one. For display, use
@@ -42,7 +43,7 @@ pub struct Node {
     /// The release of the node's binary.
     pub release: String,
     /// The highest feature level that the binary supports; 0 for a worker until it is recorded. See
-    /// [`Node::known_level`].
+    /// [`Node::supported_level`].
     pub level: u32,
     /// The credential with which the node registered (workers).
     pub credential: Arc<str>,
@@ -57,7 +58,7 @@ pub struct Node {
     /// The addresses at which the node accepts connections.
     pub addresses: Arc<[ClusterUri]>,
     /// The session with the node's owner, if there is one (workers).
-    pub via: Option<Via>,
+    pub via: Option<ConnectionInfo>,
     /// Another running process that uses the same node id (workers).
     pub clone: Option<CloneAlarm>,
     /// Set while the node is denied new leases (workers).
@@ -78,7 +79,7 @@ impl Node {
             generation: Generation(0),
             boots: Default::default(),
             roles: Default::default(),
-            wanted: WantedState::Ready,
+            desired_state: DesiredNodeState::Ready,
             grace_ms: None,
             state: NodeState::Launching,
             reported_epoch: Epoch::default(),
@@ -116,17 +117,18 @@ impl Node {
 
     /// Whether the worker is drained and has started to stop its tasks.
     pub fn is_draining(&self) -> bool {
-        self.wanted == WantedState::Drained && matches!(self.state, NodeState::Stopping | NodeState::Stopped)
+        self.desired_state == DesiredNodeState::Drained
+            && matches!(self.state, NodeState::Stopping | NodeState::Stopped)
     }
 
     /// Whether the worker has no session with its owner.
-    pub fn is_away(&self) -> bool {
+    pub fn is_disconnected(&self) -> bool {
         matches!(self.state, NodeState::Launching | NodeState::NotConnected)
     }
 
     /// Whether new tasks may be placed on the worker.
-    pub(crate) fn takes_tasks(&self) -> bool {
-        self.state == NodeState::Ready && self.wanted == WantedState::Ready
+    pub(crate) fn accepts_tasks(&self) -> bool {
+        self.state == NodeState::Ready && self.desired_state == DesiredNodeState::Ready
     }
 
     /// The ring slot that the node's id hashes to.
@@ -151,7 +153,7 @@ pub struct Closing {
 
 /// How a worker is connected to its owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Via {
+pub struct ConnectionInfo {
     pub transport: String,
     /// The worker's address as its owner sees it.
     pub remote: Option<String>,

@@ -2,13 +2,13 @@
 
 mod limits;
 
-pub use limits::WORKERS_PER_CREDENTIAL;
+pub use limits::DEFAULT_WORKERS_PER_CREDENTIAL;
 
 use crate::nodes::Nodes;
 use crate::nodes::cluster::Cluster;
-use crate::nodes::level::TooOld;
-use crate::nodes::record::{CloneAlarm, ControlNode, Node, Via, WorkerNode};
-use crate::outcome::{At, Outcome, Reply};
+use crate::nodes::level::BinaryTooOldError;
+use crate::nodes::record::{CloneAlarm, ConnectionInfo, ControlNode, Node, WorkerNode};
+use crate::outcome::{ApplyContext, Outcome, Reply};
 use limits::check_control;
 use longshore_wire::level::FIRST;
 use longshore_wire::task::NodeState;
@@ -17,16 +17,16 @@ use std::sync::Arc;
 
 /// The short id of a removed node stays reserved for this many log entries, so that a name that someone has noted down
 /// (`greeter-3`, node 3) does not immediately refer to another machine.
-pub const SHORT_ID_RESERVED: u64 = 1_000;
+pub const SHORT_ID_RESERVATION_ENTRIES: u64 = 1_000;
 /// The desired number of voters in a new cluster.
 const DEFAULT_VOTERS: u32 = 3;
 /// Limited because each write waits for a majority of the voters.
 const MAX_VOTERS: u32 = 9;
 /// Length limit of a node or cluster name.
-const MAX_NAME: usize = 128;
+const MAX_NAME_BYTES: usize = 128;
 
 impl Nodes {
-    pub(crate) fn create_cluster(&mut self, at: At, id: ClusterId, name: &str) -> Outcome {
+    pub(crate) fn create_cluster(&mut self, ctx: ApplyContext, id: ClusterId, name: &str) -> Outcome {
         if let Some(cluster) = &self.cluster {
             if cluster.id == id {
                 return Ok(Reply::Done);
@@ -41,8 +41,8 @@ impl Nodes {
         self.cluster = Some(Arc::new(Cluster {
             id,
             name: name.to_owned(),
-            voters_wanted: DEFAULT_VOTERS,
-            founded_ms: at.now_ms,
+            desired_voters: DEFAULT_VOTERS,
+            created_ms: ctx.now_ms,
             kv_quota: None,
             kv_write_limit: None,
             worker_limit: None,
@@ -57,22 +57,23 @@ impl Nodes {
         Ok(Reply::Done)
     }
 
-    pub(crate) fn set_voters(&mut self, wanted: u32) -> Outcome {
-        if wanted.is_multiple_of(2) || wanted > MAX_VOTERS {
-            let message = format!("the number of voters must be odd and at most {MAX_VOTERS}, not {wanted}");
+    pub(crate) fn set_voters(&mut self, count: u32) -> Outcome {
+        if count.is_multiple_of(2) || count > MAX_VOTERS {
+            let message = format!("the number of voters must be odd and at most {MAX_VOTERS}, not {count}");
             return Err(Failure::new(Code::Invalid, message));
         }
         if let Some(cluster) = &mut self.cluster {
-            Arc::make_mut(cluster).voters_wanted = wanted;
+            Arc::make_mut(cluster).desired_voters = count;
         }
         Ok(Reply::Done)
     }
 
-    pub(crate) fn register_control(&mut self, at: At, control: &ControlNode) -> Outcome {
+    pub(crate) fn register_control(&mut self, ctx: ApplyContext, control: &ControlNode) -> Outcome {
         check_control(control)?;
-        let too_old = |error: TooOld| Failure::new(Code::Unsupported, format!("node '{}': {error}", control.name));
-        self.check_program(control.level).map_err(too_old)?;
-        let mut node = self.known_or_new(at, control.node);
+        let too_old =
+            |error: BinaryTooOldError| Failure::new(Code::Unsupported, format!("node '{}': {error}", control.name));
+        self.check_binary_level(control.level).map_err(too_old)?;
+        let mut node = self.existing_or_new(ctx, control.node);
         record_boot(&mut node, Role::Control, control.boot);
         node.name.clone_from(&control.name);
         node.release.clone_from(&control.release);
@@ -80,14 +81,14 @@ impl Nodes {
         node.addresses = control.addresses.as_slice().into();
         if !node.alive {
             node.alive = true;
-            node.since_ms = at.now_ms;
+            node.since_ms = ctx.now_ms;
         }
-        Ok(self.put_node(node))
+        Ok(self.finish_registration(node))
     }
 
-    pub(crate) fn register_worker(&mut self, at: At, worker: &WorkerNode) -> Outcome {
+    pub(crate) fn register_worker(&mut self, ctx: ApplyContext, worker: &WorkerNode) -> Outcome {
         self.check_worker(worker)?;
-        let mut node = self.known_or_new(at, worker.node);
+        let mut node = self.existing_or_new(ctx, worker.node);
         let is_new = !node.is_worker();
         record_boot(&mut node, Role::Worker, worker.boot);
         node.name.clone_from(&worker.name);
@@ -100,7 +101,7 @@ impl Nodes {
         if !node.is_control() {
             node.addresses = worker.addresses.as_slice().into();
         }
-        let reply = self.put_node(node);
+        let reply = self.finish_registration(node);
         if is_new {
             self.ring.add_worker(worker.node.slot());
         }
@@ -110,7 +111,7 @@ impl Nodes {
     pub(crate) fn check_owner(&self, worker: NodeId, owner: NodeId, epoch: Epoch) -> Result<(), Failure> {
         match self.owner_of(worker) {
             Some(current) if current == (owner, epoch) => Ok(()),
-            current => Err(stale(worker, epoch, current.map(|(_, epoch)| epoch))),
+            current => Err(stale_epoch_error(worker, epoch, current.map(|(_, epoch)| epoch))),
         }
     }
 
@@ -119,7 +120,7 @@ impl Nodes {
         worker: NodeId,
         reported_epoch: Epoch,
         (state, since_ms): (NodeState, u64),
-        (via, clone): (Option<Via>, Option<CloneAlarm>),
+        (via, clone): (Option<ConnectionInfo>, Option<CloneAlarm>),
     ) -> Outcome {
         let node = self.worker_mut(worker)?;
         node.reported_epoch = reported_epoch;
@@ -127,7 +128,7 @@ impl Nodes {
             node.state = state;
             node.since_ms = since_ms;
         }
-        if !node.is_away() {
+        if !node.is_disconnected() {
             node.closing = None;
         }
         node.via = via;
@@ -135,13 +136,13 @@ impl Nodes {
         Ok(Reply::Done)
     }
 
-    pub(crate) fn set_alive(&mut self, at: At, control: NodeId, alive: bool) -> Outcome {
+    pub(crate) fn set_alive(&mut self, ctx: ApplyContext, control: NodeId, alive: bool) -> Outcome {
         match self.nodes.get_mut(&control) {
             Some(node) if node.is_control() => {
                 let node = Arc::make_mut(node);
                 if node.alive != alive {
                     node.alive = alive;
-                    node.since_ms = at.now_ms;
+                    node.since_ms = ctx.now_ms;
                 }
                 Ok(Reply::Done)
             }
@@ -185,7 +186,7 @@ impl Nodes {
         self.names.remove(&(node.name.clone(), node.id));
         self.controls.remove(&node.id);
         self.short_ids.remove(&node.short_id);
-        self.reserved.insert(node.short_id, index.saturating_add(SHORT_ID_RESERVED));
+        self.reserved_short_ids.insert(node.short_id, index.saturating_add(SHORT_ID_RESERVATION_ENTRIES));
     }
 
     /// Looks up a worker's record for modification.
@@ -197,14 +198,14 @@ impl Nodes {
     }
 
     /// A copy of the node's record, or a new record with a free short id.
-    fn known_or_new(&mut self, at: At, id: NodeId) -> Node {
+    fn existing_or_new(&mut self, ctx: ApplyContext, id: NodeId) -> Node {
         if let Some(node) = self.nodes.get(&id) {
             return node.as_ref().clone();
         }
-        Node { short_id: self.free_short_id(at.index), since_ms: at.now_ms, ..Node::new(id, String::new()) }
+        Node { short_id: self.next_free_short_id(ctx.index), since_ms: ctx.now_ms, ..Node::new(id, String::new()) }
     }
 
-    fn put_node(&mut self, node: Node) -> Reply {
+    fn finish_registration(&mut self, node: Node) -> Reply {
         let reply = Reply::Registered { short_id: node.short_id, generation: node.generation };
         self.insert_node(node);
         reply
@@ -225,18 +226,24 @@ impl Nodes {
     }
 
     /// The smallest short id that is neither in use nor reserved.
-    fn free_short_id(&mut self, index: u64) -> ShortId {
-        if self.reserved.values().any(|until| *until <= index) {
-            self.reserved =
-                self.reserved.iter().filter(|(_, until)| **until > index).map(|(id, until)| (*id, *until)).collect();
+    fn next_free_short_id(&mut self, index: u64) -> ShortId {
+        if self.reserved_short_ids.values().any(|until| *until <= index) {
+            self.reserved_short_ids = self
+                .reserved_short_ids
+                .iter()
+                .filter(|(_, until)| **until > index)
+                .map(|(id, until)| (*id, *until))
+                .collect();
         }
-        let highest = [self.short_ids.get_max().map(|(id, _)| id.0), self.reserved.get_max().map(|(id, _)| id.0)];
+        let highest =
+            [self.short_ids.get_max().map(|(id, _)| id.0), self.reserved_short_ids.get_max().map(|(id, _)| id.0)];
         let highest = highest.into_iter().flatten().max().unwrap_or(0);
         // Usually there is no gap, so skip the search. Thousands of workers may register at once.
-        if usize::try_from(highest).ok() == Some(self.short_ids.len() + self.reserved.len()) {
+        if usize::try_from(highest).ok() == Some(self.short_ids.len() + self.reserved_short_ids.len()) {
             return ShortId(highest.saturating_add(1));
         }
-        let taken = |id: u32| self.short_ids.contains_key(&ShortId(id)) || self.reserved.contains_key(&ShortId(id));
+        let taken =
+            |id: u32| self.short_ids.contains_key(&ShortId(id)) || self.reserved_short_ids.contains_key(&ShortId(id));
         ShortId((1..u32::MAX).find(|id| !taken(*id)).unwrap_or(u32::MAX))
     }
 }
@@ -250,21 +257,21 @@ fn record_boot(node: &mut Node, role: Role, boot: RequestId) {
     }
 }
 
-pub(crate) fn stale(worker: NodeId, epoch: Epoch, current: Option<Epoch>) -> Failure {
+pub(crate) fn stale_epoch_error(worker: NodeId, epoch: Epoch, current: Option<Epoch>) -> Failure {
     let current = current.map_or_else(|| "it has no owner".to_owned(), |current| format!("the epoch is {current}"));
     Failure::new(Code::StaleEpoch, format!("this node does not own worker {worker} under epoch {epoch}: {current}"))
 }
 
 /// Validates a node or cluster name. Names appear in shell commands that operators, OpenSSH and Ansible run, so a
 /// machine must not be able to choose one that a shell would interpret.
-fn check_name(what: &str, name: &str) -> Result<(), Failure> {
+fn check_name(kind: &str, name: &str) -> Result<(), Failure> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    if (1..=MAX_NAME).contains(&name.len()) && name.bytes().all(is_plain) && !name.starts_with('-') {
+    if (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_plain) && !name.starts_with('-') {
         return Ok(());
     }
-    let shown: String = name.chars().take(80).filter(|c| !c.is_control()).collect();
+    let display_name: String = name.chars().take(80).filter(|c| !c.is_control()).collect();
     let message = format!(
-        "the {what} name '{shown}' must have 1 to {MAX_NAME} letters, digits, '-', '_' or '.', and not start with '-'"
+        "the {kind} name '{display_name}' must have 1 to {MAX_NAME_BYTES} letters, digits, '-', '_' or '.', and not start with '-'"
     );
     Err(Failure::new(Code::Invalid, message))
 }
@@ -275,7 +282,8 @@ pub(crate) mod tests {
 
     /// Builds a worker's record with these labels.
     pub(crate) fn worker(name: &str, labels: &str) -> Node {
-        let mut node = Nodes::default().known_or_new(At { index: 1, now_ms: 0, room: 0 }, NodeId::from_u128(1));
+        let mut node = Nodes::default()
+            .existing_or_new(ApplyContext { index: 1, now_ms: 0, reply_budget: 0 }, NodeId::from_u128(1));
         node.name = name.to_owned();
         node.labels = Arc::new(labels.parse().unwrap());
         Arc::make_mut(&mut node.roles).insert(Role::Worker);

@@ -67,12 +67,12 @@ impl Ring {
     }
 
     /// Whether both rings share their allocations, which implies that they are equal.
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
+    pub(crate) fn ptr_eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.owners, &other.owners) && Arc::ptr_eq(&self.slots, &other.slots)
     }
 
     /// The slots whose owner or epoch differs in `other`.
-    pub(crate) fn moved<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = Slot> + 'a {
+    pub(crate) fn moved_slots<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = Slot> + 'a {
         let compare_count = if Arc::ptr_eq(&self.slots, &other.slots) { 0 } else { usize::from(SLOTS) };
         let slots = self.slots.iter().zip(other.slots.iter()).take(compare_count);
         let moved = |(mine, theirs): (&SlotState, &SlotState)| (mine.owner, mine.epoch) != (theirs.owner, theirs.epoch);
@@ -88,19 +88,19 @@ impl Ring {
         let mut sorted = owners.to_vec();
         sorted.sort_unstable();
         sorted.dedup();
-        let plan = balance::spread(&self.slots, &sorted);
+        let plan = balance::distribute(&self.slots, &sorted);
         self.owners = Arc::new(sorted);
-        self.take_over(&plan)
+        self.apply_moves(&plan)
     }
 
     /// Counts a new worker, and moves its slot to the owner with the fewest workers if that improves the balance.
     pub(crate) fn add_worker(&mut self, slot: Slot) {
-        let place = usize::from(slot.0);
-        let plan = balance::place_worker(&self.slots, &self.owners, place);
-        if let Some(slot) = Arc::make_mut(&mut self.slots).get_mut(place) {
+        let index = usize::from(slot.0);
+        let plan = balance::place_worker(&self.slots, &self.owners, index);
+        if let Some(slot) = Arc::make_mut(&mut self.slots).get_mut(index) {
             slot.workers += 1;
         }
-        self.take_over(&plan);
+        self.apply_moves(&plan);
     }
 
     /// Stops counting a removed worker.
@@ -133,14 +133,14 @@ impl Ring {
     }
 
     /// Assigns slots to owners, increases the epoch of each slot that moves, and returns how many moved.
-    fn take_over(&mut self, moves: &[(usize, NodeId)]) -> u32 {
+    fn apply_moves(&mut self, moves: &[(usize, NodeId)]) -> u32 {
         if moves.is_empty() {
             return 0;
         }
         let slots = Arc::make_mut(&mut self.slots);
         let mut moved = 0;
-        for (place, owner) in moves {
-            if let Some(slot) = slots.get_mut(*place).filter(|slot| slot.owner != Some(*owner)) {
+        for (index, owner) in moves {
+            if let Some(slot) = slots.get_mut(*index).filter(|slot| slot.owner != Some(*owner)) {
                 slot.owner = Some(*owner);
                 slot.epoch.0 += 1;
                 moved += 1;

@@ -5,7 +5,7 @@
 
 use crate::nodes::record::Node;
 use crate::nodes::ring::Ring;
-use crate::nodes::{Nodes, key};
+use crate::nodes::{Nodes, diff_key};
 use imbl::OrdMap;
 use longshore_wire::task::NodeState;
 use longshore_wire::{Epoch, NodeId, Slot};
@@ -83,21 +83,21 @@ impl Roster {
         let mut joined = Vec::new();
         let mut states = Vec::new();
         let mut owners = Vec::new();
-        for id in self.touched(before) {
+        for id in self.changed_nodes(before) {
             match (before.node_view(id), self.node_view(id)) {
                 (None, None) => (),
                 (None, Some(now)) => joined.push(Change::Joined(now)),
-                (Some(was), None) => left.push(Change::Left(was, LeaveReason::Removed)),
-                (Some(was), Some(now)) if was.node.generation != now.node.generation => {
-                    left.push(Change::Left(was, LeaveReason::Restarted));
+                (Some(old), None) => left.push(Change::Left(old, LeaveReason::Removed)),
+                (Some(old), Some(now)) if old.node.generation != now.node.generation => {
+                    left.push(Change::Left(old, LeaveReason::Restarted));
                     joined.push(Change::Joined(now));
                 }
-                (Some(was), Some(now)) => {
-                    if was.state != now.state {
-                        states.push(Change::State { now: now.clone(), before: was.state });
+                (Some(old), Some(now)) => {
+                    if old.state != now.state {
+                        states.push(Change::State { now: now.clone(), before: old.state });
                     }
-                    if was.owner != now.owner {
-                        owners.push(Change::Owner { now, before: was.owner });
+                    if old.owner != now.owner {
+                        owners.push(Change::Owner { now, before: old.owner });
                     }
                 }
             }
@@ -106,16 +106,16 @@ impl Roster {
     }
 
     /// The nodes whose record or owner may differ from `before`.
-    fn touched(&self, before: &Self) -> BTreeSet<NodeId> {
-        if self.nodes.ptr_eq(&before.nodes) && self.ring.is_same(&before.ring) {
+    fn changed_nodes(&self, before: &Self) -> BTreeSet<NodeId> {
+        if self.nodes.ptr_eq(&before.nodes) && self.ring.ptr_eq(&before.ring) {
             return BTreeSet::new();
         }
-        let mut touched: BTreeSet<NodeId> = self.nodes.diff(&before.nodes).map(|item| *key(&item)).collect();
-        let moved: BTreeSet<Slot> = self.ring.moved(&before.ring).collect();
+        let mut changed: BTreeSet<NodeId> = self.nodes.diff(&before.nodes).map(|item| *diff_key(&item)).collect();
+        let moved: BTreeSet<Slot> = self.ring.moved_slots(&before.ring).collect();
         if !moved.is_empty() {
-            touched.extend(self.nodes.keys().filter(|id| moved.contains(&id.slot())));
+            changed.extend(self.nodes.keys().filter(|id| moved.contains(&id.slot())));
         }
-        touched
+        changed
     }
 }
 
@@ -148,7 +148,7 @@ mod tests {
         state.roster().changes_since(&before)
     }
 
-    fn founded() -> State {
+    fn bootstrapped() -> State {
         let mut state = State::default();
         let init = Command::InitCluster { cluster_id: ClusterId::default(), name: "c".into(), verifiers: vec![] };
         assert!(step(&mut state, 1, init).is_empty());
@@ -177,16 +177,16 @@ mod tests {
 
     #[test]
     fn each_generation_joins_once_and_leaves_once() {
-        let mut state = founded();
+        let mut state = bootstrapped();
         let joined = step(&mut state, 2, control(1, 10));
         let [Change::Joined(first)] = joined.as_slice() else { panic!("{joined:?}") };
         assert_eq!((first.node.generation, first.state), (Generation(1), NodeState::Ready));
         assert!(step(&mut state, 3, control(1, 10)).is_empty(), "the same boot id must cause no change");
         let restarted = step(&mut state, 4, control(1, 11));
-        let [Change::Left(was, LeaveReason::Restarted), Change::Joined(now)] = restarted.as_slice() else {
+        let [Change::Left(old, LeaveReason::Restarted), Change::Joined(now)] = restarted.as_slice() else {
             panic!("{restarted:?}")
         };
-        assert_eq!((was.node.generation, now.node.generation), (Generation(1), Generation(2)));
+        assert_eq!((old.node.generation, now.node.generation), (Generation(1), Generation(2)));
         let down = step(&mut state, 5, Command::SetAlive { node: NodeId::from_u128(1), alive: false });
         let [Change::State { now, before: NodeState::Ready }] = down.as_slice() else { panic!("{down:?}") };
         assert_eq!(now.state, NodeState::NotConnected);
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn owner_change_is_reported_with_new_epoch() {
-        let mut state = founded();
+        let mut state = bootstrapped();
         step(&mut state, 2, control(1, 10));
         step(&mut state, 3, control(2, 20));
         step(&mut state, 4, Command::SetRing { owners: vec![NodeId::from_u128(1)] });
@@ -211,13 +211,13 @@ mod tests {
 
     #[test]
     fn leave_precedes_join_that_reuses_short_id() {
-        let mut before = founded();
+        let mut before = bootstrapped();
         step(&mut before, 2, worker(9, 90));
         let mut after = before.clone();
         step(&mut after, 3, Command::RemoveNode { node: NodeId::from_u128(9) });
         step(&mut after, 5_000, worker(1, 10));
         let changes = after.roster().changes_since(&before.roster());
-        let [Change::Left(was, _), Change::Joined(now)] = changes.as_slice() else { panic!("{changes:?}") };
-        assert_eq!(was.node.short_id, now.node.short_id);
+        let [Change::Left(old, _), Change::Joined(now)] = changes.as_slice() else { panic!("{changes:?}") };
+        assert_eq!(old.node.short_id, now.node.short_id);
     }
 }

@@ -37,22 +37,22 @@ use std::cmp::Ordering;
 use std::fmt;
 
 /// Length limit of a selector's text.
-pub const MAX_SELECTOR: usize = 4096;
+pub const MAX_SELECTOR_BYTES: usize = 4096;
 
 /// A parsed selector.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Selector {
     text: Box<str>,
     /// `None` matches every node.
-    test: Option<Test>,
+    expr: Option<Expr>,
 }
 
 /// A node of a selector's syntax tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Test {
-    Any(Vec<Test>),
-    All(Vec<Test>),
-    Not(Box<Test>),
+enum Expr {
+    Any(Vec<Expr>),
+    All(Vec<Expr>),
+    Not(Box<Expr>),
     /// The node has this label.
     Has(String),
     /// Compares a label or field with a pattern.
@@ -74,7 +74,7 @@ enum Field {
     ShortId,
     Role,
     State,
-    Wanted,
+    DesiredState,
     Version,
 }
 
@@ -93,7 +93,7 @@ const FIELDS: [(&str, Field); 7] = [
     ("short_id", Field::ShortId),
     ("role", Field::Role),
     ("state", Field::State),
-    ("wanted", Field::Wanted),
+    ("wanted", Field::DesiredState),
     ("version", Field::Version),
 ];
 
@@ -103,15 +103,15 @@ impl Selector {
     /// # Errors
     /// [`Code::Invalid`] with the position of the error, the text there, and a hint.
     pub fn parse(text: &str) -> Result<Self, Failure> {
-        let test = parse::parse(text, Grammar::Typed)?;
+        let expr = parse::parse(text, Grammar::Strict)?;
         let text = parse::space_comparisons(text.trim());
         parse::check_length(&text)?;
-        Ok(Self { text: text.into(), test })
+        Ok(Self { text: text.into(), expr })
     }
 
     fn parse_stored(text: &str) -> Result<Self, Failure> {
-        let test = parse::parse(text, Grammar::Original).or_else(|_| parse::parse(text, Grammar::Extended))?;
-        Ok(Self { text: text.trim().into(), test })
+        let expr = parse::parse(text, Grammar::Original).or_else(|_| parse::parse(text, Grammar::Extended))?;
+        Ok(Self { text: text.trim().into(), expr })
     }
 
     /// Checks that a stored selector uses only the original grammar, which every feature level supports.
@@ -130,7 +130,7 @@ impl Selector {
     /// If it is invalid, or depends on node states. Those change on their own, and each change would move the tasks.
     pub fn parse_for_flow(text: &str) -> Result<Self, Failure> {
         let selector = Self::parse_stored(text)?;
-        if selector.test.as_ref().is_some_and(Test::depends_on_state) {
+        if selector.expr.as_ref().is_some_and(Expr::depends_on_state) {
             let message = format!(
                 "the selector `{selector}` of a flow cannot use `state` or `wanted`, because its tasks would move with each change; tasks are only assigned to ready workers anyway"
             );
@@ -141,11 +141,11 @@ impl Selector {
 
     /// Whether the selector matches this node, whose displayed state is `state`.
     pub fn matches(&self, node: &Node, state: NodeState) -> bool {
-        self.test.as_ref().is_none_or(|test| test.matches(node, state) == Some(true))
+        self.expr.as_ref().is_none_or(|expr| expr.matches(node, state) == Some(true))
     }
 
     /// The error for a command whose selector matches no node.
-    pub fn matches_nothing(&self) -> Failure {
+    pub fn no_match_error(&self) -> Failure {
         Failure::new(
             Code::NotFound,
             format!("no node matches `{self}`; `longshore node list` shows all nodes with their labels"),
@@ -168,15 +168,15 @@ impl Nodes {
     }
 }
 
-impl Test {
+impl Expr {
     /// Evaluates the expression in three-valued logic, calling `leaf` for each leaf. `None` means unknown.
     fn evaluate(&self, leaf: &impl Fn(&Self) -> Option<bool>) -> Option<bool> {
         match self {
             Self::Any(operands) | Self::All(operands) => {
                 let decisive = matches!(self, Self::Any(_));
                 let mut result = Some(!decisive);
-                for test in operands {
-                    match test.evaluate(leaf) {
+                for expr in operands {
+                    match expr.evaluate(leaf) {
                         Some(value) if value == decisive => return Some(decisive),
                         Some(_) => (),
                         None => result = None,
@@ -184,7 +184,7 @@ impl Test {
                 }
                 result
             }
-            Self::Not(test) => test.evaluate(leaf).map(|value| !value),
+            Self::Not(expr) => expr.evaluate(leaf).map(|value| !value),
             Self::Has(_) | Self::Compare(..) => leaf(self),
         }
     }
@@ -192,7 +192,7 @@ impl Test {
     /// `None` if the result depends on a number that the node does not have.
     fn matches(&self, node: &Node, state: NodeState) -> Option<bool> {
         match self {
-            Self::Any(_) | Self::All(_) | Self::Not(_) => self.evaluate(&|test| test.matches(node, state)),
+            Self::Any(_) | Self::All(_) | Self::Not(_) => self.evaluate(&|expr| expr.matches(node, state)),
             Self::Has(label) => Some(node.label(label).is_some()),
             Self::Compare(Subject::Label(label), Pattern::Order(accepted, bound)) => {
                 Some(accepted.contains(&Number::parse(node.label(label)??)?.cmp(bound)))
@@ -207,8 +207,8 @@ impl Test {
     fn depends_on_state(&self) -> bool {
         match self {
             Self::Any(operands) | Self::All(operands) => operands.iter().any(Self::depends_on_state),
-            Self::Not(test) => test.depends_on_state(),
-            Self::Compare(Subject::Field(field), _) => matches!(field, Field::State | Field::Wanted),
+            Self::Not(expr) => expr.depends_on_state(),
+            Self::Compare(Subject::Field(field), _) => matches!(field, Field::State | Field::DesiredState),
             Self::Has(_) | Self::Compare(Subject::Label(_), _) => false,
         }
     }
@@ -222,7 +222,7 @@ impl Field {
             Self::ShortId => pattern.matches(&node.short_id.to_string()),
             Self::Role => node.roles.iter().any(|role| pattern.matches(role.name())),
             Self::State => pattern.matches(&state.to_string()),
-            Self::Wanted => node.is_worker() && pattern.matches(node.wanted.name()),
+            Self::DesiredState => node.is_worker() && pattern.matches(node.desired_state.name()),
             Self::Version => pattern.matches(node.version()) || pattern.matches(&node.release),
         }
     }
@@ -232,7 +232,7 @@ impl Pattern {
     fn matches(&self, text: &str) -> bool {
         match self {
             Self::Equal(value) => value == text,
-            Self::Like(pattern) => is_like(text, pattern),
+            Self::Like(pattern) => matches_glob(text, pattern),
             Self::Order(accepted, bound) => {
                 Number::parse(text).is_some_and(|number| accepted.contains(&number.cmp(bound)))
             }
@@ -241,7 +241,7 @@ impl Pattern {
 }
 
 /// Whether `text` matches a glob pattern with `*` and `?`.
-fn is_like(text: &str, pattern: &str) -> bool {
+fn matches_glob(text: &str, pattern: &str) -> bool {
     let mut text = text.chars();
     let mut pattern = pattern.chars();
     // The remaining text and pattern after the last `*`. On a mismatch, that `*` consumes one more character.
@@ -274,7 +274,7 @@ mod tests {
     use super::*;
     use crate::nodes::registry::tests::worker;
 
-    fn picks(selector: &str, labels: &str) -> bool {
+    fn selects(selector: &str, labels: &str) -> bool {
         let node = worker("edge-7", labels);
         Selector::parse(selector).unwrap().matches(&node, NodeState::Ready)
     }
@@ -282,7 +282,7 @@ mod tests {
     #[test]
     fn selector_matches_labels_and_fields() {
         let labels = "core;group=group1;master, dc=eu-1, gpu, state=odd";
-        for yes in [
+        for matching in [
             "",
             " ",
             "core",
@@ -302,9 +302,9 @@ mod tests {
             "\"state\"=odd",
             "gpu=''",
         ] {
-            assert!(picks(yes, labels), "{yes}");
+            assert!(selects(matching, labels), "{matching}");
         }
-        for no in [
+        for non_matching in [
             "lab",
             "core;group=group2",
             "core;slave",
@@ -317,28 +317,30 @@ mod tests {
             "state=standby",
             "\"state\"=ready",
         ] {
-            assert!(!picks(no, labels), "{no}");
+            assert!(!selects(non_matching, labels), "{non_matching}");
         }
     }
 
     #[test]
     fn comparisons_are_numeric() {
         let labels = "ram=8, load=-0.5, disk=8GB, gpu, site=live-1";
-        for yes in ["ram<16", "ram <= 8.0", "ram>=008", "!(ram>8)", "load<0", "short_id<2", "ram==8", "site!~test-*"] {
-            assert!(picks(yes, labels), "{yes}");
+        for matching in
+            ["ram<16", "ram <= 8.0", "ram>=008", "!(ram>8)", "load<0", "short_id<2", "ram==8", "site!~test-*"]
+        {
+            assert!(selects(matching, labels), "{matching}");
         }
-        for no in ["!(ram<16)", "ram<8", "ram>10", "load>-0.5", "ram==8.0", "site!~live-*", "site='live-*'"] {
-            assert!(!picks(no, labels), "{no}");
+        for non_matching in ["!(ram<16)", "ram<8", "ram>10", "load>-0.5", "ram==8.0", "site!~live-*", "site='live-*'"] {
+            assert!(!selects(non_matching, labels), "{non_matching}");
         }
     }
 
     #[test]
     fn missing_number_matches_neither_a_comparison_nor_its_negation() {
         for labels in ["gpu", "gpu, ram", "gpu, ram=8GB"] {
-            for no in ["ram<16", "!(ram<16)", "!(ram<16 && gpu)", "!(ram<16 || tape)"] {
-                assert!(!picks(no, labels), "{no} on {labels}");
+            for non_matching in ["ram<16", "!(ram<16)", "!(ram<16 && gpu)", "!(ram<16 || tape)"] {
+                assert!(!selects(non_matching, labels), "{non_matching} on {labels}");
             }
-            assert!(picks("ram<16 || gpu", labels) && picks("!(ram<16 && tape)", labels), "{labels}");
+            assert!(selects("ram<16 || gpu", labels) && selects("!(ram<16 && tape)", labels), "{labels}");
         }
     }
 
@@ -359,12 +361,12 @@ mod tests {
         for (text, pattern) in
             [("", "*"), ("abcabd", "*abd"), ("a*c", "a*c"), ("aXbXc", "a*b*c"), ("ä", "?"), ("ab", "**b")]
         {
-            assert!(is_like(text, pattern), "{text} {pattern}");
+            assert!(matches_glob(text, pattern), "{text} {pattern}");
         }
         for (text, pattern) in [("", "?"), ("ab", "a"), ("a", "ab"), ("abc", "*b"), ("abab", "a*bb")] {
-            assert!(!is_like(text, pattern), "{text} {pattern}");
+            assert!(!matches_glob(text, pattern), "{text} {pattern}");
         }
-        assert!(!is_like(&"a".repeat(1000), &format!("{}b", "a*".repeat(1000))), "must finish quickly");
+        assert!(!matches_glob(&"a".repeat(1000), &format!("{}b", "a*".repeat(1000))), "must finish quickly");
     }
 
     #[test]

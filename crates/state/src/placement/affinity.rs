@@ -1,26 +1,26 @@
 //! Chooses workers for new exclusive tasks: first those with the instance's data, then the least loaded.
 
-use super::Needs;
+use super::Requirements;
 use crate::flows::record::Instance;
 use crate::machine::State;
 use crate::nodes::record::Node;
 use longshore_wire::NodeId;
 use longshore_wire::data::DataPolicy;
-use longshore_wire::task::WantedState;
+use longshore_wire::task::DesiredNodeState;
 use std::collections::BTreeSet;
 
 /// A worker must have been ready for this long before it replaces a disconnected worker that has the data. After a
 /// shared outage, workers reconnect within one connection timeout and one backoff of each other.
-const RECONNECT_MS: u64 = 20_000;
+const RECONNECT_GRACE_MS: u64 = 20_000;
 /// The same delay if the worker with the data is drained or on standby. Operators often make several workers ready in a
 /// row.
-const READY_MS: u64 = 3000;
+const READY_GRACE_MS: u64 = 3000;
 
 /// The inputs for choosing the workers of one instance.
 pub(super) struct Affinity<'a> {
     pub(super) state: &'a State,
     pub(super) instance: &'a Instance,
-    pub(super) needs: &'a Needs,
+    pub(super) requirements: &'a Requirements,
     /// Whether each worker can accept a task of the instance, indexed by short id.
     pub(super) free: &'a [bool],
     /// The Unix time in milliseconds. If `None`, no placement is delayed.
@@ -32,30 +32,31 @@ impl Affinity<'_> {
     /// `least_loaded` returns up to the given number of free workers, best first.
     pub(super) fn choose(
         &self,
-        wanted: usize,
-        idlest: impl FnOnce(usize) -> Vec<NodeId>,
+        count: usize,
+        least_loaded: impl FnOnce(usize) -> Vec<NodeId>,
     ) -> (Vec<NodeId>, Vec<NodeId>) {
         let Self { state, instance, .. } = *self;
-        if wanted == 0 || !state.tracks_data() || state.data_policy(instance) == DataPolicy::Scratch {
-            return (idlest(wanted), Vec::new());
+        if count == 0 || !state.tracks_data() || state.data_policy(instance) == DataPolicy::Scratch {
+            return (least_loaded(count), Vec::new());
         }
-        let wanted = wanted.saturating_sub(self.ending());
+        let count = count.saturating_sub(self.exited_task_count());
         let vacant = state.vacant_locations(instance);
-        let (best, older) = vacant.split_at(wanted.min(vacant.len()));
+        let (best, older) = vacant.split_at(count.min(vacant.len()));
         let mut chosen = Vec::new();
         // For each task that may go to another worker, how long that worker must have been ready.
-        let mut delays = vec![0; (wanted - best.len()).min(self.free.len())];
+        let mut delays = vec![0; (count - best.len()).min(self.free.len())];
         for location in best {
             match state.node(location.node) {
                 _ if self.is_free(location.node) => chosen.push(location.node),
                 _ if location.pinned => {}
-                node => delays.push(node.map_or(0, |node| self.delay(node))),
+                node => delays.push(node.map_or(0, |node| self.grace_ms(node))),
             }
         }
         delays.sort_unstable();
         let mut seen: BTreeSet<NodeId> = chosen.iter().copied().collect();
         let older = older.iter().map(|location| location.node).filter(|node| self.is_free(*node));
-        let others = older.chain(idlest(wanted)).filter(|node| seen.insert(*node)).filter_map(|node| state.node(node));
+        let others =
+            older.chain(least_loaded(count)).filter(|node| seen.insert(*node)).filter_map(|node| state.node(node));
         let mut delayed = Vec::new();
         for (node, delay) in others.zip(delays) {
             // `since_ms` is from the clock of the worker's owner, which may be ahead.
@@ -70,13 +71,13 @@ impl Affinity<'_> {
 
     /// The number of exited tasks that no longer count toward the instance, and whose workers can take a new task as
     /// soon as the old record is removed.
-    fn ending(&self) -> usize {
-        let Self { state, instance, needs, .. } = *self;
+    fn exited_task_count(&self) -> usize {
+        let Self { state, instance, requirements, .. } = *self;
         let is_pinned = state.data_policy(instance) == DataPolicy::Pinned;
         let tasks = state.tasks_of_instance(&instance.name).filter(|task| task.app == instance.app);
         let exited = tasks.filter(|task| task.exclusive && !task.assigned && task.state().is_final());
         let nodes = exited.filter_map(|task| state.node(task.node));
-        nodes.filter(|node| is_pinned || (node.takes_tasks() && needs.fit(node))).count()
+        nodes.filter(|node| is_pinned || (node.accepts_tasks() && requirements.are_met_by(node))).count()
     }
 
     fn is_free(&self, node: NodeId) -> bool {
@@ -84,11 +85,11 @@ impl Affinity<'_> {
     }
 
     /// How long to wait for a worker that has the data but is not free, in milliseconds.
-    fn delay(&self, node: &Node) -> u64 {
-        match node.wanted {
-            WantedState::Ready if self.needs.fit(node) => RECONNECT_MS,
-            WantedState::Ready => 0,
-            WantedState::Standby | WantedState::Drained => READY_MS,
+    fn grace_ms(&self, node: &Node) -> u64 {
+        match node.desired_state {
+            DesiredNodeState::Ready if self.requirements.are_met_by(node) => RECONNECT_GRACE_MS,
+            DesiredNodeState::Ready => 0,
+            DesiredNodeState::Standby | DesiredNodeState::Drained => READY_GRACE_MS,
         }
     }
 }

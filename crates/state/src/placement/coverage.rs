@@ -1,14 +1,14 @@
 //! Gaps in placement: the matching workers that an instance skips, and the instances that a drain leaves short of
 //! workers.
 
-use crate::flows::options::On;
-use crate::flows::record::{Instance, Wanted};
+use crate::flows::options::Distribution;
+use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
-use longshore_wire::drain::Stranded;
-use longshore_wire::task::{NodeState, WantedState};
+use longshore_wire::drain::StrandedInstance;
+use longshore_wire::task::{DesiredNodeState, NodeState};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -25,11 +25,11 @@ pub enum SkipReason {
 
 /// The instances that lack workers. Computed once for any number of drained workers.
 #[derive(Debug)]
-pub struct Shortages(Vec<(Selector, String, Stranded)>);
+pub struct Shortages(Vec<(Selector, String, StrandedInstance)>);
 
 impl Shortages {
     /// The instances that lack workers and that this worker could run.
-    pub fn of(&self, worker: &Node) -> Vec<Stranded> {
+    pub fn for_worker(&self, worker: &Node) -> Vec<StrandedInstance> {
         let matching = self.0.iter().filter(|(selector, runtime, _)| {
             worker.runtimes.contains(runtime) && selector.matches(worker, worker.state)
         });
@@ -44,16 +44,16 @@ impl State {
     }
 
     /// The workers that match an instance, but have no task of it and cannot accept one. Each list is sorted by name.
-    pub fn skipped(&self, instance: &Instance) -> BTreeMap<SkipReason, Vec<&Node>> {
+    pub fn skipped_workers(&self, instance: &Instance) -> BTreeMap<SkipReason, Vec<&Node>> {
         let mut skipped: BTreeMap<_, Vec<&Node>> = BTreeMap::new();
         let Some((selector, runtime)) = self.requirements(instance) else { return skipped };
         for node in self.workers() {
-            let reason = match node.wanted {
+            let reason = match node.desired_state {
                 _ if !node.runtimes.contains(runtime) => SkipReason::NoRuntime,
-                WantedState::Drained => SkipReason::Drained,
-                WantedState::Standby => SkipReason::Standby,
-                WantedState::Ready if node.is_away() => SkipReason::NotConnected,
-                WantedState::Ready => continue,
+                DesiredNodeState::Drained => SkipReason::Drained,
+                DesiredNodeState::Standby => SkipReason::Standby,
+                DesiredNodeState::Ready if node.is_disconnected() => SkipReason::NotConnected,
+                DesiredNodeState::Ready => continue,
             };
             if selector.matches(node, node.state)
                 && self.task_at(&instance.name, node.id).is_none_or(|task| !task.assigned)
@@ -81,25 +81,26 @@ impl State {
         Shortages(self.instances().filter_map(shortage).collect())
     }
 
-    fn stranded(&self, instance: &Instance, now_ms: u64) -> Option<Stranded> {
-        let active = || self.placed(instance).filter(|(task, node)| !task.state().is_final() && !node.is_away());
-        if matches!(instance.on, On::Partitions(_)) && active().any(|(_, node)| node.takes_tasks()) {
+    fn stranded(&self, instance: &Instance, now_ms: u64) -> Option<StrandedInstance> {
+        let active =
+            || self.placed_tasks(instance).filter(|(task, node)| !task.state().is_final() && !node.is_disconnected());
+        if matches!(instance.on, Distribution::Partitions(_)) && active().any(|(_, node)| node.accepts_tasks()) {
             return None;
         }
         let remaining = active().count();
         let reason = match self.unplaced(instance, now_ms) {
             Some(unplaced) if unplaced.cause == super::UnplacedCause::Placing => return None,
             Some(unplaced) => unplaced.reason,
-            None if remaining == 0 && self.placed(instance).any(|(task, _)| !task.is_done()) => {
+            None if remaining == 0 && self.placed_tasks(instance).any(|(task, _)| !task.is_done()) => {
                 "its other tasks have failed, or their workers are not connected".to_owned()
             }
             None => return None,
         };
-        Some(Stranded { instance: instance.name.clone(), remaining, reason })
+        Some(StrandedInstance { instance: instance.name.clone(), remaining, reason })
     }
 
     fn requirements(&self, instance: &Instance) -> Option<(Selector, &String)> {
-        if instance.wanted == Wanted::Stopped {
+        if instance.desired_state == DesiredInstanceState::Stopped {
             return None;
         }
         let runtime = self.runtime_of(instance)?;

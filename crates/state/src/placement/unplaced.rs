@@ -1,7 +1,7 @@
 //! Explains why some of an instance's work has no task.
 
-use super::Needs;
-use crate::flows::options::On;
+use super::Requirements;
+use crate::flows::options::Distribution;
 use crate::flows::record::Instance;
 use crate::flows::restore::adoption_reason;
 use crate::flows::tasks::Task;
@@ -50,11 +50,11 @@ impl Unplaced {
 impl State {
     /// The instance's unplaced work; `None` if all of it is assigned.
     pub fn unplaced(&self, instance: &Instance, now_ms: u64) -> Option<Unplaced> {
-        let instance = &*instance.placing();
-        let needs = Needs::of(self, instance)?;
+        let instance = &*instance.for_placement();
+        let requirements = Requirements::for_instance(self, instance)?;
         if instance.adopt_after.is_some() {
             return Some(Unplaced::new(
-                self.unclaimed(instance),
+                self.unclaimed_count(instance),
                 UnplacedCause::Restored,
                 adoption_reason(&instance.name),
             ));
@@ -62,55 +62,59 @@ impl State {
         let tasks = || self.tasks_of_instance(&instance.name);
         let assigned = || tasks().filter(|task| task.assigned);
         let has_task = |node: &Node| self.task_at(&instance.name, node.id).is_some_and(|task| task.assigned);
-        let free = || self.workers().filter(|node| node.takes_tasks() && needs.fit(node) && !has_task(node));
+        let free =
+            || self.workers().filter(|node| node.accepts_tasks() && requirements.are_met_by(node) && !has_task(node));
         let count = match instance.on {
-            On::All => free().count().max(usize::from(assigned().next().is_none())),
-            On::Partitions(count) => {
+            Distribution::All => free().count().max(usize::from(assigned().next().is_none())),
+            Distribution::Partitions(count) => {
                 let held: usize = assigned().map(|task| task.partitions.len()).sum();
                 (count as usize).saturating_sub(held + instance.completed_partitions.len())
             }
-            on => on.count()?.saturating_sub(assigned().count() + instance.completed),
+            on => on.task_count()?.saturating_sub(assigned().count() + instance.completed),
         };
         if count == 0 {
             return None;
         }
         let is_blocking = |task: &&Task| {
-            let blocks_placement = || task.exclusive || self.node(task.node).is_some_and(Node::takes_tasks);
-            (!task.assigned && blocks_placement()) || !task.leaving.is_empty()
+            let blocks_placement = || task.exclusive || self.node(task.node).is_some_and(Node::accepts_tasks);
+            (!task.assigned && blocks_placement()) || !task.revoked.is_empty()
         };
         let is_available = |node| {
-            self.node(node)
-                .is_some_and(|node| node.takes_tasks() && needs.fit(node) && needs.level <= node.known_level())
+            self.node(node).is_some_and(|node| {
+                node.accepts_tasks() && requirements.are_met_by(node) && requirements.level <= node.supported_level()
+            })
         };
-        if let Some(reason) = self.waits_for_pin(instance, is_available) {
+        if let Some(reason) = self.pin_wait_reason(instance, is_available) {
             return Some(Unplaced::new(count, UnplacedCause::PinnedData, reason));
         }
         let (cause, reason) = match tasks().find(is_blocking) {
-            Some(task) => (UnplacedCause::PreviousTask, self.waits_for(task, now_ms)?),
-            None if free().any(|node| needs.level <= node.known_level()) => {
+            Some(task) => (UnplacedCause::PreviousTask, self.blocking_task_reason(task, now_ms)?),
+            None if free().any(|node| requirements.level <= node.supported_level()) => {
                 (UnplacedCause::Placing, "workers are being chosen".to_owned())
             }
             None => match free().next() {
                 Some(outdated) => {
-                    let feature = if needs.level == instance.lease.level() { "`--lease`" } else { "the app" };
+                    let feature = if requirements.level == instance.lease.level() { "`--lease`" } else { "the app" };
                     let reason = format!(
                         "{feature} needs feature level {}; upgrade this worker: '{}'",
-                        needs.level, outdated.name
+                        requirements.level, outdated.name
                     );
                     (UnplacedCause::WorkerTooOld, reason)
                 }
-                None => (UnplacedCause::NoWorker, self.no_worker(&needs, has_task)),
+                None => (UnplacedCause::NoWorker, self.no_worker_reason(&requirements, has_task)),
             },
         };
         Some(Unplaced::new(count, cause, reason))
     }
 
-    fn waits_for(&self, task: &Task, now_ms: u64) -> Option<String> {
+    fn blocking_task_reason(&self, task: &Task, now_ms: u64) -> Option<String> {
         let node = self.node(task.node)?;
         let action = if task.assigned { "release partitions" } else { "stop" };
         let detail = match node.closing {
-            Some(closing) if task.leased => format!("; its lease expires {}", closing.when(task.lease, now_ms)),
-            _ if node.is_away() && !task.leased => {
+            Some(closing) if task.leased => {
+                format!("; its lease expires {}", closing.format_deadline(task.lease, now_ms))
+            }
+            _ if node.is_disconnected() && !task.leased => {
                 format!("; if that machine is permanently offline, run `longshore node remove {} --force`", node.name)
             }
             _ => String::new(),
@@ -119,18 +123,18 @@ impl State {
     }
 
     /// Explains why no worker is eligible, by counting the workers under the first reason that excludes each.
-    fn no_worker(&self, needs: &Needs, has_task: impl Fn(&Node) -> bool) -> String {
+    fn no_worker_reason(&self, requirements: &Requirements, has_task: impl Fn(&Node) -> bool) -> String {
         let mut reasons = [
-            (0, format!("not matching `{}`", needs.selector)),
-            (0, format!("without the runtime '{}'", needs.runtime)),
+            (0, format!("not matching `{}`", requirements.selector)),
+            (0, format!("without the runtime '{}'", requirements.runtime)),
             (0, "not connected".to_owned()),
             (0, "on standby or drained".to_owned()),
             (0, "already assigned a task of this instance".to_owned()),
         ];
         for node in self.workers() {
-            let matches = needs.selector.matches(node, node.state);
-            let has_runtime = node.runtimes.contains(&needs.runtime);
-            let exclusions = [!matches, !has_runtime, node.is_away(), !node.takes_tasks(), has_task(node)];
+            let matches = requirements.selector.matches(node, node.state);
+            let has_runtime = node.runtimes.contains(&requirements.runtime);
+            let exclusions = [!matches, !has_runtime, node.is_disconnected(), !node.accepts_tasks(), has_task(node)];
             if let Some(((count, _), _)) = reasons.iter_mut().zip(exclusions).find(|(_, applies)| *applies) {
                 *count += 1;
             }

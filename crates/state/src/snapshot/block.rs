@@ -4,11 +4,11 @@ use super::{FORMAT, SnapshotError};
 use std::io::{self, ErrorKind, Read, Write};
 
 /// A block is written once it reaches this size.
-const TARGET: usize = 64 * 1024;
+const TARGET_BLOCK_BYTES: usize = 64 * 1024;
 /// Longer blocks count as corrupt. This exceeds any single record, such as a 1 MiB value or a manifest of 10,000 files.
-const MAX_BLOCK: usize = 64 * 1024 * 1024;
+const MAX_BLOCK_BYTES: usize = 64 * 1024 * 1024;
 /// The size of a length or checksum field.
-const WORD: usize = 4;
+const FIELD_BYTES: usize = 4;
 
 pub(super) struct BlockWriter<'a, W> {
     out: &'a mut W,
@@ -18,14 +18,14 @@ pub(super) struct BlockWriter<'a, W> {
 
 impl<'a, W: Write> BlockWriter<'a, W> {
     pub(super) fn new(out: &'a mut W) -> Self {
-        Self { out, number: 0, pending: Vec::with_capacity(TARGET) }
+        Self { out, number: 0, pending: Vec::with_capacity(TARGET_BLOCK_BYTES) }
     }
 
     /// Adds a record to the current block.
     pub(super) fn push(&mut self, record: &[u8]) -> io::Result<()> {
-        self.pending.extend_from_slice(&length(record)?.to_be_bytes());
+        self.pending.extend_from_slice(&checked_length(record)?.to_be_bytes());
         self.pending.extend_from_slice(record);
-        if self.pending.len() >= TARGET { self.flush_block() } else { Ok(()) }
+        if self.pending.len() >= TARGET_BLOCK_BYTES { self.flush_block() } else { Ok(()) }
     }
 
     /// Writes the current block, unless it is empty.
@@ -42,7 +42,7 @@ impl<'a, W: Write> BlockWriter<'a, W> {
 
     /// Writes `payload` as a separate block.
     pub(super) fn write_block(&mut self, payload: &[u8]) -> io::Result<()> {
-        let length = length(payload)?;
+        let length = checked_length(payload)?;
         self.out.write_all(&length.to_be_bytes())?;
         self.out.write_all(&checksum(self.number, length, payload).to_be_bytes())?;
         self.number += 1;
@@ -64,32 +64,32 @@ impl<'a, R: Read> BlockReader<'a, R> {
     /// Reads and verifies one block. The buffer grows only as data arrives, so a corrupt length cannot exhaust memory.
     pub(super) fn next_block(&mut self) -> Result<Vec<u8>, SnapshotError> {
         let block = self.number;
-        let mut head = [[0; WORD]; 2];
+        let mut head = [[0; FIELD_BYTES]; 2];
         fill(self.input, head.as_flattened_mut(), block)?;
         let [length, sum] = head.map(u32::from_be_bytes);
         let size = usize::try_from(length).unwrap_or(usize::MAX);
-        if size > MAX_BLOCK {
-            return Err(SnapshotError::Damaged { block });
+        if size > MAX_BLOCK_BYTES {
+            return Err(SnapshotError::Corrupt { block });
         }
-        let mut payload = Vec::with_capacity(size.min(2 * TARGET));
+        let mut payload = Vec::with_capacity(size.min(2 * TARGET_BLOCK_BYTES));
         self.input.by_ref().take(u64::from(length)).read_to_end(&mut payload).map_err(SnapshotError::Read)?;
         if payload.len() < size {
             return Err(SnapshotError::Truncated { block });
         }
         if checksum(block, length, &payload) != sum {
-            return Err(SnapshotError::Damaged { block });
+            return Err(SnapshotError::Corrupt { block });
         }
         self.number += 1;
         Ok(payload)
     }
 
     /// The error for a malformed payload in the block that was just read.
-    pub(super) fn damaged(&self) -> SnapshotError {
-        SnapshotError::Damaged { block: self.number.saturating_sub(1) }
+    pub(super) fn corrupt_error(&self) -> SnapshotError {
+        SnapshotError::Corrupt { block: self.number.saturating_sub(1) }
     }
 
     /// The error for an undecodable record in the block that was just read.
-    pub(super) fn unknown_record(&self, error: &longshore_wire::DecodeError) -> SnapshotError {
+    pub(super) fn record_error(&self, error: &longshore_wire::DecodeError) -> SnapshotError {
         SnapshotError::Record { block: self.number.saturating_sub(1), reason: error.to_string() }
     }
 }
@@ -100,7 +100,7 @@ pub(super) fn records(mut payload: &[u8]) -> impl Iterator<Item = Result<&[u8], 
         if payload.is_empty() {
             return None;
         }
-        let split = payload.split_first_chunk::<WORD>().and_then(|(length, rest)| {
+        let split = payload.split_first_chunk::<FIELD_BYTES>().and_then(|(length, rest)| {
             rest.split_at_checked(usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX))
         });
         // Stop at the first error, because the rest cannot be trusted.
@@ -117,9 +117,9 @@ pub(super) fn fill(input: &mut impl Read, buffer: &mut [u8], block: u64) -> Resu
     })
 }
 
-fn length(bytes: &[u8]) -> io::Result<u32> {
+fn checked_length(bytes: &[u8]) -> io::Result<u32> {
     match u32::try_from(bytes.len()) {
-        Ok(length) if bytes.len() <= MAX_BLOCK => Ok(length),
+        Ok(length) if bytes.len() <= MAX_BLOCK_BYTES => Ok(length),
         _ => Err(io::Error::new(
             ErrorKind::InvalidData,
             format!("a record of {} bytes is too long for a snapshot", bytes.len()),

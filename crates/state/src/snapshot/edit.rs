@@ -6,14 +6,14 @@
 use super::record;
 use crate::command::Command;
 use crate::machine::State;
-use crate::outcome::{At, Outcome, Reply};
+use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::task::TaskStatus;
 use longshore_wire::{DecodeError, NodeId};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The first byte of a log entry of edits.
-pub(crate) const EDITS: u8 = 2;
+pub(crate) const EDITS_FORMAT: u8 = 2;
 
 /// A direct change to the state. Stored in the Raft log.
 #[derive(Debug, Serialize, Deserialize)]
@@ -24,13 +24,15 @@ pub enum Edit {
         /// The proposer's clock in Unix milliseconds.
         now_ms: u64,
         /// How many bytes a transaction may read.
-        room: usize,
+        #[serde(rename = "room")]
+        reply_budget: usize,
         command: Box<Command>,
     },
     /// Inserts or replaces an encoded snapshot record.
     Put(#[serde(with = "serde_bytes")] Vec<u8>),
     /// Sets the last number that was issued as a revision or lease id.
-    Stamp(u64),
+    #[serde(rename = "stamp")]
+    LastRevision(u64),
     /// Sets the reported status of an instance's task on a worker.
     Status(String, NodeId, Option<TaskStatus>),
     /// Unassigns an instance's tasks on these workers.
@@ -45,7 +47,7 @@ pub enum Edit {
 
 /// Encodes the edits of one log entry.
 pub fn pack_edits(edits: &[Edit]) -> Vec<u8> {
-    let mut bytes = vec![EDITS];
+    let mut bytes = vec![EDITS_FORMAT];
     longshore_wire::encode_into(&mut bytes, &edits);
     bytes
 }
@@ -57,17 +59,17 @@ impl State {
     /// If the edit holds a record that cannot be decoded.
     pub fn edit(&mut self, index: u64, edit: &Edit) -> Result<Outcome, DecodeError> {
         match edit {
-            Edit::Run { now_ms, room, command } => {
-                return Ok(self.execute(At { index, now_ms: *now_ms, room: *room }, command));
+            Edit::Run { now_ms, reply_budget, command } => {
+                return Ok(self.execute(ApplyContext { index, now_ms: *now_ms, reply_budget: *reply_budget }, command));
             }
             Edit::Put(bytes) => record::restore(self, longshore_wire::decode(bytes)?),
-            Edit::Stamp(revision) => self.stamp = *revision,
+            Edit::LastRevision(revision) => self.last_revision = *revision,
             Edit::Status(instance, node, status) => {
-                self.change_task(instance, *node, |task| task.status.clone_from(status))
+                self.modify_task(instance, *node, |task| task.status.clone_from(status))
             }
             Edit::Unassign(instance, nodes) => {
                 for node in nodes {
-                    self.change_task(instance, *node, |task| task.assigned = false);
+                    self.modify_task(instance, *node, |task| task.assigned = false);
                 }
             }
             Edit::RemoveTask(instance, node) => self.remove_task(instance, *node),
@@ -93,7 +95,7 @@ impl State {
     pub(crate) fn apply_edits(&mut self, index: u64, body: &[u8]) -> Result<(), DecodeError> {
         self.applied = index;
         // Edits cache no outcomes, so a retry of one of their requests, which has `since` 0, must be rejected.
-        self.dedup = Arc::new(self.dedup.forgotten_up_to(1));
+        self.dedup = Arc::new(self.dedup.evicted_up_to(1));
         longshore_wire::decode::<Vec<Edit>>(body)?.iter().try_for_each(|edit| self.edit(index, edit).map(drop))
     }
 }

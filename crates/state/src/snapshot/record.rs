@@ -33,13 +33,16 @@ use std::sync::Arc;
 pub(super) enum Record<'a> {
     Head {
         applied: u64,
-        stamp: u64,
+        #[serde(rename = "stamp")]
+        last_revision: u64,
         kv_revision: u64,
         cluster: Option<Cow<'a, Cluster>>,
         /// The minimum number of cached outcomes.
-        remembered: u32,
+        #[serde(rename = "remembered")]
+        dedup_capacity: u32,
         /// The log index of the newest evicted outcome.
-        forgotten: u64,
+        #[serde(rename = "forgotten")]
+        evicted_index: u64,
     },
     Ring {
         owners: Cow<'a, [NodeId]>,
@@ -97,7 +100,7 @@ impl Record<'_> {
             | Self::Outcomes { .. }
             | Self::End { .. } => level::FIRST,
             Self::Topics(_) | Self::Webhook(_) | Self::Responses(_) => level::TOPICS,
-            Self::SecretKey(_) | Self::Secret(_) => level::SERVICES,
+            Self::SecretKey(_) | Self::Secret(_) => level::TASK_CONFIG,
             Self::DataLocation(_) => level::DURABLE_WORKERS,
             Self::TicketKey(_) | Self::Admission(_) => level::DURABLE_WORKERS,
         }
@@ -105,17 +108,18 @@ impl Record<'_> {
 }
 
 /// Passes every record of the state except the trailer to `push`, in a fixed order.
-pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io::Result<()>) -> io::Result<()> {
+pub(super) fn for_each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io::Result<()>) -> io::Result<()> {
     // Every field is listed, so that a new one does not compile until it is written below or marked as derived.
-    let State { below, kv: _, topics: _, webhooks: _, responses: _, dedup: _ } = state;
-    let Flows { below, apps: _, instances: _, tasks: _, locations: _, secrets: _, tasks_by_node: _derived } = below;
-    let Auth { below, credentials: _, tokens: _, ticket_key: _, admissions: _ } = below;
+    let State { inner: below, kv: _, topics: _, webhooks: _, responses: _, dedup: _ } = state;
+    let Flows { inner: below, apps: _, instances: _, tasks: _, locations: _, secrets: _, tasks_by_node: _derived } =
+        below;
+    let Auth { inner: below, credentials: _, tokens: _, ticket_key: _, admissions: _ } = below;
     let Nodes {
         applied: _,
-        stamp: _,
+        last_revision: _,
         cluster: _,
         nodes: _,
-        reserved: _,
+        reserved_short_ids: _,
         ring: _,
         // Derived when the snapshot is read.
         short_ids: _,
@@ -128,23 +132,23 @@ pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io:
     };
     push(Record::Head {
         applied: state.applied,
-        stamp: state.stamp,
+        last_revision: state.last_revision,
         kv_revision: state.kv.revision(),
         cluster: state.cluster().map(Cow::Borrowed),
-        remembered: state.dedup.bound(),
-        forgotten: state.dedup.forgotten(),
+        dedup_capacity: state.dedup.capacity(),
+        evicted_index: state.dedup.evicted_index(),
     })?;
     push(Record::Ring { owners: Cow::Borrowed(state.ring.owners()), slots: Cow::Borrowed(state.ring.slots()) })?;
     let credentials = state.credentials().map(|credential| Record::Credential(Cow::Borrowed(credential)));
     let tokens = state.tokens().map(|token| Record::Token(Cow::Borrowed(token)));
     let nodes = state.nodes().map(|node| Record::Node(Cow::Borrowed(node)));
-    let reserved = state.reserved.iter().map(|(id, until)| Record::Reserved { short_id: *id, until: *until });
+    let reserved = state.reserved_short_ids.iter().map(|(id, until)| Record::Reserved { short_id: *id, until: *until });
     let versions = state.apps().flat_map(|app| app.versions.values());
     let apps = versions.map(|version| Record::AppVersion(Cow::Borrowed(version)));
     let instances = state.instances().map(|instance| Record::Instance(Cow::Borrowed(instance)));
     let tasks = state.tasks().map(|task| Record::Task(Cow::Borrowed(task)));
-    let full = state.dedup.full().map(|(outcomes, last)| (Cow::Borrowed(outcomes), Some(last)));
-    let groups = full.chain([(Cow::Owned(state.dedup.newest()), None)]);
+    let full = state.dedup.full_groups().map(|(outcomes, last)| (Cow::Borrowed(outcomes), Some(last)));
+    let groups = full.chain([(Cow::Owned(state.dedup.newest_group()), None)]);
     let outcomes = groups.map(|(outcomes, last)| Record::Outcomes { outcomes, last });
     let leases = state.leases().map(|(lease, _)| Record::Lease(lease));
     let kv = leases.chain(state.kv.iter().map(Record::Kv));
@@ -171,10 +175,10 @@ pub(super) fn each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) -> io:
 /// Applies one record to the state.
 pub(super) fn restore(state: &mut State, record: Record<'_>) {
     match record {
-        Record::Head { applied, stamp, kv_revision, cluster, remembered, forgotten } => {
-            state.dedup = Arc::new(Dedup::restore(remembered, forgotten));
+        Record::Head { applied, last_revision, kv_revision, cluster, dedup_capacity, evicted_index } => {
+            state.dedup = Arc::new(Dedup::restore(dedup_capacity, evicted_index));
             state.applied = applied;
-            state.stamp = stamp;
+            state.last_revision = last_revision;
             state.kv.restore_revision(kv_revision);
             state.kv.set_quota(cluster.as_ref().and_then(|cluster| cluster.kv_quota));
             state.cluster = cluster.map(|cluster| Arc::new(cluster.into_owned()));
@@ -196,7 +200,7 @@ pub(super) fn restore(state: &mut State, record: Record<'_>) {
         }
         Record::Node(node) => state.insert_node(node.into_owned()),
         Record::Reserved { short_id, until } => {
-            state.reserved.insert(short_id, until);
+            state.reserved_short_ids.insert(short_id, until);
         }
         Record::Lease(lease) => state.kv.restore_lease(lease),
         Record::Topics(record) => state.topics.restore(record),

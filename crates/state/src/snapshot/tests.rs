@@ -1,7 +1,7 @@
 //! Snapshot round trips, and the detection of corruption.
 
 use super::*;
-use crate::{Assignment, Command, ControlNode, InstanceSpec, KvGap, Move, On, Proposal, WorkerNode};
+use crate::{Assignment, Command, ControlNode, Distribution, InstanceSpec, KvGap, Move, Proposal, WorkerNode};
 use longshore_wire::app::{Flow, MANIFEST_FORMAT, Manifest};
 use longshore_wire::kv::{KvRequest, Txn, TxnOp};
 use longshore_wire::settings::TaskSettings;
@@ -30,15 +30,15 @@ pub(crate) fn manifest() -> Manifest {
 }
 
 /// Builds the record of a running instance, without starting it in any state.
-pub(crate) fn instance(name: &str, on: On) -> crate::Instance {
-    let mut instance = full().instance("greeter").unwrap().clone();
+pub(crate) fn instance(name: &str, on: Distribution) -> crate::Instance {
+    let mut instance = populated_state().instance("greeter").unwrap().clone();
     instance.name = name.to_owned();
     instance.on = on;
     instance
 }
 
 /// A state with nodes, an app, an instance, tasks and keys.
-pub(crate) fn full() -> State {
+pub(crate) fn populated_state() -> State {
     let mut state = State::default();
     let node = |number: u128| NodeId::from_u128(number);
     let boot = RequestId::from_u128(9);
@@ -101,7 +101,7 @@ fn bytes_of(state: &State) -> Vec<u8> {
 
 #[test]
 fn state_round_trips_with_its_indexes() {
-    let state = full();
+    let state = populated_state();
     let bytes = bytes_of(&state);
     assert!(bytes.len() > 3 * 64 * 1024, "the snapshot must span several blocks");
     let mut input = bytes.as_slice();
@@ -110,14 +110,14 @@ fn state_round_trips_with_its_indexes() {
     assert_eq!(bytes_of(&restored), bytes, "rewriting must produce the same bytes");
     assert_eq!(restored.ring(), state.ring());
     assert_eq!(restored.ring().workers_of(NodeId::from_u128(1)), 2);
-    assert_eq!(restored.tasks_of(NodeId::from_u128(2)).count(), 1);
+    assert_eq!(restored.desired_tasks_on(NodeId::from_u128(2)).count(), 1);
     assert_eq!(restored.find_node("2").unwrap().name, "w2");
     // A retry of an old request still gets its first outcome, and a new node does not get a reserved short id.
     let retry = Proposal {
         request_id: RequestId::from_u128(1),
         since: 0,
         now_ms: 0,
-        command: Command::SetVoters { wanted: 2 },
+        command: Command::SetVoters { desired: 2 },
     };
     assert_eq!(restored.apply(1000, &[retry]), [Ok(crate::Reply::Done)]);
     let mut both = [state, restored];
@@ -132,12 +132,12 @@ fn state_round_trips_with_its_indexes() {
 
 #[test]
 fn leases_quota_and_write_limit_are_restored_and_history_restarts() {
-    let mut state = full();
+    let mut state = populated_state();
     propose(&mut state, Command::GrantLease { ttl_ms: 5_000 });
     let (lease, _) = state.leases().next().unwrap();
     let op = TxnOp::Put { key: "held".into(), value: b"x".to_vec(), lease: Some(lease.id) };
     propose(&mut state, Command::Txn(Txn { then: vec![op], ..Txn::default() }));
-    propose(&mut state, Command::KeepLease { lease: lease.id });
+    propose(&mut state, Command::RenewLease { lease: lease.id });
     propose(&mut state, Command::SetQuota { bytes: Some(3 << 20) });
     propose(&mut state, Command::SetWriteLimit { writes: Some(7) });
     assert_eq!(state.kv_changes(0).unwrap().count(), 201);
@@ -162,7 +162,7 @@ fn empty_state_round_trips() {
 
 #[test]
 fn changed_byte_is_detected() {
-    let bytes = bytes_of(&full());
+    let bytes = bytes_of(&populated_state());
     // Test every byte near both ends, and a sample of the middle.
     let offsets = (0..100).chain((100..bytes.len() - 60).step_by(4999)).chain(bytes.len() - 60..bytes.len());
     for offset in offsets {
@@ -174,7 +174,7 @@ fn changed_byte_is_detected() {
 
 #[test]
 fn truncation_is_detected() {
-    let bytes = bytes_of(&full());
+    let bytes = bytes_of(&populated_state());
     for length in (0..50).chain((50..bytes.len()).step_by(4999)).chain([bytes.len() - 1]) {
         let result = read(&mut &bytes[..length]);
         assert!(matches!(result, Err(SnapshotError::Truncated { .. })), "{length}");
@@ -183,7 +183,7 @@ fn truncation_is_detected() {
 
 #[test]
 fn missing_or_swapped_block_is_detected() {
-    let bytes = bytes_of(&full());
+    let bytes = bytes_of(&populated_state());
     let mut blocks = Vec::new();
     let mut rest = &bytes[12..];
     while !rest.is_empty() {
@@ -202,10 +202,10 @@ fn missing_or_swapped_block_is_detected() {
     assert!(rebuilt(&all).is_ok());
     let mut swapped = all.clone();
     swapped.swap(1, 2);
-    assert!(matches!(rebuilt(&swapped), Err(SnapshotError::Damaged { block: 1 })));
+    assert!(matches!(rebuilt(&swapped), Err(SnapshotError::Corrupt { block: 1 })));
     let mut missing = all.clone();
     missing.remove(2);
-    assert!(matches!(rebuilt(&missing), Err(SnapshotError::Damaged { block: 2 })));
+    assert!(matches!(rebuilt(&missing), Err(SnapshotError::Corrupt { block: 2 })));
 }
 
 #[test]
@@ -219,21 +219,21 @@ fn wrong_magic_format_or_block_length_is_rejected() {
     // An oversized length is rejected before anything is allocated.
     let mut long = bytes_of(&State::default());
     long[12..16].copy_from_slice(&u32::MAX.to_be_bytes());
-    assert!(matches!(read(&mut long.as_slice()), Err(SnapshotError::Damaged { block: 0 })));
+    assert!(matches!(read(&mut long.as_slice()), Err(SnapshotError::Corrupt { block: 0 })));
 }
 
 #[test]
 fn snapshot_from_newer_binary_reports_required_release() {
-    let mut cluster = full().cluster().unwrap().clone();
+    let mut cluster = populated_state().cluster().unwrap().clone();
     cluster.level = CURRENT + 1;
     cluster.level_release = "9.9.9".to_owned();
     let head = Record::Head {
         applied: 1,
-        stamp: 1,
+        last_revision: 1,
         kv_revision: 0,
         cluster: Some(std::borrow::Cow::Owned(cluster)),
-        remembered: 1,
-        forgotten: 0,
+        dedup_capacity: 1,
+        evicted_index: 0,
     };
     let mut bytes = [&MAGIC[..], &FORMAT.to_be_bytes()].concat();
     let mut blocks = BlockWriter::new(&mut bytes);

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// The size of a record's fixed fields.
-pub(super) const HEADER: usize = 22;
+pub(super) const HEADER_BYTES: usize = 22;
 /// A chunk ends with the record that reaches either limit. The limits bound the cost of a read, which scans its first
 /// chunk from the start.
 const MAX_BYTES: usize = 32 * 1024;
@@ -29,7 +29,7 @@ pub struct RecordRef<'a> {
 
 impl<'a> RecordRef<'a> {
     pub(super) fn size(&self) -> usize {
-        HEADER + self.key.map_or(0, str::len) + self.value.len()
+        HEADER_BYTES + self.key.map_or(0, str::len) + self.value.len()
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
@@ -59,7 +59,7 @@ impl<'a> RecordRef<'a> {
 /// Records with consecutive offsets. Cloning is cheap.
 #[derive(Clone)]
 pub(super) struct Chunk {
-    pub(super) first: u64,
+    pub(super) first_offset: u64,
     pub(super) count: u32,
     /// The range of `data` that belongs to this chunk.
     span: Range<usize>,
@@ -69,7 +69,7 @@ pub(super) struct Chunk {
 impl Chunk {
     /// Wraps encoded records.
     pub(super) fn new(first: u64, data: Vec<u8>) -> Self {
-        let chunk = Self { first, count: 0, span: 0..data.len(), data: data.into() };
+        let chunk = Self { first_offset: first, count: 0, span: 0..data.len(), data: data.into() };
         Self { count: chunk.records().map(|_| 1).sum(), ..chunk }
     }
 
@@ -86,7 +86,7 @@ impl Chunk {
                 record.encode(&mut data);
                 count += 1;
             }
-            Some(Self { first, count, span: 0..data.len(), data: data.into() })
+            Some(Self { first_offset: first, count, span: 0..data.len(), data: data.into() })
         })
     }
 
@@ -95,7 +95,7 @@ impl Chunk {
         let [head, _, ..] = parts else { return parts.first().cloned() };
         let data = parts.iter().map(Self::bytes).collect::<Vec<_>>().concat();
         Some(Self {
-            first: head.first,
+            first_offset: head.first_offset,
             count: parts.iter().map(|part| part.count).sum(),
             span: 0..data.len(),
             data: data.into(),
@@ -123,7 +123,7 @@ impl Chunk {
     }
 
     pub(super) fn end(&self) -> u64 {
-        self.first + u64::from(self.count)
+        self.first_offset + u64::from(self.count)
     }
 
     pub(super) fn bytes(&self) -> &[u8] {
@@ -132,13 +132,13 @@ impl Chunk {
 
     pub(super) fn records(&self) -> impl Iterator<Item = RecordRef<'_>> {
         let mut rest = self.bytes();
-        (self.first..).map_while(move |offset| RecordRef::decode(offset, &mut rest))
+        (self.first_offset..).map_while(move |offset| RecordRef::decode(offset, &mut rest))
     }
 
     /// Removes the first record without copying the others, and returns its size.
     pub(super) fn pop(&mut self) -> u64 {
         let size = self.records().next().map_or(0, |record| record.size());
-        self.first += 1;
+        self.first_offset += 1;
         self.count -= 1;
         self.span.start += size;
         size as u64

@@ -2,7 +2,7 @@
 
 use super::{Topic, Topics, invalid};
 use longshore_wire::topic::{
-    Commit, CommitOffset, GroupInfo, Keep, MAX_PARTITIONS, TopicInfo, check_group_name, check_name,
+    Commit, CommitOffset, GroupInfo, MAX_PARTITIONS, Retention, TopicInfo, check_group_name, check_name,
 };
 use longshore_wire::{Code, Failure};
 
@@ -64,7 +64,7 @@ impl Topic {
 
     /// If the retention is `consumed`, removes the records in these partitions that every group has consumed.
     pub(super) fn trim_consumed(&mut self, partitions: impl Iterator<Item = u32>) {
-        if self.keep != Keep::Consumed {
+        if self.keep != Retention::Consumed {
             return;
         }
         for number in partitions {

@@ -11,7 +11,7 @@ use longshore_wire::topic::PartitionInfo;
 use std::ops::{Bound, Range};
 
 /// A longer tail makes cloning more expensive, and a shorter one increases the chunk overhead per record.
-const MAX_TAIL: usize = 32;
+const MAX_TAIL_CHUNKS: usize = 32;
 /// A power of two, minus the size of an `Arc`'s reference counts.
 const BLOCK_BYTES: usize = 512 * 1024 - 16;
 
@@ -21,9 +21,9 @@ pub(super) struct Partition {
     sealed: OrdMap<u64, Chunk>,
     tail: Vec<Chunk>,
     /// Records from this offset on have not been moved into a block yet.
-    loose_from: u64,
+    unpacked_from: u64,
     /// The size of those records. It is an overestimate if retention has removed some.
-    loose_bytes: u64,
+    unpacked_bytes: u64,
     /// Offsets that restores have skipped, oldest first.
     pub(super) gaps: Vec<Range<u64>>,
     pub(super) end: u64,
@@ -33,7 +33,7 @@ pub(super) struct Partition {
 
 impl Partition {
     pub(super) fn start(&self) -> u64 {
-        self.front().map_or(self.end, |chunk| chunk.first)
+        self.front().map_or(self.end, |chunk| chunk.first_offset)
     }
 
     pub(super) fn oldest(&self) -> Option<RecordRef<'_>> {
@@ -62,7 +62,7 @@ impl Partition {
         if chunk.count == 0 {
             return;
         }
-        if self.tail.last().is_some_and(|last| last.end() != chunk.first) {
+        if self.tail.last().is_some_and(|last| last.end() != chunk.first_offset) {
             self.seal();
         }
         self.end = self.end.max(chunk.end());
@@ -70,7 +70,7 @@ impl Partition {
         self.bytes += chunk.bytes().len() as u64;
         self.tail.push(chunk);
         let (records, bytes) = self.tail.iter().fold((0, 0), |sum, c| (sum.0 + c.count, sum.1 + c.bytes().len()));
-        if self.tail.len() >= MAX_TAIL || is_full(records, bytes) {
+        if self.tail.len() >= MAX_TAIL_CHUNKS || is_full(records, bytes) {
             self.seal();
         }
     }
@@ -95,7 +95,7 @@ impl Partition {
             self.bytes -= chunk.bytes().len() as u64;
             self.sealed.remove(&key);
         }
-        while self.front().is_some_and(|chunk| chunk.first < offset) {
+        while self.front().is_some_and(|chunk| chunk.first_offset < offset) {
             self.pop();
         }
     }
@@ -112,31 +112,32 @@ impl Partition {
 
     fn seal(&mut self) {
         if let Some(chunk) = Chunk::join(&std::mem::take(&mut self.tail)) {
-            self.loose_bytes = self.bytes.min(self.loose_bytes + chunk.bytes().len() as u64);
+            self.unpacked_bytes = self.bytes.min(self.unpacked_bytes + chunk.bytes().len() as u64);
             self.sealed.insert(chunk.end(), chunk);
         }
-        while self.loose_bytes > BLOCK_BYTES as u64 && self.fill_block().is_some() {}
+        while self.unpacked_bytes > BLOCK_BYTES as u64 && self.fill_block().is_some() {}
     }
 
     /// Moves the oldest unpacked records into a block. A record that is larger than a block gets a block of its own.
     fn fill_block(&mut self) -> Option<()> {
-        let mut room = BLOCK_BYTES.max(self.scan(self.loose_from).next()?.size());
+        let mut capacity = BLOCK_BYTES.max(self.scan(self.unpacked_from).next()?.size());
         let mut block = Vec::new();
         let mut rest = None;
-        for (_, chunk) in self.sealed.range((Bound::Excluded(self.loose_from), Bound::Unbounded)) {
-            let Some(left) = room.checked_sub(chunk.bytes().len()) else {
-                let front = rest.insert(chunk.clone()).split_front(room);
+        for (_, chunk) in self.sealed.range((Bound::Excluded(self.unpacked_from), Bound::Unbounded)) {
+            let Some(remaining) = capacity.checked_sub(chunk.bytes().len()) else {
+                let front = rest.insert(chunk.clone()).split_front(capacity);
                 if front.count > 0 {
                     block.push(front);
                 }
                 break;
             };
             block.push(chunk.clone());
-            room = left;
+            capacity = remaining;
         }
         Chunk::share(&mut block);
-        self.loose_from = block.last()?.end();
-        self.loose_bytes = self.loose_bytes.saturating_sub(block.iter().map(|chunk| chunk.bytes().len() as u64).sum());
+        self.unpacked_from = block.last()?.end();
+        self.unpacked_bytes =
+            self.unpacked_bytes.saturating_sub(block.iter().map(|chunk| chunk.bytes().len() as u64).sum());
         self.sealed.extend(block.into_iter().chain(rest).map(|chunk| (chunk.end(), chunk)));
         Some(())
     }

@@ -2,7 +2,7 @@
 
 use super::partition::Partition;
 use super::{Topic, Topics, invalid};
-use longshore_wire::topic::{Gap, Item, MAX_BATCH, Page, Read, Record, Start, check_group_name};
+use longshore_wire::topic::{Gap, Item, MAX_BATCH_RECORDS, Page, Read, Record, Start, check_group_name};
 use longshore_wire::{Code, Failure};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -25,7 +25,7 @@ impl Topics {
 
 impl Topic {
     fn page(&self, read: &Read) -> Result<Page, Failure> {
-        let mut next = self.position(read)?;
+        let mut next = self.start_position(read)?;
         let mut sources = Vec::new();
         for (number, offset) in &mut next {
             let partition = self.partition_at(*number, *offset)?;
@@ -37,7 +37,7 @@ impl Topic {
         let heads = sources.iter_mut().map(|(_, _, records, _)| records.peek().map(|record| record.seq));
         let mut heap: BinaryHeap<_> = heads.zip(0..).map(Reverse).collect();
         let mut items = Vec::new();
-        let mut remaining = MAX_BATCH.min(read.limit as usize);
+        let mut remaining = MAX_BATCH_RECORDS.min(read.limit as usize);
         let mut bytes = 0;
         let mut caught_up = true;
         while let Some(Reverse((seq, source))) = heap.pop() {
@@ -71,7 +71,7 @@ impl Topic {
     }
 
     /// The starting offset in each partition that is read.
-    fn position(&self, read: &Read) -> Result<Vec<(u32, u64)>, Failure> {
+    fn start_position(&self, read: &Read) -> Result<Vec<(u32, u64)>, Failure> {
         let per_partition = |offset: &dyn Fn(u32, &Partition) -> u64| -> Result<Vec<_>, Failure> {
             let numbers: Vec<u32> =
                 if read.partitions.is_empty() { (0..self.partitions()).collect() } else { read.partitions.clone() };

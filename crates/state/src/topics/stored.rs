@@ -3,7 +3,7 @@
 
 use super::chunk::Chunk;
 use super::{Topic, Topics};
-use longshore_wire::topic::Keep;
+use longshore_wire::topic::Retention;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
@@ -27,7 +27,7 @@ pub(crate) enum TopicRecord {
 pub(crate) struct StoredTopic {
     id: u64,
     name: String,
-    keep: Keep,
+    keep: Retention,
     appended: u64,
     round_robin: u32,
     last_ms: u64,
@@ -54,7 +54,7 @@ impl Topics {
                 Chunk::pack(partition.scan(0)).map(|chunk| TopicRecord::Records {
                     topic: topic.name().to_owned(),
                     partition: *number,
-                    offset: chunk.first,
+                    offset: chunk.first_offset,
                     data: chunk.bytes().to_vec(),
                 })
             });

@@ -3,7 +3,7 @@
 use super::chunk::{Chunk, RecordRef};
 use super::partition::Partition;
 use imbl::{OrdMap, OrdSet};
-use longshore_wire::topic::{Keep, NewRecord, OffsetRange};
+use longshore_wire::topic::{NewRecord, OffsetRange, Retention};
 use longshore_wire::{Code, Failure};
 use std::fmt;
 use std::sync::Arc;
@@ -12,14 +12,14 @@ use std::sync::Arc;
 /// is taken as the correction of a wrong clock.
 const CLOCK_SKEW_MS: u64 = 60_000;
 /// Maximum number of records that one command expires, so that apply never stalls. The leader repeats the command.
-const MAX_EXPIRED: usize = 100_000;
+const MAX_EXPIRED_PER_COMMAND: usize = 100_000;
 
 /// An append-only list of records in partitions. Cloning is cheap.
 #[derive(Clone)]
 pub struct Topic {
     pub(super) id: u64,
     pub(super) name: Arc<str>,
-    pub(super) keep: Keep,
+    pub(super) keep: Retention,
     pub(super) appended: u64,
     /// The partition of the next record without a key.
     pub(super) round_robin: u32,
@@ -39,7 +39,7 @@ impl Topic {
     }
 
     /// The retention policy.
-    pub const fn keep(&self) -> Keep {
+    pub const fn retention(&self) -> Retention {
         self.keep
     }
 
@@ -75,12 +75,12 @@ impl Topic {
 
     /// Whether retention by age would remove a record at `now_ms`.
     pub fn has_expired(&self, now_ms: u64) -> bool {
-        let Keep::AgeMs(age) = self.keep else { return false };
+        let Retention::AgeMs(age) = self.keep else { return false };
         let oldest = self.oldest.get_min().and_then(|(_, number)| self.partitions.get(number)?.oldest());
         oldest.is_some_and(|record| record.time_ms.saturating_add(age) <= now_ms)
     }
 
-    pub(super) fn new(id: u64, name: &str, partitions: u32, keep: Keep) -> Self {
+    pub(super) fn new(id: u64, name: &str, partitions: u32, keep: Retention) -> Self {
         let empty = Arc::new(Partition::default());
         Self {
             id,
@@ -125,8 +125,11 @@ impl Topic {
             self.last_ms = now_ms;
         }
         let time_ms = self.last_ms;
-        let mut placed: Vec<_> =
-            records.iter().zip(self.appended..).map(|(record, seq)| (self.place(record), seq, record)).collect();
+        let mut placed: Vec<_> = records
+            .iter()
+            .zip(self.appended..)
+            .map(|(record, seq)| (self.choose_partition(record), seq, record))
+            .collect();
         let first = placed.first().map(|(number, ..)| *number);
         placed.sort_by_key(|(number, ..)| (Some(*number) != first, *number));
         let mut ranges = Vec::with_capacity(1);
@@ -154,16 +157,16 @@ impl Topic {
     /// Applies retention by count or size. The newest record is always retained.
     pub(super) fn trim_to_size(&mut self) {
         while match self.keep {
-            Keep::Records(max) => self.records > max,
-            Keep::Bytes(max) => self.bytes > max && self.records > 1,
-            Keep::All | Keep::AgeMs(_) | Keep::Consumed => false,
+            Retention::Records(max) => self.records > max,
+            Retention::Bytes(max) => self.bytes > max && self.records > 1,
+            Retention::All | Retention::AgeMs(_) | Retention::Consumed => false,
         } {
             self.pop();
         }
     }
 
     pub(super) fn expire(&mut self, now_ms: u64) {
-        for _ in 0..MAX_EXPIRED {
+        for _ in 0..MAX_EXPIRED_PER_COMMAND {
             if !self.has_expired(now_ms) {
                 break;
             }
@@ -197,7 +200,7 @@ impl Topic {
     }
 
     /// Chooses a record's partition. The hash must never change: it is documented, and stored records depend on it.
-    fn place(&mut self, record: &NewRecord) -> u32 {
+    fn choose_partition(&mut self, record: &NewRecord) -> u32 {
         let count = self.partitions();
         match (record.partition, &record.key) {
             (Some(number), _) => number,

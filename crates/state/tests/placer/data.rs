@@ -2,9 +2,11 @@
 
 use super::{EPOCH, cluster, commit, connected, id, register, start};
 use longshore_state::placement::Placer;
-use longshore_state::{Command, ControlNode, LEVEL, State, Target, UpgradeOptions, Wanted, snapshot};
+use longshore_state::{
+    Command, ControlNode, DesiredInstanceState, LEVEL, State, UpgradeOptions, UpgradeTarget, snapshot,
+};
 use longshore_wire::data::RemovalAction::{Expire, Purge, SetAside};
-use longshore_wire::task::{NodeState, TaskStatus, WantedState};
+use longshore_wire::task::{DesiredNodeState, NodeState, TaskStatus};
 use longshore_wire::{Code, Digest, NodeId, RequestId};
 use serde_json::json;
 
@@ -51,7 +53,7 @@ impl Fixture {
                 commit(&mut self.state, command).unwrap();
             }
             let state = self.state.clone();
-            for node in state.workers().filter(|node| !node.is_away()).map(|node| node.id) {
+            for node in state.workers().filter(|node| !node.is_disconnected()).map(|node| node.id) {
                 let running = state.tasks_on(node).filter(|task| task.assigned).map(|task| {
                     json!({"task": task.id, "revision": task.revision, "state": "running", "restarts": 0, "since_ms": 0})
                 });
@@ -63,11 +65,15 @@ impl Fixture {
     }
 
     fn stop(&mut self, instance: &str) {
-        self.run(Command::SetInstance { instance: instance.into(), wanted: Wanted::Stopped });
+        self.run(Command::SetInstance { instance: instance.into(), desired: DesiredInstanceState::Stopped });
     }
 
     fn drain(&mut self, worker: usize) {
-        self.run(Command::SetWanted { nodes: vec![id(worker)], wanted: WantedState::Drained, grace_ms: None });
+        self.run(Command::SetDesiredState {
+            nodes: vec![id(worker)],
+            desired: DesiredNodeState::Drained,
+            grace_ms: None,
+        });
         self.run(connected(worker, NodeState::Stopped));
     }
 
@@ -146,7 +152,10 @@ fn only_explicit_command_releases_pin() {
         fixture.drain(1);
         fixture.reload();
         let reason = fixture.state.unplaced(fixture.state.instance("db").unwrap(), 0).unwrap().reason;
-        assert!(reason.contains("pinned to 'w1'") && fixture.state.pinned_to(id(1)).contains("db"), "{reason}");
+        assert!(
+            reason.contains("pinned to 'w1'") && fixture.state.instances_pinned_to(id(1)).contains("db"),
+            "{reason}"
+        );
         fixture.run(release);
         assert!(fixture.tasks()[0].starts_with("db@w0"));
     }
@@ -176,10 +185,12 @@ fn report(state: &mut State, worker: usize, task: &str, revision: u64) {
 fn pin_follows_task_adopted_after_restore() {
     let mut fixture = Fixture::new("pinned");
     fixture.run(start("db", "one", ""));
-    assert!(fixture.state.pinned_to(id(0)).contains("db"));
+    assert!(fixture.state.instances_pinned_to(id(0)).contains("db"));
     restore(&mut fixture.state);
     report(&mut fixture.state, 1, "db-3", 500);
-    assert!(fixture.state.pinned_to(id(0)).is_empty() && fixture.state.pinned_to(id(1)).contains("db"));
+    assert!(
+        fixture.state.instances_pinned_to(id(0)).is_empty() && fixture.state.instances_pinned_to(id(1)).contains("db")
+    );
     report(&mut fixture.state, 2, "db-4", 600);
     assert_eq!(fixture.tasks(), ["db@w1 data from after the restored snapshot is on 'w2'"]);
 }
@@ -218,7 +229,9 @@ fn stopped_instance_is_pinned_where_it_ran_after_snapshot() {
     restore(&mut fixture.state);
     report(&mut fixture.state, 1, "db-3", 500);
     commit(&mut fixture.state, start("db", "one", "")).unwrap();
-    assert!(fixture.state.pinned_to(id(0)).is_empty() && fixture.state.pinned_to(id(1)).contains("db"));
+    assert!(
+        fixture.state.instances_pinned_to(id(0)).is_empty() && fixture.state.instances_pinned_to(id(1)).contains("db")
+    );
 }
 
 #[test]
@@ -241,7 +254,8 @@ fn instance_that_becomes_pinned_waits_for_its_data() {
     let mut fixture = Fixture::new("keep");
     fixture.run(start("db", "one", ""));
     fixture.deploy("pinned");
-    let upgrade = Command::Upgrade { instance: "db".into(), to: Target::Newest, options: UpgradeOptions::default() };
+    let upgrade =
+        Command::Upgrade { instance: "db".into(), to: UpgradeTarget::Newest, options: UpgradeOptions::default() };
     assert_eq!(commit(&mut fixture.state, upgrade).unwrap_err().code, Code::Conflict);
     fixture.stop("db");
     fixture.run(connected(0, NodeState::NotConnected));

@@ -3,8 +3,8 @@
 
 use super::{cluster, commit, connected, id, register, start};
 use longshore_state::placement::Placer;
-use longshore_state::{Command, State, Wanted};
-use longshore_wire::task::{NodeState, WantedState};
+use longshore_state::{Command, DesiredInstanceState, State};
+use longshore_wire::task::{DesiredNodeState, NodeState};
 use std::time::{Duration, Instant};
 
 const WORKER_COUNT: usize = if cfg!(debug_assertions) { 1_000 } else { 10_000 };
@@ -42,11 +42,14 @@ fn incremental_plan_is_faster_than_full_plan() {
         ("a worker joins", |n| vec![register(WORKER_COUNT + n), connected(WORKER_COUNT + n, NodeState::Ready)]),
         ("a worker is lost", |n| vec![connected(n, NodeState::NotConnected)]),
         ("a worker is drained", |n| {
-            let drain = Command::SetWanted { nodes: vec![id(n)], wanted: WantedState::Drained, grace_ms: None };
+            let drain =
+                Command::SetDesiredState { nodes: vec![id(n)], desired: DesiredNodeState::Drained, grace_ms: None };
             vec![drain, connected(n, NodeState::Stopping)]
         }),
         ("a flow starts on all", |n| vec![start(&format!("a{n}"), "all", "")]),
-        ("a flow stops on all", |n| vec![Command::SetInstance { instance: format!("a{n}"), wanted: Wanted::Stopped }]),
+        ("a flow stops on all", |n| {
+            vec![Command::SetInstance { instance: format!("a{n}"), desired: DesiredInstanceState::Stopped }]
+        }),
         ("4,096 partitions start", |n| vec![start(&format!("p{n}"), "partitions:4096", "")]),
     ];
     for (description, change) in changes {

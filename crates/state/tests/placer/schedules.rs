@@ -4,10 +4,11 @@
 use super::{EPOCH, cluster, commit, connected, id, register, start};
 use longshore_state::placement::Placer;
 use longshore_state::{
-    Command, ControlNode, Deadlines, InstanceSpec, RolloutState, State, Target, Update, UpgradeOptions, Wanted,
+    Command, ControlNode, Deadlines, DesiredInstanceState, InstanceSpec, RolloutState, State, Update, UpgradeOptions,
+    UpgradeTarget,
 };
 use longshore_wire::level::SHORT_LEASES;
-use longshore_wire::task::{NodeState, TaskState, TaskStatus, WantedState};
+use longshore_wire::task::{DesiredNodeState, NodeState, TaskState, TaskStatus};
 use longshore_wire::{NodeId, RequestId};
 use proptest::prelude::*;
 use std::collections::BTreeSet;
@@ -57,15 +58,20 @@ impl Simulation {
                 self.deadlines = Deadlines::default();
             }
             2 => self.commit(Command::RemoveNode { node: id(worker) }),
-            3 => self.set_desired_state(worker, WantedState::ALL[random % 4 % 3]),
+            3 => self.set_desired_state(worker, DesiredNodeState::ALL[random % 4 % 3]),
             4 => {
-                let wanted = [Wanted::Running, Wanted::Running, Wanted::Paused, Wanted::Stopped][random % 4];
-                self.commit(Command::SetInstance { instance, wanted });
+                let desired = [
+                    DesiredInstanceState::Running,
+                    DesiredInstanceState::Running,
+                    DesiredInstanceState::Paused,
+                    DesiredInstanceState::Stopped,
+                ][random % 4];
+                self.commit(Command::SetInstance { instance, desired });
                 self.commit(self.start(name, on, random));
             }
             5 => self.commit(Command::Upgrade {
                 instance,
-                to: Target::Version([1, 2][random % 2]),
+                to: UpgradeTarget::Version([1, 2][random % 2]),
                 options: UpgradeOptions::default(),
             }),
             6 => {
@@ -81,7 +87,11 @@ impl Simulation {
             12..22 => self.run_leader(random),
             22..28 => self.connect(worker),
             54 => self.update(name, ["", "rack=0 || rack=1", "rack!=0", "rack=3 || rack=4"][random / 3 % 4], random),
-            55 => self.commit(Command::Upgrade { instance, to: Target::Back, options: UpgradeOptions::default() }),
+            55 => self.commit(Command::Upgrade {
+                instance,
+                to: UpgradeTarget::Previous,
+                options: UpgradeOptions::default(),
+            }),
             _ if self.partitioned[worker] => (),
             28..36 => self.reconcile_worker(worker, random),
             36..44 => self.report(worker, random),
@@ -113,15 +123,15 @@ impl Simulation {
         })));
     }
 
-    fn set_desired_state(&mut self, worker: usize, wanted: WantedState) {
-        self.commit(Command::SetWanted { nodes: vec![id(worker)], wanted, grace_ms: None });
+    fn set_desired_state(&mut self, worker: usize, desired: DesiredNodeState) {
+        self.commit(Command::SetDesiredState { nodes: vec![id(worker)], desired, grace_ms: None });
     }
 
     fn run_leader(&mut self, random: usize) {
         self.now_ms += 4_000;
         let plan = self.placer.plan(&self.state);
         assert_eq!(plan, Placer::default().plan(&self.state), "the incremental plan must equal the full plan");
-        for command in plan.into_iter().chain(self.deadlines.due(&self.state, self.now_ms)) {
+        for command in plan.into_iter().chain(self.deadlines.due_commands(&self.state, self.now_ms)) {
             self.propose(command, random);
         }
     }
@@ -144,12 +154,12 @@ impl Simulation {
     }
 
     fn connect(&mut self, worker: usize) {
-        let state = match self.state.node(id(worker)).map(|node| node.wanted) {
+        let state = match self.state.node(id(worker)).map(|node| node.desired_state) {
             _ if self.partitioned[worker] => NodeState::NotConnected,
             None => return self.register(worker),
-            Some(WantedState::Ready) => NodeState::Ready,
-            Some(WantedState::Standby) => NodeState::Standby,
-            Some(WantedState::Drained) => NodeState::Stopping,
+            Some(DesiredNodeState::Ready) => NodeState::Ready,
+            Some(DesiredNodeState::Standby) => NodeState::Standby,
+            Some(DesiredNodeState::Drained) => NodeState::Stopping,
         };
         self.commit(connected(worker, state));
     }
@@ -159,7 +169,7 @@ impl Simulation {
     fn reconcile_worker(&mut self, worker: usize, random: usize) {
         let is_slow = random % 2 == 1;
         let mut old = std::mem::take(&mut self.workers[worker]);
-        for spec in self.state.tasks_of(id(worker)).filter_map(|task| self.state.task_spec(task)) {
+        for spec in self.state.desired_tasks_on(id(worker)).filter_map(|task| self.state.task_spec(task)) {
             let before = old.extract_if(.., |process| process.status.task == spec.task).next();
             let before = before.filter(|process| process.status.revision == spec.revision);
             let unreleased = match &before {
@@ -207,7 +217,7 @@ impl Simulation {
     }
 
     fn renew_leases(&mut self, worker: usize) {
-        let grants = self.state.covered(id(worker), &self.statuses(worker));
+        let grants = self.state.lease_grants(id(worker), &self.statuses(worker));
         for process in &mut self.workers[worker] {
             let own = (&process.status.task, process.status.revision);
             if let Some((.., length)) = grants.iter().find(|(task, revision, _)| (task, *revision) == own) {
@@ -234,14 +244,14 @@ impl Simulation {
     fn healthy_round(&mut self) {
         self.partitioned = Default::default();
         for (name, _) in FLOWS {
-            self.commit(Command::SetInstance { instance: name.to_owned(), wanted: Wanted::Running });
+            self.commit(Command::SetInstance { instance: name.to_owned(), desired: DesiredInstanceState::Running });
         }
         for task in self.state.clone().tasks().filter(|task| task.is_done()) {
             self.commit(Command::RestartTask(task.id.clone()));
         }
         self.run_leader(0);
         for worker in 0..WORKER_COUNT {
-            self.set_desired_state(worker, WantedState::Ready);
+            self.set_desired_state(worker, DesiredNodeState::Ready);
             self.connect(worker);
             self.reconcile_worker(worker, 0);
             self.report(worker, 0);

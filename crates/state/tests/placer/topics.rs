@@ -2,7 +2,7 @@
 
 use super::{EPOCH, cluster, commit, id, start};
 use longshore_state::placement::Placer;
-use longshore_state::{Command, ControlNode, InstanceSpec, LEVEL, State, Target, TopicCommand, UpgradeOptions};
+use longshore_state::{Command, ControlNode, InstanceSpec, LEVEL, State, TopicCommand, UpgradeOptions, UpgradeTarget};
 use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::task::NodeState;
 use longshore_wire::{Digest, NodeId, RequestId};
@@ -70,7 +70,10 @@ fn replaced_process_retains_topic_access_until_it_exits() {
     report(&mut state);
     run(&mut state, deploy("b"));
     assert_eq!(allowed(&state), [true, false, false]);
-    run(&mut state, Command::Upgrade { instance: "i".into(), to: Target::Newest, options: UpgradeOptions::default() });
+    run(
+        &mut state,
+        Command::Upgrade { instance: "i".into(), to: UpgradeTarget::Newest, options: UpgradeOptions::default() },
+    );
     assert_eq!(allowed(&state), [true, true, false]);
     report(&mut state);
     assert_eq!(allowed(&state), [false, true, false]);

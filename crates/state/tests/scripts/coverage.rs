@@ -9,13 +9,13 @@ impl Runner {
         let suspect: Vec<_> = versions.filter_map(|version| Some((version.version, version.warning?))).collect();
         self.print(&format!("suspect versions: {suspect:?}"));
         for instance in state.instances() {
-            for (reason, nodes) in state.skipped(instance) {
+            for (reason, nodes) in state.skipped_workers(instance) {
                 let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
                 self.print(&format!("{} skips {}: {reason:?}", instance.name, names.join(" ")));
             }
         }
         for worker in state.workers().filter(|worker| state.is_drained(worker)) {
-            for stranded in state.shortages(0).of(worker) {
+            for stranded in state.shortages(0).for_worker(worker) {
                 self.print(&format!(
                     "{} leaves {} with {}: {}",
                     worker.name, stranded.instance, stranded.remaining, stranded.reason

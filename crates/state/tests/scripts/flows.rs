@@ -1,7 +1,7 @@
 //! Script commands for instances, tasks, the placer and the leader's clock.
 
 use super::{Line, Runner, task_state};
-use longshore_state::{Assignment, Command, Move, Target, Update, UpgradeOptions, Wanted};
+use longshore_state::{Assignment, Command, DesiredInstanceState, Move, Update, UpgradeOptions, UpgradeTarget};
 use longshore_wire::TaskId;
 use longshore_wire::kv::KvRequest;
 use longshore_wire::schedule::{Schedule, TickClaim};
@@ -43,15 +43,15 @@ impl Runner {
             ..defaults
         };
         Some(match line.word(0) {
-            "stop" => Command::SetInstance { instance, wanted: Wanted::Stopped },
-            "pause" => Command::SetInstance { instance, wanted: Wanted::Paused },
-            "resume" => Command::SetInstance { instance, wanted: Wanted::Running },
+            "stop" => Command::SetInstance { instance, desired: DesiredInstanceState::Stopped },
+            "pause" => Command::SetInstance { instance, desired: DesiredInstanceState::Paused },
+            "resume" => Command::SetInstance { instance, desired: DesiredInstanceState::Running },
             "upgrade" => Command::Upgrade {
                 instance,
-                to: line.option("to").parse().map_or(Target::Newest, Target::Version),
+                to: line.option("to").parse().map_or(UpgradeTarget::Newest, UpgradeTarget::Version),
                 options,
             },
-            "rollback" => Command::Upgrade { instance, to: Target::Back, options },
+            "rollback" => Command::Upgrade { instance, to: UpgradeTarget::Previous, options },
             "update" => update(instance, line, options),
             "worker-level" => Command::SetWorkerLevel {
                 node: self.id(line.word(1)),
@@ -67,7 +67,7 @@ impl Runner {
             },
             "restart-task" => Command::RestartTask(task),
             "stop-task" => Command::StopTask(task),
-            "start-error" => Command::NoteProblem { task, revision, problem: line.word(2).to_owned().into() },
+            "start-error" => Command::SetStartError { task, revision, error: line.word(2).to_owned().into() },
             "assign" => self.assign(instance, line),
             // `write TASK [revision=N] [partition=P fence=N]`
             "write" => {
@@ -122,9 +122,9 @@ impl Runner {
 
     /// Advances the leader's clock, and commits the commands that are due.
     pub(super) fn advance_clock(&mut self, seconds: u64) {
-        self.deadlines.due(&self.state, self.clock_ms);
+        self.deadlines.due_commands(&self.state, self.clock_ms);
         self.clock_ms += 1000 * seconds;
-        let commands = self.deadlines.due(&self.state, self.clock_ms);
+        let commands = self.deadlines.due_commands(&self.state, self.clock_ms);
         self.commit_all(commands);
     }
 
@@ -137,8 +137,8 @@ impl Runner {
                 Move::Add => format!(" +{}", self.name(*node)),
                 Move::Drop => format!(" -{}", self.name(*node)),
                 Move::CatchUp => format!(" {}:catch-up", self.name(*node)),
-                Move::Give(partitions) => format!(" {}:assign{partitions:?}", self.name(*node)),
-                Move::Take(partitions) => format!(" {}:revoke{partitions:?}", self.name(*node)),
+                Move::AssignPartitions(partitions) => format!(" {}:assign{partitions:?}", self.name(*node)),
+                Move::RevokePartitions(partitions) => format!(" {}:revoke{partitions:?}", self.name(*node)),
             };
             let text = match &command {
                 Command::Assign(assignment) => {
@@ -162,8 +162,11 @@ impl Runner {
     pub(super) fn show_grants(&mut self, line: &Line) {
         let reported: Vec<TaskStatus> = line.words[2..].iter().map(|word| self.status(word)).collect();
         let worker = self.id(line.word(1));
-        let grants =
-            self.state.covered(worker, &reported).into_iter().map(|(task, revision, _)| format!("{task}@{revision}"));
+        let grants = self
+            .state
+            .lease_grants(worker, &reported)
+            .into_iter()
+            .map(|(task, revision, _)| format!("{task}@{revision}"));
         self.print(&format!("lease [{}]", grants.collect::<Vec<_>>().join(" ")));
     }
 
@@ -188,7 +191,7 @@ impl Runner {
         let state = self.state.clone();
         let instance = state.instance(name).unwrap();
         if let Some(rollout) = &instance.rollout {
-            let reason = state.upgrade_waits(instance, rollout).or(rollout.reason.as_deref()).unwrap_or("-");
+            let reason = state.rollout_wait_reason(instance, rollout).or(rollout.reason.as_deref()).unwrap_or("-");
             self.print(&format!(
                 "version {} to {}: {:?} in wave {}: {reason}",
                 instance.version, rollout.to, rollout.state, rollout.wave

@@ -7,9 +7,9 @@ use longshore_wire::Labels;
 impl Runner {
     /// `desired-state ready|standby|drained NODE… [grace=MILLIS]`
     pub(super) fn set_desired_state(&mut self, line: &Line) -> Command {
-        let wanted = serde_json::from_value(line.word(1).into()).unwrap();
+        let desired = serde_json::from_value(line.word(1).into()).unwrap();
         let grace_ms = line.options.contains_key("grace").then(|| line.number("grace", 0));
-        Command::SetWanted { nodes: self.nodes(&line.words[2..]), wanted, grace_ms }
+        Command::SetDesiredState { nodes: self.nodes(&line.words[2..]), desired, grace_ms }
     }
 
     /// `label NODE… [set=LABELS] [remove=NAME,…]`
@@ -25,15 +25,21 @@ impl Runner {
             Err(failure) => return self.print(&failure.to_string()),
         };
         let describe = |node: &&Node| {
-            let duplicates: Vec<String> = self.state.same_name(node).map(|other| other.short_id.to_string()).collect();
+            let duplicates: Vec<String> =
+                self.state.workers_with_same_name(node).map(|other| other.short_id.to_string()).collect();
             let duplicates =
                 if duplicates.is_empty() { String::new() } else { format!(", same name as {}", duplicates.join(" ")) };
             let labels = node.labels.merged(&node.set_labels, &[]);
-            format!("{} {}, wanted {} [{labels}]{duplicates}", node.name, self.state.node_state(node), node.wanted)
+            format!(
+                "{} {}, wanted {} [{labels}]{duplicates}",
+                node.name,
+                self.state.node_state(node),
+                node.desired_state
+            )
         };
         let lines: Vec<String> = self.state.select(&selector).iter().map(describe).collect();
         if lines.is_empty() {
-            self.print(&selector.matches_nothing().to_string());
+            self.print(&selector.no_match_error().to_string());
         }
         for line in &lines {
             self.print(line);

@@ -191,11 +191,11 @@ impl Runner {
             "connected" => self.connected(&first, line),
             "alive" => Command::SetAlive { node: self.id(&first), alive: line.word(2) == "yes" },
             "ring" => Command::SetRing { owners: self.nodes(&line.words[1..]) },
-            "voters" => Command::SetVoters { wanted: first.parse().unwrap() },
+            "voters" => Command::SetVoters { desired: first.parse().unwrap() },
             "remove" => Command::RemoveNode { node: self.id(&first) },
             "desired-state" => self.set_desired_state(line),
             "label" => self.label(line),
-            "remove-expired" => Command::ForgetWorkers { workers: self.nodes(&line.words[1..]) },
+            "remove-expired" => Command::RemoveExpiredWorkers { workers: self.nodes(&line.words[1..]) },
             "worker-limit" => Command::SetWorkerLimit { workers: first.parse().ok() },
             "level" => Command::SetLevel { level: first.parse().unwrap() },
             "put" => Command::Kv(KvRequest::put(first, line.word(2))),
@@ -208,7 +208,7 @@ impl Runner {
             }),
             "txn" => Command::Txn(kv::txn(&line.words[1..])),
             "grant" => Command::GrantLease { ttl_ms: first.parse().unwrap() },
-            "renew" => Command::KeepLease { lease: first.parse().unwrap() },
+            "renew" => Command::RenewLease { lease: first.parse().unwrap() },
             "end-lease" => {
                 Command::RevokeLease { lease: first.parse().unwrap(), renewals: Some(line.number("renewals", 0)) }
             }

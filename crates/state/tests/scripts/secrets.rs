@@ -23,12 +23,12 @@ impl Runner {
         let stored: Vec<String> = self.state.secrets().versions().map(text).collect();
         let mut lines = vec![format!("stored [{}]", stored.join(" "))];
         for (task, spec) in self.state.tasks().filter_map(|task| Some((task, self.state.task_spec(task)?))) {
-            let delivered = self.state.secret_problem(task).unwrap_or_else(|| {
+            let delivered = self.state.secret_error(task).unwrap_or_else(|| {
                 let credential = &self.state.node(task.node).unwrap().credential;
                 let values = self.state.deliverable_secrets(&spec, task.node, credential).unwrap();
                 values.into_iter().map(text).collect::<Vec<_>>().join(" ")
             });
-            lines.push(format!("{}{} {delivered}", task.id, if task.current().is_none() { "*" } else { "" }));
+            lines.push(format!("{}{} {delivered}", task.id, if task.current_status().is_none() { "*" } else { "" }));
         }
         for line in &lines {
             self.print(line);

@@ -28,7 +28,7 @@ impl Runner {
     pub(super) fn show_levels(&mut self) {
         let level = self.state.level();
         let next = self.state.next_level();
-        let behind: Vec<&str> = self.state.holding_back().map(|node| node.name.as_str()).collect();
+        let behind: Vec<&str> = self.state.outdated_controls().map(|node| node.name.as_str()).collect();
         let behind = behind.join(" ");
         let newer = self.state.check_command(&Command::SetWorkerLimit { workers: None });
         self.print(&format!("level {level}, next {next:?}, held back by [{behind}]"));
@@ -45,7 +45,7 @@ impl Runner {
     }
 
     pub(super) fn show_credentials(&mut self) {
-        let banned: Vec<String> = self.state.banned().into_keys().map(|node| self.name(node)).collect();
+        let banned: Vec<String> = self.state.banned_control_nodes().into_keys().map(|node| self.name(node)).collect();
         if !banned.is_empty() {
             self.print(&format!("banned: {}", banned.join(" ")));
         }
@@ -100,7 +100,10 @@ impl Runner {
         for instance in instances {
             let Instance { name, app, version, flow, on, .. } = &instance;
             let args = serde_json::to_string(&self.state.args_of(&instance)).unwrap();
-            self.print(&format!("{name} {app}/{flow} version {version} on {on} {} {args}", instance.wanted.name()));
+            self.print(&format!(
+                "{name} {app}/{flow} version {version} on {on} {} {args}",
+                instance.desired_state.name()
+            ));
         }
     }
 

@@ -5,7 +5,7 @@ mod model;
 mod rules;
 
 use longshore_state::{Command, ControlNode, LEVEL, Outcome, Proposal, State, TopicCommand, snapshot};
-use longshore_wire::topic::{Append, Commit, CommitOffset, Item, Keep, NewRecord, Read, Start, TopicInfo};
+use longshore_wire::topic::{Append, Commit, CommitOffset, Item, NewRecord, Read, Retention, Start, TopicInfo};
 use longshore_wire::{ClusterId, NodeId, RequestId};
 
 /// A state with the topic `t`.
@@ -15,7 +15,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(partitions: u32, keep: Keep) -> Self {
+    fn new(partitions: u32, keep: Retention) -> Self {
         let mut fixture = Self { state: State::default(), now_ms: 0 };
         let node = NodeId::from_u128(1);
         let boot = RequestId::default();

@@ -24,8 +24,12 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn keep() -> impl Strategy<Value = Keep> {
-    prop_oneof![Just(Keep::All), (1..2000_u64).prop_map(Keep::Records), (1..3_000_000_u64).prop_map(Keep::Bytes)]
+fn keep() -> impl Strategy<Value = Retention> {
+    prop_oneof![
+        Just(Retention::All),
+        (1..2000_u64).prop_map(Retention::Records),
+        (1..3_000_000_u64).prop_map(Retention::Bytes)
+    ]
 }
 
 #[derive(Default)]
@@ -37,7 +41,7 @@ struct Model {
 }
 
 impl Model {
-    fn append(&mut self, size: usize, keep: Keep) -> NewRecord {
+    fn append(&mut self, size: usize, keep: Retention) -> NewRecord {
         let partition = self.appended % u32::try_from(self.ends.len()).unwrap();
         let value = vec![self.appended.to_le_bytes()[0]; size];
         let end = &mut self.ends[partition as usize];
@@ -45,8 +49,8 @@ impl Model {
         *end += 1;
         self.appended += 1;
         self.bytes += size as u64 + 22;
-        while matches!(keep, Keep::Records(max) if self.records.len() as u64 > max)
-            || matches!(keep, Keep::Bytes(max) if self.bytes > max && self.records.len() > 1)
+        while matches!(keep, Retention::Records(max) if self.records.len() as u64 > max)
+            || matches!(keep, Retention::Bytes(max) if self.bytes > max && self.records.len() > 1)
         {
             self.bytes -= self.records.pop_front().unwrap().value.len() as u64 + 22;
         }

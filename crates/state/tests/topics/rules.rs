@@ -3,7 +3,7 @@
 use super::*;
 use longshore_state::Reply;
 use longshore_wire::kv::{Txn, TxnOp};
-use longshore_wire::topic::{Gap, MAX_BATCH, MAX_BATCH_BYTES, OffsetRange};
+use longshore_wire::topic::{Gap, MAX_BATCH_BYTES, MAX_BATCH_RECORDS, OffsetRange};
 use longshore_wire::worker::Fence;
 use longshore_wire::{Code, TaskId, level};
 
@@ -15,13 +15,13 @@ fn txn(puts: usize, commit: Commit) -> Command {
 #[test]
 fn key_selects_partition_by_crc32() {
     let records = vec![NewRecord { key: Some("123456789".into()), ..NewRecord::default() }; 2];
-    let reply = Fixture::new(509, Keep::All).run(Command::Append(Append { topic: "t".into(), records }));
+    let reply = Fixture::new(509, Retention::All).run(Command::Append(Append { topic: "t".into(), records }));
     assert_eq!(reply, Ok(Reply::Appended(vec![OffsetRange { partition: 0xcbf4_3926 % 509, offset: 0, count: 2 }])));
 }
 
 #[test]
 fn retried_write_gets_first_reply_even_after_restart() {
-    let mut fixture = Fixture::new(512, Keep::All);
+    let mut fixture = Fixture::new(512, Retention::All);
     for command in [Command::Append(batch(1)), Command::Append(batch(2000)), txn(100, commit("g", 1, Some(0)))] {
         assert_eq!(command.level(), level::TOPICS);
         let proposal = fixture.proposal(command);
@@ -44,7 +44,7 @@ fn reusing_request_id_for_different_write_is_a_conflict() {
         txn(1, commit("g", 0, None)),
         txn(1, commit("h", 0, None)),
     ];
-    let mut fixture = Fixture::new(1, Keep::All);
+    let mut fixture = Fixture::new(1, Retention::All);
     fixture.change(TopicCommand::Create { topic: "u".into(), partitions: None, keep: None }).unwrap();
     for write in &writes {
         let proposal = fixture.proposal(write.clone());
@@ -61,18 +61,18 @@ fn reusing_request_id_for_different_write_is_a_conflict() {
 
 #[test]
 fn creating_a_topic_twice_records_one_event() {
-    let mut fixture = Fixture::new(1, Keep::All);
-    for keep in [Some(Keep::Records(3)), None] {
+    let mut fixture = Fixture::new(1, Retention::All);
+    for keep in [Some(Retention::Records(3)), None] {
         let create = Command::Topic(TopicCommand::Create { topic: "u".into(), partitions: None, keep });
-        fixture.run(Command::By { who: "ci".into(), command: Box::new(create) }).unwrap();
+        fixture.run(Command::Audited { who: "ci".into(), command: Box::new(create) }).unwrap();
     }
     assert_eq!(fixture.state.events_after(0).filter(|event| event.kind == "topic.created").count(), 1);
 }
 
 #[test]
 fn large_replies_are_evicted_sooner_and_retries_then_rejected() {
-    let mut fixture = Fixture::new(512, Keep::All);
-    fixture.run(Command::SetRemembered { outcomes: 100 }).unwrap();
+    let mut fixture = Fixture::new(512, Retention::All);
+    fixture.run(Command::SetDedupCapacity { outcomes: 100 }).unwrap();
     let proposal = fixture.proposal(Command::Append(batch(512)));
     fixture.apply(&proposal).unwrap();
     for _ in 0..3 {
@@ -83,7 +83,7 @@ fn large_replies_are_evicted_sooner_and_retries_then_rejected() {
 
 #[test]
 fn batch_with_one_invalid_record_stores_nothing() {
-    let mut fixture = Fixture::new(2, Keep::All);
+    let mut fixture = Fixture::new(2, Retention::All);
     for (record, code) in [
         (NewRecord { partition: Some(2), ..NewRecord::default() }, Code::Invalid),
         (NewRecord { key: Some(String::new()), ..NewRecord::default() }, Code::Invalid),
@@ -94,12 +94,12 @@ fn batch_with_one_invalid_record_stores_nothing() {
         append.records.push(record);
         assert_eq!(fixture.run(Command::Append(append)).unwrap_err().code, code);
     }
-    assert_eq!((fixture.append(MAX_BATCH + 1).unwrap_err().code, fixture.records()), (Code::TooLarge, 0));
+    assert_eq!((fixture.append(MAX_BATCH_RECORDS + 1).unwrap_err().code, fixture.records()), (Code::TooLarge, 0));
 }
 
 #[test]
 fn records_are_retained_until_consumed_and_full_quota_rejects_appends() {
-    let mut fixture = Fixture::new(1, Keep::Consumed);
+    let mut fixture = Fixture::new(1, Retention::Consumed);
     fixture.change(TopicCommand::SetQuota { bytes: Some(100_000) }).unwrap();
     fixture.append(999).unwrap();
     fixture.restart();
@@ -123,7 +123,7 @@ fn records_are_retained_until_consumed_and_full_quota_rejects_appends() {
 
 #[test]
 fn self_trimming_topic_accepts_appends_at_full_quota() {
-    let mut fixture = Fixture::new(3, Keep::Records(10));
+    let mut fixture = Fixture::new(3, Retention::Records(10));
     fixture.append(10).unwrap();
     fixture.change(TopicCommand::SetQuota { bytes: Some(500) }).unwrap();
     fixture.append(4).unwrap();
@@ -132,7 +132,7 @@ fn self_trimming_topic_accepts_appends_at_full_quota() {
 
 #[test]
 fn records_expire_by_the_proposers_clock() {
-    let mut fixture = Fixture::new(3, Keep::AgeMs(1000));
+    let mut fixture = Fixture::new(3, Retention::AgeMs(1000));
     fixture.append(5).unwrap();
     fixture.now_ms = 500;
     fixture.append(2).unwrap();
@@ -145,7 +145,7 @@ fn records_expire_by_the_proposers_clock() {
 
 #[test]
 fn transaction_writes_keys_records_and_offsets_atomically() {
-    let mut fixture = Fixture::new(1, Keep::Consumed);
+    let mut fixture = Fixture::new(1, Retention::Consumed);
     fixture.append(5).unwrap();
     fixture.run(txn(1, commit("g", 5, Some(0)))).unwrap();
     let before = (fixture.info(), 1);
@@ -165,7 +165,7 @@ fn transaction_writes_keys_records_and_offsets_atomically() {
 
 #[test]
 fn gaps_report_their_cause_and_consumer_can_commit_across_them() {
-    let mut fixture = Fixture::new(1, Keep::Records(1));
+    let mut fixture = Fixture::new(1, Retention::Records(1));
     fixture.append(3).unwrap();
     fixture.change(TopicCommand::Commit(commit("g", 1, None))).unwrap();
     fixture.state.restore(100, None, NodeId::from_u128(9), 1);
@@ -178,7 +178,7 @@ fn gaps_report_their_cause_and_consumer_can_commit_across_them() {
 
 #[test]
 fn read_stops_at_until_and_detects_recreated_topic() {
-    let mut fixture = Fixture::new(2, Keep::All);
+    let mut fixture = Fixture::new(2, Retention::All);
     fixture.append(5).unwrap();
     let read = Read { topic: "t".into(), until: Some(3), limit: 10, ..Read::default() };
     let page = fixture.state.topics().read(&read).unwrap();

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 /// A directory of segment files.
 pub(super) trait Disk: fmt::Debug + Send + Sync {
-    fn names(&self) -> io::Result<Vec<String>>;
+    fn file_names(&self) -> io::Result<Vec<String>>;
     /// Opens an existing file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
     /// Creates a file, or truncates an existing one.
@@ -35,16 +35,16 @@ pub(super) trait DiskFile: fmt::Debug + Send + Sync {
 
 /// A [`Disk`] backed by a real directory.
 #[derive(Debug)]
-pub(super) struct Folder(PathBuf);
+pub(super) struct FsDisk(PathBuf);
 
-impl Folder {
+impl FsDisk {
     pub(super) fn new(path: &Path) -> Self {
         Self(path.to_owned())
     }
 }
 
-impl Disk for Folder {
-    fn names(&self) -> io::Result<Vec<String>> {
+impl Disk for FsDisk {
+    fn file_names(&self) -> io::Result<Vec<String>> {
         let entries = fs::read_dir(&self.0)?;
         entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
     }

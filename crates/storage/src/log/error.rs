@@ -14,7 +14,7 @@ pub enum LogError {
     NoSpace { path: PathBuf, cause: String },
     /// Stored data differs from what was written.
     #[error("{}: {part} is corrupt: {reason}", path.display())]
-    Damaged {
+    Corrupt {
         path: PathBuf,
         /// The corrupt part, such as "the segment header".
         part: String,

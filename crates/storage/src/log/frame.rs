@@ -16,34 +16,34 @@
 //! write.
 
 /// The size of the frame header, which is also the alignment of frames.
-pub(super) const HEAD: usize = 32;
+pub(super) const HEADER_BYTES: usize = 32;
 /// The smallest unit that a disk writes atomically.
-const SECTOR: usize = 512;
-const MARK: [u8; 4] = *b"fram";
-const END: [u8; 4] = *b"end.";
-const FILL: u8 = 0xff;
+const SECTOR_BYTES: usize = 512;
+const MAGIC: [u8; 4] = *b"fram";
+const END_MARKER: [u8; 4] = *b"end.";
+const PADDING_BYTE: u8 = 0xff;
 
 /// The result of parsing a segment at a frame boundary.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Parsed<'a> {
+pub(super) enum ParseOutcome<'a> {
     /// A valid frame. `end` is the offset of the next one.
     Frame { number: u64, body: &'a [u8], end: usize },
     /// The rest of the segment is zero.
-    Nothing,
+    EndOfData,
     /// A partially written frame that was never synced.
     Torn,
     /// Data that changed after it was synced, with a description of the mismatch.
-    Damaged(String),
+    Corrupt(String),
 }
 
 /// The size in bytes of a frame with a body of `body_len` bytes.
-pub(super) fn size(body: usize) -> usize {
-    (HEAD + body + END.len()).next_multiple_of(HEAD)
+pub(super) fn size(body_len: usize) -> usize {
+    (HEADER_BYTES + body_len + END_MARKER.len()).next_multiple_of(HEADER_BYTES)
 }
 
-/// Turns `buffer`, which holds [`HEAD`] reserved bytes followed by the body, into a complete frame.
+/// Turns `buffer`, which holds [`HEADER_BYTES`] reserved bytes followed by the body, into a complete frame.
 pub(super) fn seal(buffer: &mut Vec<u8>, number: u64, salt: u64) {
-    let body = &buffer[HEAD..];
+    let body = &buffer[HEADER_BYTES..];
     let size = size(body.len());
     let length = u32::try_from(body.len()).expect("a batch is far smaller than 4 GiB");
     let crc = crc32fast::hash(body);
@@ -51,76 +51,84 @@ pub(super) fn seal(buffer: &mut Vec<u8>, number: u64, salt: u64) {
     buffer[4..8].copy_from_slice(&crc.to_le_bytes());
     buffer[8..16].copy_from_slice(&number.to_le_bytes());
     buffer[16..24].copy_from_slice(&salt.to_le_bytes());
-    buffer[24..28].copy_from_slice(&MARK);
+    buffer[24..28].copy_from_slice(&MAGIC);
     let crc = crc32fast::hash(&buffer[..28]);
-    buffer[28..HEAD].copy_from_slice(&crc.to_le_bytes());
-    buffer.extend_from_slice(&END);
-    buffer.resize(size, FILL);
+    buffer[28..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
+    buffer.extend_from_slice(&END_MARKER);
+    buffer.resize(size, PADDING_BYTE);
 }
 
-struct Head {
+struct Header {
     length: usize,
     crc: u32,
     number: u64,
 }
 
 /// Parses the frame header at the start of `bytes`. Returns `None` unless it is intact and has the given salt.
-fn head(bytes: &[u8], salt: u64) -> Option<Head> {
-    let header = bytes.get(..HEAD)?;
+fn parse_header(bytes: &[u8], salt: u64) -> Option<Header> {
+    let header = bytes.get(..HEADER_BYTES)?;
     let u32_at = |offset: usize| u32::from_le_bytes(*header[offset..].first_chunk().expect("offset is in the header"));
     let u64_at = |offset: usize| u64::from_le_bytes(*header[offset..].first_chunk().expect("offset is in the header"));
-    let intact = u64_at(16) == salt && header[24..28] == MARK && u32_at(28) == crc32fast::hash(&header[..28]);
+    let intact = u64_at(16) == salt && header[24..28] == MAGIC && u32_at(28) == crc32fast::hash(&header[..28]);
     if !intact {
         return None;
     }
-    Some(Head { length: u32_at(0) as usize, crc: u32_at(4), number: u64_at(8) })
+    Some(Header { length: u32_at(0) as usize, crc: u32_at(4), number: u64_at(8) })
 }
 
-fn zero(bytes: &[u8]) -> bool {
+fn is_zeroed(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == 0)
 }
 
 /// Parses the frame at `offset`. `expected_number` is the frame number that it must have, if known.
-pub(super) fn parse(segment: &[u8], offset: usize, salt: u64, expected_number: Option<u64>) -> Parsed<'_> {
+pub(super) fn parse(segment: &[u8], offset: usize, salt: u64, expected_number: Option<u64>) -> ParseOutcome<'_> {
     let rest = &segment[offset..];
-    let Some(Head { length, crc, number }) = head(rest, salt) else { return headless(segment, offset, salt) };
+    let Some(Header { length, crc, number }) = parse_header(rest, salt) else {
+        return classify_invalid_header(segment, offset, salt);
+    };
     if let Some(expected) = expected_number
         && expected != number
     {
-        return Parsed::Damaged(format!("expected frame {expected}, found frame {number}"));
+        return ParseOutcome::Corrupt(format!("expected frame {expected}, found frame {number}"));
     }
     let size = size(length);
     let Some(frame) = rest.get(..size) else {
-        return Parsed::Damaged(format!("frame {number} extends past the end of its segment"));
+        return ParseOutcome::Corrupt(format!("frame {number} extends past the end of its segment"));
     };
-    let (body, trailer) = frame[HEAD..].split_at(length);
+    let (body, trailer) = frame[HEADER_BYTES..].split_at(length);
     let actual_crc = crc32fast::hash(body);
-    if actual_crc == crc && trailer.starts_with(&END) {
-        return Parsed::Frame { number, body, end: offset + size };
+    if actual_crc == crc && trailer.starts_with(&END_MARKER) {
+        return ParseOutcome::Frame { number, body, end: offset + size };
     }
-    if zero(&rest[size..]) && torn(frame, offset, length) {
-        return Parsed::Torn;
+    if is_zeroed(&rest[size..]) && is_torn(frame, offset, length) {
+        return ParseOutcome::Torn;
     }
-    Parsed::Damaged(format!("the checksum of frame {number} is {actual_crc:08x} instead of {crc:08x}"))
+    ParseOutcome::Corrupt(format!("the checksum of frame {number} is {actual_crc:08x} instead of {crc:08x}"))
 }
 
 /// Whether the last byte of the end marker, or one of the frame's sectors, was never written.
-fn torn(frame: &[u8], offset: usize, body_len: usize) -> bool {
-    let first_sector_len = (SECTOR - offset % SECTOR).min(frame.len());
+fn is_torn(frame: &[u8], offset: usize, body_len: usize) -> bool {
+    let first_sector_len = (SECTOR_BYTES - offset % SECTOR_BYTES).min(frame.len());
     let (first_sector, rest) = frame.split_at(first_sector_len);
-    frame[HEAD + body_len + END.len() - 1] == 0 || zero(first_sector) || rest.chunks(SECTOR).any(zero)
+    frame[HEADER_BYTES + body_len + END_MARKER.len() - 1] == 0
+        || is_zeroed(first_sector)
+        || rest.chunks(SECTOR_BYTES).any(is_zeroed)
 }
 
 /// Decides whether an invalid header at `offset` means the end of the data, a torn frame or corruption.
-fn headless(segment: &[u8], offset: usize, salt: u64) -> Parsed<'_> {
-    let (header, rest) = segment[offset..].split_at(HEAD.min(segment.len() - offset));
+fn classify_invalid_header(segment: &[u8], offset: usize, salt: u64) -> ParseOutcome<'_> {
+    let (header, rest) = segment[offset..].split_at(HEADER_BYTES.min(segment.len() - offset));
     let Some(first_nonzero) = rest.iter().position(|byte| *byte != 0) else {
         // A complete frame never ends with zeros, so a header followed only by zeros is torn.
-        return if zero(header) { Parsed::Nothing } else { Parsed::Torn };
+        return if is_zeroed(header) { ParseOutcome::EndOfData } else { ParseOutcome::Torn };
     };
-    if let Some(later) = (0..rest.len()).step_by(HEAD).find_map(|start| head(&rest[start..], salt)) {
-        return Parsed::Damaged(format!("frame {} follows bytes that are not a valid frame", later.number));
+    if let Some(later) = (0..rest.len()).step_by(HEADER_BYTES).find_map(|start| parse_header(&rest[start..], salt)) {
+        return ParseOutcome::Corrupt(format!("frame {} follows bytes that are not a valid frame", later.number));
     }
-    let same_sector = offset / SECTOR == (offset + HEAD + first_nonzero) / SECTOR;
-    if zero(header) && !same_sector { Parsed::Torn } else { Parsed::Damaged("invalid frame header".to_owned()) }
+    let same_sector = offset / SECTOR_BYTES == (offset + HEADER_BYTES + first_nonzero) / SECTOR_BYTES;
+    if is_zeroed(header) && !same_sector {
+        ParseOutcome::Torn
+    } else {
+        ParseOutcome::Corrupt("invalid frame header".to_owned())
+    }
 }

@@ -5,7 +5,7 @@ use super::{Entry, Position, Vote};
 use std::collections::BTreeMap;
 
 /// The size limit for cached entries that are already synced. Up-to-date followers are served from this cache.
-const TAIL_BYTES: usize = 2 * 1024 * 1024;
+const MAX_TAIL_BYTES: usize = 2 * 1024 * 1024;
 
 /// The in-memory state of the log.
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ pub(super) struct Index {
 
 impl Index {
     /// The index that the next entry must have, or `None` if the log has never had an entry.
-    pub(super) fn next(&self) -> Option<u64> {
+    pub(super) fn next_index(&self) -> Option<u64> {
         self.last.map(|last| last.index + 1)
     }
 
@@ -38,28 +38,28 @@ impl Index {
     }
 
     /// Removes the entries from index `from` on. `new_last` is the entry before them.
-    pub(super) fn truncate(&mut self, from: u64, before: Option<Position>) {
+    pub(super) fn truncate(&mut self, from: u64, new_last: Option<Position>) {
         for entry in self.tail.split_off(&from).into_values() {
             self.tail_bytes -= entry.size();
         }
-        self.last = before;
+        self.last = new_last;
     }
 
     /// Removes the entries up to and including `upto`.
     pub(super) fn purge(&mut self, upto: Position) {
-        let kept = self.tail.split_off(&(upto.index + 1));
-        let gone = std::mem::replace(&mut self.tail, kept);
-        self.tail_bytes -= gone.values().map(Entry::size).sum::<usize>();
+        let retained = self.tail.split_off(&(upto.index + 1));
+        let removed = std::mem::replace(&mut self.tail, retained);
+        self.tail_bytes -= removed.values().map(Entry::size).sum::<usize>();
         self.purged = Some(upto);
         if self.last.is_none_or(|last| last.index < upto.index) {
             self.last = Some(upto);
         }
     }
 
-    /// Evicts the oldest entries while the cache exceeds [`TAIL_BYTES`]. Only entries below `first_unsynced` are
+    /// Evicts the oldest entries while the cache exceeds [`MAX_TAIL_BYTES`]. Only entries below `first_unsynced` are
     /// evicted.
-    pub(super) fn shrink(&mut self, first_unsynced: u64) {
-        while self.tail_bytes > TAIL_BYTES
+    pub(super) fn evict_synced(&mut self, first_unsynced: u64) {
+        while self.tail_bytes > MAX_TAIL_BYTES
             && let Some(oldest) = self.tail.first_entry()
             && *oldest.key() < first_unsynced
         {
@@ -69,7 +69,7 @@ impl Index {
 
     /// The index of the oldest cached entry, or of the next entry if the cache is empty.
     pub(super) fn tail_start(&self) -> u64 {
-        self.tail.first_key_value().map_or_else(|| self.next().unwrap_or(0), |(index, _)| *index)
+        self.tail.first_key_value().map_or_else(|| self.next_index().unwrap_or(0), |(index, _)| *index)
     }
 
     /// The cached entries in `from..to`.
@@ -78,8 +78,8 @@ impl Index {
     }
 
     /// Clamps `from..to` to the entries that exist.
-    pub(super) fn clip(&self, from: u64, to: u64) -> (u64, u64) {
+    pub(super) fn clamp_range(&self, from: u64, to: u64) -> (u64, u64) {
         let first = self.purged.map_or(0, |purged| purged.index + 1);
-        (from.max(first), to.min(self.next().unwrap_or(0)))
+        (from.max(first), to.min(self.next_index().unwrap_or(0)))
     }
 }

@@ -6,14 +6,14 @@ use super::{Entry, Members, Payload, Position, Vote};
 use bytes::Bytes;
 use longshore_wire::NodeId;
 
-const BLANK: u8 = 1;
-const PROPOSALS: u8 = 2;
-const MEMBERS: u8 = 3;
-const VOTE: u8 = 4;
-const TRUNCATE: u8 = 5;
-const PURGE: u8 = 6;
-const COMMITTED: u8 = 7;
-const STATE: u8 = 8;
+const KIND_BLANK: u8 = 1;
+const KIND_PROPOSALS: u8 = 2;
+const KIND_MEMBERS: u8 = 3;
+const KIND_VOTE: u8 = 4;
+const KIND_TRUNCATE: u8 = 5;
+const KIND_PURGE: u8 = 6;
+const KIND_COMMITTED: u8 = 7;
+const KIND_STATE: u8 = 8;
 
 /// The state of the log apart from its entries. Each segment starts with it, so that older segments can be removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -37,10 +37,10 @@ pub(super) enum Item {
     State(LogState),
 }
 
-fn put(buffer: &mut Vec<u8>, kind: u8, body: impl FnOnce(&mut Vec<u8>)) {
+fn put_item(buffer: &mut Vec<u8>, kind: u8, put_body: impl FnOnce(&mut Vec<u8>)) {
     buffer.extend_from_slice(&[kind, 0, 0, 0, 0]);
     let start = buffer.len();
-    body(buffer);
+    put_body(buffer);
     let length = u32::try_from(buffer.len() - start).expect("an entry is far smaller than 4 GiB");
     buffer[start - 4..start].copy_from_slice(&length.to_le_bytes());
 }
@@ -57,20 +57,20 @@ fn put_vote_fields(buffer: &mut Vec<u8>, vote: &Vote) {
     buffer.push(u8::from(vote.committed));
 }
 
-fn put_option<T>(buffer: &mut Vec<u8>, value: Option<&T>, put: fn(&mut Vec<u8>, &T)) {
+fn put_option<T>(buffer: &mut Vec<u8>, value: Option<&T>, put_value: fn(&mut Vec<u8>, &T)) {
     buffer.push(u8::from(value.is_some()));
     if let Some(value) = value {
-        put(buffer, value);
+        put_value(buffer, value);
     }
 }
 
 pub(super) fn put_entry(buffer: &mut Vec<u8>, entry: &Entry) {
     let kind = match &entry.payload {
-        Payload::Blank => BLANK,
-        Payload::Proposals(_) => PROPOSALS,
-        Payload::Members(_) => MEMBERS,
+        Payload::Blank => KIND_BLANK,
+        Payload::Proposals(_) => KIND_PROPOSALS,
+        Payload::Members(_) => KIND_MEMBERS,
     };
-    put(buffer, kind, |buffer| {
+    put_item(buffer, kind, |buffer| {
         put_position(buffer, &entry.position);
         match &entry.payload {
             Payload::Blank => (),
@@ -81,26 +81,26 @@ pub(super) fn put_entry(buffer: &mut Vec<u8>, entry: &Entry) {
 }
 
 pub(super) fn put_vote(buffer: &mut Vec<u8>, vote: &Vote) {
-    put(buffer, VOTE, |buffer| put_vote_fields(buffer, vote));
+    put_item(buffer, KIND_VOTE, |buffer| put_vote_fields(buffer, vote));
 }
 
-pub(super) fn put_truncate(buffer: &mut Vec<u8>, from: u64, before: Option<Position>) {
-    put(buffer, TRUNCATE, |buffer| {
+pub(super) fn put_truncate(buffer: &mut Vec<u8>, from: u64, new_last: Option<Position>) {
+    put_item(buffer, KIND_TRUNCATE, |buffer| {
         buffer.extend_from_slice(&from.to_le_bytes());
-        put_option(buffer, before.as_ref(), put_position);
+        put_option(buffer, new_last.as_ref(), put_position);
     });
 }
 
 pub(super) fn put_purge(buffer: &mut Vec<u8>, upto: &Position) {
-    put(buffer, PURGE, |buffer| put_position(buffer, upto));
+    put_item(buffer, KIND_PURGE, |buffer| put_position(buffer, upto));
 }
 
 pub(super) fn put_committed(buffer: &mut Vec<u8>, committed: &Position) {
-    put(buffer, COMMITTED, |buffer| put_position(buffer, committed));
+    put_item(buffer, KIND_COMMITTED, |buffer| put_position(buffer, committed));
 }
 
 pub(super) fn put_state(buffer: &mut Vec<u8>, state: &LogState) {
-    put(buffer, STATE, |buffer| {
+    put_item(buffer, KIND_STATE, |buffer| {
         put_option(buffer, state.vote.as_ref(), put_vote_fields);
         for position in [&state.purged, &state.committed, &state.last] {
             put_option(buffer, position.as_ref(), put_position);
@@ -109,15 +109,15 @@ pub(super) fn put_state(buffer: &mut Vec<u8>, state: &LogState) {
 }
 
 /// Decodes the items in a frame's body. An item that cannot be decoded yields an error message.
-pub(super) fn items(body: &[u8]) -> impl Iterator<Item = Result<Item, String>> {
-    let mut rest = Reader(body);
+pub(super) fn decode_items(body: &[u8]) -> impl Iterator<Item = Result<Item, String>> {
+    let mut reader = Reader(body);
     std::iter::from_fn(move || {
-        if rest.0.is_empty() {
+        if reader.0.is_empty() {
             return None;
         }
-        let item = rest.item();
+        let item = reader.read_item();
         if item.is_none() {
-            rest.0 = &[];
+            reader.0 = &[];
         }
         Some(item.unwrap_or_else(|| Err("truncated item".to_owned())))
     })
@@ -127,68 +127,68 @@ struct Reader<'a>(&'a [u8]);
 
 impl Reader<'_> {
     fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (taken, rest) = self.0.split_first_chunk::<N>()?;
+        let (bytes, rest) = self.0.split_first_chunk::<N>()?;
         self.0 = rest;
-        Some(*taken)
+        Some(*bytes)
     }
 
-    fn long(&mut self) -> Option<u64> {
+    fn read_u64(&mut self) -> Option<u64> {
         self.take().map(u64::from_le_bytes)
     }
 
-    fn node(&mut self) -> Option<NodeId> {
+    fn read_node_id(&mut self) -> Option<NodeId> {
         self.take().map(|bytes| NodeId::from_u128(u128::from_le_bytes(bytes)))
     }
 
-    fn position(&mut self) -> Option<Position> {
-        Some(Position { term: self.long()?, leader: self.node()?, index: self.long()? })
+    fn read_position(&mut self) -> Option<Position> {
+        Some(Position { term: self.read_u64()?, leader: self.read_node_id()?, index: self.read_u64()? })
     }
 
-    fn vote(&mut self) -> Option<Vote> {
-        Some(Vote { term: self.long()?, node: self.node()?, committed: self.take::<1>()? != [0] })
+    fn read_vote(&mut self) -> Option<Vote> {
+        Some(Vote { term: self.read_u64()?, node: self.read_node_id()?, committed: self.take::<1>()? != [0] })
     }
 
-    fn option<T>(&mut self, read: impl FnOnce(&mut Self) -> Option<T>) -> Option<Option<T>> {
+    fn read_option<T>(&mut self, read: impl FnOnce(&mut Self) -> Option<T>) -> Option<Option<T>> {
         match self.take::<1>()? {
             [0] => Some(None),
             _ => read(self).map(Some),
         }
     }
 
-    fn state(&mut self) -> Option<LogState> {
+    fn read_state(&mut self) -> Option<LogState> {
         Some(LogState {
-            vote: self.option(Self::vote)?,
-            purged: self.option(Self::position)?,
-            committed: self.option(Self::position)?,
-            last: self.option(Self::position)?,
+            vote: self.read_option(Self::read_vote)?,
+            purged: self.read_option(Self::read_position)?,
+            committed: self.read_option(Self::read_position)?,
+            last: self.read_option(Self::read_position)?,
         })
     }
 
-    fn item(&mut self) -> Option<Result<Item, String>> {
+    fn read_item(&mut self) -> Option<Result<Item, String>> {
         let [kind] = self.take()?;
         let length = u32::from_le_bytes(self.take()?) as usize;
         let (body, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
         let mut body = Reader(body);
         Some(Ok(match kind {
-            BLANK | PROPOSALS | MEMBERS => match body.entry(kind)? {
+            KIND_BLANK | KIND_PROPOSALS | KIND_MEMBERS => match body.read_entry(kind)? {
                 Ok(entry) => Item::Entry(entry),
                 Err(reason) => return Some(Err(reason)),
             },
-            VOTE => Item::Vote(body.vote()?),
-            TRUNCATE => Item::Truncate(body.long()?, body.option(Self::position)?),
-            PURGE => Item::Purge(body.position()?),
-            COMMITTED => Item::Committed(body.position()?),
-            STATE => Item::State(body.state()?),
+            KIND_VOTE => Item::Vote(body.read_vote()?),
+            KIND_TRUNCATE => Item::Truncate(body.read_u64()?, body.read_option(Self::read_position)?),
+            KIND_PURGE => Item::Purge(body.read_position()?),
+            KIND_COMMITTED => Item::Committed(body.read_position()?),
+            KIND_STATE => Item::State(body.read_state()?),
             _ => return Some(Err(format!("unknown item kind {kind}"))),
         }))
     }
 
-    fn entry(&mut self, kind: u8) -> Option<Result<Entry, String>> {
-        let position = self.position()?;
+    fn read_entry(&mut self, kind: u8) -> Option<Result<Entry, String>> {
+        let position = self.read_position()?;
         let payload = match kind {
-            BLANK => Payload::Blank,
-            PROPOSALS => Payload::Proposals(Bytes::copy_from_slice(self.0)),
+            KIND_BLANK => Payload::Blank,
+            KIND_PROPOSALS => Payload::Proposals(Bytes::copy_from_slice(self.0)),
             _ => match longshore_wire::decode::<Members>(self.0) {
                 Ok(members) => Payload::Members(members),
                 Err(error) => return Some(Err(format!("invalid membership in entry {}: {error}", position.index))),

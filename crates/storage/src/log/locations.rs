@@ -13,35 +13,35 @@ pub(super) struct Location {
 
 /// A contiguous range of entries in one frame, ending at index `last`.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Run {
-    pub(super) place: Location,
+pub(super) struct Extent {
+    pub(super) location: Location,
     pub(super) last: u64,
 }
 
 /// Extents by their first index. A rewritten entry is in a later frame, or later in the same frame.
 #[derive(Debug, Default)]
-pub(super) struct Locations(BTreeMap<u64, Run>);
+pub(super) struct Locations(BTreeMap<u64, Extent>);
 
 impl Locations {
     /// Records the frame that stores `first..=last`. The range must directly follow the last known entry.
-    pub(super) fn add(&mut self, first: u64, last: u64, place: Location) {
-        if let Some(mut run) = self.0.last_entry()
-            && run.get().place == place
-            && run.get().last + 1 == first
+    pub(super) fn add(&mut self, first: u64, last: u64, location: Location) {
+        if let Some(mut extent) = self.0.last_entry()
+            && extent.get().location == location
+            && extent.get().last + 1 == first
         {
-            run.get_mut().last = last;
+            extent.get_mut().last = last;
             return;
         }
-        self.0.insert(first, Run { place, last });
+        self.0.insert(first, Extent { location, last });
     }
 
     /// Removes the entries from index `from` on.
     pub(super) fn truncate(&mut self, from: u64) {
         drop(self.0.split_off(&from));
-        if let Some(mut run) = self.0.last_entry()
+        if let Some(mut extent) = self.0.last_entry()
             && let Some(before) = from.checked_sub(1)
         {
-            run.get_mut().last = run.get().last.min(before);
+            extent.get_mut().last = extent.get().last.min(before);
         }
     }
 
@@ -49,39 +49,42 @@ impl Locations {
     pub(super) fn purge(&mut self, upto: u64) {
         let retained = self.0.split_off(&(upto + 1));
         let removed = std::mem::replace(&mut self.0, retained);
-        if let Some((_, run)) = removed.last_key_value()
-            && run.last > upto
+        if let Some((_, extent)) = removed.last_key_value()
+            && extent.last > upto
         {
-            self.0.insert(upto + 1, *run);
+            self.0.insert(upto + 1, *extent);
         }
     }
 
     /// The extents that overlap `from..to`, each with its first index.
-    pub(super) fn within(&self, from: u64, to: u64) -> impl Iterator<Item = (u64, Run)> {
+    pub(super) fn overlapping(&self, from: u64, to: u64) -> impl Iterator<Item = (u64, Extent)> {
         let start = self.0.range(..=from).next_back().map_or(from, |(first, _)| *first);
-        self.0.range(start..to.max(start)).filter(move |(_, run)| run.last >= from).map(|(first, run)| (*first, *run))
+        self.0
+            .range(start..to.max(start))
+            .filter(move |(_, extent)| extent.last >= from)
+            .map(|(first, extent)| (*first, *extent))
     }
 
     /// The total size of the frames that hold entries after `index`, or of all frames for `None`.
     pub(super) fn bytes_after(&self, index: Option<u64>) -> usize {
-        self.within(index.map_or(0, |index| index + 1), u64::MAX).map(|(_, run)| run.place.size).sum()
+        self.overlapping(index.map_or(0, |index| index + 1), u64::MAX).map(|(_, extent)| extent.location.size).sum()
     }
 
     /// The index to purge up to so that at most `max_bytes` of frames remain, or `None` if the log is not larger.
     pub(super) fn purge_point(&self, max_bytes: usize) -> Option<u64> {
         let mut bytes = 0;
-        for run in self.0.values().rev() {
-            bytes += run.place.size;
+        for extent in self.0.values().rev() {
+            bytes += extent.location.size;
             if bytes > max_bytes {
-                return Some(run.last);
+                return Some(extent.last);
             }
         }
         None
     }
 
     /// The oldest segment that holds an entry. Entries with higher indexes are always written later.
-    pub(super) fn oldest(&self) -> Option<u64> {
-        self.0.first_key_value().map(|(_, run)| run.place.segment)
+    pub(super) fn oldest_segment(&self) -> Option<u64> {
+        self.0.first_key_value().map(|(_, extent)| extent.location.segment)
     }
 }
 
@@ -89,33 +92,33 @@ impl Locations {
 mod tests {
     use super::*;
 
-    fn place(offset: u64) -> Location {
+    fn location(offset: u64) -> Location {
         Location { segment: offset / 100, offset, size: 10 }
     }
 
-    fn runs(locations: &Locations, from: u64, to: u64) -> Vec<(u64, u64, u64)> {
-        locations.within(from, to).map(|(first, run)| (first, run.last, run.place.offset)).collect()
+    fn extents(locations: &Locations, from: u64, to: u64) -> Vec<(u64, u64, u64)> {
+        locations.overlapping(from, to).map(|(first, extent)| (first, extent.last, extent.location.offset)).collect()
     }
 
     #[test]
     fn locations_follow_truncations_and_purges() {
         let mut locations = Locations::default();
-        locations.add(5, 5, place(10));
-        locations.add(6, 8, place(10));
-        locations.add(9, 12, place(120));
-        assert_eq!(runs(&locations, 0, 20), [(5, 8, 10), (9, 12, 120)]);
-        assert_eq!(runs(&locations, 7, 9), [(5, 8, 10)]);
-        assert_eq!(runs(&locations, 12, 13), [(9, 12, 120)]);
+        locations.add(5, 5, location(10));
+        locations.add(6, 8, location(10));
+        locations.add(9, 12, location(120));
+        assert_eq!(extents(&locations, 0, 20), [(5, 8, 10), (9, 12, 120)]);
+        assert_eq!(extents(&locations, 7, 9), [(5, 8, 10)]);
+        assert_eq!(extents(&locations, 12, 13), [(9, 12, 120)]);
         assert_eq!((locations.bytes_after(None), locations.bytes_after(Some(8))), (20, 10));
         assert_eq!((locations.purge_point(20), locations.purge_point(15)), (None, Some(8)));
         locations.truncate(11);
-        locations.add(11, 11, place(250));
+        locations.add(11, 11, location(250));
         locations.purge(6);
-        assert_eq!(runs(&locations, 0, 20), [(7, 8, 10), (9, 10, 120), (11, 11, 250)]);
-        assert_eq!(locations.oldest(), Some(0));
+        assert_eq!(extents(&locations, 0, 20), [(7, 8, 10), (9, 10, 120), (11, 11, 250)]);
+        assert_eq!(locations.oldest_segment(), Some(0));
         locations.purge(10);
-        assert_eq!((runs(&locations, 0, 20), locations.oldest()), (vec![(11, 11, 250)], Some(2)));
+        assert_eq!((extents(&locations, 0, 20), locations.oldest_segment()), (vec![(11, 11, 250)], Some(2)));
         locations.truncate(0);
-        assert_eq!(locations.oldest(), None);
+        assert_eq!(locations.oldest_segment(), None);
     }
 }

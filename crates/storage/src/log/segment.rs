@@ -19,27 +19,27 @@ use std::path::{Path, PathBuf};
 use ulid::Ulid;
 
 /// The segment format version; any other version is rejected. Adding an item kind requires a new version.
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 const MAGIC: [u8; 8] = *b"lshr-log";
 /// The offset of the first frame, chosen so that frames never share a sector with the header.
-pub(super) const BEGIN: usize = 4096;
+pub(super) const FIRST_FRAME_OFFSET: usize = 4096;
 /// Preallocation writes and syncs zeros in chunks of this size, so that a commit never waits for a whole segment.
-const PIECE: usize = 512 * 1024;
-const END: &str = ".seg";
-const UNFINISHED: &str = ".tmp";
+const ZERO_CHUNK_BYTES: usize = 512 * 1024;
+const SUFFIX: &str = ".seg";
+const TEMP_SUFFIX: &str = ".tmp";
 
 /// Segment sizes in bytes. Each segment is twice as large as the previous one, up to `max`.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Growth {
-    pub(super) first: u64,
-    pub(super) largest: u64,
+pub(super) struct SegmentSizes {
+    pub(super) initial: u64,
+    pub(super) max: u64,
 }
 
-impl Growth {
+impl SegmentSizes {
     pub(super) fn size(self, number: u64) -> u64 {
         let doublings = u32::try_from(number.saturating_sub(1)).unwrap_or(u32::MAX);
-        let size = 2_u64.checked_pow(doublings).and_then(|factor| self.first.checked_mul(factor));
-        size.unwrap_or(u64::MAX).min(self.largest)
+        let size = 2_u64.checked_pow(doublings).and_then(|factor| self.initial.checked_mul(factor));
+        size.unwrap_or(u64::MAX).min(self.max)
     }
 }
 
@@ -56,13 +56,13 @@ pub(super) struct Segment {
 
 impl Segment {
     /// Builds an I/O error for this segment's file.
-    pub(super) fn io(&self, operation: &'static str, cause: &dyn fmt::Display) -> LogError {
-        io_fault(&self.path, operation, cause)
+    pub(super) fn io_error(&self, operation: &'static str, cause: &dyn fmt::Display) -> LogError {
+        io_error(&self.path, operation, cause)
     }
 
     /// Builds a corruption error for the frame at `offset`.
-    pub(super) fn damaged(&self, offset: usize, reason: impl Into<String>) -> LogError {
-        LogError::Damaged {
+    pub(super) fn corruption_error(&self, offset: usize, reason: impl Into<String>) -> LogError {
+        LogError::Corrupt {
             path: self.path.clone(),
             part: format!("the Raft log at byte {offset}"),
             reason: reason.into(),
@@ -70,28 +70,28 @@ impl Segment {
     }
 
     /// Reads the whole file.
-    pub(super) fn read(&self) -> Result<Vec<u8>, LogError> {
+    pub(super) fn read_all(&self) -> Result<Vec<u8>, LogError> {
         let mut bytes = vec![0; usize::try_from(self.size).unwrap_or(usize::MAX)];
-        self.file.read_at(0, &mut bytes).map_err(|error| self.io("reading", &error))?;
+        self.file.read_at(0, &mut bytes).map_err(|error| self.io_error("reading", &error))?;
         Ok(bytes)
     }
 }
 
-pub(super) fn io_fault(path: &Path, operation: &'static str, cause: &dyn fmt::Display) -> LogError {
+pub(super) fn io_error(path: &Path, operation: &'static str, cause: &dyn fmt::Display) -> LogError {
     LogError::Io { path: path.to_owned(), operation, cause: cause.to_string() }
 }
 
-pub(super) fn name(number: u64) -> String {
-    format!("{number:020}{END}")
+pub(super) fn file_name(number: u64) -> String {
+    format!("{number:020}{SUFFIX}")
 }
 
 /// Returns the segment numbers in ascending order, and removes leftover temporary files.
-pub(super) fn list(disk: &dyn Disk, folder: &Path) -> Result<Vec<u64>, LogError> {
+pub(super) fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, LogError> {
     let mut numbers = Vec::new();
-    for found in disk.names().map_err(|error| io_fault(folder, "reading", &error))? {
-        if found.ends_with(UNFINISHED) {
-            disk.remove(&found).map_err(|error| io_fault(&folder.join(&found), "removing", &error))?;
-        } else if let Some(number) = found.strip_suffix(END).and_then(|number| number.parse().ok()) {
+    for name in disk.file_names().map_err(|error| io_error(dir, "reading", &error))? {
+        if name.ends_with(TEMP_SUFFIX) {
+            disk.remove(&name).map_err(|error| io_error(&dir.join(&name), "removing", &error))?;
+        } else if let Some(number) = name.strip_suffix(SUFFIX).and_then(|number| number.parse().ok()) {
             numbers.push(number);
         }
     }
@@ -100,49 +100,49 @@ pub(super) fn list(disk: &dyn Disk, folder: &Path) -> Result<Vec<u64>, LogError>
 }
 
 /// Creates a zero-filled segment. A failure leaves no temporary file behind.
-pub(super) fn prepare(disk: &dyn Disk, folder: &Path, number: u64, size: u64) -> Result<Segment, LogError> {
-    let name = name(number);
-    let salt = salt();
-    let path = folder.join(&name);
-    let unfinished = format!("{name}{UNFINISHED}");
-    let make = || -> io::Result<Box<dyn DiskFile>> {
-        let file = disk.create(&unfinished)?;
-        let mut piece = header(number, salt, size);
-        piece.resize(PIECE, 0);
+pub(super) fn preallocate(disk: &dyn Disk, dir: &Path, number: u64, size: u64) -> Result<Segment, LogError> {
+    let name = file_name(number);
+    let salt = random_salt();
+    let path = dir.join(&name);
+    let temp_name = format!("{name}{TEMP_SUFFIX}");
+    let create = || -> io::Result<Box<dyn DiskFile>> {
+        let file = disk.create(&temp_name)?;
+        let mut chunk = encode_header(number, salt, size);
+        chunk.resize(ZERO_CHUNK_BYTES, 0);
         let mut offset = 0;
         while offset < size {
-            let length = usize::try_from(size - offset).unwrap_or(PIECE).min(PIECE);
-            file.write_at(offset, &piece[..length])?;
+            let length = usize::try_from(size - offset).unwrap_or(ZERO_CHUNK_BYTES).min(ZERO_CHUNK_BYTES);
+            file.write_at(offset, &chunk[..length])?;
             file.sync()?;
-            piece[..BEGIN].fill(0);
+            chunk[..FIRST_FRAME_OFFSET].fill(0);
             offset += length as u64;
         }
-        disk.rename(&unfinished, &name)?;
+        disk.rename(&temp_name, &name)?;
         disk.sync()?;
         Ok(file)
     };
-    match make() {
+    match create() {
         Ok(file) => Ok(Segment { number, salt, size, path, file }),
         Err(error) => {
-            let _ = disk.remove(&unfinished);
+            let _ = disk.remove(&temp_name);
             match error.kind() {
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                     Err(LogError::NoSpace { path, cause: error.to_string() })
                 }
-                _ => Err(io_fault(&path, "preallocating", &error)),
+                _ => Err(io_error(&path, "preallocating", &error)),
             }
         }
     }
 }
 
-fn salt() -> u64 {
+fn random_salt() -> u64 {
     let bits = u128::from(Ulid::generate()).to_le_bytes();
     u64::from_le_bytes(*bits.first_chunk().expect("a ULID has 16 bytes"))
 }
 
-fn header(number: u64, salt: u64, size: u64) -> Vec<u8> {
+fn encode_header(number: u64, salt: u64, size: u64) -> Vec<u8> {
     let mut header = MAGIC.to_vec();
-    header.extend_from_slice(&FORMAT.to_le_bytes());
+    header.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
     header.extend_from_slice(&[0; 4]);
     for value in [number, salt, size] {
         header.extend_from_slice(&value.to_le_bytes());
@@ -152,27 +152,27 @@ fn header(number: u64, salt: u64, size: u64) -> Vec<u8> {
 }
 
 /// Opens a segment and checks its header.
-pub(super) fn open(disk: &dyn Disk, folder: &Path, number: u64) -> Result<Segment, LogError> {
-    const HEADER: usize = 44;
-    let name = name(number);
-    let path = folder.join(&name);
+pub(super) fn open(disk: &dyn Disk, dir: &Path, number: u64) -> Result<Segment, LogError> {
+    const HEADER_BYTES: usize = 44;
+    let name = file_name(number);
+    let path = dir.join(&name);
     let corrupt =
-        |reason: String| LogError::Damaged { path: path.clone(), part: "the segment header".to_owned(), reason };
-    let open_error = |error: io::Error| io_fault(&path, "opening", &error);
+        |reason: String| LogError::Corrupt { path: path.clone(), part: "the segment header".to_owned(), reason };
+    let open_error = |error: io::Error| io_error(&path, "opening", &error);
     let file = disk.open(&name).map_err(open_error)?;
     let file_size = file.size().map_err(open_error)?;
-    let mut header = [0; HEADER];
-    if file_size < BEGIN as u64 {
+    let mut header = [0; HEADER_BYTES];
+    if file_size < FIRST_FRAME_OFFSET as u64 {
         return Err(corrupt(format!("the file has only {file_size} bytes")));
     }
-    file.read_at(0, &mut header).map_err(|error| io_fault(&path, "reading", &error))?;
+    file.read_at(0, &mut header).map_err(|error| io_error(&path, "reading", &error))?;
     let u64_at = |offset: usize| u64::from_le_bytes(*header[offset..].first_chunk().expect("offset is in the header"));
     let u32_at = |offset: usize| u32::from_le_bytes(*header[offset..].first_chunk().expect("offset is in the header"));
     if header[..8] != MAGIC || u32_at(40) != crc32fast::hash(&header[..40]) {
         return Err(corrupt("wrong magic number or checksum".to_owned()));
     }
-    if u32_at(8) != FORMAT {
-        return Err(LogError::Format { path: path.clone(), found: u32_at(8), supported: FORMAT });
+    if u32_at(8) != FORMAT_VERSION {
+        return Err(LogError::Format { path: path.clone(), found: u32_at(8), supported: FORMAT_VERSION });
     }
     let header_number = u64_at(16);
     let salt = u64_at(24);

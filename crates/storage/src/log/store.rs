@@ -1,14 +1,14 @@
 //! [`Log`], the handle through which callers read and change the Raft log.
 
-use super::disk::{Disk, Folder};
-use super::frame::{self, Parsed};
+use super::disk::{Disk, FsDisk};
+use super::frame::{self, ParseOutcome};
 use super::index::Index;
-use super::item::{Item, LogState, items};
-use super::load::{self, Loaded};
-use super::locations::Run;
-use super::next_segment::NextSegments;
-use super::segment::{self, Growth, Segment, io_fault};
-use super::writer::{Done, Job, Work, Writer};
+use super::item::{Item, LogState, decode_items};
+use super::load::{self, LoadedLog};
+use super::locations::Extent;
+use super::preallocator::Preallocator;
+use super::segment::{self, Segment, SegmentSizes, io_error};
+use super::writer::{Change, Job, SyncCallback, Writer};
 use super::{Entry, LogError, Position, Vote};
 use crate::durable;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
@@ -23,9 +23,9 @@ use std::thread::JoinHandle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-pub(super) const GROWTH: Growth = Growth { first: 1024 * 1024, largest: 16 * 1024 * 1024 };
+pub(super) const SEGMENT_SIZES: SegmentSizes = SegmentSizes { initial: 1024 * 1024, max: 16 * 1024 * 1024 };
 /// Callers wait when this many jobs are queued. openraft keeps only a few in flight, so the limit is never reached.
-const QUEUE: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 
 /// The Raft log and vote. Cheap to clone; the files are closed by [`Log::close`], or when the last clone is dropped.
 #[derive(Clone)]
@@ -33,10 +33,10 @@ pub struct Log(Arc<Inner>);
 
 struct Inner {
     shared: Arc<Shared>,
-    thread: Mutex<Option<Thread>>,
+    thread: Mutex<Option<WriterThread>>,
 }
 
-struct Thread {
+struct WriterThread {
     queue: mpsc::Sender<Job>,
     handle: JoinHandle<()>,
 }
@@ -46,14 +46,14 @@ pub(super) struct Shared {
     path: PathBuf,
     segments: Mutex<BTreeMap<u64, Arc<Segment>>>,
     index: Mutex<Index>,
-    pub(super) fault: OnceLock<LogError>,
+    pub(super) fatal_error: OnceLock<LogError>,
     failed: CancellationToken,
     /// Set when the log is closing, so that changes stop waiting for disk space.
     pub(super) closing: AtomicBool,
     /// The preallocation error, while the next segment cannot be allocated.
-    space: watch::Sender<Option<LogError>>,
+    space_error: watch::Sender<Option<LogError>>,
     /// The duration of each write and its sync, in seconds.
-    pub(super) sync_times: Histogram,
+    pub(super) sync_durations: Histogram,
 }
 
 impl Shared {
@@ -68,7 +68,7 @@ impl Shared {
 
     /// Marks the log as failed. Only the first error is stored.
     pub(super) fn fail(&self, error: &LogError) {
-        let _ = self.fault.set(error.clone());
+        let _ = self.fatal_error.set(error.clone());
         self.failed.cancel();
     }
 }
@@ -78,13 +78,13 @@ fn create(path: &Path) -> Result<(), LogError> {
     if path.exists() {
         return Ok(());
     }
-    let unfinished = path.with_extension("tmp");
-    durable::remove(&unfinished).map_err(|error| io_fault(&unfinished, "removing", &error))?;
-    DirBuilder::new().mode(0o700).create(&unfinished).map_err(|error| io_fault(&unfinished, "creating", &error))?;
-    segment::prepare(&Folder::new(&unfinished), &unfinished, 1, GROWTH.size(1))?;
+    let temp_dir = path.with_extension("tmp");
+    durable::remove_dir_all(&temp_dir).map_err(|error| io_error(&temp_dir, "removing", &error))?;
+    DirBuilder::new().mode(0o700).create(&temp_dir).map_err(|error| io_error(&temp_dir, "creating", &error))?;
+    segment::preallocate(&FsDisk::new(&temp_dir), &temp_dir, 1, SEGMENT_SIZES.size(1))?;
     let parent = path.parent().unwrap_or(Path::new("."));
-    let named = fs::rename(&unfinished, path).and_then(|()| durable::sync(parent));
-    named.map_err(|error| io_fault(path, "creating", &error))
+    let renamed = fs::rename(&temp_dir, path).and_then(|()| durable::sync(parent));
+    renamed.map_err(|error| io_error(path, "creating", &error))
 }
 
 impl Log {
@@ -95,31 +95,39 @@ impl Log {
     /// If the files cannot be opened or are corrupt.
     pub fn open(path: &Path) -> Result<Self, LogError> {
         create(path)?;
-        Self::over(path, Arc::new(Folder::new(path)), GROWTH)
+        Self::open_on(path, Arc::new(FsDisk::new(path)), SEGMENT_SIZES)
     }
 
     /// Opens the log on the given disk. `path` is used only in errors.
-    pub(super) fn over(path: &Path, disk: Arc<dyn Disk>, growth: Growth) -> Result<Self, LogError> {
-        let Loaded { index, segments, current, end, next, prepared } = load::load(&*disk, path)?;
+    pub(super) fn open_on(path: &Path, disk: Arc<dyn Disk>, sizes: SegmentSizes) -> Result<Self, LogError> {
+        let LoadedLog { index, segments, current, write_offset, next_frame, preallocated } = load::load(&*disk, path)?;
         let state = LogState { vote: index.vote, purged: index.purged, committed: index.committed, last: index.last };
-        let space = watch::Sender::new(None);
-        let next_segments = NextSegments::start(disk, path, growth, current.number, prepared, space.clone())?;
+        let space_error = watch::Sender::new(None);
+        let preallocator = Preallocator::start(disk, path, sizes, current.number, preallocated, space_error.clone())?;
         let shared = Arc::new(Shared {
             path: path.to_owned(),
             segments: Mutex::new(segments),
             index: Mutex::new(index),
-            fault: OnceLock::new(),
+            fatal_error: OnceLock::new(),
             failed: CancellationToken::new(),
             closing: AtomicBool::new(false),
-            space,
+            space_error,
             // Half a millisecond to eight seconds.
-            sync_times: Histogram::new(exponential_buckets(0.0005, 2.0, 15)),
+            sync_durations: Histogram::new(exponential_buckets(0.0005, 2.0, 15)),
         });
-        let writer = Writer { shared: shared.clone(), next_segments, current, end, next, state, buffer: Vec::new() };
-        let (queue, jobs) = mpsc::channel(QUEUE);
+        let writer = Writer {
+            shared: shared.clone(),
+            preallocator,
+            current,
+            write_offset,
+            next_frame,
+            state,
+            buffer: Vec::new(),
+        };
+        let (queue, jobs) = mpsc::channel(QUEUE_CAPACITY);
         let handle = std::thread::Builder::new().name("raft-log".to_owned()).spawn(move || writer.run(jobs));
-        let handle = handle.map_err(|error| io_fault(path, "opening", &error))?;
-        Ok(Self(Arc::new(Inner { shared, thread: Mutex::new(Some(Thread { queue, handle })) })))
+        let handle = handle.map_err(|error| io_error(path, "opening", &error))?;
+        Ok(Self(Arc::new(Inner { shared, thread: Mutex::new(Some(WriterThread { queue, handle })) })))
     }
 
     /// Writes the queued changes and closes the files. Later changes through any clone fail with [`LogError::Closed`].
@@ -133,7 +141,7 @@ impl Log {
     }
 
     /// Returns the last purged entry and the last entry. They are equal if the log is empty.
-    pub fn ends(&self) -> (Option<Position>, Option<Position>) {
+    pub fn bounds(&self) -> (Option<Position>, Option<Position>) {
         let index = self.index();
         (index.purged, index.last)
     }
@@ -159,46 +167,46 @@ impl Log {
     }
 
     /// The index to purge up to so that about `max_bytes` remain, or `None` if the log is not larger than that.
-    pub fn purge_point(&self, kept: usize) -> Option<u64> {
-        self.index().locations.purge_point(kept)
+    pub fn purge_point(&self, max_bytes: usize) -> Option<u64> {
+        self.index().locations.purge_point(max_bytes)
     }
 
     /// The error that stopped the log, if any.
-    pub fn fault(&self) -> Option<LogError> {
-        self.0.shared.fault.get().cloned()
+    pub fn fatal_error(&self) -> Option<LogError> {
+        self.0.shared.fatal_error.get().cloned()
     }
 
     /// Watches the preallocation error, which is set while there is no space for the next segment. Changes still
     /// succeed until that segment is needed. They then wait until space is available or the log is closed.
-    pub fn space(&self) -> watch::Receiver<Option<LogError>> {
-        self.0.shared.space.subscribe()
+    pub fn space_error(&self) -> watch::Receiver<Option<LogError>> {
+        self.0.shared.space_error.subscribe()
     }
 
     /// Stops the log if `error` reports corruption.
-    pub fn fail_if_damaged(&self, error: &LogError) {
-        if matches!(error, LogError::Damaged { .. }) {
+    pub fn fail_if_corrupt(&self, error: &LogError) {
+        if matches!(error, LogError::Corrupt { .. }) {
             self.0.shared.fail(error);
         }
     }
 
     /// The duration of each write and its sync, in seconds.
-    pub fn sync_times(&self) -> Histogram {
-        self.0.shared.sync_times.clone()
+    pub fn sync_durations(&self) -> Histogram {
+        self.0.shared.sync_durations.clone()
     }
 
     /// Returns a token that is cancelled when a fatal error stops the log.
-    pub fn failed(&self) -> CancellationToken {
+    pub fn failure_token(&self) -> CancellationToken {
         self.0.shared.failed.clone()
     }
 
     /// Appends entries. They are readable when this returns, and `on_synced` is called once they are durable. Entries
     /// at or below the purge position are skipped, because a snapshot already covers them.
-    pub async fn append(&self, mut entries: Vec<Entry>, done: Done) -> Result<(), LogError> {
+    pub async fn append(&self, mut entries: Vec<Entry>, on_synced: SyncCallback) -> Result<(), LogError> {
         {
             let mut index = self.index();
             entries.retain(|entry| index.purged.is_none_or(|purged| purged.index < entry.position.index));
             for entry in &entries {
-                if let (Some(next), Some(last)) = (index.next(), index.last)
+                if let (Some(next), Some(last)) = (index.next_index(), index.last)
                     && next != entry.position.index
                 {
                     let path = self.0.shared.path.clone();
@@ -207,95 +215,98 @@ impl Log {
                 index.push(entry.clone());
             }
         }
-        self.submit(Job { work: Work::Append(entries), done }).await
+        self.submit(Job { change: Change::Append(entries), on_synced }).await
     }
 
     /// Saves the vote and waits until it is durable.
     pub async fn save_vote(&self, vote: Vote) -> Result<(), LogError> {
-        self.write(Work::Vote(vote)).await?;
+        self.write(Change::Vote(vote)).await?;
         self.index().vote = Some(vote);
         Ok(())
     }
 
     /// Removes the entries from index `from` on, and waits until the change is durable.
     pub async fn truncate(&self, from: u64) -> Result<(), LogError> {
-        if self.index().next().is_none_or(|next| next <= from) {
+        if self.index().next_index().is_none_or(|next| next <= from) {
             return Ok(());
         }
-        let before = match from.checked_sub(1) {
+        let new_last = match from.checked_sub(1) {
             Some(index) => self.read(index, from, usize::MAX)?.first().map(|entry| entry.position),
             None => None,
         };
-        let before = {
+        let new_last = {
             let mut index = self.index();
-            let before = before.or(index.purged);
-            index.truncate(from, before);
-            before
+            let new_last = new_last.or(index.purged);
+            index.truncate(from, new_last);
+            new_last
         };
-        self.write(Work::Truncate(from, before)).await
+        self.write(Change::Truncate(from, new_last)).await
     }
 
     /// Removes the entries up to and including `upto`, and waits until the change is durable.
     pub async fn purge(&self, upto: Position) -> Result<(), LogError> {
         self.index().purge(upto);
-        self.write(Work::Purge(upto)).await
+        self.write(Change::Purge(upto)).await
     }
 
     /// Reads the existing entries in `from..to`, up to a total of `max_bytes`. The first entry is returned even if it
     /// exceeds that limit.
-    pub fn read(&self, from: u64, to: u64, budget: usize) -> Result<Vec<Entry>, LogError> {
+    pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<Entry>, LogError> {
         let index = self.index();
-        let (from, to) = index.clip(from, to);
+        let (from, to) = index.clamp_range(from, to);
         let tail_start = index.tail_start();
         let disk_end = to.min(tail_start);
-        let extents = self.runs(&index, from, disk_end, budget)?;
+        let extents = self.extents(&index, from, disk_end, max_bytes)?;
         let reaches_tail = extents.last().is_none_or(|(_, extent, _)| extent.last + 1 >= disk_end);
-        let cached =
-            if reaches_tail { limit(index.tail(from.max(tail_start), to).cloned(), budget) } else { Vec::new() };
+        let cached = if reaches_tail {
+            collect_limited(index.tail(from.max(tail_start), to).cloned(), max_bytes)
+        } else {
+            Vec::new()
+        };
         // Release the lock before reading from disk.
         drop(index);
 
         let mut entries = Vec::new();
         for (first, extent, segment) in &extents {
-            entries.extend(read_run(segment, (*first).max(from), extent, disk_end)?);
+            entries.extend(read_extent(segment, (*first).max(from), extent, disk_end)?);
         }
-        Ok(limit(entries.into_iter().chain(cached), budget))
+        Ok(collect_limited(entries.into_iter().chain(cached), max_bytes))
     }
 
     /// Finds the extents that store `from..to`, each with its first index and segment. Stops after `max_bytes`.
-    fn runs(
+    fn extents(
         &self,
         index: &Index,
         from: u64,
         to: u64,
-        budget: usize,
-    ) -> Result<Vec<(u64, Run, Arc<Segment>)>, LogError> {
-        let mut runs = Vec::new();
+        max_bytes: usize,
+    ) -> Result<Vec<(u64, Extent, Arc<Segment>)>, LogError> {
+        let mut extents = Vec::new();
         if from >= to {
-            return Ok(runs);
+            return Ok(extents);
         }
         let segments = self.0.shared.segments();
         let mut bytes = 0_usize;
-        for (first, run) in index.locations.within(from, to) {
-            if bytes > budget {
+        for (first, extent) in index.locations.overlapping(from, to) {
+            if bytes > max_bytes {
                 break;
             }
-            bytes = bytes.saturating_add(run.place.size);
-            let segment = segments.get(&run.place.segment).ok_or(LogError::Closed)?;
-            runs.push((first, run, segment.clone()));
+            bytes = bytes.saturating_add(extent.location.size);
+            let segment = segments.get(&extent.location.segment).ok_or(LogError::Closed)?;
+            extents.push((first, extent, segment.clone()));
         }
-        Ok(runs)
+        Ok(extents)
     }
 
-    async fn write(&self, work: Work) -> Result<(), LogError> {
+    async fn write(&self, change: Change) -> Result<(), LogError> {
         let (sender, receiver) = oneshot::channel();
-        let done = Box::new(move |result| drop(sender.send(result)));
-        self.submit(Job { work, done }).await?;
+        let on_synced = Box::new(move |result| drop(sender.send(result)));
+        self.submit(Job { change, on_synced }).await?;
         receiver.await.unwrap_or(Err(LogError::Closed))
     }
 
     async fn submit(&self, job: Job) -> Result<(), LogError> {
-        if let Some(error) = self.fault() {
+        if let Some(error) = self.fatal_error() {
             return Err(error);
         }
         let queue = self.0.thread().as_ref().map(|thread| thread.queue.clone()).ok_or(LogError::Closed)?;
@@ -310,12 +321,12 @@ impl fmt::Debug for Log {
 }
 
 impl Inner {
-    fn thread(&self) -> MutexGuard<'_, Option<Thread>> {
+    fn thread(&self) -> MutexGuard<'_, Option<WriterThread>> {
         self.thread.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn close(&self) {
-        let Some(Thread { queue, handle }) = self.thread().take() else { return };
+        let Some(WriterThread { queue, handle }) = self.thread().take() else { return };
         self.shared.closing.store(true, Ordering::Relaxed);
         drop(queue);
         if handle.join().is_err() {
@@ -333,16 +344,16 @@ impl Drop for Inner {
 }
 
 /// Reads the entries of `extent` that are in `from..to`.
-fn read_run(segment: &Segment, from: u64, run: &Run, to: u64) -> Result<Vec<Entry>, LogError> {
-    let place = run.place;
-    let at = usize::try_from(place.offset).unwrap_or(usize::MAX);
-    let mut bytes = vec![0; place.size];
-    segment.file.read_at(place.offset, &mut bytes).map_err(|error| segment.io("reading", &error))?;
-    let Parsed::Frame { body, .. } = frame::parse(&bytes, 0, segment.salt, None) else {
-        return Err(segment.damaged(at, "the frame is no longer valid"));
+fn read_extent(segment: &Segment, from: u64, extent: &Extent, to: u64) -> Result<Vec<Entry>, LogError> {
+    let location = extent.location;
+    let offset = usize::try_from(location.offset).unwrap_or(usize::MAX);
+    let mut bytes = vec![0; location.size];
+    segment.file.read_at(location.offset, &mut bytes).map_err(|error| segment.io_error("reading", &error))?;
+    let ParseOutcome::Frame { body, .. } = frame::parse(&bytes, 0, segment.salt, None) else {
+        return Err(segment.corruption_error(offset, "the frame is no longer valid"));
     };
     let mut entries = Vec::new();
-    for item in items(body) {
+    for item in decode_items(body) {
         match item {
             Ok(Item::Entry(entry)) => {
                 // If an entry was truncated and rewritten within this frame, the later version wins.
@@ -352,27 +363,27 @@ fn read_run(segment: &Segment, from: u64, run: &Run, to: u64) -> Result<Vec<Entr
                 entries.push(entry);
             }
             Ok(_) => (),
-            Err(reason) => return Err(segment.damaged(at, reason)),
+            Err(reason) => return Err(segment.corruption_error(offset, reason)),
         }
     }
-    entries.retain(|entry| (from..to.min(run.last + 1)).contains(&entry.position.index));
-    let expected_count = (run.last + 1).min(to) - from;
+    entries.retain(|entry| (from..to.min(extent.last + 1)).contains(&entry.position.index));
+    let expected_count = (extent.last + 1).min(to) - from;
     if entries.len() as u64 != expected_count {
-        return Err(segment.damaged(at, "entries are missing from the frame"));
+        return Err(segment.corruption_error(offset, "entries are missing from the frame"));
     }
     Ok(entries)
 }
 
 /// Collects entries up to a total of `max_bytes`. The first entry is always included.
-fn limit(entries: impl Iterator<Item = Entry>, budget: usize) -> Vec<Entry> {
-    let mut taken = Vec::new();
-    let mut spent = 0_usize;
+fn collect_limited(entries: impl Iterator<Item = Entry>, max_bytes: usize) -> Vec<Entry> {
+    let mut collected = Vec::new();
+    let mut total_bytes = 0_usize;
     for entry in entries {
-        spent = spent.saturating_add(entry.size());
-        if spent > budget && !taken.is_empty() {
+        total_bytes = total_bytes.saturating_add(entry.size());
+        if total_bytes > max_bytes && !collected.is_empty() {
             break;
         }
-        taken.push(entry);
+        collected.push(entry);
     }
-    taken
+    collected
 }

@@ -1,7 +1,7 @@
 //! Tests of verifying and restoring saved snapshots.
 
 use super::*;
-use crate::layout::{LOG_FOLDER, SNAPSHOT_FOLDER};
+use crate::layout::{LOG_DIR, SNAPSHOT_DIR};
 use crate::log::Log;
 use crate::recovery::{RecoverError, inspect, recover};
 use crate::snapshots::Snapshots;
@@ -31,13 +31,13 @@ fn state() -> State {
     state
 }
 
-fn at(index: u64) -> Position {
+fn position(index: u64) -> Position {
     Position { term: 3, leader: NodeId::from(1), index }
 }
 
-fn saved(folder: &Path) -> PathBuf {
-    let path = folder.join("saved.snap");
-    write(&state(), Some(at(9)), &mut File::create(&path).unwrap()).unwrap();
+fn save_snapshot(dir: &Path) -> PathBuf {
+    let path = dir.join("saved.snap");
+    write(&state(), Some(position(9)), &mut File::create(&path).unwrap()).unwrap();
     path
 }
 
@@ -59,18 +59,18 @@ fn a_snapshot_of_a_newer_level_verifies_but_does_not_load() {
     cluster.level = longshore_wire::level::CURRENT + 1;
     let head = std::collections::BTreeMap::from([("head", Head { cluster: Some(cluster), ..Head::default() })]);
     state.edit(9, &snapshot::Edit::Put(longshore_wire::encode(&head))).unwrap().unwrap();
-    write(&state, Some(at(9)), &mut bytes).unwrap();
+    write(&state, Some(position(9)), &mut bytes).unwrap();
     fs::write(&file, &bytes).unwrap();
     assert_eq!(verify(file.path()).unwrap().counts, state.counts());
     assert!(load(file.path()).unwrap_err().to_string().contains("too new"));
     fs::write(&file, &bytes[..bytes.len() - 1]).unwrap();
-    assert!(verify(file.path()).unwrap_err().to_string().contains("cut short"));
+    assert!(verify(file.path()).unwrap_err().to_string().contains("is truncated"));
 }
 
 #[test]
 fn verify_reports_the_contents() {
-    let folder = tempfile::tempdir().unwrap();
-    let summary = verify(&saved(folder.path())).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let summary = verify(&save_snapshot(dir.path())).unwrap();
     assert_eq!((summary.cluster.as_str(), summary.index, summary.term, summary.kv_revision), ("test", 9, 3, 1));
     assert_eq!((summary.counts.control_nodes, summary.counts.keys), (1, 1));
     assert!(summary.taken_ms.is_some_and(|taken| taken <= now_ms() && taken + 60_000 > now_ms()));
@@ -78,56 +78,56 @@ fn verify_reports_the_contents() {
 
 #[test]
 fn verify_detects_corruption_anywhere() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = saved(folder.path());
-    let whole = fs::read(&path).unwrap();
-    let wrong = |bytes: &[u8]| {
+    let dir = tempfile::tempdir().unwrap();
+    let path = save_snapshot(dir.path());
+    let intact = fs::read(&path).unwrap();
+    let verify_error = |bytes: &[u8]| {
         fs::write(&path, bytes).unwrap();
         verify(&path).unwrap_err().to_string()
     };
     // A sample is enough here, because the state crate's tests flip every byte.
-    for place in (0..whole.len()).step_by(97) {
-        let mut bytes = whole.clone();
-        bytes[place] ^= 0x10;
-        let error = wrong(&bytes);
+    for offset in (0..intact.len()).step_by(97) {
+        let mut bytes = intact.clone();
+        bytes[offset] ^= 0x10;
+        let error = verify_error(&bytes);
         assert!(error.contains("saved.snap: "), "{error}");
     }
-    assert!(wrong(&whole[..whole.len() - 1]).contains("is cut short in block"));
-    assert!(wrong(&[&whole[..], b"more"].concat()).contains("4 bytes follow the end"));
+    assert!(verify_error(&intact[..intact.len() - 1]).contains("is truncated in block"));
+    assert!(verify_error(&[&intact[..], b"more"].concat()).contains("4 bytes follow the end"));
 }
 
 #[tokio::test]
 async fn restore_requires_an_empty_dir_and_creates_a_recoverable_group() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = saved(folder.path());
-    let occupied = restore(&path, folder.path()).await.unwrap_err();
-    assert!(matches!(occupied, SavedError::Occupied { .. }), "{occupied}");
+    let directory = tempfile::tempdir().unwrap();
+    let path = save_snapshot(directory.path());
+    let error = restore(&path, directory.path()).await.unwrap_err();
+    assert!(matches!(error, SavedSnapshotError::DirNotEmpty { .. }), "{error}");
 
-    let data = folder.path().join("data");
-    let (_, founded) = restore(&path, &data).await.unwrap();
-    let (state, meta) = Snapshots::open(&data.join(SNAPSHOT_FOLDER)).unwrap().restore().unwrap().unwrap();
-    assert_eq!(meta.members.voters, [[founded.node].into()]);
+    let data = directory.path().join("data");
+    let (_, group) = restore(&path, &data).await.unwrap();
+    let (state, meta) = Snapshots::open(&data.join(SNAPSHOT_DIR)).unwrap().load_newest().unwrap().unwrap();
+    assert_eq!(meta.members.voters, [[group.node].into()]);
     assert_eq!(
         meta.applied.map(|position| (position.term, position.leader, position.index)),
-        Some((4, founded.node, founded.index))
+        Some((4, group.node, group.index))
     );
     assert_eq!(state.kv_get("a").map(|entry| entry.revision), Some(1));
-    for counter in [founded.index, state.kv_revision()] {
+    for counter in [group.index, state.kv_revision()] {
         assert!(
             (1 << 50..1 << 53).contains(&counter),
             "the counter must have jumped and still be exact in JSON: {counter}"
         );
     }
-    assert!(founded.review.protects_exclusive_tasks && !founded.review.has_ticket_key);
-    let log = Log::open(&data.join(LOG_FOLDER)).unwrap();
-    assert_eq!(log.ends(), (meta.applied, meta.applied));
-    assert_eq!(log.vote().map(|vote| (vote.term, vote.node)), Some((4, founded.node)));
+    assert!(group.review.protects_exclusive_tasks && !group.review.has_ticket_key);
+    let log = Log::open(&data.join(LOG_DIR)).unwrap();
+    assert_eq!(log.bounds(), (meta.applied, meta.applied));
+    assert_eq!(log.vote().map(|vote| (vote.term, vote.node)), Some((4, group.node)));
     log.close();
 
-    let remains = inspect(&data).unwrap();
-    assert_eq!((remains.node, remains.last_term, remains.last_index), (founded.node, 4, founded.index));
-    let (_, again) = recover(&data).await.unwrap();
-    assert_ne!(again.node, founded.node);
-    assert!(again.kept.is_some_and(|dir| dir.join(LOG_FOLDER).exists()));
-    assert!(matches!(inspect(folder.path()), Err(RecoverError::NoNode { .. })));
+    let summary = inspect(&data).unwrap();
+    assert_eq!((summary.node, summary.last_term, summary.last_index), (group.node, 4, group.index));
+    let (_, recovered) = recover(&data).await.unwrap();
+    assert_ne!(recovered.node, group.node);
+    assert!(recovered.backup_dir.is_some_and(|dir| dir.join(LOG_DIR).exists()));
+    assert!(matches!(inspect(directory.path()), Err(RecoverError::NoLog { .. })));
 }

@@ -15,27 +15,27 @@ pub enum SnapshotFileError {
     Snapshot { path: PathBuf, cause: SnapshotError },
     /// The snapshot's metadata cannot be decoded, or is not what was expected.
     #[error("{}: the snapshot metadata is corrupt: {reason}", path.display())]
-    Meta { path: PathBuf, reason: String },
+    InvalidMetadata { path: PathBuf, reason: String },
 }
 
 impl SnapshotFileError {
     /// Whether the file is corrupt, as opposed to an I/O error or an incompatible release.
-    pub fn is_damage(&self) -> bool {
+    pub fn is_corruption(&self) -> bool {
         match self {
             Self::Snapshot { cause, .. } => matches!(
                 cause,
                 SnapshotError::Truncated { .. }
                     | SnapshotError::Magic
-                    | SnapshotError::Damaged { .. }
+                    | SnapshotError::Corrupt { .. }
                     | SnapshotError::Count { .. }
             ),
-            Self::Meta { .. } => true,
+            Self::InvalidMetadata { .. } => true,
             Self::Io { .. } => false,
         }
     }
 
     /// Whether the file was written by a release whose format this one cannot read.
-    pub fn is_of_other_release(&self) -> bool {
+    pub fn is_incompatible_release(&self) -> bool {
         let Self::Snapshot { cause, .. } = self else { return false };
         matches!(cause, SnapshotError::TooNew(_) | SnapshotError::Format { .. } | SnapshotError::Record { .. })
     }

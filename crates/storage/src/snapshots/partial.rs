@@ -3,7 +3,7 @@
 //! The file name identifies the snapshot, so a transfer can resume after a restart. A partial file must never be
 //! treated as a snapshot: once complete, it is read and verified before it is installed.
 
-use super::{Meta, SnapshotFile, SnapshotFileError};
+use super::{SnapshotFile, SnapshotFileError, SnapshotMetadata};
 use crate::entry::Position;
 use longshore_wire::NodeId;
 use std::fs::{self, File};
@@ -15,7 +15,7 @@ pub(super) const SUFFIX: &str = ".part";
 
 /// Identifies the snapshot that a partial file belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PartialId {
+pub struct PartialSnapshotId {
     /// The sending node. The same state may be encoded differently on another node.
     pub sender: NodeId,
     /// The last entry applied in the snapshot.
@@ -26,66 +26,66 @@ pub struct PartialId {
     pub stamp: u64,
 }
 
-impl PartialId {
-    pub fn name(&self) -> String {
+impl PartialSnapshotId {
+    pub fn file_name(&self) -> String {
         let (index, term) = self.applied.map_or((0, 0), |position| (position.index, position.term));
         format!("{index:020}-{term:020}-{}-{}-{}{SUFFIX}", self.sender, self.size, self.stamp)
     }
 }
 
 /// Parses the index of the last applied entry from a partial file's name.
-pub(super) fn index(name: &str) -> Option<u64> {
+pub(super) fn parse_index(name: &str) -> Option<u64> {
     name.strip_suffix(SUFFIX)?.split('-').next()?.parse().ok()
 }
 
 /// The part of a snapshot that has been received so far.
 #[derive(Debug)]
-pub struct Partial {
+pub struct PartialSnapshot {
     path: PathBuf,
     file: File,
-    have: u64,
+    received_bytes: u64,
 }
 
-impl Partial {
-    pub(super) fn open(folder: &Path, id: &PartialId) -> Result<Self, SnapshotFileError> {
-        let path = folder.join(id.name());
+impl PartialSnapshot {
+    pub(super) fn open(dir: &Path, id: &PartialSnapshotId) -> Result<Self, SnapshotFileError> {
+        let path = dir.join(id.file_name());
         let opened = File::options().read(true).write(true).create(true).truncate(false).open(&path);
         let file = opened.map_err(SnapshotFileError::io(&path, "opening a partial snapshot"))?;
-        let have = file.metadata().map_err(SnapshotFileError::io(&path, "reading a partial snapshot"))?.len();
-        let mut part = Self { path, file, have };
-        if have > id.size {
-            part.clear()?;
+        let received_bytes = file.metadata().map_err(SnapshotFileError::io(&path, "reading a partial snapshot"))?.len();
+        let mut partial = Self { path, file, received_bytes };
+        if received_bytes > id.size {
+            partial.clear()?;
         }
-        Ok(part)
+        Ok(partial)
     }
 
-    pub fn have(&self) -> u64 {
-        self.have
+    pub fn received_bytes(&self) -> u64 {
+        self.received_bytes
     }
 
     /// Discards the received bytes.
     pub fn clear(&mut self) -> Result<(), SnapshotFileError> {
         self.file.set_len(0).map_err(SnapshotFileError::io(&self.path, "truncating a partial snapshot"))?;
-        self.have = 0;
+        self.received_bytes = 0;
         Ok(())
     }
 
     /// Appends bytes without syncing; the install syncs its own copy. If the write fails, the file is removed to free
     /// its space.
-    pub fn write(&mut self, bytes: &[u8]) -> Result<(), SnapshotFileError> {
-        self.file.write_all_at(bytes, self.have).map_err(|cause| {
+    pub fn append(&mut self, bytes: &[u8]) -> Result<(), SnapshotFileError> {
+        self.file.write_all_at(bytes, self.received_bytes).map_err(|cause| {
             self.remove();
             SnapshotFileError::io(&self.path, "writing a partial snapshot")(cause)
         })?;
-        self.have += u64::try_from(bytes.len()).unwrap_or(0);
+        self.received_bytes += u64::try_from(bytes.len()).unwrap_or(0);
         Ok(())
     }
 
     /// Reads and verifies the complete file. A corrupt file is removed, so that the next transfer starts over. Blocks,
     /// so do not call it on an async runtime thread.
-    pub fn finish(&self, meta: &Meta) -> Result<SnapshotFile, SnapshotFileError> {
-        let result = SnapshotFile::open(self.path.clone(), meta.clone()).and_then(SnapshotFile::checked);
-        if result.as_ref().is_err_and(SnapshotFileError::is_damage) {
+    pub fn finish(&self, meta: &SnapshotMetadata) -> Result<SnapshotFile, SnapshotFileError> {
+        let result = SnapshotFile::open(self.path.clone(), meta.clone()).and_then(SnapshotFile::verify);
+        if result.as_ref().is_err_and(SnapshotFileError::is_corruption) {
             self.remove();
         }
         result

@@ -1,6 +1,6 @@
 //! Tests against real name servers on loopback.
 
-use super::shown;
+use super::endpoint_strings;
 use crate::{Discovery, DiscoveryError, ResolverOptions};
 use hickory_server::Server;
 use hickory_server::proto::rr::Name;
@@ -50,7 +50,7 @@ pool CNAME loop"#;
     let (_server, address) = serve("127.0.0.1:0", zone).await;
     let found = client(&[address]).resolve(&"longshore://c.test".parse().unwrap()).await.unwrap();
     // The host is the SRV target and not its alias, because certificates are issued for that name.
-    assert_eq!(shown(&found), ["wss://127.0.0.1:7001/longshore (h.test)"]);
+    assert_eq!(endpoint_strings(&found), ["wss://127.0.0.1:7001/longshore (h.test)"]);
     let aliases: Vec<_> = found.steps.iter().map(|step| step.aliases.clone()).collect();
     assert_eq!(aliases, [vec!["d.test"], vec!["t.test", "u.test"], vec![], vec!["j.test"]]);
     let endless = client(&[address]).resolve(&"longshore://loop.test".parse().unwrap()).await;
@@ -65,7 +65,7 @@ async fn next_server_is_tried_after_refused_or_timeout() {
     let uri = "longshore://c.test:1".parse().unwrap();
     for bad in [refusing, silent.local_addr().unwrap()] {
         let found = client(&[bad, good]).resolve(&uri).await.unwrap();
-        assert_eq!(shown(&found), ["tls://127.0.0.7:1 (c.test)"]);
+        assert_eq!(endpoint_strings(&found), ["tls://127.0.0.7:1 (c.test)"]);
     }
     let error = client(&[refusing]).resolve(&uri).await.unwrap_err();
     assert!(
@@ -88,7 +88,7 @@ async fn changed_record_takes_effect_immediately() {
             tokio::task::yield_now().await;
         }
         let _server = serve(&address.to_string(), &format!("c A {ip}")).await;
-        assert_eq!(shown(&client.resolve(&uri).await.unwrap()), [format!("tls://{ip}:1 (c.test)")]);
+        assert_eq!(endpoint_strings(&client.resolve(&uri).await.unwrap()), [format!("tls://{ip}:1 (c.test)")]);
     }
 }
 

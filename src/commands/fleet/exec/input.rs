@@ -13,17 +13,21 @@ use std::io::{self, IsTerminal as _, Seek as _};
 use tokio::io::AsyncReadExt as _;
 
 /// Input up to this size is sent inline and never written to disk. In base64 it must fit the API's 1 MiB body limit.
-const MAX_INLINE: usize = 512 * 1024;
+const MAX_INLINE_BYTES: usize = 512 * 1024;
 
 /// Reads standard input to EOF and adds it to the request, so that no command starts with partial input.
 pub(super) async fn attach(remote: &Remote, request: &mut Exec) -> anyhow::Result<()> {
     if io::stdin().is_terminal() {
-        output::say("reading standard input; the command starts after Ctrl-D");
+        output::message("reading standard input; the command starts after Ctrl-D");
     }
     let mut stdin = tokio::io::stdin();
     let mut head = Vec::new();
-    (&mut stdin).take(MAX_INLINE as u64 + 1).read_to_end(&mut head).await.context("cannot read standard input")?;
-    if head.len() <= MAX_INLINE {
+    (&mut stdin)
+        .take(MAX_INLINE_BYTES as u64 + 1)
+        .read_to_end(&mut head)
+        .await
+        .context("cannot read standard input")?;
+    if head.len() <= MAX_INLINE_BYTES {
         request.stdin_base64 = Some(BASE64_STANDARD.encode(head));
         return Ok(());
     }
@@ -53,6 +57,6 @@ pub(super) fn warn_if_ignored() {
         _ => false,
     });
     if is_ignored {
-        output::say("longshore: standard input is not passed to the command; add -i to pass it");
+        output::message("longshore: standard input is not passed to the command; add -i to pass it");
     }
 }

@@ -1,7 +1,7 @@
 //! The binaries given to `node upgrade`, and architecture detection. Architectures are named as in the `arch` label.
 
 use crate::commands::Remote;
-use crate::error::Failed;
+use crate::error::CliError;
 use anyhow::Context as _;
 use longshore_api::files::{self, UploadedFile};
 use longshore_api::nodes::Node;
@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 
 /// A tiny file that every node rejects. Control nodes, and workers before 0.3, do not report their architecture, but
 /// every release names it when rejecting a file. Probing avoids downloading the wrong binary over a metered link.
-const PROBE: &[u8] = b"#!/bin/sh\nexit 1\n";
+const ARCH_PROBE: &[u8] = b"#!/bin/sh\nexit 1\n";
 
 /// An ELF header up to and including `e_machine`.
-type Header = [u8; 20];
+type ElfHeader = [u8; 20];
 
 /// A local file to upgrade nodes with.
 pub(super) struct Binary {
@@ -37,8 +37,9 @@ impl Binary {
                 if let Some(other) = binaries.iter().find(|other| other.arch == Some(arch)) {
                     let other = other.path.display();
                     let path = path.display();
-                    let why = format!("{other} and {path} are both for {arch}; give one file for each architecture");
-                    return Err(Failed::usage(why).into());
+                    let message =
+                        format!("{other} and {path} are both for {arch}; give one file for each architecture");
+                    return Err(CliError::usage(message).into());
                 }
                 binary.arch = Some(arch);
             }
@@ -48,7 +49,7 @@ impl Binary {
     }
 
     /// Whether this file is the one for nodes of the given architecture.
-    pub(super) fn fits(&self, arch: Option<&str>) -> bool {
+    pub(super) fn matches_arch(&self, arch: Option<&str>) -> bool {
         self.arch.is_none() || self.arch == arch
     }
 
@@ -58,22 +59,23 @@ impl Binary {
     }
 
     fn open(path: &Path) -> anyhow::Result<Self> {
-        let shown = path.display();
-        let file = File::open(path).with_context(|| format!("cannot read {shown}"))?;
-        let about = file.metadata().with_context(|| format!("cannot read {shown}"))?;
-        if !about.is_file() {
-            return Err(Failed::usage(format!("{shown} is not a file")).into());
+        let display_path = path.display();
+        let file = File::open(path).with_context(|| format!("cannot read {display_path}"))?;
+        let metadata = file.metadata().with_context(|| format!("cannot read {display_path}"))?;
+        if !metadata.is_file() {
+            return Err(CliError::usage(format!("{display_path} is not a file")).into());
         }
-        Ok(Self { path: path.to_owned(), arch: None, file, size: about.len() })
+        Ok(Self { path: path.to_owned(), arch: None, file, size: metadata.len() })
     }
 
     fn read_arch(&self) -> anyhow::Result<&'static str> {
-        let mut header = Header::default();
-        let shown = self.path.display();
-        self.file.read_at(&mut header, 0).with_context(|| format!("cannot read {shown}"))?;
-        let why =
-            || format!("{shown} is not an ELF binary of a known architecture, so it cannot be one of several files");
-        Ok(elf_arch(&header).ok_or_else(|| Failed::usage(why()))?)
+        let mut header = ElfHeader::default();
+        let display_path = self.path.display();
+        self.file.read_at(&mut header, 0).with_context(|| format!("cannot read {display_path}"))?;
+        let message = || {
+            format!("{display_path} is not an ELF binary of a known architecture, so it cannot be one of several files")
+        };
+        Ok(elf_arch(&header).ok_or_else(|| CliError::usage(message()))?)
     }
 }
 
@@ -82,17 +84,17 @@ pub(super) fn reported_arch(node: &Node) -> Option<String> {
     node.platform.split(',').find_map(|label| label.trim().strip_prefix("arch=")).map(str::to_owned)
 }
 
-/// Uploads a file that every node rejects. See [`refused_arch`].
+/// Uploads a file that every node rejects. See [`arch_from_rejection`].
 pub(super) async fn upload_probe(remote: &Remote) -> anyhow::Result<UploadedFile> {
-    Ok(remote.api.call(files::UPLOAD, []).upload(PROBE, PROBE.len() as u64).await?)
+    Ok(remote.api.call(files::UPLOAD, []).upload(ARCH_PROBE, ARCH_PROBE.len() as u64).await?)
 }
 
 /// Extracts a node's architecture from the error with which it rejected a file.
-pub(super) fn refused_arch(error: &NodeError) -> Option<String> {
+pub(super) fn arch_from_rejection(error: &NodeError) -> Option<String> {
     longshore_wire::legacy::wrong_binary_arch(&error.detail).map(str::to_owned)
 }
 
-fn elf_arch(header: &Header) -> Option<&'static str> {
+fn elf_arch(header: &ElfHeader) -> Option<&'static str> {
     let (is_64_bit, machine) = match *header {
         [0x7f, b'E', b'L', b'F', class, 1, .., low, high] | [0x7f, b'E', b'L', b'F', class, 2, .., high, low] => {
             (class == 2, u16::from_le_bytes([low, high]))
@@ -121,8 +123,8 @@ mod tests {
 
     #[test]
     fn elf_arch_matches_the_names_that_nodes_report() {
-        let own = Binary::open(&std::env::current_exe().unwrap()).unwrap();
-        assert_eq!(own.read_arch().unwrap(), std::env::consts::ARCH);
+        let test_binary = Binary::open(&std::env::current_exe().unwrap()).unwrap();
+        assert_eq!(test_binary.read_arch().unwrap(), std::env::consts::ARCH);
         for (header, expected) in [
             (b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0\x03\0\xb7\0", Some("aarch64")),
             (b"\x7fELF\x01\x01\x01\0\0\0\0\0\0\0\0\0\x03\0\x28\0", Some("arm")),

@@ -6,22 +6,22 @@ use std::collections::BTreeMap;
 
 /// Guards split long lines into chunks of about 16 KiB. A shorter chunk means that the task stopped writing, as it does
 /// at a prompt.
-const FULL_PIECE: usize = 16_000;
+const FULL_CHUNK_BYTES: usize = 16_000;
 
 /// Buffers chunks until their line is complete.
 #[derive(Default)]
-pub(super) struct Joiner {
+pub(super) struct LineAssembler {
     lines: PartialLines<(String, Option<String>)>,
     /// The latest chunk of each incomplete line, by task and stream.
     latest: BTreeMap<(String, Option<String>), LogEntry>,
 }
 
-impl Joiner {
+impl LineAssembler {
     /// Adds an entry, and returns the entries that are ready to be printed.
     pub(super) fn push(&mut self, item: LogEntry) -> Vec<LogEntry> {
         if item.notice.is_some() || item.is_event() {
             // A line never continues across the end of a run or a gap in the log.
-            let mut ready = self.flush(|held| held.task == item.task);
+            let mut ready = self.flush(|buffered| buffered.task == item.task);
             if item.notice.is_none() {
                 // A line is stamped with the time at which it ended, which keeps the merged output in order.
                 for entry in &mut ready {
@@ -46,17 +46,18 @@ impl Joiner {
     }
 
     /// Takes the incomplete lines whose last chunk is short. After a full chunk, the rest is probably still in transit.
-    pub(super) fn prompts(&mut self) -> Vec<LogEntry> {
-        self.flush(|held| held.content().len() < FULL_PIECE)
+    pub(super) fn take_prompts(&mut self) -> Vec<LogEntry> {
+        self.flush(|buffered| buffered.content().len() < FULL_CHUNK_BYTES)
     }
 
     /// Takes all incomplete lines.
-    pub(super) fn rest(&mut self) -> Vec<LogEntry> {
+    pub(super) fn take_all(&mut self) -> Vec<LogEntry> {
         self.flush(|_| true)
     }
 
     fn flush(&mut self, select: impl Fn(&LogEntry) -> bool) -> Vec<LogEntry> {
-        let keys: Vec<_> = self.latest.iter().filter(|(_, held)| select(held)).map(|(key, _)| key.clone()).collect();
+        let keys: Vec<_> =
+            self.latest.iter().filter(|(_, buffered)| select(buffered)).map(|(key, _)| key.clone()).collect();
         keys.iter().filter_map(|key| Some(self.latest.remove(key)?.with_content(&self.lines.take(key)))).collect()
     }
 }
@@ -68,7 +69,7 @@ mod tests {
 
     #[test]
     fn chunks_are_joined_per_task_but_not_across_runs() {
-        let mut joiner = Joiner::default();
+        let mut joiner = LineAssembler::default();
         let mut push = |mut line: Value| -> Vec<Value> {
             line["node"] = "n".into();
             line["node_name"] = "w".into();

@@ -4,7 +4,7 @@ use super::{start, wait_logs};
 use crate::harness::middleboxes::Middlebox;
 use crate::harness::process::wait_for;
 use crate::harness::secrets::{assert_nowhere, put, wait_task};
-use longshore_testkit::has_programs;
+use longshore_testkit::has_executables;
 use std::fs;
 
 /// Encodes differently in standard and URL-safe base64.
@@ -15,21 +15,21 @@ const IMAGE: &str = "127.0.0.1:5000/private:1";
 
 #[test]
 fn a_secret_is_the_login_for_a_private_image() {
-    if !has_programs(&["docker-registry", "nsenter", "ip"]) {
+    if !has_executables(&["docker-registry", "nsenter", "ip"]) {
         return;
     }
     let Some((engine, single, _worker)) = start() else { return };
     let cli = single.cli();
     let dir = engine.dir.path();
-    let at = engine.dir.path().display();
+    let dir_path = engine.dir.path().display();
     fs::write(dir.join("htpasswd"), HTPASSWD).unwrap();
     let config = format!(
-        "version: 0.1\nstorage: {{filesystem: {{rootdirectory: {at}/registry}}}}\nhttp: {{addr: '127.0.0.1:5000'}}\n\
-         auth: {{htpasswd: {{realm: test, path: {at}/htpasswd}}}}\n"
+        "version: 0.1\nstorage: {{filesystem: {{rootdirectory: {dir_path}/registry}}}}\nhttp: {{addr: '127.0.0.1:5000'}}\n\
+         auth: {{htpasswd: {{realm: test, path: {dir_path}/htpasswd}}}}\n"
     );
     fs::write(dir.join("registry.yml"), config).unwrap();
     let namespace = format!("--net=/proc/{}/ns/net", engine.process.id());
-    let line = format!("PATH=$PATH:/usr/sbin; ip link set lo up && exec docker-registry serve {at}/registry.yml");
+    let line = format!("PATH=$PATH:/usr/sbin; ip link set lo up && exec docker-registry serve {dir_path}/registry.yml");
     let _registry = Middlebox::start("nsenter".into(), &[&namespace, "sh", "-c", &line], dir.join("registry.log"), &[]);
     let (user, password) = LOGIN.split_once(':').unwrap();
     fs::write(dir.join("password"), password).unwrap();
@@ -38,14 +38,14 @@ fn a_secret_is_the_login_for_a_private_image() {
     engine.shell(&format!("docker tag longshore-example:1 {IMAGE}; docker --config client push {IMAGE}"));
     engine.shell(&format!("docker rmi {IMAGE} longshore-example:1"));
 
-    let folder = single.dir.path().join("private");
-    fs::create_dir(&folder).unwrap();
+    let dir = single.dir.path().join("private");
+    fs::create_dir(&dir).unwrap();
     let toml = format!(
         "name = 'private'\nruntime = 'docker'\n[flows.main]\nimage = '{IMAGE}'\nregistry_login = 'pull'\n\
          entry = ['sh', '-c', 'echo pulled; cat /proc/self/environ']\n"
     );
-    fs::write(folder.join("app.toml"), toml).unwrap();
-    cli.text(&["app", "deploy", folder.to_str().unwrap()]);
+    fs::write(dir.join("app.toml"), toml).unwrap();
+    cli.text(&["app", "deploy", dir.to_str().unwrap()]);
     cli.text(&["flow", "start", "private", "--name", "private"]);
     for (value, reason) in [("token", "USER:PASSWORD"), ("puller:wrong", "authentication required")] {
         put(&cli, &["private/pull"], value);

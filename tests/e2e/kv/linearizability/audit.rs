@@ -1,8 +1,8 @@
 //! Cross-checks the observers' watch events, the clients' results and the final state of the keys.
 
-use super::history::{Answer, Record, Wish};
-use super::load::PREFIX;
-use super::observers::{Listed, Seen, Told};
+use super::history::{Operation, Outcome, Record};
+use super::load::KEY_PREFIX;
+use super::observers::{Listing, Observations, WatchEvent};
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -10,14 +10,14 @@ use std::fmt;
 type Changes = BTreeMap<u64, (String, Option<String>)>;
 
 #[derive(Debug)]
-pub(crate) struct Account {
+pub(crate) struct AuditSummary {
     /// The number of individual changes that each observer received.
     pub(crate) changes: Vec<usize>,
     pub(crate) gaps: Vec<usize>,
     pub(crate) resumed: Vec<usize>,
 }
 
-impl fmt::Display for Account {
+impl fmt::Display for AuditSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { changes, gaps, resumed } = self;
         write!(f, "observers received {changes:?} changes and {gaps:?} gaps, and resumed {resumed:?} times")
@@ -28,47 +28,47 @@ impl fmt::Display for Account {
 ///
 /// # Panics
 /// On any inconsistency.
-pub(crate) fn audit(records: &[Record], observers: &[Seen], last: &Listed) -> Account {
-    let told: Vec<(Changes, Vec<(u64, u64)>)> = observers.iter().map(in_order).collect();
-    for seen in observers {
-        assert!(seen.faults.is_empty(), "{:#?}", seen.faults);
+pub(crate) fn audit(records: &[Record], observers: &[Observations], final_state: &Listing) -> AuditSummary {
+    let timelines: Vec<(Changes, Vec<(u64, u64)>)> = observers.iter().map(ordered_changes).collect();
+    for observed in observers {
+        assert!(observed.violations.is_empty(), "{:#?}", observed.violations);
     }
-    for (seen, (changes, gaps)) in observers.iter().zip(&told) {
+    for (observed, (changes, gaps)) in observers.iter().zip(&timelines) {
         assert_eq!(
-            replayed(seen, last.revision),
-            last.keys,
+            replay(observed, final_state.revision),
+            final_state.keys,
             "replaying an observer's events does not give the final state"
         );
         assert_values_are_written_once(changes);
         for record in records {
-            assert_told(record, changes, gaps);
+            assert_watch_agrees(record, changes, gaps);
         }
     }
-    for (mine, my_gaps) in &told {
-        for (theirs, their_gaps) in &told {
+    for (mine, my_gaps) in &timelines {
+        for (theirs, their_gaps) in &timelines {
             let missed = mine.iter().find(|(revision, change)| {
-                !within(my_gaps, **revision) && !within(their_gaps, **revision) && theirs.get(revision) != Some(change)
+                !in_gap(my_gaps, **revision) && !in_gap(their_gaps, **revision) && theirs.get(revision) != Some(change)
             });
             assert_eq!(missed, None, "two observers received different changes");
         }
     }
-    Account {
-        changes: told.iter().map(|(changes, _)| changes.len()).collect(),
-        gaps: told.iter().map(|(_, gaps)| gaps.len()).collect(),
-        resumed: observers.iter().map(|seen| seen.resumed).collect(),
+    AuditSummary {
+        changes: timelines.iter().map(|(changes, _)| changes.len()).collect(),
+        gaps: timelines.iter().map(|(_, gaps)| gaps.len()).collect(),
+        resumed: observers.iter().map(|observed| observed.resumed).collect(),
     }
 }
 
 /// Asserts that revisions strictly increase. Returns the changes, and the revision ranges in which some may be missing.
-fn in_order(seen: &Seen) -> (Changes, Vec<(u64, u64)>) {
+fn ordered_changes(observed: &Observations) -> (Changes, Vec<(u64, u64)>) {
     let mut changes = Changes::new();
     let mut gaps = Vec::new();
     let mut position = 0;
-    for event in &seen.told {
+    for event in &observed.events {
         let (revision, change) = match event {
-            Told::Put { revision, key, value } => (*revision, Some((key.clone(), Some(value.clone())))),
-            Told::Delete { revision, key } => (*revision, Some((key.clone(), None))),
-            Told::Gap { from, to, .. } => {
+            WatchEvent::Put { revision, key, value } => (*revision, Some((key.clone(), Some(value.clone())))),
+            WatchEvent::Delete { revision, key } => (*revision, Some((key.clone(), None))),
+            WatchEvent::Gap { from, to, .. } => {
                 gaps.push((*from, *to));
                 (*to, None)
             }
@@ -83,24 +83,24 @@ fn in_order(seen: &Seen) -> (Changes, Vec<(u64, u64)>) {
 }
 
 /// Reconstructs the keys at revision `end` from an observer's events alone.
-fn replayed(seen: &Seen, end: u64) -> BTreeMap<String, (u64, String)> {
-    let mut state = Listed::default();
-    let is_in_range = |event: &&Told| match event {
-        Told::Put { revision, .. } | Told::Delete { revision, .. } => *revision <= end,
-        Told::Gap { .. } => true,
+fn replay(observed: &Observations, end: u64) -> BTreeMap<String, (u64, String)> {
+    let mut state = Listing::default();
+    let is_in_range = |event: &&WatchEvent| match event {
+        WatchEvent::Put { revision, .. } | WatchEvent::Delete { revision, .. } => *revision <= end,
+        WatchEvent::Gap { .. } => true,
     };
     // A write that its client had given up on may still have been applied after `end`.
-    for event in seen.told.iter().filter(is_in_range) {
+    for event in observed.events.iter().filter(is_in_range) {
         match event {
-            Told::Put { revision, key, value } if *revision > state.revision => {
+            WatchEvent::Put { revision, key, value } if *revision > state.revision => {
                 state.keys.insert(key.clone(), (*revision, value.clone()));
             }
-            Told::Delete { revision, key } if *revision > state.revision => {
-                let former = state.keys.remove(key);
-                assert!(former.is_some(), "revision {revision} deletes {key}, which did not exist");
+            WatchEvent::Delete { revision, key } if *revision > state.revision => {
+                let previous = state.keys.remove(key);
+                assert!(previous.is_some(), "revision {revision} deletes {key}, which did not exist");
             }
-            Told::Put { .. } | Told::Delete { .. } => (),
-            Told::Gap { listed, .. } => state = listed.clone(),
+            WatchEvent::Put { .. } | WatchEvent::Delete { .. } => (),
+            WatchEvent::Gap { listing: listed, .. } => state = listed.clone(),
         }
     }
     state.keys
@@ -110,32 +110,32 @@ fn assert_values_are_written_once(changes: &Changes) {
     let mut written = BTreeMap::new();
     for (revision, (_, value)) in changes {
         if let Some(value) = value {
-            let former = written.insert(value, revision);
-            assert_eq!(former, None, "value {value} was written twice, the second time as {revision}");
+            let previous = written.insert(value, revision);
+            assert_eq!(previous, None, "value {value} was written twice, the second time as {revision}");
         }
     }
 }
 
 /// Asserts that the watch delivered a change that a client knows was applied, and none that it knows was not.
-fn assert_told(record: &Record, changes: &Changes, gaps: &[(u64, u64)]) {
-    let key = format!("{PREFIX}{}", record.key);
-    let written = record.wish.value().map(|value| value.to_string());
-    match (record.answer, record.revision) {
-        (Answer::Written { .. } | Answer::Deleted { existed: true }, revision) => {
+fn assert_watch_agrees(record: &Record, changes: &Changes, gaps: &[(u64, u64)]) {
+    let key = format!("{KEY_PREFIX}{}", record.key);
+    let written = record.operation.value().map(|value| value.to_string());
+    match (record.outcome, record.revision) {
+        (Outcome::Written { .. } | Outcome::Deleted { existed: true }, revision) => {
             let revision = revision.expect("an acknowledged change has a revision");
             let event = changes.get(&revision);
-            let is_in_gap = event.is_none() && within(gaps, revision);
+            let is_in_gap = event.is_none() && in_gap(gaps, revision);
             assert!(is_in_gap || event == Some(&(key, written)), "{record:?} was delivered as {event:?}");
         }
-        (Answer::Read(Some(value)), Some(revision)) => {
+        (Outcome::Read(Some(value)), Some(revision)) => {
             let event = changes.get(&revision);
-            let is_in_gap = event.is_none() && within(gaps, revision);
+            let is_in_gap = event.is_none() && in_gap(gaps, revision);
             assert!(
                 is_in_gap || event == Some(&(key, Some(value.to_string()))),
                 "{record:?} was delivered as {event:?}"
             );
         }
-        (Answer::NotDone | Answer::Conflict, _) if record.wish != Wish::Get && written.is_some() => {
+        (Outcome::NotDone | Outcome::Conflict, _) if record.operation != Operation::Get && written.is_some() => {
             let event = changes.iter().find(|(_, (_, value))| *value == written);
             assert_eq!(event, None, "{record:?} failed, but the watch delivered it");
         }
@@ -143,7 +143,7 @@ fn assert_told(record: &Record, changes: &Changes, gaps: &[(u64, u64)]) {
     }
 }
 
-fn within(gaps: &[(u64, u64)], revision: u64) -> bool {
+fn in_gap(gaps: &[(u64, u64)], revision: u64) -> bool {
     gaps.iter().any(|(from, to)| (*from + 1..=*to).contains(&revision))
 }
 
@@ -154,29 +154,29 @@ fn audit_detects_a_missing_change() {
         client: 0,
         node: 0,
         key: 1,
-        wish: Wish::Put(7),
-        answer: Answer::Written { created: true },
+        operation: Operation::Put(7),
+        outcome: Outcome::Written { created: true },
         revision: Some(3),
         invoked: 0,
         returned: 1,
         at: std::time::Duration::ZERO,
     };
-    audit(&[record], &[Seen::default()], &Listed::default());
+    audit(&[record], &[Observations::default()], &Listing::default());
 }
 
 #[test]
 #[should_panic(expected = "received different changes")]
 fn audit_detects_observers_that_disagree() {
-    let put = |key: &str| Told::Put { revision: 1, key: format!("{PREFIX}{key}"), value: "1".to_owned() };
-    let delete = |key: &str| Told::Delete { revision: 2, key: format!("{PREFIX}{key}") };
-    let seen = |told: Vec<Told>| Seen { told, ..Seen::default() };
-    let observers = [seen(vec![put("a"), delete("a")]), seen(vec![put("b"), delete("b")])];
-    audit(&[], &observers, &Listed::default());
+    let put = |key: &str| WatchEvent::Put { revision: 1, key: format!("{KEY_PREFIX}{key}"), value: "1".to_owned() };
+    let delete = |key: &str| WatchEvent::Delete { revision: 2, key: format!("{KEY_PREFIX}{key}") };
+    let observed = |events: Vec<WatchEvent>| Observations { events, ..Observations::default() };
+    let observers = [observed(vec![put("a"), delete("a")]), observed(vec![put("b"), delete("b")])];
+    audit(&[], &observers, &Listing::default());
 }
 
 #[test]
 #[should_panic(expected = "was delivered after")]
 fn audit_detects_a_duplicate_change() {
-    let put = Told::Put { revision: 1, key: format!("{PREFIX}a"), value: "1".to_owned() };
-    audit(&[], &[Seen { told: vec![put.clone(), put], ..Seen::default() }], &Listed::default());
+    let put = WatchEvent::Put { revision: 1, key: format!("{KEY_PREFIX}a"), value: "1".to_owned() };
+    audit(&[], &[Observations { events: vec![put.clone(), put], ..Observations::default() }], &Listing::default());
 }

@@ -1,13 +1,13 @@
 //! Faults that are injected while the clients run. Each fault lasts until the clients have completed a given number of
 //! operations despite it, and is then healed.
 
-use super::ground::Ground;
-use super::history::{Answer, Wish};
-use super::load::{Book, Client};
-use super::{Door, NONE, REMEMBERED, runtime};
-use crate::harness::dice::Dice;
+use super::history::{Operation, Outcome};
+use super::load::{Client, Recorder};
+use super::test_cluster::TestCluster;
+use super::{ApiClient, CACHED_OUTCOMES, NO_HEADERS, runtime};
 use crate::harness::netns::Net;
-use crate::harness::process::{PATIENCE, wait_for};
+use crate::harness::process::{WAIT_TIMEOUT, wait_for};
+use crate::harness::rng::SeededRng;
 use crate::harness::small_disk::SmallDisk;
 use rustix::process::Signal;
 use std::sync::Arc;
@@ -15,30 +15,30 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 /// After this long without hearing from its peers, a node resends its pending requests.
-const SILENCE: Duration = Duration::from_secs(4);
+const RESEND_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// Kills the leader with SIGKILL, then restarts it.
-    Kill,
+    KillLeader,
     /// Suspends the leader with SIGSTOP until another node leads, then resumes it.
-    Stop,
+    SuspendLeader,
     /// Drops all packets to and from the leader.
-    Cut,
+    IsolateLeader,
     /// Drops the packets that the leader sends.
-    Mute,
+    DropLeaderOutbound,
     /// Drops the packets sent to the leader.
-    Deaf,
+    DropLeaderInbound,
     /// Partitions the leader and one follower from the majority.
     Split,
     /// Cuts the link between the leader and one follower. All other nodes still reach both.
     Bridge,
     /// Drops the packets sent to one follower, so that it resends writes that were applied long ago.
-    DeafFollower,
+    DropFollowerInbound,
     /// Changes the desired number of voters.
-    Voters(usize),
+    SetVoters(usize),
     /// Wipes a follower's data directory, restarts it under a new id, and removes the old id.
-    Replace,
+    ReplaceFollower,
     /// Kills all nodes with SIGKILL, then restarts them.
     KillAll,
     /// Fills the leader's disk, first almost and then completely, and frees the space again.
@@ -48,198 +48,211 @@ pub(crate) enum Fault {
 impl Fault {
     /// Returns whether the fault needs a network namespace or a file system per node.
     pub(crate) const fn needs_root(self) -> bool {
-        !matches!(self, Self::Kill | Self::Stop | Self::Voters(_) | Self::Replace | Self::KillAll)
+        !matches!(
+            self,
+            Self::KillLeader | Self::SuspendLeader | Self::SetVoters(_) | Self::ReplaceFollower | Self::KillAll
+        )
     }
 }
 
 /// Injects faults, one at a time.
 pub(crate) struct Nemesis<'a> {
-    pub(crate) ground: &'a mut Ground,
-    pub(crate) book: &'a Arc<Book>,
+    pub(crate) cluster: &'a mut TestCluster,
+    pub(crate) recorder: &'a Arc<Recorder>,
     /// The current desired number of voters.
     pub(crate) voters: usize,
     /// The number of operations that the clients must complete during each fault, and again after it.
     pub(crate) progress: usize,
-    pub(crate) dice: Dice,
+    pub(crate) rng: SeededRng,
 }
 
 impl Nemesis<'_> {
     /// Injects a fault and heals it.
-    pub(crate) fn carry_out(&mut self, fault: Fault) {
-        let at = self.book.at();
-        let done = self.book.done();
-        let all: Vec<usize> = (0..self.ground.len()).collect();
-        let leader = self.ground.leader(&all, None);
+    pub(crate) fn inject(&mut self, fault: Fault) {
+        let at = self.recorder.elapsed();
+        let done = self.recorder.completed();
+        let all: Vec<usize> = (0..self.cluster.len()).collect();
+        let leader = self.cluster.wait_leader(&all, None);
         println!("{at:>10.1?} {done:>6} operations: {fault:?} (control-{} leads)", leader + 1);
         match fault {
-            Fault::Kill => self.kill(leader),
-            Fault::Stop => {
-                self.ground.controls()[leader].halt();
-                self.outlast(leader);
-                self.ground.controls()[leader].signal(Signal::CONT);
+            Fault::KillLeader => self.kill(leader),
+            Fault::SuspendLeader => {
+                self.cluster.controls()[leader].suspend();
+                self.wait_failover(leader);
+                self.cluster.controls()[leader].signal(Signal::CONT);
             }
-            Fault::Voters(voters) => {
+            Fault::SetVoters(voters) => {
                 wait_for("the number of voters to be set", || {
-                    self.ground.cli(leader).try_json(&["cluster", "voters", &voters.to_string()]).map(drop)
+                    self.cluster.cli(leader).try_json(&["cluster", "voters", &voters.to_string()]).map(drop)
                 });
                 self.voters = voters;
-                self.book.wait_more(self.progress);
+                self.recorder.wait_progress(self.progress);
             }
-            Fault::Replace => self.replace(leader),
+            Fault::ReplaceFollower => self.replace(leader),
             Fault::KillAll => {
-                for control in self.ground.controls() {
+                for control in self.cluster.controls() {
                     control.kill();
                 }
-                for control in self.ground.controls() {
+                for control in self.cluster.controls() {
                     control.start(&[]);
                 }
             }
             Fault::FullDisk => self.fill_disk(),
-            Fault::Cut | Fault::Mute | Fault::Deaf | Fault::DeafFollower | Fault::Split | Fault::Bridge => {
-                self.cut(leader, fault);
+            Fault::IsolateLeader
+            | Fault::DropLeaderOutbound
+            | Fault::DropLeaderInbound
+            | Fault::DropFollowerInbound
+            | Fault::Split
+            | Fault::Bridge => {
+                self.partition(leader, fault);
             }
         }
-        self.ground.settle(self.voters);
-        self.book.wait_more(self.progress);
+        self.cluster.wait_converged(self.voters);
+        self.recorder.wait_progress(self.progress);
     }
 
     /// Waits until another node leads and the clients have made progress.
-    fn outlast(&self, leader: usize) {
-        self.ground.leader(&self.ground.others(leader), Some(leader));
-        self.book.wait_more(self.progress);
+    fn wait_failover(&self, leader: usize) {
+        self.cluster.wait_leader(&self.cluster.others(leader), Some(leader));
+        self.recorder.wait_progress(self.progress);
     }
 
     fn kill(&mut self, leader: usize) {
-        self.ground.controls()[leader].kill();
-        self.outlast(leader);
-        self.ground.controls()[leader].start(&[]);
+        self.cluster.controls()[leader].kill();
+        self.wait_failover(leader);
+        self.cluster.controls()[leader].start(&[]);
     }
 
-    fn cut(&mut self, leader: usize, fault: Fault) {
-        let friend = self.other(leader);
+    fn partition(&mut self, leader: usize, fault: Fault) {
+        let follower = self.random_follower(leader);
         let address = |node: usize| Net::address(u8::try_from(node + 1).unwrap());
-        let one = address(leader);
-        let two = address(friend);
+        let leader_ip = address(leader);
+        let follower_ip = address(follower);
         let rules = match fault {
-            Fault::Mute => format!("ip saddr {one} drop"),
-            Fault::Deaf => format!("ip daddr {one} drop"),
-            Fault::DeafFollower => format!("ip daddr {two} drop"),
-            Fault::Bridge => format!("ip saddr {one} ip daddr {two} drop\nip saddr {two} ip daddr {one} drop"),
+            Fault::DropLeaderOutbound => format!("ip saddr {leader_ip} drop"),
+            Fault::DropLeaderInbound => format!("ip daddr {leader_ip} drop"),
+            Fault::DropFollowerInbound => format!("ip daddr {follower_ip} drop"),
+            Fault::Bridge => format!(
+                "ip saddr {leader_ip} ip daddr {follower_ip} drop\nip saddr {follower_ip} ip daddr {leader_ip} drop"
+            ),
             Fault::Split => {
-                let pair = format!("{{ {one}, {two} }}");
+                let pair = format!("{{ {leader_ip}, {follower_ip} }}");
                 format!("ip saddr {pair} ip daddr != {pair} drop\nip saddr != {pair} ip daddr {pair} drop")
             }
-            _ => format!("ip saddr {one} drop\nip daddr {one} drop"),
+            _ => format!("ip saddr {leader_ip} drop\nip daddr {leader_ip} drop"),
         };
-        self.ground.net().expect("the nodes should run in network namespaces").rules(&rules);
-        if fault == Fault::DeafFollower {
-            return self.write_through_deaf(leader, friend);
+        self.cluster.net().expect("the nodes should run in network namespaces").set_rules(&rules);
+        if fault == Fault::DropFollowerInbound {
+            return self.write_through_isolated_follower(leader, follower);
         }
         match fault {
             // The majority makes progress, whichever node leads.
-            Fault::Bridge => self.book.wait_more(self.progress),
+            Fault::Bridge => self.recorder.wait_progress(self.progress),
             Fault::Split => {
-                let rest: Vec<usize> = self.ground.others(leader).into_iter().filter(|node| *node != friend).collect();
-                self.ground.leader(&rest, Some(leader));
-                self.book.wait_more(self.progress);
+                let rest: Vec<usize> =
+                    self.cluster.others(leader).into_iter().filter(|node| *node != follower).collect();
+                self.cluster.wait_leader(&rest, Some(leader));
+                self.recorder.wait_progress(self.progress);
             }
-            _ => self.outlast(leader),
+            _ => self.wait_failover(leader),
         }
-        self.ground.net().expect("the nodes should run in network namespaces").heal();
+        self.cluster.net().expect("the nodes should run in network namespaces").heal();
     }
 
     /// Sends a write through a follower that receives no packets, so the leader applies it without the follower
     /// knowing. Another client overwrites the value, and the cached outcome is evicted. After the network heals, the
     /// follower retries the write, which must not be applied again.
-    fn write_through_deaf(&mut self, leader: usize, follower: usize) {
+    fn write_through_isolated_follower(&mut self, leader: usize, follower: usize) {
         let runtime = runtime();
-        let sockets = self.ground.sockets();
+        let sockets = self.cluster.sockets();
         let since = Instant::now();
-        let key = self.book.new_key();
-        let old = self.book.value();
-        let new = self.book.value();
-        let client = |number: usize| Client::new(Arc::clone(self.book), 1000 * number + key as usize, &sockets);
+        let key = self.recorder.new_key();
+        let old = self.recorder.unique_value();
+        let new = self.recorder.unique_value();
+        let client = |number: usize| Client::new(Arc::clone(self.recorder), 1000 * number + key as usize, &sockets);
         let mut writer = client(1).without_ids();
         let mut other = client(2);
-        let writing = runtime.spawn(async move { writer.act(follower, key, Wish::Put(old)).await });
+        let writing = runtime.spawn(async move { writer.execute(follower, key, Operation::Put(old)).await });
         runtime.block_on(async {
-            while other.act(leader, key, Wish::Get).await != Answer::Read(Some(old)) && since.elapsed() < SILENCE {
+            while other.execute(leader, key, Operation::Get).await != Outcome::Read(Some(old))
+                && since.elapsed() < RESEND_TIMEOUT
+            {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
-            other.act(leader, key, Wish::Put(new)).await;
+            other.execute(leader, key, Operation::Put(new)).await;
         });
-        self.forget(leader);
-        sleep(SILENCE.saturating_sub(since.elapsed()));
+        self.evict_outcomes(leader);
+        sleep(RESEND_TIMEOUT.saturating_sub(since.elapsed()));
         println!("           the follower receives packets again after {:.1?}", since.elapsed());
-        self.ground.net().expect("the nodes should run in network namespaces").heal();
+        self.cluster.net().expect("the nodes should run in network namespaces").heal();
         runtime.block_on(writing).unwrap();
-        self.ground.settle(self.voters);
-        self.book.wait_more(self.progress);
-        runtime.block_on(other.act(leader, key, Wish::Get));
+        self.cluster.wait_converged(self.voters);
+        self.recorder.wait_progress(self.progress);
+        runtime.block_on(other.execute(leader, key, Operation::Get));
     }
 
     /// Writes until all earlier outcomes are evicted, then runs transactions whose large results would exhaust the
     /// cache's byte budget.
-    fn forget(&mut self, leader: usize) {
-        let mut door = Door::new(&self.ground.sockets()[leader]);
+    fn evict_outcomes(&mut self, leader: usize) {
+        let mut api = ApiClient::new(&self.cluster.sockets()[leader]);
         runtime().block_on(async {
-            for _ in 0..2 * REMEMBERED {
-                door.ask(PATIENCE, ("PUT", "/v1/kv/other"), NONE, "").await.unwrap();
+            for _ in 0..2 * CACHED_OUTCOMES {
+                api.send(WAIT_TIMEOUT, ("PUT", "/v1/kv/other"), NO_HEADERS, "").await.unwrap();
             }
-            door.ask(PATIENCE, ("PUT", "/v1/kv/large"), NONE, vec![b'v'; 1_000_000]).await.unwrap();
+            api.send(WAIT_TIMEOUT, ("PUT", "/v1/kv/large"), NO_HEADERS, vec![b'v'; 1_000_000]).await.unwrap();
             for _ in 0..17 {
                 let body = r#"{"then": [{"get": "large"}]}"#;
-                assert_eq!(door.ask(PATIENCE, ("POST", "/v1/kv/txn"), NONE, body).await.unwrap().status, 200);
+                assert_eq!(api.send(WAIT_TIMEOUT, ("POST", "/v1/kv/txn"), NO_HEADERS, body).await.unwrap().status, 200);
             }
         });
     }
 
     fn replace(&mut self, leader: usize) {
-        let node = self.other(leader);
-        let folder = self.ground.folder(node);
-        let former = std::fs::read_to_string(folder.join("node-id")).unwrap().trim().to_owned();
-        self.ground.controls()[node].kill();
-        self.book.wait_more(self.progress);
-        std::fs::remove_dir_all(&folder).unwrap();
-        self.ground.controls()[node].start(&[]);
-        self.ground.settle(self.voters);
+        let node = self.random_follower(leader);
+        let dir = self.cluster.data_dir(node);
+        let old_id = std::fs::read_to_string(dir.join("node-id")).unwrap().trim().to_owned();
+        self.cluster.controls()[node].kill();
+        self.recorder.wait_progress(self.progress);
+        std::fs::remove_dir_all(&dir).unwrap();
+        self.cluster.controls()[node].start(&[]);
+        self.cluster.wait_converged(self.voters);
         wait_for("the old node to be removed", || {
-            self.ground.cli(leader).try_json(&["node", "remove", &former]).map(drop)
+            self.cluster.cli(leader).try_json(&["node", "remove", &old_id]).map(drop)
         });
     }
 
     /// Gives every node a small disk, since the restarts may change the leader, and then fills the leader's.
     fn fill_disk(&mut self) {
-        let disks: Vec<SmallDisk> = (0..self.ground.len()).map(|node| self.move_in(node)).collect();
-        let all: Vec<usize> = (0..self.ground.len()).collect();
-        let leader = self.ground.leader(&all, None);
+        let disks: Vec<SmallDisk> = (0..self.cluster.len()).map(|node| self.move_to_small_disk(node)).collect();
+        let all: Vec<usize> = (0..self.cluster.len()).collect();
+        let leader = self.cluster.wait_leader(&all, None);
         println!("           control-{}'s disk fills up", leader + 1);
-        disks[leader].fill_but(1 << 20);
-        self.outlast(leader);
-        disks[leader].fill_but(0);
-        self.book.wait_more(self.progress);
-        disks[leader].empty();
-        self.ground.settle(self.voters);
+        disks[leader].fill_leaving(1 << 20);
+        self.wait_failover(leader);
+        disks[leader].fill_leaving(0);
+        self.recorder.wait_progress(self.progress);
+        disks[leader].remove_ballast();
+        self.cluster.wait_converged(self.voters);
         for (node, disk) in disks.into_iter().enumerate() {
-            self.ground.controls()[node].kill();
+            self.cluster.controls()[node].kill();
             disk.move_out();
-            self.ground.controls()[node].start(&[]);
-            self.ground.settle(self.voters);
+            self.cluster.controls()[node].start(&[]);
+            self.cluster.wait_converged(self.voters);
         }
     }
 
-    fn move_in(&mut self, node: usize) -> SmallDisk {
-        let folder = self.ground.folder(node);
-        self.ground.controls()[node].kill();
-        let disk = SmallDisk::under(&folder);
-        self.ground.controls()[node].start(&[]);
-        self.ground.settle(self.voters);
+    fn move_to_small_disk(&mut self, node: usize) -> SmallDisk {
+        let dir = self.cluster.data_dir(node);
+        self.cluster.controls()[node].kill();
+        let disk = SmallDisk::replace_dir(&dir);
+        self.cluster.controls()[node].start(&[]);
+        self.cluster.wait_converged(self.voters);
         disk
     }
 
     /// Picks a random node other than the leader.
-    fn other(&mut self, leader: usize) -> usize {
-        let others = self.ground.others(leader);
-        others[self.dice.below(others.len())]
+    fn random_follower(&mut self, leader: usize) -> usize {
+        let others = self.cluster.others(leader);
+        others[self.rng.below(others.len())]
     }
 }

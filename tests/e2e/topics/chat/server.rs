@@ -1,7 +1,7 @@
 //! A client of one chat server.
 
-use crate::harness::http::{Answer, Connection};
-use crate::harness::process::{PATIENCE, wait_for};
+use crate::harness::http::{Connection, HttpResponse};
+use crate::harness::process::{WAIT_TIMEOUT, wait_for};
 use serde_json::{Value, json};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -18,17 +18,17 @@ fn message(value: &Value) -> Message {
 }
 
 impl Server {
-    pub(super) fn call(self, method: &str, path: &str, body: &[u8]) -> Result<Answer, String> {
+    pub(super) fn call(self, method: &str, path: &str, body: &[u8]) -> Result<HttpResponse, String> {
         Connection::try_tcp(self.0)?.call(method, path, &["content-type: application/json"], body)
     }
 
     pub(super) fn get(self, path: &str) -> Result<Value, String> {
-        self.call("GET", path, b"")?.good()
+        self.call("GET", path, b"")?.success_json()
     }
 
     pub(super) fn send(self, channel: &str, text: &str) -> Result<Message, String> {
         let body = json!({"text": text}).to_string();
-        let sent = self.call("POST", &format!("/messages?channel={channel}"), body.as_bytes())?.good()?;
+        let sent = self.call("POST", &format!("/messages?channel={channel}"), body.as_bytes())?.success_json()?;
         Ok((sent["seq"].as_u64().unwrap(), text.to_owned()))
     }
 
@@ -46,13 +46,13 @@ impl Server {
     }
 
     /// Streams the default channel's messages after sequence number `after`.
-    pub(super) fn live(self, after: u64) -> impl Iterator<Item = Message> {
+    pub(super) fn follow(self, after: u64) -> impl Iterator<Item = Message> {
         let mut stream = TcpStream::connect(self.0).unwrap();
         let start = Instant::now();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         write!(stream, "GET /live HTTP/1.0\r\nLast-Event-ID: {after}\r\n\r\n").unwrap();
         let lines =
-            BufReader::new(stream).lines().map_while(Result::ok).take_while(move |_| start.elapsed() < PATIENCE);
+            BufReader::new(stream).lines().map_while(Result::ok).take_while(move |_| start.elapsed() < WAIT_TIMEOUT);
         let events = lines.filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok());
         events.filter(|event| event["seq"].is_u64()).map(|event| message(&event))
     }

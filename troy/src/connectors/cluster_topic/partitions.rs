@@ -12,10 +12,10 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 /// After a crash, roughly this interval's worth of records is read again.
-pub(super) const COMMIT_PAUSE: Duration = Duration::from_millis(250);
+pub(super) const COMMIT_INTERVAL: Duration = Duration::from_millis(250);
 /// How long to wait for the events of a revoked partition to be acknowledged. The worker waits 30 s.
-const HANDOVER: Duration = Duration::from_secs(10);
-const LAST_COMMIT: Duration = Duration::from_secs(5);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Partitions<'a> {
     pub(super) context: Context<'a>,
@@ -33,30 +33,30 @@ pub(super) struct Partition<'a> {
     pub(super) context: Context<'a>,
     pub(super) ledger: Ledger<'a, u64>,
     /// The next offset to read.
-    pub(super) next: Cell<u64>,
+    pub(super) next_offset: Cell<u64>,
     /// The offset that is acknowledged but not yet committed.
-    due: Cell<Option<u64>>,
+    uncommitted: Cell<Option<u64>>,
     vnode: Option<Vnode<'a>>,
     fence: Option<u64>,
-    leaves_since: Cell<Option<Instant>>,
+    revoked_at: Cell<Option<Instant>>,
 }
 
 impl<'a> Partitions<'a> {
     /// Reconciles the held partitions with the assignment, and returns those to read. The caller must not read records
     /// while this runs.
-    pub(super) async fn adjust(&self) -> Result<Vec<(u32, Rc<Partition<'a>>)>> {
-        let wanted = self.assignment.borrow().as_ref().map(|assignment| assignment.partitions.clone());
-        let fence = |number: &u32| wanted.as_ref()?.get(number).copied();
+    pub(super) async fn reconcile(&self) -> Result<Vec<(u32, Rc<Partition<'a>>)>> {
+        let assigned = self.assignment.borrow().as_ref().map(|assignment| assignment.partitions.clone());
+        let fence = |number: &u32| assigned.as_ref()?.get(number).copied();
         for (_, partition) in self.held.borrow().iter().filter(|(number, held)| held.fence != fence(number)) {
-            partition.leaves_since.update(|since| since.or_else(|| Some(Instant::now())));
+            partition.revoked_at.update(|since| since.or_else(|| Some(Instant::now())));
         }
         // A partition that was revoked and assigned again has lost its windows. Wait until it is released, so that it
         // restarts from its committed offset.
-        while self.held.borrow().iter().any(|(number, held)| held.leaves_since.get().and(fence(number)).is_some()) {
-            sleep(COMMIT_PAUSE).await;
+        while self.held.borrow().iter().any(|(number, held)| held.revoked_at.get().and(fence(number)).is_some()) {
+            sleep(COMMIT_INTERVAL).await;
         }
         let offsets = self.socket.join_group(self.topic, &self.group).await?;
-        let offsets = offsets.into_iter().filter(|(number, _)| wanted.is_none() || fence(number).is_some());
+        let offsets = offsets.into_iter().filter(|(number, _)| assigned.is_none() || fence(number).is_some());
         let mut held = self.held.borrow_mut();
         let open =
             |(number, next)| (number, held.entry(number).or_insert_with(|| self.open(next, fence(&number))).clone());
@@ -67,52 +67,54 @@ impl<'a> Partitions<'a> {
         let vnode = fence.map(|_| Vnode::open(self.context, self.clock.clone()));
         let context = vnode.as_ref().map_or(self.context, |vnode| vnode.context);
         let ledger = Ledger::new(context);
-        let due = Cell::new(None);
-        let leaves_since = Cell::new(None);
-        Rc::new(Partition { context, ledger, next: next.into(), due, vnode, fence, leaves_since })
+        let uncommitted = Cell::new(None);
+        let revoked_at = Cell::new(None);
+        Rc::new(Partition { context, ledger, next_offset: next.into(), uncommitted, vnode, fence, revoked_at })
     }
 
     /// Keeps [`Self::assignment`] up to date, also across restarts of the worker.
-    pub(super) async fn follow_assignment(&self) -> Infallible {
+    pub(super) async fn watch_assignment(&self) -> Infallible {
         loop {
             if let Ok(mut events) = self.socket.follow_partitions().await {
                 while let Ok(Some(event)) = events.next().await {
-                    self.assignment.send_if_modified(|known| known.replace(event.data) != *known);
+                    self.assignment.send_if_modified(|current| current.replace(event.data) != *current);
                 }
             }
-            sleep(COMMIT_PAUSE).await;
+            sleep(COMMIT_INTERVAL).await;
         }
     }
 
     /// Commits offsets and hands over revoked partitions until the flow closes. A failed commit causes only duplicates.
-    pub(super) async fn keep_committing(&self) {
-        let rounds = async {
+    pub(super) async fn run_commit_loop(&self) {
+        let commit_loop = async {
             let mut has_failed = false;
             loop {
-                sleep(COMMIT_PAUSE).await;
-                let result = self.round().await;
+                sleep(COMMIT_INTERVAL).await;
+                let result = self.commit_and_release().await;
                 if !has_failed && let Err(error) = &result {
-                    self.context.report(error);
+                    self.context.log_error(error);
                 }
                 has_failed = result.is_err();
             }
         };
-        self.context.before(Phase::Closing, rounds).await;
-        if let Err(error) = timeout(LAST_COMMIT, self.commit()).await.context("the final commit timed out").flatten() {
-            self.context.report(&error.context("some records will be read again"));
+        self.context.run_until(Phase::Closing, commit_loop).await;
+        if let Err(error) =
+            timeout(FINAL_COMMIT_TIMEOUT, self.commit()).await.context("the final commit timed out").flatten()
+        {
+            self.context.log_error(&error.context("some records will be read again"));
         }
     }
 
-    async fn round(&self) -> Result<()> {
-        for partition in self.held.borrow().values().filter(|held| held.leaves_since.get().is_some()) {
+    async fn commit_and_release(&self) -> Result<()> {
+        for partition in self.held.borrow().values().filter(|held| held.revoked_at.get().is_some()) {
             if let Some(vnode) = &partition.vnode {
                 vnode.drain();
             }
         }
         let committed = self.commit().await;
         self.held.borrow_mut().retain(|_, held| {
-            let is_settled = held.ledger.pending() == 0 && held.due.get().is_none();
-            held.leaves_since.get().is_none_or(|since| !is_settled && since.elapsed() < HANDOVER)
+            let is_settled = held.ledger.pending() == 0 && held.uncommitted.get().is_none();
+            held.revoked_at.get().is_none_or(|since| !is_settled && since.elapsed() < HANDOVER_TIMEOUT)
         });
         let release = self.assignment.borrow().as_ref().map(|assignment| assignment.release.clone());
         for number in release.into_iter().flatten().filter(|number| !self.held.borrow().contains_key(number)) {
@@ -125,13 +127,13 @@ impl<'a> Partitions<'a> {
     async fn commit(&self) -> Result<()> {
         let mut offsets = Vec::new();
         for (&partition, held) in self.held.borrow().iter() {
-            held.due.update(|due| held.ledger.take().pop().or(due));
-            offsets.extend(held.due.get().map(|offset| Offset { partition, offset }));
+            held.uncommitted.update(|uncommitted| held.ledger.take_acknowledged().pop().or(uncommitted));
+            offsets.extend(held.uncommitted.get().map(|offset| Offset { partition, offset }));
         }
         if !offsets.is_empty() {
             self.socket.commit(self.topic, &self.group, &offsets).await.context("cannot commit offsets")?;
             for held in self.held.borrow().values() {
-                held.due.set(None);
+                held.uncommitted.set(None);
             }
         }
         Ok(())
@@ -145,7 +147,7 @@ impl Partition<'_> {
 
     /// Records that all records before `next` have been emitted.
     pub(super) fn advance(&self, next: u64) {
-        self.next.set(next);
+        self.next_offset.set(next);
         self.ledger.mark(next);
     }
 }

@@ -1,8 +1,8 @@
 //! Reads all held partitions over one stream, which is reopened when the assignment changes.
 
 use super::partitions::{Partition, Partitions};
-use super::{ClusterTopic, Group};
-use crate::connectors::shared::{local_origin, persist};
+use super::{ClusterTopic, GroupScope};
+use crate::connectors::shared::{local_origin, retry_transient};
 use crate::event::Port;
 use crate::format::Decoder;
 use crate::hub::{Clock, Context, Outlet, Phase, Retry};
@@ -19,107 +19,108 @@ use tokio::sync::watch;
 
 thread_local! {
     /// The topics that this process reads.
-    static TOPICS: RefCell<BTreeSet<String>> = RefCell::default();
+    static CONSUMED_TOPICS: RefCell<BTreeSet<String>> = RefCell::default();
 }
 
-pub(super) async fn run(own: &ClusterTopic, context: Context<'_>, socket: &AppSocket) -> Result<()> {
-    let topic = own.topic.as_str();
-    let busy = context.busy();
+pub(super) async fn run(connector: &ClusterTopic, context: Context<'_>, socket: &AppSocket) -> Result<()> {
+    let topic = connector.topic.as_str();
+    let busy = context.busy_guard();
     // Two sources of one topic would commit each other's offsets.
-    let is_first = TOPICS.with_borrow_mut(|topics| topics.insert(topic.to_owned()));
+    let is_first = CONSUMED_TOPICS.with_borrow_mut(|topics| topics.insert(topic.to_owned()));
     ensure!(is_first, "another connector already reads topic '{topic}'; connect that connector to both pipelines");
-    let has_vnodes = persist(context, async || socket.partitioned_topic().await).await?.as_deref() == Some(topic);
-    let variable = match own.group {
-        Group::Instance => "LONGSHORE_INSTANCE",
-        Group::Task if has_vnodes => {
+    let has_vnodes =
+        retry_transient(context, async || socket.partitioned_topic().await).await?.as_deref() == Some(topic);
+    let group_env = match connector.group {
+        GroupScope::Instance => "LONGSHORE_INSTANCE",
+        GroupScope::Task if has_vnodes => {
             bail!("vnodes cannot use a per-task group, because their offsets move between tasks; remove `group`")
         }
-        Group::Task => "LONGSHORE_TASK",
+        GroupScope::Task => "LONGSHORE_TASK",
     };
     let partitions = Partitions {
         context,
         socket,
         topic,
-        group: std::env::var(variable).unwrap_or_else(|_| context.own().flow.clone()),
+        group: std::env::var(group_env).unwrap_or_else(|_| context.connector().flow.clone()),
         assignment: watch::Sender::new(has_vnodes.then(Assignment::default)),
         clock: Rc::new(Clock::Replay(0).into()),
         held: RefCell::default(),
     };
     let mut assignment = partitions.assignment.subscribe();
-    context.ready();
+    context.mark_ready();
     let read = async {
         let _busy = busy;
         loop {
             tokio::select! {
                 biased;
-                () = context.reached(Phase::Draining) => return Ok(()),
+                () = context.wait_for_phase(Phase::Draining) => return Ok(()),
                 _ = assignment.changed() => {}
-                Err(error) = read(own, &partitions) => return Err(error),
+                Err(error) = read(connector, &partitions) => return Err(error),
             }
         }
     };
     let commit = async {
-        partitions.keep_committing().await;
+        partitions.run_commit_loop().await;
         Ok(())
     };
     tokio::select! {
-        never = partitions.follow_assignment(), if has_vnodes => match never {},
+        never = partitions.watch_assignment(), if has_vnodes => match never {},
         result = async { tokio::try_join!(read, commit) } => result.map(drop),
     }
 }
 
 /// Cancel safe: a record that is not yet marked in the ledger is read again.
-async fn read(own: &ClusterTopic, partitions: &Partitions<'_>) -> Result<Infallible> {
+async fn read(connector: &ClusterTopic, partitions: &Partitions<'_>) -> Result<Infallible> {
     let mut retry = partitions.context.retry();
-    let failed = || format!("cannot read topic '{}'", own.topic);
+    let error_context = || format!("cannot read topic '{}'", connector.topic);
     loop {
-        let error = match Reader::open(own, partitions).await {
+        let error = match Reader::open(connector, partitions).await {
             Ok((mut reader, lines)) => {
-                let Err(error) = reader.follow(lines, &mut retry).await;
+                let Err(error) = reader.read_lines(lines, &mut retry).await;
                 error
             }
             Err(error) if is_transient(&error) => error,
-            Err(error) => return Err(error.context(failed())),
+            Err(error) => return Err(error.context(error_context())),
         };
-        retry.failed(error.context(failed())).await?;
+        retry.back_off(error.context(error_context())).await?;
         // Release back-pressure: the sink side of this connector tracks its own retries.
-        retry.up();
+        retry.mark_up();
     }
 }
 
 struct Reader<'a, 'hub> {
-    own: &'a ClusterTopic,
+    connector: &'a ClusterTopic,
     partitions: &'a Partitions<'hub>,
     outlets: BTreeMap<u32, (Outlet<'hub>, Rc<Partition<'hub>>)>,
     decoder: Decoder,
 }
 
 impl<'a, 'hub> Reader<'a, 'hub> {
-    async fn open(own: &'a ClusterTopic, partitions: &'a Partitions<'hub>) -> Result<(Self, RecordStream)> {
+    async fn open(connector: &'a ClusterTopic, partitions: &'a Partitions<'hub>) -> Result<(Self, RecordStream)> {
         let mut outlets = BTreeMap::new();
         let mut from = Vec::new();
-        let origin = local_origin("tremor-cluster-topic", Some(own.topic.clone()));
-        for (partition, held) in partitions.adjust().await? {
-            from.push(Offset { partition, offset: held.next.get() });
+        let origin = local_origin("tremor-cluster-topic", Some(connector.topic.clone()));
+        for (partition, held) in partitions.reconcile().await? {
+            from.push(Offset { partition, offset: held.next_offset.get() });
             outlets.insert(partition, (Outlet::new(held.context, origin.clone()).tracked(&held.ledger), held));
         }
         if from.is_empty() {
             return pending().await;
         }
-        let lines = partitions.socket.follow_records(&own.topic, &from).await?;
-        Ok((Self { own, partitions, outlets, decoder: own.format.decoder()? }, lines))
+        let lines = partitions.socket.follow_records(&connector.topic, &from).await?;
+        Ok((Self { connector, partitions, outlets, decoder: connector.format.decoder()? }, lines))
     }
 
-    async fn follow(&mut self, mut lines: RecordStream, retry: &mut Retry<'_>) -> Result<Infallible> {
+    async fn read_lines(&mut self, mut lines: RecordStream, retry: &mut Retry<'_>) -> Result<Infallible> {
         loop {
             let line = lines.next().await?;
             if let RecordLine::Error { error } = &line {
                 bail!("{}", error.message);
             }
-            retry.succeeded();
+            retry.reset();
             match line {
                 RecordLine::Record(record) => self.emit(record).await?,
-                RecordLine::Gap { gap } => self.skip(&gap),
+                RecordLine::Gap { gap } => self.skip_gap(&gap),
                 RecordLine::Progress { progress } if progress.caught_up => self.partitions.clock.set(Clock::Live),
                 _ => {}
             }
@@ -139,8 +140,8 @@ impl<'a, 'hub> Reader<'a, 'hub> {
         outlet.meta = literal!({"cluster_topic": {"partition": partition, "offset": offset, "key": key}});
         if bytes.is_empty() {
             outlet.emit(Port::Out, Value::null(), outlet.meta.clone()).await;
-        } else if self.own.has_processors {
-            outlet.emit_message(&bytes, &self.own.format).await?;
+        } else if self.connector.has_processors {
+            outlet.emit_message(&bytes, &self.connector.format).await?;
         } else {
             outlet.feed(&mut self.decoder, &bytes).await;
         }
@@ -148,13 +149,17 @@ impl<'a, 'hub> Reader<'a, 'hub> {
         Ok(())
     }
 
-    fn skip(&self, RecordGap { partition, from, to, reason }: &RecordGap) {
+    fn skip_gap(&self, RecordGap { partition, from, to, reason }: &RecordGap) {
         let context = self.partitions.context;
-        let place = format!("partition {partition} of '{}'", self.own.topic);
+        let description = format!("partition {partition} of '{}'", self.connector.topic);
         if *reason == GapReason::Restore {
-            context.report(&anyhow!("{place} resumes at offset {to}: the cluster was restored from a snapshot"));
+            context
+                .log_error(&anyhow!("{description} resumes at offset {to}: the cluster was restored from a snapshot"));
         } else {
-            context.count_dropped(to.saturating_sub(*from), &anyhow!("retention removed unread records from {place}"));
+            context.count_dropped(
+                to.saturating_sub(*from),
+                &anyhow!("retention removed unread records from {description}"),
+            );
         }
         if let Some((_, held)) = self.outlets.get(partition) {
             held.advance(*to);

@@ -3,7 +3,7 @@
 //! A file is identified by the checksum of the bytes read so far. Inodes are unreliable: they change with each version
 //! of an archive and with `copytruncate`, and are reused after a deletion.
 
-use super::rotation::{Generation, generations, modified};
+use super::rotation::{Generation, list_generations, modified_time};
 use flate2::read::MultiGzDecoder;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -13,9 +13,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 /// This many of the last bytes read are compared on each read, to detect a truncation even if the file has regrown.
-const TAIL: usize = 1024;
+const TAIL_BYTES: usize = 1024;
 /// How long the writers of a renamed log get to finish.
-const QUIET: Duration = Duration::from_secs(1);
+const ROTATION_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Stored in the task's data directory, so a new field needs a default.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -40,7 +40,7 @@ impl Position {
     }
 }
 
-pub(super) enum Step {
+pub(super) enum ReadStep {
     /// A chunk of the file, and the position of its first byte.
     Data(Vec<u8>, Position),
     /// The end of one file.
@@ -50,24 +50,30 @@ pub(super) enum Step {
     Idle,
 }
 
-struct Open {
+struct OpenFile {
     file: File,
     gzip: Option<MultiGzDecoder<File>>,
     position: Position,
     tail: Vec<u8>,
 }
 
-impl Open {
+impl OpenFile {
     fn new(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
-        let about = file.metadata()?;
-        let position =
-            Position { offset: 0, crc: 0, inode: about.ino(), length: 0, modified: modified(&about), has_ended: false };
+        let metadata = file.metadata()?;
+        let position = Position {
+            offset: 0,
+            crc: 0,
+            inode: metadata.ino(),
+            length: 0,
+            modified: modified_time(&metadata),
+            has_ended: false,
+        };
         Ok(Self { file, gzip: None, position, tail: Vec::new() })
     }
 
     /// Fails with `NotFound` if the files were renamed since they were listed.
-    fn rotated(generation: &Generation) -> io::Result<Self> {
+    fn from_generation(generation: &Generation) -> io::Result<Self> {
         let mut open = Self::new(&generation.path)?;
         if generation.is_gzip {
             open.gzip = Some(MultiGzDecoder::new(open.file.try_clone()?));
@@ -78,7 +84,7 @@ impl Open {
     /// Returns an empty buffer at the end of the file, and `None` if previously read bytes have changed.
     fn read(&mut self, size: u64) -> io::Result<Option<Vec<u8>>> {
         let mut bytes = Vec::with_capacity(size as usize);
-        let about = self.file.metadata()?;
+        let metadata = self.file.metadata()?;
         if let Some(gzip) = &mut self.gzip {
             gzip.take(size).read_to_end(&mut bytes)?;
         } else {
@@ -88,23 +94,23 @@ impl Open {
             if tail[..length] != self.tail {
                 return Ok(None);
             }
-            self.position.length = about.len();
+            self.position.length = metadata.len();
         }
-        self.position.modified = modified(&about);
+        self.position.modified = modified_time(&metadata);
         self.position.advance(&bytes);
-        self.tail.extend(&bytes[bytes.len().saturating_sub(TAIL)..]);
-        self.tail.drain(..self.tail.len().saturating_sub(TAIL));
+        self.tail.extend(&bytes[bytes.len().saturating_sub(TAIL_BYTES)..]);
+        self.tail.drain(..self.tail.len().saturating_sub(TAIL_BYTES));
         Ok(Some(bytes))
     }
 
     /// Reads up to a stored position, and returns whether offset and checksum match this file.
-    fn reaches(&mut self, wanted: &Position) -> bool {
-        const BLOCK: u64 = 256 << 10;
+    fn matches_prefix(&mut self, target: &Position) -> bool {
+        const BLOCK_BYTES: u64 = 256 << 10;
         while self
-            .read(BLOCK.min(wanted.offset - self.position.offset))
+            .read(BLOCK_BYTES.min(target.offset - self.position.offset))
             .is_ok_and(|bytes| bytes.is_some_and(|bytes| !bytes.is_empty()))
         {}
-        (self.position.offset, self.position.crc) == (wanted.offset, wanted.crc)
+        (self.position.offset, self.position.crc) == (target.offset, target.crc)
     }
 
     fn rewind(&mut self) -> io::Result<()> {
@@ -121,75 +127,80 @@ impl Open {
 
 pub(super) struct Reader {
     path: PathBuf,
-    follows: bool,
-    open: Option<Open>,
+    is_following: bool,
+    current: Option<OpenFile>,
     /// Where reading stopped in a file that no longer exists.
-    lost: Option<Position>,
+    lost_position: Option<Position>,
     /// When the open file was first seen with a successor and no new bytes.
-    quiet_since: Option<Instant>,
+    idle_since: Option<Instant>,
     /// The modification time of the newest bytes read from any file.
-    read_until: Option<SystemTime>,
+    newest_read_mtime: Option<SystemTime>,
 }
 
 impl Reader {
-    pub(super) fn once(path: PathBuf) -> io::Result<Self> {
+    pub(super) fn open_once(path: PathBuf) -> io::Result<Self> {
         Ok(Self {
-            open: Some(Open::new(&path)?),
+            current: Some(OpenFile::new(&path)?),
             path,
-            follows: false,
-            lost: None,
-            quiet_since: None,
-            read_until: None,
+            is_following: false,
+            lost_position: None,
+            idle_since: None,
+            newest_read_mtime: None,
         })
     }
 
-    pub(super) fn following(path: PathBuf) -> io::Result<Self> {
+    pub(super) fn open_following(path: PathBuf) -> io::Result<Self> {
         Ok(Self {
-            open: if_present(Open::new(&path))?,
+            current: ignore_not_found(OpenFile::new(&path))?,
             path,
-            follows: true,
-            lost: None,
-            quiet_since: None,
-            read_until: None,
+            is_following: true,
+            lost_position: None,
+            idle_since: None,
+            newest_read_mtime: None,
         })
     }
 
     /// Opens the file that contains `position`, at offset 0. If there is none, returns the number of bytes that are
     /// known to be unread.
-    pub(super) fn find(&mut self, position: Position) -> io::Result<Result<(), u64>> {
+    pub(super) fn open_containing(&mut self, position: Position) -> io::Result<Result<(), u64>> {
         match self.locate(&position) {
-            Some(open) => return self.open.insert(open).rewind().map(Ok),
-            None if self.follows => (self.open, self.lost) = (None, Some(position)),
+            Some(open) => return self.current.insert(open).rewind().map(Ok),
+            None if self.is_following => (self.current, self.lost_position) = (None, Some(position)),
             None => {}
         }
         Ok(Err(position.length.saturating_sub(position.offset)))
     }
 
     pub(super) fn position(&self) -> Option<Position> {
-        self.open.as_ref().map(|open| open.position)
+        self.current.as_ref().map(|open| open.position)
     }
 
-    fn locate(&self, position: &Position) -> Option<Open> {
-        let rotated = if self.follows { generations(&self.path, position.inode) } else { Vec::new() };
+    fn locate(&self, position: &Position) -> Option<OpenFile> {
+        let rotated = if self.is_following { list_generations(&self.path, position.inode) } else { Vec::new() };
         // Compression may round a file's modification time down.
-        let rotated = rotated.iter().filter(|it| it.modified + Duration::from_secs(2) >= position.modified);
-        let mut candidates = Vec::from_iter(rotated.map(Open::rotated).chain([Open::new(&self.path)]).flatten());
+        let rotated =
+            rotated.iter().filter(|generation| generation.modified + Duration::from_secs(2) >= position.modified);
+        let mut candidates =
+            Vec::from_iter(rotated.map(OpenFile::from_generation).chain([OpenFile::new(&self.path)]).flatten());
         // An empty prefix matches every file.
         candidates.retain(|open| position.offset > 0 || open.position.modified >= position.modified);
         candidates.sort_by_key(|open| position.offset > 0 && open.position.inode != position.inode);
-        candidates.into_iter().find_map(|mut open| open.reaches(position).then_some(open))
+        candidates.into_iter().find_map(|mut open| open.matches_prefix(position).then_some(open))
     }
 
-    pub(super) fn step(&mut self, size: u64) -> io::Result<Step> {
-        if self.open.is_none() {
-            self.open = if_present(self.lost.map_or_else(|| Open::new(&self.path), |lost| self.successor(&lost)))?;
+    pub(super) fn step(&mut self, size: u64) -> io::Result<ReadStep> {
+        if self.current.is_none() {
+            self.current = ignore_not_found(
+                self.lost_position
+                    .map_or_else(|| OpenFile::new(&self.path), |lost_position| self.open_successor(&lost_position)),
+            )?;
         }
-        let Some(open) = &mut self.open else { return Ok(Step::Idle) };
-        if !self.follows {
+        let Some(open) = &mut self.current else { return Ok(ReadStep::Idle) };
+        if !self.is_following {
             // Files in /proc differ at each read.
             open.tail.clear();
         } else if open.position.offset == 0
-            && let Some(copy) = missed_copy(&self.path, &open.position, self.read_until)
+            && let Some(copy) = find_missed_copy(&self.path, &open.position, self.newest_read_mtime)
         {
             *open = copy;
         }
@@ -197,84 +208,88 @@ impl Reader {
         match open.read(size) {
             Ok(Some(bytes)) if bytes.is_empty() => {
                 let position = open.position;
-                self.at_end(position)
+                self.handle_eof(position)
             }
             Ok(Some(bytes)) => {
-                self.quiet_since = None;
-                self.read_until = self.read_until.max(Some(open.position.modified));
-                Ok(Step::Data(bytes, Position { offset: before.offset, crc: before.crc, ..open.position }))
+                self.idle_since = None;
+                self.newest_read_mtime = self.newest_read_mtime.max(Some(open.position.modified));
+                Ok(ReadStep::Data(bytes, Position { offset: before.offset, crc: before.crc, ..open.position }))
             }
             Ok(None) => {
-                self.open = self.locate(&before);
-                self.lost = Some(before);
-                Ok(if self.open.is_some() {
-                    Step::Idle
+                self.current = self.locate(&before);
+                self.lost_position = Some(before);
+                Ok(if self.current.is_some() {
+                    ReadStep::Idle
                 } else {
-                    Step::Gone(before.length.saturating_sub(before.offset))
+                    ReadStep::Gone(before.length.saturating_sub(before.offset))
                 })
             }
             // A corrupt gzip file must not block the newer logs.
             Err(_) if open.gzip.is_some() => {
-                self.open = None;
-                self.lost = Some(before);
-                Ok(Step::Gone(1))
+                self.current = None;
+                self.lost_position = Some(before);
+                Ok(ReadStep::Gone(1))
             }
             Err(error) => Err(error),
         }
     }
 
-    fn at_end(&mut self, position: Position) -> io::Result<Step> {
-        if !self.follows {
-            return Ok(Step::End(position));
+    fn handle_eof(&mut self, position: Position) -> io::Result<ReadStep> {
+        if !self.is_following {
+            return Ok(ReadStep::End(position));
         }
-        if if_present(fs::metadata(&self.path))?.is_some_and(|file| file.ino() == position.inode) {
-            return Ok(Step::Idle);
+        if ignore_not_found(fs::metadata(&self.path))?.is_some_and(|file| file.ino() == position.inode) {
+            return Ok(ReadStep::Idle);
         }
-        let Some(next) = if_present(self.successor(&position))? else { return Ok(Step::Idle) };
+        let Some(next) = ignore_not_found(self.open_successor(&position))? else { return Ok(ReadStep::Idle) };
         // While the new file is empty, the writer may still use the old one.
         let is_unused = fs::metadata(&self.path).is_ok_and(|file| file.ino() == next.position.inode && file.len() == 0);
-        let is_old = position.modified.elapsed().is_ok_and(|age| age >= QUIET);
+        let is_old = position.modified.elapsed().is_ok_and(|age| age >= ROTATION_GRACE_PERIOD);
         if is_unused {
-            self.quiet_since = None;
-            return Ok(Step::Idle);
+            self.idle_since = None;
+            return Ok(ReadStep::Idle);
         }
-        let Some(since) = self.quiet_since else {
-            self.quiet_since = Some(Instant::now());
-            return Ok(Step::Idle);
+        let Some(since) = self.idle_since else {
+            self.idle_since = Some(Instant::now());
+            return Ok(ReadStep::Idle);
         };
-        if !is_old && since.elapsed() < QUIET {
-            return Ok(Step::Idle);
+        if !is_old && since.elapsed() < ROTATION_GRACE_PERIOD {
+            return Ok(ReadStep::Idle);
         }
-        self.open = Some(next);
-        self.quiet_since = None;
-        Ok(Step::End(position))
+        self.current = Some(next);
+        self.idle_since = None;
+        Ok(ReadStep::End(position))
     }
 
     /// Opens the file that was written after the one that contains `position`.
-    fn successor(&self, position: &Position) -> io::Result<Open> {
+    fn open_successor(&self, position: &Position) -> io::Result<OpenFile> {
         // Open before listing, so that a rotation in between cannot skip a file.
-        let newest = Open::new(&self.path);
-        let rotated = generations(&self.path, if self.open.is_some() { position.inode } else { 0 });
-        let own = rotated.iter().position(|it| self.open.is_some() && it.inode == position.inode);
-        let next = match own {
-            Some(own) => rotated.get(own + 1),
-            None => rotated.iter().find(|it| it.modified > position.modified),
+        let newest = OpenFile::new(&self.path);
+        let rotated = list_generations(&self.path, if self.current.is_some() { position.inode } else { 0 });
+        let current_index =
+            rotated.iter().position(|generation| self.current.is_some() && generation.inode == position.inode);
+        let next = match current_index {
+            Some(current_index) => rotated.get(current_index + 1),
+            None => rotated.iter().find(|generation| generation.modified > position.modified),
         };
-        next.map_or(newest, Open::rotated)
+        next.map_or(newest, OpenFile::from_generation)
     }
 }
 
 /// Detects a `copytruncate` before the first byte of a log was read, when a new generation is the only evidence.
-fn missed_copy(log: &Path, position: &Position, read_until: Option<SystemTime>) -> Option<Open> {
+fn find_missed_copy(log: &Path, position: &Position, newest_read_mtime: Option<SystemTime>) -> Option<OpenFile> {
     let metadata = fs::metadata(log).ok()?;
-    if metadata.ino() != position.inode || modified(&metadata) <= position.modified {
+    if metadata.ino() != position.inode || modified_time(&metadata) <= position.modified {
         return None;
     }
-    let seen = read_until.max(Some(position.modified));
-    Open::rotated(generations(log, 0).iter().find(|it| Some(it.modified) > seen)?).ok()
+    let last_seen_mtime = newest_read_mtime.max(Some(position.modified));
+    OpenFile::from_generation(
+        list_generations(log, 0).iter().find(|generation| Some(generation.modified) > last_seen_mtime)?,
+    )
+    .ok()
 }
 
-fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some),

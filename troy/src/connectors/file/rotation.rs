@@ -14,30 +14,30 @@ pub(super) struct Generation {
     pub(super) is_gzip: bool,
 }
 
-pub(super) fn modified(file: &Metadata) -> SystemTime {
-    file.modified().unwrap_or(UNIX_EPOCH)
+pub(super) fn modified_time(metadata: &Metadata) -> SystemTime {
+    metadata.modified().unwrap_or(UNIX_EPOCH)
 }
 
 /// Lists the rotated files, oldest first. The file with inode `known` is included regardless of its name.
-pub(super) fn generations(log: &Path, known: u64) -> Vec<Generation> {
+pub(super) fn list_generations(log: &Path, known_inode: u64) -> Vec<Generation> {
     let name = log.file_name().unwrap_or_default().to_string_lossy();
     let entries = fs::read_dir(parent_dir(log)).into_iter().flatten().flatten();
     let mut found = Vec::from_iter(entries.filter_map(|entry| {
         let path = entry.path();
-        let own = entry.file_name().into_string().ok().filter(|own| *own != name)?;
+        let file_name = entry.file_name().into_string().ok().filter(|file_name| *file_name != name)?;
         let file = entry.metadata().ok().filter(Metadata::is_file)?;
         let suffix =
-            own.trim_end_matches(".gz").strip_prefix(&*name).and_then(|rest| rest.strip_prefix(['.', '-', '_']));
+            file_name.trim_end_matches(".gz").strip_prefix(&*name).and_then(|rest| rest.strip_prefix(['.', '-', '_']));
         let suffix =
             suffix.filter(|suffix| suffix.bytes().all(|byte| byte.is_ascii_digit() || b".-_T:".contains(&byte)));
-        let is_gzip = own.ends_with(".gz");
+        let is_gzip = file_name.ends_with(".gz");
         let is_being_compressed = is_gzip && path.with_extension("").exists();
-        if is_being_compressed || (suffix.is_none() && file.ino() != known) {
+        if is_being_compressed || (suffix.is_none() && file.ino() != known_inode) {
             return None;
         }
         // Modification times are coarse. On a tie, a higher counter or an earlier date means an older file.
-        let order = (modified(&file), Reverse(suffix.and_then(|suffix| suffix.parse::<u16>().ok())), own);
-        Some((order, Generation { path, inode: file.ino(), modified: modified(&file), is_gzip }))
+        let sort_key = (modified_time(&file), Reverse(suffix.and_then(|suffix| suffix.parse::<u16>().ok())), file_name);
+        Some((sort_key, Generation { path, inode: file.ino(), modified: modified_time(&file), is_gzip }))
     }));
     found.sort_by(|(left, _), (right, _)| left.cmp(right));
     found.into_iter().map(|(_, generation)| generation).collect()

@@ -1,12 +1,12 @@
 //! The `read` and `follow` modes of `file`: emits the reader's data, and checkpoints the acknowledged position.
 
-use super::reader::{Position, Reader, Step};
+use super::reader::{Position, ReadStep, Reader};
 use super::{File, Mode};
-use crate::connectors::shared::disk::{Blocking, blocking, replace, state_file};
+use crate::connectors::shared::disk::{Blocking, replace_file, run_blocking, state_file};
 use crate::connectors::shared::{local_origin, read_size};
 use crate::format::Decoder;
 use crate::hub::{Context, Ledger, Outlet, Phase};
-use crate::log::say;
+use crate::log::log_line;
 use crate::prelude::*;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use std::io::ErrorKind;
@@ -16,75 +16,79 @@ use tokio::fs;
 use tokio::time::sleep;
 
 /// How often an idle log is checked for new data.
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the position is stored. After a crash, up to this interval's worth of events is replayed.
-const CHECKPOINT: Duration = Duration::from_millis(500);
+const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
 /// The distance between two ledger marks. A stop has to deliver up to this many additional bytes.
-const SLICE: usize = 4 << 10;
+const BYTES_PER_MARK: usize = 4 << 10;
 
 impl File {
     pub(super) async fn read(&self, context: Context<'_>) -> Result<()> {
         let path = &self.config.path;
-        let follows = self.config.mode == Mode::Follow;
+        let is_following = self.config.mode == Mode::Follow;
         let mut outlet = Outlet::new(context, local_origin("tremor-file", Some(path.clone())));
         outlet.meta = literal!({"file": {"path": path.clone()}});
         if fs::metadata(path).await.is_ok_and(|file| !file.is_file()) {
-            ensure!(!follows, "only a regular file can be followed");
-            let pipe = context.open(async || Ok(fs::File::open(path).await?)).await?;
-            context.ready();
+            ensure!(!is_following, "only a regular file can be followed");
+            let pipe = context.open_with_retry(async || Ok(fs::File::open(path).await?)).await?;
+            context.mark_ready();
             return outlet.read(pipe, &self.format, read_size(self.config.chunk_size)).await;
         }
         let open = async || {
             let path = PathBuf::from(path);
-            Ok(blocking(move || if follows { Reader::following(path) } else { Reader::once(path) }).await?)
+            Ok(run_blocking(move || if is_following { Reader::open_following(path) } else { Reader::open_once(path) })
+                .await?)
         };
-        let reader = Blocking::new(context.open(open).await?);
+        let reader = Blocking::new(context.open_with_retry(open).await?);
         let has_checkpoint = context.has_output() && self.config.resume != Some(false);
         let checkpoint = if has_checkpoint { state_file(context, "position") } else { None };
         let mut start = None;
-        if let Some(position) = load(context, checkpoint.as_deref()).await {
-            match reader.call(move |reader| reader.find(position)).await? {
+        if let Some(position) = load_position(context, checkpoint.as_deref()).await {
+            match reader.call(move |reader| reader.open_containing(position)).await? {
                 Ok(()) => {
-                    say(format_args!(
+                    log_line(format_args!(
                         "connector {}: resuming {path} at byte {}",
-                        context.own().name(),
+                        context.connector().name(),
                         position.offset
                     ));
                     start = Some(position);
                 }
-                Err(unread) if follows => self.report_gone(context, unread),
+                Err(unread) if is_following => self.report_lost_file(context, unread),
                 Err(_) => {}
             }
-            context.hub.is_resuming.update(|is| is || follows || start.is_some_and(|start| start.offset > 0));
+            context
+                .hub
+                .is_resuming
+                .update(|is_resuming| is_resuming || is_following || start.is_some_and(|start| start.offset > 0));
         }
-        let ledger = if follows { Ledger::new(context) } else { Ledger::new(context).without_max_age() };
-        let busy = context.busy();
+        let ledger = if is_following { Ledger::new(context) } else { Ledger::new(context).without_max_age() };
+        let busy = context.busy_guard();
         if start.is_none()
             && let Some(position) = reader.call(|reader| reader.position()).await
         {
             // The log may be rotated before its first event is acknowledged.
             ledger.mark(position);
         }
-        context.ready();
+        context.mark_ready();
         let emit = async {
             let _busy = busy;
-            let Some(decoder) = context.before(Phase::Draining, self.replay(&reader, start)).await else {
+            let Some(decoder) = context.run_until(Phase::Draining, self.replay_decoder(&reader, start)).await else {
                 return Ok(());
             };
             self.emit(context, &reader, decoder?, (outlet.tracked(&ledger), &ledger)).await
         };
-        tokio::try_join!(emit, store(context, &ledger, checkpoint)).map(drop)
+        tokio::try_join!(emit, store_positions(context, &ledger, checkpoint)).map(drop)
     }
 
     /// Restores the preprocessors' state at `start` by rereading the file, because a compressed stream is not seekable.
-    async fn replay(&self, reader: &Blocking<Reader>, start: Option<Position>) -> Result<Decoder> {
+    async fn replay_decoder(&self, reader: &Blocking<Reader>, start: Option<Position>) -> Result<Decoder> {
         let mut decoder = self.format.decoder()?;
-        let mut left = start.map_or(0, |start| start.offset);
-        while left > 0 {
-            let size = left.min(read_size(self.config.chunk_size) as u64);
+        let mut remaining = start.map_or(0, |start| start.offset);
+        while remaining > 0 {
+            let size = remaining.min(read_size(self.config.chunk_size) as u64);
             match reader.call(move |reader| reader.step(size)).await? {
-                Step::Data(bytes, _) => {
-                    left -= bytes.len() as u64;
+                ReadStep::Data(bytes, _) => {
+                    remaining -= bytes.len() as u64;
                     decoder.push(&bytes);
                     while decoder.next_message().is_some() {}
                 }
@@ -102,17 +106,17 @@ impl File {
         (mut outlet, ledger): (Outlet<'_>, &Ledger<'_, Position>),
     ) -> Result<()> {
         let size = read_size(self.config.chunk_size);
-        let slice = if self.format.is_framed() { SLICE } else { size };
-        while context.before(Phase::Draining, context.admit()).await.is_some() {
+        let slice = if self.format.is_framed() { BYTES_PER_MARK } else { size };
+        while context.run_until(Phase::Draining, context.wait_to_emit()).await.is_some() {
             match reader.call(move |reader| reader.step(size as u64)).await? {
-                Step::Data(bytes, mut position) => {
+                ReadStep::Data(bytes, mut position) => {
                     for bytes in bytes.chunks(slice).take_while(|_| context.hub.phase() < Phase::Draining) {
                         outlet.feed(&mut decoder, bytes).await;
                         position.advance(bytes);
                         ledger.mark(position);
                     }
                 }
-                Step::End(mut position) => {
+                ReadStep::End(mut position) => {
                     outlet.feed(&mut decoder, &[]).await;
                     position.has_ended = true;
                     ledger.mark(position);
@@ -121,47 +125,51 @@ impl File {
                     }
                     decoder = self.format.decoder()?;
                 }
-                Step::Gone(unread) => {
-                    self.report_gone(context, unread);
+                ReadStep::Gone(unread) => {
+                    self.report_lost_file(context, unread);
                     outlet.feed(&mut decoder, &[]).await;
                     decoder = self.format.decoder()?;
                 }
-                Step::Idle => sleep(POLL).await,
+                ReadStep::Idle => sleep(POLL_INTERVAL).await,
             }
         }
         Ok(())
     }
 
-    fn report_gone(&self, context: Context<'_>, unread: u64) {
-        let gone = format!("{} was truncated or replaced, and there is no readable copy", self.config.path);
+    fn report_lost_file(&self, context: Context<'_>, unread: u64) {
+        let message = format!("{} was truncated or replaced, and there is no readable copy", self.config.path);
         match unread {
-            0 => context.report(&anyhow!("{gone}; any lines written after the last read are lost")),
-            _ => context.count_dropped(1, &anyhow!("{gone}; at least {unread} bytes were not read")),
+            0 => context.log_error(&anyhow!("{message}; any lines written after the last read are lost")),
+            _ => context.count_dropped(1, &anyhow!("{message}; at least {unread} bytes were not read")),
         }
     }
 }
 
-async fn load(context: Context<'_>, checkpoint: Option<&Path>) -> Option<Position> {
-    let loaded = match fs::read(checkpoint?).await {
+async fn load_position(context: Context<'_>, checkpoint: Option<&Path>) -> Option<Position> {
+    let result = match fs::read(checkpoint?).await {
         Err(error) if error.kind() == ErrorKind::NotFound => return None,
         read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
     };
-    loaded
+    result
         .context("cannot load the position, so events may be duplicated")
-        .inspect_err(|error| context.report(error))
+        .inspect_err(|error| context.log_error(error))
         .ok()
 }
 
-async fn store(context: Context<'_>, ledger: &Ledger<'_, Position>, checkpoint: Option<PathBuf>) -> Result<()> {
+async fn store_positions(
+    context: Context<'_>,
+    ledger: &Ledger<'_, Position>,
+    checkpoint: Option<PathBuf>,
+) -> Result<()> {
     let mut has_failed = false;
-    while let Some(done) = ledger.acknowledged().await {
+    while let Some(positions) = ledger.acknowledged().await {
         let Some(checkpoint) = checkpoint.clone() else { continue };
-        let stored = replace(checkpoint, serde_json::to_vec(&done.last())?).await;
-        if !has_failed && let Err(error) = &stored {
-            context.report(&anyhow!("cannot store the position, so events may be duplicated: {error}"));
+        let result = replace_file(checkpoint, serde_json::to_vec(&positions.last())?).await;
+        if !has_failed && let Err(error) = &result {
+            context.log_error(&anyhow!("cannot store the position, so events may be duplicated: {error}"));
         }
-        has_failed = stored.is_err();
-        context.before(Phase::Closing, sleep(CHECKPOINT)).await;
+        has_failed = result.is_err();
+        context.run_until(Phase::Closing, sleep(CHECKPOINT_INTERVAL)).await;
     }
     Ok(())
 }

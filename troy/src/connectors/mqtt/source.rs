@@ -1,7 +1,7 @@
 //! Subscribes in a persistent session, and sends a PUBACK only after the message's events are delivered.
 
-use super::{Mqtt, client, poll};
-use crate::connectors::shared::messages::reconnecting;
+use super::{Mqtt, new_client, poll};
+use crate::connectors::shared::messages::run_with_reconnect;
 use crate::format::MAX_MESSAGE_BYTES;
 use crate::hub::{Context, Ledger, Outlet, Phase, Retry};
 use crate::prelude::*;
@@ -14,17 +14,17 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 /// More than brokers keep in flight by default, so that keep-alives continue while the flow is under back-pressure.
-const READ_AHEAD: usize = 128;
+const READ_AHEAD_MESSAGES: usize = 128;
 /// How long the broker gets to read the last acknowledgements and close the connection.
-const LINGER: Duration = Duration::from_secs(1);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A message, and the client of the connection on which its packet id is valid.
-type Received = (Publish, AsyncClient);
+type ReceivedMessage = (Publish, AsyncClient);
 
 struct Source<'a> {
     mqtt: &'a Mqtt,
     context: Context<'a>,
-    ledger: Ledger<'a, Received>,
+    ledger: Ledger<'a, ReceivedMessage>,
     client: RefCell<Option<AsyncClient>>,
     has_subscribed: Cell<bool>,
 }
@@ -35,9 +35,10 @@ impl Mqtt {
         let client = RefCell::new(None);
         let has_subscribed = Cell::new(false);
         let source = Source { mqtt: self, context, ledger: Ledger::new(context), client, has_subscribed };
-        let (sender, receiver) = mpsc::channel(READ_AHEAD);
+        let (sender, receiver) = mpsc::channel(READ_AHEAD_MESSAGES);
         let address = self.broker.address();
-        let receive = reconnecting(context, &address, async |retry| source.receive(&options, &sender, retry).await);
+        let receive =
+            run_with_reconnect(context, &address, async |retry| source.receive(&options, &sender, retry).await);
         tokio::try_join!(source.emit(receiver), receive, source.acknowledge()).map(drop)
     }
 }
@@ -46,19 +47,19 @@ impl Source<'_> {
     async fn receive(
         &self,
         options: &MqttOptions,
-        sender: &mpsc::Sender<Received>,
+        sender: &mpsc::Sender<ReceivedMessage>,
         retry: &mut Retry<'_>,
     ) -> Result<()> {
-        let (client, mut events) = client(options);
-        let Some(first) = self.context.before(Phase::Closing, poll(&mut events)).await else { return Ok(()) };
-        let has_session = matches!(first?, Event::Incoming(Packet::ConnAck(answer)) if answer.session_present);
+        let (client, mut events) = new_client(options);
+        let Some(first) = self.context.run_until(Phase::Closing, poll(&mut events)).await else { return Ok(()) };
+        let has_session = matches!(first?, Event::Incoming(Packet::ConnAck(ack)) if ack.session_present);
         self.client.replace(Some(client.clone()));
         // Subscribing again would redeliver the retained messages.
         if has_session && self.has_subscribed.get() {
-            retry.succeeded();
+            retry.reset();
         } else {
             if self.has_subscribed.take() && !options.clean_session() {
-                self.context.report(&anyhow!("the broker lost the session, including any queued messages"));
+                self.context.log_error(&anyhow!("the broker lost the session, including any queued messages"));
             }
             let filters =
                 self.mqtt.config.topics.iter().map(|topic| SubscribeFilter::new(topic.clone(), self.mqtt.qos));
@@ -66,13 +67,13 @@ impl Source<'_> {
         }
         loop {
             match poll(&mut events).await? {
-                Event::Incoming(Packet::SubAck(answer)) => {
+                Event::Incoming(Packet::SubAck(ack)) => {
                     ensure!(
-                        !answer.return_codes.contains(&SubscribeReasonCode::Failure),
+                        !ack.return_codes.contains(&SubscribeReasonCode::Failure),
                         "the broker rejected a subscription"
                     );
                     self.has_subscribed.set(true);
-                    retry.succeeded();
+                    retry.reset();
                 }
                 // The send fails during a stop. The broker then retains the message for the next run.
                 Event::Incoming(Packet::Publish(message)) => _ = sender.send((message, client.clone())).await,
@@ -80,27 +81,27 @@ impl Source<'_> {
                 _ => {}
             }
         }
-        let _ = timeout(LINGER, async { while events.poll().await.is_ok() {} }).await;
+        let _ = timeout(DISCONNECT_TIMEOUT, async { while events.poll().await.is_ok() {} }).await;
         Ok(())
     }
 
-    async fn emit(&self, mut receiver: mpsc::Receiver<Received>) -> Result<()> {
+    async fn emit(&self, mut receiver: mpsc::Receiver<ReceivedMessage>) -> Result<()> {
         let context = self.context;
-        let _busy = self.context.busy();
+        let _busy = self.context.busy_guard();
         let outlet = || Outlet::new(context, self.mqtt.broker.origin("tremor-mqtt"));
         let mut tracked = outlet().tracked(&self.ledger);
         let mut untracked = outlet();
         loop {
-            let received = context.before(Phase::Draining, receiver.recv()).await.unwrap_or_else(|| {
+            let received = context.run_until(Phase::Draining, receiver.recv()).await.unwrap_or_else(|| {
                 receiver.close();
                 receiver.try_recv().ok()
             });
             let Some((mut message, client)) = received else { return Ok(()) };
-            let can_repeat = message.qos != QoS::AtMostOnce && !self.mqtt.config.clean_session;
-            if can_repeat && receiver.is_closed() {
+            let can_redeliver = message.qos != QoS::AtMostOnce && !self.mqtt.config.clean_session;
+            if can_redeliver && receiver.is_closed() {
                 continue;
             }
-            let outlet = if can_repeat { &mut tracked } else { &mut untracked };
+            let outlet = if can_redeliver { &mut tracked } else { &mut untracked };
             let payload = take(&mut message.payload);
             outlet.meta = literal!({"mqtt": {"source_topic": message.topic.clone(), "qos": message.qos as u8, "retained": message.retain}});
             if payload.len() > MAX_MESSAGE_BYTES {
@@ -108,7 +109,7 @@ impl Source<'_> {
                     "skipped a message of {} bytes; the limit is {MAX_MESSAGE_BYTES}",
                     payload.len()
                 ));
-            } else if self.is_wanted(&message.topic) {
+            } else if self.matches_filters(&message.topic) {
                 outlet.emit_message(&payload, &self.mqtt.format).await?;
             }
             if message.qos != QoS::AtMostOnce {
@@ -119,7 +120,7 @@ impl Source<'_> {
 
     /// Whether a topic matches the configured filters. The session may still have subscriptions from earlier versions
     /// of the flow. A filter that starts with `$` is broker-specific, and matches everything here.
-    fn is_wanted(&self, topic: &str) -> bool {
+    fn matches_filters(&self, topic: &str) -> bool {
         self.mqtt.config.topics.iter().any(|filter| {
             // The library's matcher panics if a topic does not start with an ASCII character.
             filter.starts_with('$') || rumqttc::matches(&format!("/{topic}"), &format!("/{filter}"))
@@ -127,8 +128,8 @@ impl Source<'_> {
     }
 
     async fn acknowledge(&self) -> Result<()> {
-        while let Some(done) = self.ledger.acknowledged().await {
-            for (message, client) in done {
+        while let Some(acknowledged) = self.ledger.acknowledged().await {
+            for (message, client) in acknowledged {
                 // This fails if the connection has closed. The broker then redelivers the message.
                 let _ = client.ack(&message).await;
             }

@@ -2,7 +2,7 @@
 
 use super::{Connection, Nats};
 use crate::connectors::shared::broker::durable_name;
-use crate::connectors::shared::messages::reconnecting;
+use crate::connectors::shared::messages::run_with_reconnect;
 use crate::hub::{Context, Ledger, Outlet, Phase, Retry};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use async_nats::jetstream::consumer::{AckPolicy, PullConsumer, pull};
@@ -17,9 +17,9 @@ use tokio::time::{Instant, interval_at};
 /// After this time the server redelivers the messages of a crashed task.
 const ACK_WAIT: Duration = Duration::from_secs(15);
 const MAX_ACK_PENDING: i64 = 10_000;
-const BATCH: usize = 256;
+const PULL_BATCH_MESSAGES: usize = 256;
 /// A stop waits for the last pull to expire, so that no message is left to time out.
-const PULL_TIME: Duration = Duration::from_secs(1);
+const PULL_EXPIRY: Duration = Duration::from_secs(1);
 
 struct Source<'a> {
     nats: &'a Nats,
@@ -27,23 +27,23 @@ struct Source<'a> {
     /// Positions are the messages' acknowledgement subjects, which stay valid across connections.
     ledger: Ledger<'a, Subject>,
     /// The subjects of all unacknowledged messages.
-    held: RefCell<VecDeque<Subject>>,
+    unacked: RefCell<VecDeque<Subject>>,
 }
 
 impl Nats {
     pub(super) async fn consume(&self, context: Context<'_>, stream: &str) -> Result<()> {
-        let source = Source { nats: self, context, ledger: Ledger::new(context), held: RefCell::default() };
+        let source = Source { nats: self, context, ledger: Ledger::new(context), unacked: RefCell::default() };
         let connection = async |retry: &mut Retry<'_>| {
             let Some(connection) = self.connect(context).await? else { return Ok(()) };
-            let open = connection.unless_lost(source.open(&connection, stream));
-            let Some(consumer) = context.before(Phase::Closing, open).await.transpose()? else { return Ok(()) };
-            retry.succeeded();
+            let open = connection.while_connected(source.open(&connection, stream));
+            let Some(consumer) = context.run_until(Phase::Closing, open).await.transpose()? else { return Ok(()) };
+            retry.reset();
             // Messages that the previous connection received but did not emit are left to time out and be redelivered.
-            source.held.borrow_mut().truncate(source.ledger.pending());
+            source.unacked.borrow_mut().truncate(source.ledger.pending());
             let acknowledge = source.acknowledge(&connection.client, consumer.cached_info().config.ack_wait);
-            connection.unless_lost(async { tokio::try_join!(source.pull(&consumer), acknowledge).map(drop) }).await
+            connection.while_connected(async { tokio::try_join!(source.pull(&consumer), acknowledge).map(drop) }).await
         };
-        reconnecting(context, &self.broker.address(), connection).await
+        run_with_reconnect(context, &self.broker.address(), connection).await
     }
 }
 
@@ -58,9 +58,9 @@ impl Source<'_> {
             max_ack_pending: MAX_ACK_PENDING,
             ..pull::Config::default()
         };
-        let found = jetstream::new(connection.client.clone()).get_stream(stream).await;
+        let stream_result = jetstream::new(connection.client.clone()).get_stream(stream).await;
         let consumer =
-            found.with_context(|| format!("stream '{stream}'"))?.get_or_create_consumer(&name, config).await?;
+            stream_result.with_context(|| format!("stream '{stream}'"))?.get_or_create_consumer(&name, config).await?;
         let actual = &consumer.cached_info().config;
         let may_differ = subject.is_empty() && self.nats.config.consumer.is_some();
         ensure!(
@@ -73,13 +73,18 @@ impl Source<'_> {
 
     async fn pull(&self, consumer: &PullConsumer) -> Result<()> {
         let context = self.context;
-        let _busy = self.context.busy();
+        let _busy = self.context.busy_guard();
         let mut outlet = Outlet::new(context, self.nats.broker.origin("tremor-nats")).tracked(&self.ledger);
-        while context.before(Phase::Draining, context.admit()).await.is_some() {
-            let mut batch =
-                consumer.batch().max_messages(BATCH).expires(PULL_TIME).messages().await?.ready_chunks(BATCH);
+        while context.run_until(Phase::Draining, context.wait_to_emit()).await.is_some() {
+            let mut batch = consumer
+                .batch()
+                .max_messages(PULL_BATCH_MESSAGES)
+                .expires(PULL_EXPIRY)
+                .messages()
+                .await?
+                .ready_chunks(PULL_BATCH_MESSAGES);
             while let Some(messages) = batch.next().await {
-                self.held.borrow_mut().extend(messages.iter().flatten().filter_map(|message| message.reply.clone()));
+                self.unacked.borrow_mut().extend(messages.iter().flatten().filter_map(|message| message.reply.clone()));
                 for message in messages {
                     let message = message.map_err(|error| anyhow!("{error}"))?;
                     if context.hub.phase() < Phase::Draining {
@@ -103,20 +108,20 @@ impl Source<'_> {
         let mut timer = interval_at(Instant::now() + period, period);
         loop {
             let (subjects, kind) = tokio::select! {
-                done = self.ledger.acknowledged() => {
-                    let Some(done) = done else { break };
-                    let mut held = self.held.borrow_mut();
-                    for subject in &done {
-                        while held.pop_front().is_some_and(|first| first != *subject) {}
+                acknowledged = self.ledger.acknowledged() => {
+                    let Some(acknowledged) = acknowledged else { break };
+                    let mut unacked = self.unacked.borrow_mut();
+                    for subject in &acknowledged {
+                        while unacked.pop_front().is_some_and(|first| first != *subject) {}
                     }
-                    (done, AckKind::Ack)
+                    (acknowledged, AckKind::Ack)
                 }
-                _ = timer.tick() => (self.held.borrow().clone().into(), AckKind::Progress),
+                _ = timer.tick() => (self.unacked.borrow().clone().into(), AckKind::Progress),
             };
             send(subjects, kind).await?;
         }
         // NAK the remaining messages, so that the next run receives them immediately.
-        send(self.held.take().into(), AckKind::Nak(None)).await?;
+        send(self.unacked.take().into(), AckKind::Nak(None)).await?;
         Ok(client.flush().await?)
     }
 }

@@ -1,8 +1,8 @@
 //! Publishes events. JetStream acknowledges each message. With core NATS, a successful write counts as delivery.
 
 use super::{Connection, Nats, is_valid_subject};
-use crate::connectors::shared::messages::{InFlight, meta, next_message, reconnecting};
-use crate::connectors::shared::net::WRITE;
+use crate::connectors::shared::messages::{InFlight, meta_field, next_message, run_with_reconnect};
+use crate::connectors::shared::net::WRITE_TIMEOUT;
 use crate::event::Event;
 use crate::hub::{Context, Retry};
 use crate::prelude::*;
@@ -15,32 +15,32 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-const WINDOW: usize = 256;
+const MAX_IN_FLIGHT: usize = 256;
 /// How long to wait for server errors about the last messages.
-const LINGER: Duration = Duration::from_millis(200);
+const LATE_ERROR_WAIT: Duration = Duration::from_millis(200);
 
 impl Nats {
     pub(super) async fn publish(&self, context: Context<'_>) -> Result<()> {
         let connection = async |retry: &mut Retry<'_>| {
             let Some(connection) = self.connect(context).await? else { return Ok(()) };
             if context.input().len() == 0 {
-                retry.succeeded()
+                retry.reset()
             } else {
-                retry.up()
+                retry.mark_up()
             }
             tokio::select! {
-                result = connection.unless_lost(self.send(context, &connection, retry)) => result,
+                result = connection.while_connected(self.send(context, &connection, retry)) => result,
                 error = self.watch_permissions(context, &connection) => Err(error),
             }
         };
-        reconnecting(context, &self.broker.address(), connection).await
+        run_with_reconnect(context, &self.broker.address(), connection).await
     }
 
     async fn watch_permissions(&self, context: Context<'_>, connection: &Connection) -> anyhow::Error {
-        let mut trouble = connection.trouble.clone();
+        let mut errors = connection.errors.clone();
         let mut counted = 0;
         while let Ok(total) =
-            trouble.wait_for(|it| it.forbidden_publishes > counted).await.map(|it| it.forbidden_publishes)
+            errors.wait_for(|state| state.denied_publishes > counted).await.map(|state| state.denied_publishes)
         {
             let error = anyhow!("the user has no permission to publish to the subject");
             if self.config.stream.is_some() {
@@ -49,22 +49,22 @@ impl Nats {
             context.count_dropped(total - counted, &error);
             counted = total;
         }
-        connection.lost().await
+        connection.wait_for_disconnect().await
     }
 
     async fn send(&self, context: Context<'_>, connection: &Connection, retry: &mut Retry<'_>) -> Result<()> {
         let client = &connection.client;
         let queue = context.input();
-        let flight = InFlight::new(queue);
+        let in_flight = InFlight::new(queue);
         let mut jetstream = jetstream::new(client.clone());
-        jetstream.set_timeout(WRITE);
-        let (sent, mut answers) = mpsc::channel(WINDOW);
+        jetstream.set_timeout(WRITE_TIMEOUT);
+        let (ack_tx, mut ack_rx) = mpsc::channel(MAX_IN_FLIGHT);
         let write = async {
             while let Some((delivery, payload)) = next_message(queue, &self.format).await {
                 match self.destination(&delivery.event, client.max_payload().checked_sub(payload.len())) {
                     Ok((subject, headers)) => {
-                        flight.push(delivery, payload.len());
-                        let answer = match self.config.stream {
+                        in_flight.push(delivery, payload.len());
+                        let ack = match self.config.stream {
                             Some(_) => Some((
                                 subject.clone(),
                                 jetstream.publish_with_headers(subject, headers, payload.into()).await?,
@@ -73,41 +73,41 @@ impl Nats {
                                 client.publish_with_headers(subject, headers, payload.into()).await.map(|()| None)?
                             }
                         };
-                        let _ = sent.send(answer).await;
+                        let _ = ack_tx.send(ack).await;
                     }
-                    Err(error) => delivery.ticket.refuse(&error),
+                    Err(error) => delivery.ticket.reject(&error),
                 }
-                flight.room(WINDOW).await;
+                in_flight.wait_for_capacity(MAX_IN_FLIGHT).await;
             }
-            sleep(LINGER).await;
-            drop(sent);
+            sleep(LATE_ERROR_WAIT).await;
+            drop(ack_tx);
             anyhow::Ok(())
         };
-        let confirm = async {
+        let read_acks = async {
             let mut batch = Vec::new();
-            while answers.recv_many(&mut batch, WINDOW).await > 0 {
-                timeout(WRITE, client.flush()).await.context("timed out writing to the server")??;
-                for answer in batch.drain(..) {
-                    match answer {
-                        Some((subject, answer)) => self.settle(&jetstream, &subject, answer, &flight).await?,
-                        None => flight.ack(),
+            while ack_rx.recv_many(&mut batch, MAX_IN_FLIGHT).await > 0 {
+                timeout(WRITE_TIMEOUT, client.flush()).await.context("timed out writing to the server")??;
+                for ack in batch.drain(..) {
+                    match ack {
+                        Some((subject, ack)) => self.resolve_oldest(&jetstream, &subject, ack, &in_flight).await?,
+                        None => in_flight.ack(),
                     }
                 }
-                retry.succeeded();
+                retry.reset();
             }
             Ok(())
         };
-        tokio::try_join!(write, confirm).map(drop)
+        tokio::try_join!(write, read_acks).map(drop)
     }
 
-    fn destination(&self, event: &Event, room: Option<usize>) -> Result<(String, HeaderMap)> {
-        let subject = meta(event, "nats", "subject").map_or(self.config.subject.as_deref(), Value::as_str);
+    fn destination(&self, event: &Event, header_capacity: Option<usize>) -> Result<(String, HeaderMap)> {
+        let subject = meta_field(event, "nats", "subject").map_or(self.config.subject.as_deref(), Value::as_str);
         let subject =
             subject.context("no subject for the event; set `$nats.subject` to a string, or configure `subject`")?;
         let has_wildcard = subject.split('.').any(|token| token == "*" || token == ">");
         ensure!(is_valid_subject(subject) && !has_wildcard, "cannot publish to invalid subject {subject:?}");
         let mut headers = HeaderMap::new();
-        for (name, values) in meta(event, "nats", "headers").and_then(Value::as_object).into_iter().flatten() {
+        for (name, values) in meta_field(event, "nats", "headers").and_then(Value::as_object).into_iter().flatten() {
             for value in values.as_array().map_or(std::slice::from_ref(values), Vec::as_slice) {
                 let value: HeaderValue = value.as_str().context("a header must be a string")?.parse()?;
                 headers.append(name.parse::<HeaderName>()?, value);
@@ -120,22 +120,25 @@ impl Nats {
             .iter()
             .flat_map(|(name, values)| values.iter().map(move |value| format!("{name}: {value}\r\n").len()));
         let size = if headers.is_empty() { 0 } else { "NATS/1.0\r\n\r\n".len() + lines.sum::<usize>() };
-        ensure!(room.is_some_and(|room| size <= room), "the message exceeds the server's max_payload");
+        ensure!(
+            header_capacity.is_some_and(|header_capacity| size <= header_capacity),
+            "the message exceeds the server's max_payload"
+        );
         Ok((subject.to_owned(), headers))
     }
 
     /// Acknowledges or rejects the oldest in-flight event. A full, missing or unavailable stream counts as an outage,
     /// and does not fail the event.
-    async fn settle(
+    async fn resolve_oldest(
         &self,
         jetstream: &jetstream::Context,
         subject: &str,
-        answer: PublishAckFuture,
-        flight: &InFlight<'_>,
+        ack: PublishAckFuture,
+        in_flight: &InFlight<'_>,
     ) -> Result<()> {
         const BAD_REQUEST: usize = 400;
-        let Err(error) = answer.await else {
-            flight.ack();
+        let Err(error) = ack.await else {
+            in_flight.ack();
             return Ok(());
         };
         let cause = error.source().and_then(|cause| cause.downcast_ref::<jetstream::Error>());
@@ -156,8 +159,8 @@ impl Nats {
         if !is_invalid {
             bail!("JetStream: {error}");
         }
-        if let Some(delivery) = flight.pop() {
-            delivery.ticket.refuse(&anyhow!("JetStream: {error}"));
+        if let Some(delivery) = in_flight.pop() {
+            delivery.ticket.reject(&anyhow!("JetStream: {error}"));
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 //! as dropped.
 
 use super::{Connection, Nats};
-use crate::connectors::shared::messages::reconnecting;
+use crate::connectors::shared::messages::run_with_reconnect;
 use crate::hub::{Context, Outlet, Phase, Retry};
 use anyhow::{Context as _, Result, anyhow};
 use async_nats::{Message, Subscriber};
@@ -18,42 +18,44 @@ impl Nats {
                 Some(queue) => connection.client.queue_subscribe(subject.to_owned(), queue).await?,
                 None => connection.client.subscribe(subject.to_owned()).await?,
             };
-            retry.succeeded();
+            retry.reset();
             self.receive(context, &connection, subscriber).await
         };
-        reconnecting(context, &self.broker.address(), connection).await
+        run_with_reconnect(context, &self.broker.address(), connection).await
     }
 
     async fn receive(&self, context: Context<'_>, connection: &Connection, mut subscriber: Subscriber) -> Result<()> {
         let mut outlet = Outlet::new(context, self.broker.origin("tremor-nats"));
-        let _busy = context.busy();
+        let _busy = context.busy_guard();
         let mut counted = 0;
         loop {
-            let next = connection.unless_lost(async { subscriber.next().await.context("the subscription was closed") });
-            let (mut messages, end): (Vec<Message>, _) = match context.before(Phase::Draining, next).await.transpose() {
-                Ok(Some(message)) => (vec![message], None),
-                end => (Vec::new(), Some(end.map(drop))),
-            };
+            let next =
+                connection.while_connected(async { subscriber.next().await.context("the subscription was closed") });
+            let (mut messages, exit_result): (Vec<Message>, _) =
+                match context.run_until(Phase::Draining, next).await.transpose() {
+                    Ok(Some(message)) => (vec![message], None),
+                    exit_result => (Vec::new(), Some(exit_result.map(drop))),
+                };
             messages.extend(std::iter::from_fn(|| unconstrained(subscriber.next()).now_or_never()?));
             // The library runs on this thread, and its buffer is empty now.
-            let arrived = connection.client.statistics().in_messages.load(Ordering::Relaxed);
-            let dropped = arrived.saturating_sub(counted + messages.len() as u64);
-            counted = arrived;
+            let received_total = connection.client.statistics().in_messages.load(Ordering::Relaxed);
+            let dropped = received_total.saturating_sub(counted + messages.len() as u64);
+            counted = received_total;
             if dropped > 0 {
                 context.count_dropped(
                     dropped,
                     &anyhow!("the flow is too slow for the subscription; use JetStream or a `wal`"),
                 );
             }
-            if end.is_some() {
+            if exit_result.is_some() {
                 // The other members of a queue group take over.
                 let _ = subscriber.unsubscribe().await;
             }
             for message in messages {
                 self.emit(&mut outlet, &message).await?;
             }
-            if let Some(end) = end {
-                return end;
+            if let Some(exit_result) = exit_result {
+                return exit_result;
             }
         }
     }

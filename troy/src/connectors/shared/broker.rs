@@ -1,7 +1,7 @@
 //! Settings that the message broker clients share.
 
 use super::net::parse_url;
-use super::tls::{ClientTls, TlsChoice};
+use super::tls::{ClientTls, TlsSetting};
 use crate::hub::Context;
 use crate::prelude::*;
 use anyhow::{Context as _, Result, ensure};
@@ -15,7 +15,7 @@ pub(crate) struct Broker {
 
 impl Broker {
     /// `schemes` has the URL scheme and default port for plain TCP, and then those for TLS.
-    pub(crate) fn new(url: &str, tls: Option<&TlsChoice>, schemes: [(&str, u16); 2]) -> Result<Self> {
+    pub(crate) fn new(url: &str, tls: Option<&TlsSetting>, schemes: [(&str, u16); 2]) -> Result<Self> {
         let [(plain, plain_port), (secure, secure_port)] = schemes;
         let url = parse_url(url, plain)?;
         ensure!([plain, secure, "tcp"].contains(&url.scheme()), "the URL must start with {plain}:// or {secure}://");
@@ -24,7 +24,7 @@ impl Broker {
             "the URL must not contain credentials; set `username` and `password` instead"
         );
         ensure!(url.path().len() <= 1 && url.query().is_none(), "the URL must contain only a host and a port");
-        let tls = TlsChoice::for_scheme(tls, url.scheme(), secure)?;
+        let tls = TlsSetting::for_scheme(tls, url.scheme(), secure)?;
         let port = url.port().unwrap_or(if tls.is_some() { secure_port } else { plain_port });
         Ok(Self { host: url.host_str().context("the URL has no host")?.to_owned(), port, tls })
     }
@@ -46,6 +46,6 @@ pub(crate) fn durable_name(context: Context<'_>) -> String {
         let identity = std::env::current_dir().unwrap_or_default().join(command);
         format!("{:08x}", crc32fast::hash(identity.as_os_str().as_encoded_bytes()))
     });
-    format!("longshore-{instance}-{}", context.own().name())
-        .replace(|it: char| !it.is_ascii_alphanumeric() && it != '-', "_")
+    format!("longshore-{instance}-{}", context.connector().name())
+        .replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_")
 }

@@ -3,11 +3,11 @@
 //! An event is acknowledged when its bytes have reached the peer's socket. A reset may still discard them there, so the
 //! most recent messages stay in a resend buffer, and are resent unless the connection closed cleanly.
 
-use super::net::{CONNECT, Measured, Stream};
+use super::net::{CONNECT_TIMEOUT, GaugedStream, Stream};
 use super::read_size;
-use crate::connectors::Settings;
-use crate::format::{Encoder, Format, Named};
-use crate::hub::{Batch, Busy, Context, Delivery, Outlet, Phase, Unacked};
+use crate::connectors::ConnectorSettings;
+use crate::format::{Encoder, Format, NamedConfig};
+use crate::hub::{BusyGuard, Context, Delivery, Outlet, Phase, TicketBatch, UnackedEvents};
 use crate::prelude::*;
 use anyhow::{Context as _, Result, anyhow};
 use futures_util::future::{FusedFuture as _, FutureExt as _};
@@ -20,17 +20,17 @@ use tokio::io::{self, AsyncWriteExt, WriteHalf};
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// More than Linux buffers by default in a sender (4 MiB) and a receiver (6 MiB).
-const KEPT_BYTES: usize = 16 << 20;
+const RESEND_BUFFER_BYTES: usize = 16 << 20;
 /// Twice the time that it takes to detect a dead connection.
-const KEPT_TIME: Duration = Duration::from_secs(60);
+const RESEND_BUFFER_MAX_AGE: Duration = Duration::from_secs(60);
 /// Queued events are coalesced into writes of about this size.
-const CHUNK: usize = 32 << 10;
+const WRITE_CHUNK_BYTES: usize = 32 << 10;
 /// A peer that has closed the connection responds to a write with a reset within this time.
-const ROUND_TRIP: Duration = Duration::from_millis(500);
+const RESET_WAIT: Duration = Duration::from_millis(500);
 /// How long to wait for the peer to close its side.
-const LINGER: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection that breaks sooner counts as a failed attempt, so the backoff keeps growing.
-const STEADY: Duration = Duration::from_secs(5);
+const MIN_STABLE_UPTIME: Duration = Duration::from_secs(5);
 
 pub(crate) struct StreamClient {
     format: Format,
@@ -42,26 +42,26 @@ pub(crate) struct StreamClient {
 }
 
 /// The messages that the peer may not have read, retained for resending after a reset.
-struct Unconfirmed<'a> {
+struct ResendBuffer<'a> {
     context: Context<'a>,
     chunks: VecDeque<Chunk>,
     bytes: usize,
     /// Keeps the flow running while messages are waiting to be resent.
-    busy: Option<Busy>,
+    busy: Option<BusyGuard>,
 }
 
 struct Chunk {
     bytes: Vec<u8>,
     /// The end offset of each message in `bytes`.
-    ends: Vec<usize>,
+    message_ends: Vec<usize>,
     /// Empty once the peer has acknowledged the chunk.
-    tickets: Batch,
-    written: Instant,
+    tickets: TicketBatch,
+    written_at: Instant,
 }
 
 impl StreamClient {
-    pub(crate) fn new(settings: &Settings, buf_size: Option<NonZeroUsize>) -> Result<Self> {
-        let binary = Named::Plain("binary".to_owned());
+    pub(crate) fn new(settings: &ConnectorSettings, buf_size: Option<NonZeroUsize>) -> Result<Self> {
+        let binary = NamedConfig::Plain("binary".to_owned());
         Ok(Self {
             format: settings.format()?,
             codec: Format::new(settings.codec.as_ref().unwrap_or(&binary), &[], &[])?,
@@ -75,62 +75,67 @@ impl StreamClient {
         &self,
         context: Context<'a>,
         peer: &str,
-        connect: impl AsyncFn() -> Result<(Measured, Outlet<'a>)>,
+        connect: impl AsyncFn() -> Result<(GaugedStream, Outlet<'a>)>,
     ) -> Result<()> {
-        let busy = context.busy();
+        let busy = context.busy_guard();
         let mut retry = context.retry();
-        retry.down();
-        context.ready();
-        let is_source = async {
-            context.reached(Phase::Draining).await;
+        retry.mark_down();
+        context.mark_ready();
+        let hold_until_drain = async {
+            context.wait_for_phase(Phase::Draining).await;
             drop(busy);
             Ok(())
         };
         let stay_connected = async {
             // The server may be a connector of this process.
-            context.hub.until(|| context.hub.is_ready()).await;
-            let mut kept = Unconfirmed { context, chunks: VecDeque::new(), bytes: 0, busy: None };
+            context.hub.wait_until(|| context.hub.is_ready()).await;
+            let mut resend_buffer = ResendBuffer { context, chunks: VecDeque::new(), bytes: 0, busy: None };
             let mut error = None;
             loop {
                 let attempt = async {
                     if let Some(error) = error.take() {
                         // A stopping flow reconnects only if it has events to send.
-                        retry.up();
+                        retry.mark_up();
                         let is_needed = || context.hub.phase() < Phase::Draining || context.input().len() > 0;
-                        context.hub.until(|| is_needed() || !kept.chunks.is_empty()).await;
-                        retry.failed(error).await?;
+                        context.hub.wait_until(|| is_needed() || !resend_buffer.chunks.is_empty()).await;
+                        retry.back_off(error).await?;
                     }
-                    anyhow::Ok(timeout(CONNECT, connect()).await.context("timed out").flatten())
+                    anyhow::Ok(timeout(CONNECT_TIMEOUT, connect()).await.context("timed out").flatten())
                 };
                 let connected = tokio::select! {
                     biased;
-                    () = context.reached(Phase::Closing), if kept.chunks.is_empty() => return Ok(()),
+                    () = context.wait_for_phase(Phase::Closing), if resend_buffer.chunks.is_empty() => return Ok(()),
                     connected = attempt => connected?,
                 };
                 error = Some(match connected {
                     Err(error) => error.context(format!("cannot connect to {peer}")),
                     Ok((stream, mut outlet)) => {
                         outlet.is_client = context.has_output();
-                        retry.up();
+                        retry.mark_up();
                         let start = Instant::now();
-                        let result = self.exchange(stream, outlet, &mut kept).await;
-                        if result.is_ok() || start.elapsed() >= STEADY {
-                            retry.succeeded();
+                        let result = self.run_connection(stream, outlet, &mut resend_buffer).await;
+                        if result.is_ok() || start.elapsed() >= MIN_STABLE_UPTIME {
+                            retry.reset();
                         }
-                        kept.ended(result).context(format!("disconnected from {peer}"))
+                        resend_buffer.on_disconnect(result).context(format!("disconnected from {peer}"))
                     }
                 });
             }
         };
-        tokio::try_join!(is_source, stay_connected).map(drop)
+        tokio::try_join!(hold_until_drain, stay_connected).map(drop)
     }
 
     /// Reads and writes one connection. Returns `Ok` if the server or the flow closed it cleanly.
-    async fn exchange(&self, (stream, gauge): Measured, outlet: Outlet<'_>, kept: &mut Unconfirmed<'_>) -> Result<()> {
-        let context = kept.context;
+    async fn run_connection(
+        &self,
+        (stream, gauge): GaugedStream,
+        outlet: Outlet<'_>,
+        resend_buffer: &mut ResendBuffer<'_>,
+    ) -> Result<()> {
+        let context = resend_buffer.context;
         let (mut reader, mut writer) = io::split(stream);
         // TCP has its own timeout. A local peer that does not read applies back-pressure to the sources.
-        let unacked = Unacked::new(context.hub, Some(gauge), Duration::MAX);
+        let unacked = UnackedEvents::new(context.hub, Some(gauge), Duration::MAX);
         let read = async {
             let read = async {
                 outlet.read(&mut reader, &self.format, self.read_size).await?;
@@ -145,62 +150,71 @@ impl StreamClient {
         };
         context.input().resume();
         let mut read = pin!(read.fuse());
-        let mut write = pin!(unacked.during(self.write(&mut writer, kept, &unacked)));
-        let (written, mut was_read) = tokio::select! {
+        let mut write = pin!(unacked.track(self.write(&mut writer, resend_buffer, &unacked)));
+        let (written, mut read_result) = tokio::select! {
             written = &mut write => (written, Ok(())),
             // A server that has half-closed the connection still receives the write in progress.
-            was_read = &mut read => (write.await, was_read),
+            read_result = &mut read => (write.await, read_result),
         };
         if !read.is_terminated() {
-            was_read = timeout(LINGER, read).await.unwrap_or(Ok(()));
+            read_result = timeout(CLOSE_TIMEOUT, read).await.unwrap_or(Ok(()));
         }
-        was_read.and(written)
+        read_result.and(written)
     }
 
     async fn write(
         &self,
         writer: &mut WriteHalf<Stream>,
-        kept: &mut Unconfirmed<'_>,
-        unacked: &Unacked<'_>,
+        resend_buffer: &mut ResendBuffer<'_>,
+        unacked: &UnackedEvents<'_>,
     ) -> Result<()> {
-        let context = kept.context;
+        let context = resend_buffer.context;
         let mut codec = self.codec.encoder()?;
         let mut framing = self.framing.encoder()?;
         let mut out = Vec::new();
-        for chunk in &mut kept.chunks {
+        for chunk in &mut resend_buffer.chunks {
             let mut start = 0;
-            for end in &chunk.ends {
+            for end in &chunk.message_ends {
                 frame(&mut framing, &chunk.bytes[std::mem::replace(&mut start, *end)..*end], &mut out).await?;
             }
             framing.flush(&mut out)?;
             chunk.write(writer, &mut out, unacked).await?;
         }
-        unacked.settle().await;
-        kept.busy = None;
-        let resent = Instant::now();
-        for chunk in &mut kept.chunks {
-            chunk.written = resent;
+        unacked.wait_until_empty().await;
+        resend_buffer.busy = None;
+        let resent_at = Instant::now();
+        for chunk in &mut resend_buffer.chunks {
+            chunk.written_at = resent_at;
         }
         while let Some(first) = context.input().next().await {
-            let mut chunk = Chunk { bytes: Vec::new(), ends: Vec::new(), tickets: Batch::default(), written: resent };
+            let mut chunk = Chunk {
+                bytes: Vec::new(),
+                message_ends: Vec::new(),
+                tickets: TicketBatch::default(),
+                written_at: resent_at,
+            };
             let mut next = Some(first);
             while let Some(delivery) = next {
-                for one in delivery.unbatch() {
-                    chunk.add(one, &mut codec, &mut framing, &mut out).await;
+                for element in delivery.unbatch() {
+                    chunk.add(element, &mut codec, &mut framing, &mut out).await;
                 }
-                next = if chunk.bytes.len() + chunk.ends.len() < CHUNK { context.input().pop() } else { None };
+                next = if chunk.bytes.len() + chunk.message_ends.len() < WRITE_CHUNK_BYTES {
+                    context.input().pop()
+                } else {
+                    None
+                };
             }
             framing.flush(&mut out)?;
-            kept.push(chunk).write(writer, &mut out, unacked).await?;
+            resend_buffer.push(chunk).write(writer, &mut out, unacked).await?;
         }
-        unacked.settle().await;
-        let Some(last) = kept.chunks.back().map(|chunk| chunk.written) else {
+        unacked.wait_until_empty().await;
+        let Some(last) = resend_buffer.chunks.back().map(|chunk| chunk.written_at) else {
             let _ = writer.shutdown().await;
             return Ok(());
         };
         framing.finish(&mut out)?;
         writer.write_all(&out).await.and(writer.flush().await)?;
-        sleep_until(last + ROUND_TRIP).await;
+        sleep_until(last + RESET_WAIT).await;
         // An empty write fails if a reset has arrived. With TLS, the shutdown fails instead.
         Ok(writer.write(&[]).await.and(writer.shutdown().await)?)
     }
@@ -220,15 +234,20 @@ impl Chunk {
         };
         if let Err(error) = encoded.await {
             self.bytes.truncate(start);
-            return delivery.ticket.refuse(&error);
+            return delivery.ticket.reject(&error);
         }
-        self.ends.push(self.bytes.len());
+        self.message_ends.push(self.bytes.len());
         self.tickets.add(delivery);
     }
 
-    async fn write(&mut self, writer: &mut WriteHalf<Stream>, out: &mut Vec<u8>, unacked: &Unacked<'_>) -> Result<()> {
+    async fn write(
+        &mut self,
+        writer: &mut WriteHalf<Stream>,
+        out: &mut Vec<u8>,
+        unacked: &UnackedEvents<'_>,
+    ) -> Result<()> {
         writer.write_all(out).await.and(writer.flush().await)?;
-        self.written = Instant::now();
+        self.written_at = Instant::now();
         unacked.push(self.tickets.clone(), out.len()).await?;
         out.clear();
         Ok(())
@@ -236,14 +255,15 @@ impl Chunk {
 
     /// The approximate size on the wire, assuming one separator byte per message.
     fn size(&self) -> usize {
-        self.bytes.len() + self.ends.len()
+        self.bytes.len() + self.message_ends.len()
     }
 }
 
-impl Unconfirmed<'_> {
+impl ResendBuffer<'_> {
     fn push(&mut self, chunk: Chunk) -> &mut Chunk {
         while let Some(old) = self.chunks.pop_front_if(|old| {
-            old.tickets.len() == 0 && (self.bytes - old.size() >= KEPT_BYTES || old.written.elapsed() > KEPT_TIME)
+            old.tickets.len() == 0
+                && (self.bytes - old.size() >= RESEND_BUFFER_BYTES || old.written_at.elapsed() > RESEND_BUFFER_MAX_AGE)
         }) {
             self.bytes -= old.size();
         }
@@ -253,22 +273,22 @@ impl Unconfirmed<'_> {
     }
 
     /// Updates the buffer for the result of a connection, and returns the reason for the disconnect.
-    fn ended(&mut self, result: Result<()>) -> anyhow::Error {
+    fn on_disconnect(&mut self, result: Result<()>) -> anyhow::Error {
         let Err(error) = result else {
             self.chunks = VecDeque::new();
             self.bytes = 0;
             return anyhow!("the server closed the connection");
         };
-        let messages: usize = self.chunks.iter().map(|chunk| chunk.ends.len()).sum();
-        self.busy = if messages > 0 { Some(self.context.hub.busy()) } else { None };
+        let messages: usize = self.chunks.iter().map(|chunk| chunk.message_ends.len()).sum();
+        self.busy = if messages > 0 { Some(self.context.hub.busy_guard()) } else { None };
         if messages > 0 { anyhow!("{error:#}; the last {messages} events are unconfirmed") } else { error }
     }
 }
 
-impl Drop for Unconfirmed<'_> {
+impl Drop for ResendBuffer<'_> {
     fn drop(&mut self) {
         // Events that still have a ticket are counted when the ticket is dropped.
-        let messages: usize = self.chunks.iter().map(|chunk| chunk.ends.len() - chunk.tickets.len()).sum();
+        let messages: usize = self.chunks.iter().map(|chunk| chunk.message_ends.len() - chunk.tickets.len()).sum();
         if messages > 0 && self.busy.is_some() {
             self.context
                 .count_dropped(messages as u64, &anyhow!("the connection broke, and the peer may not have read them"));

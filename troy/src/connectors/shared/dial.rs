@@ -1,8 +1,8 @@
 //! Outgoing TCP connections, with or without TLS.
 
-use super::net::{Address, Measured, SocketOptions, Stream, WRITE, origin_scheme, peer_meta};
+use super::net::{Address, GaugedStream, SocketOptions, Stream, WRITE_TIMEOUT, origin_scheme, peer_meta};
 use super::tls::ClientTls;
-use crate::hub::{Context, Outlet, measure};
+use crate::hub::{Context, Outlet, attach_gauge};
 use crate::prelude::*;
 use anyhow::{Result, anyhow};
 use rustix::net::sockopt::set_tcp_user_timeout;
@@ -30,27 +30,31 @@ impl<'c> Dialer<'c> {
 
     async fn dial(&self) -> Result<TcpStream> {
         let Address { host, port, .. } = self.address;
-        let mut last = anyhow!("the host name resolved to no address");
+        let mut last_error = anyhow!("the host name resolved to no address");
         for address in lookup_host((host.as_str(), *port)).await? {
             match async { self.options.socket(address)?.connect(address).await }.await {
                 Ok(stream) => return Ok(stream),
-                Err(error) => last = error.into(),
+                Err(error) => last_error = error.into(),
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// `kind` is the connector type, which appears in the origin and metadata of events.
-    pub(crate) async fn connect<'a>(&self, context: Context<'a>, kind: &'static str) -> Result<(Measured, Outlet<'a>)> {
+    pub(crate) async fn connect<'a>(
+        &self,
+        context: Context<'a>,
+        kind: &'static str,
+    ) -> Result<(GaugedStream, Outlet<'a>)> {
         let Address { host, port, .. } = self.address;
         let stream = self.dial().await?;
         // Without this, a dead connection accepts writes for about 15 minutes.
-        set_tcp_user_timeout(&stream, WRITE.as_millis().try_into()?)?;
+        set_tcp_user_timeout(&stream, WRITE_TIMEOUT.as_millis().try_into()?)?;
         let scheme = origin_scheme(kind);
         let path = vec![stream.local_addr()?.port().to_string()];
         let mut outlet = Outlet::new(context, EventOriginUri { scheme, host: host.clone(), port: Some(*port), path });
         outlet.meta.try_insert(kind, literal!({"tls": self.tls.is_some(), "peer": peer_meta(stream.peer_addr()?)}));
-        let (stream, gauge) = measure(stream);
+        let (stream, gauge) = attach_gauge(stream);
         let stream: Stream = match &self.tls {
             Some((connector, name)) => Box::new(connector.connect(name.clone(), stream).await?),
             None => Box::new(stream),

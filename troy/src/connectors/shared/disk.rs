@@ -7,26 +7,26 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::{env, io, panic};
 
-const DATA: &str = "LONGSHORE_DATA";
+const DATA_DIR_ENV: &str = "LONGSHORE_DATA";
 
 /// Resolves a path relative to the data directory, because a task's working directory is the read-only archive.
-pub(crate) fn writable(path: impl AsRef<Path>) -> PathBuf {
-    PathBuf::from(env::var_os(DATA).unwrap_or_default()).join(path)
+pub(crate) fn writable_path(path: impl AsRef<Path>) -> PathBuf {
+    PathBuf::from(env::var_os(DATA_DIR_ENV).unwrap_or_default()).join(path)
 }
 
 /// The file in which a connector stores state across the runs of a task. `None` outside a task.
 pub(crate) fn state_file(context: Context<'_>, extension: &str) -> Option<PathBuf> {
-    let name = context.own().name();
+    let name = context.connector().name();
     let name = format!(".{}.{extension}", utf8_percent_encode(&name, NON_ALPHANUMERIC));
-    env::var_os(DATA).map(|data| Path::new(&data).join(name))
+    env::var_os(DATA_DIR_ENV).map(|data| Path::new(&data).join(name))
 }
 
 /// Replaces a small file atomically and durably.
-pub(crate) async fn replace(path: PathBuf, content: Vec<u8>) -> io::Result<()> {
-    blocking(move || atomic_file::replace(&path, &path.with_added_extension("new"), DEFAULT_MODE, &content)).await
+pub(crate) async fn replace_file(path: PathBuf, content: Vec<u8>) -> io::Result<()> {
+    run_blocking(move || atomic_file::replace(&path, &path.with_added_extension("new"), DEFAULT_MODE, &content)).await
 }
 
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| panic::resume_unwind(error.into_panic()))
 }
 
@@ -40,6 +40,6 @@ impl<T: Send + 'static> Blocking<T> {
 
     pub(crate) async fn call<R: Send + 'static>(&self, work: impl FnOnce(&mut T) -> R + Send + 'static) -> R {
         let value = self.0.clone();
-        blocking(move || work(&mut value.lock().unwrap_or_else(PoisonError::into_inner))).await
+        run_blocking(move || work(&mut value.lock().unwrap_or_else(PoisonError::into_inner))).await
     }
 }

@@ -1,7 +1,7 @@
 //! Converts between HTTP headers and values, and selects the codec for a content type.
 
-use crate::connectors::Settings;
-use crate::format::{Format, MAX_MESSAGE_BYTES, Named};
+use crate::connectors::ConnectorSettings;
+use crate::format::{Format, MAX_MESSAGE_BYTES, NamedConfig};
 use crate::prelude::*;
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
@@ -10,16 +10,16 @@ use hyper::body::Body;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use std::collections::BTreeMap;
 
-const ANY: &str = "*/*";
-const BINARY: &str = "application/octet-stream";
+const ANY_TYPE: &str = "*/*";
+const BINARY_TYPE: &str = "application/octet-stream";
 /// Content types and their codecs. The first type listed for a codec is the one that is sent.
-const KNOWN: &[(&str, &str)] = &[
+const BUILTIN_TYPES: &[(&str, &str)] = &[
     ("application/json", "json"),
     ("application/msgpack", "msgpack"),
     ("application/vnd.msgpack", "msgpack"),
     ("application/x-msgpack", "msgpack"),
     ("application/yaml", "yaml"),
-    (BINARY, "binary"),
+    (BINARY_TYPE, "binary"),
     ("text/csv", "csv"),
     ("text/plain", "string"),
     ("text/html", "string"),
@@ -27,44 +27,56 @@ const KNOWN: &[(&str, &str)] = &[
 ];
 
 /// The `mime_mapping` setting.
-pub(crate) type Mapping = BTreeMap<String, Named>;
+pub(crate) type MimeMapping = BTreeMap<String, NamedConfig>;
 
-pub(crate) struct Formats {
-    /// Always contains [`ANY`].
+pub(crate) struct MimeFormats {
+    /// Always contains [`ANY_TYPE`].
     by_type: BTreeMap<String, Format>,
     /// Sent if no header sets a content type.
     default_type: HeaderValue,
 }
 
-impl Formats {
+impl MimeFormats {
     /// The `codec` setting acts as the mapping for `*/*`. The built-in types apply only if `*/*` is not mapped.
-    pub(crate) fn new(settings: &Settings, given: &Mapping) -> Result<Self> {
-        let general = given.get(ANY).or(settings.codec.as_ref());
-        let mut mapping: Mapping = match general {
-            Some(codec) => [(ANY.to_owned(), codec.clone())].into(),
+    pub(crate) fn new(settings: &ConnectorSettings, configured: &MimeMapping) -> Result<Self> {
+        let fallback_codec = configured.get(ANY_TYPE).or(settings.codec.as_ref());
+        let mut mapping: MimeMapping = match fallback_codec {
+            Some(codec) => [(ANY_TYPE.to_owned(), codec.clone())].into(),
             None => {
-                let known = KNOWN.iter().chain(&[(ANY, "binary")]);
-                known.map(|&(kind, codec)| (kind.to_owned(), Named::Plain(codec.to_owned()))).collect()
+                let known = BUILTIN_TYPES.iter().chain(&[(ANY_TYPE, "binary")]);
+                known
+                    .map(|&(content_type, codec)| (content_type.to_owned(), NamedConfig::Plain(codec.to_owned())))
+                    .collect()
             }
         };
-        mapping.extend(given.clone());
-        let sent = general.map_or("json", Named::name);
-        let mut types = given.iter().map(|(kind, codec)| (kind.as_str(), codec.name())).chain(KNOWN.iter().copied());
-        let default_type = types.find(|&(kind, codec)| kind != ANY && codec == sent).map_or(BINARY, |(kind, _)| kind);
-        let formats = mapping.iter().map(|(kind, codec)| Ok((kind.to_lowercase(), settings.format_with(codec)?)));
+        mapping.extend(configured.clone());
+        let default_codec = fallback_codec.map_or("json", NamedConfig::name);
+        let mut types = configured
+            .iter()
+            .map(|(content_type, codec)| (content_type.as_str(), codec.name()))
+            .chain(BUILTIN_TYPES.iter().copied());
+        let default_type = types
+            .find(|&(content_type, codec)| content_type != ANY_TYPE && codec == default_codec)
+            .map_or(BINARY_TYPE, |(content_type, _)| content_type);
+        let formats =
+            mapping.iter().map(|(content_type, codec)| Ok((content_type.to_lowercase(), settings.format_with(codec)?)));
         Ok(Self { by_type: formats.collect::<Result<_>>()?, default_type: default_type.parse()? })
     }
 
-    pub(crate) fn of(&self, headers: &HeaderMap) -> &Format {
-        let header = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or(ANY);
-        let kind = header.split(';').next().unwrap_or(header).trim().to_lowercase();
-        self.by_type.get(&kind).unwrap_or(&self.by_type[ANY])
+    pub(crate) fn for_headers(&self, headers: &HeaderMap) -> &Format {
+        let header = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or(ANY_TYPE);
+        let content_type = header.split(';').next().unwrap_or(header).trim().to_lowercase();
+        self.by_type.get(&content_type).unwrap_or(&self.by_type[ANY_TYPE])
     }
 
     /// Encodes values and their metadata as a body. Sets the content type if it is missing.
-    pub(crate) async fn body(&self, headers: &mut HeaderMap, elements: &[(&Value<'_>, &Value<'_>)]) -> Result<Vec<u8>> {
+    pub(crate) async fn encode_body(
+        &self,
+        headers: &mut HeaderMap,
+        elements: &[(&Value<'_>, &Value<'_>)],
+    ) -> Result<Vec<u8>> {
         headers.entry(CONTENT_TYPE).or_insert(self.default_type.clone());
-        let mut encoder = self.of(headers).encoder()?;
+        let mut encoder = self.for_headers(headers).encoder()?;
         let mut body = Vec::new();
         for (value, meta) in elements {
             encoder.encode(value, meta, &mut body).await?;
@@ -75,8 +87,10 @@ impl Formats {
 }
 
 pub(crate) async fn read_body(body: impl Body<Error: std::error::Error + Send + Sync + 'static>) -> Result<Bytes> {
-    let whole = Limited::new(body, MAX_MESSAGE_BYTES).collect().await;
-    Ok(whole.map_err(|error| anyhow!("cannot read the body (at most {MAX_MESSAGE_BYTES} bytes): {error}"))?.to_bytes())
+    let collected = Limited::new(body, MAX_MESSAGE_BYTES).collect().await;
+    Ok(collected
+        .map_err(|error| anyhow!("cannot read the body (at most {MAX_MESSAGE_BYTES} bytes): {error}"))?
+        .to_bytes())
 }
 
 /// Converts headers to a record that maps each name to a list of strings.

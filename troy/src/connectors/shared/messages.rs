@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 use tokio::task::yield_now;
 
 /// Returns the next event, if a source can produce one without waiting for input.
-pub(crate) async fn next_at_once(queue: &Queue) -> Option<Delivery> {
+pub(crate) async fn next_if_ready(queue: &Queue) -> Option<Delivery> {
     // Yielding twice guarantees that a source in the middle of a read has been polled again.
     for _ in 0..2 {
         if queue.len() == 0 {
@@ -33,7 +33,7 @@ async fn encode(format: &Format, event: &Event) -> Result<Vec<u8>> {
 }
 
 /// Returns the metadata field `$connector.key` of an event.
-pub(crate) fn meta<'a>(event: &'a Event, connector: &str, key: &str) -> Option<&'a Value<'a>> {
+pub(crate) fn meta_field<'a>(event: &'a Event, connector: &str, key: &str) -> Option<&'a Value<'a>> {
     event.data.parts().1.get(connector)?.get(key)
 }
 
@@ -42,41 +42,41 @@ pub(crate) async fn next_message(queue: &Queue, format: &Format) -> Option<(Deli
     loop {
         let delivery = queue.next().await?;
         if delivery.event.batch.is_some() {
-            queue.put_back(delivery.unbatch());
+            queue.requeue(delivery.unbatch());
             continue;
         }
         match encode(format, &delivery.event).await {
             Ok(message) => return Some((delivery, message)),
-            Err(error) => delivery.ticket.refuse(&error),
+            Err(error) => delivery.ticket.reject(&error),
         }
     }
 }
 
 /// Calls `connection` again after each error, until it returns `Ok` or the flow closes.
-pub(crate) async fn reconnecting<'a>(
+pub(crate) async fn run_with_reconnect<'a>(
     context: Context<'a>,
     peer: &str,
     mut connection: impl AsyncFnMut(&mut Retry<'a>) -> Result<()>,
 ) -> Result<()> {
-    let is_source = async {
-        let _busy = context.busy();
-        context.reached(Phase::Draining).await;
+    let hold_until_drain = async {
+        let _busy = context.busy_guard();
+        context.wait_for_phase(Phase::Draining).await;
         Ok(())
     };
     let connections = async {
         // The server may be a connector of this process.
-        context.hub.until(|| context.hub.is_ready()).await;
+        context.hub.wait_until(|| context.hub.is_ready()).await;
         let mut retry = context.retry();
         while let Err(error) = connection(&mut retry).await {
-            let Some(waited) = context.before(Phase::Closing, retry.failed(error.context(peer.to_owned()))).await
+            let Some(result) = context.run_until(Phase::Closing, retry.back_off(error.context(peer.to_owned()))).await
             else {
                 break;
             };
-            waited?;
+            result?;
         }
         Ok(())
     };
-    tokio::try_join!(is_source, connections).map(drop)
+    tokio::try_join!(hold_until_drain, connections).map(drop)
 }
 
 /// The events sent on one connection that the peer has not yet acknowledged, oldest first. Dropping this requeues them.
@@ -95,12 +95,12 @@ impl<'a> InFlight<'a> {
         Self { queue, sent: RefCell::default(), bytes: Cell::new(0), changed: Notify::new() }
     }
 
-    pub(crate) fn has_room(&self, limit: usize) -> bool {
+    pub(crate) fn has_capacity(&self, limit: usize) -> bool {
         self.sent.borrow().len() < limit && self.bytes.get() < Self::MAX_BYTES
     }
 
-    pub(crate) async fn room(&self, limit: usize) {
-        while !self.has_room(limit) {
+    pub(crate) async fn wait_for_capacity(&self, limit: usize) {
+        while !self.has_capacity(limit) {
             self.changed.notified().await;
         }
     }
@@ -127,6 +127,6 @@ impl<'a> InFlight<'a> {
 
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        self.queue.put_back(std::iter::from_fn(|| self.pop()).collect());
+        self.queue.requeue(std::iter::from_fn(|| self.pop()).collect());
     }
 }

@@ -2,7 +2,7 @@
 
 use super::tls::ServerTls;
 use crate::event::Event;
-use crate::hub::{Context, Gauge, Outlet, Phase, measure};
+use crate::hub::{Context, Outlet, Phase, SendQueueGauge, attach_gauge};
 use crate::prelude::*;
 use anyhow::{Context as _, Result};
 use futures_util::StreamExt;
@@ -17,19 +17,19 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 /// Applies to connecting and to the TLS handshake.
-pub(crate) const CONNECT: Duration = Duration::from_secs(10);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A peer that blocks a write for this long is disconnected.
-pub(crate) const WRITE: Duration = Duration::from_secs(30);
+pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Per server; further connections wait in the listen backlog. Stays below the usual limit of 1,024 open files.
 const MAX_CONNECTIONS: usize = 900;
-const BACKLOG: u32 = 128;
+const DEFAULT_BACKLOG: u32 = 128;
 /// The delay after `accept` fails, which usually means that file descriptors have run out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A connection with or without TLS.
 pub(crate) type Stream = Box<dyn Io>;
 /// A stream and the gauge of its socket.
-pub(crate) type Measured = (Stream, Gauge);
+pub(crate) type GaugedStream = (Stream, SendQueueGauge);
 pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Io for T {}
 
@@ -56,8 +56,8 @@ impl TryFrom<String> for Address {
 }
 
 pub(crate) fn parse_url(text: &str, scheme: &str) -> Result<Url> {
-    let whole = if text.contains("://") { text.to_owned() } else { format!("{scheme}://{text}") };
-    Url::parse(&whole).context("invalid URL")
+    let full_url = if text.contains("://") { text.to_owned() } else { format!("{scheme}://{text}") };
+    Url::parse(&full_url).context("invalid URL")
 }
 
 #[derive(Clone, Copy, Deserialize)]
@@ -90,8 +90,8 @@ pub(crate) fn peer_meta(peer: SocketAddr) -> Value<'static> {
 }
 
 /// Parses the peer address in `$KIND.peer`.
-pub(crate) fn named_peer(event: &Event, kind: &str) -> Option<SocketAddr> {
-    let peer = super::messages::meta(event, kind, "peer")?;
+pub(crate) fn peer_from_meta(event: &Event, kind: &str) -> Option<SocketAddr> {
+    let peer = super::messages::meta_field(event, kind, "peer")?;
     Some(SocketAddr::new(peer.get_str("host")?.parse().ok()?, peer.get_u16("port")?))
 }
 
@@ -99,32 +99,33 @@ pub(super) fn origin_scheme(kind: &str) -> String {
     format!("tremor-{}", kind.replace('_', "-"))
 }
 
-pub(crate) struct Listen<'a> {
+pub(crate) struct ListenOptions<'a> {
     pub(crate) address: &'a Address,
     pub(crate) tls: Option<&'a ServerTls>,
     pub(crate) options: SocketOptions,
     pub(crate) backlog: Option<u32>,
 }
 
-impl Listen<'_> {
+impl ListenOptions<'_> {
     /// Accepts connections until the flow stops, and then waits for them to close.
     /// An error affects only its connection.
     pub(crate) async fn serve(
         &self,
         context: Context<'_>,
-        serve: impl AsyncFn(Measured, SocketAddr) -> Result<()>,
+        serve: impl AsyncFn(GaugedStream, SocketAddr) -> Result<()>,
     ) -> Result<()> {
         let Address { host, port, .. } = self.address;
         let tls = self.tls.map(ServerTls::acceptor).transpose()?;
-        let listener =
-            context.open(async || self.bind().await.with_context(|| format!("cannot listen on {host}:{port}"))).await?;
+        let listener = context
+            .open_with_retry(async || self.bind().await.with_context(|| format!("cannot listen on {host}:{port}")))
+            .await?;
         let connection = async |(stream, peer): (TcpStream, SocketAddr)| {
-            let Some(stream) = context.before(Phase::Draining, secure(stream, tls.as_ref())).await else {
+            let Some(stream) = context.run_until(Phase::Draining, accept_tls(stream, tls.as_ref())).await else {
                 return Ok(());
             };
             async { serve(stream?, peer).await }.await.with_context(|| format!("connection from {peer}"))
         };
-        accept_all(context, async move || listener.accept().await, connection).await
+        accept_loop(context, async move || listener.accept().await, connection).await
     }
 
     /// `kind` is the connector type, which appears in the origin and metadata of events.
@@ -138,35 +139,35 @@ impl Listen<'_> {
     }
 
     async fn bind(&self) -> Result<TcpListener> {
-        let found = lookup_host((self.address.host.as_str(), self.address.port)).await?;
-        let address = found.min_by_key(SocketAddr::is_ipv6).context("the host name resolved to no address")?;
+        let addresses = lookup_host((self.address.host.as_str(), self.address.port)).await?;
+        let address = addresses.min_by_key(SocketAddr::is_ipv6).context("the host name resolved to no address")?;
         // Accepted connections inherit the options.
         let socket = self.options.socket(address)?;
         socket.bind(address)?;
-        Ok(socket.listen(self.backlog.unwrap_or(BACKLOG))?)
+        Ok(socket.listen(self.backlog.unwrap_or(DEFAULT_BACKLOG))?)
     }
 }
 
 /// Marks the connector as ready, and serves connections.
 /// `accept` owns the listener, and is dropped when the flow stops.
-pub(crate) async fn accept_all<T>(
+pub(crate) async fn accept_loop<T>(
     context: Context<'_>,
     accept: impl AsyncFn() -> std::io::Result<T>,
     serve: impl AsyncFn(T) -> Result<()>,
 ) -> Result<()> {
-    let busy = context.busy();
-    context.ready();
-    let connection = async |accepted| serve(accepted).await.unwrap_or_else(|error| context.report(&error));
+    let busy = context.busy_guard();
+    context.mark_ready();
+    let connection = async |accepted| serve(accepted).await.unwrap_or_else(|error| context.log_error(&error));
     let mut connections = FuturesUnordered::new();
     loop {
         tokio::select! {
-            () = context.reached(Phase::Draining) => break,
+            () = context.wait_for_phase(Phase::Draining) => break,
             Some(()) = connections.next() => {}
             accepted = accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
                 Ok(accepted) => connections.push(connection(accepted)),
                 Err(error) => {
-                    context.report(&anyhow::Error::new(error).context("cannot accept a connection"));
-                    sleep(ACCEPT_PAUSE).await;
+                    context.log_error(&anyhow::Error::new(error).context("cannot accept a connection"));
+                    sleep(ACCEPT_RETRY_DELAY).await;
                 }
             },
         }
@@ -176,10 +177,12 @@ pub(crate) async fn accept_all<T>(
     Ok(())
 }
 
-async fn secure(stream: TcpStream, tls: Option<&TlsAcceptor>) -> Result<Measured> {
-    let (stream, gauge) = measure(stream);
+async fn accept_tls(stream: TcpStream, tls: Option<&TlsAcceptor>) -> Result<GaugedStream> {
+    let (stream, gauge) = attach_gauge(stream);
     let stream: Stream = match tls {
-        Some(tls) => Box::new(timeout(CONNECT, tls.accept(stream)).await.context("the TLS handshake timed out")??),
+        Some(tls) => {
+            Box::new(timeout(CONNECT_TIMEOUT, tls.accept(stream)).await.context("the TLS handshake timed out")??)
+        }
         None => Box::new(stream),
     };
     Ok((stream, gauge))

@@ -1,10 +1,10 @@
 //! The connections of a server. An input event is routed to the peer named in its metadata, or else to the
 //! connections that it originated from. Each connection has its own queue, so a slow peer blocks only itself.
 
-use super::net::{Measured, WRITE};
+use super::net::{GaugedStream, WRITE_TIMEOUT};
 use crate::event::{Event, StreamId};
 use crate::format::Format;
-use crate::hub::{Context, Delivery, Outlet, Phase, Queue, Unacked};
+use crate::hub::{Context, Delivery, Outlet, Phase, Queue, UnackedEvents};
 use anyhow::{Context as _, Result};
 use futures_util::future::{FusedFuture as _, FutureExt as _};
 use std::cell::RefCell;
@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 /// How long a half-closed connection stays open for responses that are in flight.
-const LAST_ANSWERS: Duration = Duration::from_secs(30);
+const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `K` identifies a peer in event metadata.
 pub(crate) struct Peers<K> {
@@ -41,7 +41,7 @@ impl<K: Copy + Eq + Hash> Peers<K> {
     }
 
     pub(crate) fn add<'a>(&'a self, context: Context<'a>, peer: K, outlet: &mut Outlet) -> Connection<'a, K> {
-        let id = outlet.stream();
+        let id = outlet.stream_id();
         let queue = Rc::new(Queue::default());
         self.queues.borrow_mut().insert(id, queue.clone());
         self.streams.borrow_mut().insert(peer, id);
@@ -50,33 +50,33 @@ impl<K: Copy + Eq + Hash> Peers<K> {
     }
 
     /// Routes the connector's input events to the connections.
-    pub(crate) async fn route(&self, context: Context<'_>, named: fn(&Event) -> Option<K>) -> Result<()> {
+    pub(crate) async fn route(&self, context: Context<'_>, peer_of: fn(&Event) -> Option<K>) -> Result<()> {
         while let Some(delivery) = context.input().next().await {
-            for one in delivery.unbatch() {
-                self.pass_on(named(&one.event), one).unwrap_or_else(|error| context.report(&error));
+            for element in delivery.unbatch() {
+                self.dispatch(peer_of(&element.event), element).unwrap_or_else(|error| context.log_error(&error));
             }
         }
         Ok(())
     }
 
-    fn pass_on(&self, peer: Option<K>, delivery: Delivery) -> Result<()> {
+    fn dispatch(&self, peer: Option<K>, delivery: Delivery) -> Result<()> {
         let streams: Vec<StreamId> = match peer {
             Some(peer) => self.streams.borrow().get(&peer).copied().into_iter().collect(),
             None => delivery.event.watchers.streams().collect(),
         };
         let queues = self.queues.borrow();
-        let mut found = streams.iter().filter_map(|stream| queues.get(stream));
-        let first = found.next().context("dropped an event: it belongs to no open connection")?;
-        let others = found.map(|queue| queue.push(delivery.clone())).fold(Ok(()), Result::and);
+        let mut targets = streams.iter().filter_map(|stream| queues.get(stream));
+        let first = targets.next().context("dropped an event: it belongs to no open connection")?;
+        let others = targets.map(|queue| queue.push(delivery.clone())).fold(Ok(()), Result::and);
         first.push(delivery).and(others)
     }
 }
 
 impl<K: Eq + Hash> Connection<'_, K> {
     /// Serves a byte stream.
-    pub(crate) async fn stream(
+    pub(crate) async fn serve_stream(
         self,
-        (stream, gauge): Measured,
+        (stream, gauge): GaugedStream,
         outlet: Outlet<'_>,
         format: &Format,
         size: usize,
@@ -85,10 +85,10 @@ impl<K: Eq + Hash> Connection<'_, K> {
         let queue = self.queue.clone();
         let (reader, mut writer) = tokio::io::split(stream);
         let mut outlet = outlet;
-        outlet.answers = Some(&queue);
-        let unacked = Unacked::new(context.hub, Some(gauge), WRITE);
+        outlet.responses = Some(&queue);
+        let unacked = UnackedEvents::new(context.hub, Some(gauge), WRITE_TIMEOUT);
         self.run(outlet.read(reader, format, size), queue.write(context, &mut writer, format, unacked)).await?;
-        let _ = timeout(WRITE, writer.shutdown()).await;
+        let _ = timeout(WRITE_TIMEOUT, writer.shutdown()).await;
         Ok(())
     }
 
@@ -102,7 +102,7 @@ impl<K: Eq + Hash> Connection<'_, K> {
         let read = async {
             read.await?;
             if let Some(receipt) = self.receipt {
-                self.context.before(Phase::Closing, timeout(LAST_ANSWERS, receipt)).await;
+                self.context.run_until(Phase::Closing, timeout(HALF_CLOSE_TIMEOUT, receipt)).await;
             }
             self.queue.close();
             Ok(())
@@ -111,8 +111,8 @@ impl<K: Eq + Hash> Connection<'_, K> {
         let result = tokio::try_join!(&mut read, write);
         if !read.is_terminated() {
             // The peer no longer accepts responses, but the data that it has sent is still read.
-            self.queue.abandon();
-            let _ = timeout(WRITE, read).await;
+            self.queue.abort();
+            let _ = timeout(WRITE_TIMEOUT, read).await;
         }
         self.peers.queues.borrow_mut().remove(&self.id);
         self.peers.streams.borrow_mut().remove(&self.peer);

@@ -19,30 +19,30 @@ pub(crate) struct ServerTls {
 impl ServerTls {
     pub(crate) fn acceptor(&self) -> Result<TlsAcceptor> {
         let builder = ServerConfig::builder().with_no_client_auth();
-        Ok(Arc::new(builder.with_single_cert(certificates(&self.cert)?, private_key(&self.key)?)?).into())
+        Ok(Arc::new(builder.with_single_cert(load_certificates(&self.cert)?, load_private_key(&self.key)?)?).into())
     }
 }
 
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "tls must be true, false, or a record with any of `cafile`, `domain`, `cert`, `key`")]
-pub(crate) enum TlsChoice {
-    Switch(bool),
+pub(crate) enum TlsSetting {
+    Enabled(bool),
     Custom(ClientTls),
 }
 
-impl TlsChoice {
+impl TlsSetting {
     /// Returns TLS settings if the setting enables TLS or the URL's scheme is the secure one.
-    pub(crate) fn for_scheme(choice: Option<&Self>, scheme: &str, secure: &str) -> Result<Option<ClientTls>> {
-        let settings = choice.unwrap_or(&Self::Switch(scheme == secure)).settings();
-        if settings.is_none() && scheme == secure {
-            bail!("{secure}:// conflicts with `\"tls\": false`");
+    pub(crate) fn for_scheme(setting: Option<&Self>, scheme: &str, secure_scheme: &str) -> Result<Option<ClientTls>> {
+        let settings = setting.unwrap_or(&Self::Enabled(scheme == secure_scheme)).settings();
+        if settings.is_none() && scheme == secure_scheme {
+            bail!("{secure_scheme}:// conflicts with `\"tls\": false`");
         }
         Ok(settings)
     }
 
     pub(crate) fn settings(&self) -> Option<ClientTls> {
         match self {
-            Self::Switch(on) => on.then(ClientTls::default),
+            Self::Enabled(enabled) => enabled.then(ClientTls::default),
             Self::Custom(tls) => Some(tls.clone()),
         }
     }
@@ -63,27 +63,30 @@ impl ClientTls {
     pub(crate) fn config(&self) -> Result<ClientConfig> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(match &self.cafile {
-            Some(file) => certificates(file)?,
+            Some(file) => load_certificates(file)?,
             None => rustls_native_certs::load_native_certs().certs,
         });
         let builder = ClientConfig::builder().with_root_certificates(roots);
         Ok(match (&self.cert, &self.key) {
-            (Some(cert), Some(key)) => builder.with_client_auth_cert(certificates(cert)?, private_key(key)?)?,
+            (Some(cert), Some(key)) => {
+                builder.with_client_auth_cert(load_certificates(cert)?, load_private_key(key)?)?
+            }
             (None, None) => builder.with_no_client_auth(),
             _ => bail!("tls: `cert` and `key` must be set together"),
         })
     }
 }
 
-fn pem(file: &Path) -> Result<Vec<u8>> {
+fn read_pem(file: &Path) -> Result<Vec<u8>> {
     longshore_input::read_pem(file).with_context(|| format!("cannot read {}", file.display()))
 }
 
-fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem(file)?).collect();
-    read.with_context(|| format!("cannot read certificates from {}", file.display()))
+fn load_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>> {
+    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read_pem(file)?).collect();
+    parsed.with_context(|| format!("cannot read certificates from {}", file.display()))
 }
 
-fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>> {
-    PrivateKeyDer::from_pem_slice(&pem(file)?).with_context(|| format!("cannot read a key from {}", file.display()))
+fn load_private_key(file: &Path) -> Result<PrivateKeyDer<'static>> {
+    PrivateKeyDer::from_pem_slice(&read_pem(file)?)
+        .with_context(|| format!("cannot read a key from {}", file.display()))
 }

@@ -3,7 +3,7 @@
 use super::messages::next_message;
 use super::net::Stream;
 use crate::format::{Format, MAX_MESSAGE_BYTES};
-use crate::hub::{Delivery, Outlet, Queue, READ_SIZE};
+use crate::hub::{Delivery, Outlet, Queue, READ_BUFFER_BYTES};
 use crate::prelude::*;
 use anyhow::{Result, anyhow};
 use futures_util::stream::{SplitSink, SplitStream};
@@ -15,7 +15,8 @@ pub(crate) type Reader = SplitStream<WebSocketStream<Stream>>;
 pub(crate) type Writer = SplitSink<WebSocketStream<Stream>, Message>;
 
 pub(crate) fn config() -> WebSocketConfig {
-    let config = WebSocketConfig::default().read_buffer_size(READ_SIZE).max_write_buffer_size(2 * MAX_MESSAGE_BYTES);
+    let config =
+        WebSocketConfig::default().read_buffer_size(READ_BUFFER_BYTES).max_write_buffer_size(2 * MAX_MESSAGE_BYTES);
     config.max_message_size(Some(MAX_MESSAGE_BYTES)).max_frame_size(Some(MAX_MESSAGE_BYTES))
 }
 
@@ -32,7 +33,7 @@ pub(crate) async fn next_frame(queue: &Queue, format: &Format) -> Option<(Delive
     loop {
         let (delivery, bytes) = next_message(queue, format).await?;
         if bytes.len() > MAX_MESSAGE_BYTES {
-            delivery.ticket.refuse(&anyhow!("the message exceeds {MAX_MESSAGE_BYTES} bytes"));
+            delivery.ticket.reject(&anyhow!("the message exceeds {MAX_MESSAGE_BYTES} bytes"));
             continue;
         }
         let message = match delivery.event.data.parts().1.get_bool("binary") {

@@ -11,19 +11,19 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::PollSemaphore;
 
 /// A nearly full pipe accepts partial writes. This lock keeps other connectors from writing between the parts.
-static TURNS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(1)));
+static STDOUT_LOCK: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(1)));
 
 pub(super) struct Stdout {
     file: File,
-    turns: PollSemaphore,
+    lock: PollSemaphore,
     /// Held from a write until its flush.
-    turn: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Stdout {
     pub(super) fn new() -> io::Result<Self> {
         let file = File::from_std(io::stdout().as_fd().try_clone_to_owned()?.into());
-        Ok(Self { file, turns: PollSemaphore::new(TURNS.clone()), turn: None })
+        Ok(Self { file, lock: PollSemaphore::new(STDOUT_LOCK.clone()), permit: None })
     }
 }
 
@@ -35,15 +35,15 @@ impl AsFd for Stdout {
 
 impl AsyncWrite for Stdout {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        if self.turn.is_none() {
-            self.turn = ready!(self.turns.poll_acquire(context));
+        if self.permit.is_none() {
+            self.permit = ready!(self.lock.poll_acquire(context));
         }
         Pin::new(&mut self.file).poll_write(context, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = ready!(Pin::new(&mut self.file).poll_flush(context));
-        self.turn = None;
+        self.permit = None;
         Poll::Ready(flushed)
     }
 

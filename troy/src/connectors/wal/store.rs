@@ -28,15 +28,15 @@ pub(super) struct Store {
     /// The number of the next appended record.
     pub(super) end: u64,
     /// The number of bytes after the last intact record that `open` truncated.
-    pub(super) torn: u64,
+    pub(super) torn_bytes: u64,
 }
 
 impl Store {
     pub(super) fn open(directory: &Path, chunk_size: u64) -> io::Result<Self> {
-        let missing = Vec::from_iter(directory.ancestors().take_while(|path| !path.exists()));
+        let missing_dirs = Vec::from_iter(directory.ancestors().take_while(|path| !path.exists()));
         fs::create_dir_all(directory)?;
-        missing.into_iter().try_for_each(sync_parent)?;
-        let checkpoint = open(&directory.join("acknowledged"))?;
+        missing_dirs.into_iter().try_for_each(sync_parent)?;
+        let checkpoint = open_or_create(&directory.join("acknowledged"))?;
         checkpoint.try_lock().map_err(|error| io::Error::other(format!("locked by another `wal`: {error}")))?;
         let mut chunks = BTreeMap::new();
         for entry in fs::read_dir(directory)? {
@@ -55,7 +55,7 @@ impl Store {
             cursor: (0, 0),
             acknowledged,
             end: acknowledged,
-            torn: 0,
+            torn_bytes: 0,
         };
         store.recover()?;
         store.acknowledge(acknowledged)?;
@@ -65,21 +65,21 @@ impl Store {
     /// Truncates an interrupted write, and syncs data that a killed process left in the page cache.
     fn recover(&mut self) -> io::Result<()> {
         let Some((&first, &length)) = self.chunks.last_key_value() else { return Ok(()) };
-        let file = open(&self.path(first))?;
-        let mut intact = 0;
+        let file = open_or_create(&self.path(first))?;
+        let mut intact_len = 0;
         self.end = self.end.max(first);
-        while let Some(last) = record::read(&file, intact, length)?.pop() {
-            intact = last.end;
+        while let Some(last) = record::read(&file, intact_len, length)?.pop() {
+            intact_len = last.end;
             self.end = self.end.max(last.number + 1);
         }
-        self.torn = length - intact;
-        self.chunks.insert(first, intact);
-        file.set_len(intact)?;
+        self.torn_bytes = length - intact_len;
+        self.chunks.insert(first, intact_len);
+        file.set_len(intact_len)?;
         file.sync_all()?;
         sync_parent(&self.path(first))
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(super) fn total_bytes(&self) -> u64 {
         self.chunks.values().sum()
     }
 
@@ -91,7 +91,7 @@ impl Store {
         }
         let last = self.chunks.last_key_value().filter(|(_, length)| **length < self.chunk_size);
         let (first, length) = last.map_or((self.end, 0), |(first, length)| (*first, *length));
-        let file = open(&self.path(first))?;
+        let file = open_or_create(&self.path(first))?;
         let write = || {
             file.write_all_at(&bytes, length)?;
             file.sync_data()?;
@@ -152,7 +152,7 @@ impl Store {
     }
 }
 
-fn open(path: &Path) -> io::Result<File> {
+fn open_or_create(path: &Path) -> io::Result<File> {
     File::options().read(true).write(true).create(true).truncate(false).open(path)
 }
 
@@ -194,11 +194,11 @@ mod tests {
             Vec::from_iter(record::read(&file, 0, bytes.len() as u64).unwrap().iter().map(|record| record.number))
         };
         for at in 0..bytes.len() {
-            let mut damaged = bytes.clone();
-            let hit = (at * 3 / bytes.len()) as u64;
-            damaged[at] ^= 0x10;
-            assert_eq!(read(&damaged), Vec::from_iter((0..3).filter(|number| *number != hit)));
-            assert_eq!(read(&bytes[..at]), Vec::from_iter(0..hit));
+            let mut corrupt = bytes.clone();
+            let affected = (at * 3 / bytes.len()) as u64;
+            corrupt[at] ^= 0x10;
+            assert_eq!(read(&corrupt), Vec::from_iter((0..3).filter(|number| *number != affected)));
+            assert_eq!(read(&bytes[..at]), Vec::from_iter(0..affected));
         }
     }
 
@@ -210,14 +210,14 @@ mod tests {
         assert!(Store::open(dir.path(), 100).is_err());
         assert_eq!(numbers(&mut store), [0, 1, 2, 3]);
         store.acknowledge(1).unwrap();
-        open(&store.path(2)).unwrap().set_len(30).unwrap();
+        open_or_create(&store.path(2)).unwrap().set_len(30).unwrap();
         drop(store);
         fs::write(dir.path().join("acknowledged"), [9; 16]).unwrap();
         let mut store = Store::open(dir.path(), 100).unwrap();
-        assert_eq!((store.acknowledged, store.end, store.torn), (1, 3, 9));
+        assert_eq!((store.acknowledged, store.end, store.torn_bytes), (1, 3, 9));
         store.append(&[vec![2; 100]]).unwrap();
         assert_eq!(numbers(&mut store), [1, 2, 3]);
         store.acknowledge(4).unwrap();
-        assert_eq!((store.bytes(), fs::read_dir(dir.path()).unwrap().count()), (0, 1));
+        assert_eq!((store.total_bytes(), fs::read_dir(dir.path()).unwrap().count()), (0, 1));
     }
 }

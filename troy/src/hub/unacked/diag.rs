@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{BorrowedFd, OwnedFd};
 
 /// The size of `nlmsghdr`.
-const HEADER: usize = 16;
+const HEADER_BYTES: usize = 16;
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const NLM_F_REQUEST: u16 = 1;
 const IPPROTO_TCP: u8 = 6;
@@ -19,16 +19,16 @@ const UNIX_DIAG_RQLEN: u16 = 4;
 const ANY_STATE: [u8; 4] = [0xff; 4];
 const NO_COOKIE: [u8; 8] = [0xff; 8];
 
-thread_local!(static KERNEL: RefCell<Option<OwnedFd>> = const { RefCell::new(None) });
+thread_local!(static NETLINK_SOCKET: RefCell<Option<OwnedFd>> = const { RefCell::new(None) });
 
-pub(super) struct Query {
+pub(super) struct DiagQuery {
     message: Vec<u8>,
     inode: u32,
 }
 
-impl Query {
+impl DiagQuery {
     /// Returns `None` unless the socket is a TCP or Unix stream socket.
-    pub(super) fn of(socket: BorrowedFd<'_>, inode: u32) -> Result<Option<Self>> {
+    pub(super) fn new(socket: BorrowedFd<'_>, inode: u32) -> Result<Option<Self>> {
         let local = getsockname(socket)?;
         let family = local.address_family().as_raw() as u8;
         let body = match local.address_family() {
@@ -42,51 +42,55 @@ impl Query {
             // `inet_diag_req_v2`
             AddressFamily::INET | AddressFamily::INET6 => {
                 let peer = getpeername(socket)?.ok_or(Errno::NOTCONN)?;
-                let ends = [SocketAddr::try_from(local)?, SocketAddr::try_from(peer)?];
-                let ports = ends.map(|end| end.port().to_be_bytes()).concat();
-                let hosts = ends.map(octets).concat();
-                let interface = if let SocketAddr::V6(peer) = ends[1] { peer.scope_id() } else { 0 }.to_ne_bytes();
+                let endpoints = [SocketAddr::try_from(local)?, SocketAddr::try_from(peer)?];
+                let ports = endpoints.map(|end| end.port().to_be_bytes()).concat();
+                let hosts = endpoints.map(octets).concat();
+                let interface = if let SocketAddr::V6(peer) = endpoints[1] { peer.scope_id() } else { 0 }.to_ne_bytes();
                 [&[family, IPPROTO_TCP, 0, 0][..], &ANY_STATE, &ports, &hosts, &interface, &NO_COOKIE].concat()
             }
             _ => return Ok(None),
         };
-        let length = ((HEADER + body.len()) as u32).to_ne_bytes();
+        let length = ((HEADER_BYTES + body.len()) as u32).to_ne_bytes();
         let kind = SOCK_DIAG_BY_FAMILY.to_ne_bytes();
         let flags = NLM_F_REQUEST.to_ne_bytes();
         Ok(Some(Self { message: [&length[..], &kind, &flags, &[0; 8], &body].concat(), inode }))
     }
 
     pub(super) fn is_tcp(&self) -> bool {
-        self.message[HEADER + 1] == IPPROTO_TCP
+        self.message[HEADER_BYTES + 1] == IPPROTO_TCP
     }
 
     /// For TCP, the number of unacknowledged bytes. For a Unix socket, the buffer memory of the unread bytes.
     pub(super) fn send_queue(&self) -> Result<u64> {
         let mut reply = [0; 512];
-        KERNEL.with_borrow_mut(|kernel| {
+        NETLINK_SOCKET.with_borrow_mut(|cached_socket| {
             let open = || {
                 socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))
             };
-            let socket = kernel.take().map_or_else(open, Ok)?;
+            let socket = cached_socket.take().map_or_else(open, Ok)?;
             send(&socket, &self.message, SendFlags::empty())?;
             // The kernel queues its reply during `send`, so this never has to wait.
             recv(&socket, &mut reply[..], RecvFlags::DONTWAIT)?;
-            *kernel = Some(socket);
+            *cached_socket = Some(socket);
             Ok::<_, Errno>(())
         })?;
-        let short = |at: usize| u16::from_ne_bytes([reply[at], reply[at + 1]]);
-        let word = |at: usize| u32::from_ne_bytes([reply[at], reply[at + 1], reply[at + 2], reply[at + 3]]);
-        match short(4) {
+        let read_u16 = |offset: usize| u16::from_ne_bytes([reply[offset], reply[offset + 1]]);
+        let read_u32 = |offset: usize| {
+            u32::from_ne_bytes([reply[offset], reply[offset + 1], reply[offset + 2], reply[offset + 3]])
+        };
+        match read_u16(4) {
             // `inet_diag_msg`.
             // For a closed connection the kernel describes the listener on its port, so check the inode.
-            SOCK_DIAG_BY_FAMILY if self.is_tcp() && word(HEADER + 68) == self.inode => Ok(word(HEADER + 60).into()),
+            SOCK_DIAG_BY_FAMILY if self.is_tcp() && read_u32(HEADER_BYTES + 68) == self.inode => {
+                Ok(read_u32(HEADER_BYTES + 60).into())
+            }
             // `unix_diag_msg`, followed by the one requested attribute.
-            SOCK_DIAG_BY_FAMILY if !self.is_tcp() && short(HEADER + 18) == UNIX_DIAG_RQLEN => {
-                Ok(word(HEADER + 24).into())
+            SOCK_DIAG_BY_FAMILY if !self.is_tcp() && read_u16(HEADER_BYTES + 18) == UNIX_DIAG_RQLEN => {
+                Ok(read_u32(HEADER_BYTES + 24).into())
             }
             SOCK_DIAG_BY_FAMILY => Err(Errno::NOENT),
             // `nlmsgerr`
-            _ => Err(Errno::from_raw_os_error(word(HEADER).wrapping_neg().clamp(1, 4095) as i32)),
+            _ => Err(Errno::from_raw_os_error(read_u32(HEADER_BYTES).wrapping_neg().clamp(1, 4095) as i32)),
         }
     }
 }

@@ -6,8 +6,8 @@
 //! | Unix socket, pipe | the peer has read it |
 //! | anything else | it is written |
 
-use super::diag::Query;
-use crate::log::say;
+use super::diag::DiagQuery;
+use crate::log::log_line;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, fstat};
 use rustix::io::{Errno, ioctl_fionread};
@@ -24,13 +24,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// An upper bound on the outstanding bytes, if known, and the error that prevents their delivery, if any.
 type Reading = (Option<u64>, Option<io::Error>);
 
-pub(crate) struct Gauge {
+pub(crate) struct SendQueueGauge {
     shared: Rc<Shared<dyn AsFd>>,
     kind: Kind,
 }
 
-/// A stream with a [`Gauge`]. It is closed when both are dropped.
-pub(crate) struct Watched<S>(Rc<Shared<S>>);
+/// A stream with a [`SendQueueGauge`]. It is closed when both are dropped.
+pub(crate) struct Gauged<S>(Rc<Shared<S>>);
 
 struct Shared<S: ?Sized> {
     /// The kernel reports a reset only once, perhaps to the reader.
@@ -39,36 +39,36 @@ struct Shared<S: ?Sized> {
 }
 
 enum Kind {
-    Tcp(Query),
-    Unix(Query),
+    Tcp(DiagQuery),
+    Unix(DiagQuery),
     Pipe,
-    Broken,
+    Disconnected,
     Other,
 }
 
-pub(crate) fn measure<S: AsFd + 'static>(stream: S) -> (Watched<S>, Gauge) {
-    let kind = Kind::of(stream.as_fd()).unwrap_or(Kind::Other);
+pub(crate) fn attach_gauge<S: AsFd + 'static>(stream: S) -> (Gauged<S>, SendQueueGauge) {
+    let kind = Kind::detect(stream.as_fd()).unwrap_or(Kind::Other);
     let shared = Rc::new(Shared { was_reset: Cell::new(false), stream: RefCell::new(stream) });
-    (Watched(shared.clone()), Gauge { shared, kind })
+    (Gauged(shared.clone()), SendQueueGauge { shared, kind })
 }
 
 impl Kind {
-    fn of(fd: BorrowedFd<'_>) -> rustix::io::Result<Self> {
+    fn detect(fd: BorrowedFd<'_>) -> rustix::io::Result<Self> {
         let stat = fstat(fd)?;
         Ok(match FileType::from_raw_mode(stat.st_mode) {
             FileType::Fifo => Self::Pipe,
-            FileType::Socket => match Query::of(fd, stat.st_ino as u32) {
+            FileType::Socket => match DiagQuery::new(fd, stat.st_ino as u32) {
                 Ok(Some(query)) if query.is_tcp() => Self::Tcp(query),
                 Ok(Some(query)) => Self::Unix(query),
                 Ok(None) => Self::Other,
-                Err(_) => Self::Broken,
+                Err(_) => Self::Disconnected,
             },
             _ => Self::Other,
         })
     }
 }
 
-impl Gauge {
+impl SendQueueGauge {
     pub(super) fn is_local(&self) -> bool {
         matches!(self.kind, Kind::Unix(_) | Kind::Pipe)
     }
@@ -81,13 +81,17 @@ impl Gauge {
             Kind::Tcp(query) => match query.send_queue() {
                 Ok(bytes) => (Some(bytes), None),
                 Err(_) if getpeername(fd).is_err() => reset(),
-                Err(error) => unmeasured(error),
+                Err(error) => fallback_reading(error),
             },
             Kind::Unix(query) => {
                 let queue = query.send_queue();
                 // A peer that closes with unread bytes first sets this error, and then empties the queue.
-                self.shared.was_reset.update(|was| was || socket_error(fd) != Ok(Ok(())));
-                if self.shared.was_reset.get() { reset() } else { queue.map_or_else(unmeasured, |it| (Some(it), None)) }
+                self.shared.was_reset.update(|was_reset| was_reset || socket_error(fd) != Ok(Ok(())));
+                if self.shared.was_reset.get() {
+                    reset()
+                } else {
+                    queue.map_or_else(fallback_reading, |bytes| (Some(bytes), None))
+                }
             }
             Kind::Pipe => {
                 // Check for a close first, because the reader may read the remaining bytes and then close.
@@ -96,26 +100,28 @@ impl Gauge {
                 let error = if is_closed { Some(Errno::PIPE.into()) } else { None };
                 (ioctl_fionread(fd).ok(), error)
             }
-            Kind::Broken => reset(),
+            Kind::Disconnected => reset(),
             Kind::Other => (Some(0), None),
         }
     }
 }
 
 /// The reading to use if the query fails. Some sandboxes and minimal kernels have no socket diagnostics.
-fn unmeasured(error: Errno) -> Reading {
+fn fallback_reading(error: Errno) -> Reading {
     static WARNING: Once = Once::new();
     if [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS, Errno::AGAIN, Errno::INTR].contains(&error) {
         return (None, None);
     }
     WARNING.call_once(|| {
-        say(format_args!("warning: no socket diagnostics ({error}); events count as delivered when they are written"));
+        log_line(format_args!(
+            "warning: no socket diagnostics ({error}); events count as delivered when they are written"
+        ));
     });
     (Some(0), None)
 }
 
-impl<S: Unpin> Watched<S> {
-    fn with<T>(&self, poll: impl FnOnce(Pin<&mut S>) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+impl<S: Unpin> Gauged<S> {
+    fn poll_stream<T>(&self, poll: impl FnOnce(Pin<&mut S>) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         let result = poll(Pin::new(&mut self.0.stream.borrow_mut()));
         if matches!(&result, Poll::Ready(Err(error)) if error.kind() == ErrorKind::ConnectionReset) {
             self.0.was_reset.set(true);
@@ -124,23 +130,23 @@ impl<S: Unpin> Watched<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for Gauged<S> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        self.with(|stream| stream.poll_read(context, buffer))
+        self.poll_stream(|stream| stream.poll_read(context, buffer))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for Gauged<S> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.with(|stream| stream.poll_write(context, bytes))
+        self.poll_stream(|stream| stream.poll_write(context, bytes))
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.with(|stream| stream.poll_flush(context))
+        self.poll_stream(|stream| stream.poll_flush(context))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.with(|stream| stream.poll_shutdown(context))
+        self.poll_stream(|stream| stream.poll_shutdown(context))
     }
 }
 
@@ -152,7 +158,7 @@ mod tests {
     use std::os::unix::net::UnixStream;
     use std::time::{Duration, Instant};
 
-    fn wait(gauge: &Gauge, condition: impl Fn(&Reading) -> bool) {
+    fn wait_for_reading(gauge: &SendQueueGauge, condition: impl Fn(&Reading) -> bool) {
         let start = Instant::now();
         while !condition(&gauge.read()) {
             assert!(start.elapsed() < Duration::from_secs(60), "{:?}", gauge.read());
@@ -161,16 +167,16 @@ mod tests {
     }
 
     /// `writer` must be non-blocking.
-    fn check(mut writer: impl AsFd + Write, mut peer: impl Read) {
-        let gauge = measure(writer.as_fd().try_clone_to_owned().unwrap()).1;
+    fn check_gauge(mut writer: impl AsFd + Write, mut peer: impl Read) {
+        let gauge = attach_gauge(writer.as_fd().try_clone_to_owned().unwrap()).1;
         let mut fill = || std::iter::from_fn(|| writer.write(&[0; 4096]).ok()).sum();
         let written = fill();
         assert!(matches!(gauge.read(), (Some(1..), None)), "{:?}", gauge.read());
         peer.read_exact(&mut vec![0; written]).unwrap();
-        wait(&gauge, |reading| matches!(reading, (Some(0), None)));
+        wait_for_reading(&gauge, |reading| matches!(reading, (Some(0), None)));
         fill();
         drop(peer);
-        wait(&gauge, |reading| reading.1.is_some());
+        wait_for_reading(&gauge, |reading| reading.1.is_some());
         assert!(matches!(gauge.read(), (None | Some(1..), Some(_))), "discarded bytes must not count as delivered");
     }
 
@@ -184,13 +190,13 @@ mod tests {
             let server = server.unwrap().0;
             let (writer, peer) = if is_server { (server, client) } else { (client, server) };
             writer.set_nonblocking(true).unwrap();
-            check(writer, peer);
+            check_gauge(writer, peer);
         }
         let (writer, peer) = UnixStream::pair().unwrap();
         writer.set_nonblocking(true).unwrap();
-        check(writer, peer);
+        check_gauge(writer, peer);
         let (peer, writer) = io::pipe().unwrap();
         rustix::io::ioctl_fionbio(&writer, true).unwrap();
-        check(writer, peer);
+        check_gauge(writer, peer);
     }
 }

@@ -7,13 +7,14 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use longshore_transport::{
     Admission, Backoff, Carrier, ClientTls, ClientTlsOptions, DialOptions, Head, Identity, Link, ListenOptions,
-    Listener, Request, Secret, Service, Session, SessionOptions, Stream, Verifiers, make_verifier, server_handshake,
+    Listener, Request, Secret, Session, SessionHandler, SessionOptions, Stream, Verifiers, make_verifier,
+    server_handshake,
 };
-use longshore_upgrade::Upgrades;
+use longshore_upgrade::Upgrader;
 use longshore_wire::credential::{MIN_ITERATIONS, OwnSecret, Verifier};
 use longshore_wire::heartbeat::HeartbeatReply;
-use longshore_wire::kv::{KvAnswer, KvReply};
-use longshore_wire::worker::{Attach, AttachReply, Moved, Order, OwnerOrder, Report, ReportReply, TaskKv};
+use longshore_wire::kv::{KvReply, KvResponse};
+use longshore_wire::worker::{Attach, AttachReply, Moved, OwnerCommand, Report, ReportReply, TaskKv, WorkerCommand};
 use longshore_wire::{ClusterUri, Epoch, Failure, NodeId, Role, Transport, class, decode, encode};
 use std::collections::VecDeque;
 use std::path::Path;
@@ -24,30 +25,30 @@ use tokio_util::task::TaskTracker;
 pub(super) const SECRET: &[u8] = b"a secret of the workers";
 
 /// How the fake node reacts to a KV request.
-pub(super) enum OnKv {
-    Answer(KvReply),
-    Cut,
+pub(super) enum KvAction {
+    Reply(KvReply),
+    AbortSession,
 }
 
-pub(super) struct Fake {
+pub(super) struct FakeControlNode {
     pub(super) node: NodeId,
     pub(super) name: String,
     port: u16,
     /// The verifier of the only secret that this node accepts.
     pub(super) verifier: Mutex<Verifier>,
     /// Scripted replies to attach requests. The last one is repeated.
-    pub(super) attach: Mutex<VecDeque<AttachReply>>,
-    pub(super) on_kv: Mutex<VecDeque<OnKv>>,
-    pub(super) attached: Mutex<Vec<Attach>>,
+    pub(super) attach_replies: Mutex<VecDeque<AttachReply>>,
+    pub(super) kv_actions: Mutex<VecDeque<KvAction>>,
+    pub(super) attach_requests: Mutex<Vec<Attach>>,
     pub(super) reports: Mutex<Vec<Report>>,
-    pub(super) kv: Mutex<Vec<TaskKv>>,
+    pub(super) kv_requests: Mutex<Vec<TaskKv>>,
     pub(super) sessions: Mutex<Vec<Session>>,
     /// The node to which tunnels are connected.
-    pub(super) beyond: OnceLock<Arc<Fake>>,
+    pub(super) tunnel_target: OnceLock<Arc<FakeControlNode>>,
     tracker: TaskTracker,
 }
 
-impl Fake {
+impl FakeControlNode {
     /// Listens on loopback and accepts every worker with `epoch`, until the test scripts other replies.
     pub(super) async fn start(number: u128, epoch: u64) -> Arc<Self> {
         let options = ListenOptions {
@@ -64,39 +65,39 @@ impl Fake {
             name: format!("c{number}"),
             port: listener.local_addr().port(),
             verifier: Mutex::new(make_verifier(&secret, "worker", Role::Worker, MIN_ITERATIONS)),
-            attach: Mutex::default(),
-            on_kv: Mutex::default(),
-            attached: Mutex::default(),
+            attach_replies: Mutex::default(),
+            kv_actions: Mutex::default(),
+            attach_requests: Mutex::default(),
             reports: Mutex::default(),
-            kv: Mutex::default(),
+            kv_requests: Mutex::default(),
             sessions: Mutex::default(),
-            beyond: OnceLock::new(),
+            tunnel_target: OnceLock::new(),
             tracker: TaskTracker::new(),
         });
-        fake.attach.lock().unwrap().push_back(fake.accepts(epoch));
-        let accepting = Arc::clone(&fake);
+        fake.attach_replies.lock().unwrap().push_back(fake.accept_reply(epoch));
+        let server = Arc::clone(&fake);
         fake.tracker.spawn(async move {
             loop {
                 let pending = listener.accept().await.unwrap();
                 let link = pending.upgrade().await.unwrap();
-                let fake = Arc::clone(&accepting);
-                accepting.tracker.spawn(async move { fake.meet(link).await });
+                let fake = Arc::clone(&server);
+                server.tracker.spawn(async move { fake.serve(link).await });
             }
         });
         fake
     }
 
-    pub(super) fn accepts(&self, epoch: u64) -> AttachReply {
+    pub(super) fn accept_reply(&self, epoch: u64) -> AttachReply {
         let owner = self.node;
         let owner_name = self.name.clone();
         AttachReply::Accepted(longshore_wire::worker::Accepted { owner, owner_name, ..accepted(epoch) })
     }
 
     /// Redirects workers to `other` at `addresses`.
-    pub(super) fn sends_to(&self, other: &Self, addresses: &[ClusterUri]) {
+    pub(super) fn redirect_to(&self, other: &Self, addresses: &[ClusterUri]) {
         let reply =
-            AttachReply::Elsewhere { owner: other.node, name: other.name.clone(), addresses: addresses.to_vec() };
-        *self.attach.lock().unwrap() = [reply].into();
+            AttachReply::Redirect { owner: other.node, name: other.name.clone(), addresses: addresses.to_vec() };
+        *self.attach_replies.lock().unwrap() = [reply].into();
     }
 
     pub(super) fn uri(&self) -> ClusterUri {
@@ -104,17 +105,20 @@ impl Fake {
     }
 
     /// Serves a tunneled session. The future is boxed because its type would otherwise be recursive.
-    fn meet_boxed(self: Arc<Self>, link: Link) -> BoxFuture<'static, ()> {
-        self.meet(link).boxed()
+    fn serve_boxed(self: Arc<Self>, link: Link) -> BoxFuture<'static, ()> {
+        self.serve(link).boxed()
     }
 
-    async fn meet(self: Arc<Self>, link: Link) {
+    async fn serve(self: Arc<Self>, link: Link) {
         let identity = Identity::new(self.node, Role::Control, "prod", "test");
         let _ = identity.cluster_id.set(longshore_wire::ClusterId::from_u128(77));
         let verifier = self.verifier.lock().unwrap().clone();
-        let find = move |credential: &str| (credential == "worker").then(|| verifier.clone());
-        let Ok(proven) = server_handshake(link, &identity, &find as &dyn Verifiers).await else { return };
-        let session = Session::start(proven, SessionOptions::default(), Arc::new(Answers(Arc::clone(&self))));
+        let find_verifier = move |credential: &str| (credential == "worker").then(|| verifier.clone());
+        let Ok(authenticated) = server_handshake(link, &identity, &find_verifier as &dyn Verifiers).await else {
+            return;
+        };
+        let session =
+            Session::start(authenticated, SessionOptions::default(), Arc::new(FakeHandler(Arc::clone(&self))));
         self.sessions.lock().unwrap().push(session.clone());
         session.closed().await;
     }
@@ -124,32 +128,32 @@ impl Fake {
         self.sessions.lock().unwrap().last().expect("a worker has connected").clone()
     }
 
-    pub(super) async fn order(&self, epoch: u64, command: Order) -> Result<(), Failure> {
-        let request = OwnerOrder { epoch: Epoch(epoch), order: command, secrets: Vec::new() };
+    pub(super) async fn send_command(&self, epoch: u64, command: WorkerCommand) -> Result<(), Failure> {
+        let request = OwnerCommand { epoch: Epoch(epoch), command, secrets: Vec::new() };
         self.session().request(class::ORDER, encode(&request), Duration::from_secs(10)).await.map(drop)
     }
 
-    pub(super) async fn moved(&self, to: &Self, addresses: &[ClusterUri]) {
+    pub(super) async fn notify_moved(&self, to: &Self, addresses: &[ClusterUri]) {
         let notification = Moved { owner: to.node, name: to.name.clone(), addresses: addresses.to_vec() };
         self.session().notify(class::MOVED, encode(&notification)).await.unwrap();
     }
 
     /// Notifies the worker that this node is cut off, and where to look for a new owner. An empty list revokes that.
-    pub(super) async fn cut_off(&self, addresses: &[ClusterUri]) {
+    pub(super) async fn notify_cut_off(&self, addresses: &[ClusterUri]) {
         self.session().notify(class::CUT_OFF, encode(&addresses)).await.unwrap();
     }
 }
 
 /// Handles a worker's requests and tunnels.
-struct Answers(Arc<Fake>);
+struct FakeHandler(Arc<FakeControlNode>);
 
-impl Service for Answers {
+impl SessionHandler for FakeHandler {
     fn request(&self, session: &Session, request: Request) {
         let fake = &self.0;
         let reply = match request.class.as_str() {
             class::ATTACH => {
-                fake.attached.lock().unwrap().push(decode(&request.body).unwrap());
-                let mut replies = fake.attach.lock().unwrap();
+                fake.attach_requests.lock().unwrap().push(decode(&request.body).unwrap());
+                let mut replies = fake.attach_replies.lock().unwrap();
                 let reply = if replies.len() > 1 { replies.pop_front() } else { replies.front().cloned() };
                 encode(&reply.unwrap())
             }
@@ -159,10 +163,10 @@ impl Service for Answers {
             }
             class::HEARTBEAT => encode(&HeartbeatReply { index: 7, ..HeartbeatReply::default() }),
             class::KV => {
-                fake.kv.lock().unwrap().push(decode(&request.body).unwrap());
-                match fake.on_kv.lock().unwrap().pop_front().expect("a KV action is scripted for this request") {
-                    OnKv::Answer(reply) => encode(&KvAnswer { index: 7, reply }),
-                    OnKv::Cut => return session.abort(),
+                fake.kv_requests.lock().unwrap().push(decode(&request.body).unwrap());
+                match fake.kv_actions.lock().unwrap().pop_front().expect("a KV action is scripted for this request") {
+                    KvAction::Reply(reply) => encode(&KvResponse { index: 7, reply }),
+                    KvAction::AbortSession => return session.abort(),
                 }
             }
             class::OWN_SECRET => {
@@ -178,18 +182,18 @@ impl Service for Answers {
 
     fn open(&self, _: &Session, head: Head<'_>, body: Bytes, mut stream: Stream) {
         assert_eq!(head.class, class::TUNNEL);
-        let beyond = Arc::clone(self.0.beyond.get().expect("a tunnel target is set"));
-        assert_eq!(decode::<NodeId>(&body).unwrap(), beyond.node);
-        let (mut near, far) = tokio::io::duplex(64 * 1024);
-        self.0.tracker.spawn(beyond.meet_boxed(Link::tunnel(far)));
+        let target = Arc::clone(self.0.tunnel_target.get().expect("a tunnel target is set"));
+        assert_eq!(decode::<NodeId>(&body).unwrap(), target.node);
+        let (mut local_end, remote_end) = tokio::io::duplex(64 * 1024);
+        self.0.tracker.spawn(target.serve_boxed(Link::tunnel(remote_end)));
         self.0.tracker.spawn(async move {
-            let _ = tokio::io::copy_bidirectional(&mut stream, &mut near).await;
+            let _ = tokio::io::copy_bidirectional(&mut stream, &mut local_end).await;
         });
     }
 }
 
 /// Options for a worker that is configured with only these control nodes.
-pub(super) fn options(dir: &Path, known: &[&Fake]) -> Options {
+pub(super) fn worker_options(dir: &Path, control_nodes: &[&FakeControlNode]) -> Options {
     let tls = ClientTls::new(ClientTlsOptions::default()).unwrap();
     Options {
         name: "w1".into(),
@@ -198,7 +202,7 @@ pub(super) fn options(dir: &Path, known: &[&Fake]) -> Options {
         labels: "core".parse().unwrap(),
         ephemeral: false,
         listen: Vec::new(),
-        discovery: known.iter().map(|fake| fake.uri()).collect(),
+        discovery: control_nodes.iter().map(|fake| fake.uri()).collect(),
         resolver: longshore_discovery::ResolverOptions::default(),
         secret: Secret::from_bytes(SECRET).unwrap(),
         credential: "worker".into(),
@@ -213,13 +217,13 @@ pub(super) fn options(dir: &Path, known: &[&Fake]) -> Options {
         session: SessionOptions::default(),
         backoff: Backoff::new(Duration::from_millis(10), Duration::from_millis(100)),
         release: "test".into(),
-        upgrades: Upgrades::refused("this is a test"),
+        upgrades: Upgrader::disabled("this is a test"),
         on_stop: OnStop::StopTasks,
     }
 }
 
 /// Waits until the worker's current session is with `owner`. Returns the session's transport.
-pub(super) async fn attached(worker: &Worker, owner: &Fake) -> Carrier {
+pub(super) async fn wait_until_attached(worker: &Worker, owner: &FakeControlNode) -> Carrier {
     let session = worker.session();
     eventually(&format!("a session with {}", owner.name), || {
         let session = session.borrow();

@@ -8,21 +8,21 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 /// Delay between attempts. It is long because even a rejected claim adds an entry to the Raft log.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// A claim that is in flight. Dropping it cancels the retries.
-pub(super) struct Claiming {
+pub(super) struct PendingClaim {
     pub(super) claim: TickClaim,
-    answers: watch::Receiver<Result<(), Failure>>,
+    responses: watch::Receiver<Result<(), Failure>>,
     _attempts: JoinSet<()>,
 }
 
-impl Claiming {
+impl PendingClaim {
     pub(super) fn start(claim: TickClaim, context: &Context) -> Self {
-        let (sender, answers) = watch::channel(Ok(()));
+        let (sender, responses) = watch::channel(Ok(()));
         let mut attempts = JoinSet::new();
         let uplink = context.sockets.uplink().clone();
-        let wakeup = context.sockets.news();
+        let wakeup = context.sockets.supervisor_wakeup();
         let request = claim.clone();
         attempts.spawn(async move {
             loop {
@@ -36,15 +36,15 @@ impl Claiming {
                 if is_decided {
                     return;
                 }
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         });
-        Self { claim, answers, _attempts: attempts }
+        Self { claim, responses, _attempts: attempts }
     }
 
     /// Returns the latest response, unless an earlier call has returned it.
-    pub(super) fn take(&mut self) -> Option<Result<(), Failure>> {
-        let response = self.answers.borrow_and_update();
+    pub(super) fn take_response(&mut self) -> Option<Result<(), Failure>> {
+        let response = self.responses.borrow_and_update();
         if response.has_changed() { Some(response.clone()) } else { None }
     }
 }

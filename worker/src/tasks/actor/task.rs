@@ -1,12 +1,12 @@
 //! One task and its resources: state machine, task file, app socket and guard.
 
-use super::claim::Claiming;
-use crate::socket::{AppSocket, Intake, Reachable};
+use super::claim::PendingClaim;
+use crate::socket::{AppSocket, IntakeState, MailboxRegistration};
 use crate::tasks::clock::{boot_ms, millis};
-use crate::tasks::guard::{End, News, Wish};
-use crate::tasks::health::Monitor;
-use crate::tasks::machine::{Action, Activity, Losses, Machine};
-use crate::tasks::spawn::{SpawnError, plan, rendered};
+use crate::tasks::guard::{DesiredState, GuardUpdate, RunOutcome};
+use crate::tasks::health::HealthMonitor;
+use crate::tasks::machine::{Action, EventLosses, SocketActivity, TaskMachine};
+use crate::tasks::spawn::{SpawnError, build_plan, render_templates};
 use crate::tasks::workload::Workload;
 use crate::tasks::{Context, blocking, descriptors, record, render, secrets};
 use longshore_wire::task::{NodeState, TaskState};
@@ -19,44 +19,44 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
 /// The active runs. Each future resolves to the task's id and the run's outcome.
-pub(super) type Runs = JoinSet<(TaskId, End)>;
+pub(super) type ActiveRuns = JoinSet<(TaskId, RunOutcome)>;
 
 pub(super) struct Task {
-    pub(super) machine: Machine,
+    pub(super) machine: TaskMachine,
     context: Arc<Context>,
     /// The bytes last written to the task file.
-    saved: Vec<u8>,
+    saved_content: Vec<u8>,
     /// The secret versions that the secrets file was last pruned to.
     pub(super) stored_secrets: Option<secrets::Versions>,
-    requests: Reachable,
+    requests: MailboxRegistration,
     socket: Option<AppSocket>,
     /// The archive verification that the next start is waiting for.
-    check: Option<(Digest, oneshot::Receiver<bool>)>,
-    monitor: Option<Monitor>,
-    claiming: Option<Claiming>,
+    archive_check: Option<(Digest, oneshot::Receiver<bool>)>,
+    monitor: Option<HealthMonitor>,
+    pending_claim: Option<PendingClaim>,
     /// The channels to and from the guard of the current run.
-    guard: Option<(watch::Sender<Wish>, watch::Receiver<News>)>,
+    guard: Option<(watch::Sender<DesiredState>, watch::Receiver<GuardUpdate>)>,
     /// The fingerprint of the templates as rendered for the current run.
-    rendered: Option<Digest>,
+    render_fingerprint: Option<Digest>,
     /// Signals label changes, after which the templates are rendered again.
     labels: watch::Receiver<Labels>,
 }
 
 impl Task {
-    pub(super) fn new(machine: Machine, context: &Arc<Context>) -> Self {
-        let requests = context.sockets.mailbox().open(&machine.spec().task);
+    pub(super) fn new(machine: TaskMachine, context: &Arc<Context>) -> Self {
+        let requests = context.sockets.mailbox().register(&machine.spec().task);
         Self {
             machine,
             context: Arc::clone(context),
-            saved: Vec::new(),
+            saved_content: Vec::new(),
             stored_secrets: None,
             requests,
             socket: None,
-            check: None,
+            archive_check: None,
             monitor: None,
-            claiming: None,
+            pending_claim: None,
             guard: None,
-            rendered: None,
+            render_fingerprint: None,
             labels: context.sockets.labels().changes(),
         }
     }
@@ -66,22 +66,22 @@ impl Task {
     }
 
     /// Takes over the run that the previous worker process started, if there is one.
-    pub(super) async fn adopt(&mut self, runs: &mut Runs) {
+    pub(super) async fn adopt(&mut self, runs: &mut ActiveRuns) {
         let task = self.id();
         // The task is already running, so it is adopted even if that exceeds the descriptor limit.
-        let _ = descriptors::provide(runs.len() + 1);
+        let _ = descriptors::ensure_capacity(runs.len() + 1);
         let running = self.context.guard(&task).exists().await;
         tracing::info!(%task, running, "recovered a task from the previous worker process");
         let Some(run) = self.machine.run_mut() else { return };
         if running {
-            self.rendered = self.context.guard(&task).plan().and_then(|plan| plan.rendered);
+            self.render_fingerprint = self.context.guard(&task).read_plan().and_then(|plan| plan.rendered);
             // The configured labels may have changed across the restart.
             self.labels.mark_changed();
             self.reopen_socket();
         } else {
-            run.abandon();
+            run.mark_guard_lost();
         }
-        self.follow(None, runs);
+        self.watch_guard(None, runs);
     }
 
     /// Reopens the app socket of an adopted run, provided that its specification is known.
@@ -95,21 +95,21 @@ impl Task {
 
     /// Renders the templates again after a label change, and restarts the run if the result differs. If rendering
     /// fails, the run continues and the task's status reports the error.
-    pub(super) async fn follow_labels(&mut self) {
+    pub(super) async fn handle_label_change(&mut self) {
         let spec = self.machine.spec();
         if spec.paused || self.machine.is_orphan() || !self.labels.has_changed().unwrap_or(false) {
             return;
         }
         self.labels.mark_unchanged();
         let Some(run) = self.machine.run() else { return self.machine.retry_now() };
-        if self.rendered.is_none() || run.spec().revision != spec.revision {
+        if self.render_fingerprint.is_none() || run.spec().revision != spec.revision {
             return;
         }
         let spec = spec.clone();
         let context = Arc::clone(&self.context);
-        let Ok(result) = blocking(move || Ok(rendered(&spec, &context))).await else { return };
-        if result.as_ref().is_ok_and(|new| render::fingerprint(new) != self.rendered) {
-            self.machine.outdate(boot_ms());
+        let Ok(result) = blocking(move || Ok(render_templates(&spec, &context))).await else { return };
+        if result.as_ref().is_ok_and(|new| render::fingerprint(new) != self.render_fingerprint) {
+            self.machine.restart_for_labels(boot_ms());
         }
         if let Some(run) = self.machine.run_mut() {
             run.render_error = result
@@ -125,133 +125,135 @@ impl Task {
         {
             let update = updates.borrow_and_update();
             if update.has_changed() {
-                run.heard(update.cause, now);
+                run.record_guard_status(update.cause, now);
                 if !update.is_running {
-                    run.not_running();
+                    run.mark_not_running();
                 }
             }
         }
-        self.take_losses();
-        self.follow_health(now);
-        self.follow_schedule(now);
-        let mut activity = Activity { drained: self.requests.is_drained(), ..Activity::default() };
+        self.update_losses();
+        self.update_health(now);
+        self.update_schedule(now);
+        let mut activity = SocketActivity { drained: self.requests.is_drained(), ..SocketActivity::default() };
         if let Some(state) = self.socket.as_ref().map(AppSocket::state) {
             activity.ready = state.is_ready();
-            activity.follows = state.is_followed();
+            activity.is_watching = state.is_watching_partitions();
             activity.released = state.take_released();
         }
         let action = self.machine.tick(activity, now);
-        self.check.take_if(|(digest, _)| action != Some(Action::Start) || *digest != self.machine.spec().digest);
+        self.archive_check
+            .take_if(|(digest, _)| action != Some(Action::Start) || *digest != self.machine.spec().digest);
         action
     }
 
     /// Applies the latest health verdict, and starts or stops the health monitor as the state machine requires.
-    fn follow_health(&mut self, now: u64) {
-        if let Some(verdict) = self.monitor.as_mut().and_then(Monitor::take) {
-            self.machine.judged(verdict, now);
+    fn update_health(&mut self, now: u64) {
+        if let Some(verdict) = self.monitor.as_mut().and_then(HealthMonitor::take_verdict) {
+            self.machine.apply_verdict(verdict, now);
         }
-        let needs_checks = self.machine.checked().is_some();
-        self.monitor.take_if(|monitor| !needs_checks || monitor.has_ended());
+        let needs_checks = self.machine.spec_to_check().is_some();
+        self.monitor.take_if(|monitor| !needs_checks || monitor.has_panicked());
         if needs_checks
             && self.monitor.is_none()
             && let Some(run) = self.machine.run()
         {
-            self.monitor = Monitor::start(run, Arc::clone(&self.context));
+            self.monitor = HealthMonitor::start(run, Arc::clone(&self.context));
         }
     }
 
     /// Advances the schedule to the wall-clock time, and claims a due tick if the task is exclusive.
-    fn follow_schedule(&mut self, now: u64) {
-        if let Some(pending) = &mut self.claiming
-            && self.machine.claim(now).as_ref() == Some(&pending.claim)
-            && let Some(response) = pending.take()
+    fn update_schedule(&mut self, now: u64) {
+        if let Some(pending) = &mut self.pending_claim
+            && self.machine.claim_to_send(now).as_ref() == Some(&pending.claim)
+            && let Some(response) = pending.take_response()
         {
-            self.machine.claim_answered(response);
+            self.machine.handle_claim_response(response);
         }
-        self.machine.read_clock(unix_ms());
-        let mut claim = self.machine.claim(now);
+        self.machine.advance_schedule(unix_ms());
+        let mut claim = self.machine.claim_to_send(now);
         // A draining worker starts no runs, so it leaves the tick to the task's next worker.
-        if claim.is_some() && self.context.status.watch().borrow().state == NodeState::Stopping {
+        if claim.is_some() && self.context.status.subscribe().borrow().state == NodeState::Stopping {
             claim = None;
         }
-        if self.claiming.as_ref().map(|pending| &pending.claim) != claim.as_ref() {
-            self.claiming = claim.map(|claim| Claiming::start(claim, &self.context));
+        if self.pending_claim.as_ref().map(|pending| &pending.claim) != claim.as_ref() {
+            self.pending_claim = claim.map(|claim| PendingClaim::start(claim, &self.context));
         }
     }
 
     /// Copies the event losses that the task has reported on its app socket into the current run.
-    fn take_losses(&mut self) {
+    fn update_losses(&mut self) {
         let reported = self.socket.as_ref().and_then(|socket| socket.state().losses());
         if let Some((run, reported)) = self.machine.run_mut().zip(reported) {
-            run.losses = Losses { dropped: reported.dropped, invalid: reported.invalid };
+            run.losses = EventLosses { dropped: reported.dropped, invalid: reported.invalid };
         }
     }
 
     /// Verifies the unpacked archive before a start. Returns `None` while the check is in progress: it runs in the
     /// background, so that it does not delay other tasks.
-    pub(super) fn archive_is_intact(&mut self) -> Option<bool> {
+    pub(super) fn poll_archive_check(&mut self) -> Option<bool> {
         let context = &self.context;
         let digest = self.machine.spec().digest;
-        let (_, result) =
-            self.check.get_or_insert_with(|| (digest, context.archives.begin_check(digest, context.sockets.news())));
+        let (_, result) = self
+            .archive_check
+            .get_or_insert_with(|| (digest, context.archives.spawn_check(digest, context.sockets.supervisor_wakeup())));
         let is_intact = result.try_recv().ok()?;
-        self.check = None;
+        self.archive_check = None;
         Some(is_intact)
     }
 
     /// Timestamps a state change. Calling this before a save avoids a second write of the task file.
-    pub(super) fn stamp(&mut self, now: u64) {
-        self.machine.stamp(now, unix_ms());
+    pub(super) fn record_state_change(&mut self, now: u64) {
+        self.machine.record_state_change(now, unix_ms());
     }
 
     /// Persists the state machine's state, and then propagates it to the guard, the app socket and the mailbox.
-    pub(super) async fn apply(&mut self, now: u64) {
-        self.stamp(now);
+    pub(super) async fn propagate_state(&mut self, now: u64) {
+        self.record_state_change(now);
         // A failed save is ignored: a full disk must not prevent a task from being stopped.
         if self.save().await.is_ok() {
             self.prune_secrets().await;
         }
         if let Some(run) = self.machine.run() {
-            let deadlines = run.wish().deadlines();
+            let deadlines = run.desired_state().deadlines();
             let time_left = deadlines.map(|deadlines| Duration::from_millis(deadlines.kill.saturating_sub(boot_ms())));
             if let Some(socket) = &self.socket {
                 socket.state().set_deadline(time_left);
             }
             if let Some((desired, _)) = &self.guard {
-                super::set(desired, run.wish());
+                super::send_if_changed(desired, run.desired_state());
             }
             if let Some(socket) = &self.socket {
-                socket.state().tell(run.partitions());
+                socket.state().set_partitions(run.partitions());
             }
         }
         let intake = match self.machine.run().map(|run| run.state().0) {
-            _ if self.machine.is_over() => Intake::Never,
-            Some(TaskState::Starting) => Intake::Starting,
-            Some(TaskState::Running) => Intake::Ready,
-            _ => Intake::Later,
+            _ if self.machine.is_finished() => IntakeState::Closed,
+            Some(TaskState::Starting) => IntakeState::Starting,
+            Some(TaskState::Running) => IntakeState::Ready,
+            _ => IntakeState::Deferred,
         };
-        self.requests.set(&self.machine.spec().app, intake);
+        self.requests.set_intake(&self.machine.spec().app, intake);
     }
 
     /// Whether the task's secrets file is missing, incomplete or corrupt.
     pub(super) async fn lacks_secrets(&self) -> bool {
-        let folder = self.context.folder.task(&self.id());
+        let dir = self.context.data_dir.task_dir(&self.id());
         let spec = self.machine.spec().clone();
-        let values = blocking(move || secrets::values(&folder, &spec)).await;
+        let values = blocking(move || secrets::values(&dir, &spec)).await;
         values.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     }
 
     /// Deletes the secret versions that no current or future run needs.
     async fn prune_secrets(&mut self) {
-        let is_finished = self.machine.is_over() && self.machine.run().is_none();
+        let is_finished = self.machine.is_finished() && self.machine.run().is_none();
         let needed = if is_finished { secrets::Versions::new() } else { secrets::versions(self.machine.specs()) };
         if self.stored_secrets.as_ref() == Some(&needed) || self.machine.is_orphan() {
             return;
         }
-        let folder = self.context.folder.task(&self.id());
-        let kept = needed.clone();
+        let dir = self.context.data_dir.task_dir(&self.id());
+        let retained = needed.clone();
         let pruned =
-            blocking(move || if is_finished { secrets::forget(&folder) } else { secrets::retain(&folder, &kept) });
+            blocking(move || if is_finished { secrets::remove_all(&dir) } else { secrets::retain(&dir, &retained) });
         match pruned.await {
             Ok(()) => self.stored_secrets = Some(needed),
             Err(error) => tracing::warn!(task = %self.id(), %error, "cannot remove the task's old secrets"),
@@ -260,31 +262,33 @@ impl Task {
 
     /// Writes the task file if its content has changed.
     pub(super) async fn save(&mut self) -> io::Result<()> {
-        let content = record::content(&self.machine)?;
-        if content != self.saved && !self.machine.is_orphan() {
+        let content = record::serialize(&self.machine)?;
+        if content != self.saved_content && !self.machine.is_orphan() {
             let task = self.id();
             let copy = content.clone();
-            let folder = self.context.folder.task(&task);
-            let written = blocking(move || record::write(&folder, &copy)).await;
+            let dir = self.context.data_dir.task_dir(&task);
+            let written = blocking(move || record::write(&dir, &copy)).await;
             written.inspect_err(|error| tracing::error!(%task, %error, "cannot write the task file"))?;
-            self.saved = content;
+            self.saved_content = content;
         }
         Ok(())
     }
 
-    pub(super) async fn start(&mut self, runs: &mut Runs) {
+    pub(super) async fn start(&mut self, runs: &mut ActiveRuns) {
         match self.start_guard(runs.len()).await {
-            Ok(child) => self.follow(Some(child), runs),
-            Err(error) => self.ended(End::NotStarted { why: error.to_string(), permanent: error.is_permanent() }),
+            Ok(child) => self.watch_guard(Some(child), runs),
+            Err(error) => {
+                self.finish_run(RunOutcome::NotStarted { reason: error.to_string(), permanent: error.is_permanent() })
+            }
         }
     }
 
-    async fn start_guard(&mut self, running: usize) -> Result<Child, SpawnError> {
-        let wish = self.machine.begin(boot_ms()).wish();
-        let link = self.context.guard(&self.id());
+    async fn start_guard(&mut self, running_tasks: usize) -> Result<Child, SpawnError> {
+        let desired = self.machine.start_run(boot_ms()).desired_state();
+        let guard = self.context.guard(&self.id());
         let spec = self.machine.spec().clone();
-        let run = link.prepare()?;
-        descriptors::provide(running + 1)?;
+        let run_number = guard.prepare_next_run()?;
+        descriptors::ensure_capacity(running_tasks + 1)?;
         let context = Arc::clone(&self.context);
         let workload = Workload::from(&spec);
         blocking(move || context.data.prepare(&workload)).await?;
@@ -292,28 +296,28 @@ impl Task {
         self.save().await?;
         self.open_socket()?;
         let context = Arc::clone(&self.context);
-        let plan = blocking(move || Ok(plan(&spec, &context, run, wish))).await??;
-        self.rendered = plan.rendered;
-        Ok(blocking(move || link.start(&plan)).await?)
+        let plan = blocking(move || Ok(build_plan(&spec, &context, run_number, desired))).await??;
+        self.render_fingerprint = plan.rendered;
+        Ok(blocking(move || guard.start(&plan)).await?)
     }
 
     fn open_socket(&mut self) -> io::Result<()> {
         let Some(run) = self.machine.run() else { return Ok(()) };
         let spec = run.spec();
-        let user = self.context.users.make_data(&spec.task, &spec.app, spec.settings.user.as_deref())?;
-        let short_id = self.context.fence.known().short_id;
+        let user = self.context.users.create_task_data_dir(&spec.task, &spec.app, spec.settings.user.as_deref())?;
+        let short_id = self.context.fence.state().short_id;
         self.socket = Some(self.context.sockets.open(spec, run.partitions(), short_id, user)?);
         Ok(())
     }
 
     /// Spawns the future that communicates with the current run's guard until the run exits.
-    fn follow(&mut self, child: Option<Child>, runs: &mut Runs) {
+    fn watch_guard(&mut self, child: Option<Child>, runs: &mut ActiveRuns) {
         let Some(run) = self.machine.run() else { return };
-        let (desired_sender, desired) = watch::channel(run.wish());
-        let (update_sender, updates) = watch::channel(News::default());
+        let (desired_sender, desired) = watch::channel(run.desired_state());
+        let (update_sender, updates) = watch::channel(GuardUpdate::default());
         let task = self.id();
-        let wakeup = self.context.sockets.news();
-        let outcome = self.context.guard(&task).follow(child, desired, move |update| {
+        let wakeup = self.context.sockets.supervisor_wakeup();
+        let outcome = self.context.guard(&task).supervise(child, desired, move |update| {
             update_sender.send_replace(update);
             wakeup.notify_one();
         });
@@ -321,17 +325,19 @@ impl Task {
         self.guard = Some((desired_sender, updates));
     }
 
-    pub(super) fn ended(&mut self, end: End) {
-        match &end {
-            End::NotStarted { why, .. } => tracing::warn!(task = %self.id(), why, "cannot start the task"),
-            End::Ran { how, .. } => tracing::info!(task = %self.id(), how, "task process exited"),
+    pub(super) fn finish_run(&mut self, outcome: RunOutcome) {
+        match &outcome {
+            RunOutcome::NotStarted { reason, .. } => tracing::warn!(task = %self.id(), reason, "cannot start the task"),
+            RunOutcome::Exited { description, .. } => {
+                tracing::info!(task = %self.id(), description, "task process exited")
+            }
         }
-        self.take_losses();
+        self.update_losses();
         self.socket = None;
         self.guard = None;
         self.monitor = None;
-        self.requests.run_ended();
-        self.machine.ended(end, boot_ms());
+        self.requests.fail_in_flight();
+        self.machine.finish_run(outcome, boot_ms());
     }
 }
 

@@ -1,8 +1,8 @@
 //! Downloads an archive and unpacks it.
 
 use super::Archives;
-use crate::data_folder::make_passable;
-use crate::download::{Partial, Source, blocking, digest_of, disk};
+use crate::data_dir::create_traversable_dir;
+use crate::download::{DownloadSource, PartialDownload, disk_failure, file_digest, run_blocking};
 use longshore_archive::{ArchiveError, Limits, peek, repair, unpack};
 use longshore_wire::app::Manifest;
 use longshore_wire::{Code, Digest, Failure};
@@ -16,16 +16,16 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 /// A download is paused after it has had no waiter for this long. The owner polls more often than that.
-const LINGER: Duration = Duration::from_secs(15);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The space that a file system allocates for the smallest file or directory.
-const DISK_BLOCK: u64 = 4096;
+const DISK_BLOCK_BYTES: u64 = 4096;
 
 /// Broadcasts the result of a download to all its waiters.
-pub(super) type Outcome = watch::Sender<Option<Result<(), Failure>>>;
+pub(super) type FetchResultSender = watch::Sender<Option<Result<(), Failure>>>;
 
 impl Archives {
     /// Downloads an archive unless it is cached and intact. Concurrent callers share one download, which continues for
-    /// [`LINGER`] after the last caller has left.
+    /// [`IDLE_TIMEOUT`] after the last caller has left.
     ///
     /// # Errors
     /// [`Code::NoSpace`], [`Code::Corrupt`], [`Code::Unsupported`] if this release cannot unpack the archive, or the
@@ -34,13 +34,13 @@ impl Archives {
         if self.check(digest).await {
             return Ok(());
         }
-        let begin = || {
-            let outcome = Outcome::default();
-            let running = Arc::clone(self).run_fetch(digest, size, outcome.clone());
-            self.background.tracker.spawn(self.background.stop.clone().run_until_cancelled_owned(running));
+        let start_fetch = || {
+            let outcome = FetchResultSender::default();
+            let fetch = Arc::clone(self).run_fetch(digest, size, outcome.clone());
+            self.background.tracker.spawn(self.background.stop.clone().run_until_cancelled_owned(fetch));
             outcome
         };
-        let mut outcome = self.notes().fetches.entry(digest).or_insert_with(begin).subscribe();
+        let mut outcome = self.state().fetches.entry(digest).or_insert_with(start_fetch).subscribe();
         let result = outcome.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
         result.unwrap_or_else(|| Err(Failure::new(Code::Unavailable, "the download was paused; try again")))
     }
@@ -57,16 +57,16 @@ impl Archives {
     ) -> Result<(), Failure> {
         let busy = || Failure::new(Code::Busy, format!("archive {digest} is already being received"));
         let partial = self.downloader.spool.try_claim(digest).ok_or_else(busy)?;
-        let Some(file) = self.prepare(digest, &partial).await? else { return Ok(()) };
-        self.downloader.accept(stream, size, &file).await?;
+        let Some(file) = self.prepare_download(digest, &partial).await? else { return Ok(()) };
+        self.downloader.receive_pushed(stream, size, &file).await?;
         self.install(digest, partial).await
     }
 
-    async fn run_fetch(self: Arc<Self>, digest: Digest, size: Option<u64>, outcome: Outcome) {
+    async fn run_fetch(self: Arc<Self>, digest: Digest, size: Option<u64>, outcome: FetchResultSender) {
         let abandoned = async {
             loop {
                 outcome.closed().await;
-                sleep(LINGER).await;
+                sleep(IDLE_TIMEOUT).await;
                 if outcome.is_closed() {
                     return;
                 }
@@ -76,37 +76,41 @@ impl Archives {
             result = self.download(digest, size) => Some(result),
             () = abandoned => None,
         };
-        self.notes().fetches.remove(&digest);
+        self.state().fetches.remove(&digest);
         outcome.send_replace(result);
     }
 
     async fn download(self: &Arc<Self>, digest: Digest, size: Option<u64>) -> Result<(), Failure> {
         let partial = self.downloader.spool.claim(digest).await;
-        let Some(file) = self.prepare(digest, &partial).await? else { return Ok(()) };
-        self.downloader.complete(Source::Archive(digest, size), &file).await?;
+        let Some(file) = self.prepare_download(digest, &partial).await? else { return Ok(()) };
+        self.downloader.download_remaining(DownloadSource::Archive(digest, size), &file).await?;
         self.install(digest, partial).await
     }
 
     /// Opens the file to download into, or returns `None` if the archive has arrived in the meantime. Removes a corrupt
     /// copy to free space, unless a running task uses it.
-    async fn prepare(self: &Arc<Self>, digest: Digest, partial: &Partial) -> Result<Option<File>, Failure> {
+    async fn prepare_download(
+        self: &Arc<Self>,
+        digest: Digest,
+        partial: &PartialDownload,
+    ) -> Result<Option<File>, Failure> {
         if self.find(digest).is_some() {
             return Ok(None);
         }
-        if !self.notes().running.contains(&digest) {
+        if !self.state().running.contains(&digest) {
             let archives = Arc::clone(self);
-            blocking(move || archives.remove(digest).map_err(disk)).await?;
+            run_blocking(move || archives.remove(digest).map_err(disk_failure)).await?;
         }
         partial.open().map(Some)
     }
 
-    async fn install(self: &Arc<Self>, digest: Digest, partial: Partial) -> Result<(), Failure> {
+    async fn install(self: &Arc<Self>, digest: Digest, partial: PartialDownload) -> Result<(), Failure> {
         let archives = Arc::clone(self);
-        blocking(move || {
+        run_blocking(move || {
             archives.unpack(digest, &partial)?;
             partial.discard();
             tracing::info!(%digest, "received archive");
-            archives.held.send_if_modified(|held| held.insert(digest));
+            archives.cached.send_if_modified(|held| held.insert(digest));
             Ok(())
         })
         .await
@@ -114,36 +118,37 @@ impl Archives {
 
     /// Unpacks a download and verifies its digest. If unpacking fails but the digest matches, the download is retained,
     /// so that it is not transferred again.
-    fn unpack(&self, digest: Digest, partial: &Partial) -> Result<(), Failure> {
+    fn unpack(&self, digest: Digest, partial: &PartialDownload) -> Result<(), Failure> {
         let limits = Limits::default();
-        let folder = self.path(digest);
+        let dir = self.path(digest);
         let file = partial.open()?;
-        let refused = |error| {
+        let to_failure = |error| {
             let message = format!("archive {digest}: {error}");
             match error {
-                ArchiveError::Io { source, .. } => disk(source),
-                _ if digest_of(&file).is_ok_and(|found| found == digest) => Failure::new(Code::Unsupported, message),
+                ArchiveError::Io { source, .. } => disk_failure(source),
+                _ if file_digest(&file).is_ok_and(|actual| actual == digest) => {
+                    Failure::new(Code::Unsupported, message)
+                }
                 _ => {
                     partial.discard();
                     Failure::new(Code::Corrupt, message)
                 }
             }
         };
-        let manifest = peek(&file, &limits).map_err(refused)?;
-        make_passable(&self.folder).map_err(disk)?;
+        let manifest = peek(&file, &limits).map_err(to_failure)?;
+        create_traversable_dir(&self.dir).map_err(disk_failure)?;
         let reader = partial.reader(disk_usage(&manifest))?;
-        if folder.is_dir() {
-            return repair(reader, digest, &limits, &folder).map_err(refused);
+        if dir.is_dir() {
+            return repair(reader, digest, &limits, &dir).map_err(to_failure);
         }
-        unpack(reader, digest, &limits, &self.folder, &digest.to_string()).map(drop).map_err(refused)
+        unpack(reader, digest, &limits, &self.dir, &digest.to_string()).map(drop).map_err(to_failure)
     }
 }
 
 /// Estimates the disk space of an unpacked archive, in bytes.
 fn disk_usage(manifest: &Manifest) -> u64 {
-    let folders: BTreeSet<_> =
-        manifest.files.iter().flat_map(|file| Path::new(&file.path).ancestors().skip(1)).collect();
-    let files: u64 = manifest.files.iter().map(|file| file.size.next_multiple_of(DISK_BLOCK)).sum();
-    let own = serde_json::to_vec_pretty(manifest).map_or(0, |json| json.len() as u64);
-    files + own.next_multiple_of(DISK_BLOCK) + folders.len() as u64 * DISK_BLOCK
+    let dirs: BTreeSet<_> = manifest.files.iter().flat_map(|file| Path::new(&file.path).ancestors().skip(1)).collect();
+    let file_bytes: u64 = manifest.files.iter().map(|file| file.size.next_multiple_of(DISK_BLOCK_BYTES)).sum();
+    let manifest_bytes = serde_json::to_vec_pretty(manifest).map_or(0, |json| json.len() as u64);
+    file_bytes + manifest_bytes.next_multiple_of(DISK_BLOCK_BYTES) + dirs.len() as u64 * DISK_BLOCK_BYTES
 }

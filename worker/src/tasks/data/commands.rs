@@ -1,7 +1,7 @@
 //! The worker's side of `data list`, `data remove` and `data restore`. All three are idempotent.
 
-use super::entry::{Entry, Record};
-use super::{DataStore, now_ms};
+use super::entry::{DataEntry, Record};
+use super::{DataStore, unix_ms};
 use crate::tasks::{Supervisor, blocking, janitor, request};
 use longshore_wire::data::{DataCopy, DataFilter, DataRequest};
 use longshore_wire::{Code, Failure};
@@ -14,127 +14,129 @@ impl Supervisor {
     ///
     /// # Errors
     /// [`Code::Conflict`] if the data is in use or the filter is ambiguous; [`Code::Internal`] on an I/O error.
-    pub(crate) async fn data(&self, request: DataRequest) -> Result<Vec<DataCopy>, Failure> {
+    pub(crate) async fn handle_data_request(&self, request: DataRequest) -> Result<Vec<DataCopy>, Failure> {
         // Apply pending removals first, because the janitor may not have fetched the latest `app remove` yet.
-        let given = if let DataRequest::Apply(removal) = &request { Some(vec![removal.clone()]) } else { None };
-        let is_required = given.is_some();
-        match janitor::apply_removals(&self.context, &self.sender, given).await {
-            Err(error) if is_required => return Err(failed(error)),
+        let removals = if let DataRequest::Apply(removal) = &request { Some(vec![removal.clone()]) } else { None };
+        let is_required = removals.is_some();
+        match janitor::apply_removals(&self.context, &self.sender, removals).await {
+            Err(error) if is_required => return Err(io_failure(error)),
             Err(error) => tracing::warn!(%error, "cannot set aside the data of a removed app"),
             Ok(()) => {}
         }
         let context = Arc::clone(&self.context);
         let work = move || {
             let deleted = match request {
-                DataRequest::List => return context.data.list().map_err(failed),
+                DataRequest::List => return context.data.list().map_err(io_failure),
                 DataRequest::Restore { filter, revision } => return context.data.restore(&filter, revision),
                 DataRequest::Remove(filter) => context.data.remove(&filter)?,
                 DataRequest::Apply(_) => Vec::new(),
             };
-            janitor::empty_trash(&context.folder).map(|()| deleted).map_err(failed)
+            janitor::empty_trash(&context.data_dir).map(|()| deleted).map_err(io_failure)
         };
-        blocking(move || Ok(work())).await.map_err(failed)?
+        blocking(move || Ok(work())).await.map_err(io_failure)?
     }
 }
 
 impl DataStore {
     pub(super) fn list(&self) -> io::Result<Vec<DataCopy>> {
-        self.scan(None)?.iter().filter(|entry| !entry.is_forward()).map(|entry| self.describe(entry)).collect()
+        self.scan(None)?.iter().filter(|entry| !entry.is_redirect()).map(|entry| self.describe(entry)).collect()
     }
 
     pub(super) fn remove(&self, filter: &DataFilter) -> Result<Vec<DataCopy>, Failure> {
-        let selected = || {
-            let mut found = self.find(filter)?;
-            found.retain(|entry| filter.copy.is_none() || entry.copy() == filter.copy);
-            if found.iter().any(|entry| self.is_used(entry)) { Err(in_use(filter)) } else { Ok(found) }
+        let select = || {
+            let mut entries = self.find(filter)?;
+            entries.retain(|entry| filter.copy.is_none() || entry.copy_id() == filter.copy);
+            if entries.iter().any(|entry| self.is_used(entry)) { Err(in_use_failure(filter)) } else { Ok(entries) }
         };
         // Measure before locking: it can be slow, and tasks cannot start while the lock is held.
-        let copies: io::Result<_> = selected()?.iter().map(|entry| self.describe(entry)).collect();
-        let copies = copies.map_err(failed)?;
+        let copies: io::Result<_> = select()?.iter().map(|entry| self.describe(entry)).collect();
+        let copies = copies.map_err(io_failure)?;
         let _lock = self.lock();
-        selected()?.iter().try_for_each(|entry| self.delete(entry)).map_err(failed)?;
+        select()?.iter().try_for_each(|entry| self.delete(entry)).map_err(io_failure)?;
         Ok(copies)
     }
 
     pub(super) fn restore(&self, filter: &DataFilter, revision: u64) -> Result<Vec<DataCopy>, Failure> {
         let lock = self.lock();
         let (aside, current): (Vec<_>, Vec<_>) =
-            self.find(filter)?.into_iter().partition(|entry| entry.copy().is_some());
-        let has = |entry: &Entry, test: fn(Record) -> bool| entry.record().is_ok_and(test);
-        let repeated = current.iter().find(|entry| filter.copy.is_none() && has(entry, |record| record.restored));
-        let wanted = aside.iter().filter(|entry| match filter.copy {
-            Some(_) => entry.copy() == filter.copy,
-            None => has(entry, |record| record.removal.is_some()),
+            self.find(filter)?.into_iter().partition(|entry| entry.copy_id().is_some());
+        let record_matches =
+            |entry: &DataEntry, predicate: fn(Record) -> bool| entry.read_record().is_ok_and(predicate);
+        let already_restored =
+            current.iter().find(|entry| filter.copy.is_none() && record_matches(entry, |record| record.restored));
+        let candidates = aside.iter().filter(|entry| match filter.copy {
+            Some(_) => entry.copy_id() == filter.copy,
+            None => record_matches(entry, |record| record.removal.is_some()),
         });
-        let restored = match (repeated, wanted.max_by_key(|entry| entry.copy())) {
+        let restored = match (already_restored, candidates.max_by_key(|entry| entry.copy_id())) {
             (Some(entry), _) => entry.clone(),
             (None, None) => return Ok(Vec::new()),
-            (None, Some(copy)) if self.is_active(copy) => return Err(in_use(filter)),
-            (None, Some(copy)) => self.swap(copy, &current, revision).map_err(failed)?,
+            (None, Some(copy)) if self.has_workload(copy) => return Err(in_use_failure(filter)),
+            (None, Some(copy)) => self.swap_in(copy, &current, revision).map_err(io_failure)?,
         };
         drop(lock);
-        Ok(vec![self.describe(&restored).map_err(failed)?])
+        Ok(vec![self.describe(&restored).map_err(io_failure)?])
     }
 
     /// Sets the current directories aside, and moves `copy` back to its task's directory.
-    fn swap(&self, copy: &Entry, current: &[Entry], revision: u64) -> io::Result<Entry> {
+    fn swap_in(&self, copy: &DataEntry, current: &[DataEntry], revision: u64) -> io::Result<DataEntry> {
         current.iter().try_for_each(|entry| self.set_aside(entry, None))?;
-        let record = copy.record()?;
-        let holder = match copy.instance() {
-            "" => request::FOLDER.to_owned(),
+        let record = copy.read_record()?;
+        let parent = match copy.instance() {
+            "" => request::DIR_NAME.to_owned(),
             instance => format!("{instance}-{}", record.short_id),
         };
-        let to = Entry { holder: self.folder.tasks().join(holder), app: copy.app.clone() };
-        copy.move_to(&to, Record { revision, removal: None, restored: true, ..record })?;
-        Ok(to)
+        let destination = DataEntry { parent: self.data_dir.tasks_dir().join(parent), app: copy.app.clone() };
+        copy.move_to(&destination, Record { revision, removal: None, restored: true, ..record })?;
+        Ok(destination)
     }
 
     /// Returns all copies of the filter's instance. Fails if they belong to more than one app.
-    fn find(&self, filter: &DataFilter) -> Result<Vec<Entry>, Failure> {
-        let mut found = self.scan(None).map_err(failed)?;
-        found.retain(|entry| !entry.is_forward() && shown_instance(entry) == filter.instance);
-        found.retain(|entry| filter.app.as_ref().is_none_or(|app| *app == entry.app));
-        let apps = Vec::from_iter(found.iter().map(|entry| entry.app.as_str()).collect::<BTreeSet<_>>());
+    fn find(&self, filter: &DataFilter) -> Result<Vec<DataEntry>, Failure> {
+        let mut entries = self.scan(None).map_err(io_failure)?;
+        entries.retain(|entry| !entry.is_redirect() && display_instance(entry) == filter.instance);
+        entries.retain(|entry| filter.app.as_ref().is_none_or(|app| *app == entry.app));
+        let apps = Vec::from_iter(entries.iter().map(|entry| entry.app.as_str()).collect::<BTreeSet<_>>());
         if apps.len() > 1 {
-            let why = format!(
+            let message = format!(
                 "several apps have data for '{}' ({}); choose one with --app",
                 filter.instance,
                 apps.join(", ")
             );
-            return Err(Failure::new(Code::Conflict, why));
+            return Err(Failure::new(Code::Conflict, message));
         }
-        Ok(found)
+        Ok(entries)
     }
 
-    fn describe(&self, entry: &Entry) -> io::Result<DataCopy> {
+    fn describe(&self, entry: &DataEntry) -> io::Result<DataCopy> {
         let in_use = self.is_used(entry);
-        let record = entry.record()?;
+        let record = entry.read_record()?;
         Ok(DataCopy {
             app: entry.app.clone(),
-            instance: shown_instance(entry),
+            instance: display_instance(entry),
             policy: record.policy,
-            size: janitor::size(&entry.path()),
-            last_used: if in_use { now_ms() } else { entry.last_used() },
+            size: janitor::disk_usage(&entry.path()),
+            last_used: if in_use { unix_ms() } else { entry.last_used() },
             in_use,
-            copy: entry.copy(),
+            copy: entry.copy_id(),
             path: entry.path().display().to_string(),
-            removal: entry.copy().and(record.removal),
+            removal: entry.copy_id().and(record.removal),
         })
     }
 }
 
-fn shown_instance(entry: &Entry) -> String {
+fn display_instance(entry: &DataEntry) -> String {
     match entry.instance() {
-        "" => format!("{}/{}", entry.app, request::FOLDER),
+        "" => format!("{}/{}", entry.app, request::DIR_NAME),
         instance => instance.to_owned(),
     }
 }
 
-fn in_use(filter: &DataFilter) -> Failure {
-    let why = format!("the data of '{}' is in use; stop the instance or drain the worker first", filter.instance);
-    Failure::new(Code::Conflict, why)
+fn in_use_failure(filter: &DataFilter) -> Failure {
+    let message = format!("the data of '{}' is in use; stop the instance or drain the worker first", filter.instance);
+    Failure::new(Code::Conflict, message)
 }
 
-fn failed(error: io::Error) -> Failure {
+fn io_failure(error: io::Error) -> Failure {
     Failure::unknown(Code::Internal, format!("cannot access the worker's data directories: {error}"))
 }

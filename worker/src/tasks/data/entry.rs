@@ -3,7 +3,7 @@
 //! The parent is a task's directory or a directory in `aside/`; both are named `INSTANCE-NUMBER`. A read error is
 //! always returned, and never treated as "no data". All functions block.
 
-use crate::data_folder::{make_passable, replace};
+use crate::data_dir::{create_traversable_dir, replace_file};
 use crate::reserve;
 use crate::tasks::clock::millis;
 use longshore_wire::data::DataPolicy;
@@ -32,56 +32,56 @@ pub(super) struct Record {
 
 /// The location of one data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Entry {
-    pub(super) holder: PathBuf,
+pub(super) struct DataEntry {
+    pub(super) parent: PathBuf,
     pub(super) app: String,
 }
 
-impl Entry {
+impl DataEntry {
     /// Lists the data directories in one parent directory, including symlinks.
-    pub(super) fn all_in(holder: &Path) -> io::Result<Vec<Self>> {
-        let entry = |path: PathBuf| Self { holder: holder.to_owned(), app: name(&path).to_owned() };
-        Ok(children(&holder.join("data"))?.into_iter().map(entry).collect())
+    pub(super) fn list_in(parent: &Path) -> io::Result<Vec<Self>> {
+        let entry = |path: PathBuf| Self { parent: parent.to_owned(), app: file_name(&path).to_owned() };
+        Ok(list_dir(&parent.join("data"))?.into_iter().map(entry).collect())
     }
 
     pub(super) fn path(&self) -> PathBuf {
-        self.holder.join("data").join(&self.app)
+        self.parent.join("data").join(&self.app)
     }
 
     pub(super) fn instance(&self) -> &str {
-        instance_of(name(&self.holder))
+        instance_of(file_name(&self.parent))
     }
 
     /// Returns the id of the copy if the directory is set aside.
-    pub(super) fn copy(&self) -> Option<u64> {
-        let is_aside = self.holder.parent().is_some_and(|dir| dir.ends_with("aside"));
-        if is_aside { self.number() } else { None }
+    pub(super) fn copy_id(&self) -> Option<u64> {
+        let is_aside = self.parent.parent().is_some_and(|dir| dir.ends_with("aside"));
+        if is_aside { self.numeric_suffix() } else { None }
     }
 
     /// Returns the number at the end of the parent's name: a short id, or the id of a copy.
-    pub(super) fn number(&self) -> Option<u64> {
-        name(&self.holder).rsplit_once('-')?.1.parse().ok()
+    pub(super) fn numeric_suffix(&self) -> Option<u64> {
+        file_name(&self.parent).rsplit_once('-')?.1.parse().ok()
     }
 
     /// Whether this is only a symlink to where the data was moved. An operator's symlink to another disk counts as
     /// data.
-    pub(super) fn is_forward(&self) -> bool {
+    pub(super) fn is_redirect(&self) -> bool {
         self.path().read_link().is_ok_and(|target| target.starts_with("../..") && target.iter().count() == 5)
     }
 
     /// Makes this path a symlink to the data's new location, because apps store absolute paths in their data.
-    pub(super) fn forward(&self, to: &Self) -> io::Result<()> {
-        let target = Path::new("../..").join(name(&to.holder)).join("data").join(&to.app);
-        if self.path().read_link().is_ok_and(|present| present == target) {
+    pub(super) fn redirect_to(&self, destination: &Self) -> io::Result<()> {
+        let target = Path::new("../..").join(file_name(&destination.parent)).join("data").join(&destination.app);
+        if self.path().read_link().is_ok_and(|existing| existing == target) {
             return Ok(());
         }
-        self.unlink()?;
+        self.remove_redirect()?;
         std::os::unix::fs::symlink(target, self.path())
     }
 
     /// Removes the path if it is a redirect.
-    pub(super) fn unlink(&self) -> io::Result<()> {
-        if self.is_forward() { fs::remove_file(self.path()) } else { Ok(()) }
+    pub(super) fn remove_redirect(&self) -> io::Result<()> {
+        if self.is_redirect() { fs::remove_file(self.path()) } else { Ok(()) }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -90,19 +90,21 @@ impl Entry {
 
     /// Whether the directory may be deleted without an operator's command.
     pub(super) fn is_disposable(&self) -> io::Result<bool> {
-        if self.is_forward() {
+        if self.is_redirect() {
             return Ok(!self.path().try_exists()?);
         }
-        Ok(self.is_empty() || self.record()?.policy == DataPolicy::Scratch)
+        Ok(self.is_empty() || self.read_record()?.policy == DataPolicy::Scratch)
     }
 
-    pub(super) fn record(&self) -> io::Result<Record> {
+    pub(super) fn read_record(&self) -> io::Result<Record> {
         // The maximum revision exempts data with a corrupt record from all removals.
-        let damaged = Record { revision: u64::MAX, ..Record::default() };
-        let stored = read(&self.record_path())?.map(|bytes| serde_json::from_slice(&bytes).unwrap_or(damaged));
+        let corrupt = Record { revision: u64::MAX, ..Record::default() };
+        let stored =
+            read_if_exists(&self.record_path())?.map(|bytes| serde_json::from_slice(&bytes).unwrap_or(corrupt));
         let mut record = stored.unwrap_or_default();
         // Release 0.1.0 may have used the directory since. The plan of the last run has that revision.
-        if let Some(revision) = read(&self.holder.join("run.json"))?.and_then(|plan| self.revision_in(&plan))
+        if let Some(revision) =
+            read_if_exists(&self.parent.join("run.json"))?.and_then(|plan| self.revision_from_plan(&plan))
             && revision > record.revision
         {
             record = Record { revision, ..Record::default() };
@@ -111,8 +113,8 @@ impl Entry {
     }
 
     /// Whether the revision of the last use is unknown.
-    pub(super) fn is_undated(&self) -> io::Result<bool> {
-        Ok(!self.record_path().try_exists()? && self.record()?.revision == 0)
+    pub(super) fn lacks_revision(&self) -> io::Result<bool> {
+        Ok(!self.record_path().try_exists()? && self.read_record()?.revision == 0)
     }
 
     /// Whether this is the directory that the app's request handlers share.
@@ -120,72 +122,72 @@ impl Entry {
         self.instance().is_empty()
     }
 
-    fn revision_in(&self, plan: &[u8]) -> Option<u64> {
-        let plan: crate::tasks::guard::Plan = serde_json::from_slice(plan).ok()?;
-        let variable = |wanted: &str| plan.launch.env.iter().find(|(name, _)| name == wanted)?.1.to_str();
+    fn revision_from_plan(&self, plan: &[u8]) -> Option<u64> {
+        let plan: crate::tasks::guard::RunPlan = serde_json::from_slice(plan).ok()?;
+        let variable = |key: &str| plan.launch.env.iter().find(|(name, _)| name == key)?.1.to_str();
         if variable("LONGSHORE_APP")? != self.app {
             return None;
         }
         variable("LONGSHORE_LEASE")?.parse().ok()
     }
 
-    pub(super) fn write(&self, record: Record) -> io::Result<()> {
+    pub(super) fn write_record(&self, record: Record) -> io::Result<()> {
         let path = self.record_path();
         let content = serde_json::to_vec(&record)?;
-        if read(&path)?.is_some_and(|present| present.trim_ascii_end() == content) {
+        if read_if_exists(&path)?.is_some_and(|existing| existing.trim_ascii_end() == content) {
             return touch(&path);
         }
-        replace(&path, &content)
+        replace_file(&path, &content)
     }
 
     /// Returns the time of the last use in Unix milliseconds. A guard writes its status file when a run exits, and each
     /// request touches the record.
     pub(super) fn last_used(&self) -> u64 {
         let modified = |path: &PathBuf| path.symlink_metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok();
-        let used = [self.record_path(), self.holder.join("guard.json")].iter().filter_map(modified).max();
+        let used = [self.record_path(), self.parent.join("guard.json")].iter().filter_map(modified).max();
         let newest = || used.or_else(|| modified(&self.path())).map(millis);
-        self.record().ok().and_then(|record| record.used_ms).or_else(newest).unwrap_or(0)
+        self.read_record().ok().and_then(|record| record.used_ms).or_else(newest).unwrap_or(0)
     }
 
     /// Moves the directory. The new record is written first, so after a crash the data has a record at either path.
-    pub(super) fn move_to(&self, to: &Self, record: Record) -> io::Result<()> {
-        let parent = to.holder.join("data");
-        make_passable(&to.holder)?;
-        make_passable(&parent)?;
-        to.unlink()?;
-        to.write(Record { used_ms: Some(self.last_used()), ..record })?;
-        reserve::with_room(&parent, || fs::rename(self.path(), to.path()))
+    pub(super) fn move_to(&self, destination: &Self, record: Record) -> io::Result<()> {
+        let data_root = destination.parent.join("data");
+        create_traversable_dir(&destination.parent)?;
+        create_traversable_dir(&data_root)?;
+        destination.remove_redirect()?;
+        destination.write_record(Record { used_ms: Some(self.last_used()), ..record })?;
+        reserve::retry_on_full_disk(&data_root, || fs::rename(self.path(), destination.path()))
             .map_err(|error| io::Error::new(error.kind(), format!("cannot move {}: {error}", self.path().display())))?;
-        parent.ancestors().take(3).try_for_each(|folder| File::open(folder)?.sync_all())?;
+        data_root.ancestors().take(3).try_for_each(|dir| File::open(dir)?.sync_all())?;
         self.remove_record();
         Ok(())
     }
 
     /// Removes the record after the directory is gone. Errors are ignored, because a leftover record is harmless.
     pub(super) fn remove_record(&self) {
-        let _ = reserve::remove(&self.record_path());
-        if self.copy().is_some() {
-            let _ = fs::remove_dir(self.holder.join("data")).and_then(|()| fs::remove_dir(&self.holder));
+        let _ = reserve::remove_file(&self.record_path());
+        if self.copy_id().is_some() {
+            let _ = fs::remove_dir(self.parent.join("data")).and_then(|()| fs::remove_dir(&self.parent));
         }
     }
 
     fn record_path(&self) -> PathBuf {
-        self.holder.join(format!("data-{}.json", self.app))
+        self.parent.join(format!("data-{}.json", self.app))
     }
 }
 
 /// Returns the instance part of a task name or parent directory name. It is empty for the `requests` directory.
-pub(super) fn instance_of(holder: &str) -> &str {
-    holder.rsplit_once('-').map_or("", |(instance, _)| instance)
+pub(super) fn instance_of(parent: &str) -> &str {
+    parent.rsplit_once('-').map_or("", |(instance, _)| instance)
 }
 
-pub(super) fn name(path: &Path) -> &str {
+pub(super) fn file_name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
 /// Lists a directory. Returns an empty list if it does not exist.
-pub(super) fn children(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    match fs::read_dir(folder) {
+pub(super) fn list_dir(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(dir) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(Vec::new()),
         entries => entries?.map(|entry| Ok(entry?.path())).collect(),
     }
@@ -195,7 +197,7 @@ pub(super) fn touch(path: &Path) -> io::Result<()> {
     File::open(path)?.set_modified(SystemTime::now())
 }
 
-fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
+fn read_if_exists(path: &Path) -> io::Result<Option<Vec<u8>>> {
     match fs::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         bytes => bytes.map(Some),

@@ -8,10 +8,10 @@ use longshore_wire::data::{DataFilter, DataPolicy, DataSpec};
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 
-fn store() -> (tempfile::TempDir, DataStore) {
+fn new_store() -> (tempfile::TempDir, DataStore) {
     let dir = tempfile::tempdir().unwrap();
-    let data_dir = DataFolder::open(dir.path()).unwrap();
-    (dir, DataStore::new(data_dir.clone(), Users::open(data_dir).unwrap()))
+    let data_dir = DataDir::open(dir.path()).unwrap();
+    (dir, DataStore::new(data_dir.clone(), AppUsers::open(data_dir).unwrap()))
 }
 
 fn spec(task: &str, revision: u64, app_removed: u64) -> TaskSpec {
@@ -21,7 +21,7 @@ fn spec(task: &str, revision: u64, app_removed: u64) -> TaskSpec {
 /// Appends to a file in the task's data directory, and returns the file's new content.
 fn append(store: &DataStore, spec: &TaskSpec, text: &str) -> String {
     store.prepare(&spec.into()).unwrap();
-    let path = store.folder.task_data(&spec.task, &spec.app).join("file");
+    let path = store.data_dir.task_data_dir(&spec.task, &spec.app).join("file");
     let content = fs::read_to_string(&path).unwrap_or_default() + text;
     fs::write(path, &content).unwrap();
     content
@@ -34,33 +34,33 @@ fn contents(store: &DataStore) -> Vec<String> {
     texts.map(|(copy, text)| if copy.is_some() { format!("({text})") } else { text }).collect()
 }
 
-fn apply(store: &DataStore, revision: u64, action: RemovalAction) {
-    store.apply(&[Removal { app: "app".into(), revision, action, redeployed: false }]).unwrap();
+fn apply_removal(store: &DataStore, revision: u64, action: RemovalAction) {
+    store.apply_removals(&[Removal { app: "app".into(), revision, action, redeployed: false }]).unwrap();
 }
 
-fn db() -> DataFilter {
+fn db_filter() -> DataFilter {
     DataFilter { instance: "db".into(), ..DataFilter::default() }
 }
 
 #[test]
 fn data_follows_its_instance_and_old_paths_stay_valid() {
-    let (dir, store) = store();
+    let (dir, store) = new_store();
     for (task, expected) in [("db-1", "x"), ("db-2", "xx"), ("db-1", "xxx"), ("db-3", "xxxx"), ("db-3-1", "x")] {
         assert_eq!(append(&store, &spec(task, 1, 0), "x"), expected);
     }
     for old in ["tasks/db-1", "tasks/db-2"].map(|task| dir.path().join(task)) {
-        store.clean(&old).unwrap();
+        store.trash_disposable(&old).unwrap();
         assert_eq!(fs::read_to_string(old.join("data/app/file")).unwrap(), "xxxx");
     }
     assert_eq!(append(&store, &TaskSpec { app: "other".into(), ..spec("db-3", 2, 0) }, "y"), "y");
-    assert_eq!(store.remove(&db()).unwrap_err().code, Code::Conflict);
-    assert_eq!(store.remove(&DataFilter { app: Some("app".into()), ..db() }).unwrap().len(), 1);
+    assert_eq!(store.remove(&db_filter()).unwrap_err().code, Code::Conflict);
+    assert_eq!(store.remove(&DataFilter { app: Some("app".into()), ..db_filter() }).unwrap().len(), 1);
     assert_eq!(contents(&store), ["y", "x"]);
 }
 
 #[test]
 fn directories_of_earlier_releases_are_adopted_without_loss() {
-    let (dir, store) = store();
+    let (dir, store) = new_store();
     for (path, text) in [("db-1/data/app", "a"), ("db-2/data/app", "b"), ("web-1/data/unknown.app", "c")] {
         let path = dir.path().join("tasks").join(path);
         fs::create_dir_all(&path).unwrap();
@@ -75,96 +75,96 @@ fn directories_of_earlier_releases_are_adopted_without_loss() {
 
 #[test]
 fn garbage_collection_deletes_only_logs_scratch_and_empty_directories() {
-    let (dir, store) = store();
+    let (dir, store) = new_store();
     for (task, policy) in [("a-1", DataPolicy::Keep), ("b-1", DataPolicy::Pinned), ("c-1", DataPolicy::Scratch)] {
         append(&store, &TaskSpec { data: DataSpec { policy, app_removed: 0 }, ..spec(task, 1, 0) }, task);
     }
     append(&store, &spec("requests", 0, 0), "requests");
     store.prepare(&Workload::from(&spec("empty-1", 1, 0))).unwrap();
     fs::write(dir.path().join("tasks/b-1/data-app.json"), "{").unwrap();
-    for holder in children(&store.folder.tasks()).unwrap() {
-        fs::create_dir(holder.join("log")).unwrap();
-        store.clean(&holder).unwrap();
-        assert!(!holder.join("log").exists());
+    for task_dir in list_dir(&store.data_dir.tasks_dir()).unwrap() {
+        fs::create_dir(task_dir.join("log")).unwrap();
+        store.trash_disposable(&task_dir).unwrap();
+        assert!(!task_dir.join("log").exists());
     }
     assert_eq!(contents(&store), ["a-1", "b-1", "requests"]);
 }
 
 #[test]
 fn removal_applies_only_to_older_data() {
-    let (_dir, store) = store();
+    let (_dir, store) = new_store();
     append(&store, &spec("db-1", 5, 0), "a");
     assert_eq!(append(&store, &spec("db-1", 12, 10), "b"), "b", "the worker has not received the removal yet");
-    apply(&store, 10, SetAside);
+    apply_removal(&store, 10, SetAside);
     assert_eq!(contents(&store), ["(a)", "b"]);
-    apply(&store, 20, SetAside);
-    apply(&store, 20, Expire);
+    apply_removal(&store, 20, SetAside);
+    apply_removal(&store, 20, Expire);
     assert_eq!(contents(&store), ["(a)"], "the first deletion was cancelled");
     append(&store, &spec("db-1", 31, 30), "c");
-    apply(&store, 30, Purge);
+    apply_removal(&store, 30, Purge);
     assert_eq!(contents(&store), ["c"]);
 }
 
 #[test]
 fn old_purge_skips_data_that_an_earlier_release_may_have_written() {
     for (has_record, expected) in [(false, &["live"][..]), (true, &["(live)", ""])] {
-        let (dir, store) = store();
+        let (dir, store) = new_store();
         append(&store, &spec("requests", 0, 0), "live");
         if !has_record {
             fs::remove_file(dir.path().join("tasks/requests/data-app.json")).unwrap();
         }
         let purge = [Removal { app: "app".into(), revision: 10, action: Purge, redeployed: true }];
-        store.apply(&purge).unwrap();
+        store.apply_removals(&purge).unwrap();
         store.prepare(&Workload::from(&spec("requests", 0, 10))).unwrap();
-        store.apply(&purge).unwrap();
+        store.apply_removals(&purge).unwrap();
         assert_eq!(contents(&store), expected);
-        apply(&store, 20, Purge);
+        apply_removal(&store, 20, Purge);
         assert!(contents(&store).is_empty());
     }
 }
 
 #[test]
 fn refresh_updates_mtime_but_not_last_use() {
-    let (dir, store) = store();
+    let (dir, store) = new_store();
     for (task, aged) in [("db-1", "tasks/db-1"), ("requests", "tasks/requests/data/app")] {
         append(&store, &spec(task, 1, 0), "x");
-        let folder = fs::File::open(dir.path().join(aged)).unwrap();
-        folder.set_modified(UNIX_EPOCH).unwrap();
+        let aged_dir = fs::File::open(dir.path().join(aged)).unwrap();
+        aged_dir.set_modified(UNIX_EPOCH).unwrap();
         let listing = store.list().unwrap();
-        store.refresh().unwrap();
-        assert!(folder.metadata().unwrap().mtime() > 0);
+        store.refresh_mtimes().unwrap();
+        assert!(aged_dir.metadata().unwrap().mtime() > 0);
         assert_eq!(store.list().unwrap(), listing);
     }
 }
 
 #[test]
 fn data_is_reused_after_cluster_restore_to_before_its_removal() {
-    let (_dir, store) = store();
+    let (_dir, store) = new_store();
     append(&store, &spec("db-1", 5, 0), "a");
-    apply(&store, 10, SetAside);
+    apply_removal(&store, 10, SetAside);
     assert_eq!(append(&store, &spec("db-1", 5, 0), "b"), "ab");
 }
 
 #[test]
 fn restore_sets_current_data_aside_and_is_idempotent() {
     for removed in [0, 10] {
-        let (_dir, store) = store();
+        let (_dir, store) = new_store();
         append(&store, &spec("db-1", 5, 0), "old");
         let user = store.users.find("app").unwrap();
-        apply(&store, removed, SetAside);
+        apply_removal(&store, removed, SetAside);
         let task = spec("db-1", 12, removed);
         append(&store, &task, "new");
-        store.in_use.send_replace([owner(&task)].into());
-        assert_eq!(store.restore(&db(), 15).unwrap_err().code, Code::Conflict);
-        assert_eq!(store.remove(&db()).unwrap_err().code, Code::Conflict);
+        store.in_use.send_replace([data_key(&task)].into());
+        assert_eq!(store.restore(&db_filter(), 15).unwrap_err().code, Code::Conflict);
+        assert_eq!(store.remove(&db_filter()).unwrap_err().code, Code::Conflict);
         store.in_use.send_replace(BTreeSet::new());
         for _ in 0..2 {
-            assert_eq!(store.restore(&db(), 15).unwrap().len(), 1);
-            apply(&store, removed, if removed == 0 { SetAside } else { Expire });
+            assert_eq!(store.restore(&db_filter(), 15).unwrap().len(), 1);
+            apply_removal(&store, removed, if removed == 0 { SetAside } else { Expire });
             assert_eq!(contents(&store), ["(new)", "old"]);
         }
         assert_eq!(store.prepare(&Workload::from(&task)).unwrap(), user);
-        store.remove(&DataFilter { copy: store.list().unwrap()[0].copy, ..db() }).unwrap();
+        store.remove(&DataFilter { copy: store.list().unwrap()[0].copy, ..db_filter() }).unwrap();
         assert_eq!(contents(&store), ["old"]);
     }
 }

@@ -1,19 +1,19 @@
 //! Adds the app's user to `/etc/passwd` and `/etc/group` of a container that has not started yet.
 
-use crate::tasks::account::{Account, with_line};
+use crate::tasks::account::{Account, append_line};
 use bollard::Docker;
 use bollard::query_parameters::{DownloadFromContainerOptions, UploadToContainerOptions};
 use futures_util::StreamExt as _;
 use std::io::Read as _;
 
 /// The maximum size of `/etc/passwd` or `/etc/group` that is read from an image.
-const MAX_FILE: usize = 1 << 20;
+const MAX_FILE_BYTES: usize = 1 << 20;
 
 /// Appends the account to both files. Skips a file that the image lacks, since its programs then expect no users.
 pub(super) async fn add(docker: &Docker, container: &str, account: &Account) {
-    for (name, line) in account.lines() {
+    for (name, line) in account.etc_entries() {
         let text = download(docker, container, name).await;
-        if let Some(archive) = text.and_then(|text| pack(name, &with_line(text, &line))) {
+        if let Some(archive) = text.and_then(|text| pack(name, &append_line(text, &line))) {
             let options = UploadToContainerOptions { path: "/etc".to_owned(), ..Default::default() };
             // Errors are ignored, because most programs work without a user name.
             let _ = docker.upload_to_container(container, Some(options), bollard::body_full(archive.into())).await;
@@ -26,7 +26,7 @@ async fn download(docker: &Docker, container: &str, name: &str) -> Option<Vec<u8
     let mut chunks = docker.download_from_container(container, Some(options)).boxed();
     let mut archive = Vec::new();
     while let Some(chunk) = chunks.next().await {
-        if archive.len() >= MAX_FILE {
+        if archive.len() >= MAX_FILE_BYTES {
             return None;
         }
         archive.extend(chunk.ok()?);

@@ -1,9 +1,9 @@
 //! A task's container: its configuration, and how the launcher starts and supervises it.
 
-use super::{Engine, Login, WORKER_LABEL, account, block_on, explain, image, short_hash};
+use super::{Engine, RegistryLogin, WORKER_LABEL, account, block_on, describe_error, image, short_hash};
 use crate::tasks::account::Account;
-use crate::tasks::guard::{End, Launch, MARK, Pause, Plan, REMOVE_CONTAINER};
-use crate::users::{Identity, MAX_PROCESSES};
+use crate::tasks::guard::{LaunchSpec, PauseMode, REMOVE_CONTAINER_SUBCOMMAND, RUN_ID_VAR, RunOutcome, RunPlan};
+use crate::users::{MAX_PROCESSES, UnixIdentity};
 use bollard::Docker;
 use bollard::container::LogOutput;
 use bollard::errors::Error;
@@ -22,18 +22,18 @@ use std::path::Path;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Mount points in the container for the unpacked archive, the rendered files, the data and the app socket.
-pub(super) const APP: &str = "/longshore/app";
-const CONFIG: &str = "/longshore/config";
-const DATA: &str = "/longshore/data";
-const SOCKETS: &str = "/longshore/socket";
+pub(super) const APP_DIR: &str = "/longshore/app";
+const CONFIG_DIR: &str = "/longshore/config";
+const DATA_DIR: &str = "/longshore/data";
+const SOCKET_DIR: &str = "/longshore/socket";
 /// The CFS period to which the CPU quota applies, in microseconds.
-const CPU_PERIOD: i64 = 100_000;
+const CPU_PERIOD_MICROS: i64 = 100_000;
 
 type Output = BoxStream<'static, Result<LogOutput, Error>>;
 
 /// Returns a task's directories as seen from inside its container.
 pub(in crate::tasks) fn dirs() -> Dirs {
-    Dirs { app: APP.into(), config: CONFIG.into(), data: DATA.into() }
+    Dirs { app: APP_DIR.into(), config: CONFIG_DIR.into(), data: DATA_DIR.into() }
 }
 
 /// The Docker-specific part of a run's plan.
@@ -44,7 +44,7 @@ pub(in crate::tasks) struct Container {
     image: String,
     /// Overrides the image's entrypoint, unless it is empty.
     entry: Vec<String>,
-    user: Identity,
+    user: UnixIdentity,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     account: Option<Account>,
     limits: Limits,
@@ -53,37 +53,44 @@ pub(in crate::tasks) struct Container {
 impl Container {
     /// Turns a plan into one for a container, which takes over the plan's user and limits. `binary` is the path of the
     /// Longshore binary, which the cleaner runs to remove the container.
-    pub(in crate::tasks) fn add_to_plan(engine: &Engine, binary: &Path, spec: &TaskSpec, plan: &mut Plan) {
+    pub(in crate::tasks) fn add_to_plan(engine: &Engine, binary: &Path, spec: &TaskSpec, plan: &mut RunPlan) {
         let name = format!("longshore-{}", plan.id);
-        let own = Identity { uid: geteuid().as_raw(), gid: getegid().as_raw(), groups: Vec::new() };
-        plan.pause = Pause::Signals;
-        plan.cleanup = vec![binary.into(), REMOVE_CONTAINER.into(), (&engine.socket).into(), (&name).into()];
+        let worker_identity = UnixIdentity { uid: geteuid().as_raw(), gid: getegid().as_raw(), groups: Vec::new() };
+        plan.pause = PauseMode::Signals;
+        plan.cleanup = vec![binary.into(), REMOVE_CONTAINER_SUBCOMMAND.into(), (&engine.socket).into(), (&name).into()];
         plan.container = Some(Self {
             engine: engine.clone(),
             name,
             image: spec.settings.image.clone().unwrap_or_default(),
             entry: spec.settings.entry.clone(),
-            user: plan.launch.user.take().unwrap_or(own),
-            account: plan.launch.account.take().map(|account| Account { home: DATA.into(), ..account }),
+            user: plan.launch.user.take().unwrap_or(worker_identity),
+            account: plan.launch.account.take().map(|account| Account { home: DATA_DIR.into(), ..account }),
             limits: std::mem::take(&mut plan.limits),
         });
     }
 
     /// Runs the container until it exits. Returns the exit code, or an error if the code alone does not describe the
     /// outcome. Blocks.
-    pub(in crate::tasks) fn run(&self, plan: &Plan, started: impl FnOnce()) -> Result<i32, End> {
-        let not_started = |why| End::NotStarted { why, permanent: false };
+    pub(in crate::tasks) fn run(&self, plan: &RunPlan, on_started: impl FnOnce()) -> Result<i32, RunOutcome> {
+        let not_started = |reason| RunOutcome::NotStarted { reason, permanent: false };
         let run_to_exit = async {
-            let docker = self.engine.client().map_err(|error| not_started(explain(error)))?;
-            let login = plan.launch.variables.0.get(Login::VARIABLE).and_then(|value| Login::parse(value));
-            let no_image = |error| not_started(format!("cannot get the image '{}': {}", self.image, explain(error)));
-            let image =
-                image::provide(&docker, &plan.launch.folder, &self.image, login.as_ref()).await.map_err(no_image)?;
-            let refused = |error| not_started(format!("cannot start the container: {}", explain(error)));
-            let output = self.start(&docker, self.config(image, plan)).await.map_err(refused)?;
-            let lost = |error| End::Ran { code: None, cause: None, how: format!("killed: {}", explain(error)) };
-            let code = self.follow(&docker, output, plan.stop_signal, started).await.map_err(lost)?;
-            self.check_memory(&docker, code).await
+            let docker = self.engine.client().map_err(|error| not_started(describe_error(error)))?;
+            let login =
+                plan.launch.variables.0.get(RegistryLogin::ENV_VAR).and_then(|value| RegistryLogin::parse(value));
+            let image_error =
+                |error| not_started(format!("cannot get the image '{}': {}", self.image, describe_error(error)));
+            let image = image::ensure_present(&docker, &plan.launch.dir, &self.image, login.as_ref())
+                .await
+                .map_err(image_error)?;
+            let start_error = |error| not_started(format!("cannot start the container: {}", describe_error(error)));
+            let output = self.start(&docker, self.config(image, plan)).await.map_err(start_error)?;
+            let engine_error = |error| RunOutcome::Exited {
+                code: None,
+                cause: None,
+                description: format!("killed: {}", describe_error(error)),
+            };
+            let code = self.supervise(&docker, output, plan.stop_signal, on_started).await.map_err(engine_error)?;
+            self.check_oom(&docker, code).await
         };
         block_on(run_to_exit).map_err(|error| not_started(error.to_string()))?
     }
@@ -105,17 +112,17 @@ impl Container {
     }
 
     /// Forwards output and signals until the container exits. Returns its exit code.
-    async fn follow(
+    async fn supervise(
         &self,
         docker: &Docker,
         mut output: Output,
         stop_signal: StopSignal,
-        started: impl FnOnce(),
+        on_started: impl FnOnce(),
     ) -> Result<i32, Error> {
         let mut pause = signal(SignalKind::user_defined1())?;
         let mut resume = signal(SignalKind::user_defined2())?;
         let mut stop = signal(SignalKind::terminate())?;
-        started();
+        on_started();
         loop {
             // Errors are ignored: the engine rejects these requests if the container has exited or is in that state.
             tokio::select! {
@@ -127,7 +134,7 @@ impl Container {
                     let options = KillContainerOptions { signal: stop_signal.name().to_owned() };
                     let _ = docker.kill_container(&self.name, Some(options)).await;
                 }
-                piece = output.next() => match piece.transpose()? {
+                chunk = output.next() => match chunk.transpose()? {
                     Some(LogOutput::StdErr { message }) => io::stderr().write_all(&message)?,
                     Some(other) => io::stdout().write_all(other.as_ref()).and_then(|()| io::stdout().flush())?,
                     None => break,
@@ -136,44 +143,44 @@ impl Container {
         }
         let code = match docker.wait_container(&self.name, None).next().await {
             Some(Err(Error::DockerContainerWaitError { code, .. })) => code,
-            Some(ended) => ended?.status_code,
+            Some(response) => response?.status_code,
             None => return Err(io::Error::other("the Docker engine has stopped").into()),
         };
         Ok(u8::try_from(code).unwrap_or(u8::MAX).into())
     }
 
     /// Returns the exit code, or an out-of-memory outcome if the container was OOM-killed.
-    async fn check_memory(&self, docker: &Docker, code: i32) -> Result<i32, End> {
-        let state = docker.inspect_container(&self.name, None).await.ok().and_then(|found| found.state);
+    async fn check_oom(&self, docker: &Docker, code: i32) -> Result<i32, RunOutcome> {
+        let state = docker.inspect_container(&self.name, None).await.ok().and_then(|container| container.state);
         if code == 0 || state.is_none_or(|state| state.oom_killed != Some(true)) {
             return Ok(code);
         }
         let limit = self.limits.memory.map(|bytes| format!("its limit is {} MiB", bytes.div_ceil(1 << 20)));
-        let how = format!(
+        let description = format!(
             "out of memory ({}); ended with code {code}",
             limit.as_deref().unwrap_or("the machine's memory is exhausted")
         );
-        Err(End::Ran { code: Some(code), cause: None, how })
+        Err(RunOutcome::Exited { code: Some(code), cause: None, description })
     }
 
-    fn config(&self, image: String, Plan { id, launch, .. }: &Plan) -> ContainerCreateBody {
-        let inside = launch.env.iter().filter_map(|(name, value)| match name.as_str() {
+    fn config(&self, image: String, RunPlan { id, launch, .. }: &RunPlan) -> ContainerCreateBody {
+        let env = launch.env.iter().filter_map(|(name, value)| match name.as_str() {
             _ if launch.variables.0.contains_key(name) => None,
-            "LONGSHORE_CONFIG" => Some(format!("{name}={CONFIG}")),
-            "HOME" | "LONGSHORE_DATA" => Some(format!("{name}={DATA}")),
-            "LONGSHORE_SOCKET" => Some(format!("{name}={SOCKETS}/{}", Path::new(value).file_name()?.display())),
+            "LONGSHORE_CONFIG" => Some(format!("{name}={CONFIG_DIR}")),
+            "HOME" | "LONGSHORE_DATA" => Some(format!("{name}={DATA_DIR}")),
+            "LONGSHORE_SOCKET" => Some(format!("{name}={SOCKET_DIR}/{}", Path::new(value).file_name()?.display())),
             // The image has its own executables and locales.
             "PATH" | "LANG" | "LC_ALL" | "LC_CTYPE" => None,
             _ => Some(format!("{name}={}", value.display())),
         });
-        let rendered = launch.variables.0.iter().filter(|(name, _)| *name != Login::VARIABLE);
-        let inside = inside.chain(rendered.map(|(name, value)| format!("{name}={value}")));
-        let worker = short_hash(launch.folder.parent().unwrap_or(&launch.folder));
+        let rendered = launch.variables.0.iter().filter(|(name, _)| *name != RegistryLogin::ENV_VAR);
+        let env = env.chain(rendered.map(|(name, value)| format!("{name}={value}")));
+        let worker = short_hash(launch.dir.parent().unwrap_or(&launch.dir));
         ContainerCreateBody {
             image: Some(image),
             entrypoint: Some(self.entry.clone()).filter(|entry| !entry.is_empty()),
-            working_dir: self.entry.first().filter(|program| program.starts_with("./")).map(|_| APP.to_owned()),
-            env: Some(inside.chain([format!("{MARK}={id}")]).collect()),
+            working_dir: self.entry.first().filter(|program| program.starts_with("./")).map(|_| APP_DIR.to_owned()),
+            env: Some(env.chain([format!("{RUN_ID_VAR}={id}")]).collect()),
             user: Some(format!("{}:{}", self.user.uid, self.user.gid)),
             labels: Some([(WORKER_LABEL.to_owned(), worker)].into()),
             healthcheck: Some(HealthConfig { test: Some(vec!["NONE".to_owned()]), ..Default::default() }),
@@ -182,22 +189,22 @@ impl Container {
         }
     }
 
-    fn host_config(&self, launch: &Launch) -> HostConfig {
+    fn host_config(&self, launch: &LaunchSpec) -> HostConfig {
         let path = |variable| launch.env.iter().find(|(name, _)| name == variable).map(|(_, value)| Path::new(value));
         // Mount the socket's directory, because a restarted worker creates a new socket.
         let sockets = path("LONGSHORE_SOCKET").and_then(Path::parent);
-        let mounts = [(Some(launch.folder.as_path()), APP), (path("LONGSHORE_DATA"), DATA), (sockets, SOCKETS)];
-        let config = path("LONGSHORE_CONFIG").map(|config| (Some(config), CONFIG));
+        let mounts = [(Some(launch.dir.as_path()), APP_DIR), (path("LONGSHORE_DATA"), DATA_DIR), (sockets, SOCKET_DIR)];
+        let config = path("LONGSHORE_CONFIG").map(|config| (Some(config), CONFIG_DIR));
         let mounts = mounts.into_iter().chain(config).map(|(source, target)| Mount {
             typ: Some(MountType::BIND),
             source: source.map(|source| source.display().to_string()),
             target: Some(target.to_owned()),
-            read_only: Some(target != DATA),
+            read_only: Some(target != DATA_DIR),
             ..Default::default()
         });
         let to_i64 = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
-        let files =
-            |most| vec![ResourcesUlimits { name: Some("nofile".to_owned()), soft: Some(most), hard: Some(most) }];
+        let nofile_ulimit =
+            |limit| vec![ResourcesUlimits { name: Some("nofile".to_owned()), soft: Some(limit), hard: Some(limit) }];
         let Limits { memory, cpu, open_files } = self.limits;
         HostConfig {
             mounts: Some(mounts.collect()),
@@ -213,9 +220,9 @@ impl Container {
             pids_limit: Some(to_i64(MAX_PROCESSES)),
             memory: memory.map(to_i64),
             memory_swap: memory.map(to_i64),
-            cpu_period: cpu.map(|_| CPU_PERIOD),
-            cpu_quota: cpu.map(|thousandths| i64::from(thousandths) * CPU_PERIOD / 1000),
-            ulimits: open_files.map(to_i64).map(files),
+            cpu_period: cpu.map(|_| CPU_PERIOD_MICROS),
+            cpu_quota: cpu.map(|millicores| i64::from(millicores) * CPU_PERIOD_MICROS / 1000),
+            ulimits: open_files.map(to_i64).map(nofile_ulimit),
             ..Default::default()
         }
     }

@@ -1,6 +1,6 @@
 //! Provides a flow's image to the engine, by pulling it from a registry or loading it from a file in the archive.
 
-use super::{Login, is_missing, short_hash};
+use super::{RegistryLogin, is_not_found, short_hash};
 use bollard::Docker;
 use bollard::errors::Error;
 use bollard::query_parameters::{CreateImageOptions, ImportImageOptions, ListImagesOptions, RemoveImageOptions};
@@ -15,57 +15,57 @@ use tokio_util::io::ReaderStream;
 
 /// Images loaded from archives are named `longshore.invalid/WORKER:ARCHIVE-FILE`. No registry can have this host name
 /// (RFC 2606).
-const OWN: &str = "longshore.invalid/";
+const ARCHIVE_IMAGE_PREFIX: &str = "longshore.invalid/";
 /// The file in a saved image that lists its layers and tags.
-const MANIFEST: &str = "manifest.json";
-const MAX_MANIFEST: u64 = 1024 * 1024;
+const MANIFEST_FILE: &str = "manifest.json";
+const MAX_MANIFEST_BYTES: u64 = 1024 * 1024;
 /// Other files in a saved image from which an engine would read tags.
-const NAME_FILES: [&str; 3] = ["repositories", "index.json", "oci-layout"];
+const TAG_FILES: [&str; 3] = ["repositories", "index.json", "oci-layout"];
 /// Long enough to load the largest archive on a slow disk.
-const LOAD: Duration = Duration::from_secs(1800);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Pulls or loads the image unless the engine already has it. Returns the image's name in the engine.
-pub(super) async fn provide(
+pub(super) async fn ensure_present(
     docker: &Docker,
     archive: &Path,
     image: &str,
-    login: Option<&Login>,
+    login: Option<&RegistryLogin>,
 ) -> Result<String, Error> {
     match image.strip_prefix("./") {
-        _ if image.contains("..") => Err(refused("the name contains '..'")),
+        _ if image.contains("..") => Err(invalid_image("the name contains '..'")),
         Some(file) => load(docker, archive, file.trim_start_matches('/')).await,
         None => pull(docker, image, login).await,
     }
 }
 
-async fn pull(docker: &Docker, name: &str, login: Option<&Login>) -> Result<String, Error> {
+async fn pull(docker: &Docker, name: &str, login: Option<&RegistryLogin>) -> Result<String, Error> {
     // The name becomes part of a URL.
     if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/:@".contains(&byte)) {
-        return Err(refused("invalid image name"));
+        return Err(invalid_image("invalid image name"));
     }
     // Without a tag the engine would pull all tags.
     let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
     let name = if has_tag { name.to_owned() } else { format!("{name}:latest") };
     match docker.inspect_image(&name).await.map(|image| image.repo_tags.unwrap_or_default()) {
-        Ok(tags) if !tags.is_empty() && tags.iter().all(|tag| tag.starts_with(OWN)) => {
-            Err(refused("the image belongs to another archive"))
+        Ok(tags) if !tags.is_empty() && tags.iter().all(|tag| tag.starts_with(ARCHIVE_IMAGE_PREFIX)) => {
+            Err(invalid_image("the image belongs to another archive"))
         }
-        Err(error) if is_missing(&error) => {
+        Err(error) if is_not_found(&error) => {
             let options = CreateImageOptions { from_image: Some(name.clone()), ..Default::default() };
-            Login::adapt(docker)
-                .create_image(Some(options), None, login.map(Login::credentials))
+            RegistryLogin::with_url_safe_auth(docker)
+                .create_image(Some(options), None, login.map(RegistryLogin::credentials))
                 .try_for_each(async |_| Ok(()))
                 .await
                 .map(|()| name)
         }
-        found => found.map(|_| name),
+        inspected => inspected.map(|_| name),
     }
 }
 
 async fn load(docker: &Docker, archive: &Path, file: &str) -> Result<String, Error> {
     let archives = archive.parent().unwrap_or(archive);
     let digest = archive.file_name().unwrap_or_default();
-    let name = format!("{}{}-{}", prefix(archives), digest.display(), short_hash(file.as_ref()));
+    let name = format!("{}{}-{}", tag_prefix(archives), digest.display(), short_hash(file.as_ref()));
     if docker.inspect_image(&name).await.is_ok() {
         return Ok(name);
     }
@@ -74,12 +74,12 @@ async fn load(docker: &Docker, archive: &Path, file: &str) -> Result<String, Err
     let new_name = name.clone();
     let body =
         bollard::body_try_stream(ReaderStream::with_capacity(Receiver::from_owned_fd(reader.into())?, 64 * 1024));
-    let retag_task = tokio::task::spawn_blocking(move || rename(saved, &new_name, writer));
-    let docker = docker.clone().with_timeout(LOAD);
+    let retag_task = tokio::task::spawn_blocking(move || retag(saved, &new_name, writer));
+    let docker = docker.clone().with_timeout(LOAD_TIMEOUT);
     let loaded = docker.import_image(ImportImageOptions::default(), body, None).try_for_each(async |_| Ok(())).await;
     match retag_task.await.map_err(io::Error::other)? {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            Err(refused(&format!("{error}; write the file with `docker save`, and do not compress it")))
+            Err(invalid_image(&format!("{error}; write the file with `docker save`, and do not compress it")))
         }
         _ => loaded.map(|()| name),
     }
@@ -87,17 +87,17 @@ async fn load(docker: &Docker, archive: &Path, file: &str) -> Result<String, Err
 
 /// Copies a saved image, replacing all its tags with `name`. With its original tags it could overwrite any image on the
 /// machine, including one that runs as root.
-fn rename(saved: impl Read, name: &str, out: impl Write) -> io::Result<()> {
+fn retag(saved: impl Read, name: &str, out: impl Write) -> io::Result<()> {
     let mut copy = tar::Builder::new(out);
     let mut images = Vec::<Value>::new();
     for entry in tar::Archive::new(saved).entries()? {
         let entry = entry.map_err(|_| io::Error::other("not a tar file"))?;
         let path = entry.path()?.into_owned();
         let kind = entry.header().entry_type();
-        let mut header = header(kind, if kind.is_file() { entry.size() } else { 0 });
+        let mut header = tar_header(kind, if kind.is_file() { entry.size() } else { 0 });
         match path.file_name().and_then(|name| name.to_str()) {
-            Some(MANIFEST) => images = serde_json::from_reader(entry.take(MAX_MANIFEST))?,
-            Some(file) if NAME_FILES.contains(&file) => {}
+            Some(MANIFEST_FILE) => images = serde_json::from_reader(entry.take(MAX_MANIFEST_BYTES))?,
+            Some(file) if TAG_FILES.contains(&file) => {}
             Some(_) if kind.is_file() => copy.append_data(&mut header, &path, entry)?,
             // A layer that occurs twice in the image is stored as a symlink.
             Some(_) if kind.is_symlink() => {
@@ -110,11 +110,15 @@ fn rename(saved: impl Read, name: &str, out: impl Write) -> io::Result<()> {
         return Err(io::Error::other(format!("the file contains {} images, expected one", images.len())));
     };
     let manifest = json!([{"Config": image["Config"], "Layers": image["Layers"], "RepoTags": [name]}]).to_string();
-    copy.append_data(&mut header(tar::EntryType::Regular, manifest.len() as u64), MANIFEST, manifest.as_bytes())?;
+    copy.append_data(
+        &mut tar_header(tar::EntryType::Regular, manifest.len() as u64),
+        MANIFEST_FILE,
+        manifest.as_bytes(),
+    )?;
     copy.finish()
 }
 
-fn header(kind: tar::EntryType, size: u64) -> tar::Header {
+fn tar_header(kind: tar::EntryType, size: u64) -> tar::Header {
     let mut header = tar::Header::new_gnu();
     header.set_entry_type(kind);
     header.set_size(size);
@@ -125,7 +129,7 @@ fn header(kind: tar::EntryType, size: u64) -> tar::Header {
 /// Removes the images that were loaded from archives that are no longer in the cache directory.
 pub(super) async fn remove_unused(docker: &Docker, archives: &Path) -> Result<(), Error> {
     let images = docker.list_images(None::<ListImagesOptions>).await?;
-    let prefix = prefix(archives);
+    let prefix = tag_prefix(archives);
     let mut result = Ok(());
     for name in images.iter().flat_map(|image| &image.repo_tags) {
         let digest = name.strip_prefix(&prefix).and_then(|tag| tag.split('-').next());
@@ -136,10 +140,10 @@ pub(super) async fn remove_unused(docker: &Docker, archives: &Path) -> Result<()
     result
 }
 
-fn prefix(archives: &Path) -> String {
-    format!("{OWN}{}:", short_hash(archives))
+fn tag_prefix(archives: &Path) -> String {
+    format!("{ARCHIVE_IMAGE_PREFIX}{}:", short_hash(archives))
 }
 
-fn refused(why: &str) -> Error {
-    io::Error::other(why).into()
+fn invalid_image(reason: &str) -> Error {
+    io::Error::other(reason).into()
 }

@@ -11,15 +11,15 @@ use std::fs::{self, OpenOptions};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-const ROOT: &str = "/sys/fs/cgroup";
+const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// The parent of the tasks' v2 cgroups on a machine without systemd.
-const WITHOUT_SYSTEMD: &str = "/sys/fs/cgroup/longshore";
+const FALLBACK_PARENT: &str = "/sys/fs/cgroup/longshore";
 /// The CFS period to which the CPU quota applies. This is the kernel's default.
-const PERIOD: u64 = 100_000;
+const CPU_PERIOD_MICROS: u64 = 100_000;
 /// The kernel rejects a quota below 1 ms.
-const LEAST_QUOTA: u64 = 1000;
+const MIN_CPU_QUOTA_MICROS: u64 = 1000;
 /// When written to a cgroup's `tasks` file, this id means the calling thread.
-const THIS_THREAD: u32 = 0;
+const CURRENT_THREAD_ID: u32 = 0;
 
 /// The location of a run's cgroup. The cgroup exists only if the guard has permission to create it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -31,101 +31,105 @@ pub(crate) enum Cgroup {
 
 /// Which limits the cgroup enforces.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub(super) struct Enforced {
+pub(super) struct EnforcedLimits {
     pub(super) memory: bool,
     pub(super) cpu: bool,
 }
 
 impl Cgroup {
     /// Chooses the location for the run with this id, without creating anything.
-    pub(crate) fn choose(id: &str) -> Self {
-        if Path::new(ROOT).join("cgroup.controllers").exists() {
-            return Self::V2(TasksUnit::get().map_or_else(|| WITHOUT_SYSTEMD.into(), TasksUnit::cgroup).join(id));
+    pub(crate) fn for_run(id: &str) -> Self {
+        if Path::new(CGROUP_ROOT).join("cgroup.controllers").exists() {
+            return Self::V2(TasksUnit::get().map_or_else(|| FALLBACK_PARENT.into(), TasksUnit::cgroup).join(id));
         }
-        let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        let proc_cgroup = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let [freezer, memory, cpu] = ["freezer", "memory", "cpu"].map(|controller| {
-            let top = Path::new(ROOT).join(controller);
+            let mount_point = Path::new(CGROUP_ROOT).join(controller);
             // Inside a container, the container's own cgroup is the root of the mount.
-            let parent = own_path(&own, controller).map(|path| top.join(path)).filter(|parent| parent.exists());
-            parent.unwrap_or(top).join(format!("longshore-{id}"))
+            let parent = controller_path(&proc_cgroup, controller)
+                .map(|path| mount_point.join(path))
+                .filter(|parent| parent.exists());
+            parent.unwrap_or(mount_point).join(format!("longshore-{id}"))
         });
         Self::V1 { freezer, memory, cpu }
     }
 
     /// Returns the directories of the freezer, memory and CPU controllers. With cgroup v2 all three are the same.
-    pub(crate) fn folders(&self) -> [&Path; 3] {
+    pub(crate) fn dirs(&self) -> [&Path; 3] {
         match self {
             Self::V1 { freezer, memory, cpu } => [freezer, memory, cpu],
-            Self::V2(all) => [all; 3],
+            Self::V2(path) => [path; 3],
         }
     }
 
     /// Creates the cgroup for a process, as far as permissions allow. That process must then call [`Cgroup::join`].
-    pub(super) fn make(&self, pid: u32, limits: &Limits) -> Enforced {
-        let quota = limits.cpu.map(|thousandths| (u64::from(thousandths) * PERIOD / 1000).max(LEAST_QUOTA));
+    pub(super) fn create(&self, pid: u32, limits: &Limits) -> EnforcedLimits {
+        let quota =
+            limits.cpu.map(|millicores| (u64::from(millicores) * CPU_PERIOD_MICROS / 1000).max(MIN_CPU_QUOTA_MICROS));
         match self {
             Self::V1 { freezer, memory, cpu } => {
-                let make = |folder| fs::create_dir(folder).is_ok();
-                make(freezer);
-                let limit = |bytes| {
-                    let is_set = make(memory) && set(memory, "memory.limit_in_bytes", bytes);
-                    set(memory, "memory.memsw.limit_in_bytes", bytes);
+                let create = |dir| fs::create_dir(dir).is_ok();
+                create(freezer);
+                let limit_memory = |bytes| {
+                    let is_set = create(memory) && write_control(memory, "memory.limit_in_bytes", bytes);
+                    write_control(memory, "memory.memsw.limit_in_bytes", bytes);
                     is_set
                 };
-                let cpu = quota.is_some_and(|quota| make(cpu) && set(cpu, "cpu.cfs_quota_us", quota));
-                Enforced { memory: limits.memory.is_some_and(limit), cpu }
+                let cpu = quota.is_some_and(|quota| create(cpu) && write_control(cpu, "cpu.cfs_quota_us", quota));
+                EnforcedLimits { memory: limits.memory.is_some_and(limit_memory), cpu }
             }
-            Self::V2(all) => {
+            Self::V2(path) => {
                 // Only systemd may write above a delegated cgroup, or create it.
-                let root = all.starts_with(WITHOUT_SYSTEMD).then_some(Path::new(ROOT));
+                let root = path.starts_with(FALLBACK_PARENT).then_some(Path::new(CGROUP_ROOT));
                 if root.is_some() {
-                    let _ = fs::create_dir(WITHOUT_SYSTEMD);
+                    let _ = fs::create_dir(FALLBACK_PARENT);
                 }
-                for parent in root.into_iter().chain(all.parent()) {
+                for parent in root.into_iter().chain(path.parent()) {
                     // In a container whose root cgroup has processes, `cpu` alone would make all child cgroups
                     // unusable.
-                    if set(parent, "cgroup.subtree_control", "+memory") && quota.is_some() {
-                        set(parent, "cgroup.subtree_control", "+cpu");
+                    if write_control(parent, "cgroup.subtree_control", "+memory") && quota.is_some() {
+                        write_control(parent, "cgroup.subtree_control", "+cpu");
                     }
                 }
-                let _ = fs::create_dir(all);
-                move_or_remove(all, "cgroup.procs", pid);
-                let limit = |bytes| {
-                    set(all, "memory.swap.max", 0);
-                    set(all, "memory.max", bytes)
+                let _ = fs::create_dir(path);
+                move_or_remove(path, "cgroup.procs", pid);
+                let limit_memory = |bytes| {
+                    write_control(path, "memory.swap.max", 0);
+                    write_control(path, "memory.max", bytes)
                 };
-                let cpu = quota.is_some_and(|quota| set(all, "cpu.max", format!("{quota} {PERIOD}")));
-                Enforced { memory: limits.memory.is_some_and(limit), cpu }
+                let cpu =
+                    quota.is_some_and(|quota| write_control(path, "cpu.max", format!("{quota} {CPU_PERIOD_MICROS}")));
+                EnforcedLimits { memory: limits.memory.is_some_and(limit_memory), cpu }
             }
         }
     }
 
     /// Moves the calling process, which must be single-threaded, into the cgroup. Returns which of the limits that
-    /// [`Cgroup::make`] configured are in effect.
+    /// [`Cgroup::create`] configured are in effect.
     ///
     /// With cgroup v1 a thread can move itself immediately. Any other move waits for an RCU grace period, 10 ms or
     /// more.
-    pub(super) fn join(&self, made: Enforced) -> Enforced {
-        let Self::V1 { freezer, memory, cpu } = self else { return made };
-        let join = |folder| move_or_remove(folder, "tasks", THIS_THREAD);
+    pub(super) fn join(&self, configured: EnforcedLimits) -> EnforcedLimits {
+        let Self::V1 { freezer, memory, cpu } = self else { return configured };
+        let join = |dir| move_or_remove(dir, "tasks", CURRENT_THREAD_ID);
         join(freezer);
-        Enforced { memory: made.memory && join(memory), cpu: made.cpu && join(cpu) }
+        EnforcedLimits { memory: configured.memory && join(memory), cpu: configured.cpu && join(cpu) }
     }
 
     /// With cgroup v2, moves a cleaner out of the worker's cgroup, as the task was, so that `systemctl kill` spares it.
-    pub(super) fn shelter(&self, pid: u32) {
-        if let Self::V2(all) = self {
-            let cleaners = all.with_file_name("cleaners");
+    pub(super) fn move_cleaner(&self, pid: u32) {
+        if let Self::V2(path) = self {
+            let cleaners = path.with_file_name("cleaners");
             let _ = fs::create_dir(&cleaners);
-            set(&cleaners, "cgroup.procs", pid);
+            write_control(&cleaners, "cgroup.procs", pid);
         }
     }
 
     /// Whether the kernel's OOM killer has killed a process in the cgroup.
-    pub(super) fn was_out_of_memory(&self) -> bool {
+    pub(super) fn had_oom_kill(&self) -> bool {
         let counters = match self {
             Self::V1 { memory, .. } => memory.join("memory.oom_control"),
-            Self::V2(all) => all.join("memory.events"),
+            Self::V2(path) => path.join("memory.events"),
         };
         let counters = fs::read_to_string(counters).unwrap_or_default();
         counters.lines().any(|line| line.strip_prefix("oom_kill ").is_some_and(|count| count != "0"))
@@ -134,23 +138,23 @@ impl Cgroup {
 
 /// Moves a process or thread into a cgroup, and removes the cgroup if that fails. The cleaner would treat an empty
 /// cgroup as proof that no process is left.
-fn move_or_remove(folder: &Path, members: &str, id: u32) -> bool {
-    let has_moved = set(folder, members, id);
+fn move_or_remove(dir: &Path, members_file: &str, id: u32) -> bool {
+    let has_moved = write_control(dir, members_file, id);
     if !has_moved {
-        let _ = fs::remove_dir(folder);
+        let _ = fs::remove_dir(dir);
     }
     has_moved
 }
 
 /// Writes a value to a control file of a cgroup. Returns whether that succeeded.
-fn set(folder: &Path, name: &str, value: impl ToString) -> bool {
-    let file = OpenOptions::new().write(true).open(folder.join(name));
+fn write_control(dir: &Path, name: &str, value: impl ToString) -> bool {
+    let file = OpenOptions::new().write(true).open(dir.join(name));
     file.and_then(|mut file| file.write_all(value.to_string().as_bytes())).is_ok()
 }
 
 /// Finds a controller's path in the content of `/proc/self/cgroup`, whose lines look like `3:cpu,cpuacct:/a/b`.
-fn own_path<'a>(own: &'a str, controller: &str) -> Option<&'a str> {
-    own.lines().find_map(|line| {
+fn controller_path<'a>(proc_cgroup: &'a str, controller: &str) -> Option<&'a str> {
+    proc_cgroup.lines().find_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
         controllers.split(',').any(|name| name == controller).then_some(path)
     })
@@ -160,8 +164,8 @@ fn own_path<'a>(own: &'a str, controller: &str) -> Option<&'a str> {
 mod tests {
     #[test]
     fn finds_the_cgroup_path_of_each_controller() {
-        let own = "4:cpuset:/x\n3:cpuacct,cpu:/a/b:c\n2:memory:/\n0::/unified\n";
-        let found = ["cpu", "memory", "freezer"].map(|controller| super::own_path(own, controller));
-        assert_eq!(found, [Some("a/b:c"), Some(""), None]);
+        let proc_cgroup = "4:cpuset:/x\n3:cpuacct,cpu:/a/b:c\n2:memory:/\n0::/unified\n";
+        let paths = ["cpu", "memory", "freezer"].map(|controller| super::controller_path(proc_cgroup, controller));
+        assert_eq!(paths, [Some("a/b:c"), Some(""), None]);
     }
 }

@@ -1,11 +1,11 @@
 //! The checker: a process that runs one health check command, and leaves none of the command's children behind.
 //!
-//! Its stdin is a socket to the worker, which sends the [`Job`] and reads the result. The checker kills the command at
+//! Its stdin is a socket to the worker, which sends the [`CheckJob`] and reads the result. The checker kills the command at
 //! the timeout or when that socket closes, so a killed worker leaves no check running.
 
-use super::{CHECK, Launch, Variables, own_program, send};
+use super::{CHECK_SUBCOMMAND, LaunchSpec, RenderedEnv, self_command, send_json};
 use crate::tasks::docker::Container;
-use crate::tasks::process::{descendants, exit_code, signal_one};
+use crate::tasks::process::{descendants, exit_code, signal_process};
 use rustix::process::{Signal, WaitOptions, getpid, set_child_subreaper, setsid, wait};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -22,16 +22,16 @@ use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 /// How much longer than the command's timeout the worker waits before it kills the checker.
-const OVERDUE: Duration = Duration::from_secs(10);
+const CHECKER_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 /// How much of the end of the output is retained.
-const TAIL: usize = 1024;
+const MAX_TAIL_BYTES: usize = 1024;
 /// The exit code for a command that cannot be executed, as in a shell.
-pub(in crate::tasks) const NOT_RUN: i32 = 127;
+pub(in crate::tasks) const EXIT_CANNOT_EXECUTE: i32 = 127;
 
 /// A health check command, as the worker sends it to the checker.
 #[derive(Serialize, Deserialize)]
-pub(in crate::tasks) struct Job {
-    pub(in crate::tasks) launch: Launch,
+pub(in crate::tasks) struct CheckJob {
+    pub(in crate::tasks) launch: LaunchSpec,
     /// The rendered variables, which `launch` omits when it is serialized.
     pub(in crate::tasks) variables: BTreeMap<String, String>,
     /// The container to run the command in, if the task has one.
@@ -41,7 +41,7 @@ pub(in crate::tasks) struct Job {
 
 /// The result of a health check command.
 #[derive(Serialize, Deserialize)]
-pub(in crate::tasks) struct Ended {
+pub(in crate::tasks) struct CheckResult {
     /// The exit code, or `None` if the command was killed at its timeout.
     pub(in crate::tasks) code: Option<i32>,
     pub(in crate::tasks) last_line: String,
@@ -49,12 +49,12 @@ pub(in crate::tasks) struct Ended {
 
 /// The last bytes of a command's output.
 #[derive(Default)]
-pub(in crate::tasks) struct Tail(Vec<u8>);
+pub(in crate::tasks) struct OutputTail(Vec<u8>);
 
-impl Tail {
+impl OutputTail {
     pub(in crate::tasks) fn push(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(bytes);
-        self.0.drain(..self.0.len().saturating_sub(TAIL));
+        self.0.drain(..self.0.len().saturating_sub(MAX_TAIL_BYTES));
     }
 
     fn last_line(&self) -> String {
@@ -63,65 +63,67 @@ impl Tail {
 }
 
 /// Runs a job in a new checker process, and waits for the result. The worker calls this.
-pub(in crate::tasks) async fn run(job: &Job) -> io::Result<Ended> {
-    let (ours, theirs) = net::UnixStream::pair()?;
-    let mut command = Command::from(own_program(CHECK, Path::new("-")));
-    let mut checker = command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+pub(in crate::tasks) async fn run(job: &CheckJob) -> io::Result<CheckResult> {
+    let (worker_end, checker_end) = net::UnixStream::pair()?;
+    let mut command = Command::from(self_command(CHECK_SUBCOMMAND, Path::new("-")));
+    let mut checker = command.stdin(OwnedFd::from(checker_end)).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
     // Close this process's copy of the checker's end of the socket.
     drop(command);
-    ours.set_nonblocking(true)?;
-    let mut socket = BufReader::new(UnixStream::from_std(ours)?);
+    worker_end.set_nonblocking(true)?;
+    let mut socket = BufReader::new(UnixStream::from_std(worker_end)?);
     let mut line = String::new();
     let exchange = async {
         socket.write_all((serde_json::to_string(job)? + "\n").as_bytes()).await?;
         socket.read_line(&mut line).await?;
         checker.wait().await
     };
-    if let Ok(result) = timeout(Duration::from_millis(job.timeout_ms).saturating_add(OVERDUE), exchange).await {
+    if let Ok(result) =
+        timeout(Duration::from_millis(job.timeout_ms).saturating_add(CHECKER_TIMEOUT_MARGIN), exchange).await
+    {
         result?;
         return serde_json::from_str::<Result<_, String>>(&line)?.map_err(io::Error::other);
     }
     checker.start_kill()?;
-    Ok(Ended { code: None, last_line: String::new() })
+    Ok(CheckResult { code: None, last_line: String::new() })
 }
 
 /// The entry point of the checker process.
 pub(super) fn serve() -> io::Result<()> {
-    let result = work().map_err(|error| error.to_string());
-    send(io::stdin(), &result);
+    let result = execute_job().map_err(|error| error.to_string());
+    send_json(io::stdin(), &result);
     Ok(())
 }
 
-fn work() -> io::Result<Ended> {
+fn execute_job() -> io::Result<CheckResult> {
     // Detach from the worker's terminal, so that the app cannot inject input there.
     setsid()?;
     set_child_subreaper(Some(getpid()))?;
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;
-    let Job { mut launch, variables, container, timeout_ms } = serde_json::from_str(&line)?;
-    launch.variables = Variables(variables);
+    let CheckJob { mut launch, variables, container, timeout_ms } = serde_json::from_str(&line)?;
+    launch.variables = RenderedEnv(variables);
     if container.is_none() {
         launch.mount()?;
-        launch.take_user()?;
+        launch.switch_user()?;
     }
     let worker = net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     worker.set_nonblocking(true)?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let mut worker = UnixStream::from_std(worker)?;
-        let mut tail = Tail::default();
-        let give_up = async { drop(timeout(Duration::from_millis(timeout_ms), worker.read_u8()).await) };
+        let mut tail = OutputTail::default();
+        let cancelled = async { drop(timeout(Duration::from_millis(timeout_ms), worker.read_u8()).await) };
         let code = match &container {
-            Some(container) => container.check(&launch, &mut tail, give_up).await?,
-            None => run_process(&launch, &mut tail, give_up).await?,
+            Some(container) => container.run_check(&launch, &mut tail, cancelled).await?,
+            None => run_process(&launch, &mut tail, cancelled).await?,
         };
-        Ok(Ended { code, last_line: tail.last_line() })
+        Ok(CheckResult { code, last_line: tail.last_line() })
     })
 }
 
-async fn run_process(launch: &Launch, tail: &mut Tail, give_up: impl Future) -> io::Result<Option<i32>> {
+async fn run_process(launch: &LaunchSpec, tail: &mut OutputTail, cancelled: impl Future) -> io::Result<Option<i32>> {
     let (reader, writer) = io::pipe()?;
     let mut command = Command::new(&launch.program);
-    launch.prepare(command.as_std_mut());
+    launch.apply_to(command.as_std_mut());
     let spawned = command.process_group(0).stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer).spawn();
     drop(command);
     let mut child = match spawned {
@@ -129,30 +131,30 @@ async fn run_process(launch: &Launch, tail: &mut Tail, give_up: impl Future) -> 
         Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::OutOfMemory) => return Err(error),
         Err(error) => {
             tail.push(error.to_string().as_bytes());
-            return Ok(Some(NOT_RUN));
+            return Ok(Some(EXIT_CANNOT_EXECUTE));
         }
     };
     let mut output = pipe::Receiver::from_owned_fd(reader.into())?;
-    let reading = async {
+    let read_output = async {
         let mut bytes = [0; 8192];
         while let Ok(count @ 1..) = output.read(&mut bytes).await {
             tail.push(&bytes[..count]);
         }
     };
-    let ending = async {
+    let wait_and_reap = async {
         let code = tokio::select! {
             status = child.wait() => status.ok().map(exit_code),
-            _ = give_up => None,
+            _ = cancelled => None,
         };
-        while let Ok(ended) = wait(WaitOptions::NOHANG) {
-            if ended.is_none() {
+        while let Ok(reaped) = wait(WaitOptions::NOHANG) {
+            if reaped.is_none() {
                 for (pid, _) in descendants(None) {
-                    signal_one(pid, Signal::KILL);
+                    signal_process(pid, Signal::KILL);
                 }
                 sleep(Duration::from_millis(1)).await;
             }
         }
         code
     };
-    Ok(tokio::join!(ending, reading).0)
+    Ok(tokio::join!(wait_and_reap, read_output).0)
 }

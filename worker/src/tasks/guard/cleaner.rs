@@ -3,21 +3,21 @@
 //! It is not the Longshore binary and has its own process group, so it survives `pkill -9 longshore`. Without a cgroup
 //! it finds the processes by their process group and by the run id in their environment.
 
-use super::{MARK, Plan};
+use super::{RUN_ID_VAR, RunPlan};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
 /// Builds the cleaner command for a run with the given process group. The caller sets its stdin.
-pub(super) fn command(plan: &Plan, group: Option<i32>) -> Command {
+pub(super) fn command(plan: &RunPlan, group: Option<i32>) -> Command {
     let mut command = Command::new("/bin/sh");
     // The script is passed in a variable, so that process listings stay readable.
     command.args(["-c", r#"eval "$CLEAN""#, "task-cleaner"]);
     // These are variables rather than arguments, which `pkill -f longshore` would match.
     command.env_clear().envs(["PROGRAM", "REMOVE", "ENGINE", "CONTAINER"].into_iter().zip(&plan.cleanup));
-    command.envs(crate::tasks::inherited()).env("CLEAN", include_str!("cleaner.sh"));
+    command.envs(crate::tasks::inherited_env()).env("CLEAN", include_str!("cleaner.sh"));
     command.env("GROUP", group.map(|group| group.to_string()).unwrap_or_default());
-    command.env("MARK", MARK).env("ID", &plan.id);
-    command.envs(["ALL", "MEMORY", "CPU"].into_iter().zip(plan.cgroup.folders()));
+    command.env("MARK", RUN_ID_VAR).env("ID", &plan.id);
+    command.envs(["ALL", "MEMORY", "CPU"].into_iter().zip(plan.cgroup.dirs()));
     command.current_dir("/").process_group(0).stdout(Stdio::null()).stderr(Stdio::null());
     command
 }

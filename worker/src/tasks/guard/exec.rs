@@ -13,9 +13,9 @@ mod group;
 mod output;
 pub(super) mod process;
 
-use super::{EXEC, own_program, send};
+use super::{EXEC_SUBCOMMAND, self_command, send_json};
 use crate::tasks::clock::{boot_ms, millis};
-use longshore_wire::ask::Part;
+use longshore_wire::job::ResponsePart;
 use longshore_wire::{Code, Failure, RequestId, decode, shorten};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, socket_with, sockopt};
 use serde::{Deserialize, Serialize};
@@ -33,16 +33,16 @@ use tokio_util::sync::CancellationToken;
 
 /// Prefix of the variables that pass the command line to the guard. If it were passed as arguments, `pgrep -f` would
 /// mistake the guard for the command.
-const WORD: &str = "_W";
+const ARG_VAR_PREFIX: &str = "_W";
 /// The variables that hold the worker's name, the timeout and the boot-clock deadline, both in milliseconds.
-const WORKER: &str = "_NODE";
-const TIMEOUT: &str = "_TIMEOUT";
-const DEADLINE: &str = "_DEADLINE";
-const BACKLOG: i32 = 64;
+const WORKER_NAME_VAR: &str = "_NODE";
+const TIMEOUT_VAR: &str = "_TIMEOUT";
+const DEADLINE_VAR: &str = "_DEADLINE";
+const LISTEN_BACKLOG: i32 = 64;
 /// Delay before a connect or accept is retried, for example after running out of descriptors or memory.
-const RETRY: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The maximum length of an executable's name in an error message.
-const MAX_SHOWN: usize = 512;
+const MAX_NAME_BYTES: usize = 512;
 
 /// An `exec` command with its environment, input and timeout.
 pub(crate) struct ExecPlan<'a> {
@@ -62,12 +62,12 @@ pub(crate) struct ExecPlan<'a> {
 /// A request from the worker to an exec guard. Each connection carries at most one.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Call {
+enum GuardRequest {
     /// Requests the next part of the response, or the previous part again.
     Part {
         number: u32,
         #[serde(rename = "most")]
-        most: usize,
+        max_bytes: usize,
     },
     /// Stops the command if it is still running, and makes the guard exit.
     Stop,
@@ -85,33 +85,33 @@ impl ExecGuard {
     /// Starts a guard, which starts the command. An error guarantees that the command has not run.
     pub(crate) fn start(plan: ExecPlan<'_>, worker_stop: CancellationToken) -> Result<Self, Failure> {
         let ExecPlan { job, worker, command, .. } = plan;
-        let connection = spawn(plan).map_err(|error| not_started(command, worker, &error))?;
+        let connection = spawn(plan).map_err(|error| start_failure(command, worker, &error))?;
         Ok(Self { job, connection, worker_stop })
     }
 
     /// Reconnects to the guard that a previous worker process started for this job, if it still exists.
-    pub(crate) fn find(job: RequestId, worker_stop: CancellationToken) -> Option<Self> {
+    pub(crate) fn reconnect(job: RequestId, worker_stop: CancellationToken) -> Option<Self> {
         connect(job).ok().map(|connection| Self { job, connection, worker_stop })
     }
 
     /// Waits for the given part of the response. Cancel safe.
-    pub(crate) async fn part(&self, number: u32, most: usize) -> Part {
+    pub(crate) async fn read_part(&self, number: u32, max_bytes: usize) -> ResponsePart {
         loop {
-            match self.request(&Call::Part { number, most }).await {
+            match self.request(&GuardRequest::Part { number, max_bytes }).await {
                 Ok(part) => return part,
                 Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
                     let message = "the command's guard process was killed; the command may still be running";
-                    return Part::Failed(Failure::unknown(Code::Internal, message));
+                    return ResponsePart::Failed(Failure::unknown(Code::Internal, message));
                 }
-                Err(_) => tokio::time::sleep(RETRY).await,
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         }
     }
 
-    async fn request(&self, call: &Call) -> io::Result<Part> {
+    async fn request(&self, request: &GuardRequest) -> io::Result<ResponsePart> {
         let mut stream = UnixStream::from_std(connect(self.job)?.into())?;
         let mut reply = Vec::new();
-        send(&stream, call);
+        send_json(&stream, request);
         stream.read_to_end(&mut reply).await?;
         decode(&reply).map_err(io::Error::other)
     }
@@ -120,7 +120,7 @@ impl ExecGuard {
 impl Drop for ExecGuard {
     fn drop(&mut self) {
         if !self.worker_stop.is_cancelled() {
-            send(&self.connection, &Call::Stop);
+            send_json(&self.connection, &GuardRequest::Stop);
         }
     }
 }
@@ -130,13 +130,18 @@ impl Drop for ExecGuard {
 fn spawn(plan: ExecPlan<'_>) -> io::Result<OwnedFd> {
     let listener = socket()?;
     rustix::net::bind(&listener, &address(plan.job)?)?;
-    rustix::net::listen(&listener, BACKLOG)?;
+    rustix::net::listen(&listener, LISTEN_BACKLOG)?;
     let connection = connect(plan.job)?;
     let deadline = boot_ms().saturating_add(millis(plan.timeout.saturating_sub(plan.elapsed)));
     let input = plan.input.map_or_else(|| File::open("/dev/null"), Ok)?;
-    let mut command = Command::from(own_program(EXEC, Path::new(&plan.job.to_string())));
-    command.envs(plan.env).envs(plan.command.iter().enumerate().map(|(at, word)| (format!("{WORD}{at}"), word)));
-    command.env(WORKER, plan.worker).env(TIMEOUT, millis(plan.timeout).to_string()).env(DEADLINE, deadline.to_string());
+    let mut command = Command::from(self_command(EXEC_SUBCOMMAND, Path::new(&plan.job.to_string())));
+    command
+        .envs(plan.env)
+        .envs(plan.command.iter().enumerate().map(|(index, arg)| (format!("{ARG_VAR_PREFIX}{index}"), arg)));
+    command
+        .env(WORKER_NAME_VAR, plan.worker)
+        .env(TIMEOUT_VAR, millis(plan.timeout).to_string())
+        .env(DEADLINE_VAR, deadline.to_string());
     // Tokio reaps a dropped child in the background.
     command.stdin(listener).stdout(Stdio::null()).stderr(input).spawn()?;
     Ok(connection)
@@ -161,12 +166,12 @@ fn is_same_user(socket: impl AsFd) -> bool {
     sockopt::socket_peercred(socket).is_ok_and(|peer| peer.uid == rustix::process::geteuid())
 }
 
-fn not_started(command: &[String], worker: &str, error: &io::Error) -> Failure {
-    let program = shorten(command.first().cloned().unwrap_or_default(), MAX_SHOWN);
-    let (code, why) = match error.kind() {
+fn start_failure(command: &[String], worker: &str, error: &io::Error) -> Failure {
+    let program = shorten(command.first().cloned().unwrap_or_default(), MAX_NAME_BYTES);
+    let (code, reason) = match error.kind() {
         ErrorKind::NotFound => (Code::NotFound, "executable not found".to_owned()),
         ErrorKind::ArgumentListTooLong => (Code::TooLarge, "argument list too long".to_owned()),
         _ => (Code::Invalid, error.to_string()),
     };
-    Failure::new(code, format!("cannot run '{program}' on worker '{worker}': {why}"))
+    Failure::new(code, format!("cannot run '{program}' on worker '{worker}': {reason}"))
 }

@@ -3,11 +3,11 @@
 //! Its stdin is a socket to the guard. The launcher waits on it until the guard is able to kill the task, and reports
 //! failures through it. For a container the launcher keeps running, and also reports when the container has started.
 
-use super::cgroup::Enforced;
-use super::{End, MARK, PLAN, Plan, read, send};
+use super::cgroup::EnforcedLimits;
+use super::{PLAN_FILE, RUN_ID_VAR, RunOutcome, RunPlan, read_json, send_json};
 use crate::tasks::account::Account;
-use crate::tasks::passage::Passage;
-use crate::users::Identity;
+use crate::tasks::bind_mounts::BindMounts;
+use crate::users::UnixIdentity;
 use rustix::process::{
     Gid, Resource, Rlimit, Signal, Uid, getppid, getrlimit, set_parent_process_death_signal, setrlimit,
 };
@@ -25,83 +25,83 @@ use std::process::{Command, Stdio};
 
 /// An app's executable, and the environment in which it is started.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Launch {
+pub(crate) struct LaunchSpec {
     pub(crate) program: PathBuf,
     pub(crate) args: Vec<String>,
     /// The environment, except for the rendered `variables`.
     pub(crate) env: Vec<(String, OsString)>,
     /// The working directory, which is the unpacked archive.
     #[serde(rename = "folder")]
-    pub(crate) folder: PathBuf,
+    pub(crate) dir: PathBuf,
     /// The Unix identity to run as, or `None` for the worker's.
-    pub(crate) user: Option<Identity>,
+    pub(crate) user: Option<UnixIdentity>,
     #[serde(rename = "passage")]
-    pub(crate) passage: Option<Passage>,
+    pub(crate) bind_mounts: Option<BindMounts>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) account: Option<Account>,
     /// Whether the executable is installed on the machine, rather than part of the archive.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_installed: bool,
     #[serde(skip)]
-    pub(crate) variables: Variables,
+    pub(crate) variables: RenderedEnv,
 }
 
 /// Rendered environment variables. They may contain secrets, so they are never written to a file: the guard and the
 /// launcher receive them in their environment.
 #[derive(Clone, Default)]
-pub(crate) struct Variables(pub(crate) BTreeMap<String, String>);
+pub(crate) struct RenderedEnv(pub(crate) BTreeMap<String, String>);
 
-impl Variables {
+impl RenderedEnv {
     /// The guard and the launcher may run as root, so a name such as `LD_PRELOAD` must have no effect on them.
-    const PREFIX: &str = "LONGSHORE_ENV_";
+    const NAME_PREFIX: &str = "LONGSHORE_ENV_";
 
     /// Returns the variables with prefixed names, for the environment of a guard or launcher.
-    pub(super) fn wrapped(&self) -> impl Iterator<Item = (String, &String)> {
-        self.0.iter().map(|(name, value)| (format!("{}{name}", Self::PREFIX), value))
+    pub(super) fn prefixed(&self) -> impl Iterator<Item = (String, &String)> {
+        self.0.iter().map(|(name, value)| (format!("{}{name}", Self::NAME_PREFIX), value))
     }
 
     /// Reads the prefixed variables from this process's environment.
-    pub(super) fn received() -> Self {
-        let unwrap = |(name, value): (OsString, OsString)| {
-            Some((name.to_str()?.strip_prefix(Self::PREFIX)?.to_owned(), value.into_string().ok()?))
+    pub(super) fn from_env() -> Self {
+        let strip_prefix = |(name, value): (OsString, OsString)| {
+            Some((name.to_str()?.strip_prefix(Self::NAME_PREFIX)?.to_owned(), value.into_string().ok()?))
         };
-        Self(std::env::vars_os().filter_map(unwrap).collect())
+        Self(std::env::vars_os().filter_map(strip_prefix).collect())
     }
 }
 
-impl fmt::Debug for Variables {
+impl fmt::Debug for RenderedEnv {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_set().entries(self.0.keys()).finish()
     }
 }
 
-impl Launch {
+impl LaunchSpec {
     /// Sets up the task's mounts for the calling thread. Processes that the thread starts inherit them.
     pub(crate) fn mount(&self) -> io::Result<()> {
         if let Some(account) = &self.account {
             // Errors are ignored: a worker in a container may be unable to mount, and most programs need no user name.
-            let _ = account.mount(&self.folder);
+            let _ = account.mount(&self.dir);
         }
-        self.passage.as_ref().map_or(Ok(()), Passage::open)
+        self.bind_mounts.as_ref().map_or(Ok(()), BindMounts::apply)
     }
 
     /// Sets the arguments, the working directory and the environment of a command.
-    pub(crate) fn prepare(&self, command: &mut Command) {
-        command.args(&self.args).current_dir(&self.folder).env_clear().envs(self.env.iter().cloned());
+    pub(crate) fn apply_to(&self, command: &mut Command) {
+        command.args(&self.args).current_dir(&self.dir).env_clear().envs(self.env.iter().cloned());
         command.envs(&self.variables.0);
     }
 
     /// Switches to the task's user and groups. The calling process must be single-threaded.
-    pub(super) fn take_user(&self) -> io::Result<()> {
-        let Some(Identity { uid, gid, groups }) = &self.user else { return Ok(()) };
+    pub(super) fn switch_user(&self) -> io::Result<()> {
+        let Some(UnixIdentity { uid, gid, groups }) = &self.user else { return Ok(()) };
         set_thread_groups(&groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
         set_thread_gid(Gid::from_raw(*gid))?;
         Ok(set_thread_uid(Uid::from_raw(*uid))?)
     }
 
     /// Formats an exec error for users, with a hint at its likely cause.
-    pub(crate) fn explain(&self, error: &io::Error) -> String {
-        let why = match error.kind() {
+    pub(crate) fn describe_exec_error(&self, error: &io::Error) -> String {
+        let hint = match error.kind() {
             ErrorKind::NotFound if self.is_installed => "; install it on this machine",
             ErrorKind::PermissionDenied if self.is_installed => "; it must be executable for all users",
             ErrorKind::NotFound => {
@@ -112,45 +112,48 @@ impl Launch {
             }
             _ => "",
         };
-        let program = self.program.strip_prefix(&self.folder).unwrap_or(&self.program);
-        format!("cannot run '{}': {error}{why}", program.display())
+        let program = self.program.strip_prefix(&self.dir).unwrap_or(&self.program);
+        format!("cannot run '{}': {error}{hint}", program.display())
     }
 }
 
 /// The entry point of the launcher process. Returns only if the task cannot be started, or if a container's exit code
 /// alone does not describe its outcome.
-pub(super) fn run(folder: &Path) -> io::Result<()> {
+pub(super) fn run(dir: &Path) -> io::Result<()> {
     // This descriptor is close-on-exec, so the guard sees EOF when the exec succeeds.
     let guard = io::stdin().as_fd().try_clone_to_owned()?;
-    let Err(end) = become_task(folder);
-    send(guard, &end);
-    Err(io::Error::other(end.text()))
+    let Err(outcome) = exec_task(dir);
+    send_json(guard, &outcome);
+    Err(io::Error::other(outcome.message()))
 }
 
-fn become_task(folder: &Path) -> Result<Infallible, End> {
-    let failed = |error: io::Error| End::NotStarted { why: error.to_string(), permanent: false };
-    let mut plan: Plan = read(&folder.join(PLAN)).map_err(failed)?;
-    plan.launch.variables = Variables::received();
+fn exec_task(dir: &Path) -> Result<Infallible, RunOutcome> {
+    let not_started = |error: io::Error| RunOutcome::NotStarted { reason: error.to_string(), permanent: false };
+    let mut plan: RunPlan = read_json(&dir.join(PLAN_FILE)).map_err(not_started)?;
+    plan.launch.variables = RenderedEnv::from_env();
     let mut command = Command::new(&plan.launch.program);
-    plan.launch.prepare(&mut command);
-    command.env(MARK, &plan.id).stdin(Stdio::null());
-    confine(&plan).map_err(failed)?;
+    plan.launch.apply_to(&mut command);
+    command.env(RUN_ID_VAR, &plan.id).stdin(Stdio::null());
+    confine(&plan).map_err(not_started)?;
     if let Some(container) = &plan.container {
-        std::process::exit(container.run(&plan, || send(io::stdin(), &"started"))?);
+        std::process::exit(container.run(&plan, || send_json(io::stdin(), &"started"))?);
     }
     let error = command.exec();
     // An archive never changes, but a missing executable of the machine can be installed later.
     let permanent = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied | ErrorKind::InvalidInput);
-    Err(End::NotStarted { why: plan.launch.explain(&error), permanent: permanent && !plan.launch.is_installed })
+    Err(RunOutcome::NotStarted {
+        reason: plan.launch.describe_exec_error(&error),
+        permanent: permanent && !plan.launch.is_installed,
+    })
 }
 
 /// Waits for the guard's go-ahead, and then applies the cgroup, mounts, resource limits and user to this process.
-fn confine(Plan { launch, limits, cgroup, soft_open_files, .. }: &Plan) -> io::Result<()> {
+fn confine(RunPlan { launch, limits, cgroup, soft_open_files, .. }: &RunPlan) -> io::Result<()> {
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;
-    let (guard, made): (i32, Enforced) = serde_json::from_str(&line)?;
-    let enforced = cgroup.join(made);
-    if made.cpu && !enforced.cpu {
+    let (guard_pid, configured): (i32, EnforcedLimits) = serde_json::from_str(&line)?;
+    let enforced = cgroup.join(configured);
+    if configured.cpu && !enforced.cpu {
         let _ = writeln!(io::stderr(), "limits.cpu has no effect here: the task cannot join its cgroup");
     }
     launch.mount()?;
@@ -158,23 +161,23 @@ fn confine(Plan { launch, limits, cgroup, soft_open_files, .. }: &Plan) -> io::R
         // This fails only if the hard limit has since been lowered below that value.
         let _ = setrlimit(Resource::Nofile, Rlimit { current: *soft_open_files, ..getrlimit(Resource::Nofile) });
     }
-    limit(Resource::Nofile, limits.open_files)?;
+    set_rlimit(Resource::Nofile, limits.open_files)?;
     if !enforced.memory {
         // RLIMIT_AS would not work: Go and Java reserve far more address space than they use.
-        limit(Resource::Data, limits.memory)?;
+        set_rlimit(Resource::Data, limits.memory)?;
     }
-    launch.take_user()?;
+    launch.switch_user()?;
     // This must come after the user switch, which clears the setting.
     set_parent_process_death_signal(Some(Signal::KILL))?;
     match getppid() {
-        Some(parent) if parent.as_raw_pid() == guard => Ok(()),
+        Some(parent) if parent.as_raw_pid() == guard_pid => Ok(()),
         _ => Err(io::Error::other("the task's guard has exited")),
     }
 }
 
 /// Sets a soft and hard resource limit. If this process may not raise it that far, uses the current hard limit.
-fn limit(resource: Resource, most: Option<u64>) -> io::Result<()> {
-    let Some(most) = most else { return Ok(()) };
-    let set = |most| setrlimit(resource, Rlimit { current: Some(most), maximum: Some(most) });
-    Ok(set(most).or_else(|_| set(getrlimit(resource).maximum.unwrap_or(most).min(most)))?)
+fn set_rlimit(resource: Resource, value: Option<u64>) -> io::Result<()> {
+    let Some(value) = value else { return Ok(()) };
+    let set = |value| setrlimit(resource, Rlimit { current: Some(value), maximum: Some(value) });
+    Ok(set(value).or_else(|_| set(getrlimit(resource).maximum.unwrap_or(value).min(value)))?)
 }

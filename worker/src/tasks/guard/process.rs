@@ -2,14 +2,17 @@
 //!
 //! While the task runs, the main thread never blocks on the disk or on the worker.
 
-use super::cgroup::Enforced;
-use super::{Cause, Deadlines, End, LAUNCH, PLAN, Pause, Plan, STATUS, Status, Variables, Wish};
-use super::{cleaner, output, own_program, read, send};
-use crate::data_folder::replace;
-use crate::tasks::STOP_GRACE;
-use crate::tasks::clock::{Timer, boot_ms, millis};
+use super::cgroup::EnforcedLimits;
+use super::{
+    Deadlines, DesiredState, GuardStatus, LAUNCH_SUBCOMMAND, PLAN_FILE, PauseMode, RenderedEnv, RunOutcome, RunPlan,
+    STATUS_FILE, StopCause,
+};
+use super::{cleaner, output, read_json, self_command, send_json};
+use crate::data_dir::replace_file;
+use crate::tasks::STOP_GRACE_PERIOD;
+use crate::tasks::clock::{BootTimer, boot_ms, millis};
 use crate::tasks::log::LogWriter;
-use crate::tasks::process::{Process, descendants, exit_code, signal_group, signal_one};
+use crate::tasks::process::{Process, descendants, exit_code, signal_group, signal_process};
 use longshore_wire::task::StopSignal;
 use rustix::process::{Signal, WaitOptions, getpid, set_child_subreaper, setsid, wait};
 use std::collections::BTreeSet;
@@ -28,38 +31,38 @@ use tokio::task::JoinSet;
 use tokio::time::{interval, sleep, timeout};
 
 /// How often the guard checks whether all processes have exited during cleanup.
-const LOOK: Duration = Duration::from_millis(10);
+const REAP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How often the guard checks the cgroup for OOM kills.
-const CHECK_MEMORY: Duration = Duration::from_secs(1);
+const OOM_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for the remaining output. The pipes close immediately, unless the task has passed one to an
 /// unrelated process.
-const LAST_OUTPUT: Duration = Duration::from_secs(2);
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many times a pause repeats SIGSTOP to catch processes that were forked in the meantime.
-const PAUSE_ROUNDS: usize = 10;
+const MAX_PAUSE_ROUNDS: usize = 10;
 
 /// The entry point of the guard process, for the plan in a task's directory. Its stdin is the socket on which it
 /// listens for the worker.
-pub(super) fn run(folder: &Path) -> io::Result<()> {
+pub(super) fn run(dir: &Path) -> io::Result<()> {
     // Detach from the worker's terminal: Ctrl-C there must not reach tasks, and an app must not inject input there.
     setsid()?;
     // Orphaned processes of the task are reparented to the guard.
     set_child_subreaper(Some(getpid()))?;
     rustix::thread::set_name(c"longshore-guard")?;
-    let plan: Plan = read(&folder.join(PLAN))?;
+    let plan: RunPlan = read_json(&dir.join(PLAN_FILE))?;
     let guard = Process::find(getpid().as_raw_pid())?;
-    let Wish { lease, lease_length, .. } = plan.wish;
+    let DesiredState { lease, lease_length, .. } = plan.desired;
     let guard = Guard {
-        folder,
-        status: Status { guard, task: None, is_preparing: true, lease, lease_length, cause: None, end: None },
-        wish: plan.wish,
-        log: Arc::new(Mutex::new(LogWriter::new(folder, plan.run))),
+        dir,
+        status: GuardStatus { guard, task: None, is_preparing: true, lease, lease_length, cause: None, end: None },
+        desired: plan.desired,
+        log: Arc::new(Mutex::new(LogWriter::new(dir, plan.run))),
         plan,
         outputs: JoinSet::new(),
         worker: None,
         cleaner: None,
-        enforced: Enforced::default(),
+        enforced: EnforcedLimits::default(),
         paused: false,
-        sent: None,
+        sent_signal: None,
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(guard.run());
@@ -68,77 +71,81 @@ pub(super) fn run(folder: &Path) -> io::Result<()> {
 }
 
 struct Guard<'a> {
-    folder: &'a Path,
-    plan: Plan,
-    status: Status,
-    wish: Wish,
+    dir: &'a Path,
+    plan: RunPlan,
+    status: GuardStatus,
+    desired: DesiredState,
     log: Arc<Mutex<LogWriter>>,
     outputs: JoinSet<()>,
     worker: Option<Lines<BufReader<UnixStream>>>,
     cleaner: Option<Child>,
-    enforced: Enforced,
+    enforced: EnforcedLimits,
     paused: bool,
     /// The last signal sent to stop the task: SIGTERM, which stands for the configured stop signal, or SIGKILL.
-    sent: Option<Signal>,
+    sent_signal: Option<Signal>,
 }
 
 impl Guard<'_> {
     async fn run(mut self) -> io::Result<()> {
-        let end = match self.start() {
+        let outcome = match self.start() {
             Ok((task, launcher)) => {
                 // On an error the guard exits, and the cleaner then kills the task.
-                let code = self.watch(task, &launcher).await?;
+                let code = self.supervise(task, &launcher).await?;
                 // Cleanup may outlast the task's readiness delay, and the task must not be reported as ready.
                 self.status.is_preparing = true;
-                self.tell();
+                self.send_status();
                 signal_group(task, Signal::KILL);
                 let mut lines = io::BufReader::new(launcher).lines().map_while(Result::ok);
                 match lines.find_map(|line| serde_json::from_str(&line).ok()) {
-                    Some(End::Ran { code, how, .. }) => End::Ran { code, cause: self.status.cause, how },
-                    said => said.unwrap_or_else(|| self.describe(code)),
+                    Some(RunOutcome::Exited { code, description, .. }) => {
+                        RunOutcome::Exited { code, cause: self.status.cause, description }
+                    }
+                    reported => reported.unwrap_or_else(|| self.describe_exit(code)),
                 }
             }
-            Err(error) => End::NotStarted { why: format!("cannot start the task: {error}"), permanent: false },
+            Err(error) => {
+                RunOutcome::NotStarted { reason: format!("cannot start the task: {error}"), permanent: false }
+            }
         };
-        self.clean().await;
-        let _ = timeout(LAST_OUTPUT, async { while self.outputs.join_next().await.is_some() {} }).await;
-        self.event(end.text());
-        self.status.end = Some(end);
-        self.tell();
+        self.clean_up().await;
+        let _ = timeout(OUTPUT_DRAIN_TIMEOUT, async { while self.outputs.join_next().await.is_some() {} }).await;
+        self.log_event(outcome.message());
+        self.status.end = Some(outcome);
+        self.send_status();
         // A full disk has no space for a temporary file, so fall back to overwriting in place.
-        self.save().or_else(|_| std::fs::write(self.folder.join(STATUS), serde_json::to_vec(&self.status)?))
+        self.save_status().or_else(|_| std::fs::write(self.dir.join(STATUS_FILE), serde_json::to_vec(&self.status)?))
     }
 
     /// Spawns the launcher and the cleaner. Returns the task's pid, and the socket on which the launcher reports
     /// errors.
     fn start(&mut self) -> io::Result<(i32, net::UnixStream)> {
-        self.event(&format!("started: {}", self.plan.title));
+        self.log_event(&format!("started: {}", self.plan.title));
         let (launcher, input) = net::UnixStream::pair()?;
         if self.stop_signal() != Signal::TERM {
             // Install a handler: the task would inherit an ignored signal, as under `nohup`, but not a handled one.
             drop(signal(SignalKind::from_raw(self.stop_signal().as_raw()))?);
         }
-        let mut command = own_program(LAUNCH, self.folder);
-        command.envs(Variables::received().wrapped());
-        command.stdin(OwnedFd::from(input)).stdout(self.output("stdout")?).stderr(self.output("stderr")?);
+        let mut command = self_command(LAUNCH_SUBCOMMAND, self.dir);
+        command.envs(RenderedEnv::from_env().prefixed());
+        command.stdin(OwnedFd::from(input)).stdout(self.log_pipe("stdout")?).stderr(self.log_pipe("stderr")?);
         let pid = command.process_group(0).spawn()?.id();
         let task = pid.cast_signed();
         self.start_cleaner(task)?;
-        self.enforced = self.plan.cgroup.make(pid, &self.plan.limits);
+        self.enforced = self.plan.cgroup.create(pid, &self.plan.limits);
         if self.plan.limits.cpu.is_some() && !self.enforced.cpu {
-            self.event("limits.cpu has no effect here: the worker is not permitted to create a cgroup");
+            self.log_event("limits.cpu has no effect here: the worker is not permitted to create a cgroup");
         }
         self.status.task = Some(Process::find(task)?);
-        self.save()?;
-        if self.lease_is_over(boot_ms()) {
+        self.save_status()?;
+        if self.is_lease_expired(boot_ms()) {
             return Err(io::Error::other("its lease has expired"));
         }
-        send(&launcher, &(getpid().as_raw_pid(), self.enforced));
+        send_json(&launcher, &(getpid().as_raw_pid(), self.enforced));
         Ok((task, launcher))
     }
 
     /// Creates a pipe whose content is copied to the log as the given stream.
-    fn output(&mut self, stream: &'static str) -> io::Result<PipeWriter> {
+    fn log_pipe(&mut self, stream: &'static str) -> io::Result<PipeWriter> {
         let (reader, writer) = io::pipe()?;
         if let Some(user) = &self.plan.launch.user {
             // The app must own the pipe to be able to open `/dev/stderr`.
@@ -151,23 +158,23 @@ impl Guard<'_> {
 
     fn start_cleaner(&mut self, task: i32) -> io::Result<()> {
         let cleaner = cleaner::command(&self.plan, Some(task)).stdin(Stdio::piped()).spawn()?;
-        self.plan.cgroup.shelter(cleaner.id());
+        self.plan.cgroup.move_cleaner(cleaner.id());
         self.cleaner = Some(cleaner);
         Ok(())
     }
 
     /// Supervises the task until its main process has exited, and returns the exit code.
-    async fn watch(&mut self, task: i32, launcher: &net::UnixStream) -> io::Result<i32> {
+    async fn supervise(&mut self, task: i32, launcher: &net::UnixStream) -> io::Result<i32> {
         let listener = net::UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
         listener.set_nonblocking(true)?;
         let listener = UnixListener::from_std(listener)?;
-        let timer = Timer::new()?;
+        let timer = BootTimer::new()?;
         launcher.set_nonblocking(true)?;
         let launcher = UnixStream::from_std(launcher.try_clone()?)?;
-        let mut children = signal(SignalKind::child())?;
+        let mut sigchld = signal(SignalKind::child())?;
         let mut shutdown = signal(SignalKind::terminate())?;
         let mut code = None;
-        let mut memory = interval(CHECK_MEMORY);
+        let mut oom_poll = interval(OOM_POLL_INTERVAL);
         let mut is_launching = true;
         loop {
             while let Some((pid, status)) = wait(WaitOptions::NOHANG)? {
@@ -180,69 +187,69 @@ impl Guard<'_> {
             if let Some(code) = code {
                 // A shell exits immediately on SIGTERM, but its children still get the full grace period.
                 let has_stopping_children =
-                    self.sent == Some(Signal::TERM) && !descendants(self.cleaner_pid()).is_empty();
+                    self.sent_signal == Some(Signal::TERM) && !descendants(self.cleaner_pid()).is_empty();
                 if !has_stopping_children {
                     return Ok(code);
                 }
             }
-            let next = self.act(task);
+            let next_deadline = self.send_due_signals(task);
             tokio::select! {
                 // At system shutdown the task gets SIGTERM too, and its exit code 0 must not count as completion.
                 biased;
                 _ = shutdown.recv() => {
                     let term = boot_ms();
-                    self.take(Wish { stop: Some(Deadlines { term, kill: term + millis(STOP_GRACE) }), ..self.wish });
-                    self.status.cause.get_or_insert(Cause::Shutdown);
-                    self.tell();
+                    self.apply_desired(DesiredState { stop: Some(Deadlines { term, kill: term + millis(STOP_GRACE_PERIOD) }), ..self.desired });
+                    self.status.cause.get_or_insert(StopCause::Shutdown);
+                    self.send_status();
                 }
-                result = timer.until(next) => result?,
-                _ = children.recv() => {}
+                result = timer.sleep_until(next_deadline) => result?,
+                _ = sigchld.recv() => {}
                 // The OOM killer kills only one process. Kill the others too, so that the task does not look alive.
-                _ = memory.tick(), if self.enforced.memory => if self.plan.cgroup.was_out_of_memory() {
+                _ = oom_poll.tick(), if self.enforced.memory => if self.plan.cgroup.had_oom_kill() {
                     self.signal_all(task, Signal::KILL);
                 },
                 has_started = has_started(&launcher, &self.plan), if is_launching => {
                     is_launching = false;
                     self.status.is_preparing = !has_started;
-                    self.tell();
+                    self.send_status();
                 }
                 accepted = listener.accept() => {
                     self.worker = accepted.ok().map(|(stream, _)| BufReader::new(stream).lines());
-                    self.tell();
+                    self.send_status();
                 }
-                wish = next_wish(&mut self.worker) => self.take(wish),
+                desired = recv_desired(&mut self.worker) => self.apply_desired(desired),
             }
         }
     }
 
     /// Applies a desired state from the worker. An expired lease and a stop command cannot be undone.
-    fn take(&mut self, wish: Wish) {
-        let renewal = if self.status.cause == Some(Cause::Lease) { None } else { wish.granted() };
-        let Wish { lease, lease_length, .. } = self.wish.renewed(renewal);
+    fn apply_desired(&mut self, desired: DesiredState) {
+        let renewal = if self.status.cause == Some(StopCause::Lease) { None } else { desired.granted_lease() };
+        let DesiredState { lease, lease_length, .. } = self.desired.with_lease(renewal);
         self.status.lease = lease;
         self.status.lease_length = lease_length;
-        let stop = wish.stop.map(|stop| stop.or_earlier(self.wish.stop)).or(self.wish.stop);
-        self.wish = Wish { lease, lease_length, stop, ..wish };
+        let stop = desired.stop.map(|stop| stop.earliest(self.desired.stop)).or(self.desired.stop);
+        self.desired = DesiredState { lease, lease_length, stop, ..desired };
     }
 
-    fn lease_is_over(&self, now: u64) -> bool {
-        self.wish.granted().is_some_and(|lease| lease.deadlines().term <= now)
+    fn is_lease_expired(&self, now: u64) -> bool {
+        self.desired.granted_lease().is_some_and(|lease| lease.deadlines().term <= now)
     }
 
     /// Sends the signals that are due, and returns the time of the next one.
-    fn act(&mut self, task: i32) -> Option<u64> {
+    fn send_due_signals(&mut self, task: i32) -> Option<u64> {
         let now = boot_ms();
-        let deadlines = self.wish.deadlines();
-        if self.status.cause.is_none() && self.lease_is_over(now) {
-            self.status.cause = Some(Cause::Lease);
-            self.tell();
+        let deadlines = self.desired.deadlines();
+        if self.status.cause.is_none() && self.is_lease_expired(now) {
+            self.status.cause = Some(StopCause::Lease);
+            self.send_status();
         }
         let Some(Deadlines { kill, .. }) = deadlines.filter(|deadlines| deadlines.term <= now) else {
-            self.pause(task);
+            self.sync_pause(task);
             return deadlines.map(|deadlines| deadlines.term);
         };
         let due = if kill <= now { Signal::KILL } else { Signal::TERM };
-        if self.sent.replace(due) != Some(due) {
+        if self.sent_signal.replace(due) != Some(due) {
             self.signal_all(task, if due == Signal::TERM { self.stop_signal() } else { due });
             // A stopped process does not handle SIGTERM until it is resumed.
             self.signal_all(task, Signal::CONT);
@@ -265,21 +272,22 @@ impl Guard<'_> {
     }
 
     /// Pauses or resumes the task to match the desired state.
-    fn pause(&mut self, task: i32) {
+    fn sync_pause(&mut self, task: i32) {
         let runs_container = self.plan.container.is_some() && !self.status.is_preparing;
-        let wanted = self.wish.paused && (self.wish.ready || runs_container || self.plan.pause == Pause::Stop);
-        if std::mem::replace(&mut self.paused, wanted) == wanted {
+        let should_pause =
+            self.desired.paused && (self.desired.ready || runs_container || self.plan.pause == PauseMode::Stop);
+        if std::mem::replace(&mut self.paused, should_pause) == should_pause {
             return;
         }
-        match (self.plan.pause, wanted) {
-            (Pause::Signals, true) => signal_one(task, Signal::USR1),
-            (Pause::Signals, false) => signal_one(task, Signal::USR2),
-            (Pause::Stop, false) => drop(self.signal_all(task, Signal::CONT)),
-            (Pause::Stop, true) => {
-                let mut halted = BTreeSet::new();
-                for _ in 0..PAUSE_ROUNDS {
-                    let found = self.signal_all(task, Signal::STOP);
-                    if std::mem::replace(&mut halted, found) == halted {
+        match (self.plan.pause, should_pause) {
+            (PauseMode::Signals, true) => signal_process(task, Signal::USR1),
+            (PauseMode::Signals, false) => signal_process(task, Signal::USR2),
+            (PauseMode::Stop, false) => drop(self.signal_all(task, Signal::CONT)),
+            (PauseMode::Stop, true) => {
+                let mut stopped = BTreeSet::new();
+                for _ in 0..MAX_PAUSE_ROUNDS {
+                    let signaled = self.signal_all(task, Signal::STOP);
+                    if std::mem::replace(&mut stopped, signaled) == stopped {
                         break;
                     }
                 }
@@ -293,7 +301,7 @@ impl Guard<'_> {
         let mut detached = BTreeSet::new();
         for (pid, group) in descendants(self.cleaner_pid()) {
             if group != task {
-                signal_one(pid, signal);
+                signal_process(pid, signal);
                 detached.insert(pid);
             }
         }
@@ -305,66 +313,66 @@ impl Guard<'_> {
     }
 
     /// Triggers the cleaner by closing its stdin, and kills processes until the guard has no children left.
-    async fn clean(&mut self) {
+    async fn clean_up(&mut self) {
         let cleaner = self.cleaner_pid();
         self.cleaner = None;
-        while let Ok(ended) = wait(WaitOptions::NOHANG) {
-            if ended.is_none() {
+        while let Ok(reaped) = wait(WaitOptions::NOHANG) {
+            if reaped.is_none() {
                 for (pid, _) in descendants(cleaner) {
-                    signal_one(pid, Signal::KILL);
+                    signal_process(pid, Signal::KILL);
                 }
-                sleep(LOOK).await;
+                sleep(REAP_POLL_INTERVAL).await;
             }
         }
     }
 
     /// Builds the outcome of a run whose main process has exited with `code`.
-    fn describe(&self, code: i32) -> End {
+    fn describe_exit(&self, code: i32) -> RunOutcome {
         // The dashboard matches the text "ended with code".
-        let ended = match code {
+        let exit = match code {
             129..=192 => format!("ended by signal {} (code {code})", code - 128),
             _ => format!("ended with code {code}"),
         };
         let limit = self.plan.limits.memory.map(|bytes| format!("its limit is {} MiB", bytes.div_ceil(1 << 20)));
         // The launcher removes a cgroup that it cannot join.
-        let [_, memory, _] = self.plan.cgroup.folders();
+        let [_, memory, _] = self.plan.cgroup.dirs();
         let has_cgroup = self.enforced.memory && memory.exists();
-        let how = match (self.status.cause, limit) {
-            (Some(Cause::Lease), _) => {
-                format!("stopped because its lease was not renewed for {}; {ended}", self.wish.lease_length)
+        let description = match (self.status.cause, limit) {
+            (Some(StopCause::Lease), _) => {
+                format!("stopped because its lease was not renewed for {}; {exit}", self.desired.lease_length)
             }
-            _ if self.sent == Some(Signal::KILL) => format!("killed because it did not stop in time; {ended}"),
-            _ if self.sent.is_some() => format!("stopped; {ended}"),
-            (_, limit) if self.plan.cgroup.was_out_of_memory() => {
-                format!("out of memory ({}); {ended}", limit.as_deref().unwrap_or("the machine's memory is exhausted"))
+            _ if self.sent_signal == Some(Signal::KILL) => format!("killed because it did not stop in time; {exit}"),
+            _ if self.sent_signal.is_some() => format!("stopped; {exit}"),
+            (_, limit) if self.plan.cgroup.had_oom_kill() => {
+                format!("out of memory ({}); {exit}", limit.as_deref().unwrap_or("the machine's memory is exhausted"))
             }
             // Without a cgroup, allocations simply fail, and the process exits in its own way.
             (_, Some(limit)) if code != 0 && !has_cgroup => {
-                format!("{ended}, possibly out of memory ({limit})")
+                format!("{exit}, possibly out of memory ({limit})")
             }
-            _ => ended,
+            _ => exit,
         };
-        End::Ran { code: Some(code), cause: self.status.cause, how }
+        RunOutcome::Exited { code: Some(code), cause: self.status.cause, description }
     }
 
-    fn event(&self, text: &str) {
+    fn log_event(&self, text: &str) {
         self.log.lock().unwrap_or_else(PoisonError::into_inner).event(text);
     }
 
-    fn tell(&mut self) {
+    fn send_status(&mut self) {
         if let Some(worker) = &mut self.worker {
-            send(worker.get_ref().get_ref(), &self.status);
+            send_json(worker.get_ref().get_ref(), &self.status);
         }
     }
 
-    fn save(&self) -> io::Result<()> {
-        replace(&self.folder.join(STATUS), &serde_json::to_vec(&self.status)?)
+    fn save_status(&self) -> io::Result<()> {
+        replace_file(&self.dir.join(STATUS_FILE), &serde_json::to_vec(&self.status)?)
     }
 }
 
 /// Waits for the launcher's result. A successful `exec` closes the socket, and a started container is reported as a
 /// JSON string. Anything else is an error, which is left in the socket and read when the run has exited.
-async fn has_started(launcher: &UnixStream, plan: &Plan) -> bool {
+async fn has_started(launcher: &UnixStream, plan: &RunPlan) -> bool {
     let mut first = [0];
     let peek = || Ok(rustix::net::recv(launcher, &mut first, rustix::net::RecvFlags::PEEK)?.0);
     match launcher.async_io(tokio::io::Interest::READABLE, peek).await {
@@ -375,12 +383,12 @@ async fn has_started(launcher: &UnixStream, plan: &Plan) -> bool {
 }
 
 /// Reads the next desired state from the worker. Never resolves while no worker is connected.
-async fn next_wish(worker: &mut Option<Lines<BufReader<UnixStream>>>) -> Wish {
+async fn recv_desired(worker: &mut Option<Lines<BufReader<UnixStream>>>) -> DesiredState {
     if let Some(lines) = worker
         && let Ok(Some(line)) = lines.next_line().await
-        && let Ok(wish) = serde_json::from_str(&line)
+        && let Ok(desired) = serde_json::from_str(&line)
     {
-        return wish;
+        return desired;
     }
     *worker = None;
     std::future::pending().await

@@ -2,7 +2,7 @@
 //!
 //! The child's stdin is a socket, which carries the job and then the result. Both may contain secrets.
 
-use super::{RENDER, own_program};
+use super::{RENDER_SUBCOMMAND, self_command};
 use longshore_archive::template::{Inputs, Rendered, TemplateError, Templates};
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::TaskSpec;
@@ -17,12 +17,12 @@ use std::process::Stdio;
 use std::time::Duration;
 
 /// The child's CPU time limit. It is more than a slow machine needs to exhaust the template engine's fuel.
-const CPU: u64 = 2;
+const CPU_LIMIT_SECS: u64 = 2;
 /// The child's memory limit. It covers the engine's stack, the allocations that its fuel allows, and the binary itself.
-const MEMORY: u64 = 512 << 20;
+const MEMORY_LIMIT_BYTES: u64 = 512 << 20;
 /// The wall-clock limit, for a child that gets no CPU or waits for the disk. The supervisor is blocked in the meantime,
 /// so this is well below the length of a lease.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const RENDER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request to render the templates of a task whose archive is unpacked in `dir`.
 #[derive(Serialize, Deserialize)]
@@ -38,38 +38,40 @@ impl RenderJob {
         if self.templates().is_empty() {
             return Ok(Rendered::default());
         }
-        let answer = self.ask_child().map_err(|error| match error.kind() {
-            io::ErrorKind::WouldBlock => format!("rendering the templates timed out after {} s", TIMEOUT.as_secs()),
+        let response = self.run_in_child().map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock => {
+                format!("rendering the templates timed out after {} s", RENDER_TIMEOUT.as_secs())
+            }
             _ => format!("cannot render the templates: {error}"),
         })?;
-        let result: Result<Rendered, TemplateError> = serde_json::from_slice(&answer)
-            .map_err(|_| format!("the templates need more than {CPU} s of CPU time, or too much memory"))?;
+        let result: Result<Rendered, TemplateError> = serde_json::from_slice(&response)
+            .map_err(|_| format!("the templates need more than {CPU_LIMIT_SECS} s of CPU time, or too much memory"))?;
         result.map_err(|error| error.to_string())
     }
 
-    fn ask_child(&self) -> io::Result<Vec<u8>> {
+    fn run_in_child(&self) -> io::Result<Vec<u8>> {
         let (mut socket, input) = UnixStream::pair()?;
-        socket.set_read_timeout(Some(TIMEOUT))?;
-        socket.set_write_timeout(Some(TIMEOUT))?;
+        socket.set_read_timeout(Some(RENDER_TIMEOUT))?;
+        socket.set_write_timeout(Some(RENDER_TIMEOUT))?;
         let job = serde_json::to_vec(self)?;
-        let mut answer = Vec::new();
-        let mut child = own_program(RENDER, &self.dir)
+        let mut response = Vec::new();
+        let mut child = self_command(RENDER_SUBCOMMAND, &self.dir)
             .stdin(OwnedFd::from(input))
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()?;
         let sent = socket.write_all(&job).and_then(|()| socket.shutdown(Shutdown::Write));
-        let received = sent.and_then(|()| socket.read_to_end(&mut answer));
+        let received = sent.and_then(|()| socket.read_to_end(&mut response));
         child.kill()?;
         child.wait()?;
-        received.map(|_| answer)
+        received.map(|_| response)
     }
 
     fn templates(&self) -> Templates<'_> {
         let TaskSpec { flow, runtime, settings: TaskSettings { entry, env, files, health, .. }, .. } = &self.spec;
         let program = if runtime == "exec" { entry.first().map(String::as_str) } else { None };
         let probe = health.as_ref().map(|health| &health.probe);
-        Templates { dir: &self.dir, flow, program, probe, env, files }
+        Templates { dir: &self.dir, flow, executable: program, probe, env, files }
     }
 }
 
@@ -77,9 +79,9 @@ impl RenderJob {
 pub(super) fn serve() -> io::Result<()> {
     // A core dump would contain the secrets.
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
-    for (resource, most) in [(Resource::Cpu, CPU), (Resource::Data, MEMORY)] {
+    for (resource, limit) in [(Resource::Cpu, CPU_LIMIT_SECS), (Resource::Data, MEMORY_LIMIT_BYTES)] {
         // This fails only if the limit is already lower.
-        let _ = setrlimit(resource, Rlimit { current: Some(most), maximum: Some(most) });
+        let _ = setrlimit(resource, Rlimit { current: Some(limit), maximum: Some(limit) });
     }
     let mut socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let job: RenderJob = serde_json::from_reader(BufReader::new(&socket))?;

@@ -11,12 +11,12 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long the unit may take to start. Tasks wait for it, and exclusive tasks must not miss their lease.
-const START: Duration = Duration::from_secs(15);
+const START_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often to check whether the unit has started.
-const POLL: Duration = Duration::from_millis(50);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// After the unit has failed to start, tasks start without it for this long.
-const RETRY: Duration = Duration::from_secs(60);
-const PROPERTIES: [&str; 9] = [
+const START_RETRY_DELAY: Duration = Duration::from_secs(60);
+const UNIT_PROPERTIES: [&str; 9] = [
     "Description=Longshore tasks",
     "Delegate=cpu memory",
     "KillMode=mixed",
@@ -39,14 +39,14 @@ pub(crate) struct TasksUnit {
     name: String,
     /// The system service that runs the worker. A worker in a login session has none, and systemd then stops the guards
     /// with the session.
-    service: Option<Service>,
+    service: Option<WorkerService>,
     data_dir: PathBuf,
     /// When the last attempt to start the unit failed. The lock is held during an attempt.
-    failed: Mutex<Option<Instant>>,
+    last_failure: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Service {
+struct WorkerService {
     /// The unit name without the `.service` suffix.
     name: String,
     cgroup: String,
@@ -69,10 +69,10 @@ impl TasksUnit {
         if !Path::new("/run/systemd/system").is_dir() || !rustix::process::geteuid().is_root() {
             return None;
         }
-        let service = Service::parse(&fs::read_to_string("/proc/self/cgroup").ok()?);
+        let service = WorkerService::parse(&fs::read_to_string("/proc/self/cgroup").ok()?);
         let prefix = service.as_ref().map_or("longshore", |service| &service.name).replace('@', "-");
         let name = format!("{prefix}-tasks.service");
-        Some(Self { name, service, data_dir: data_dir.to_owned(), failed: Mutex::default() })
+        Some(Self { name, service, data_dir: data_dir.to_owned(), last_failure: Mutex::default() })
     }
 
     /// Returns the path of the delegated cgroup. With cgroup v1 it is in systemd's own hierarchy.
@@ -85,13 +85,13 @@ impl TasksUnit {
 
     /// Starts the unit unless it is running or has failed to start recently. Blocks.
     pub(super) fn ensure_running(&self) {
-        let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.is_running() || failed.is_some_and(|failed_at| failed_at.elapsed() < RETRY) {
+        let mut last_failure = self.last_failure.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.is_running() || last_failure.is_some_and(|failed_at| failed_at.elapsed() < START_RETRY_DELAY) {
             return;
         }
         if let Err(error) = self.start() {
             tracing::warn!(unit = self.name, %error, "cannot start the tasks' systemd unit; new tasks get no cgroup until it runs");
-            *failed = Some(Instant::now());
+            *last_failure = Some(Instant::now());
         }
     }
 
@@ -101,10 +101,10 @@ impl TasksUnit {
 
     fn start(&self) -> io::Result<()> {
         let mut command = Command::new("timeout");
-        command.arg(START.as_secs().to_string()).env_remove("NOTIFY_SOCKET");
+        command.arg(START_TIMEOUT.as_secs().to_string()).env_remove("NOTIFY_SOCKET");
         command.args(["systemd-run", "--quiet", "--collect", "--no-block", "--unit", &self.name]);
-        command.args(PROPERTIES.map(|property| format!("--property={property}")));
-        if let Some(Service { name, cgroup }) = &self.service {
+        command.args(UNIT_PROPERTIES.map(|property| format!("--property={property}")));
+        if let Some(WorkerService { name, cgroup }) = &self.service {
             // The worker must stop before its tasks do, or it would restart them.
             command.arg(format!("--property=Before={name}.service")).arg(format!("--setenv=WORKER_CGROUP={cgroup}"));
             command.arg(format!("--property=RequiresMountsFor=\"{}\"", self.data_dir.display()));
@@ -116,17 +116,17 @@ impl TasksUnit {
         let output = command.args(["/bin/sh", "-c", r#"eval "$SCRIPT""#, "task-unit"]).output()?;
         // Wait even if systemd-run failed, because a previous worker process may have queued the unit already.
         while !self.is_running() {
-            if start.elapsed() > START {
+            if start.elapsed() > START_TIMEOUT {
                 let stderr = String::from_utf8_lossy(&output.stderr);
-                return Err(io::Error::other(format!("not running after {START:?}. {}", stderr.trim())));
+                return Err(io::Error::other(format!("not running after {START_TIMEOUT:?}. {}", stderr.trim())));
             }
-            std::thread::sleep(POLL);
+            std::thread::sleep(START_POLL_INTERVAL);
         }
         Ok(())
     }
 }
 
-impl Service {
+impl WorkerService {
     /// Finds the service in the content of `/proc/self/cgroup`. Returns `None` for a user's session or service.
     fn parse(cgroups: &str) -> Option<Self> {
         let path = |marker| cgroups.lines().find_map(|line| Some(line.split_once(marker)?.1));
@@ -145,11 +145,11 @@ mod tests {
 
     #[test]
     fn only_a_system_service_counts_as_the_workers_unit() {
-        let service = || Some(Service { name: "w@1".into(), cgroup: "/system.slice/w@1.service".into() });
-        assert_eq!(Service::parse("0::/system.slice/w@1.service\n"), service());
-        assert_eq!(Service::parse("2:cpu:/\n1:name=systemd:/system.slice/w@1.service\n0::/\n"), service());
+        let service = || Some(WorkerService { name: "w@1".into(), cgroup: "/system.slice/w@1.service".into() });
+        assert_eq!(WorkerService::parse("0::/system.slice/w@1.service\n"), service());
+        assert_eq!(WorkerService::parse("2:cpu:/\n1:name=systemd:/system.slice/w@1.service\n0::/\n"), service());
         for other in ["0::/\n", "0::/user.slice/session-3.scope\n", "0::/user.slice/user@0.service/a.service\n", ""] {
-            assert_eq!(Service::parse(other), None, "{other}");
+            assert_eq!(WorkerService::parse(other), None, "{other}");
         }
     }
 }

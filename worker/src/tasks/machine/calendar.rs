@@ -6,16 +6,16 @@
 //!
 //! Times are Unix milliseconds, except for `now`, which is a boot-clock time.
 
-use longshore_archive::Timetable;
-use longshore_wire::schedule::{KEPT_RUNS, RunResult, ScheduleStatus, TickClaim};
+use longshore_archive::CronSchedule;
+use longshore_wire::schedule::{MAX_RUN_HISTORY, RunResult, ScheduleStatus, TickClaim};
 use longshore_wire::task::TaskSpec;
 use serde::{Deserialize, Serialize};
 
 /// A larger backward jump of the clock counts as a correction, and the schedule follows the new time. Vixie cron uses
 /// the same limit.
-const CORRECTION: u64 = 3 * 3600 * 1000;
+const CLOCK_CORRECTION_THRESHOLD_MS: u64 = 3 * 3600 * 1000;
 /// The maximum interval between two readings of the wall clock, which can be set at any time.
-const LOOK: u64 = 10_000;
+const CLOCK_POLL_INTERVAL_MS: u64 = 10_000;
 
 /// The schedule state of a task, which persists across its revisions. It is stored in `task.json`, so no serialized
 /// name may change.
@@ -24,25 +24,25 @@ pub(super) struct Calendar {
     /// Ticks up to this time have been handled. It is `None` until the clock is first read.
     cursor: Option<u64>,
     /// The run that is waiting to start or is in progress.
-    due: Option<Due>,
+    due: Option<DueRun>,
     /// The id of the latest manual run request whose run has finished.
     run_request: u64,
     runs: u64,
     failures: u64,
     results: Vec<RunResult>,
     #[serde(skip)]
-    table: Option<Timetable>,
+    timetable: Option<CronSchedule>,
     /// The first tick after `cursor`.
     #[serde(skip)]
     next: Option<u64>,
     /// The last reading of the wall clock.
     #[serde(skip)]
-    time: u64,
+    wall_time: u64,
 }
 
 /// A run that has become due, from its tick until its result is recorded.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-struct Due {
+struct DueRun {
     /// The tick that triggered the run, or `None` for a manual request.
     tick: Option<u64>,
     run_request: u64,
@@ -72,7 +72,7 @@ impl Calendar {
     /// Resets the state after the schedule has changed, so that only future ticks count.
     pub(super) fn reset(&mut self, phase: Phase) {
         self.cursor = None;
-        self.table = None;
+        self.timetable = None;
         if phase == Phase::Idle {
             self.due = None;
         }
@@ -83,24 +83,26 @@ impl Calendar {
     /// # Errors
     /// Fails if this worker cannot parse the schedule.
     pub(super) fn advance(&mut self, spec: &TaskSpec, phase: Phase, time: u64) -> Result<(), String> {
-        self.time = time;
+        self.wall_time = time;
         let Some(schedule) = &spec.settings.schedule else { return Ok(()) };
-        let (table, is_new) = match &mut self.table {
+        let (table, is_new) = match &mut self.timetable {
             Some(table) => (&*table, false),
-            none => (&*none.insert(Timetable::new(schedule)?), true),
+            none => (&*none.insert(CronSchedule::new(schedule)?), true),
         };
-        let cursor = self.cursor.filter(|cursor| *cursor <= time + CORRECTION).unwrap_or(time);
+        let cursor = self.cursor.filter(|cursor| *cursor <= time + CLOCK_CORRECTION_THRESHOLD_MS).unwrap_or(time);
         if self.cursor.replace(cursor) != Some(cursor) || is_new {
-            self.next = table.after(cursor);
-            self.due.take_if(|due| phase == Phase::Idle && due.tick.is_some_and(|tick| tick > time + CORRECTION));
+            self.next = table.next_tick_after(cursor);
+            self.due.take_if(|due| {
+                phase == Phase::Idle && due.tick.is_some_and(|tick| tick > time + CLOCK_CORRECTION_THRESHOLD_MS)
+            });
         }
         if let Some(next) = self.next
             && next <= time
             && phase != Phase::Unconfirmed
         {
-            let tick = table.latest(time).map_or(next, |latest| latest.max(next));
+            let tick = table.last_tick_until(time).map_or(next, |latest| latest.max(next));
             self.cursor = Some(tick);
-            self.next = table.after(time);
+            self.next = table.next_tick_after(time);
             // A machine that boots in 1970 passes its last tick again when its clock is set.
             let has_run = self.results.iter().any(|result| result.tick_ms == Some(tick));
             if phase == Phase::Running {
@@ -109,7 +111,7 @@ impl Calendar {
                 }
             } else if !has_run {
                 self.due =
-                    Some(Due { tick: Some(tick), claim_token: spec.exclusive.then_some(time), ..Due::default() });
+                    Some(DueRun { tick: Some(tick), claim_token: spec.exclusive.then_some(time), ..DueRun::default() });
             }
         }
         if phase == Phase::Idle {
@@ -129,24 +131,24 @@ impl Calendar {
 
     /// Returns the claim that must be granted before the due run starts, if any.
     pub(super) fn claim(&self, spec: &TaskSpec) -> Option<TickClaim> {
-        let Due { tick, claim_token, .. } = self.due?;
+        let DueRun { tick, claim_token, .. } = self.due?;
         Some(TickClaim { task: spec.task.clone(), revision: spec.revision, tick_ms: tick?, token: claim_token? })
     }
 
-    pub(super) fn granted(&mut self) {
+    pub(super) fn grant_claim(&mut self) {
         if let Some(due) = &mut self.due {
             due.claim_token = None;
         }
     }
 
-    pub(super) const fn refused(&mut self) {
+    pub(super) const fn reject_claim(&mut self) {
         self.due = None;
     }
 
     /// Marks the due run as started. It also satisfies all manual requests made so far.
-    pub(super) fn begin(&mut self, spec: &TaskSpec) {
+    pub(super) fn start_run(&mut self, spec: &TaskSpec) {
         if let Some(due) = &mut self.due {
-            due.started = self.time;
+            due.started = self.wall_time;
             due.run_request = spec.run_request;
         }
     }
@@ -165,14 +167,14 @@ impl Calendar {
             skipped: due.skipped,
             ..result
         });
-        self.results.drain(..self.results.len().saturating_sub(KEPT_RUNS));
+        self.results.drain(..self.results.len().saturating_sub(MAX_RUN_HISTORY));
     }
 
     /// Returns when the wall clock must be read again, given that it was last read at `now`.
     pub(super) fn deadline(&self, now: u64) -> u64 {
         match self.next {
-            Some(next) if next > self.time => now + LOOK.min(next - self.time),
-            _ => now + LOOK,
+            Some(next) if next > self.wall_time => now + CLOCK_POLL_INTERVAL_MS.min(next - self.wall_time),
+            _ => now + CLOCK_POLL_INTERVAL_MS,
         }
     }
 

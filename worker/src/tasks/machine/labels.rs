@@ -1,12 +1,12 @@
 //! How a task with templates reacts to a change of the worker's labels.
 
-use super::{Machine, StopReason};
+use super::{StopReason, TaskMachine};
 use longshore_wire::task::RestartPolicy;
 
-impl Machine {
+impl TaskMachine {
     /// Restarts the run because its templates now render differently. A run that must not execute twice, because it is
     /// scheduled or never restarts, finishes with the old values.
-    pub(in crate::tasks) fn outdate(&mut self, now: u64) {
+    pub(in crate::tasks) fn restart_for_labels(&mut self, now: u64) {
         if let Some(run) = &mut self.run
             && run.spec.settings.restart != RestartPolicy::Never
             && run.spec.settings.schedule.is_none()

@@ -3,33 +3,34 @@
 //! The task keeps running under a placeholder specification with revision 0. The owner sees that it is still running,
 //! and either stops it or resends the real specification, which adopts the process.
 
-use super::{Machine, Run};
-use crate::tasks::guard::Plan;
+use super::{Run, TaskMachine};
+use crate::tasks::guard::RunPlan;
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{Ready, RestartPolicy, TaskSpec};
 use longshore_wire::{Digest, TaskId};
 
-impl Machine {
+impl TaskMachine {
     /// Reconstructs a task from its guard's plan. Without a readable plan, the process is replaced at the owner's next
     /// start command.
-    pub(in crate::tasks) fn orphan(task: &TaskId, plan: Option<&Plan>, now: u64) -> Self {
+    pub(in crate::tasks) fn orphan(task: &TaskId, plan: Option<&RunPlan>, now: u64) -> Self {
         let variable = |name: &str| {
             let (_, value) = plan?.launch.env.iter().rfind(|(key, _)| key.strip_prefix("LONGSHORE_") == Some(name))?;
             value.to_str()
         };
-        let text = |name| variable(name).unwrap_or_default();
-        let digest = plan.and_then(|plan| plan.launch.folder.file_name()?.to_str()?.parse().ok());
+        let variable_or_empty = |name| variable(name).unwrap_or_default();
+        let digest = plan.and_then(|plan| plan.launch.dir.file_name()?.to_str()?.parse().ok());
         let spec = TaskSpec {
-            instance: text("INSTANCE").to_owned(),
-            app: text("APP").to_owned(),
-            flow: text("FLOW").to_owned(),
+            instance: variable_or_empty("INSTANCE").to_owned(),
+            app: variable_or_empty("APP").to_owned(),
+            flow: variable_or_empty("FLOW").to_owned(),
             settings: TaskSettings { restart: RestartPolicy::Never, ready: Ready::Socket, ..TaskSettings::default() },
             ..TaskSpec::empty(task.clone(), digest.unwrap_or(Digest([0; 32])))
         };
         let run = Run { ready: true, ..Run::new(spec.clone(), None, now) };
         // Only the lost file recorded which partitions the process holds, so a partitioned task cannot be adopted.
-        let adoptable = if text("PARTITIONS").is_empty() { text("LEASE").parse().ok() } else { None };
-        Self { run: Some(run), adoptable, ..Self::new(spec) }
+        let adoptable_revision =
+            if variable_or_empty("PARTITIONS").is_empty() { variable_or_empty("LEASE").parse().ok() } else { None };
+        Self { run: Some(run), adoptable_revision, ..Self::new(spec) }
     }
 
     /// Whether the task has only a placeholder specification, which must be neither stored nor started.
@@ -39,7 +40,7 @@ impl Machine {
 
     /// Restores an orphan's specification, if `spec` is the revision that its process was started with.
     pub(super) fn adopt(&mut self, spec: &TaskSpec) {
-        if self.adoptable.take() == Some(spec.revision)
+        if self.adoptable_revision.take() == Some(spec.revision)
             && let Some(run) = &mut self.run
         {
             run.spec = spec.clone();

@@ -1,16 +1,16 @@
 //! State transitions specific to scheduled tasks, which start only when a run is due and are not restarted.
 
 use super::calendar::Phase;
-use super::{Machine, Run};
-use crate::tasks::guard::End;
+use super::{Run, TaskMachine};
+use crate::tasks::guard::RunOutcome;
 use longshore_wire::schedule::{RunResult, TickClaim};
 use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure};
 
 /// How many times a failed start is retried, which takes about a minute. After a boot, Docker may not be up yet.
-const START_RETRIES: u32 = 6;
+const MAX_START_RETRIES: u32 = 6;
 
-impl Machine {
+impl TaskMachine {
     pub(super) fn phase(&self) -> Phase {
         match &self.run {
             None => Phase::Idle,
@@ -19,14 +19,14 @@ impl Machine {
         }
     }
 
-    /// Advances the schedule to the given wall-clock time. Call this before [`Machine::tick`].
-    pub(in crate::tasks) fn read_clock(&mut self, unix_ms: u64) {
+    /// Advances the schedule to the given wall-clock time. Call this before [`TaskMachine::tick`].
+    pub(in crate::tasks) fn advance_schedule(&mut self, unix_ms: u64) {
         let phase = self.phase();
-        if !self.is_over()
+        if !self.is_finished()
             && let Some(calendar) = &mut self.calendar
-            && let Err(why) = calendar.advance(&self.spec, phase, unix_ms)
+            && let Err(reason) = calendar.advance(&self.spec, phase, unix_ms)
         {
-            self.history.finish(TaskState::Failed, Some(why));
+            self.history.finish(TaskState::Failed, Some(reason));
         }
     }
 
@@ -35,54 +35,55 @@ impl Machine {
         self.spec.settings.schedule.is_some() && self.calendar.as_ref().is_some_and(|calendar| !calendar.is_due())
     }
 
-    pub(super) fn open_claim(&self) -> Option<TickClaim> {
+    pub(super) fn pending_claim(&self) -> Option<TickClaim> {
         self.calendar.as_ref()?.claim(&self.spec)
     }
 
     /// Returns the claim to send now. Only a task that is able to start sends one, because a granted tick is lost if
     /// the task moves.
-    pub(in crate::tasks) fn claim(&self, now: u64) -> Option<TickClaim> {
-        let could_start = self.run.is_none() && !self.is_over() && !self.history.awaits_resend;
-        if could_start && !self.lacks_lease(now) { self.open_claim() } else { None }
+    pub(in crate::tasks) fn claim_to_send(&self, now: u64) -> Option<TickClaim> {
+        let could_start = self.run.is_none() && !self.is_finished() && !self.history.awaits_resend;
+        if could_start && !self.lacks_lease(now) { self.pending_claim() } else { None }
     }
 
     /// Handles a corrupt archive or secrets file. A scheduled task retains its due run and its results, and reports
     /// revision 0 so that the owner resends it. Returns false for any other task, which the caller must remove.
-    pub(in crate::tasks) fn keep_for_resend(&mut self, what: &str) -> bool {
+    pub(in crate::tasks) fn await_resend(&mut self, corrupt_file: &str) -> bool {
         if self.spec.settings.schedule.is_some() {
             self.history.awaits_resend = true;
-            self.history.message = Some(format!("the task's {what} is corrupt on the worker; waiting for a new copy"));
+            self.history.message =
+                Some(format!("the task's {corrupt_file} is corrupt on the worker; waiting for a new copy"));
         }
         self.history.awaits_resend
     }
 
     /// Applies the cluster's response to the pending claim, or the error of sending it.
-    pub(in crate::tasks) fn claim_answered(&mut self, answer: Result<(), Failure>) {
+    pub(in crate::tasks) fn handle_claim_response(&mut self, response: Result<(), Failure>) {
         let Some(calendar) = &mut self.calendar else { return };
         self.history.message = None;
-        match answer {
-            Ok(()) => calendar.granted(),
-            Err(failure) if failure.code == Code::Conflict => calendar.refused(),
+        match response {
+            Ok(()) => calendar.grant_claim(),
+            Err(failure) if failure.code == Code::Conflict => calendar.reject_claim(),
             Err(failure) => self.history.message = Some(format!("cannot claim the scheduled run: {}", failure.message)),
         }
     }
 
     /// Records the result of a scheduled run, or retries it if it failed to start.
-    pub(super) fn scheduled_run_ended(&mut self, run: &Run, end: End, now: u64) {
-        let (exit_code, failure) = match end {
-            End::NotStarted { why, permanent: false } if self.history.failures < START_RETRIES => {
-                return self.history.retry(&why, now);
+    pub(super) fn finish_scheduled_run(&mut self, run: &Run, outcome: RunOutcome, now: u64) {
+        let (exit_code, failure) = match outcome {
+            RunOutcome::NotStarted { reason, permanent: false } if self.history.failures < MAX_START_RETRIES => {
+                return self.history.schedule_restart(&reason, now);
             }
-            End::NotStarted { why, .. } => (None, Some(why)),
-            End::Ran { code, cause, how } => {
+            RunOutcome::NotStarted { reason, .. } => (None, Some(reason)),
+            RunOutcome::Exited { code, cause, description } => {
                 let failure = if run.failure.is_some() {
                     run.failure.clone()
-                } else if cause.is_some() || run.reason().is_some() {
-                    Some(format!("interrupted: {how}"))
+                } else if cause.is_some() || run.stop_reason().is_some() {
+                    Some(format!("interrupted: {description}"))
                 } else if code != Some(0) {
-                    Some(how)
+                    Some(description)
                 } else if run.losses.dropped > 0 {
-                    run.losses.notes().next()
+                    run.losses.descriptions().next()
                 } else {
                     None
                 };

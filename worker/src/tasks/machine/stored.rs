@@ -1,10 +1,10 @@
 //! The content of `task.json`. The previous release reads it after a failed upgrade, so no serialized name may change,
-//! and a new field needs a default. The fields are documented on [`Machine`], [`History`] and [`Run`].
+//! and a new field needs a default. The fields are documented on [`TaskMachine`], [`RunHistory`] and [`Run`].
 
 use super::calendar::Calendar;
-use super::run::{Ending, StopReason};
-use super::{History, Losses, Machine, Run};
-use crate::tasks::guard::{Cause, Deadlines};
+use super::run::{PendingStop, StopReason};
+use super::{EventLosses, Run, RunHistory, TaskMachine};
+use crate::tasks::guard::{Deadlines, StopCause};
 use longshore_wire::data::is_default;
 use longshore_wire::health::HealthStatus;
 use longshore_wire::task::{TaskSpec, TaskState};
@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 pub(in crate::tasks) struct StoredTask {
     spec: TaskSpec,
     #[serde(rename = "leaves")]
-    leaves: bool,
+    stop_requested: bool,
     run: Option<StoredRun>,
     history: StoredHistory,
     since: Option<(TaskState, u64)>,
@@ -37,14 +37,14 @@ struct StoredHistory {
     #[serde(default, skip_serializing_if = "is_default")]
     health: HealthStatus,
     #[serde(default, skip_serializing_if = "is_default")]
-    losses: Losses,
+    losses: EventLosses,
 }
 
 #[derive(Serialize, Deserialize)]
 struct StoredRun {
     spec: TaskSpec,
     #[serde(rename = "begun")]
-    begun: u64,
+    launched_at: u64,
     started: Option<u64>,
     ready: bool,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -54,16 +54,16 @@ struct StoredRun {
     held: BTreeMap<u32, u64>,
     changing: BTreeMap<u32, u64>,
     #[serde(rename = "has_followed")]
-    has_followed: bool,
+    has_watched: bool,
     #[serde(rename = "ending")]
-    ending: Option<StoredEnding>,
-    cause: Option<Cause>,
+    pending_stop: Option<StoredPendingStop>,
+    cause: Option<StopCause>,
     #[serde(default, skip_serializing_if = "is_default")]
-    losses: Losses,
+    losses: EventLosses,
 }
 
 #[derive(Serialize, Deserialize)]
-struct StoredEnding {
+struct StoredPendingStop {
     #[serde(with = "StoredReason")]
     reason: StopReason,
     deadlines: Deadlines,
@@ -80,9 +80,11 @@ enum StoredReason {
     Failure,
 }
 
-impl From<Machine> for StoredTask {
-    fn from(Machine { spec, leaves, run, history, since, calendar, lease: _, adoptable: _ }: Machine) -> Self {
-        let History {
+impl From<TaskMachine> for StoredTask {
+    fn from(
+        TaskMachine { spec, stop_requested, run, history, since, calendar, lease: _, adoptable_revision: _ }: TaskMachine,
+    ) -> Self {
+        let RunHistory {
             result,
             last_update,
             restarts,
@@ -92,21 +94,21 @@ impl From<Machine> for StoredTask {
             message,
             health,
             losses,
-            pause: _,
+            backoff_ms: _,
             next_start: _,
             awaits_resend: _,
         } = history;
         let history =
             StoredHistory { result, last_update, restarts, is_restart, failures, exit_code, message, health, losses };
-        Self { spec, leaves, run: run.map(Into::into), history, since, calendar }
+        Self { spec, stop_requested, run: run.map(Into::into), history, since, calendar }
     }
 }
 
-impl From<StoredTask> for Machine {
-    fn from(StoredTask { spec, leaves, run, history, since, calendar }: StoredTask) -> Self {
+impl From<StoredTask> for TaskMachine {
+    fn from(StoredTask { spec, stop_requested, run, history, since, calendar }: StoredTask) -> Self {
         let StoredHistory { result, last_update, restarts, is_restart, failures, exit_code, message, health, losses } =
             history;
-        let history = History {
+        let history = RunHistory {
             result,
             last_update,
             restarts,
@@ -116,9 +118,9 @@ impl From<StoredTask> for Machine {
             message,
             health,
             losses,
-            ..History::default()
+            ..RunHistory::default()
         };
-        Self { leaves, run: run.map(Into::into), history, since, calendar, ..Self::new(spec) }
+        Self { stop_requested, run: run.map(Into::into), history, since, calendar, ..Self::new(spec) }
     }
 }
 
@@ -126,52 +128,80 @@ impl From<Run> for StoredRun {
     fn from(
         Run {
             spec,
-            begun,
+            launched_at,
             started,
             ready,
             passed,
             failure,
             held,
             changing,
-            has_followed,
-            ending,
+            has_watched,
+            pending_stop,
             cause,
             losses,
             lease: _,
             render_error: _,
             is_confirmed: _,
-            not_passed: _,
-            unchecked: _,
+            health_wait_reason: _,
+            health_check_error: _,
         }: Run,
     ) -> Self {
-        let ending = ending.map(|Ending { reason, deadlines, grace }| StoredEnding { reason, deadlines, grace });
-        Self { spec, begun, started, ready, passed, failure, held, changing, has_followed, ending, cause, losses }
-    }
-}
-
-impl From<StoredRun> for Run {
-    fn from(
-        StoredRun { spec, begun, started, ready, passed, failure, held, changing, has_followed, ending, cause, losses }: StoredRun,
-    ) -> Self {
-        let ending = ending.map(|StoredEnding { reason, deadlines, grace }| Ending { reason, deadlines, grace });
+        let pending_stop =
+            pending_stop.map(|PendingStop { reason, deadlines, grace }| StoredPendingStop { reason, deadlines, grace });
         Self {
             spec,
-            begun,
+            launched_at,
             started,
             ready,
             passed,
             failure,
             held,
             changing,
-            has_followed,
-            ending,
+            has_watched,
+            pending_stop,
+            cause,
+            losses,
+        }
+    }
+}
+
+impl From<StoredRun> for Run {
+    fn from(
+        StoredRun {
+            spec,
+            launched_at,
+            started,
+            ready,
+            passed,
+            failure,
+            held,
+            changing,
+            has_watched,
+            pending_stop,
+            cause,
+            losses,
+        }: StoredRun,
+    ) -> Self {
+        let pending_stop =
+            pending_stop.map(|StoredPendingStop { reason, deadlines, grace }| PendingStop { reason, deadlines, grace });
+        Self {
+            spec,
+            launched_at,
+            started,
+            ready,
+            passed,
+            failure,
+            held,
+            changing,
+            has_watched,
+            pending_stop,
             cause,
             losses,
             lease: None,
             render_error: None,
             is_confirmed: false,
-            not_passed: None,
-            unchecked: None,
+            health_wait_reason: None,
+            health_check_error: None,
         }
     }
 }

@@ -11,32 +11,32 @@ fn spec() -> TaskSpec {
     crate::testing::spec("t-1", &["x"])
 }
 
-fn tick(machine: &mut Machine, now: u64) -> Option<Action> {
-    machine.tick(Activity::default(), now)
+fn tick(machine: &mut TaskMachine, now: u64) -> Option<Action> {
+    machine.tick(SocketActivity::default(), now)
 }
 
-fn start(machine: &mut Machine, now: u64) {
+fn start(machine: &mut TaskMachine, now: u64) {
     assert_eq!(tick(machine, now), Some(Action::Start));
-    machine.begin(now);
-    machine.run_mut().unwrap().heard(None, now);
+    machine.start_run(now);
+    machine.run_mut().unwrap().record_guard_status(None, now);
 }
 
-fn started(spec: TaskSpec) -> Machine {
-    let mut machine = Machine::new(spec);
+fn started(spec: TaskSpec) -> TaskMachine {
+    let mut machine = TaskMachine::new(spec);
     start(&mut machine, 0);
     machine
 }
 
-fn exit(code: impl Into<Option<i32>>) -> End {
-    End::Ran { code: code.into(), cause: None, how: "ended".into() }
+fn exited(code: impl Into<Option<i32>>) -> RunOutcome {
+    RunOutcome::Exited { code: code.into(), cause: None, description: "ended".into() }
 }
 
-fn stop_of(machine: &Machine) -> Option<(u64, u64)> {
-    machine.run().unwrap().wish().stop.map(|Deadlines { term, kill }| (term, kill))
+fn stop_deadlines(machine: &TaskMachine) -> Option<(u64, u64)> {
+    machine.run().unwrap().desired_state().stop.map(|Deadlines { term, kill }| (term, kill))
 }
 
 /// Round-trips a task through its stored form, as a worker restart does.
-fn reread(machine: &Machine) -> Machine {
+fn reload(machine: &TaskMachine) -> TaskMachine {
     let stored = serde_json::to_vec(&StoredTask::from(machine.clone())).unwrap();
     serde_json::from_slice::<StoredTask>(&stored).unwrap().into()
 }
@@ -46,28 +46,28 @@ fn restart_backoff_doubles_up_to_a_minute_and_resets_after_a_long_run() {
     let mut machine = started(spec());
     let mut now = 0;
     for seconds in [1, 2, 4, 8, 16, 32, 60, 60] {
-        machine.ended(exit(1), now);
+        machine.finish_run(exited(1), now);
         now += seconds * 1000;
         assert_eq!((tick(&mut machine, now - 1), machine.deadline(now - 1)), (None, Some(now)));
         start(&mut machine, now);
     }
     assert_eq!(machine.status(now).restarts, 8);
-    machine.ended(exit(1), now + STEADY);
-    assert_eq!(machine.deadline(now), Some(now + STEADY + 1000));
+    machine.finish_run(exited(1), now + BACKOFF_RESET_AFTER_MS);
+    assert_eq!(machine.deadline(now), Some(now + BACKOFF_RESET_AFTER_MS + 1000));
 }
 
 #[test]
 fn restart_policy_determines_the_state_after_a_run() {
     use TaskState::{Complete, Failed, Pending, Stopped};
-    let by_guard = |cause| End::Ran { code: Some(0), cause: Some(cause), how: String::new() };
-    let not_started = |permanent| End::NotStarted { why: String::new(), permanent };
-    for (end, is_interrupted, expected) in [
-        (exit(0), false, [Pending, Complete, Complete]),
-        (exit(1), false, [Pending, Pending, Failed]),
-        (exit(None), false, [Pending, Pending, Failed]),
-        (exit(0), true, [Pending, Pending, Stopped]),
-        (by_guard(Cause::Shutdown), false, [Pending, Pending, Stopped]),
-        (by_guard(Cause::Lease), false, [Pending; 3]),
+    let stopped_by_guard = |cause| RunOutcome::Exited { code: Some(0), cause: Some(cause), description: String::new() };
+    let not_started = |permanent| RunOutcome::NotStarted { reason: String::new(), permanent };
+    for (outcome, is_interrupted, expected) in [
+        (exited(0), false, [Pending, Complete, Complete]),
+        (exited(1), false, [Pending, Pending, Failed]),
+        (exited(None), false, [Pending, Pending, Failed]),
+        (exited(0), true, [Pending, Pending, Stopped]),
+        (stopped_by_guard(StopCause::Shutdown), false, [Pending, Pending, Stopped]),
+        (stopped_by_guard(StopCause::Lease), false, [Pending; 3]),
         (not_started(false), false, [Pending; 3]),
         (not_started(true), false, [Failed; 3]),
     ] {
@@ -76,79 +76,82 @@ fn restart_policy_determines_the_state_after_a_run() {
             if is_interrupted {
                 machine.interrupt(1000, 1);
             }
-            let mut machine = reread(&machine);
-            machine.ended(end.clone(), 2);
+            let mut machine = reload(&machine);
+            machine.finish_run(outcome.clone(), 2);
             machine.status(2).state
         });
-        assert_eq!(states, expected, "{end:?}");
+        assert_eq!(states, expected, "{outcome:?}");
     }
 }
 
 #[test]
 fn task_is_running_only_once_ready_and_does_not_start_while_paused() {
-    for (ready, later) in [(Ready::After(500), TaskState::Running), (Ready::Socket, TaskState::Starting)] {
-        let mut machine = Machine::new(TaskSpec { paused: true, ..spec() });
+    for (ready, state_after_delay) in [(Ready::After(500), TaskState::Running), (Ready::Socket, TaskState::Starting)] {
+        let mut machine = TaskMachine::new(TaskSpec { paused: true, ..spec() });
         assert_eq!((tick(&mut machine, 0), machine.status(0).state), (None, TaskState::Paused));
-        machine.order(TaskSpec { update: 2, ..with_settings(&spec(), |settings| settings.ready = ready) }, 0);
-        machine.order(TaskSpec { paused: true, update: 1, ..spec() }, 0);
+        machine.apply_spec(TaskSpec { update: 2, ..with_settings(&spec(), |settings| settings.ready = ready) }, 0);
+        machine.apply_spec(TaskSpec { paused: true, update: 1, ..spec() }, 0);
         start(&mut machine, 0);
         for (now, ready, state) in
-            [(499, false, TaskState::Starting), (500, false, later), (501, true, TaskState::Running)]
+            [(499, false, TaskState::Starting), (500, false, state_after_delay), (501, true, TaskState::Running)]
         {
-            machine.tick(Activity { ready, ..Activity::default() }, now);
+            machine.tick(SocketActivity { ready, ..SocketActivity::default() }, now);
             assert_eq!(machine.status(now).state, state);
         }
     }
 }
 
-fn lease(asked: u64, millis: u64) -> Lease {
-    Lease { asked, length: millis.try_into().unwrap() }
+fn lease(requested_at: u64, length_ms: u64) -> Lease {
+    Lease { requested_at, length: length_ms.try_into().unwrap() }
 }
 
 #[test]
 fn short_lease_overrides_a_longer_stop_timeout() {
-    let mut machine = Machine::new(TaskSpec {
+    let mut machine = TaskMachine::new(TaskSpec {
         exclusive: true,
         ..with_settings(&spec(), |settings| settings.stop_timeout_ms = Some(600_000))
     });
-    machine.leased(1, lease(0, 6000));
+    machine.grant_lease(1, lease(0, 6000));
     assert_eq!(tick(&mut machine, 3000), None, "half of the lease has elapsed");
-    machine.leased(1, lease(4000, 6000));
+    machine.grant_lease(1, lease(4000, 6000));
     start(&mut machine, 4000);
     machine.stop(600_000, 4000);
-    let deadlines = machine.run().unwrap().wish().deadlines().unwrap();
+    let deadlines = machine.run().unwrap().desired_state().deadlines().unwrap();
     assert!(deadlines.term <= 10_000 && deadlines.kill == 12_000, "{deadlines:?}");
 }
 
 #[test]
 fn an_exclusive_task_starts_only_under_a_fresh_lease_for_its_revision() {
-    let mut machine = Machine::new(TaskSpec { exclusive: true, ..spec() });
-    machine.leased(2, lease(0, 30_000));
+    let mut machine = TaskMachine::new(TaskSpec { exclusive: true, ..spec() });
+    machine.grant_lease(2, lease(0, 30_000));
     assert_eq!(tick(&mut machine, 0), None);
-    machine.leased(1, lease(0, 30_000));
-    assert_eq!(tick(&mut reread(&machine), 0), None);
+    machine.grant_lease(1, lease(0, 30_000));
+    assert_eq!(tick(&mut reload(&machine), 0), None);
     assert_eq!(tick(&mut machine, 15_000), None, "the grant was processed too late");
-    machine.leased(1, lease(20_000, 30_000));
+    machine.grant_lease(1, lease(20_000, 30_000));
     start(&mut machine, 21_000);
-    assert_eq!(machine.run().unwrap().wish().lease, Some(20_000));
-    machine.run_mut().unwrap().heard(Some(Cause::Lease), 50_000);
-    machine.leased(1, lease(51_000, 30_000));
-    assert_eq!(machine.run().unwrap().wish().lease, Some(20_000), "an expired lease must not be renewed");
-    machine.ended(End::Ran { code: Some(0), cause: Some(Cause::Lease), how: String::new() }, 52_000);
+    assert_eq!(machine.run().unwrap().desired_state().lease, Some(20_000));
+    machine.run_mut().unwrap().record_guard_status(Some(StopCause::Lease), 50_000);
+    machine.grant_lease(1, lease(51_000, 30_000));
+    assert_eq!(machine.run().unwrap().desired_state().lease, Some(20_000), "an expired lease must not be renewed");
+    machine.finish_run(
+        RunOutcome::Exited { code: Some(0), cause: Some(StopCause::Lease), description: String::new() },
+        52_000,
+    );
     start(&mut machine, 52_000);
 }
 
 #[test]
 fn higher_revision_is_reported_only_after_the_old_process_has_drained_and_exited() {
     let mut machine = started(spec());
-    machine.order(spec(), 1);
-    assert_eq!(stop_of(&machine), None);
-    machine.order(TaskSpec { revision: 9, ..spec() }, 1000);
-    assert_eq!((tick(&mut machine, 1000), stop_of(&machine)), (None, Some((31_000, 41_000))));
-    machine.tick(Activity { drained: true, ..Activity::default() }, 2000);
-    assert_eq!(stop_of(&machine), Some((2000, 12_000)));
+    machine.apply_spec(spec(), 1);
+    assert_eq!(stop_deadlines(&machine), None);
+    machine.apply_spec(TaskSpec { revision: 9, ..spec() }, 1000);
+    assert_eq!((tick(&mut machine, 1000), stop_deadlines(&machine)), (None, Some((31_000, 41_000))));
+    machine.tick(SocketActivity { drained: true, ..SocketActivity::default() }, 2000);
+    assert_eq!(stop_deadlines(&machine), Some((2000, 12_000)));
     assert_eq!((machine.status(2000).revision, machine.status(2000).state), (1, TaskState::Stopping));
-    machine.ended(exit(143), 3000);
+    machine.finish_run(exited(143), 3000);
     start(&mut machine, 3000);
     let status = machine.status(3000);
     assert_eq!((status.revision, status.restarts, status.exit_code), (9, 0, None));
@@ -156,39 +159,39 @@ fn higher_revision_is_reported_only_after_the_old_process_has_drained_and_exited
 
 #[test]
 fn after_a_stop_only_a_higher_revision_starts() {
-    for (revision, action) in [(1, Action::Forget), (2, Action::Start)] {
+    for (revision, action) in [(1, Action::Remove), (2, Action::Start)] {
         let mut machine = started(spec());
         machine.stop(10_000, 0);
         machine.stop(10_000, 4000);
-        let mut machine = reread(&machine);
-        machine.order(TaskSpec { revision, update: 5, ..spec() }, 4000);
-        assert_eq!(stop_of(&machine), Some((5000, 10_000)));
-        machine.ended(exit(143), 6000);
+        let mut machine = reload(&machine);
+        machine.apply_spec(TaskSpec { revision, update: 5, ..spec() }, 4000);
+        assert_eq!(stop_deadlines(&machine), Some((5000, 10_000)));
+        machine.finish_run(exited(143), 6000);
         assert_eq!(tick(&mut machine, 6000), Some(action));
     }
 }
 
 #[test]
 fn partition_is_reported_until_the_task_releases_it_or_exits() {
-    let changed = |follows| {
+    let after_reassignment = |is_watching| {
         let mut machine = started(TaskSpec { partitions: [(0, 1), (1, 1)].into(), ..spec() });
-        machine.order(TaskSpec { partitions: [(1, 1), (2, 7)].into(), update: 7, ..spec() }, 5000);
-        machine.tick(Activity { follows, ..Activity::default() }, 5000);
+        machine.apply_spec(TaskSpec { partitions: [(1, 1), (2, 7)].into(), update: 7, ..spec() }, 5000);
+        machine.tick(SocketActivity { is_watching, ..SocketActivity::default() }, 5000);
         assert_eq!((machine.status(5000).partitions, machine.status(5000).update), (vec![0, 1, 2], 7));
         machine
     };
-    let mut willing = changed(true);
-    let told = willing.run().unwrap().partitions();
-    assert_eq!((told.keep, told.release), ([(1, 1), (2, 7)].into(), [(0, 1)].into()));
-    willing.tick(Activity { released: [0].into(), ..Activity::default() }, 6000);
-    assert_eq!((willing.status(6000).partitions, willing.deadline(6000)), (vec![1, 2], None));
+    let mut cooperative = after_reassignment(true);
+    let partitions = cooperative.run().unwrap().partitions();
+    assert_eq!((partitions.held, partitions.to_release), ([(1, 1), (2, 7)].into(), [(0, 1)].into()));
+    cooperative.tick(SocketActivity { released: [0].into(), ..SocketActivity::default() }, 6000);
+    assert_eq!((cooperative.status(6000).partitions, cooperative.deadline(6000)), (vec![1, 2], None));
 
-    let mut slow = changed(true);
-    assert_eq!((stop_of(&slow), slow.deadline(5000)), (None, Some(35_000)));
+    let mut slow = after_reassignment(true);
+    assert_eq!((stop_deadlines(&slow), slow.deadline(5000)), (None, Some(35_000)));
     tick(&mut slow, 35_000);
-    for mut machine in [slow, changed(false)] {
-        assert!(stop_of(&machine).is_some());
-        machine.ended(exit(143), 36_000);
+    for mut machine in [slow, after_reassignment(false)] {
+        assert!(stop_deadlines(&machine).is_some());
+        machine.finish_run(exited(143), 36_000);
         start(&mut machine, 36_000);
         assert_eq!((machine.status(36_000).partitions, machine.status(36_000).restarts), (vec![1, 2], 0));
     }
@@ -202,8 +205,8 @@ fn partition_that_the_process_never_received_is_not_complete() {
         ..with_settings(&spec(), |settings| settings.restart = RestartPolicy::OnFailure)
     };
     let mut machine = started(first.clone());
-    machine.order(TaskSpec { update: 9, partitions: [(0, 5), (1, 9)].into(), ..first }, 1);
-    machine.ended(exit(0), 2);
+    machine.apply_spec(TaskSpec { update: 9, partitions: [(0, 5), (1, 9)].into(), ..first }, 1);
+    machine.finish_run(exited(0), 2);
     assert_eq!((machine.status(2).state, machine.status(2).update), (TaskState::Complete, 5));
 }
 
@@ -215,21 +218,21 @@ fn a_replaced_task_gets_its_stop_timeout() {
             runtime: runtime.into(),
             ..with_settings(&spec(), |settings| settings.stop_timeout_ms = stop_timeout_ms)
         });
-        machine.order(TaskSpec { revision: 9, ..spec() }, 0);
-        machine.tick(Activity { drained: true, ..Activity::default() }, 0);
-        assert_eq!(stop_of(&machine), Some((0, grace)));
+        machine.apply_spec(TaskSpec { revision: 9, ..spec() }, 0);
+        machine.tick(SocketActivity { drained: true, ..SocketActivity::default() }, 0);
+        assert_eq!(stop_deadlines(&machine), Some((0, grace)));
     }
 }
 
 #[test]
 fn task_that_dropped_events_in_an_earlier_run_does_not_complete() {
     let mut machine = started(with_settings(&spec(), |settings| settings.restart = RestartPolicy::OnFailure));
-    machine.run_mut().unwrap().losses = Losses { dropped: 2, invalid: 1 };
-    machine = reread(&machine);
-    machine.ended(exit(1), 0);
-    machine = reread(&machine);
+    machine.run_mut().unwrap().losses = EventLosses { dropped: 2, invalid: 1 };
+    machine = reload(&machine);
+    machine.finish_run(exited(1), 0);
+    machine = reload(&machine);
     start(&mut machine, 1000);
-    machine.ended(exit(0), 1000);
+    machine.finish_run(exited(0), 1000);
     let TaskStatus { state, message, .. } = machine.status(1000);
     assert_eq!(
         (state, &*message.unwrap().to_string()),

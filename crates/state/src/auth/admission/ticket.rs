@@ -1,7 +1,7 @@
 //! Tickets: the cluster's record of a worker's secret, which control nodes seal and the worker stores and presents.
 
 use crate::auth::Auth;
-use crate::auth::credentials::{Credential, Holder, MAX_VALID};
+use crate::auth::credentials::{Credential, Holder, MAX_VALID_SECRETS};
 use crate::nodes::record::StoredSecret;
 use longshore_wire::credential::Verifier;
 use longshore_wire::{NodeId, Role};
@@ -43,7 +43,7 @@ impl Auth {
     /// Builds the ticket for a worker that uses secret `number` of `credential`; `None` if that secret is not valid.
     pub fn ticket(&self, node: Option<NodeId>, credential: &str, number: u32) -> Option<Ticket> {
         let credential = self.credential(credential).filter(|entry| entry.role == Role::Worker)?;
-        let secret = credential.valid().find(|secret| secret.number == number)?.clone();
+        let secret = credential.valid_secrets().find(|secret| secret.number == number)?.clone();
         let (name, own) = match (node, &credential.holder) {
             (Some(node), _) => (self.node_name(node), self.own_secrets(credential, node)),
             (None, Some(Holder::Awaited(name))) => (name.clone(), Vec::new()),
@@ -54,8 +54,8 @@ impl Auth {
     }
 
     /// The ticket's verifiers that the cluster does not have, but would accept from this node after `node admit`.
-    pub fn unadmitted(&self, node: NodeId, ticket: &Ticket) -> Vec<Verifier> {
-        if !self.honours(node, ticket) {
+    pub fn unadmitted_verifiers(&self, node: NodeId, ticket: &Ticket) -> Vec<Verifier> {
+        if !self.is_ticket_valid(node, ticket) {
             return Vec::new();
         }
         let mut known = Vec::new();
@@ -67,7 +67,7 @@ impl Auth {
     }
 
     /// Whether the ticket belongs to this node, and its secret has not been revoked or retired in the known history.
-    pub(super) fn honours(&self, node: NodeId, ticket: &Ticket) -> bool {
+    pub(super) fn is_ticket_valid(&self, node: NodeId, ticket: &Ticket) -> bool {
         let belongs_to_node = match ticket.node {
             Some(ticket_node) => ticket_node == node,
             None => self.node(node).is_none(),
@@ -83,15 +83,18 @@ impl Auth {
         if let Some(listed) = credential.secrets.iter().find(|listed| listed.verifier == secret.verifier) {
             return credential.accepts(listed.number);
         }
-        match credential.valid().next() {
+        match credential.valid_secrets().next() {
             // The credential is revoked. Only a secret of a later credential with the same name is valid.
-            None => !has_salt(credential, secret) && is_newer(secret, credential.next_number(), credential.revoked_ms),
+            None => {
+                !shares_salt(credential, secret)
+                    && is_newer(secret, credential.next_secret_number(), credential.revoked_ms)
+            }
             Some(oldest) => {
-                let none_retired = credential.valid().count() == credential.secrets.len();
+                let none_retired = credential.valid_secrets().count() == credential.secrets.len();
                 // If the number is listed with another verifier, the secret comes from a history that was lost in a
                 // restore. In that case only its creation time can be compared.
                 let first_listed = credential.secrets.first().unwrap_or(oldest).number;
-                (none_retired && has_salt(credential, secret))
+                (none_retired && shares_salt(credential, secret))
                     || is_newer(secret, first_listed, Some(oldest.created_ms))
             }
         }
@@ -102,20 +105,20 @@ impl Auth {
         let secret = &ticket.secret;
         let name = &secret.verifier.credential;
         let existing = self.credential(name);
-        let next = existing.map_or(1, Credential::next_number).max(secret.number);
-        let mut credential = existing.filter(|existing| has_salt(existing, secret)).cloned().unwrap_or_else(|| {
-            Credential { secrets: Vec::new(), ..Credential::of_verifier(&secret.verifier, secret.created_ms) }
+        let next = existing.map_or(1, Credential::next_secret_number).max(secret.number);
+        let mut credential = existing.filter(|existing| shares_salt(existing, secret)).cloned().unwrap_or_else(|| {
+            Credential { secrets: Vec::new(), ..Credential::from_verifier(&secret.verifier, secret.created_ms) }
         });
         let is_newest = credential.secrets.iter().all(|listed| listed.created_ms < secret.created_ms);
-        if is_newest && credential.valid().count() < MAX_VALID {
+        if is_newest && credential.valid_secrets().count() < MAX_VALID_SECRETS {
             credential.secrets.push(StoredSecret { number: next, ..secret.clone() });
         }
         if ticket.bound {
             credential.holder = Some(Holder::Node(node));
         }
         // A secret that was not added above takes the number of the preceding valid one, and is retired with it.
-        let preceding = credential.valid().filter(|valid| valid.created_ms <= secret.created_ms).last();
-        let number = preceding.or(credential.valid().next()).map_or(next, |valid| valid.number);
+        let preceding = credential.valid_secrets().filter(|valid| valid.created_ms <= secret.created_ms).last();
+        let number = preceding.or(credential.valid_secrets().next()).map_or(next, |valid| valid.number);
         if existing != Some(&credential) {
             self.credentials.insert(name.clone(), Arc::new(credential));
         }
@@ -124,7 +127,7 @@ impl Auth {
 }
 
 /// Whether the secret uses the credential's salt. A credential that was revoked and recreated has a different salt.
-fn has_salt(credential: &Credential, secret: &StoredSecret) -> bool {
+fn shares_salt(credential: &Credential, secret: &StoredSecret) -> bool {
     credential.secrets.last().is_some_and(|last| last.verifier.salt == secret.verifier.salt)
 }
 

@@ -10,7 +10,7 @@ use crate::flows::tasks::Task;
 use crate::outcome::{Outcome, Reply};
 use imbl::{OrdMap, OrdSet};
 use longshore_wire::data::DataPolicy;
-use longshore_wire::task::{TaskState, WantedState};
+use longshore_wire::task::{DesiredNodeState, TaskState};
 use longshore_wire::{Code, Failure, NodeId};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -73,7 +73,7 @@ impl Locations {
     }
 
     /// The locations of an instance: pinned ones first, then the most recently used.
-    fn of(&self, instance: &Instance) -> Vec<&Location> {
+    fn of_instance(&self, instance: &Instance) -> Vec<&Location> {
         let key = |node| (instance.name.clone(), instance.app.clone(), NodeId::from_u128(node));
         let mut found: Vec<&Location> =
             self.all.range(key(0)..=key(u128::MAX)).map(|(_, location)| &**location).collect();
@@ -86,7 +86,7 @@ impl Locations {
         pins.filter_map(|(_, key)| self.all.get(key).map(Arc::as_ref))
     }
 
-    fn trim(&mut self) {
+    fn evict_oldest(&mut self) {
         if self.all.len() > MAX_LOCATIONS + self.pins.len() {
             let unpinned = self.all.values().filter(|location| !location.pinned);
             let mut indexes: Vec<u64> = unpinned.map(|location| location.index).collect();
@@ -98,8 +98,9 @@ impl Locations {
 
 impl Flows {
     /// The instances that are pinned to a worker, whether or not they have a task there.
-    pub fn pinned_to(&self, node: NodeId) -> BTreeSet<&str> {
-        let tasks = self.tasks_on(node).filter(|task| task.exclusive && self.policy_of(task) == DataPolicy::Pinned);
+    pub fn instances_pinned_to(&self, node: NodeId) -> BTreeSet<&str> {
+        let tasks =
+            self.tasks_on(node).filter(|task| task.exclusive && self.task_data_policy(task) == DataPolicy::Pinned);
         let recorded = self.locations.pins_on(node).map(|pin| pin.instance.as_str());
         recorded.chain(tasks.map(|task| task.instance.as_str())).collect()
     }
@@ -111,22 +112,22 @@ impl Flows {
 
     /// The locations of an instance on whose workers it has no task, in order of preference.
     pub(crate) fn vacant_locations(&self, instance: &Instance) -> Vec<&Location> {
-        let mut found = self.locations.of(instance);
+        let mut found = self.locations.of_instance(instance);
         found.retain(|location| self.task_at(&instance.name, location.node).is_none());
         found
     }
 
     /// Records the location of a task's data. Must be called before the task or its status is removed.
-    pub(crate) fn remember_data(&mut self, instance: &str, node: NodeId) {
+    pub(crate) fn record_task_data(&mut self, instance: &str, node: NodeId) {
         if !self.tracks_data() {
             return;
         }
         let Some(task) = self.task_at(instance, node).filter(|task| task.exclusive) else { return };
         let has_run = task.status.as_ref().is_some_and(|status| {
-            status.state != TaskState::Pending || status.exit_code.is_some() || task.oldest != task.revision
+            status.state != TaskState::Pending || status.exit_code.is_some() || task.oldest_revision != task.revision
         });
         let key = (task.instance.clone(), task.app.clone(), node);
-        match self.policy_of(task) {
+        match self.task_data_policy(task) {
             // A pinned task needs no lease, so it may have run without ever being reported.
             DataPolicy::Pinned => self.record_location(key, true),
             DataPolicy::Keep if has_run => self.record_location(key, false),
@@ -140,7 +141,7 @@ impl Flows {
     pub(crate) fn update_pins(&mut self, name: &str) {
         let Some(instance) = self.instance(name) else { return };
         let pinned = self.data_policy(instance) == DataPolicy::Pinned;
-        let mut changed = self.locations.of(instance);
+        let mut changed = self.locations.of_instance(instance);
         if !pinned {
             changed.retain(|location| location.pinned);
         } else if changed.iter().any(|location| location.pinned) {
@@ -148,7 +149,8 @@ impl Flows {
         } else {
             // The locations of tasks that are still stopping are pinned once those tasks have exited.
             changed = self.vacant_locations(instance);
-            changed.truncate(instance.on.count().unwrap_or(0).saturating_sub(self.tasks_of_instance(name).count()));
+            changed
+                .truncate(instance.on.task_count().unwrap_or(0).saturating_sub(self.tasks_of_instance(name).count()));
             changed.retain(|location| self.node(location.node).is_some());
         }
         let changed: Vec<_> = changed.into_iter().map(|location| Location { pinned, ..location.clone() }).collect();
@@ -186,17 +188,17 @@ impl Flows {
     ///
     /// # Errors
     /// [`Code::Conflict`] if the moves give a task that is reserved by a pin to another worker.
-    pub(crate) fn passed_over(
+    pub(crate) fn skipped_location(
         &self,
         instance: &Instance,
         moves: &[(NodeId, Move)],
     ) -> Result<Option<Location>, Failure> {
         let added: BTreeSet<_> =
             moves.iter().filter(|(_, change)| *change == Move::Add).map(|(node, _)| *node).collect();
-        if added.is_empty() || instance.on.count().is_none() {
+        if added.is_empty() || instance.on.task_count().is_none() {
             return Ok(None);
         }
-        let remaining = self.free_places(instance);
+        let remaining = self.remaining_task_count(instance);
         let mut unused = self.vacant_locations(instance);
         unused.truncate(remaining);
         unused.retain(|location| !added.contains(&location.node));
@@ -211,11 +213,11 @@ impl Flows {
     }
 
     /// The note to display for a new task on `node` when the data at `skipped` stays unused.
-    pub(crate) fn data_note(&self, missed: &Location, node: NodeId) -> Option<String> {
-        let name = &missed.node_name;
-        match self.locations.get(&missed.instance, &missed.app, node) {
+    pub(crate) fn data_note(&self, skipped: &Location, node: NodeId) -> Option<String> {
+        let name = &skipped.node_name;
+        match self.locations.get(&skipped.instance, &skipped.app, node) {
             None => Some(format!("started empty; earlier data is on '{name}'")),
-            Some(own) if own.index < missed.index && self.instance(&own.instance)?.on.count() == Some(1) => {
+            Some(own) if own.index < skipped.index && self.instance(&own.instance)?.on.task_count() == Some(1) => {
                 Some(format!("started with older data; newer data is on '{name}'"))
             }
             Some(_) => None,
@@ -223,14 +225,16 @@ impl Flows {
     }
 
     /// The reason why an instance is pending, if it is pinned to a worker that is not `available`.
-    pub(crate) fn waits_for_pin(&self, instance: &Instance, available: impl Fn(NodeId) -> bool) -> Option<String> {
-        instance.on.count()?;
-        let mut expected = self.vacant_locations(instance).into_iter().take(self.free_places(instance));
+    pub(crate) fn pin_wait_reason(&self, instance: &Instance, available: impl Fn(NodeId) -> bool) -> Option<String> {
+        instance.on.task_count()?;
+        let mut expected = self.vacant_locations(instance).into_iter().take(self.remaining_task_count(instance));
         let Location { instance, node, node_name, .. } =
             expected.find(|location| location.pinned && !available(location.node))?;
         let until = match self.node(*node) {
-            Some(node) if node.wanted != WantedState::Ready => format!("after `longshore node ready {node_name}`"),
-            Some(node) if !node.is_away() => "when that worker matches the flow and can run it".to_owned(),
+            Some(node) if node.desired_state != DesiredNodeState::Ready => {
+                format!("after `longshore node ready {node_name}`")
+            }
+            Some(node) if !node.is_disconnected() => "when that worker matches the flow and can run it".to_owned(),
             _ => "when that worker connects".to_owned(),
         };
         Some(format!(
@@ -238,7 +242,7 @@ impl Flows {
         ))
     }
 
-    fn policy_of(&self, task: &Task) -> DataPolicy {
+    fn task_data_policy(&self, task: &Task) -> DataPolicy {
         match self.instance(&task.instance).filter(|instance| instance.app == task.app) {
             Some(instance) => {
                 let flow = self.flow_of(instance, instance.version).or_else(|| self.flow_of(instance, task.version));
@@ -251,6 +255,6 @@ impl Flows {
     fn record_location(&mut self, (instance, app, node): Key, pinned: bool) {
         let node_name = self.node_name(node).to_string();
         self.locations.insert(Location { instance, app, node, node_name, index: self.applied, pinned });
-        self.locations.trim();
+        self.locations.evict_oldest();
     }
 }

@@ -5,7 +5,7 @@
 
 use crate::flows::Flows;
 use crate::nodes::cluster::{AppRemoval, Deletion};
-use crate::outcome::{At, Outcome, Reply};
+use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::data::{RETENTION_DAYS, Removal, RemovalAction};
 use std::sync::Arc;
 
@@ -54,25 +54,25 @@ impl Flows {
 
     /// A revision that is at least that of every past removal, and below that of every future one.
     pub fn newest_revision(&self) -> u64 {
-        self.stamp
+        self.last_revision
     }
 
-    pub(crate) fn remove_app_keeping_data(&mut self, at: At, app: &str) -> Outcome {
+    pub(crate) fn remove_app_keeping_data(&mut self, ctx: ApplyContext, app: &str) -> Outcome {
         self.remove_app(app)?;
         if self.tracks_data() {
-            self.record_removal(at, app, Deletion::At(at.now_ms.saturating_add(RETENTION_MS)));
+            self.record_removal(ctx, app, Deletion::At(ctx.now_ms.saturating_add(RETENTION_MS)));
         }
         Ok(Reply::Done)
     }
 
     /// Removes an app and its secrets, and marks its data for immediate deletion. Also accepts an app that was already
     /// removed.
-    pub(crate) fn purge_app(&mut self, at: At, app: &str) -> Outcome {
-        if self.app(app).is_some() || self.removals(app, at.now_ms).is_empty() {
+    pub(crate) fn purge_app(&mut self, ctx: ApplyContext, app: &str) -> Outcome {
+        if self.app(app).is_some() || self.removals(app, ctx.now_ms).is_empty() {
             self.remove_app(app)?;
         }
         self.secrets.purge(app);
-        self.record_removal(at, app, Deletion::Purge);
+        self.record_removal(ctx, app, Deletion::Purge);
         Ok(Reply::Done)
     }
 
@@ -87,8 +87,8 @@ impl Flows {
         }
     }
 
-    fn record_removal(&mut self, at: At, app: &str, deletion: Deletion) {
-        let revision = self.next_stamp(at);
+    fn record_removal(&mut self, ctx: ApplyContext, app: &str, deletion: Deletion) {
+        let revision = self.next_revision(ctx);
         self.locations.remove_where(|location| location.app == app);
         let Some(cluster) = self.cluster.as_mut().map(Arc::make_mut) else { return };
         cluster.removals.retain(|earlier| earlier.app != app || deletion != Deletion::Purge);

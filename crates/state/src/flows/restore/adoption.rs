@@ -4,10 +4,10 @@
 //! finishes when confirmed tasks cover all of the instance's work, or when an operator releases the instance.
 
 use crate::flows::Flows;
-use crate::flows::options::On;
-use crate::flows::record::{Instance, Wanted};
+use crate::flows::options::Distribution;
+use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
-use crate::outcome::{At, Outcome, Reply};
+use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::task::{TaskState, TaskStatus};
 use longshore_wire::{Code, Failure, NodeId, TaskId};
 use std::collections::BTreeSet;
@@ -20,17 +20,18 @@ impl Flows {
     /// Whether committing this report would adopt a task or locate its data. Until it is committed, the worker must get
     /// no commands, because they would stop that task.
     pub fn would_adopt(&self, worker: NodeId, reported: &[TaskStatus]) -> bool {
-        reported.iter().any(|status| self.adopting(worker, status).is_some() || self.is_later_run(status))
+        reported.iter().any(|status| self.adopting_instance(worker, status).is_some() || self.is_later_run(status))
     }
 
     /// The instance that would adopt this reported task, if any.
-    pub(crate) fn adopting(&self, worker: NodeId, status: &TaskStatus) -> Option<&Instance> {
-        let instance =
-            self.instance(instance_of(&status.task)).filter(|instance| instance.wanted != Wanted::Stopped)?;
+    pub(crate) fn adopting_instance(&self, worker: NodeId, status: &TaskStatus) -> Option<&Instance> {
+        let instance = self
+            .instance(instance_of(&status.task))
+            .filter(|instance| instance.desired_state != DesiredInstanceState::Stopped)?;
         // An older assignment that has no record was removed before the snapshot.
-        let is_newer = status.revision > instance.adopt_after? && status.revision <= self.stamp;
+        let is_newer = status.revision > instance.adopt_after? && status.revision <= self.last_revision;
         let is_adoptable = match self.task_at(&instance.name, worker) {
-            Some(task) => task.unconfirmed && task.is_wanted() && (is_newer || task.may_run(status.revision)),
+            Some(task) => task.unconfirmed && task.should_run() && (is_newer || task.may_run(status.revision)),
             None => is_newer && self.node(worker).is_some(),
         };
         is_adoptable.then_some(instance)
@@ -38,9 +39,11 @@ impl Flows {
 
     pub(crate) fn adopt_tasks(&mut self, worker: NodeId, reported: &[TaskStatus]) {
         for status in reported {
-            let (Some(instance), Some(node)) = (self.adopting(worker, status), self.node(worker)) else { continue };
+            let (Some(instance), Some(node)) = (self.adopting_instance(worker, status), self.node(worker)) else {
+                continue;
+            };
             let name = instance.name.clone();
-            let new_revision = self.stamp + 1;
+            let new_revision = self.last_revision + 1;
             let unclaimed = self.unclaimed_partitions(instance);
             let partitions: BTreeSet<u32> =
                 status.partitions.iter().copied().filter(|number| unclaimed.contains(number)).collect();
@@ -48,14 +51,14 @@ impl Flows {
             let is_unchanged = existing.is_some_and(|task| {
                 task.id == status.task
                     && (status.revision, status.update) <= (task.revision, task.update)
-                    && (status.state.is_final() || task.held().collect::<BTreeSet<_>>() == partitions)
-                    && task.held().all(|number| unclaimed.contains(&number))
+                    && (status.state.is_final() || task.held_partitions().collect::<BTreeSet<_>>() == partitions)
+                    && task.held_partitions().all(|number| unclaimed.contains(&number))
             });
             let mut task = existing.cloned().unwrap_or_else(|| Task::new(instance, node, new_revision));
             if !is_unchanged {
-                take_over(&mut task, status, &partitions, new_revision);
+                adopt_status(&mut task, status, &partitions, new_revision);
             }
-            self.stamp = new_revision;
+            self.last_revision = new_revision;
             self.insert_task(Task { unconfirmed: false, ..task });
             self.end_adoption_if_complete(&name);
         }
@@ -63,76 +66,81 @@ impl Flows {
 
     /// Ends adoption because the operator asserts that the missing tasks are not running anywhere. They start on their
     /// workers from the snapshot, where their data is.
-    pub(crate) fn release_instance(&mut self, at: At, name: &str) -> Outcome {
-        if self.live_instance(name)?.adopt_after.is_none() {
-            let why = format!("the instance '{name}' is not waiting after a restore; see `longshore flow show {name}`");
-            return Err(Failure::new(Code::Conflict, why));
+    pub(crate) fn release_instance(&mut self, ctx: ApplyContext, name: &str) -> Outcome {
+        if self.active_instance(name)?.adopt_after.is_none() {
+            let message =
+                format!("the instance '{name}' is not waiting after a restore; see `longshore flow show {name}`");
+            return Err(Failure::new(Code::Conflict, message));
         }
-        let stamp = self.next_stamp(at);
-        for node in self.unconfirmed(name) {
-            self.confirm_task(name, node, stamp);
+        let new_revision = self.next_revision(ctx);
+        for node in self.unconfirmed_workers(name) {
+            self.confirm_task(name, node, new_revision);
         }
-        self.change_instance(name, |instance| instance.adopt_after = None);
+        self.modify_instance(name, |instance| instance.adopt_after = None);
         Ok(Reply::Done)
     }
 
     /// Starts an unconfirmed task with new fencing numbers, minus the partitions that were adopted elsewhere.
-    pub(crate) fn confirm_task(&mut self, name: &str, node: NodeId, stamp: u64) {
+    pub(crate) fn confirm_task(&mut self, name: &str, node: NodeId, new_revision: u64) {
         let Some(unclaimed) = self.instance(name).map(|instance| self.unclaimed_partitions(instance)) else { return };
-        self.change_task(name, node, |task| {
-            if std::mem::take(&mut task.unconfirmed) && task.is_wanted() {
+        self.modify_task(name, node, |task| {
+            if std::mem::take(&mut task.unconfirmed) && task.should_run() {
                 task.partitions.retain(|number, _| unclaimed.contains(number));
-                task.start_anew(stamp);
+                task.restart_and_fence(new_revision);
             }
         });
         self.end_adoption_if_complete(name);
     }
 
     pub(super) fn end_adoption_if_complete(&mut self, name: &str) {
-        if self.instance(name).is_some_and(|instance| self.unclaimed(instance) == 0) {
-            for node in self.unconfirmed(name) {
+        if self.instance(name).is_some_and(|instance| self.unclaimed_count(instance) == 0) {
+            for node in self.unconfirmed_workers(name) {
                 self.remove_task(name, node);
                 // The task was adopted on another worker, so an operator must have released this pin.
                 self.unpin(name, node);
             }
-            self.change_instance(name, |instance| instance.adopt_after = None);
+            self.modify_instance(name, |instance| instance.adopt_after = None);
         }
     }
 
     /// How many tasks, or partitions, have no confirmed holder.
-    pub(crate) fn unclaimed(&self, instance: &Instance) -> usize {
-        if matches!(instance.on, On::Partitions(_)) {
+    pub(crate) fn unclaimed_count(&self, instance: &Instance) -> usize {
+        if matches!(instance.on, Distribution::Partitions(_)) {
             return self.unclaimed_partitions(instance).len();
         }
-        instance.on.count().unwrap_or(0).saturating_sub(instance.completed + self.confirmed(instance).count())
+        instance
+            .on
+            .task_count()
+            .unwrap_or(0)
+            .saturating_sub(instance.completed + self.confirmed_tasks(instance).count())
     }
 
     fn unclaimed_partitions(&self, instance: &Instance) -> BTreeSet<u32> {
-        let On::Partitions(count) = instance.on else { return BTreeSet::new() };
-        let held: BTreeSet<u32> = self.confirmed(instance).flat_map(Task::held).collect();
+        let Distribution::Partitions(count) = instance.on else { return BTreeSet::new() };
+        let held: BTreeSet<u32> = self.confirmed_tasks(instance).flat_map(Task::held_partitions).collect();
         (0..count).filter(|number| !held.contains(number) && !instance.completed_partitions.contains(number)).collect()
     }
 
-    fn confirmed(&self, instance: &Instance) -> impl Iterator<Item = &Task> {
+    fn confirmed_tasks(&self, instance: &Instance) -> impl Iterator<Item = &Task> {
         self.tasks_of_instance(&instance.name).filter(|task| task.assigned && !task.unconfirmed)
     }
 
-    fn unconfirmed(&self, instance: &str) -> Vec<NodeId> {
+    fn unconfirmed_workers(&self, instance: &str) -> Vec<NodeId> {
         self.tasks_of_instance(instance).filter(|task| task.unconfirmed).map(|task| task.node).collect()
     }
 }
 
 /// Updates a task's record from the reported status. A report includes neither version nor arguments, so a task that
 /// has changed since the snapshot is restarted in place. Completed work is not repeated.
-fn take_over(task: &mut Task, status: &TaskStatus, partitions: &BTreeSet<u32>, stamp: u64) {
+fn adopt_status(task: &mut Task, status: &TaskStatus, partitions: &BTreeSet<u32>, new_revision: u64) {
     task.partitions = partitions.iter().map(|number| (*number, status.update)).collect();
-    task.leaving.clear();
+    task.revoked.clear();
     if status.state == TaskState::Complete {
         task.revision = status.revision;
-        task.oldest = status.revision;
+        task.oldest_revision = status.revision;
         task.update = status.update;
         task.status = Some(TaskStatus { task: task.id.clone(), ..status.clone() });
     } else {
-        task.start_anew(stamp);
+        task.restart_and_fence(new_revision);
     }
 }

@@ -3,8 +3,8 @@
 
 use super::instance_of;
 use crate::flows::Flows;
-use crate::flows::options::On;
-use crate::flows::record::Wanted;
+use crate::flows::options::Distribution;
+use crate::flows::record::DesiredInstanceState;
 use crate::flows::tasks::Task;
 use crate::nodes::cluster::{LastRun, LostHistory};
 use longshore_wire::NodeId;
@@ -13,12 +13,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Maximum number of tracked instances. The names come from workers, so the map must be bounded.
-const MAX_INSTANCES: usize = 4096;
+const MAX_TRACKED_INSTANCES: usize = 4096;
 
 impl Flows {
-    /// Starts tracking the lost history. Must run after the revision counter has jumped from `snapshot_stamp`.
-    pub(crate) fn begin_lost_history(&mut self, snapshot_stamp: u64) {
-        let revisions = snapshot_stamp + 1..self.stamp;
+    /// Starts tracking the lost history. Must run after the revision counter has jumped from `snapshot_revision`.
+    pub(crate) fn start_lost_history(&mut self, snapshot_revision: u64) {
+        let revisions = snapshot_revision + 1..self.last_revision;
         if self.tracks_data()
             && let Some(cluster) = self.cluster.as_mut().map(Arc::make_mut)
         {
@@ -31,28 +31,33 @@ impl Flows {
         let Some(lost) = self.cluster().and_then(|cluster| cluster.lost_history.as_ref()) else { return false };
         let name = instance_of(&status.task);
         lost.revisions.contains(&status.revision)
-            && self.instance(name).is_none_or(|instance| instance.on != On::All)
+            && self.instance(name).is_none_or(|instance| instance.on != Distribution::All)
             && lost
                 .newest
                 .get(self.run_key(status))
-                .map_or(lost.newest.len() < MAX_INSTANCES, |last| last.revision < status.revision)
+                .map_or(lost.newest.len() < MAX_TRACKED_INSTANCES, |last| last.revision < status.revision)
     }
 
     /// The key under which runs are compared. The tasks of `--on one` replace each other, so they share the instance's
     /// key. Other tasks run concurrently, and are keyed by task id.
     fn run_key<'a>(&self, status: &'a TaskStatus) -> &'a str {
         let name = instance_of(&status.task);
-        if self.instance(name).is_none_or(|instance| instance.on == On::One) { name } else { status.task.as_str() }
+        if self.instance(name).is_none_or(|instance| instance.on == Distribution::One) {
+            name
+        } else {
+            status.task.as_str()
+        }
     }
 
-    pub(crate) fn note_lost_runs(&mut self, worker: NodeId, reported: &[TaskStatus]) {
+    pub(crate) fn record_lost_runs(&mut self, worker: NodeId, reported: &[TaskStatus]) {
         for status in reported {
             if !self.is_later_run(status) {
                 continue;
             }
             let name = instance_of(&status.task);
             let key = self.run_key(status);
-            let is_active = self.instance(name).is_some_and(|instance| instance.wanted != Wanted::Stopped);
+            let is_active =
+                self.instance(name).is_some_and(|instance| instance.desired_state != DesiredInstanceState::Stopped);
             if let Some(lost) = self.lost_history_mut() {
                 lost.newest.insert(
                     key.to_owned(),
@@ -60,57 +65,57 @@ impl Flows {
                 );
             }
             if is_active {
-                self.follow_data(name, worker);
+                self.move_task_to_data(name, worker);
             }
         }
     }
 
     /// Called when an instance starts, to prefer the worker on which it ran in the lost history.
-    pub(crate) fn recall_lost_run(&mut self, name: &str) {
+    pub(crate) fn prefer_lost_run_worker(&mut self, name: &str) {
         if let Some(worker) = self.lost_history_mut().and_then(|lost| lost.newest.get_mut(name)?.unplaced.take()) {
             // The instance ran on that worker, so an operator must have released any other pin.
             let mut pinned_nodes = Vec::new();
-            if let Some(instance) = self.instance(name).filter(|instance| instance.on == On::One) {
+            if let Some(instance) = self.instance(name).filter(|instance| instance.on == Distribution::One) {
                 pinned_nodes.extend(self.vacant_locations(instance).iter().map(|location| location.node));
             }
             for node in pinned_nodes {
                 self.unpin(name, node);
             }
-            self.note_data(name, worker);
+            self.record_lost_run_data(name, worker);
         }
     }
 
     /// Moves the instance's task to `worker` if it has not been granted a lease yet. Otherwise the task may have
     /// written data of its own, so it only gets a note and the operator must choose.
-    fn follow_data(&mut self, name: &str, worker: NodeId) {
+    fn move_task_to_data(&mut self, name: &str, worker: NodeId) {
         let (Some(instance), Some(node)) = (self.instance(name), self.node(worker)) else { return };
         if self.task_at(name, worker).is_some() {
             return;
         }
-        let moved = Task::new(instance, node, self.stamp + 1);
+        let moved = Task::new(instance, node, self.last_revision + 1);
         let note = format!("data from after the restored snapshot is on '{}'", node.name);
-        if instance.on != On::One {
+        if instance.on != Distribution::One {
             // The report does not say which task this one replaced, so all of them get the note.
             for holder in self.tasks_of_instance(name).map(|task| task.node).collect::<Vec<_>>() {
-                self.change_task(name, holder, |task| task.data_note = Some(note.clone()));
+                self.modify_task(name, holder, |task| task.data_note = Some(note.clone()));
             }
             return;
         }
-        let holder = self.tasks_of_instance(name).find(|task| task.is_wanted() && !task.is_done());
-        match holder.map(|task| (task.node, task.leased && self.waits_for_old_leases())) {
+        let holder = self.tasks_of_instance(name).find(|task| task.should_run() && !task.is_done());
+        match holder.map(|task| (task.node, task.leased && self.is_waiting_for_old_leases())) {
             Some((holder, true)) => {
                 self.remove_task(name, holder);
-                self.stamp = moved.revision;
+                self.last_revision = moved.revision;
                 self.insert_task(moved);
             }
-            Some((holder, false)) => self.change_task(name, holder, |task| task.data_note = Some(note)),
+            Some((holder, false)) => self.modify_task(name, holder, |task| task.data_note = Some(note)),
             None => {}
         }
-        self.note_data(name, worker);
+        self.record_lost_run_data(name, worker);
     }
 
-    fn note_data(&mut self, name: &str, worker: NodeId) {
-        if let Some(instance) = self.instance(name).filter(|instance| instance.on == On::One) {
+    fn record_lost_run_data(&mut self, name: &str, worker: NodeId) {
+        if let Some(instance) = self.instance(name).filter(|instance| instance.on == Distribution::One) {
             let app = instance.app.clone();
             // Recording a location cannot fail.
             let _ = self.set_data_location((name.to_owned(), app, worker), true);

@@ -1,11 +1,11 @@
 //! Rejects a specification that cannot work, before any task is changed.
 
 use super::Update;
-use super::moves::Places;
+use super::moves::TargetPlacement;
 use crate::flows::Flows;
-use crate::flows::instances::{check_args, missing_args, when_lost};
+use crate::flows::instances::{check_args, missing_args, resolve_when_lost};
 use crate::flows::numbered_specs::Specification;
-use crate::flows::options::{InstanceSpec, On};
+use crate::flows::options::{Distribution, InstanceSpec};
 use crate::flows::record::Instance;
 use crate::nodes::selector::Selector;
 use longshore_wire::app::{Flow, check_name};
@@ -14,13 +14,13 @@ use longshore_wire::{Code, Failure};
 
 impl Flows {
     /// Validates an update, and returns the specification that results from it.
-    pub(super) fn updated(&self, instance: &Instance, update: &Update) -> Result<Specification, Failure> {
+    pub(super) fn updated_spec(&self, instance: &Instance, update: &Update) -> Result<Specification, Failure> {
         let name = &instance.name;
-        let base = instance.base();
+        let base = instance.base_spec();
         let version = update.version.unwrap_or(base.version);
         let flow = self.find_flow(instance, version)?;
-        if let Some(manager) = &update.owner {
-            check_name("owner", manager).map_err(|why| Failure::new(Code::Invalid, why))?;
+        if let Some(manager) = &update.managed_by {
+            check_name("owner", manager).map_err(|message| Failure::new(Code::Invalid, message))?;
         }
         let is_known = |arg: &&String| base.args.contains_key(*arg) || flow.args.contains_key(*arg);
         if let Some(arg) = update.unset_args.iter().find(|arg| !is_known(arg)) {
@@ -35,21 +35,24 @@ impl Flows {
         let mut start = InstanceSpec { flow: instance.flow.clone(), args: checked, on: base.on, ..Default::default() };
         check_args(&start, flow)?;
         if let Some(on) = update.on.as_ref().filter(|on| **on != base.on.describe(instance.topic.as_deref())) {
-            start = start.with_on(on).map_err(|why| Failure::new(Code::Invalid, why))?;
-            if start.topic.is_some() || [start.on, base.on].iter().any(|on| matches!(on, On::Partitions(_))) {
-                let why = format!(
+            start = start.with_on(on).map_err(|message| Failure::new(Code::Invalid, message))?;
+            if start.topic.is_some() || [start.on, base.on].iter().any(|on| matches!(on, Distribution::Partitions(_))) {
+                let message = format!(
                     "partitions cannot change in waves, because old and new tasks would share work; stop '{name}' and start it again"
                 );
-                return Err(Failure::new(Code::Conflict, why));
+                return Err(Failure::new(Code::Conflict, message));
             }
         }
-        let keeps_kind = (start.on == On::All) == (base.on == On::All);
+        let is_exclusivity_unchanged = (start.on == Distribution::All) == (base.on == Distribution::All);
         start.when_lost = update.when_lost;
-        let when_lost =
-            if keeps_kind && update.when_lost.is_none() { base.when_lost } else { when_lost(&start, flow)? };
+        let when_lost = if is_exclusivity_unchanged && update.when_lost.is_none() {
+            base.when_lost
+        } else {
+            resolve_when_lost(&start, flow)?
+        };
         let selector = update.selector.clone().unwrap_or(base.selector);
         Selector::parse_for_flow(&selector)?;
-        Ok(Specification { version, args, on: start.on, selector, when_lost, ..instance.base() })
+        Ok(Specification { version, args, on: start.on, selector, when_lost, ..instance.base_spec() })
     }
 
     pub(super) fn check_target(&self, instance: &Instance, number: u32) -> Result<(), Failure> {
@@ -64,51 +67,60 @@ impl Flows {
                 Some(_) => format!("run `longshore flow update {} --app-version {version}`", instance.name),
                 None => "stop the instance and start it".to_owned(),
             };
-            let why = format!(
+            let message = format!(
                 "version {version} needs the argument {missing}; give it a default in the app, or {advice} with --arg"
             );
-            return Err(Failure::new(Code::Conflict, why));
+            return Err(Failure::new(Code::Conflict, message));
         }
-        let Some(places) = Places::of(self, instance, number) else { return Ok(()) };
-        let runtime = places.runtime;
+        let Some(placement) = TargetPlacement::for_spec(self, instance, number) else { return Ok(()) };
+        let runtime = placement.runtime;
         let moves = self.moves_tasks(instance, number);
-        let mut staying = self.placed(instance).filter(|(_, node)| !moves || places.matches(node));
+        let mut staying = self.placed_tasks(instance).filter(|(_, node)| !moves || placement.matches(node));
         if let Some((_, node)) = staying.find(|(_, node)| !node.runtimes.contains(runtime)) {
-            let why =
+            let message =
                 format!("version {version} needs the runtime '{runtime}', which worker '{}' does not offer", node.name);
-            return Err(Failure::new(Code::Conflict, why));
+            return Err(Failure::new(Code::Conflict, message));
         }
         if moves
             && number != instance.spec()
-            && let Some(why) = self.why_not_move(instance, &target, &places)
+            && let Some(message) = self.move_rejection_reason(instance, &target, &placement)
         {
-            return Err(Failure::new(Code::Conflict, why));
+            return Err(Failure::new(Code::Conflict, message));
         }
         Ok(())
     }
 
     /// The reason why moving to the target would stop tasks without replacing them, if it would.
-    fn why_not_move(&self, instance: &Instance, target: &Specification, places: &Places) -> Option<String> {
+    fn move_rejection_reason(
+        &self,
+        instance: &Instance,
+        target: &Specification,
+        placement: &TargetPlacement,
+    ) -> Option<String> {
         let name = &instance.name;
         let selector = &target.selector;
         if instance.adopt_after.is_some() {
             return Some(format!("the instance '{name}' is waiting after a restore; see `longshore flow show {name}`"));
         }
-        let mut unleased = self.placed(instance).filter(|(task, _)| !task.leased && !places.suits(task));
-        if let Some((task, node)) = unleased.find(|(_, node)| node.is_away()) {
+        let mut unleased =
+            self.placed_tasks(instance).filter(|(task, _)| !task.leased && !placement.is_compatible(task));
+        if let Some((task, node)) = unleased.find(|(_, node)| node.is_disconnected()) {
             return Some(format!(
                 "task {} must stop for this change, but its worker '{}' is not connected",
                 task.id, node.name
             ));
         }
-        let wanted = target.on.count().unwrap_or(1);
-        if instance.on != On::All && target.on != On::All && self.data_policy(instance) == DataPolicy::Pinned {
-            let vacant = self.vacant_locations(instance).into_iter().take(self.free_places(instance));
+        let desired_count = target.on.task_count().unwrap_or(1);
+        if instance.on != Distribution::All
+            && target.on != Distribution::All
+            && self.data_policy(instance) == DataPolicy::Pinned
+        {
+            let vacant = self.vacant_locations(instance).into_iter().take(self.remaining_task_count(instance));
             let vacant = vacant.filter(|location| location.pinned).filter_map(|location| self.node(location.node));
-            let pins = self.placed(instance).map(|(_, node)| node).chain(vacant);
-            let (inside, outside): (Vec<_>, Vec<_>) = pins.partition(|node| places.matches(node));
+            let pins = self.placed_tasks(instance).map(|(_, node)| node).chain(vacant);
+            let (inside, outside): (Vec<_>, Vec<_>) = pins.partition(|node| placement.matches(node));
             if let Some(node) = outside.first()
-                && inside.len() < wanted
+                && inside.len() < desired_count
             {
                 return Some(format!(
                     "the data of '{name}' is pinned to '{0}', which `{selector}` does not match; to give up that data, stop the instance and run `longshore data remove {name} {0}`",
@@ -116,22 +128,24 @@ impl Flows {
                 ));
             }
         }
-        let staying = self.placed(instance).filter(|(_, node)| places.matches(node)).count();
-        let usable = staying + places.vacant(self, instance).count();
-        let placed = self.placed(instance).count();
-        if usable >= wanted.min(placed) {
+        let staying = self.placed_tasks(instance).filter(|(_, node)| placement.matches(node)).count();
+        let usable = staying + placement.available_workers(self, instance).count();
+        let placed = self.placed_tasks(instance).count();
+        if usable >= desired_count.min(placed) {
             return None;
         }
         Some(match usable {
             0 => format!("no worker that matches `{selector}` can take a task, so '{name}' would run nowhere"),
-            _ => format!("'{name}' needs {wanted} workers, but only {usable} that match `{selector}` can take a task"),
+            _ => format!(
+                "'{name}' needs {desired_count} workers, but only {usable} that match `{selector}` can take a task"
+            ),
         })
     }
 
     fn find_flow(&self, instance: &Instance, version: u32) -> Result<&Flow, Failure> {
         let Instance { app, flow, .. } = instance;
-        let why =
+        let message =
             || format!("the app '{app}' has no version {version} with a flow '{flow}'; see `longshore app show {app}`");
-        Ok(self.flow_of(instance, version).ok_or_else(|| Failure::new(Code::NotFound, why()))?.1)
+        Ok(self.flow_of(instance, version).ok_or_else(|| Failure::new(Code::NotFound, message()))?.1)
     }
 }

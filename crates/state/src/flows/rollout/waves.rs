@@ -1,12 +1,12 @@
 //! Finishes a wave, then chooses and starts the next one.
 
-use super::moves::Places;
+use super::moves::TargetPlacement;
 use super::{Rollout, RolloutState, WaveResult};
 use crate::flows::Flows;
-use crate::flows::options::On;
+use crate::flows::options::Distribution;
 use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
-use crate::outcome::{At, Outcome, Reply};
+use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, NodeId};
 use std::collections::BTreeSet;
@@ -19,37 +19,37 @@ struct Wave {
     replaced: Vec<NodeId>,
     /// For exclusive tasks only the length matters, because the placer chooses the workers.
     added: Vec<NodeId>,
-    ended: Vec<NodeId>,
+    removed: Vec<NodeId>,
 }
 
 impl Wave {
     const fn len(&self) -> usize {
-        self.replaced.len() + self.added.len() + self.ended.len()
+        self.replaced.len() + self.added.len() + self.removed.len()
     }
 }
 
 impl Flows {
-    pub(crate) fn end_wave(&mut self, at: At, result: &WaveResult) -> Outcome {
+    pub(crate) fn end_wave(&mut self, ctx: ApplyContext, result: &WaveResult) -> Outcome {
         let name = &result.instance;
         let mut instance = self.find_instance(name)?.clone();
         let Some(mut rollout) =
-            instance.rolling().filter(|running| running.wave_revision == result.wave_revision).cloned()
+            instance.running_rollout().filter(|running| running.wave_revision == result.wave_revision).cloned()
         else {
             return Err(Failure::new(Code::Conflict, format!("this rollout wave of '{name}' has already finished")));
         };
-        rollout.good += result.good;
+        rollout.succeeded += result.succeeded;
         rollout.failures += result.failures;
         rollout.reason = result.reason.clone().or(rollout.reason);
-        rollout.wave_revision = self.next_stamp(at);
+        rollout.wave_revision = self.next_revision(ctx);
         rollout.wave_spec = None;
         let wave = self.next_wave(&instance, &rollout);
-        let all_failed = wave.len() == 0 && rollout.good == 0 && rollout.failures > 0;
+        let all_failed = wave.len() == 0 && rollout.succeeded == 0 && rollout.failures > 0;
         if rollout.failures > rollout.options.max_failures || all_failed {
             rollout.state = RolloutState::Failed;
-        } else if self.upgrade_waits(&instance, &rollout).is_none() {
-            self.begin_wave(&instance, &mut rollout, wave);
+        } else if self.rollout_wait_reason(&instance, &rollout).is_none() {
+            self.start_wave(&instance, &mut rollout, wave);
         }
-        self.note_result(&instance, &rollout);
+        self.update_version_warning(&instance, &rollout);
         let from = instance.spec();
         let to = rollout.spec();
         if rollout.state == RolloutState::Complete && to != from {
@@ -63,14 +63,14 @@ impl Flows {
         }
         instance.rollout = Some(rollout.clone());
         if rollout.state == RolloutState::Failed && rollout.options.auto_rollback && to != from {
-            return self.roll_back(at, instance, rollout);
+            return self.roll_back(ctx, instance, rollout);
         }
-        self.change_instance(name, |stored| *stored = instance);
+        self.modify_instance(name, |stored| *stored = instance);
         Ok(Reply::Done)
     }
 
     /// Applies a wave to the tasks. An empty wave completes the rollout.
-    fn begin_wave(&mut self, instance: &Instance, rollout: &mut Rollout, wave: Wave) {
+    fn start_wave(&mut self, instance: &Instance, rollout: &mut Rollout, wave: Wave) {
         let name = &instance.name;
         let to = rollout.spec();
         let revision = rollout.wave_revision;
@@ -79,19 +79,19 @@ impl Flows {
             _ => rollout.wave += 1,
         }
         if let Some(limit) = &mut rollout.limit {
-            *limit = self.assigned(instance).count() + wave.added.len();
+            *limit = self.assigned_tasks(instance).count() + wave.added.len();
         }
         for node in wave.unchanged.iter().chain(&wave.replaced) {
-            self.change_task(name, *node, |task| task.set_spec(instance, to));
+            self.modify_task(name, *node, |task| task.set_spec(instance, to));
         }
         for node in wave.replaced {
-            self.change_task(name, node, |task| task.replace(revision));
+            self.modify_task(name, node, |task| task.restart(revision));
         }
-        for node in wave.ended {
-            self.change_task(name, node, |task| task.assigned = false);
+        for node in wave.removed {
+            self.modify_task(name, node, |task| task.assigned = false);
         }
-        let target = instance.placing();
-        if target.on == On::All {
+        let target = instance.for_placement();
+        if target.on == Distribution::All {
             let added = wave.added.iter().filter_map(|node| self.node(*node));
             for task in added.map(|node| Task::new(&target, node, revision)).collect::<Vec<_>>() {
                 self.insert_task(task);
@@ -105,13 +105,13 @@ impl Flows {
         let to = rollout.spec();
         let mut wave = Wave::default();
         if rollout.limit.is_some()
-            && let Some(placement) = Places::of(self, instance, to)
+            && let Some(placement) = TargetPlacement::for_spec(self, instance, to)
         {
-            wave.added = self.openings(instance, &placement);
-            wave.ended = self.leavers(instance, to, &placement);
+            wave.added = self.workers_to_add(instance, &placement);
+            wave.removed = self.workers_to_remove(instance, to, &placement);
         }
-        let may_complete = !(rollout.service && self.must_keep_running(instance, rollout));
-        let works = |task: &Task| {
+        let may_complete = !(rollout.long_running && self.must_keep_running(instance, rollout));
+        let is_healthy = |task: &Task| {
             task.state() == TaskState::Running
                 || task.is_on_schedule()
                 || (may_complete && task.state() == TaskState::Complete)
@@ -119,25 +119,25 @@ impl Flows {
         // If an earlier rollout of the same inputs failed on this task, it must be retried rather than count as a
         // success.
         let failed_before = |task: &Task| {
-            let has_succeeded = works(task) && task.current().is_some_and(|status| status.restarts == 0);
-            (rollout.first..rollout.revision).contains(&task.revision) && !has_succeeded
+            let has_succeeded = is_healthy(task) && task.current_status().is_some_and(|status| status.restarts == 0);
+            (rollout.first_revision..rollout.revision).contains(&task.revision) && !has_succeeded
         };
         let target = instance.specification(to);
-        let leaving = BTreeSet::from_iter(&wave.ended);
+        let leaving = BTreeSet::from_iter(&wave.removed);
         let mut to_replace = Vec::new();
-        for (task, node) in self.placed(instance).filter(|(_, node)| !leaving.contains(&node.id)) {
-            if failed_before(task) || (task.spec() != to && self.inputs_differ(instance, task, &target)) {
-                if !node.is_away() {
+        for (task, node) in self.placed_tasks(instance).filter(|(_, node)| !leaving.contains(&node.id)) {
+            if failed_before(task) || (task.spec() != to && self.needs_restart(instance, task, &target)) {
+                if !node.is_disconnected() {
                     to_replace.push((task, node));
                 }
             } else if task.spec() != to {
                 wave.unchanged.push(node.id);
             }
         }
-        to_replace.sort_by_key(|(task, node)| (works(task), task.spec() == instance.spec(), node.short_id));
+        to_replace.sort_by_key(|(task, node)| (is_healthy(task), task.spec() == instance.spec(), node.short_id));
         wave.replaced = to_replace.into_iter().map(|(_, node)| node.id).collect();
-        let mut remaining = rollout.options.batch.of(self.placed(instance).count() + wave.added.len());
-        for part in [&mut wave.replaced, &mut wave.added, &mut wave.ended] {
+        let mut remaining = rollout.options.batch.size_for(self.placed_tasks(instance).count() + wave.added.len());
+        for part in [&mut wave.replaced, &mut wave.added, &mut wave.removed] {
             part.truncate(remaining);
             remaining -= part.len();
         }

@@ -8,17 +8,17 @@ use longshore_wire::{ClusterUri, Code, Failure};
 use std::sync::Arc;
 
 /// Length limit of a node's release string.
-const MAX_RELEASE: usize = 64;
+const MAX_RELEASE_BYTES: usize = 64;
 /// Maximum number of runtimes per worker.
 const MAX_RUNTIMES: usize = 16;
 /// Kept small because the owner of a disconnected worker repeatedly resolves each of its addresses.
 const MAX_WORKER_ADDRESSES: usize = 4;
 const MAX_CONTROL_ADDRESSES: usize = 16;
 /// Size limit of a node's runtime list, and of its address list.
-const MAX_LIST: usize = 1024;
+const MAX_LIST_BYTES: usize = 1024;
 /// The default number of workers that may register with one credential; see `Command::SetWorkerLimit`. With every field
 /// at its limit, they use about 120 MiB on a single control node.
-pub const WORKERS_PER_CREDENTIAL: u32 = 16_384;
+pub const DEFAULT_WORKERS_PER_CREDENTIAL: u32 = 16_384;
 
 impl Nodes {
     pub(crate) fn set_worker_limit(&mut self, workers: Option<u32>) -> Outcome {
@@ -33,7 +33,7 @@ impl Nodes {
 
     /// How many workers may register with one credential.
     pub fn worker_limit(&self) -> u32 {
-        self.cluster().and_then(|cluster| cluster.worker_limit).unwrap_or(WORKERS_PER_CREDENTIAL)
+        self.cluster().and_then(|cluster| cluster.worker_limit).unwrap_or(DEFAULT_WORKERS_PER_CREDENTIAL)
     }
 
     /// Checks that a worker's fields are within their limits, and that a new worker fits within its credential's limit.
@@ -41,9 +41,9 @@ impl Nodes {
     /// # Errors
     /// The limit that was exceeded, and how to resolve it.
     pub fn check_worker(&self, worker: &WorkerNode) -> Result<(), Failure> {
-        check_text(&worker.name, &worker.release)?;
+        check_name_and_release(&worker.name, &worker.release)?;
         check_list("runtimes", MAX_RUNTIMES, worker.runtimes.iter().map(String::len))?;
-        check_list("addresses", MAX_WORKER_ADDRESSES, worker.addresses.iter().map(size))?;
+        check_list("addresses", MAX_WORKER_ADDRESSES, worker.addresses.iter().map(address_bytes))?;
         let limit = self.worker_limit();
         let is_below_limit = |count: usize| u32::try_from(count).is_ok_and(|count| count < limit);
         // Usually the total number of nodes is below the limit, so nothing needs to be counted.
@@ -64,29 +64,32 @@ impl Nodes {
 
 /// Checks that a control node's fields are within their limits.
 pub(super) fn check_control(control: &ControlNode) -> Result<(), Failure> {
-    check_text(&control.name, &control.release)?;
-    check_list("addresses", MAX_CONTROL_ADDRESSES, control.addresses.iter().map(size))
+    check_name_and_release(&control.name, &control.release)?;
+    check_list("addresses", MAX_CONTROL_ADDRESSES, control.addresses.iter().map(address_bytes))
 }
 
-fn check_text(name: &str, release: &str) -> Result<(), Failure> {
+fn check_name_and_release(name: &str, release: &str) -> Result<(), Failure> {
     check_name("node", name)?;
-    if release.len() > MAX_RELEASE {
-        let message = format!("the node's release string has {} bytes; the limit is {MAX_RELEASE}", release.len());
+    if release.len() > MAX_RELEASE_BYTES {
+        let message =
+            format!("the node's release string has {} bytes; the limit is {MAX_RELEASE_BYTES}", release.len());
         return Err(Failure::new(Code::TooLarge, message));
     }
     Ok(())
 }
 
-fn size(address: &ClusterUri) -> usize {
+fn address_bytes(address: &ClusterUri) -> usize {
     address.to_string().len()
 }
 
 /// Checks a list's length and total size. `sizes` yields the bytes of each item.
-fn check_list(what: &str, most: usize, sizes: impl ExactSizeIterator<Item = usize>) -> Result<(), Failure> {
+fn check_list(items: &str, max_count: usize, sizes: impl ExactSizeIterator<Item = usize>) -> Result<(), Failure> {
     let count = sizes.len();
-    if count <= most && sizes.sum::<usize>() <= MAX_LIST {
+    if count <= max_count && sizes.sum::<usize>() <= MAX_LIST_BYTES {
         return Ok(());
     }
-    let message = format!("the node lists {count} {what}; at most {most} are allowed, with {MAX_LIST} bytes in total");
+    let message = format!(
+        "the node lists {count} {items}; at most {max_count} are allowed, with {MAX_LIST_BYTES} bytes in total"
+    );
     Err(Failure::new(Code::TooLarge, message))
 }

@@ -24,42 +24,46 @@ impl Load {
 
 /// Distributes all slots over `owners`, which must be sorted and unique. Returns every slot index with its owner,
 /// including slots that do not move.
-pub(super) fn spread(slots: &[SlotState], owners: &[NodeId]) -> Vec<(usize, NodeId)> {
+pub(super) fn distribute(slots: &[SlotState], owners: &[NodeId]) -> Vec<(usize, NodeId)> {
     if owners.is_empty() {
         return Vec::new();
     }
-    let (mut loads, orphans) = present_loads(slots, owners);
-    let (mut busy, empty): (Vec<usize>, Vec<usize>) = orphans.into_iter().partition(|place| slots[*place].workers > 0);
+    let (mut loads, orphans) = current_loads(slots, owners);
+    let (mut busy, empty): (Vec<usize>, Vec<usize>) =
+        orphans.into_iter().partition(|slot_index| slots[*slot_index].workers > 0);
     // Assign the heaviest slots first, so that the light ones at the end even out the load. The sort is stable.
-    busy.sort_by_key(|place| std::cmp::Reverse(slots[*place].workers));
-    for place in busy {
-        let to = lightest(&loads);
+    busy.sort_by_key(|slot_index| std::cmp::Reverse(slots[*slot_index].workers));
+    for slot_index in busy {
+        let to = least_loaded(&loads);
         let load = &mut loads[to];
-        load.workers += slots[place].workers;
-        load.busy.push(place);
+        load.workers += slots[slot_index].workers;
+        load.busy.push(slot_index);
     }
     while let Some((from, position, to)) = next_busy_move(slots, &loads) {
-        let place = loads[from].busy.remove(position);
-        loads[from].workers -= slots[place].workers;
-        loads[to].workers += slots[place].workers;
-        loads[to].busy.push(place);
+        let slot_index = loads[from].busy.remove(position);
+        loads[from].workers -= slots[slot_index].workers;
+        loads[to].workers += slots[slot_index].workers;
+        loads[to].busy.push(slot_index);
     }
-    spread_empty(&mut loads, empty);
-    loads.iter().flat_map(|load| load.busy.iter().chain(&load.empty).map(|place| (*place, load.owner))).collect()
+    distribute_empty(&mut loads, empty);
+    loads
+        .iter()
+        .flat_map(|load| load.busy.iter().chain(&load.empty).map(|slot_index| (*slot_index, load.owner)))
+        .collect()
 }
 
 /// The owners' current loads, and the indexes of slots that belong to none of them.
-fn present_loads(slots: &[SlotState], owners: &[NodeId]) -> (Vec<Load>, Vec<usize>) {
+fn current_loads(slots: &[SlotState], owners: &[NodeId]) -> (Vec<Load>, Vec<usize>) {
     let fresh = |owner: &NodeId| Load { owner: *owner, workers: 0, busy: Vec::new(), empty: Vec::new() };
     let mut loads: Vec<Load> = owners.iter().map(fresh).collect();
     let mut orphans = Vec::new();
-    for (place, slot) in slots.iter().enumerate() {
+    for (slot_index, slot) in slots.iter().enumerate() {
         match slot.owner.and_then(|owner| owners.binary_search(&owner).ok()) {
-            None => orphans.push(place),
+            None => orphans.push(slot_index),
             Some(number) => {
                 let load = &mut loads[number];
                 load.workers += slot.workers;
-                if slot.workers > 0 { load.busy.push(place) } else { load.empty.push(place) }
+                if slot.workers > 0 { load.busy.push(slot_index) } else { load.empty.push(slot_index) }
             }
         }
     }
@@ -67,7 +71,7 @@ fn present_loads(slots: &[SlotState], owners: &[NodeId]) -> (Vec<Load>, Vec<usiz
 }
 
 /// The index of the owner with the fewest workers. Ties go to the one with the fewest slots.
-fn lightest(loads: &[Load]) -> usize {
+fn least_loaded(loads: &[Load]) -> usize {
     (0..loads.len()).min_by_key(|number| (loads[*number].workers, loads[*number].slots())).unwrap_or(0)
 }
 
@@ -76,7 +80,7 @@ fn lightest(loads: &[Load]) -> usize {
 /// The target is always the least loaded owner: if a move to any owner helps, a move to that one does. Each move
 /// reduces the sum of squared loads, so repeating this terminates.
 fn next_busy_move(slots: &[SlotState], loads: &[Load]) -> Option<(usize, usize, usize)> {
-    let to = lightest(loads);
+    let to = least_loaded(loads);
     let mut donors: Vec<usize> = (0..loads.len()).filter(|number| *number != to).collect();
     donors.sort_by_key(|number| std::cmp::Reverse((loads[*number].workers, loads[*number].slots())));
     donors.into_iter().find_map(|from| {
@@ -96,11 +100,11 @@ fn best_to_move(slots: &[SlotState], busy: &[usize], gap: u32) -> Option<usize> 
 }
 
 /// Assigns the ownerless empty slots, and equalizes slot counts by moving only empty slots.
-fn spread_empty(loads: &mut [Load], orphans: Vec<usize>) {
+fn distribute_empty(loads: &mut [Load], orphans: Vec<usize>) {
     let fewest = |loads: &[Load]| (0..loads.len()).min_by_key(|number| loads[*number].slots()).unwrap_or(0);
-    for place in orphans {
+    for slot_index in orphans {
         let to = fewest(loads);
-        loads[to].empty.push(place);
+        loads[to].empty.push(slot_index);
     }
     loop {
         let to = fewest(loads);
@@ -108,8 +112,8 @@ fn spread_empty(loads: &mut [Load], orphans: Vec<usize>) {
         let donor = (0..loads.len())
             .filter(|number| loads[*number].slots() > max_slots && !loads[*number].empty.is_empty())
             .max_by_key(|number| (loads[*number].slots(), std::cmp::Reverse(*number)));
-        let Some(place) = donor.and_then(|from| loads[from].empty.pop()) else { return };
-        loads[to].empty.push(place);
+        let Some(slot_index) = donor.and_then(|from| loads[from].empty.pop()) else { return };
+        loads[to].empty.push(slot_index);
     }
 }
 
@@ -117,14 +121,14 @@ fn spread_empty(loads: &mut [Load], orphans: Vec<usize>) {
 ///
 /// Only an empty slot may move, because existing workers would have to move with it. The least loaded owner takes the
 /// slot and returns an empty one, so that slot counts stay even.
-pub(super) fn place_worker(slots: &[SlotState], owners: &[NodeId], place: usize) -> Vec<(usize, NodeId)> {
-    let Some(SlotState { owner: Some(current), workers: 0, .. }) = slots.get(place) else { return Vec::new() };
-    let (loads, _) = present_loads(slots, owners);
+pub(super) fn place_worker(slots: &[SlotState], owners: &[NodeId], slot_index: usize) -> Vec<(usize, NodeId)> {
+    let Some(SlotState { owner: Some(current), workers: 0, .. }) = slots.get(slot_index) else { return Vec::new() };
+    let (loads, _) = current_loads(slots, owners);
     let Some(from) = loads.iter().find(|load| load.owner == *current) else { return Vec::new() };
-    let to = &loads[lightest(&loads)];
+    let to = &loads[least_loaded(&loads)];
     if to.workers >= from.workers {
         return Vec::new();
     }
     let swap = to.empty.last().map(|empty_slot| (*empty_slot, *current));
-    std::iter::once((place, to.owner)).chain(swap).collect()
+    std::iter::once((slot_index, to.owner)).chain(swap).collect()
 }

@@ -1,24 +1,24 @@
 //! The selector tokenizer and parser.
 
-use super::{FIELDS, Field, MAX_SELECTOR, Number, Pattern, Subject, Test};
-use longshore_wire::task::{NodeState, WantedState};
+use super::{Expr, FIELDS, Field, MAX_SELECTOR_BYTES, Number, Pattern, Subject};
+use longshore_wire::task::{DesiredNodeState, NodeState};
 use longshore_wire::{Code, Failure, Role};
 use std::cmp::Ordering;
 
 /// Maximum nesting depth of parentheses and `!`.
 const MAX_DEPTH: usize = 32;
 /// How much of the text at an error's position the message quotes.
-const SHOWN: usize = 20;
+const ERROR_EXCERPT_CHARS: usize = 20;
 
 /// The variants of the selector syntax. Apply parses with all of them, so changing one needs a new feature level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Grammar {
     /// `<` and `>` are ordinary characters of a word.
     Original,
-    /// Adds [`EXTENDED_SIGNS`].
+    /// Adds [`EXTENDED_OPERATORS`].
     Extended,
     /// Like `Extended`, but rejects likely user errors.
-    Typed,
+    Strict,
 }
 
 /// A word or an operator.
@@ -39,7 +39,7 @@ enum Token<'a> {
 }
 
 /// The operators of the original grammar, longest first.
-const SIGNS: [(&str, Token<'static>); 8] = [
+const OPERATORS: [(&str, Token<'static>); 8] = [
     ("&&", Token::And),
     ("||", Token::Or),
     ("!=", Token::NotEqual),
@@ -50,8 +50,8 @@ const SIGNS: [(&str, Token<'static>); 8] = [
     ("~", Token::Like),
 ];
 
-/// Tried before [`SIGNS`].
-const EXTENDED_SIGNS: [(&str, Token<'static>); 6] = [
+/// Tried before [`OPERATORS`].
+const EXTENDED_OPERATORS: [(&str, Token<'static>); 6] = [
     ("==", Token::Equal),
     ("!~", Token::NotLike),
     ("<=", Token::Order(&[Ordering::Less, Ordering::Equal])),
@@ -61,35 +61,35 @@ const EXTENDED_SIGNS: [(&str, Token<'static>); 6] = [
 ];
 
 /// An error holds the byte offset and a message.
-type Located<T> = Result<T, (usize, String)>;
+type ParseResult<T> = Result<T, (usize, String)>;
 
 /// Parses a selector; `None` if it is empty.
-pub(super) fn parse(text: &str, grammar: Grammar) -> Result<Option<Test>, Failure> {
-    let located = |(at, why): (usize, String)| {
-        let shown: String = text[at..].chars().take(SHOWN).collect();
-        let place = match shown.trim() {
+pub(super) fn parse(text: &str, grammar: Grammar) -> Result<Option<Expr>, Failure> {
+    let to_failure = |(offset, message): (usize, String)| {
+        let excerpt: String = text[offset..].chars().take(ERROR_EXCERPT_CHARS).collect();
+        let position = match excerpt.trim() {
             "" => "at its end".to_owned(),
-            shown => format!("at character {} (`{shown}`)", text[..at].chars().count() + 1),
+            excerpt => format!("at character {} (`{excerpt}`)", text[..offset].chars().count() + 1),
         };
-        Failure::new(Code::Invalid, format!("invalid selector {place}: {why}"))
+        Failure::new(Code::Invalid, format!("invalid selector {position}: {message}"))
     };
     check_length(text)?;
-    let tokens = tokens(text, grammar).map_err(located)?;
+    let tokens = tokenize(text, grammar).map_err(to_failure)?;
     if tokens.is_empty() {
         return Ok(None);
     }
     let mut parser = Parser { tokens: &tokens, end: text.len(), grammar };
-    let test = parser.any(0).map_err(located)?;
+    let expr = parser.parse_any(0).map_err(to_failure)?;
     match parser.tokens.first() {
-        None => Ok(Some(test)),
-        Some((at, Token::Close)) => Err(located((*at, "unmatched closing parenthesis".to_owned()))),
-        Some((at, _)) => Err(located((*at, "write && (and) or || (or) between two conditions".to_owned()))),
+        None => Ok(Some(expr)),
+        Some((offset, Token::Close)) => Err(to_failure((*offset, "unmatched closing parenthesis".to_owned()))),
+        Some((offset, _)) => Err(to_failure((*offset, "write && (and) or || (or) between two conditions".to_owned()))),
     }
 }
 
 pub(super) fn check_length(text: &str) -> Result<(), Failure> {
-    if text.len() > MAX_SELECTOR {
-        let message = format!("the selector has {} bytes; the limit is {MAX_SELECTOR}", text.len());
+    if text.len() > MAX_SELECTOR_BYTES {
+        let message = format!("the selector has {} bytes; the limit is {MAX_SELECTOR_BYTES}", text.len());
         return Err(Failure::new(Code::Invalid, message));
     }
     Ok(())
@@ -99,43 +99,45 @@ pub(super) fn check_length(text: &str) -> Result<(), Failure> {
 pub(super) fn space_comparisons(text: &str) -> String {
     let mut spaced = String::new();
     let mut copied = 0;
-    for pair in tokens(text, Grammar::Extended).unwrap_or_default().windows(2) {
-        if let [(sign, Token::Order(_)), (value, _)] = *pair {
-            spaced.extend([text[copied..sign].trim_end(), " ", text[sign..value].trim_end(), " "]);
+    for pair in tokenize(text, Grammar::Extended).unwrap_or_default().windows(2) {
+        if let [(operator, Token::Order(_)), (value, _)] = *pair {
+            spaced.extend([text[copied..operator].trim_end(), " ", text[operator..value].trim_end(), " "]);
             copied = value;
         }
     }
     spaced + &text[copied..]
 }
 
-fn tokens(text: &str, grammar: Grammar) -> Located<Vec<(usize, Token<'_>)>> {
+fn tokenize(text: &str, grammar: Grammar) -> ParseResult<Vec<(usize, Token<'_>)>> {
     let (extended, delimiters) = match grammar {
         Grammar::Original => (&[][..], "!=~&|(),'\""),
-        Grammar::Extended | Grammar::Typed => (&EXTENDED_SIGNS[..], "!=~&|(),'\"<>"),
+        Grammar::Extended | Grammar::Strict => (&EXTENDED_OPERATORS[..], "!=~&|(),'\"<>"),
     };
     let mut tokens = Vec::new();
-    let mut at = 0;
-    while let Some(next) = text[at..].chars().next() {
-        let rest = &text[at..];
+    let mut offset = 0;
+    while let Some(next) = text[offset..].chars().next() {
+        let rest = &text[offset..];
         if next.is_whitespace() {
-            at += next.len_utf8();
-        } else if let Some((sign, token)) = extended.iter().chain(&SIGNS).find(|(sign, _)| rest.starts_with(sign)) {
-            tokens.push((at, *token));
-            at += sign.len();
+            offset += next.len_utf8();
+        } else if let Some((operator, token)) =
+            extended.iter().chain(&OPERATORS).find(|(operator, _)| rest.starts_with(operator))
+        {
+            tokens.push((offset, *token));
+            offset += operator.len();
         } else if let '"' | '\'' = next {
-            let length = rest[1..].find(next).ok_or_else(|| (at, format!("the closing {next} is missing")))?;
-            tokens.push((at, Token::Quoted(&rest[1..=length])));
-            at += length + 2;
+            let length = rest[1..].find(next).ok_or_else(|| (offset, format!("the closing {next} is missing")))?;
+            tokens.push((offset, Token::Quoted(&rest[1..=length])));
+            offset += length + 2;
         } else if let '&' | '|' | ',' = next {
-            return Err((at, "write && for `and`, || for `or`".to_owned()));
+            return Err((offset, "write && for `and`, || for `or`".to_owned()));
         } else {
             let is_delimiter = |character: char| character.is_whitespace() || delimiters.contains(character);
             let length = rest.find(is_delimiter).unwrap_or(rest.len());
-            if grammar == Grammar::Typed && "“”„‘’".contains(next) {
-                return Err((at, format!("{next} is a typographic quote; write \" or '")));
+            if grammar == Grammar::Strict && "“”„‘’".contains(next) {
+                return Err((offset, format!("{next} is a typographic quote; write \" or '")));
             }
-            tokens.push((at, Token::Word(&rest[..length])));
-            at += length;
+            tokens.push((offset, Token::Word(&rest[..length])));
+            offset += length;
         }
     }
     Ok(tokens)
@@ -160,8 +162,8 @@ impl<'a> Parser<'a> {
         Some(first.1)
     }
 
-    fn take(&mut self, wanted: Token<'_>) -> bool {
-        let found = self.peek() == Some(wanted);
+    fn consume(&mut self, expected: Token<'_>) -> bool {
+        let found = self.peek() == Some(expected);
         if found {
             self.next();
         }
@@ -169,116 +171,117 @@ impl<'a> Parser<'a> {
     }
 
     /// The byte offset of the next token.
-    fn at(&self) -> usize {
-        self.tokens.first().map_or(self.end, |(at, _)| *at)
+    fn offset(&self) -> usize {
+        self.tokens.first().map_or(self.end, |(offset, _)| *offset)
     }
 
-    fn any(&mut self, depth: usize) -> Located<Test> {
-        let first = self.all(depth)?;
+    fn parse_any(&mut self, depth: usize) -> ParseResult<Expr> {
+        let first = self.parse_all(depth)?;
         let mut operands = vec![first];
-        while self.take(Token::Or) {
-            operands.push(self.all(depth)?);
+        while self.consume(Token::Or) {
+            operands.push(self.parse_all(depth)?);
         }
-        Ok(if operands.len() == 1 { operands.remove(0) } else { Test::Any(operands) })
+        Ok(if operands.len() == 1 { operands.remove(0) } else { Expr::Any(operands) })
     }
 
-    fn all(&mut self, depth: usize) -> Located<Test> {
-        let first = self.test(depth)?;
+    fn parse_all(&mut self, depth: usize) -> ParseResult<Expr> {
+        let first = self.parse_term(depth)?;
         let mut operands = vec![first];
-        while self.take(Token::And) {
-            operands.push(self.test(depth)?);
+        while self.consume(Token::And) {
+            operands.push(self.parse_term(depth)?);
         }
-        Ok(if operands.len() == 1 { operands.remove(0) } else { Test::All(operands) })
+        Ok(if operands.len() == 1 { operands.remove(0) } else { Expr::All(operands) })
     }
 
-    fn test(&mut self, depth: usize) -> Located<Test> {
-        let at = self.at();
+    fn parse_term(&mut self, depth: usize) -> ParseResult<Expr> {
+        let offset = self.offset();
         if depth > MAX_DEPTH {
-            return Err((at, format!("more than {MAX_DEPTH} parentheses and ! are nested")));
+            return Err((offset, format!("more than {MAX_DEPTH} parentheses and ! are nested")));
         }
         match self.next() {
-            Some(Token::Not) => Ok(Test::Not(Box::new(self.test(depth + 1)?))),
+            Some(Token::Not) => Ok(Expr::Not(Box::new(self.parse_term(depth + 1)?))),
             Some(Token::Open) => {
-                let test = self.any(depth + 1)?;
-                let end = self.at();
-                if self.take(Token::Close) {
-                    Ok(test)
+                let expr = self.parse_any(depth + 1)?;
+                let end = self.offset();
+                if self.consume(Token::Close) {
+                    Ok(expr)
                 } else {
                     Err((end, "a closing parenthesis is missing".to_owned()))
                 }
             }
             Some(Token::Word(name)) => match FIELDS.iter().find(|(field, _)| *field == name) {
                 Some((_, field)) => self.parse_field(name, *field),
-                None if self.grammar == Grammar::Typed && name.contains(['*', '?']) => {
-                    Err((at, "a label's name cannot be a pattern; to match node names, write name~edge-*".to_owned()))
-                }
-                None => self.label(at, name),
+                None if self.grammar == Grammar::Strict && name.contains(['*', '?']) => Err((
+                    offset,
+                    "a label's name cannot be a pattern; to match node names, write name~edge-*".to_owned(),
+                )),
+                None => self.parse_label(offset, name),
             },
-            Some(Token::Quoted(name)) => self.label(at, name),
-            _ => Err((at, "a condition is missing, for example dc=eu".to_owned())),
+            Some(Token::Quoted(name)) => self.parse_label(offset, name),
+            _ => Err((offset, "a condition is missing, for example dc=eu".to_owned())),
         }
     }
 
-    fn label(&mut self, at: usize, name: &str) -> Located<Test> {
+    fn parse_label(&mut self, offset: usize, name: &str) -> ParseResult<Expr> {
         let parts: Vec<&str> = name.split(';').collect();
         if parts.len() > 2 || parts.iter().any(|part| part.trim().is_empty()) {
-            return Err((at, "a label must be NAME or NAME;KEY, such as core or core;group".to_owned()));
+            return Err((offset, "a label must be NAME or NAME;KEY, such as core or core;group".to_owned()));
         }
-        Ok(match self.comparison()? {
-            Some(comparison) => comparison.of(Subject::Label(name.to_owned())),
-            None => Test::Has(name.to_owned()),
+        Ok(match self.parse_comparison()? {
+            Some(comparison) => comparison.into_expr(Subject::Label(name.to_owned())),
+            None => Expr::Has(name.to_owned()),
         })
     }
 
-    fn parse_field(&mut self, name: &str, field: Field) -> Located<Test> {
-        let after = self.at();
-        let Some(comparison) = self.comparison()? else {
+    fn parse_field(&mut self, name: &str, field: Field) -> ParseResult<Expr> {
+        let after = self.offset();
+        let Some(comparison) = self.parse_comparison()? else {
             return Err((after, format!("`{name}` needs a value, for example {name}={}", field.example())));
         };
         if let Pattern::Equal(value) = &comparison.pattern {
-            field.check(value).map_err(|why| (after, why))?;
+            field.check(value).map_err(|message| (after, message))?;
         }
         if matches!(comparison.pattern, Pattern::Order(..)) && field != Field::ShortId {
             return Err((after, format!("`{name}` is not a number; compare it with =, !=, ~ or !~")));
         }
-        Ok(comparison.of(Subject::Field(field)))
+        Ok(comparison.into_expr(Subject::Field(field)))
     }
 
-    fn comparison(&mut self) -> Located<Option<Comparison>> {
-        let Some(sign @ (Token::Equal | Token::NotEqual | Token::Like | Token::NotLike | Token::Order(_))) =
+    fn parse_comparison(&mut self) -> ParseResult<Option<Comparison>> {
+        let Some(operator @ (Token::Equal | Token::NotEqual | Token::Like | Token::NotLike | Token::Order(_))) =
             self.peek()
         else {
             return Ok(None);
         };
         self.next();
-        let at = self.at();
+        let offset = self.offset();
         let (value, is_quoted) = match self.next() {
             Some(Token::Word(value)) => (value, false),
             Some(Token::Quoted(value)) => (value, true),
             Some(Token::Order(_)) => {
-                return Err((at, "the operators are =, ==, !=, ~, !~, <, <=, > and >=".to_owned()));
+                return Err((offset, "the operators are =, ==, !=, ~, !~, <, <=, > and >=".to_owned()));
             }
-            _ => return Err((at, "a value is missing".to_owned())),
+            _ => return Err((offset, "a value is missing".to_owned())),
         };
         if value.contains(';') {
-            let why = "a value cannot contain `;`; write && between two conditions: core;group=a && core;master";
-            return Err((at, why.to_owned()));
+            let message = "a value cannot contain `;`; write && between two conditions: core;group=a && core;master";
+            return Err((offset, message.to_owned()));
         }
         // `!=` is rejected even with quotes: patterns are often quoted, and this error would match every node.
-        let is_suspect = sign == Token::NotEqual || (sign == Token::Equal && !is_quoted);
-        if self.grammar == Grammar::Typed && is_suspect && value.contains(['*', '?']) {
-            let why = "= and != do not expand the wildcards * and ?; write ~ or !~ for a pattern (site!~live-*), or = with quotes for the literal text";
-            return Err((at, why.to_owned()));
+        let is_suspect = operator == Token::NotEqual || (operator == Token::Equal && !is_quoted);
+        if self.grammar == Grammar::Strict && is_suspect && value.contains(['*', '?']) {
+            let message = "= and != do not expand the wildcards * and ?; write ~ or !~ for a pattern (site!~live-*), or = with quotes for the literal text";
+            return Err((offset, message.to_owned()));
         }
-        let pattern = match sign {
+        let pattern = match operator {
             Token::Like | Token::NotLike => Pattern::Like(value.to_owned()),
             Token::Order(accepted) => {
-                let why = "< and > compare plain numbers, such as 16 or 0.5; quote any text that contains them";
-                Pattern::Order(accepted, Number::parse(value).ok_or_else(|| (at, why.to_owned()))?)
+                let message = "< and > compare plain numbers, such as 16 or 0.5; quote any text that contains them";
+                Pattern::Order(accepted, Number::parse(value).ok_or_else(|| (offset, message.to_owned()))?)
             }
             _ => Pattern::Equal(value.to_owned()),
         };
-        Ok(Some(Comparison { is_negated: matches!(sign, Token::NotEqual | Token::NotLike), pattern }))
+        Ok(Some(Comparison { is_negated: matches!(operator, Token::NotEqual | Token::NotLike), pattern }))
     }
 }
 
@@ -289,9 +292,9 @@ struct Comparison {
 }
 
 impl Comparison {
-    fn of(self, subject: Subject) -> Test {
-        let test = Test::Compare(subject, self.pattern);
-        if self.is_negated { Test::Not(Box::new(test)) } else { test }
+    fn into_expr(self, subject: Subject) -> Expr {
+        let expr = Expr::Compare(subject, self.pattern);
+        if self.is_negated { Expr::Not(Box::new(expr)) } else { expr }
     }
 }
 
@@ -300,7 +303,7 @@ impl Field {
     fn values(self) -> Vec<String> {
         match self {
             Self::State => NodeState::ALL.iter().map(ToString::to_string).collect(),
-            Self::Wanted => WantedState::ALL.iter().map(ToString::to_string).collect(),
+            Self::DesiredState => DesiredNodeState::ALL.iter().map(ToString::to_string).collect(),
             Self::Role => [Role::Control, Role::Worker].iter().map(ToString::to_string).collect(),
             Self::Name | Self::Id | Self::ShortId | Self::Version => Vec::new(),
         }
@@ -320,7 +323,7 @@ impl Field {
             Self::Id => "01K0…",
             Self::ShortId => "7",
             Self::Role => "worker",
-            Self::State | Self::Wanted => "ready",
+            Self::State | Self::DesiredState => "ready",
             Self::Version => env!("CARGO_PKG_VERSION"),
         }
     }
@@ -330,8 +333,8 @@ impl Field {
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> Result<Option<Test>, Failure> {
-        super::parse(text, Grammar::Typed)
+    fn parse(text: &str) -> Result<Option<Expr>, Failure> {
+        super::parse(text, Grammar::Strict)
     }
 
     #[test]
@@ -354,7 +357,7 @@ mod tests {
 
     #[test]
     fn errors_include_position() {
-        for (text, place) in [
+        for (text, position) in [
             ("dc=eu,gpu", "character 6 (`,gpu`)"),
             ("ä & b", "character 3 (`& b`)"),
             ("dc=eu gpu", "character 7 (`gpu`)"),
@@ -371,10 +374,10 @@ mod tests {
             ("a && core;group=a;master", "character 17"),
         ] {
             let failure = parse(text).unwrap_err();
-            assert!(failure.message.contains(place), "{text}: {failure}");
+            assert!(failure.message.contains(position), "{text}: {failure}");
         }
-        assert!(parse(&"x".repeat(MAX_SELECTOR + 1)).is_err());
-        assert!(parse(&"!".repeat(MAX_SELECTOR)).is_err() && parse(&"(".repeat(MAX_SELECTOR)).is_err());
+        assert!(parse(&"x".repeat(MAX_SELECTOR_BYTES + 1)).is_err());
+        assert!(parse(&"!".repeat(MAX_SELECTOR_BYTES)).is_err() && parse(&"(".repeat(MAX_SELECTOR_BYTES)).is_err());
         assert!(parse(&format!("{}a", "!".repeat(MAX_DEPTH))).is_ok());
     }
 }

@@ -1,7 +1,7 @@
 //! Selectors that grant access: to a site's secret, or for a site token. They see only labels that the cluster has set,
 //! through `node label` or a join token, because a worker chooses its own name, id, version and configured labels.
 
-use super::{Number, Pattern, Selector, Subject, Test};
+use super::{Expr, Number, Pattern, Selector, Subject};
 use crate::nodes::record::Node;
 use longshore_wire::{Code, Failure, Labels};
 
@@ -12,27 +12,27 @@ impl Selector {
     /// If it is invalid, uses a field such as `name`, or matches a worker without labels, as `!site` does.
     pub fn parse_trusted(text: &str) -> Result<Self, Failure> {
         let selector = Self::parse(text)?;
-        let why = match &selector.test {
-            Some(test) if test.has_field() => {
+        let reason = match &selector.expr {
+            Some(expr) if expr.has_field() => {
                 "it uses a field such as `name` or `id`, which a worker can choose. Set a label with `longshore node label NODE site=a` and select by that"
             }
-            Some(test) if !test.holds_for(&Labels::default()) => return Ok(selector),
+            Some(expr) if !expr.matches_labels(&Labels::default()) => return Ok(selector),
             _ => "it matches every new worker. Require a label too, as in `site && !canary`",
         };
-        Err(Failure::new(Code::Invalid, format!("the selector `{selector}` cannot grant access: {why}")))
+        Err(Failure::new(Code::Invalid, format!("the selector `{selector}` cannot grant access: {reason}")))
     }
 
     /// The label and its value, if the selector is just `label=value`.
     pub(crate) fn as_label(&self) -> Option<(&str, &str)> {
-        match self.test.as_ref()? {
-            Test::Compare(Subject::Label(label), Pattern::Equal(value)) => Some((label, value)),
+        match self.expr.as_ref()? {
+            Expr::Compare(Subject::Label(label), Pattern::Equal(value)) => Some((label, value)),
             _ => None,
         }
     }
 
     /// Whether both selectors parse to the same expression.
     pub(crate) fn is_equivalent(&self, other: &Self) -> bool {
-        self.test == other.test
+        self.expr == other.expr
     }
 }
 
@@ -41,16 +41,16 @@ impl Node {
     /// is unknown, so neither `site=a` nor `site!=a` matches. A selector that [`Selector::parse_trusted`] rejects
     /// matches no node.
     pub fn matches_trusted(&self, selector: &Selector) -> bool {
-        let test = selector.test.as_ref();
-        test.is_some_and(|test| {
-            test.holds_for(&self.set_labels) && !test.has_field() && !test.holds_for(&Labels::default())
+        let expr = selector.expr.as_ref();
+        expr.is_some_and(|expr| {
+            expr.matches_labels(&self.set_labels) && !expr.has_field() && !expr.matches_labels(&Labels::default())
         })
     }
 }
 
-impl Test {
-    fn holds_for(&self, labels: &Labels) -> bool {
-        let leaf = |test: &Self| match test {
+impl Expr {
+    fn matches_labels(&self, labels: &Labels) -> bool {
+        let leaf = |expr: &Self| match expr {
             Self::Has(label) => Some(labels.get(label).is_some()),
             Self::Compare(Subject::Label(label), Pattern::Order(accepted, bound)) => {
                 Some(accepted.contains(&Number::parse(labels.get(label)??)?.cmp(bound)))
@@ -66,7 +66,7 @@ impl Test {
     fn has_field(&self) -> bool {
         match self {
             Self::Any(operands) | Self::All(operands) => operands.iter().any(Self::has_field),
-            Self::Not(test) => test.has_field(),
+            Self::Not(expr) => expr.has_field(),
             Self::Compare(subject, _) => matches!(subject, Subject::Field(_)),
             Self::Has(_) => false,
         }

@@ -1,10 +1,13 @@
 //! The exec guard process: runs the command, enforces its timeout, and serves its output to any worker that connects.
 
-use super::output::{Buffer, Stream};
-use super::{Call, DEADLINE, RETRY, TIMEOUT, WORD, WORKER, group, is_same_user, not_started};
-use crate::tasks::clock::Timer;
+use super::output::{OutputBuffer, Stream};
+use super::{
+    ARG_VAR_PREFIX, DEADLINE_VAR, GuardRequest, RETRY_DELAY, TIMEOUT_VAR, WORKER_NAME_VAR, group, is_same_user,
+    start_failure,
+};
+use crate::tasks::clock::BootTimer;
 use crate::tasks::process::exit_code;
-use longshore_wire::ask::Part;
+use longshore_wire::job::ResponsePart;
 use longshore_wire::{Code, Failure, encode};
 use std::collections::BTreeMap;
 use std::env;
@@ -23,13 +26,13 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-const CHUNK: usize = 16 * 1024;
+const READ_BUFFER_BYTES: usize = 16 * 1024;
 /// Output within this window is batched into one part, because most commands write little and exit immediately.
-const GATHER: Duration = Duration::from_millis(5);
+const BATCH_WINDOW: Duration = Duration::from_millis(5);
 /// How long to wait for the output of a SIGTERM handler, or of a process that has left the group.
-const LAST_OUTPUT: Duration = Duration::from_millis(500);
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a result is retained for the next worker process. Control nodes time out sooner.
-const LINGER: Duration = Duration::from_secs(90);
+const RESULT_RETENTION: Duration = Duration::from_secs(90);
 
 /// The entry point of the exec guard process. The command is passed in environment variables.
 pub(in crate::tasks::guard) fn run() -> io::Result<()> {
@@ -43,9 +46,9 @@ pub(in crate::tasks::guard) fn run() -> io::Result<()> {
         let lifetime = async {
             guard.supervise().await;
             let linger = async {
-                guard.until(|buffer| buffer.connections == 0).await;
-                let _ = timeout(LINGER, terminate.recv()).await;
-                guard.until(|buffer| buffer.connections == 0).await;
+                guard.wait_until(|buffer| buffer.connections == 0).await;
+                let _ = timeout(RESULT_RETENTION, terminate.recv()).await;
+                guard.wait_until(|buffer| buffer.connections == 0).await;
             };
             let _ = guard.stop.run_until_cancelled(linger).await;
         };
@@ -60,13 +63,13 @@ pub(in crate::tasks::guard) fn run() -> io::Result<()> {
 
 #[derive(Clone, Default)]
 struct Guard {
-    buffer: watch::Sender<Buffer>,
+    buffer: watch::Sender<OutputBuffer>,
     /// Cancelled when the caller has disconnected or has received the result.
     stop: CancellationToken,
 }
 
 impl Guard {
-    async fn until(&self, condition: impl FnMut(&Buffer) -> bool) {
+    async fn wait_until(&self, condition: impl FnMut(&OutputBuffer) -> bool) {
         // This cannot fail, because `self` holds the sender.
         let _ = self.buffer.subscribe().wait_for(condition).await;
     }
@@ -77,42 +80,44 @@ impl Guard {
 
     /// Runs the command until no process of its group is left.
     async fn supervise(&self) {
-        let words = argv_from_env();
-        let (child, timer, [stdout, stderr]) = match start(&words) {
+        let argv = argv_from_env();
+        let (child, timer, [stdout, stderr]) = match start(&argv) {
             Ok(started) => started,
-            Err(error) => return self.finish(Err(not_started(&words, &env::var(WORKER).unwrap_or_default(), &error))),
+            Err(error) => {
+                return self.finish(Err(start_failure(&argv, &env::var(WORKER_NAME_VAR).unwrap_or_default(), &error)));
+            }
         };
-        let ended = CancellationToken::new();
+        let exited = CancellationToken::new();
         let wait_for_exit = async {
             let result = self.wait(child, &timer).await;
-            ended.cancel();
+            exited.cancel();
             result
         };
         let (result, (), ()) = tokio::join!(
             wait_for_exit,
-            self.copy(stdout, Stream::Stdout, &ended),
-            self.copy(stderr, Stream::Stderr, &ended)
+            self.copy(stdout, Stream::Stdout, &exited),
+            self.copy(stderr, Stream::Stderr, &exited)
         );
         self.finish(result);
     }
 
-    async fn wait(&self, mut child: Child, timer: &Timer) -> Result<i32, Failure> {
+    async fn wait(&self, mut child: Child, timer: &BootTimer) -> Result<i32, Failure> {
         let group = child.id().expect("the child has not been reaped yet").cast_signed();
         let result = tokio::select! {
             biased;
             status = child.wait() => {
-                group::let_detach(group).await;
-                let unknown = |error| Failure::unknown(Code::Internal, format!("cannot read the exit code: {error}"));
-                status.map(exit_code).map_err(unknown)
+                group::wait_for_detach(group).await;
+                let to_failure = |error| Failure::unknown(Code::Internal, format!("cannot read the exit code: {error}"));
+                status.map(exit_code).map_err(to_failure)
             }
             () = self.stop.cancelled() => Err(Failure::unknown(Code::Unavailable, "the command was stopped")),
-            _ = timer.until(number(DEADLINE)) => {
-                let seconds = Duration::from_millis(number(TIMEOUT).unwrap_or_default()).as_secs_f32();
+            _ = timer.sleep_until(u64_from_env(DEADLINE_VAR)) => {
+                let seconds = Duration::from_millis(u64_from_env(TIMEOUT_VAR).unwrap_or_default()).as_secs_f32();
                 Err(Failure::unknown(Code::Timeout, format!("timed out after {seconds} s and was stopped")))
             }
         };
         let mut stopping = pin!(group::stop(group));
-        if timeout(LAST_OUTPUT, &mut stopping).await.is_err() {
+        if timeout(OUTPUT_DRAIN_TIMEOUT, &mut stopping).await.is_err() {
             if result.is_err() {
                 // Respond now, because the caller's deadline does not include the grace period.
                 self.finish(result.clone());
@@ -123,23 +128,23 @@ impl Guard {
     }
 
     /// Copies one output stream into the buffer until it is closed, or only detached processes still hold it open.
-    async fn copy(&self, mut pipe: pipe::Receiver, stream: Stream, ended: &CancellationToken) {
+    async fn copy(&self, mut pipe: pipe::Receiver, stream: Stream, exited: &CancellationToken) {
         let write = |bytes: &[u8]| self.buffer.send_modify(|buffer| buffer.write(stream, bytes));
-        let mut chunk = vec![0; CHUNK];
+        let mut chunk = vec![0; READ_BUFFER_BYTES];
         let copy_all = async {
             while let Ok(count @ 1..) = pipe.read(&mut chunk).await {
                 write(&chunk[..count]);
-                self.until(Buffer::has_room).await;
+                self.wait_until(OutputBuffer::has_capacity).await;
             }
         };
         tokio::select! {
             () = copy_all => return,
-            () = async { ended.cancelled().await; sleep(LAST_OUTPUT).await } => {}
+            () = async { exited.cancelled().await; sleep(OUTPUT_DRAIN_TIMEOUT).await } => {}
         }
         // If the caller is slow, the command's last output is still in the pipe.
         let mut rest = vec![0; rustix::io::ioctl_fionread(&pipe).map_or(0, |bytes| bytes as usize)];
         let count = rustix::io::read(&pipe, &mut rest[..]).unwrap_or_default();
-        rest[..count].chunks(CHUNK).for_each(write);
+        rest[..count].chunks(READ_BUFFER_BYTES).for_each(write);
         // Without a reader, a detached process would be killed by SIGPIPE at its next write.
         if let Ok(pipe) = pipe.into_blocking_fd() {
             let _ = Command::new("cat").stdin(pipe).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
@@ -154,7 +159,7 @@ impl Guard {
                 accepted = listener.accept() => match accepted {
                     Ok((stream, _)) if is_same_user(&stream) => drop(connections.spawn(self.clone().serve(stream))),
                     Ok(_) => {}
-                    Err(_) => sleep(RETRY).await,
+                    Err(_) => sleep(RETRY_DELAY).await,
                 },
                 Some(_) = connections.join_next() => {}
             }
@@ -167,28 +172,28 @@ impl Guard {
         let mut line = String::new();
         stream.read_line(&mut line).await?;
         match serde_json::from_str(&line)? {
-            Call::Stop => self.stop.cancel(),
-            Call::Part { number, most } => tokio::select! {
-                part = self.part(number, most) => stream.write_all(&encode(&part)).await?,
+            GuardRequest::Stop => self.stop.cancel(),
+            GuardRequest::Part { number, max_bytes } => tokio::select! {
+                part = self.wait_for_part(number, max_bytes) => stream.write_all(&encode(&part)).await?,
                 _closed = stream.read_u8() => {}
             },
         }
         Ok(())
     }
 
-    async fn part(&self, number: u32, most: usize) -> Part {
-        self.until(|buffer| buffer.has_part(number)).await;
-        let _ = timeout(GATHER, self.until(Buffer::is_full_or_finished)).await;
-        let mut part = Part::Forgotten;
-        self.buffer.send_modify(|buffer| part = buffer.part(number, most));
+    async fn wait_for_part(&self, number: u32, max_bytes: usize) -> ResponsePart {
+        self.wait_until(|buffer| buffer.has_part(number)).await;
+        let _ = timeout(BATCH_WINDOW, self.wait_until(OutputBuffer::is_full_or_finished)).await;
+        let mut part = ResponsePart::Forgotten;
+        self.buffer.send_modify(|buffer| part = buffer.take_part(number, max_bytes));
         part
     }
 }
 
 /// Starts the command. Spawning is the last fallible step, so an error means that the command has not run.
-fn start(words: &[String]) -> io::Result<(Child, Timer, [pipe::Receiver; 2])> {
-    let (program, arguments) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
-    let timer = Timer::new()?;
+fn start(argv: &[String]) -> io::Result<(Child, BootTimer, [pipe::Receiver; 2])> {
+    let (program, arguments) = argv.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+    let timer = BootTimer::new()?;
     let (stdout_writer, stdout) = pipe::pipe()?;
     let (stderr_writer, stderr) = pipe::pipe()?;
     let mut command = Command::new(program);
@@ -200,11 +205,12 @@ fn start(words: &[String]) -> io::Result<(Child, Timer, [pipe::Receiver; 2])> {
 }
 
 fn argv_from_env() -> Vec<String> {
-    let numbered = env::vars_os()
-        .filter_map(|(name, word)| Some((name.to_str()?.strip_prefix(WORD)?.parse().ok()?, word.into_string().ok()?)));
+    let numbered = env::vars_os().filter_map(|(name, arg)| {
+        Some((name.to_str()?.strip_prefix(ARG_VAR_PREFIX)?.parse().ok()?, arg.into_string().ok()?))
+    });
     numbered.collect::<BTreeMap<usize, String>>().into_values().collect()
 }
 
-fn number(variable: &str) -> Option<u64> {
+fn u64_from_env(variable: &str) -> Option<u64> {
     env::var(variable).ok()?.parse().ok()
 }

@@ -1,0 +1,360 @@
+//! Wires up a control node: binds its sockets, creates its components, and spawns its long-running loops.
+
+use super::{MIN_STOP_TIMEOUT, StartError, leave};
+use crate::api::{self, ApiListener};
+use crate::consensus::{self, Group, GroupError};
+use crate::leader::LeaderContext;
+use crate::lifecycle::{LeaveRequest, Lifecycle};
+use crate::options::{ApiListen, Bootstrap, Listen, Timers, default_advertise_uri};
+use crate::peers::Peers;
+use crate::resources::audit;
+use crate::resources::blobs::{Blobs, Replication};
+use crate::resources::files::Files;
+use crate::resources::kv::Kv;
+use crate::resources::snapshot_schedule::Schedule;
+use crate::resources::topics::Topics;
+use crate::resources::upgrade::ControlUpgrader;
+use crate::secret_keys::SecretKeys;
+use crate::sessions::{
+    self, Acceptor, ClientHandler, ControlHandler, CredentialUsage, LiveSessions, WorkerContext, WorkerDialer,
+};
+use crate::workers::{
+    self, Attacher, FanOut, Logs, Proxies, ProxyOptions, WorkerHandover, WorkerRequests, WorkerRouter,
+};
+use longshore_discovery::Discovery;
+use longshore_storage::DiskSpace;
+use longshore_transport::{
+    Budget, DialOptions, Identity, Listener, ProofThrottle, ServerTls, SessionOptions, descriptors_for_api,
+};
+use longshore_upgrade::Upgrader;
+use longshore_wire::credential::Verifier;
+use longshore_wire::peer::Join;
+use longshore_wire::{ClusterUri, NodeId, Transport};
+use prometheus_client::registry::Registry;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use tokio::sync::mpsc;
+
+/// Stream limit of a session between two control nodes. It is high because the session carries the tunnels of many
+/// workers.
+const MAX_PEER_STREAMS: usize = 4096;
+/// Limit of concurrent requests in such a session, which also forwards the requests of many workers.
+const MAX_PEER_REQUESTS: usize = 16 * 1024;
+/// Memory budget for sessions with other control nodes. It is separate, so that workers and clients cannot exhaust it.
+const PEER_MEMORY_BYTES: usize = 256 * 1024 * 1024;
+
+/// All listening sockets. They are bound before other components start, because a port in use is the most common error.
+pub(super) struct Sockets {
+    pub(super) listeners: Vec<Listener>,
+    /// The bound address of each session listener.
+    pub(super) listening: Vec<(Transport, SocketAddr)>,
+    /// The addresses that this node advertises.
+    pub(super) addresses: Vec<ClusterUri>,
+    pub(super) api: Vec<ApiListener>,
+    /// The certificate, if there is one. All TLS listeners share it.
+    pub(super) tls: Option<ServerTls>,
+    api_scheme: &'static str,
+}
+
+impl Sockets {
+    pub(super) async fn bind(
+        listen: Vec<Listen>,
+        api: &[ApiListen],
+        api_tls: Option<ServerTls>,
+    ) -> Result<Self, StartError> {
+        let tls = api_tls.clone();
+        let api_scheme = if api_tls.is_some() { "https" } else { "http" };
+        let mut sockets =
+            Self { listeners: vec![], listening: vec![], addresses: vec![], api: vec![], tls, api_scheme };
+        for Listen { options, advertise } in listen {
+            sockets.tls = sockets.tls.or_else(|| options.tls.clone());
+            let transport = options.transport;
+            let path = options.path.clone();
+            let listener = Listener::bind(options).await?;
+            let local = listener.local_addr();
+            sockets.addresses.extend(advertise.or_else(|| default_advertise_uri(transport, local, path)));
+            sockets.listening.push((transport, local));
+            sockets.listeners.push(listener);
+        }
+        for api_listen in api {
+            sockets.api.push(ApiListener::bind(api_listen, api_tls.as_ref()).await?);
+        }
+        Ok(sockets)
+    }
+
+    fn dashboard(&self, me: NodeId) -> api::Dashboard {
+        let listeners: Vec<_> = self.api.iter().map(ApiListener::address).collect();
+        api::Dashboard::new(me, self.api_scheme, &listeners, &self.addresses)
+    }
+}
+
+/// Returns the options for sessions with other control nodes, which have higher limits.
+pub(super) fn peer_session_options(session: &SessionOptions) -> SessionOptions {
+    let memory = Budget::new("sessions with control nodes", PEER_MEMORY_BYTES);
+    SessionOptions { max_requests: MAX_PEER_REQUESTS, max_streams: MAX_PEER_STREAMS, memory, ..session.clone() }
+}
+
+/// The components that start first, and the options for the remaining ones.
+pub(super) struct CoreComponents {
+    pub(super) dir: PathBuf,
+    pub(super) registration: Join,
+    pub(super) identity: Identity,
+    pub(super) cluster: String,
+    pub(super) max_sessions: usize,
+    pub(super) timers: Timers,
+    pub(super) schedule: Schedule,
+    pub(super) upgrades: Upgrader,
+    pub(super) blobs: Blobs,
+    pub(super) peers: Peers,
+    pub(super) group: Group,
+    pub(super) disk: DiskSpace,
+    pub(super) lifecycle: Lifecycle,
+    /// See [`Acceptor::own_verifier`].
+    pub(super) own_verifier: Option<Arc<Verifier>>,
+    pub(super) discovery: Discovery,
+    pub(super) dial: DialOptions,
+    pub(super) bootstrap: Option<Bootstrap>,
+}
+
+/// The components that depend on [`CoreComponents`]. All are cheap to clone.
+struct DependentComponents {
+    replication: Arc<Replication>,
+    files: Files,
+    secret_keys: SecretKeys,
+    binaries: ControlUpgrader,
+    proxies: Proxies,
+    router: WorkerRouter,
+    requests: WorkerRequests,
+    kv: Kv,
+    topics: Topics,
+    live_sessions: LiveSessions,
+    credentials: CredentialUsage,
+}
+
+impl CoreComponents {
+    /// Starts the remaining components, and bootstraps the cluster if that was requested.
+    ///
+    /// # Errors
+    /// Fails if the bootstrap fails. Nothing is left running.
+    pub(super) async fn start_remaining(
+        mut self,
+        sockets: Sockets,
+        leave_requests: mpsc::Receiver<LeaveRequest>,
+    ) -> Result<WorkerHandover, GroupError> {
+        let dependents = self.create_dependents();
+        let dashboard = sockets.dashboard(self.registration.node);
+        let acceptor = self.acceptor(&dependents);
+        self.serve_peers(&dependents, &acceptor);
+        for listener in sockets.listeners {
+            self.lifecycle.spawn("listener", sessions::listen(Arc::clone(&acceptor), listener));
+        }
+        let listening: Vec<SocketAddr> = sockets.listening.iter().map(|(_, address)| *address).collect();
+        // Listen before bootstrapping, so that two nodes that bootstrap at once see each other and create one cluster.
+        if let Some(bootstrap) = self.bootstrap.take()
+            && let Err(error) = self.group.bootstrap(bootstrap, &self.registration, &listening).await
+        {
+            self.lifecycle.stop(MIN_STOP_TIMEOUT).await;
+            self.peers.stop(MIN_STOP_TIMEOUT).await;
+            self.group.stop(MIN_STOP_TIMEOUT).await;
+            return Err(error);
+        }
+        self.spawn_loops(&dependents);
+        let mut metrics = self.metrics(&dependents);
+        let Self {
+            registration: me, cluster, schedule, blobs, peers, group, lifecycle, discovery, dial, timers, ..
+        } = self;
+        let DependentComponents {
+            replication,
+            files,
+            binaries,
+            proxies,
+            router,
+            requests,
+            kv,
+            topics,
+            credentials,
+            ..
+        } = dependents;
+        let drain =
+            WorkerHandover { me: me.node, group: group.clone(), peers: peers.clone(), proxies: proxies.clone() };
+        lifecycle.spawn("leave loop", leave::run(drain.clone(), lifecycle.clone(), leave_requests));
+        let logs = Logs::new(group.clone(), requests.clone());
+        let dialer =
+            WorkerDialer { acceptor: Arc::clone(&acceptor), discovery, dial_options: dial, proxies: proxies.clone() };
+        lifecycle.spawn("worker dialler", dialer.clone().run());
+        let readers = api::EventReaders::new(&group);
+        let api_metrics = api::ApiMetrics {
+            group: group.clone(),
+            readers: readers.clone(),
+            tls: sockets.tls,
+            api_memory: sockets.api.iter().map(ApiListener::memory).collect(),
+            session_memory: timers.session.memory,
+        };
+        let context = api::Context {
+            node_id: me.node,
+            cluster_name: cluster,
+            group,
+            peers,
+            proxies,
+            router,
+            logs,
+            fan_out: FanOut::new(drain.group.clone(), requests, lifecycle.clone()),
+            kv,
+            topics,
+            blobs,
+            replication,
+            files,
+            secret_keys: dependents.secret_keys,
+            binaries,
+            credentials,
+            dashboard,
+            request_metrics: api::RequestMetrics::new(&mut metrics, api_metrics),
+            event_readers: readers,
+            large_event_cache: api::LargeEventCache::default(),
+            metrics,
+            dialer,
+            snapshot_schedule: schedule,
+            lifecycle: lifecycle.clone(),
+        };
+        serve_api(&lifecycle, sockets.api, context);
+        Ok(drain)
+    }
+
+    fn serve_peers(&self, dependents: &DependentComponents, acceptor: &Arc<Acceptor>) {
+        self.peers.set_default_handler(Arc::new(ControlHandler {
+            router: dependents.router.clone(),
+            requests: dependents.requests.clone(),
+            replication: Arc::clone(&dependents.replication),
+            files: dependents.files.clone(),
+            secret_keys: dependents.secret_keys.clone(),
+            upgrader: dependents.binaries.clone(),
+            acceptor: Arc::clone(acceptor),
+            credentials: dependents.credentials.clone(),
+        }));
+    }
+
+    /// Registers the metrics of all modules below the API.
+    fn metrics(&self, dependents: &DependentComponents) -> Registry {
+        let mut metrics = Registry::default();
+        self.group.register_metrics(&mut metrics);
+        dependents.live_sessions.register_metrics(&mut metrics, Arc::clone(&self.timers.session.traffic));
+        metrics.register_collector(Box::new(self.peers.clone()));
+        metrics.register_collector(Box::new(dependents.proxies.clone()));
+        metrics.register_collector(Box::new(dependents.kv.clone()));
+        metrics
+    }
+
+    fn create_dependents(&self) -> DependentComponents {
+        let node = self.registration.node;
+        let group = &self.group;
+        let peers = &self.peers;
+        let replication = Arc::new(Replication::new(node, self.blobs.clone(), group.clone(), peers.clone()));
+        let secret_keys = SecretKeys::open(node, group.clone(), peers.clone(), self.dir.clone());
+        let proxies = Proxies::new(ProxyOptions {
+            me: node,
+            group: group.clone(),
+            blobs: self.blobs.clone(),
+            replication: Arc::clone(&replication),
+            secret_keys: secret_keys.clone(),
+            lifecycle: self.lifecycle.clone(),
+            attach_grace: self.timers.attach_grace,
+        });
+        let router = WorkerRouter::new(node, group.clone(), peers.clone(), proxies.clone());
+        let live_sessions = LiveSessions::new(group.clone(), peers.clone(), self.max_sessions);
+        let files = Files::new(node, peers.clone(), &self.dir, self.disk.clone());
+        DependentComponents {
+            replication,
+            binaries: ControlUpgrader {
+                me: node,
+                group: group.clone(),
+                peers: peers.clone(),
+                files: files.clone(),
+                upgrades: self.upgrades.clone(),
+            },
+            files,
+            secret_keys,
+            proxies,
+            requests: WorkerRequests::new(router.clone()),
+            router,
+            kv: Kv::new(group.clone()),
+            topics: Topics::new(group.clone()),
+            credentials: CredentialUsage {
+                me: node,
+                group: group.clone(),
+                peers: peers.clone(),
+                live_sessions: live_sessions.clone(),
+            },
+            live_sessions,
+        }
+    }
+
+    fn acceptor(&self, dependents: &DependentComponents) -> Arc<Acceptor> {
+        let DependentComponents { proxies, requests, kv, files, live_sessions, .. } = dependents;
+        let attaching = Attacher {
+            me: self.registration.node,
+            name: self.registration.name.clone(),
+            group: self.group.clone(),
+            peers: self.peers.clone(),
+            proxies: proxies.clone(),
+        };
+        let workers =
+            WorkerContext::new(attaching, kv.clone(), dependents.topics.clone(), files.clone(), self.lifecycle.clone());
+        Arc::new(Acceptor {
+            me: self.identity.clone(),
+            group: self.group.clone(),
+            peers: self.peers.clone(),
+            clients: ClientHandler { requests: requests.clone(), kv: kv.clone() },
+            workers: Arc::new(workers),
+            lifecycle: self.lifecycle.clone(),
+            live_sessions: live_sessions.clone(),
+            session_options: self.timers.session.clone(),
+            proof_throttle: ProofThrottle::default(),
+            own_verifier: self.own_verifier.clone(),
+        })
+    }
+
+    /// Spawns the loops that react to the replicated state, and the loops that act while this node is the leader.
+    fn spawn_loops(&self, dependents: &DependentComponents) {
+        let lifecycle = &self.lifecycle;
+        lifecycle.spawn("disk watch", self.disk.clone().run());
+        lifecycle.spawn("credential loop", dependents.live_sessions.clone().run());
+        lifecycle.spawn("archive loop", Arc::clone(&dependents.replication).run());
+        lifecycle.spawn("file loop", dependents.files.clone().run());
+        lifecycle.spawn("secret key loop", dependents.secret_keys.clone().run());
+        lifecycle.spawn("control group", watch_group(self.group.clone(), lifecycle.clone()));
+        lifecycle
+            .spawn("ownership loop", workers::wake_proxies_on_change(self.group.clone(), dependents.proxies.clone()));
+        let registration_loop = consensus::maintain_registration(self.group.clone(), self.registration.clone());
+        lifecycle.spawn("registration loop", registration_loop);
+        LeaderContext::new(self.group.clone(), self.peers.clone(), self.timers.clone()).spawn(
+            lifecycle,
+            self.dial.clone(),
+            &dependents.secret_keys,
+        );
+        let members_file_loop = consensus::persist_members(self.dir.clone(), self.group.clone());
+        let audit_loop =
+            audit::run(self.group.clone(), self.registration.node, self.dir.clone(), lifecycle.stop_token().clone());
+        lifecycle.spawn_graceful("audit loop", audit_loop);
+        lifecycle.spawn("members file", members_file_loop);
+        lifecycle.spawn("snapshot schedule", self.schedule.clone().run(self.group.clone(), self.blobs.clone()));
+    }
+}
+
+fn serve_api(lifecycle: &Lifecycle, listeners: Vec<ApiListener>, context: api::Context) {
+    let context = Arc::new(context);
+    // The TCP listeners share the API's file descriptors, so that enough are left for the node itself. The Unix socket
+    // is not counted, because only the node's own user can open it.
+    let tcp_listeners = listeners.iter().filter(|listener| matches!(listener.address(), ApiListen::Tcp(_))).count();
+    let connections = descriptors_for_api() / tcp_listeners.max(1);
+    for listener in listeners {
+        let router = api::router(Arc::clone(&context), listener.auth_mode());
+        lifecycle.spawn_graceful("API", listener.serve(router, connections, lifecycle.stop_token().clone()));
+    }
+}
+
+/// Fails the node when the Raft group stops unexpectedly.
+async fn watch_group(group: Group, lifecycle: Lifecycle) {
+    let cause = group.failed().await;
+    lifecycle.fail("control group", cause);
+}

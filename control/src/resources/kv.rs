@@ -1,0 +1,355 @@
+//! The key-value store for operators, clients and tasks.
+//!
+//! Writes go through the Raft log. A linearizable read waits for a read index; a local read uses whatever this node has
+//! applied. Watches read the change history in this node's state.
+
+mod rate_limit;
+mod watch;
+
+pub(crate) use watch::{MAX_BATCH_BYTES as MAX_CHANGES_BYTES, Watch, WatchUpdate, to_kv_change};
+
+use super::task_caller::TaskCaller;
+use crate::consensus::Group;
+use crate::metrics::write_gauges;
+use longshore_http::kv::Store;
+use longshore_state::{Command, Reply, State, check_txn};
+use longshore_wire::kv::{
+    Consistency, KvChange, KvReply, KvRequest, KvResponse, MAX_KEY_BYTES, MAX_LIST_ENTRIES, MAX_VALUE_BYTES, TxnOp,
+    WriteId,
+};
+use longshore_wire::worker::{Fence, TaskKv};
+use longshore_wire::{Code, Failure, NodeId, TaskId};
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::DescriptorEncoder;
+use prometheus_client::metrics::counter::Counter;
+use rate_limit::WriteRateLimit;
+use std::fmt;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+
+/// The maximum number of operators' watches on one node.
+const MAX_WATCHES: usize = 4096;
+/// Tasks have a separate limit, so that they cannot starve operators.
+const MAX_TASK_WATCHES: usize = 32_768;
+
+/// A handle to the key-value store. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct Kv {
+    group: Group,
+    rate_limit: Arc<WriteRateLimit>,
+    watch_permits: Arc<Semaphore>,
+    task_watch_permits: Arc<Semaphore>,
+    /// Counts the gaps of all watches.
+    gaps: Counter,
+    /// Set only in the clone that serves an exclusive task. Apply checks the fence for each write.
+    fence: Option<(TaskId, Fence)>,
+}
+
+impl Store for Kv {
+    async fn request(&self, id: Option<WriteId>, request: KvRequest) -> Result<KvReply, Failure> {
+        self.execute(id, request).await
+    }
+}
+
+impl Collector for Kv {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let available = self.watch_permits.available_permits() + self.task_watch_permits.available_permits();
+        let state = self.group.state();
+        let watches = MAX_WATCHES + MAX_TASK_WATCHES - available;
+        let (bytes, quota) = state.kv_usage();
+        let gauges = [
+            ("longshore_kv_revision", "Revision of the key-value store.", Some(state.kv_revision())),
+            ("longshore_kv_bytes", "Bytes of keys and values.", Some(bytes)),
+            ("longshore_kv_quota_bytes", "Maximum bytes of keys and values.", Some(quota)),
+            ("longshore_kv_leases", "Number of active key-value leases.", Some(state.leases().count() as u64)),
+            ("longshore_kv_watches", "Number of active key-value watches on this node.", Some(watches as u64)),
+        ];
+        write_gauges(&mut encoder, gauges)
+    }
+}
+
+impl Kv {
+    pub(crate) fn new(group: Group) -> Self {
+        let gaps = group.cut_off_readers("kv");
+        Self {
+            group,
+            rate_limit: Arc::default(),
+            watch_permits: Arc::new(Semaphore::new(MAX_WATCHES)),
+            task_watch_permits: Arc::new(Semaphore::new(MAX_TASK_WATCHES)),
+            gaps,
+            fence: None,
+        }
+    }
+
+    /// Executes one operation.
+    ///
+    /// # Errors
+    /// [`Code::Invalid`] or [`Code::TooLarge`] for a request that exceeds the limits, [`Code::Conflict`] for a failed
+    /// compare-and-set, [`Code::Busy`] above the rate limit, and [`Code::NoQuorum`] without a quorum.
+    pub(crate) async fn execute(&self, id: Option<WriteId>, request: KvRequest) -> Result<KvReply, Failure> {
+        check_request(&request)?;
+        match request {
+            KvRequest::Get { key, consistency } => Ok(KvReply::Entry(self.read_state(consistency).await?.kv_get(&key))),
+            KvRequest::List { prefix, after, limit, consistency } => {
+                let state = self.read_state(consistency).await?;
+                let (entries, more) = state.kv_list(&prefix, after.as_deref(), limit);
+                Ok(KvReply::Entries { entries, more, revision: state.kv_revision() })
+            }
+            KvRequest::Watch { prefix, from, consistency } => {
+                let mut watch = self.watch(prefix, from, consistency).await?;
+                let event = if from.is_some() { watch.next().await } else { WatchUpdate::Changes(Vec::new()) };
+                Ok(watch.to_reply(event))
+            }
+            KvRequest::Grant { ttl_ms } => self.grant(id, ttl_ms).await.map(KvReply::Granted),
+            KvRequest::Txn(txn) => self.write(id, Command::Txn(txn)).await.and_then(into_kv_reply),
+            write => self.write(id, Command::Kv(write)).await.and_then(into_kv_reply),
+        }
+    }
+
+    /// Grants a lease and returns its id.
+    ///
+    /// # Errors
+    /// [`Code::Invalid`] if the TTL is out of range, [`Code::TooLarge`] if there are too many leases.
+    pub(crate) async fn grant(&self, id: Option<WriteId>, ttl_ms: u64) -> Result<u64, Failure> {
+        match self.commit(id, Command::GrantLease { ttl_ms }).await? {
+            Reply::Lease { lease, .. } => Ok(lease),
+            _ => Err(reused_id_failure()),
+        }
+    }
+
+    /// Renews a lease and returns its TTL in milliseconds.
+    ///
+    /// # Errors
+    /// [`Code::NotFound`] if the lease has expired or was revoked.
+    pub(crate) async fn keep_alive(&self, lease: u64) -> Result<u64, Failure> {
+        match self.commit(None, Command::RenewLease { lease }).await? {
+            Reply::Lease { ttl_ms, .. } => Ok(ttl_ms),
+            _ => Err(reused_id_failure()),
+        }
+    }
+
+    /// Revokes a lease and returns the number of keys that were deleted with it.
+    ///
+    /// # Errors
+    /// [`Code::NotFound`] if the lease has expired or was revoked.
+    pub(crate) async fn revoke(&self, id: Option<WriteId>, lease: u64) -> Result<u32, Failure> {
+        match self.commit(id, Command::RevokeLease { lease, renewals: None }).await? {
+            Reply::LeaseEnded { keys } => Ok(keys),
+            _ => Err(reused_id_failure()),
+        }
+    }
+
+    /// Watches the keys that start with `prefix`, from revision `from` or, without one, from now on.
+    ///
+    /// # Errors
+    /// [`Code::Busy`] if there are too many watches on this node, [`Code::NoQuorum`] without a quorum.
+    pub(crate) async fn watch(
+        &self,
+        prefix: String,
+        from: Option<u64>,
+        consistency: Consistency,
+    ) -> Result<Watch, Failure> {
+        if prefix.len() > MAX_KEY_BYTES {
+            return Err(too_long("the prefix", prefix.len(), MAX_KEY_BYTES));
+        }
+        let too_many_watches = || {
+            let message = "too many watches on this node; use another node, or try again later";
+            Failure::new(Code::Busy, message)
+        };
+        let permit = Arc::clone(&self.watch_permits).try_acquire_owned().map_err(|_| too_many_watches())?;
+        let state = self.read_state(consistency).await?;
+        let after = from.map_or_else(|| state.kv_revision(), |from| from.saturating_sub(1));
+        // A revision above the current one was issued before the cluster was restored from a snapshot.
+        let is_future_revision = consistency == Consistency::Linearizable && after > state.kv_revision();
+        let start = if is_future_revision { Err(state.kv_revision()) } else { Ok(after) };
+        Ok(Watch::new(self.group.clone(), prefix, start, permit, self.gaps.clone()))
+    }
+
+    async fn write(&self, id: Option<WriteId>, command: Command) -> Result<Reply, Failure> {
+        self.rate_limit.check(&self.group.state())?;
+        self.commit(id, command).await
+    }
+
+    async fn commit(&self, id: Option<WriteId>, command: Command) -> Result<Reply, Failure> {
+        self.group.admit_user_write()?;
+        let command = match self.fence.clone() {
+            Some((task, fence)) => Command::Fenced { task, fence, write: Box::new(command) },
+            None => command,
+        };
+        self.group.propose_with_id(id, command).await
+    }
+
+    /// Executes a task's operation within `apps/<app>/`. The task must be assigned to `worker`.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] if the worker has no such task; otherwise as [`Kv::execute`].
+    pub(crate) async fn execute_for_task(&self, worker: NodeId, mut operation: TaskKv) -> Result<KvResponse, Failure> {
+        let (prefix, fence) = {
+            let state = self.group.state();
+            let caller = TaskCaller::find(&state, worker, &operation.task, operation.fence)?;
+            if let KvRequest::Txn(txn) = &mut operation.request {
+                caller.authorize_txn(txn)?;
+            }
+            (caller.key_prefix(), caller.fence())
+        };
+        let kv = Self { fence, watch_permits: Arc::clone(&self.task_watch_permits), ..self.clone() };
+        let reply = kv.execute(operation.write, add_key_prefix(&prefix, operation.request)).await?;
+        Ok(self.with_index(strip_key_prefix(&prefix, reply)))
+    }
+
+    /// Adds the current log index to a reply. A worker or client needs the index for its next write.
+    pub(crate) fn with_index(&self, reply: KvReply) -> KvResponse {
+        KvResponse { index: self.group.committed_index(), reply }
+    }
+
+    async fn read_state(&self, consistency: Consistency) -> Result<Arc<State>, Failure> {
+        if consistency == Consistency::Linearizable {
+            self.group.read_index().await?;
+        }
+        Ok(self.group.state())
+    }
+}
+
+fn into_kv_reply(reply: Reply) -> Result<KvReply, Failure> {
+    match reply {
+        Reply::Kv(reply) => Ok(reply),
+        Reply::Txn(reply) => Ok(KvReply::Txn(reply)),
+        _ => Err(reused_id_failure()),
+    }
+}
+
+fn reused_id_failure() -> Failure {
+    Failure::unknown(Code::Conflict, "the request id belongs to another request; each write needs an id of its own")
+}
+
+/// Prepends `prefix` to every key in a request.
+fn add_key_prefix(prefix: &str, request: KvRequest) -> KvRequest {
+    let prefixed = |key: String| format!("{prefix}{key}");
+    match request {
+        KvRequest::Get { key, consistency } => KvRequest::Get { key: prefixed(key), consistency },
+        KvRequest::Put { key, value, lease, expect } => KvRequest::Put { key: prefixed(key), value, lease, expect },
+        KvRequest::Delete { key, expect } => KvRequest::Delete { key: prefixed(key), expect },
+        KvRequest::List { prefix, after, limit, consistency } => {
+            KvRequest::List { prefix: prefixed(prefix), after: after.map(prefixed), limit, consistency }
+        }
+        KvRequest::Watch { prefix, from, consistency } => {
+            KvRequest::Watch { prefix: prefixed(prefix), from, consistency }
+        }
+        KvRequest::Grant { ttl_ms } => KvRequest::Grant { ttl_ms },
+        KvRequest::Txn(mut txn) => {
+            for compare in &mut txn.compare {
+                compare.key.insert_str(0, prefix);
+            }
+            for op in txn.then.iter_mut().chain(&mut txn.otherwise) {
+                if let TxnOp::Put { key, .. } | TxnOp::Delete { key } | TxnOp::Get { key } = op {
+                    key.insert_str(0, prefix);
+                }
+            }
+            KvRequest::Txn(txn)
+        }
+    }
+}
+
+/// Removes `prefix` from every key in a reply.
+fn strip_key_prefix(prefix: &str, mut reply: KvReply) -> KvReply {
+    let strip = |key: &mut String| {
+        if key.starts_with(prefix) {
+            key.drain(..prefix.len());
+        }
+    };
+    match &mut reply {
+        KvReply::Entry(Some(entry)) => strip(&mut entry.key),
+        KvReply::Entries { entries, .. } => entries.iter_mut().for_each(|entry| strip(&mut entry.key)),
+        KvReply::Txn(txn) => {
+            txn.results = txn.results.drain(..).map(|result| strip_key_prefix(prefix, result)).collect()
+        }
+        KvReply::Changes { changes, .. } => {
+            for change in changes {
+                match change {
+                    KvChange::Put(entry) => strip(&mut entry.key),
+                    KvChange::Delete { key, .. } => strip(key),
+                }
+            }
+        }
+        KvReply::Entry(None) | KvReply::Granted(_) | KvReply::Written { .. } | KvReply::Deleted { .. } => (),
+        KvReply::Appended(_) | KvReply::Committed => (),
+    }
+    reply
+}
+
+/// Rejects early what apply would reject anyway, so that nothing oversized enters the log.
+fn check_request(request: &KvRequest) -> Result<(), Failure> {
+    match request {
+        KvRequest::Get { key, .. } | KvRequest::Delete { key, .. } => check_key(key),
+        KvRequest::Txn(txn) => check_txn(txn),
+        KvRequest::Grant { .. } | KvRequest::Watch { .. } => Ok(()),
+        KvRequest::Put { key, value, .. } => {
+            check_key(key)?;
+            check_value(value.len())
+        }
+        KvRequest::List { prefix, after, limit, .. } => {
+            let length = prefix.len().max(after.as_ref().map_or(0, String::len));
+            if length > MAX_KEY_BYTES {
+                return Err(too_long("a prefix or key", length, MAX_KEY_BYTES));
+            }
+            if !(1..=MAX_LIST_ENTRIES).contains(limit) {
+                return Err(Failure::new(
+                    Code::Invalid,
+                    format!("limit is {limit}; it must be between 1 and {MAX_LIST_ENTRIES}"),
+                ));
+            }
+            Ok(())
+        }
+    }
+}
+
+fn check_key(key: &str) -> Result<(), Failure> {
+    match key.len() {
+        0 => Err(Failure::new(Code::Invalid, "the key is empty")),
+        length if length > MAX_KEY_BYTES => Err(too_long("the key", length, MAX_KEY_BYTES)),
+        _ => Ok(()),
+    }
+}
+
+fn check_value(length: usize) -> Result<(), Failure> {
+    if length > MAX_VALUE_BYTES { Err(too_long("the value", length, MAX_VALUE_BYTES)) } else { Ok(()) }
+}
+
+fn too_long(subject: &str, length: usize, limit: usize) -> Failure {
+    Failure::new(Code::TooLarge, format!("{subject} has {length} bytes; the limit is {limit}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use longshore_wire::kv::KvEntry;
+
+    #[test]
+    fn task_keys_are_confined_to_the_app_prefix() {
+        let list = KvRequest::List {
+            prefix: "a".to_owned(),
+            after: Some("ab".to_owned()),
+            limit: 1,
+            consistency: Consistency::Local,
+        };
+        let KvRequest::List { prefix, after, .. } = add_key_prefix("apps/x/", list) else {
+            panic!("expected a list request")
+        };
+        assert_eq!((prefix.as_str(), after.as_deref()), ("apps/x/a", Some("apps/x/ab")));
+        let entry =
+            KvEntry { key: "apps/x/a".to_owned(), value: vec![], revision: 1, created_revision: 1, lease: None };
+        let KvReply::Entry(Some(entry)) = strip_key_prefix("apps/x/", KvReply::Entry(Some(entry))) else {
+            panic!("expected an entry")
+        };
+        assert_eq!(entry.key, "a");
+    }
+
+    #[test]
+    fn key_and_value_sizes_are_limited() {
+        let put = |key: usize, value: usize| check_request(&KvRequest::put("k".repeat(key), vec![0; value]));
+        assert!(put(1, 0).is_ok() && put(MAX_KEY_BYTES, MAX_VALUE_BYTES).is_ok());
+        assert_eq!(put(0, 0).unwrap_err().code, Code::Invalid);
+        assert_eq!(put(MAX_KEY_BYTES + 1, 0).unwrap_err().code, Code::TooLarge);
+        assert_eq!(put(1, MAX_VALUE_BYTES + 1).unwrap_err().code, Code::TooLarge);
+    }
+}

@@ -1,0 +1,226 @@
+//! Saves a snapshot and its archives to a directory at a fixed interval, and retains the newest ones.
+//!
+//! Older files are removed only after the new one is complete and synced, so a failure never loses the last good
+//! snapshot. Each failure is logged as an error, and `/v1/cluster` shows it until the next success. Only files whose
+//! names match this schedule's pattern are removed.
+
+use super::blobs::Blobs;
+use crate::clock::now_ms;
+use crate::consensus::Group;
+use crate::options::SnapshotOptions;
+use longshore_api::snapshots::SnapshotSchedule;
+use longshore_archive::ArchiveDir;
+use longshore_state::State;
+use longshore_storage::saved_snapshot;
+use std::fs;
+use std::future::pending;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::time::sleep;
+
+const FILE_SUFFIX: &str = ".snap";
+/// The delay after a failure, unless the schedule's interval is shorter.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// This node's snapshot schedule and its last result. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct Schedule(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    config: Option<SnapshotOptions>,
+    /// The cluster's name. It prefixes the file names, so that several clusters can share a directory.
+    cluster: String,
+    last_result: Mutex<LastResult>,
+}
+
+#[derive(Debug, Default)]
+struct LastResult {
+    taken_ms: Option<u64>,
+    file: Option<PathBuf>,
+    /// Why the last attempt failed.
+    failure: Option<String>,
+    /// Why the last snapshot lacks an archive. This causes no early retry, which would displace older snapshots.
+    incomplete: Option<String>,
+}
+
+impl Schedule {
+    pub(crate) fn new(config: Option<SnapshotOptions>, cluster: String) -> Self {
+        Self(Arc::new(Inner { config, cluster, last_result: Mutex::default() }))
+    }
+
+    /// Returns the last result for `/v1/cluster`, or `None` if no schedule is configured.
+    pub(crate) fn describe(&self) -> Option<SnapshotSchedule> {
+        let config = self.0.config.as_ref()?;
+        let last_result = self.0.last_result.lock().unwrap_or_else(PoisonError::into_inner);
+        Some(SnapshotSchedule {
+            folder: config.dir.display().to_string(),
+            every_ms: u64::try_from(config.interval.as_millis()).unwrap_or(u64::MAX),
+            keep: config.keep,
+            file: last_result.file.as_ref().map(|file| file.display().to_string()),
+            taken_ms: last_result.taken_ms,
+            age_ms: last_result.taken_ms.map(|taken_ms| now_ms().saturating_sub(taken_ms)),
+            failure: last_result.failure.as_ref().or(last_result.incomplete.as_ref()).cloned(),
+        })
+    }
+
+    /// Saves snapshots forever. The first interval starts at the newest existing file.
+    pub(crate) async fn run(self, group: Group, blobs: Blobs) {
+        let Some(config) = self.0.config.clone() else { return pending().await };
+        let newest = match self.newest_snapshot(&config.dir) {
+            Ok(file) => Ok(Some(file)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        };
+        self.record_result(newest);
+        loop {
+            sleep(self.time_until_due(&config)).await;
+            let result = self.save(&group, &config, blobs.clone()).await;
+            self.record_result(result.map(Some));
+        }
+    }
+
+    fn time_until_due(&self, config: &SnapshotOptions) -> Duration {
+        let last_result = self.0.last_result.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_result.failure.is_some() {
+            return RETRY_DELAY.min(config.interval);
+        }
+        let age = last_result
+            .taken_ms
+            .map_or(config.interval, |taken_ms| Duration::from_millis(now_ms().saturating_sub(taken_ms)));
+        config.interval.saturating_sub(age)
+    }
+
+    fn record_result(&self, result: io::Result<Option<PathBuf>>) {
+        let mut last_result = self.0.last_result.lock().unwrap_or_else(PoisonError::into_inner);
+        match result {
+            Ok(file) => {
+                last_result.failure = None;
+                last_result.taken_ms = file.as_deref().and_then(|file| self.parse_timestamp(file));
+                last_result.file = file;
+            }
+            Err(error) => {
+                tracing::error!(%error, "failed to save a scheduled snapshot; will retry");
+                last_result.failure = Some(error.to_string());
+            }
+        }
+    }
+
+    async fn save(&self, group: &Group, config: &SnapshotOptions, blobs: Blobs) -> io::Result<PathBuf> {
+        group.read_index().await.map_err(|failure| io::Error::other(failure.to_string()))?;
+        super::tickets::ensure_key(group).await;
+        let (state, applied) = group.state_with_position();
+        let this = self.clone();
+        let config = config.clone();
+        let save_task = tokio::task::spawn_blocking(move || {
+            let index = applied.map_or(0, |position| position.index);
+            let name = format!("{}-{:014}-{index}{FILE_SUFFIX}", this.0.cluster, now_ms());
+            let with_dir_context =
+                |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", config.dir.display()));
+            fs::create_dir_all(&config.dir).map_err(with_dir_context)?;
+            let file = config.dir.join(&name);
+            let previous = this.newest_snapshot(&config.dir).ok().map(|file| ArchiveDir::for_snapshot(&file));
+            // Write the state first: archives can be deployed again, and must not use up the space that it needs.
+            saved_snapshot::write_file(&state, applied, &config.dir, &name).map_err(with_dir_context)?;
+            let incomplete = save_archives(&state, &blobs, previous.as_ref(), &ArchiveDir::for_snapshot(&file));
+            this.0.last_result.lock().unwrap_or_else(PoisonError::into_inner).incomplete = incomplete;
+            tracing::info!(file = %file.display(), index, "snapshot saved");
+            this.prune(&config).map_err(with_dir_context)?;
+            Ok(file)
+        });
+        save_task.await.map_err(io::Error::other)?
+    }
+
+    /// Removes all but the newest `keep` snapshots, together with their archives.
+    fn prune(&self, config: &SnapshotOptions) -> io::Result<()> {
+        let mut snapshots = self.list_snapshots(&config.dir)?;
+        snapshots.truncate(snapshots.len().saturating_sub(config.keep.max(1)));
+        snapshots
+            .iter()
+            .try_for_each(|file| ArchiveDir::for_snapshot(file).retain(&[]).and_then(|()| fs::remove_file(file)))
+    }
+
+    fn newest_snapshot(&self, dir: &Path) -> io::Result<PathBuf> {
+        self.list_snapshots(dir)?.pop().ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+
+    /// Lists this cluster's snapshot files, oldest first.
+    fn list_snapshots(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
+        let mut snapshots = Vec::new();
+        for entry in fs::read_dir(dir)? {
+            snapshots.push(entry?.path());
+        }
+        snapshots.retain(|path| self.parse_timestamp(path).is_some());
+        snapshots.sort_by_key(|path| self.parse_timestamp(path));
+        Ok(snapshots)
+    }
+
+    /// Parses the Unix time in milliseconds from a file's name. Returns `None` if it is not a snapshot of this cluster.
+    fn parse_timestamp(&self, path: &Path) -> Option<u64> {
+        let name = path.file_name()?.to_str()?.strip_suffix(FILE_SUFFIX)?;
+        let (timestamp, index) = name.strip_prefix(&self.0.cluster)?.strip_prefix('-')?.split_once('-')?;
+        index.parse::<u64>().ok()?;
+        if timestamp.len() != 14 {
+            return None;
+        }
+        timestamp.parse().ok()
+    }
+}
+
+/// Saves as many archives as possible, hard-linking those that the previous snapshot has. Returns the last failure.
+fn save_archives(state: &State, blobs: &Blobs, previous: Option<&ArchiveDir>, dir: &ArchiveDir) -> Option<String> {
+    let mut failure = None;
+    for digest in state.blobs().into_keys() {
+        if previous.is_none_or(|previous| dir.link(previous, digest).is_err())
+            && let Err(error) = dir.copy(&blobs.path(&digest), digest)
+        {
+            tracing::error!(%digest, %error, "failed to save an archive with the snapshot");
+            failure = Some(format!("the snapshot was saved, but not the archive {digest}: {error}"));
+        }
+    }
+    failure
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prune_removes_only_the_oldest_snapshots_of_this_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = SnapshotOptions { dir: dir.path().to_owned(), interval: RETRY_DELAY, keep: 2 };
+        let schedule = Schedule::new(Some(config.clone()), "prod".to_owned());
+        let names = [
+            "prod-00000000000001-9.snap",
+            "prod-00000000000002-5.snap",
+            "prod-00000000000003-7.snap",
+            "prod-00000000000000-1.snap.tmp",
+            "prod-2-00000000000001-1.snap",
+            "precious.snap",
+        ];
+        names.iter().for_each(|name| fs::write(dir.path().join(name), "").unwrap());
+        schedule.prune(&config).unwrap();
+        let exists: Vec<bool> = names.iter().map(|name| dir.path().join(name).exists()).collect();
+        assert_eq!(exists, [false, true, true, true, true, true]);
+        assert_eq!(schedule.newest_snapshot(dir.path()).unwrap().file_name().unwrap(), names[2]);
+    }
+
+    #[test]
+    fn next_snapshot_is_due_one_interval_after_the_last_or_soon_after_a_failure() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = SnapshotOptions { dir: dir.path().to_owned(), interval: 10 * RETRY_DELAY, keep: 2 };
+        let schedule = Schedule::new(Some(config.clone()), "prod".to_owned());
+        assert_eq!(schedule.time_until_due(&config), Duration::ZERO, "the first snapshot is due immediately");
+        let taken_ms = now_ms() - 1000;
+        schedule.record_result(Ok(Some(dir.path().join(format!("prod-{taken_ms:014}-1.snap")))));
+        assert!(
+            schedule.time_until_due(&config) > 9 * RETRY_DELAY && schedule.time_until_due(&config) < 10 * RETRY_DELAY
+        );
+        schedule.record_result(Err(io::Error::other("full")));
+        assert_eq!(schedule.time_until_due(&config), RETRY_DELAY);
+        let status = schedule.describe().unwrap();
+        assert_eq!((status.failure.as_deref(), status.taken_ms), (Some("full"), Some(taken_ms)));
+    }
+}

@@ -1,0 +1,169 @@
+//! Topics for operators and tasks. Writes go through the Raft log; reads come from this node's state.
+//!
+//! A follower of a topic is only a position and a long-polling read, so it has no queue.
+
+use super::task_caller::TaskCaller;
+use crate::consensus::Group;
+use longshore_http::topics::Store;
+use longshore_state::{Command, Reply, State, Topic, TopicCommand, check_append, check_commit};
+use longshore_wire::kv::{Consistency, WriteId};
+use longshore_wire::topic::{Page, Read, Start, TopicReply, TopicRequest};
+use longshore_wire::worker::{Fence, TaskTopic, TopicResponse};
+use longshore_wire::{Code, Failure, NodeId, TaskId};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout_at};
+
+/// A follower gets a response at least this often, even if there are no new records.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// The maximum number of operators' long-polling reads on one node.
+const MAX_FOLLOWERS: usize = 4096;
+/// Tasks have a separate limit, so that they cannot starve operators.
+const MAX_TASK_FOLLOWERS: usize = 32_768;
+
+/// A handle to the cluster's topics. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct Topics {
+    group: Group,
+    follower_permits: Arc<Semaphore>,
+    task_follower_permits: Arc<Semaphore>,
+    /// Set only in the clone that serves an exclusive task. Apply checks the fence for each write.
+    fence: Option<(TaskId, Fence)>,
+}
+
+impl Store for Topics {
+    async fn request(&self, id: Option<WriteId>, request: TopicRequest) -> Result<TopicReply, Failure> {
+        self.execute(id, request).await
+    }
+}
+
+impl Topics {
+    pub(crate) fn new(group: Group) -> Self {
+        let permits = |count| Arc::new(Semaphore::new(count));
+        Self {
+            group,
+            follower_permits: permits(MAX_FOLLOWERS),
+            task_follower_permits: permits(MAX_TASK_FOLLOWERS),
+            fence: None,
+        }
+    }
+
+    /// Executes a task's request. The task must be assigned to `worker`, and its flow must declare the topic.
+    pub(crate) async fn execute_for_task(
+        &self,
+        worker: NodeId,
+        operation: TaskTopic,
+    ) -> Result<TopicResponse, Failure> {
+        let fence = {
+            let state = self.group.state();
+            let caller = TaskCaller::find(&state, worker, &operation.task, operation.fence)?;
+            caller.authorize_topic(operation.request.topic())?;
+            caller.fence()
+        };
+        let topics = Self { fence, follower_permits: Arc::clone(&self.task_follower_permits), ..self.clone() };
+        let reply = topics.execute(operation.write, operation.request).await?;
+        Ok(TopicResponse { index: self.group.committed_index(), reply })
+    }
+
+    pub(crate) async fn execute(&self, id: Option<WriteId>, request: TopicRequest) -> Result<TopicReply, Failure> {
+        match request {
+            TopicRequest::Append(append) => {
+                check_append(&append)?;
+                let count = append.records.len();
+                match self.write(id, Command::Append(append)).await? {
+                    Reply::Appended(ranges)
+                        if count == ranges.iter().map(|range| range.count as usize).sum::<usize>() =>
+                    {
+                        Ok(TopicReply::Appended(ranges))
+                    }
+                    _ => Err(reused_id_failure()),
+                }
+            }
+            TopicRequest::Commit(commit) => {
+                check_commit(&commit)?;
+                match self.write(id, Command::Topic(TopicCommand::Commit(commit))).await? {
+                    Reply::Done => Ok(TopicReply::Committed),
+                    _ => Err(reused_id_failure()),
+                }
+            }
+            TopicRequest::Read(read) => self.read(read).await.map(TopicReply::Page),
+            TopicRequest::Show { topic, consistency } => {
+                Ok(TopicReply::Info(self.read_state(consistency).await?.topics().find(&topic)?.info()))
+            }
+        }
+    }
+
+    async fn write(&self, id: Option<WriteId>, command: Command) -> Result<Reply, Failure> {
+        self.group.admit_user_write()?;
+        let command = match self.fence.clone() {
+            Some((task, fence)) => Command::Fenced { task, fence, write: Box::new(command) },
+            None => command,
+        };
+        self.group.propose_with_id(id, command).await
+    }
+
+    async fn read(&self, mut read: Read) -> Result<Page, Failure> {
+        let mut page = self.read_page(&read).await?;
+        if !read.wait || !page.items.is_empty() {
+            return Ok(page);
+        }
+        let busy = |_| {
+            Failure::new(Code::Busy, "too many followers of topics on this node; use another node, or try again later")
+        };
+        let _permit = self.follower_permits.try_acquire().map_err(busy)?;
+        read.id = Some(page.id);
+        read.from = Start::Position(page.next.clone());
+        let deadline = Instant::now() + KEEPALIVE_INTERVAL;
+        while page.items.is_empty() && Instant::now() < deadline {
+            let Ok(state) = timeout_at(deadline, self.wait_for_change(&read.topic, &page)).await else { break };
+            page = state.topics().read(&read)?;
+        }
+        if page.items.is_empty() && !self.group.is_fresh() {
+            // A partitioned node must return an error, instead of appearing to have an idle topic.
+            return self.read_state(read.consistency).await?.topics().read(&read);
+        }
+        Ok(page)
+    }
+
+    /// Reads one page. Only the first page of a stream needs a read index, unless this node is behind the node that
+    /// served the previous page.
+    async fn read_page(&self, read: &Read) -> Result<Page, Failure> {
+        if read.id.is_none() || (read.consistency == Consistency::Linearizable && !read.wait && read.until.is_none()) {
+            return self.read_state(read.consistency).await?.topics().read(read);
+        }
+        let local = self.group.state().topics().read(read);
+        match local {
+            Ok(page) if Some(page.appended) >= read.until => Ok(page),
+            _ => self.read_state(Consistency::Linearizable).await?.topics().read(read),
+        }
+    }
+
+    /// Waits until the topic has changed since `last_page`. Holds no state meanwhile, because that would pin trimmed
+    /// records.
+    async fn wait_for_change(&self, topic: &str, last_page: &Page) -> Arc<State> {
+        let mut advanced = self.group.subscribe_applied();
+        loop {
+            let state = self.group.state();
+            if state.topics().get(topic).map(Topic::version) != Some((last_page.id, last_page.appended)) {
+                return state;
+            }
+            drop(state);
+            if advanced.changed().await.is_err() {
+                // Raft has shut down, so the node is stopping.
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    async fn read_state(&self, consistency: Consistency) -> Result<Arc<State>, Failure> {
+        if consistency == Consistency::Linearizable {
+            self.group.read_index().await?;
+        }
+        Ok(self.group.state())
+    }
+}
+
+fn reused_id_failure() -> Failure {
+    Failure::unknown(Code::Conflict, "the request id belongs to another request; each write needs an id of its own")
+}

@@ -1,0 +1,170 @@
+//! Unpacks an archive into a directory atomically.
+
+mod verify;
+
+pub use verify::{Fingerprint, repair, verify};
+
+use crate::manifest::is_empty_marker;
+use crate::read::read;
+use crate::{ArchiveError, Limits, path};
+use longshore_wire::Digest;
+use longshore_wire::app::{FileEntry, Manifest};
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Unpacks the archive with the SHA-256 `expected` into the new read-only directory `parent`/`name`.
+///
+/// The files are written to a hidden sibling directory, verified and synced, and only then is that directory renamed.
+/// So the target directory is complete if it exists, even after a power failure. Nothing is left behind on error.
+///
+/// # Errors
+/// Returns the first validation error, [`ArchiveError::DigestMismatch`], [`ArchiveError::Exists`], or an I/O error.
+pub fn unpack(
+    archive: impl Read,
+    expected: Digest,
+    limits: &Limits,
+    parent: &Path,
+    name: &str,
+) -> Result<Manifest, ArchiveError> {
+    path::check(name.as_bytes())?;
+    if name.contains('/') || name.starts_with('.') {
+        let reason = "a directory name must not contain '/' or start with '.'";
+        return Err(ArchiveError::BadPath { path: name.to_owned(), reason });
+    }
+    let target = parent.join(name);
+    if target.symlink_metadata().is_ok() {
+        return Err(ArchiveError::Exists(target));
+    }
+    let staging = StagingDir::create(parent, name)?;
+    let manifest = staging.extract(archive, expected, limits, |_| true)?;
+    staging.finish(&target)?;
+    Ok(manifest)
+}
+
+/// Removes a directory created by [`unpack`], if it exists. Its directories are read-only, so a plain recursive delete
+/// would work only for root.
+///
+/// # Errors
+/// Fails if an entry cannot be removed.
+pub fn remove(dir: &Path) -> io::Result<()> {
+    match dir.symlink_metadata() {
+        Ok(metadata) if !metadata.is_dir() => fs::remove_file(dir),
+        Ok(_) => {
+            make_writable(dir)?;
+            fs::remove_dir_all(dir)
+        }
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+fn make_writable(dir: &Path) -> io::Result<()> {
+    fs::set_permissions(dir, Permissions::from_mode(0o700))?;
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        // `file_type` does not follow symbolic links.
+        if entry.file_type()?.is_dir() {
+            make_writable(&entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+/// The hidden directory into which an archive is extracted. Removed on drop.
+struct StagingDir(PathBuf);
+
+impl StagingDir {
+    fn create(parent: &Path, name: &str) -> Result<Self, ArchiveError> {
+        // Makes the name unique among concurrent calls in this process.
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+        let number = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        let path = parent.join(format!(".{name}.{}-{number}", std::process::id()));
+        fs::create_dir(&path).map_err(|source| ArchiveError::io(path.display(), source))?;
+        Ok(Self(path))
+    }
+
+    /// Verifies the whole archive, and writes the entries that the predicate selects.
+    fn extract(
+        &self,
+        archive: impl Read,
+        expected: Digest,
+        limits: &Limits,
+        mut should_extract: impl FnMut(&FileEntry) -> bool,
+    ) -> Result<Manifest, ArchiveError> {
+        let create = |file: &FileEntry| -> Result<Box<dyn Write>, ArchiveError> {
+            if should_extract(file) { self.create_file(file) } else { Ok(Box::new(io::sink())) }
+        };
+        let inspection = read(archive, limits, create)?;
+        if inspection.digest != expected {
+            return Err(ArchiveError::DigestMismatch { expected, actual: inspection.digest });
+        }
+        // Links are created after all files and directories, so that nothing is written through a link.
+        let mut links = Vec::new();
+        for file in &inspection.manifest.files {
+            if let Some(target) = &file.link
+                && should_extract(file)
+            {
+                links.push((target, self.create_parents(file)?));
+            }
+        }
+        for (target, path) in links {
+            symlink(target, &path).map_err(|source| ArchiveError::io(path.display(), source))?;
+        }
+        Ok(inspection.manifest)
+    }
+
+    fn create_parents(&self, file: &FileEntry) -> Result<PathBuf, ArchiveError> {
+        let path = self.0.join(&file.path);
+        fs::create_dir_all(path.parent().unwrap_or(&self.0))
+            .map_err(|source| ArchiveError::io(path.display(), source))?;
+        Ok(path)
+    }
+
+    fn create_file(&self, file: &FileEntry) -> Result<Box<dyn Write>, ArchiveError> {
+        let path = self.create_parents(file)?;
+        if is_empty_marker(file) {
+            return Ok(Box::new(io::sink()));
+        }
+        let create = || -> io::Result<Box<dyn Write>> {
+            // `create_new` neither overwrites a file nor follows a link.
+            let created = File::create_new(&path)?;
+            let mode = if file.executable { 0o555 } else { 0o444 };
+            created.set_permissions(Permissions::from_mode(mode))?;
+            Ok(Box::new(created))
+        };
+        create().map_err(|source| ArchiveError::io(path.display(), source))
+    }
+
+    /// Syncs the tree to disk, then renames it to `target`.
+    fn finish(self, target: &Path) -> Result<(), ArchiveError> {
+        let parent = target.parent().unwrap_or_else(|| Path::new("."));
+        make_read_only_and_sync(&self.0)
+            .and_then(|()| fs::rename(&self.0, target))
+            .and_then(|()| File::open(parent)?.sync_all())
+            .map_err(|source| ArchiveError::io(target.display(), source))
+    }
+}
+
+impl Drop for StagingDir {
+    fn drop(&mut self) {
+        // After `finish` there is nothing to remove. After an error, the original error is the one to report.
+        let _ = remove(&self.0);
+    }
+}
+
+/// Makes the directories read-only, and syncs files and directories to disk.
+fn make_read_only_and_sync(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        match entry.file_type()? {
+            kind if kind.is_dir() => make_read_only_and_sync(&entry.path())?,
+            kind if kind.is_file() => File::open(entry.path())?.sync_all()?,
+            _ => {}
+        }
+    }
+    fs::set_permissions(dir, Permissions::from_mode(0o555))?;
+    File::open(dir)?.sync_all()
+}

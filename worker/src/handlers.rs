@@ -1,0 +1,216 @@
+//! Handlers for the requests that control nodes and clients send to this worker.
+//!
+//! ```text
+//! ask, more, stop ─▶ jobs ─▶ echo · node · app · exec · file · upgrade   a cancellable response, sent in parts
+//! streams ─────────────────▶ forward · files                             a TCP connection or a file
+//! echo ────────────────────▶ the same bytes                              for clients, and as a liveness probe
+//! ```
+//!
+//! A handler is an `async` function that writes its response to an [`JobOutput`]. Dropping its future cancels everything
+//! that it has started. A handler never runs twice for one request, and blocks neither the session nor other handlers.
+//! Only `exec` commands outlive the worker process, because each has a guard process.
+
+mod allowed_dirs;
+mod app;
+mod exec;
+mod files;
+mod forward;
+mod info;
+mod jobs;
+mod progress;
+mod subprocess;
+mod upgrade;
+
+use crate::background::Background;
+use crate::data_dir::DataDir;
+use crate::download::Downloader;
+use crate::options::Options;
+use crate::socket::{CurrentSession, Mailbox};
+use crate::tasks::Supervisor;
+use crate::tasks::archives::Archives;
+use allowed_dirs::AllowedDirs;
+use app::AppHandler;
+use bytes::Bytes;
+use exec::ExecHandler;
+use files::FileHandler;
+use forward::PortForwarder;
+use info::MachineMonitor;
+use jobs::outcomes::Outcomes;
+use jobs::{Job, JobOutput, Jobs};
+use longshore_transport::{Request, Session, Stream};
+use longshore_wire::job::{JobRequest, PartRequest, handler};
+use longshore_wire::{Code, DecodeError, Failure, RequestId, class, decode, encode};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use upgrade::UpgradeHandler;
+
+/// The dependencies of the handlers.
+pub(crate) struct HandlerOptions<'a> {
+    pub(crate) options: &'a Options,
+    pub(crate) data_dir: &'a DataDir,
+    /// Identifies this worker process; changes on every restart.
+    pub(crate) boot_id: RequestId,
+    pub(crate) tasks: Supervisor,
+    pub(crate) archives: Arc<Archives>,
+    pub(crate) downloader: Downloader,
+    pub(crate) mailbox: Mailbox,
+    pub(crate) session: watch::Receiver<CurrentSession>,
+    pub(crate) background: Background,
+}
+
+/// All request handlers. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Handlers(Arc<Inner>);
+
+struct Inner {
+    jobs: Arc<Jobs>,
+    outcomes: Outcomes,
+    exec: ExecHandler,
+    apps: AppHandler,
+    files: FileHandler,
+    upgrade: UpgradeHandler,
+    ports: PortForwarder,
+    machine: Arc<MachineMonitor>,
+    background: Background,
+}
+
+impl Handlers {
+    /// Creates the handlers, and spawns the loop that reports machine information to the owner.
+    pub(crate) fn new(handler_options: HandlerOptions<'_>) -> Self {
+        let HandlerOptions { options, data_dir, boot_id, tasks, archives, downloader, mailbox, session, background } =
+            handler_options;
+        let name = options.name.clone();
+        let machine = Arc::new(MachineMonitor::new(data_dir.root().to_owned(), options.release.clone()));
+        let report_interval = if options.metered { info::METERED_REPORT_INTERVAL } else { info::REPORT_INTERVAL };
+        background.spawn("machine report", Arc::clone(&machine).report_loop(session, report_interval));
+        let allowed_dirs = AllowedDirs { worker_name: name.clone(), allowed: options.files.clone() };
+        Self(Arc::new(Inner {
+            jobs: Arc::new(Jobs::new(boot_id, background.clone())),
+            outcomes: Outcomes::new(boot_id),
+            files: FileHandler::new(allowed_dirs, data_dir.incoming_dir(), downloader.clone()),
+            upgrade: UpgradeHandler { upgrades: options.upgrades.clone(), downloader: downloader.clone() },
+            ports: PortForwarder::new(name.clone(), options.forward.clone()),
+            exec: ExecHandler {
+                worker_name: name,
+                allowed: options.exec.clone(),
+                data_dir: data_dir.root().to_owned(),
+                downloader,
+                worker_stop: background.stop.clone(),
+            },
+            apps: AppHandler { tasks, archives, mailbox },
+            machine,
+            background,
+        }))
+    }
+
+    /// Handles a request that is addressed to this worker by id.
+    pub(crate) fn handle_request(&self, request: Request) {
+        let job_lookup = match request.class.as_str() {
+            class::ASK => {
+                decode(&request.body).map_err(decode_failure).and_then(|job| self.start_job(request.id, job)).map(Ok)
+            }
+            class::MORE => decode(&request.body).map_err(decode_failure).map(
+                |PartRequest { job, number, max_part_bytes: part, boot: boot_id }| {
+                    self.0.jobs.find(job, boot_id).map(|job| (job, number, part))
+                },
+            ),
+            class::STOP => {
+                let result = decode(&request.body).map_err(decode_failure).map(|job| self.0.jobs.stop(job));
+                return request.reply(result.map(|()| Bytes::new()));
+            }
+            class::ECHO => {
+                let body = request.body.clone();
+                return request.reply(Ok(body));
+            }
+            other => {
+                let message = format!("this worker does not support the request class '{other}'");
+                return request.reply(Err(Failure::new(Code::NotFound, message)));
+            }
+        };
+        match job_lookup {
+            Ok(Ok((job, number, part))) => {
+                request.spawn(async move { Ok(encode(&job.part(number, part).await).into()) });
+            }
+            Ok(Err(part)) => request.reply(Ok(encode(&part).into())),
+            Err(failure) => request.reply(Err(failure)),
+        }
+    }
+
+    /// Handles an incoming stream: a port forward or a file read.
+    pub(crate) fn handle_stream(&self, session: &Session, class: &str, body: &[u8], stream: Stream) {
+        match class {
+            class::FORWARD => match decode(body) {
+                Ok(request) => {
+                    self.spawn_stream(session, |handlers| async move { handlers.0.ports.serve(request, stream).await })
+                }
+                Err(error) => stream.reset(decode_failure(error)),
+            },
+            _ => match decode(body) {
+                Ok(request) => {
+                    self.spawn_stream(session, |handlers| async move { handlers.0.files.read(request, stream).await })
+                }
+                Err(error) => stream.reset(decode_failure(error)),
+            },
+        }
+    }
+
+    /// Spawns a stream handler, and keeps the session open until it finishes, even if the worker's owner changes.
+    fn spawn_stream<F: Future<Output = ()> + Send + 'static>(&self, session: &Session, serve: impl FnOnce(Self) -> F) {
+        let session = session.clone();
+        let handler = serve(self.clone());
+        let serving = async move {
+            handler.await;
+            drop(session);
+        };
+        let Background { stop, tracker } = &self.0.background;
+        tracker.spawn(stop.clone().run_until_cancelled_owned(serving));
+    }
+
+    /// Starts a job. Returns the job, and the number and maximum size of the part to respond with, which is the first.
+    fn start_job(&self, id: RequestId, request: JobRequest) -> Result<(Arc<Job>, u32, u32), Failure> {
+        let handlers = self.clone();
+        let max_part_bytes = request.max_part_bytes;
+        let timeout = Duration::from_millis(request.timeout_ms);
+        let reconnect_timeout = Duration::from_millis(request.disconnect_grace_ms);
+        let work = move |output| async move {
+            handlers.0.outcomes.run_once(request.id, output, |output| handlers.run_handler(request, output)).await
+        };
+        let job = self.0.jobs.start(id, timeout, work)?;
+        job.set_reconnect_timeout(reconnect_timeout);
+        Ok((job, 0, max_part_bytes))
+    }
+
+    async fn run_handler(&self, request: JobRequest, output: JobOutput) -> Result<(), Failure> {
+        match request.service.as_str() {
+            handler::ECHO => {
+                output.write(&request.body).await;
+                Ok(())
+            }
+            handler::NODE => {
+                let info = serde_json::to_vec(&self.0.machine.info().await?);
+                output.write(&info.expect("node info always serializes to JSON")).await;
+                Ok(())
+            }
+            handler::DATA => {
+                let copies =
+                    self.0.apps.tasks.handle_data_request(decode(&request.body).map_err(decode_failure)?).await?;
+                output.write(&encode(&copies)).await;
+                Ok(())
+            }
+            handler::OUTCOME => {
+                output.write(&encode(&self.0.outcomes.find(decode(&request.body).map_err(decode_failure)?))).await;
+                Ok(())
+            }
+            handler::APP => self.0.apps.run(&request, &output).await,
+            handler::EXEC | handler::EXEC_WITH_INPUT => self.0.exec.run(&request, &output).await,
+            handler::FILE | handler::FILE_AS => self.0.files.write(&request, &output).await,
+            handler::UPGRADE => self.0.upgrade.run(&request, &output).await,
+            other => Err(longshore_wire::legacy::unknown_service(other)),
+        }
+    }
+}
+
+fn decode_failure(error: DecodeError) -> Failure {
+    Failure::new(Code::Unsupported, error.to_string())
+}

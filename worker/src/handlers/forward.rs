@@ -1,0 +1,96 @@
+//! Forwards callers' streams to local TCP ports. Only ports listed in `worker.forward` are allowed, and the default is
+//! none.
+
+use longshore_transport::{Stream, splice_local};
+use longshore_wire::worker::Forward;
+use longshore_wire::{Code, Failure};
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+/// Limit for concurrent forwarded connections. A session has 128 streams, and archives and files need some of them.
+const MAX_CONNECTIONS: usize = 100;
+/// A local server that takes longer than this is no longer accepting connections.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Handles `longshore forward` streams.
+pub(super) struct PortForwarder {
+    /// Used in error messages.
+    worker_name: String,
+    allowed: Vec<u16>,
+    permits: Semaphore,
+}
+
+impl PortForwarder {
+    pub(super) fn new(worker_name: String, allowed: Vec<u16>) -> Self {
+        Self { worker_name, allowed, permits: Semaphore::new(MAX_CONNECTIONS) }
+    }
+
+    /// Copies data between the stream and a local port until both directions are closed.
+    pub(super) async fn serve(&self, request: Forward, mut stream: Stream) {
+        let allowed = self.check_allowed(request.port);
+        let who = &request.caller;
+        let port = request.port;
+        if !request.only_check {
+            tracing::info!(target: "longshore::audit", who, port, allowed = allowed.is_ok(), "audit: forward");
+        }
+        if let Err(failure) = allowed {
+            return stream.reset(failure);
+        }
+        if request.only_check {
+            // The caller may have disconnected.
+            let _ = stream.shutdown().await;
+            return;
+        }
+        let Ok(_permit) = self.permits.try_acquire() else {
+            let message = format!(
+                "worker '{}' already has {MAX_CONNECTIONS} forwarded connections; close some",
+                self.worker_name
+            );
+            return stream.reset(Failure::new(Code::Busy, message));
+        };
+        let mut connection = match self.connect(port).await {
+            Ok(connection) => connection,
+            Err(failure) => return stream.reset(failure),
+        };
+        if let Err(failure) = splice_local(stream, &mut connection).await {
+            tracing::debug!(port, %failure, "a forwarded connection was interrupted");
+            // Reset the connection, so that the local server does not mistake truncated data for complete data.
+            let _ = connection.set_zero_linger();
+        }
+    }
+
+    fn check_allowed(&self, port: u16) -> Result<(), Failure> {
+        if self.allowed.contains(&port) {
+            return Ok(());
+        }
+        let ports = [&self.allowed[..], &[port]].concat();
+        let message = format!(
+            "worker '{}' does not allow connections to port {port}; in the configuration file on that machine, set `forward = {ports:?}` under [worker], and restart the worker",
+            self.worker_name
+        );
+        Err(Failure::new(Code::Forbidden, message))
+    }
+
+    async fn connect(&self, port: u16) -> Result<TcpStream, Failure> {
+        // Try IPv4 last, because the last error is the one reported and many machines have no IPv6.
+        let addresses = [SocketAddr::from((Ipv6Addr::LOCALHOST, port)), SocketAddr::from((Ipv4Addr::LOCALHOST, port))];
+        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(&addresses[..])).await;
+        let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        let connection = connected.map_err(|error| {
+            let reason = match error.kind() {
+                io::ErrorKind::ConnectionRefused => "connection refused; nothing is listening on that port".to_owned(),
+                io::ErrorKind::TimedOut => "timed out; the server on that port is not accepting connections".to_owned(),
+                _ => error.to_string(),
+            };
+            Failure::new(Code::Unavailable, format!("port {port} of worker '{}': {reason}", self.worker_name))
+        })?;
+        // Disable Nagle's algorithm, so that interactive keystrokes are not delayed.
+        let _ = connection.set_nodelay(true);
+        Ok(connection)
+    }
+}

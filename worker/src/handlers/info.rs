@@ -1,0 +1,157 @@
+//! Collects machine information and resource usage. The owner gets a report every minute, and whenever the machine
+//! itself changes.
+
+use crate::socket::CurrentSession;
+use longshore_wire::info::{Disk, MemoryInfo, NodeInfo};
+use longshore_wire::{Code, Failure, class, encode, shorten};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use sysinfo::{DiskRefreshKind, Disks, Networks, System};
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+/// The report interval on a metered link.
+pub(super) const METERED_REPORT_INTERVAL: Duration = Duration::from_secs(600);
+/// How often the machine is checked for changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// An unresponsive disk must not block callers for longer than this.
+const COLLECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Limits for the number of disks and addresses, and for the length of each string. Control nodes store one report per
+/// worker, so reports must stay small.
+const MAX_LIST_LEN: usize = 16;
+const MAX_STRING_BYTES: usize = 96;
+
+/// Collects and reports information about this machine.
+pub(crate) struct MachineMonitor {
+    data_dir: PathBuf,
+    release: String,
+    /// Held during collection, so that a hung disk blocks at most one thread.
+    collect_lock: Arc<Mutex<()>>,
+}
+
+impl MachineMonitor {
+    pub(crate) fn new(data_dir: PathBuf, release: String) -> Self {
+        Self { data_dir, release, collect_lock: Arc::default() }
+    }
+
+    /// Collects the current machine information.
+    pub(super) async fn info(&self) -> Result<NodeInfo, Failure> {
+        let data_dir = self.data_dir.clone();
+        let release = self.release.clone();
+        let collect = async {
+            let guard = Arc::clone(&self.collect_lock).lock_owned().await;
+            let task = tokio::task::spawn_blocking(move || {
+                let _guard = guard;
+                collect_info(&data_dir, release)
+            });
+            task.await
+        };
+        match timeout(COLLECT_TIMEOUT, collect).await {
+            Ok(Ok(info)) => Ok(info),
+            Ok(Err(error)) => Err(Failure::new(Code::Internal, format!("cannot collect machine information: {error}"))),
+            Err(_) => {
+                Err(Failure::new(Code::Timeout, "timed out collecting machine information; a disk is not responding"))
+            }
+        }
+    }
+
+    /// Sends reports to the owner for as long as the worker runs.
+    pub(crate) async fn report_loop(self: Arc<Self>, mut session: watch::Receiver<CurrentSession>, interval: Duration) {
+        let mut last_report: Option<(Instant, NodeInfo)> = None;
+        loop {
+            let current = session.borrow_and_update().clone();
+            if let Ok(session) = current
+                && let Ok(info) = self.info().await.map(summarize)
+            {
+                let is_due = |(sent_at, previous): &(Instant, NodeInfo)| {
+                    sent_at.elapsed() >= interval || !info.is_same_machine(previous)
+                };
+                if last_report.as_ref().is_none_or(is_due)
+                    && session.notify(class::NODE_INFO, encode(&info)).await.is_ok()
+                {
+                    last_report = Some((Instant::now(), info));
+                }
+            }
+            tokio::select! {
+                // A new session may be with a different owner, which has no report yet.
+                changed = session.changed() => match changed {
+                    Ok(()) => last_report = None,
+                    Err(_) => return,
+                },
+                () = sleep(POLL_INTERVAL) => {}
+            }
+        }
+    }
+}
+
+/// Reduces the information to the summary that the owner stores. Containers add addresses and mounts, which would
+/// otherwise make the traffic grow with the number of tasks.
+fn summarize(mut info: NodeInfo) -> NodeInfo {
+    info.disks.truncate(1);
+    NodeInfo { addresses: Vec::new(), ..info }
+}
+
+/// Queries the operating system. Blocking.
+fn collect_info(data_dir: &Path, release: String) -> NodeInfo {
+    let memory = System::new().map_or(MemoryInfo::default(), |mut system| {
+        system.refresh_memory();
+        MemoryInfo { total: system.total_memory(), available: system.available_memory() }
+    });
+    let name = System::long_os_version().unwrap_or_else(|_| "unknown".to_owned());
+    let kernel = System::kernel_version().unwrap_or_default();
+    NodeInfo {
+        system: shorten(format!("{name}, kernel {kernel}"), MAX_STRING_BYTES),
+        architecture: System::cpu_arch(),
+        cpus: std::thread::available_parallelism().map_or(0, |count| u32::try_from(count.get()).unwrap_or(u32::MAX)),
+        load: System::load_average().map_or([0.0; 3], |load| [load.one, load.five, load.fifteen]),
+        memory,
+        disks: disks(data_dir),
+        addresses: addresses(),
+        uptime_s: System::uptime().unwrap_or_default(),
+        release,
+    }
+}
+
+fn disks(data_dir: &Path) -> Vec<Disk> {
+    let data_disk = rustix::fs::statvfs(data_dir).ok().map(|stats| Disk {
+        path: shorten(data_dir.display().to_string(), MAX_STRING_BYTES),
+        total: stats.f_blocks * stats.f_frsize,
+        available: stats.f_bavail * stats.f_frsize,
+    });
+    let listed = Disks::new_with_refreshed_list_specifics(DiskRefreshKind::nothing().with_storage());
+    let mut others: Vec<Disk> = Vec::new();
+    for disk in listed.iter().flat_map(|disks| disks.iter()) {
+        let path = shorten(disk.mount_point().display().to_string(), MAX_STRING_BYTES);
+        others.push(Disk { path, total: disk.total_space(), available: disk.available_space() });
+    }
+    others.sort_by(|one, other| one.path.cmp(&other.path));
+    data_disk.into_iter().chain(others).take(MAX_LIST_LEN).collect()
+}
+
+fn addresses() -> Vec<IpAddr> {
+    let Ok(networks) = Networks::new_with_refreshed_list() else { return Vec::new() };
+    let all = networks.values().flat_map(|network| network.ip_networks()).map(|network| network.addr);
+    let sorted: BTreeSet<IpAddr> = all.filter(|address| !address.is_loopback()).collect();
+    sorted.into_iter().take(MAX_LIST_LEN).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use longshore_wire::info::MAX_NODE_INFO_BYTES;
+
+    #[tokio::test]
+    async fn machine_info_is_plausible_and_within_the_size_limit() {
+        let machine = MachineMonitor::new(std::env::temp_dir(), "1.2.3".to_owned());
+        let info = machine.info().await.unwrap();
+        assert!(info.cpus > 0 && info.memory.total > 0 && info.uptime_s > 0 && info.disks[0].total > 0, "{info:?}");
+        assert!(info.memory.available <= info.memory.total, "{info:?}");
+        assert!(encode(&info).len() <= MAX_NODE_INFO_BYTES);
+        assert!(info.is_same_machine(&NodeInfo { load: [9.0; 3], uptime_s: 1, ..info.clone() }));
+        assert!(!info.is_same_machine(&NodeInfo { addresses: vec!["10.9.8.7".parse().unwrap()], ..info.clone() }));
+    }
+}

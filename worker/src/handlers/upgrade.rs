@@ -1,0 +1,61 @@
+//! Downloads a new binary for this worker, and requests a restart with it. The code that started the node performs the
+//! restart.
+
+use super::jobs::JobOutput;
+use super::progress::with_progress;
+use crate::download::{Downloader, disk_failure, run_blocking};
+use longshore_upgrade::{Transfer, Upgrader};
+use longshore_wire::file::FileContent;
+use longshore_wire::job::JobRequest;
+use longshore_wire::upgrade::{UpgradeState, UpgradeStep};
+use longshore_wire::{Code, Failure, decode, encode};
+
+/// Handles upgrade requests.
+pub(super) struct UpgradeHandler {
+    pub(super) upgrades: Upgrader,
+    pub(super) downloader: Downloader,
+}
+
+impl UpgradeHandler {
+    pub(super) async fn run(&self, request: &JobRequest, output: &JobOutput) -> Result<(), Failure> {
+        let step: UpgradeStep =
+            decode(&request.body).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))?;
+        let state = match step {
+            UpgradeStep::Send { content, size } => {
+                let state = self.receive_binary(content, size, output).await;
+                let who = &request.caller;
+                let sha256 = content.digest;
+                tracing::info!(target: "longshore::audit", who, %sha256, taken = state.is_ok(), "audit: binary upload");
+                state?
+            }
+            UpgradeStep::Start(sha256) => self.upgrades.start(sha256)?,
+        };
+        output.write_chunk(encode(&state)).await;
+        Ok(())
+    }
+
+    async fn receive_binary(
+        &self,
+        content: FileContent,
+        size: u64,
+        output: &JobOutput,
+    ) -> Result<UpgradeState, Failure> {
+        match self.upgrades.prepare_transfer(content.digest, size).await? {
+            Transfer::NotNeeded(state) => Ok(state),
+            Transfer::Needed(incoming) => {
+                let partial = self.downloader.spool.claim(content.digest).await;
+                let file = partial.open()?;
+                with_progress(self.downloader.download_and_verify(content, size, &file), &file, output).await?;
+                let mut binary = incoming.file.try_clone().await.map_err(disk_failure)?.into_std().await;
+                run_blocking(move || {
+                    std::io::copy(&mut partial.reader(size)?, &mut binary).map_err(disk_failure)?;
+                    partial.discard();
+                    Ok(())
+                })
+                .await?;
+                // Any release can run as a worker, so no compatibility check is needed.
+                self.upgrades.stage(incoming, |_| Ok(())).await
+            }
+        }
+    }
+}

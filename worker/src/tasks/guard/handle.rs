@@ -1,0 +1,209 @@
+//! The worker's side of a guard: starts it, sends it the desired state, and determines the outcome of the run.
+//!
+//! The worker creates the guard's socket and passes it on. A guard therefore exists exactly while the socket accepts
+//! connections, no matter when a worker was killed. A guard of a previous worker process is handled like a new one.
+
+use super::{
+    DesiredState, GUARD_SUBCOMMAND, GuardStatus, GuardUpdate, PLAN_FILE, RunOutcome, RunPlan, STATUS_FILE, TasksUnit,
+    cleaner, read_json, self_command, send_json,
+};
+use crate::data_dir::replace_file;
+use crate::tasks::blocking;
+use crate::tasks::clock::boot_ms;
+use crate::tasks::log::LogWriter;
+use crate::tasks::process::Process;
+use std::io::{self, ErrorKind};
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::net::UnixStream;
+use tokio::process::{Child, Command};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+/// A guard that is still alive this long after its SIGKILL deadline is stopped or stuck, and the worker kills it.
+const KILL_MARGIN_MS: u64 = 3000;
+/// A guard that sends no status on a new connection within this time is considered stopped. The timeout is scaled down
+/// for an adopted task with a short lease.
+const FIRST_STATUS_TIMEOUT: Duration = Duration::from_secs(8);
+/// Delay before a failed connect or kill is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// The paths through which the worker reaches a task's guard.
+#[derive(Debug, Clone)]
+pub(crate) struct GuardHandle {
+    /// The task's directory.
+    pub(crate) dir: PathBuf,
+    pub(crate) socket: PathBuf,
+}
+
+impl GuardHandle {
+    /// Removes the previous guard's status file, and returns the number of the next run. Blocks.
+    pub(crate) fn prepare_next_run(&self) -> io::Result<u32> {
+        match crate::reserve::remove_file(&self.dir.join(STATUS_FILE)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ => Ok(read_json::<RunPlan>(&self.dir.join(PLAN_FILE)).map_or(1, |last| last.run.saturating_add(1))),
+        }
+    }
+
+    /// Reads the plan of the latest run. Blocks.
+    pub(in crate::tasks) fn read_plan(&self) -> Option<RunPlan> {
+        read_json(&self.dir.join(PLAN_FILE)).ok()
+    }
+
+    /// Writes the plan and spawns a guard for it. Blocks.
+    pub(in crate::tasks) fn start(&self, plan: &RunPlan) -> io::Result<Child> {
+        if let Some(unit) = TasksUnit::get() {
+            unit.ensure_running();
+        }
+        replace_file(&self.dir.join(PLAN_FILE), &serde_json::to_vec(plan)?)?;
+        let listener = OwnedFd::from(crate::socket::bind(&self.socket, None)?.into_std()?);
+        let mut command = Command::from(self_command(GUARD_SUBCOMMAND, &self.dir));
+        command.envs(plan.launch.variables.prefixed());
+        command.envs(crate::tasks::inherited_env()).stdin(listener).stdout(Stdio::null()).stderr(Stdio::null()).spawn()
+    }
+
+    /// Whether a guard may be running. An inconclusive connection error counts as yes.
+    pub(crate) async fn exists(&self) -> bool {
+        !UnixStream::connect(&self.socket).await.is_err_and(|error| is_absent(&error))
+    }
+
+    /// Supervises the guard until no process of the run is left, and returns the outcome. Calls the callback for each
+    /// status that the guard sends.
+    pub(in crate::tasks) async fn supervise(
+        self,
+        child: Option<Child>,
+        mut desired_states: watch::Receiver<DesiredState>,
+        on_update: impl Fn(GuardUpdate),
+    ) -> RunOutcome {
+        let mut last_status: Option<GuardStatus> = None;
+        let adopted_plan = if child.is_none() { self.read_plan() } else { None };
+        let first_status_timeout =
+            adopted_plan.map_or(FIRST_STATUS_TIMEOUT, |plan| plan.desired.lease_length.scale(FIRST_STATUS_TIMEOUT));
+        while last_status.as_ref().is_none_or(|status| status.end.is_none()) {
+            match UnixStream::connect(&self.socket).await {
+                Ok(stream) if timeout(first_status_timeout, stream.readable()).await.is_err() => {
+                    tracing::warn!(dir = %self.dir.display(), "guard is not responding; killing it and its task");
+                    if let Ok(status) = read_json::<GuardStatus>(&self.dir.join(STATUS_FILE)) {
+                        status.guard.kill();
+                    }
+                }
+                Ok(stream) => exchange_messages(stream, &mut desired_states, &mut last_status, &on_update).await,
+                Err(error) if is_absent(&error) => break,
+                Err(_) => sleep(RETRY_DELAY).await,
+            }
+        }
+        let mut outcome = None;
+        if let Some(status) = last_status {
+            if status.end.is_none() {
+                // The guard may still be alive if only its socket was removed.
+                status.guard.kill();
+            }
+            status.guard.wait_and_kill_group(child).await;
+            outcome = status.end;
+        }
+        let _ = std::fs::remove_file(&self.socket);
+        loop {
+            if let Some(outcome) = outcome {
+                let handle = self.clone();
+                if let Err(error) = blocking(move || handle.erase_fingerprint()).await {
+                    tracing::warn!(dir = %self.dir.display(), %error, "cannot remove the fingerprint of a run");
+                }
+                return outcome;
+            }
+            let handle = self.clone();
+            match blocking(move || handle.recover_outcome()).await {
+                Ok(recovered) => outcome = Some(recovered),
+                Err(error) => {
+                    tracing::warn!(dir = %self.dir.display(), %error, "cannot clean up after a task; retrying");
+                    sleep(RETRY_DELAY * 10).await;
+                }
+            }
+        }
+    }
+
+    /// Removes the fingerprint from the plan on disk after the run, since it could be used to test guesses of a secret.
+    /// Blocks.
+    fn erase_fingerprint(&self) -> io::Result<()> {
+        let Some(plan) = self.read_plan().filter(|plan| plan.rendered.is_some()) else { return Ok(()) };
+        replace_file(&self.dir.join(PLAN_FILE), &serde_json::to_vec(&RunPlan { rendered: None, ..plan })?)
+    }
+
+    /// Determines the outcome of a run whose guard is gone. If the guard was killed, its cleaner may have been killed
+    /// too, so this runs the cleaner again. Blocks.
+    fn recover_outcome(&self) -> io::Result<RunOutcome> {
+        let status = match read_json::<GuardStatus>(&self.dir.join(STATUS_FILE)) {
+            Ok(GuardStatus { end: Some(outcome), .. }) => return Ok(outcome),
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return Ok(RunOutcome::NotStarted {
+                    reason: "the guard exited before starting the task".into(),
+                    permanent: false,
+                });
+            }
+            status => status.ok(),
+        };
+        if let Some(status) = &status {
+            status.guard.kill();
+        }
+        let description = "terminated because its guard was killed or the machine rebooted".to_owned();
+        if let Ok(plan) = read_json::<RunPlan>(&self.dir.join(PLAN_FILE)) {
+            // If the task's process has exited, its pid may have been reused.
+            let group = status.and_then(|status| status.task).filter(Process::is_alive).map(|task| task.pid());
+            if !cleaner::command(&plan, group).stdin(Stdio::null()).status()?.success() {
+                return Err(io::Error::other("the cleaner was killed"));
+            }
+            LogWriter::new(&self.dir, plan.run).event(&description);
+        }
+        Ok(RunOutcome::Exited { code: None, cause: None, description })
+    }
+}
+
+fn is_absent(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused)
+}
+
+/// Returns when the worker kills the task itself because the guard has failed to. With a lease, that is at most halfway
+/// between the SIGKILL deadline and the earliest start on another worker.
+fn force_kill_deadline(desired: DesiredState) -> Option<u64> {
+    let lease_deadline = desired
+        .granted_lease()
+        .map(|lease| lease.requested_at + lease.length.kill_ms().midpoint(lease.length.wait_ms()));
+    desired.deadlines().map(|deadlines| deadlines.kill + KILL_MARGIN_MS).into_iter().chain(lease_deadline).min()
+}
+
+/// Sends desired states and receives statuses until the connection closes. Kills the guard if it misses a deadline.
+async fn exchange_messages(
+    mut stream: UnixStream,
+    desired_states: &mut watch::Receiver<DesiredState>,
+    last_status: &mut Option<GuardStatus>,
+    on_update: &impl Fn(GuardUpdate),
+) {
+    let (reader, writer) = stream.split();
+    let mut lines = BufReader::new(reader).lines();
+    desired_states.mark_changed();
+    loop {
+        let desired = *desired_states.borrow();
+        let kill_at =
+            last_status.as_ref().and_then(|status| force_kill_deadline(desired.with_lease(status.granted_lease())));
+        let time_left = kill_at.map(|deadline| deadline.saturating_sub(boot_ms()));
+        tokio::select! {
+            biased;
+            line = lines.next_line() => {
+                let Ok(Some(line)) = line else { return };
+                if let Ok(status) = serde_json::from_str::<GuardStatus>(&line) {
+                    on_update(GuardUpdate { is_running: !status.is_preparing && status.end.is_none(), cause: status.cause });
+                    *last_status = Some(status);
+                }
+            }
+            Ok(()) = desired_states.changed() => send_json(writer.as_ref(), &*desired_states.borrow_and_update()),
+            () = sleep(Duration::from_millis(time_left.unwrap_or(0)).max(RETRY_DELAY)), if time_left.is_some() => {
+                if let Some(guard) = last_status.as_ref().map(|status| &status.guard).filter(|guard| guard.is_alive()) {
+                    tracing::warn!(pid = guard.pid(), "guard did not stop its task in time; killing both");
+                    guard.kill();
+                }
+            }
+        }
+    }
+}
