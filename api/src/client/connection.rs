@@ -38,6 +38,7 @@ pub(super) struct Connection {
     pub(super) sender: SendRequest<Body>,
     /// The index of the peer in `Pool::addresses`.
     pub(super) index: usize,
+    is_reused: bool,
     _driver: JoinSet<()>,
 }
 
@@ -58,7 +59,7 @@ impl Pool {
         let pop = || lock(&self.idle).pop();
         while let Some((mut connection, since)) = pop() {
             if since.elapsed() < MAX_IDLE_TIME && connection.sender.ready().await.is_ok() {
-                return Ok(connection);
+                return Ok(Connection { is_reused: true, ..connection });
             }
         }
         // Boxed, since the state of a TLS handshake would make every call's future large.
@@ -78,7 +79,7 @@ impl Pool {
         let mut driver = JoinSet::new();
         // Connection errors are also reported to the pending request.
         driver.spawn(async move { drop(connection.with_upgrades().await) });
-        Ok(Connection { sender, index, _driver: driver })
+        Ok(Connection { sender, index, is_reused: false, _driver: driver })
     }
 
     /// Drops the idle connections to this address, and makes the next request try it last.
@@ -93,24 +94,35 @@ impl Pool {
 /// Sends a request once and reads the response headers. The client's timeout is measured from `start`.
 pub(super) async fn send_once(client: &Client, request: &mut Request, start: Instant) -> Result<Incoming, Error> {
     let mut request = request.build()?;
-    let time_left = || client.timeout.saturating_sub(start.elapsed());
-    let mut connection =
-        timeout(time_left(), client.pool.take()).await.map_err(|_| Error::timeout(client.timeout))??;
-    let index = connection.index;
     let headers = request.headers_mut();
-    headers.insert(HOST, client.pool.addresses[index].authority().try_into().map_err(Error::usage)?);
     headers.insert(USER_AGENT, HeaderValue::from_static(concat!("longshore/", env!("CARGO_PKG_VERSION"))));
     if let Some(token) = &client.token {
         headers.append(AUTHORIZATION, token.clone());
     }
-
     let outcome_if_lost = if request.method().is_safe() { Outcome::NotDone } else { Outcome::Unknown };
-    let response = match timeout(time_left(), connection.sender.send_request(request)).await {
-        Ok(Ok(response)) => {
-            Incoming::new(response, connection, client.clone(), outcome_if_lost).error_for_status().await
-        }
-        Ok(Err(error)) => Err(no_response_error(&error).with_outcome(outcome_if_lost)),
-        Err(_) => Err(Error::timeout(client.timeout).with_outcome(outcome_if_lost)),
+    let time_left = || client.timeout.saturating_sub(start.elapsed());
+
+    let (index, response) = loop {
+        let mut connection =
+            timeout(time_left(), client.pool.take()).await.map_err(|_| Error::timeout(client.timeout))??;
+        let index = connection.index;
+        let host = client.pool.addresses[index].authority().try_into().map_err(Error::usage)?;
+        request.headers_mut().insert(HOST, host);
+        let response = match timeout(time_left(), connection.sender.try_send_request(request)).await {
+            Ok(Ok(response)) => {
+                Incoming::new(response, connection, client.clone(), outcome_if_lost).error_for_status().await
+            }
+            Ok(Err(mut error)) => match error.take_message() {
+                // A pooled connection closed before any byte was written, so even a write is safe to send on another.
+                Some(unsent) if connection.is_reused => {
+                    request = unsent;
+                    continue;
+                }
+                _ => Err(no_response_error(&error.into_error()).with_outcome(outcome_if_lost)),
+            },
+            Err(_) => Err(Error::timeout(client.timeout).with_outcome(outcome_if_lost)),
+        };
+        break (index, response);
     };
     if response.as_ref().is_err_and(Error::is_temporary) {
         client.pool.avoid(index);
@@ -128,4 +140,36 @@ fn no_response_error(error: &hyper::Error) -> Error {
     };
     let cause = if error.is_parse() { Cause::NotHttp } else { Cause::Unspecified };
     Error::new(ErrorKind::Transport, message).with_cause(cause)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::net::TcpListener;
+
+    #[tokio::test]
+    async fn an_unsent_write_moves_from_a_closed_pooled_connection_to_a_new_one() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = Client::new(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+        let mut stale = client.pool.open(0).await.unwrap();
+        let _first = listener.accept().await.unwrap();
+        stale.sender.ready().await.unwrap();
+        // On this single-threaded runtime, the abort takes effect only after the request is queued.
+        stale._driver.abort_all();
+        client.pool.put(stale);
+
+        let mut server = JoinSet::new();
+        server.spawn(async move {
+            let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+            let mut request_line = String::new();
+            stream.read_line(&mut request_line).await.unwrap();
+            stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+            (request_line, stream)
+        });
+        let mut request = Request::new(http::Method::PUT, "/v1/kv/a".to_owned());
+        assert!(send_once(&client, &mut request, Instant::now()).await.is_ok());
+        let (request_line, _stream) = server.join_next().await.unwrap().unwrap();
+        assert_eq!(request_line, "PUT /v1/kv/a HTTP/1.1\r\n");
+    }
 }
