@@ -84,7 +84,7 @@ pub(crate) fn announce_control(control: &ControlNode) -> bool {
         match create_link(&dir, control.node_id(), socket) {
             Ok(()) => return true,
             Err(error) => {
-                tracing::debug!(folder = %dir.display(), %error, "cannot create a symlink to the API socket")
+                tracing::debug!(dir = %dir.display(), %error, "cannot create a symlink to the API socket")
             }
         }
     }

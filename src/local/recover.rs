@@ -59,9 +59,9 @@ pub(crate) async fn recover(args: &Recover, format: Format) -> anyhow::Result<()
         return Err(CliError::new(Exit::Conflict, message).into());
     }
     longshore_migrate::migrate_control_dir(&args.data)?;
-    let (remains, founded) = longshore_storage::recover(&args.data).await?;
+    let (remains, group) = longshore_storage::recover(&args.data).await?;
     if format == Format::Json {
-        let NewGroup { node, index, backup_dir: kept, review } = founded;
+        let NewGroup { node, index, backup_dir: kept, review } = group;
         return output::json(&RecoveryReport {
             remains: to_json(&remains),
             founded: RecoveredNodeJson { node, index, kept },
@@ -69,7 +69,7 @@ pub(crate) async fn recover(args: &Recover, format: Format) -> anyhow::Result<()
         });
     }
     print(&remains)?;
-    print_next_steps(&founded, &args.data, &remains.cluster)
+    print_next_steps(&group, &args.data, &remains.cluster)
 }
 
 fn print(remains: &NodeDataSummary) -> anyhow::Result<()> {

@@ -114,17 +114,17 @@ fn verify(file: &Path, format: Format) -> anyhow::Result<()> {
 
 async fn restore(args: &Restore, format: Format) -> anyhow::Result<()> {
     let copy = longshore_migrate::converted_snapshot(&args.file)?;
-    let (summary, founded) =
+    let (summary, group) =
         saved_snapshot::restore(copy.as_ref().map_or(&args.file, |copy| copy.path()), &args.data).await?;
     let summary = Summary { size: fs::metadata(&args.file)?.len(), ..summary };
     let missing = archives::restore(&archive_dir(&args.file), &digests(&summary), &args.data)?;
     let backup = Backup { summary, missing };
     if format == Format::Json {
         let snapshot = to_json(&backup);
-        return output::json(&RestoreReport { snapshot, node: founded.node, data: &args.data, review: founded.review });
+        return output::json(&RestoreReport { snapshot, node: group.node, data: &args.data, review: group.review });
     }
     print(&backup, &args.file, format, "restored")?;
-    print_next_steps(&founded, &args.data, &backup.summary.cluster)?;
+    print_next_steps(&group, &args.data, &backup.summary.cluster)?;
     if !backup.missing.is_empty() {
         output::line(
             "\nThese archives are missing or corrupt. Workers keep the copies that they have. For other workers, copy the files\n\

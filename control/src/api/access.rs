@@ -167,7 +167,7 @@ async fn run_or_reject<F: Future<Output = Response>>(
             let method = request.method();
             let path = request.uri().path();
             if REJECTION_LOG_LIMIT.allow() {
-                tracing::info!(target: "longshore::audit", who = caller, %method, path, status, reason, "audit: refused");
+                tracing::info!(target: "longshore::audit", who = caller, %method, path, status, why = reason, "audit: refused");
             }
             let mut response = Problem::from(failure).into_response();
             response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));

@@ -177,8 +177,8 @@ async fn run(
     commit_and_describe(&api, &name, Command::RunNow { instance: name.clone(), node }).await
 }
 
-async fn set_desired_state(api: &Context, instance: &str, wanted: DesiredInstanceState) -> Result<Instance, Problem> {
-    commit_and_describe(api, instance, Command::SetInstance { instance: instance.to_owned(), desired: wanted }).await
+async fn set_desired_state(api: &Context, instance: &str, desired: DesiredInstanceState) -> Result<Instance, Problem> {
+    commit_and_describe(api, instance, Command::SetInstance { instance: instance.to_owned(), desired }).await
 }
 
 #[cfg(test)]

@@ -93,7 +93,7 @@ impl FanOut {
         Self { id: Some(id), ..self.clone() }
     }
 
-    /// Sends the request, and yields each part of each response as it arrives. Every worker's response ends with an
+    /// Sends the request, and yields each part of each response as it arrives. Every worker's response ends with a
     /// [`ResponseEvent::End`].
     ///
     /// # Errors
@@ -114,7 +114,7 @@ impl FanOut {
     /// Sends the request, and yields each worker's complete response.
     ///
     /// # Errors
-    /// See [`Self::ask`].
+    /// See [`Self::stream_responses`].
     pub(crate) fn collect_responses(
         &self,
         request: FanOutRequest,
@@ -157,7 +157,7 @@ impl FanOut {
         let [timeout_ms, away_ms] =
             [timeout, disconnect_timeout].map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
         let part_bytes = u32::try_from(part_bytes).expect("a part has at most 64 KiB");
-        let ask = JobRequest {
+        let job_request = JobRequest {
             id: self.id,
             service: handler.to_owned(),
             body,
@@ -169,7 +169,7 @@ impl FanOut {
         let context = Arc::new(FanOutContext {
             requests: self.requests.clone(),
             lifecycle: self.lifecycle.clone(),
-            body: encode(&ask).into(),
+            body: encode(&job_request).into(),
             max_part_bytes: part_bytes,
             timeout,
             disconnect_timeout,

@@ -184,7 +184,7 @@ impl TestWorker {
                 });
             }
             WorkerCommand::Stop { task, .. } => state.tasks.retain(|status| status.task != task),
-            WorkerCommand::SetState { desired: wanted } => state.desired = wanted,
+            WorkerCommand::SetState { desired } => state.desired = desired,
             WorkerCommand::DropArchives { digests } => state.archives.retain(|digest| !digests.contains(digest)),
         }
     }

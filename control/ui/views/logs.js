@@ -73,7 +73,7 @@ function useLog(task) {
 /** @param {Line} line */
 function text({ notice, detail, bytes, text }) {
   if (notice === "missed") return `${formatSize(bytes ?? 0)} of output were lost to log rotation`;
-  if (notice) return `the worker is ${notice}${detail ? `: ${detail}` : ""}`;
+  if (notice) return detail ? `output is unavailable: ${detail}` : `the worker is ${notice}`;
   const stripped = stripAnsi(text ?? "");
   return stripped.length > MAX_LINE_CHARS ? `${stripped.slice(0, MAX_LINE_CHARS)}…` : stripped;
 }

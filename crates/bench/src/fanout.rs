@@ -36,13 +36,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The name and unit of each case, in the order of the values that [`round`] returns.
 const CASES: [(&str, &str); 8] = [
     ("`node list`", "s"),
-    ("a question to all", "s"),
-    ("a question to all that takes them 1 s, the leader is killed: until the last answer", "s"),
-    ("answers `not done` then", "answers"),
-    ("answers `unknown` then", "answers"),
-    ("answers that are missing or not true", "answers"),
-    ("leader killed: until all workers are driven again", "s"),
-    ("handshakes until then, for each worker of the killed node", "handshakes"),
+    ("request to all workers", "s"),
+    ("leader killed during a 1 s request to all workers: time to the last response", "s"),
+    ("`not done` responses", "responses"),
+    ("`unknown` responses", "responses"),
+    ("missing or incorrect responses", "responses"),
+    ("leader killed: time until all workers have an owner again", "s"),
+    ("handshakes in that time, per worker of the killed node", "handshakes"),
 ];
 
 pub(crate) async fn fanout(args: &Fanout, timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {

@@ -18,11 +18,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const CASES: [(&str, &str); 7] = [
     ("first arrival: until all workers are attached", "s"),
     ("memory of the control node per idle worker", "KiB"),
-    ("processor time of the control node while they are idle", "% of a core"),
-    ("sessions lost while they are idle", "sessions"),
+    ("CPU usage of the control node with idle workers", "% of a core"),
+    ("sessions lost while idle", "sessions"),
     ("control node killed and started again: until all workers are attached", "s"),
-    ("processor time of the control node until then", "s"),
-    ("attempts of workers that failed until then", "attempts"),
+    ("CPU time of the control node during that restart", "s"),
+    ("failed connection attempts during that restart", "attempts"),
 ];
 
 pub(crate) async fn workers(args: &Workers, timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {

@@ -95,7 +95,7 @@ fn fanout_outcomes_are_correct_when_the_leader_is_killed() {
         let case = cases.iter().find(|case| case["case"].as_str().is_some_and(|case| case.starts_with(name)));
         case.expect("the case is missing")["ours"]["rate"].clone()
     };
-    assert_eq!((figure("answers `not done`"), figure("answers that are missing")), (0.0.into(), 0.0.into()));
+    assert_eq!((figure("`not done`"), figure("missing or incorrect")), (0.0.into(), 0.0.into()));
 }
 
 #[test]

@@ -94,9 +94,9 @@ pub const FILE_GET_ZSTD: &str = "file.get.zstd";
 
 /// Replies with the request body. Every worker supports it.
 pub const ECHO: &str = "echo";
-/// Starts a job on a worker. [`JobRequest`](crate::ask::JobRequest) → [`Part`](crate::ask::Part).
+/// Starts a job on a worker. [`JobRequest`](crate::job::JobRequest) → [`ResponsePart`](crate::job::ResponsePart).
 pub const ASK: &str = "ask";
-/// Fetches another part of a job's response. [`More`](crate::ask::More) → [`Part`](crate::ask::Part).
+/// Fetches another part of a job's response. [`PartRequest`](crate::job::PartRequest) → [`ResponsePart`](crate::job::ResponsePart).
 pub const MORE: &str = "more";
 /// Cancels a job whose caller has left. The job's [`RequestId`](crate::RequestId) → empty.
 pub const STOP: &str = "stop";

@@ -1,4 +1,4 @@
-//! Messages that upgrade a node's binary. [`crate::class`] and [`crate::ask::service`] list when each is sent.
+//! Messages that upgrade a node's binary. [`crate::class`] and [`crate::job::handler`] list when each is sent.
 
 use crate::Digest;
 use crate::file::FileContent;

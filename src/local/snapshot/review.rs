@@ -5,13 +5,13 @@ use longshore_storage::{NewGroup, RestoreReview};
 use longshore_wire::worker::LEASE_WAIT_MS;
 use std::path::Path;
 
-pub(in crate::local) fn print_next_steps(founded: &NewGroup, data: &Path, cluster: &str) -> anyhow::Result<()> {
-    let review = &founded.review;
+pub(in crate::local) fn print_next_steps(group: &NewGroup, data: &Path, cluster: &str) -> anyhow::Result<()> {
+    let review = &group.review;
     let data = data.display();
     let seconds = LEASE_WAIT_MS / 1000;
     print_restored_credentials(review)?;
-    line(&format!("\n{data} now contains control node {}, the only member of cluster '{cluster}'.", founded.node))?;
-    if let Some(old_data) = &founded.backup_dir {
+    line(&format!("\n{data} now contains control node {}, the only member of cluster '{cluster}'.", group.node))?;
+    if let Some(old_data) = &group.backup_dir {
         line(&format!("The old data is in {}; delete it once the cluster is healthy.", old_data.display()))?;
     }
     line(

@@ -25,7 +25,7 @@ impl UpgradeHandler {
                 let state = self.receive_binary(content, size, output).await;
                 let who = &request.caller;
                 let sha256 = content.digest;
-                tracing::info!(target: "longshore::audit", who, %sha256, taken = state.is_ok(), "audit: binary upload");
+                tracing::info!(target: "longshore::audit", who, %sha256, taken = state.is_ok(), "audit: a new program");
                 state?
             }
             UpgradeStep::Start(sha256) => self.upgrades.start(sha256)?,

@@ -62,7 +62,7 @@ fn authorize_site<const N: usize, Q: DeserializeOwned + 'static>(
 }
 
 async fn apply(api: &Context, change: &NodeUpdate, nodes: Vec<NodeId>) -> Result<(), Problem> {
-    let wanted = match change.state {
+    let desired = match change.state {
         None => None,
         Some(nodes::WantedState::Ready) => Some(DesiredNodeState::Ready),
         Some(nodes::WantedState::Standby) => Some(DesiredNodeState::Standby),
@@ -75,18 +75,14 @@ async fn apply(api: &Context, change: &NodeUpdate, nodes: Vec<NodeId>) -> Result
     for nodes in nodes.chunks(MAX_NODES_PER_COMMAND) {
         let mut commands = Vec::new();
         if !change.labels.is_empty() {
-            if wanted.is_some() {
+            if desired.is_some() {
                 // Validate the labels first: the state must not change if they are rejected.
                 api.group.state().labels_after_change(nodes, &set, &removed)?;
             }
             commands.push(Command::SetLabels { nodes: nodes.to_vec(), set: set.clone(), removed: removed.clone() });
         }
-        if let Some(wanted) = wanted {
-            commands.push(Command::SetDesiredState {
-                nodes: nodes.to_vec(),
-                desired: wanted,
-                grace_ms: change.deadline_ms,
-            });
+        if let Some(desired) = desired {
+            commands.push(Command::SetDesiredState { nodes: nodes.to_vec(), desired, grace_ms: change.deadline_ms });
         }
         // Commit both in one log entry. Otherwise the placer could assign a task to a node that has its new labels
         // but is not yet on standby.

@@ -47,7 +47,7 @@ pub(super) fn record_start(group: &Group, request: &FanOutRequest) -> Option<Out
             DataRequest::Remove(filter) => data_event("remove", filter),
             DataRequest::Restore { filter, .. } => data_event("restore", filter),
         },
-        other => NewEvent::action("request", format!("called the handler {other}")),
+        other => NewEvent::action("request", format!("called the service {other}")),
     };
     let kind = event.kind().to_owned();
     let action_id = Ulid::generate().to_string();

@@ -110,6 +110,6 @@ fn check_free_space(worker: &WorkerConnection, size: u64) -> Result<(), Failure>
     let free_mib = free >> 20;
     Err(Failure::new(
         Code::NoSpace,
-        format!("no space: it needs {size_mib} MiB, and the worker's disk has {free_mib} MiB free"),
+        format!("no space: needs {size_mib} MiB, but the worker's disk has {free_mib} MiB free"),
     ))
 }

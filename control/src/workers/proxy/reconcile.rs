@@ -78,7 +78,7 @@ impl Step {
             Self::Push(digest) => StepKey::Push(*digest),
             Self::Start(spec) => StepKey::Start(spec.task.clone(), (spec.revision, spec.update)),
             Self::Stop(task, _) => StepKey::Stop(task.clone()),
-            Self::SetState(wanted) => StepKey::SetState(*wanted),
+            Self::SetState(desired) => StepKey::SetState(*desired),
             Self::DropArchives(_) => StepKey::DropArchives,
         }
     }
