@@ -162,9 +162,12 @@ impl AppSocket {
         self.send(call).await?.json().await.map_err(SocketError)
     }
 
-    /// Discards the response body. It must still be read, or the connection is not reused.
+    /// Discards the response body, which is read only so that the connection can be reused.
     async fn execute<Q, B, R>(&self, call: impl Fn() -> Call<Q, B, R>) -> Result<(), SocketError> {
-        self.send(call).await?.bytes().await.map(drop).map_err(SocketError)
+        let response = self.send(call).await?;
+        // The status has already confirmed the write, so a truncated body is no failure.
+        let _ = response.bytes().await;
+        Ok(())
     }
 
     /// Retries only a request that has certainly not reached the worker.
