@@ -115,7 +115,7 @@ fn print_lease_note(instance: &Instance) {
     if instance.when_lost == WhenLost::Replace {
         let lease = lease_length(instance).unwrap_or_default();
         output::message(&format!(
-            "note: a task is stopped after {lease} without a majority of the control nodes, so that another worker can take over; use `--when-lost wait` to keep it running",
+            "note: a task stops if its worker cannot reach a quorum of control nodes for {lease}, so that another worker can take over; use `--when-lost wait` to keep it running",
         ));
     }
 }

@@ -40,7 +40,7 @@ async fn change(
     })
 }
 
-/// Formats a task's partitions as ranges: `0-3,9 (5 in all)`.
+/// Formats a task's partitions as ranges: `0-3,9 (5 total)`.
 pub(super) fn format_partitions(task: &Task) -> String {
     let numbers = &task.partitions;
     let ranges = numbers.chunk_by(|a, b| a + 1 == *b).map(|range| match range {
@@ -50,7 +50,7 @@ pub(super) fn format_partitions(task: &Task) -> String {
     if numbers.is_empty() {
         "-".to_owned()
     } else {
-        format!("{} ({} in all)", ranges.collect::<Vec<_>>().join(","), numbers.len())
+        format!("{} ({} total)", ranges.collect::<Vec<_>>().join(","), numbers.len())
     }
 }
 

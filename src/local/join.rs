@@ -87,7 +87,7 @@ pub(crate) async fn join(globals: &Globals, args: Join) -> anyhow::Result<()> {
         return output::line(&format!("{name} is a worker of cluster {cluster} and is ready"));
     }
     output::message(&format!(
-        "{name} may join cluster {cluster}. No systemd service manages it on this machine, so start the worker with:"
+        "{name} is authorized to join cluster {cluster}. No systemd service manages it on this machine, so start the worker with:"
     ));
     output::line(&command)
 }

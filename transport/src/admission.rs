@@ -118,7 +118,7 @@ impl Admission {
         Some(AdmissionPermit { shared: Arc::clone(&self.0), address, id, activation: Some(receiver), is_parked: false })
     }
 
-    /// Whether so many connections are unauthenticated that a QUIC client must first validate its address.
+    /// Whether enough connections are unauthenticated that a QUIC client must first validate its address.
     pub(crate) fn is_under_load(&self) -> bool {
         self.0.state().pending >= self.0.limits.max_active.div_ceil(2)
     }

@@ -330,7 +330,7 @@ pub enum Command {
     /// Records an event that did not result from a Raft command.
     #[serde(rename = "record")]
     RecordEvent {
-        /// The name of whoever caused the event.
+        /// The name of the caller that caused the event.
         who: String,
         /// The event's time in Unix milliseconds.
         time_ms: u64,

@@ -62,7 +62,7 @@ fn responses_from_task(group: &ControlGroup) -> Vec<String> {
     cli.text(&["app", "deploy", app.to_str().unwrap()]);
     cli.text(&["flow", "start", "client", "--name", "client"]);
     let task = wait_for("the task", || {
-        let tasks = cli.try_json(&["task", "list", "--instance", "asker"])?;
+        let tasks = cli.try_json(&["task", "list", "--instance", "client"])?;
         tasks[0]["task"].as_str().map(str::to_owned).ok_or_else(|| tasks.to_string())
     });
     wait_for("the task's output", || {
@@ -96,12 +96,10 @@ fn a13_every_node_returns_the_same_responses() {
     let mut worker = worker(&group, group.dir.path());
     worker.start(&[]);
     let leader = wait_for("a leader", || group.leader(0));
-    let follower_with_role = |follower_with_role: &str| {
+    let follower_with_role = |role: &str| {
         let members = group.members(0).unwrap();
         let has_role = |index: &usize| {
-            members
-                .iter()
-                .any(|member| member["name"] == *group.nodes[*index].name && member["role"] == follower_with_role)
+            members.iter().any(|member| member["name"] == *group.nodes[*index].name && member["role"] == role)
         };
         (0..4).filter(|index| *index != leader).find(has_role).unwrap()
     };

@@ -186,7 +186,7 @@ stop.signal = "QUIT"
         cli.text(&["flow", "stop", flow, "--wait"]);
         logs
     };
-    let privileges = run("privileges", "ended with code 7");
+    let privileges = run("privileges", "exited with code 7");
     for expected in ["CapBnd:\t0000000000000000", "NoNewPrivs:\t1", "cannot create new"] {
         assert!(privileges.contains(expected) && !privileges.contains("Uid:\t0"), "{expected}: {privileges}");
     }

@@ -41,11 +41,11 @@ fn logs_are_merged_followed_and_retained() {
     cli.text(&["node", "ready", "worker-3"]);
     wait_followed("out", "worker-3 | tick 1\n");
     cluster.workers[0].start(&[]);
-    wait_followed("err", "worker-1 answers again");
+    wait_followed("err", "worker-1 is reachable again");
     cli.text(&["flow", "stop", "talker", "--wait"]);
     assert!(wait_for("the follower to exit", || follower.try_wait().unwrap().ok_or_else(|| read("err"))).success());
 
-    let retained = wait_logs(&cluster.cli(2), &["talker"], "--- run 1: ended with code 3");
+    let retained = wait_logs(&cluster.cli(2), &["talker"], "--- run 1: exited with code 3");
     let followed = read("out");
     assert!(retained.lines().map(|line| line.split(' ').next()).is_sorted(), "lines must be sorted by time");
     for worker in ["worker-1 |", "worker-2 |", "worker-3 |"] {

@@ -41,7 +41,7 @@ fn a_scheduled_flow_waits_runs_on_request_and_shows_a_failure() {
     assert!(site.run("flow upgrade site", 0).contains("1 of 1 tasks ready"));
     site.wait_task("the task to be scheduled", |task| task["state"] == "scheduled");
     let output = site.run("flow show site", 0);
-    for part in ["0 3 29 2 * (Europe/Berlin)", "next run", "succeeded", "failed: ended with code 7"] {
+    for part in ["0 3 29 2 * (Europe/Berlin)", "next run", "succeeded", "failed: exited with code 7"] {
         assert!(output.contains(part), "{part}");
     }
     assert_eq!(site.lines("runs"), ["w1 0", "w1 7"], "start, resume and upgrade must not trigger a run");

@@ -21,7 +21,9 @@ pub enum HandshakeError {
     #[error("connection failed during the handshake (waiting for {waiting_for}): {source}")]
     Io { waiting_for: &'static str, source: std::io::Error },
     /// The peer closed the connection without sending a rejection.
-    #[error("the peer closed the connection during the handshake (waiting for {waiting_for}); see the peer's log")]
+    #[error(
+        "the peer closed the connection during the handshake (waiting for {waiting_for}); check the URI's port and transport, or see the peer's log"
+    )]
     Closed { waiting_for: &'static str },
     #[error(
         "handshake message of {length} bytes exceeds the limit of {MAX_MESSAGE_BYTES} bytes: the peer uses another protocol, or a name is too long"

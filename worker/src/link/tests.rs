@@ -117,7 +117,7 @@ async fn log_of_stopped_task_is_readable() {
     wait_for_log(&control, &spec, None, "F hi\n").await;
     control.send_command(1, WorkerCommand::Stop { task: spec.task.clone(), grace_ms: None }).await.unwrap();
     control.send_command(1, WorkerCommand::Stop { task: spec.task.clone(), grace_ms: None }).await.unwrap();
-    let log = wait_for_log(&control, &spec, None, "ended with code").await;
+    let log = wait_for_log(&control, &spec, None, "exited with code").await;
     assert!(log.contains("bye\n"), "{log}");
     let has_no_tasks = || control.reports.lock().unwrap().last()?.tasks.is_empty().then_some(());
     eventually("a report without the task", has_no_tasks).await;

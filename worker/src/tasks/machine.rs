@@ -376,8 +376,7 @@ impl TaskMachine {
                     && self.history.restarts > 0
                     && let Some(last_exit) = message
                 {
-                    // The dashboard matches the text "its last run: ".
-                    return (state, Some(format!("its last run: {last_exit}")));
+                    return (state, Some(format!("previous run: {last_exit}")));
                 }
                 (state, reason.map(str::to_owned))
             }

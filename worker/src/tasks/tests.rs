@@ -190,7 +190,7 @@ async fn exit_code_and_output_are_retained_while_the_worker_is_down() {
     let fixture = Fixture::start(dir.path(), script).await;
     assert_ne!(fixture.status().unwrap().state, TaskState::Running);
     assert_eq!(fixture.wait_for_state(TaskState::Failed).await.exit_code, Some(3));
-    assert!(fixture.output().ends_with("bye\nended with code 3\n"), "{}", fixture.output());
+    assert!(fixture.output().ends_with("bye\nexited with code 3\n"), "{}", fixture.output());
 }
 
 #[tokio::test]

@@ -38,7 +38,7 @@ pub struct Event {
     pub time: String,
     /// For example `node.lost`.
     pub kind: String,
-    /// The name of whoever caused the event.
+    /// The name of the caller that caused the event.
     pub who: String,
     /// A human-readable description.
     pub text: String,

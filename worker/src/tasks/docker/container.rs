@@ -157,7 +157,7 @@ impl Container {
         }
         let limit = self.limits.memory.map(|bytes| format!("its limit is {} MiB", bytes.div_ceil(1 << 20)));
         let description = format!(
-            "out of memory ({}); ended with code {code}",
+            "out of memory ({}); exited with code {code}",
             limit.as_deref().unwrap_or("the machine's memory is exhausted")
         );
         Err(RunOutcome::Exited { code: Some(code), cause: None, description })

@@ -328,10 +328,9 @@ impl Guard<'_> {
 
     /// Builds the outcome of a run whose main process has exited with `code`.
     fn describe_exit(&self, code: i32) -> RunOutcome {
-        // The dashboard matches the text "ended with code".
         let exit = match code {
-            129..=192 => format!("ended by signal {} (code {code})", code - 128),
-            _ => format!("ended with code {code}"),
+            129..=192 => format!("terminated by signal {} (code {code})", code - 128),
+            _ => format!("exited with code {code}"),
         };
         let limit = self.plan.limits.memory.map(|bytes| format!("its limit is {} MiB", bytes.div_ceil(1 << 20)));
         // The launcher removes a cgroup that it cannot join.
