@@ -144,15 +144,14 @@ impl ControlNode {
         let accept_secret = RestoredNode::new(&dir, &options.credential, &own_secret).accept_secret(group.clone());
         lifecycle.spawn_task(accept_secret);
         let own_verifier = own_verifier(&group, options.bootstrap.as_ref(), own_secret, options.credential).await;
-        let schedule = Schedule::new(options.snapshots, options.cluster.clone());
         let core = CoreComponents {
             dir: dir.path().to_owned(),
             registration,
             identity,
+            schedule: Schedule::new(options.snapshots, options.cluster.clone()),
             cluster: options.cluster,
             max_sessions: options.max_sessions,
             timers: options.timers,
-            schedule,
             upgrades: options.upgrades,
             blobs,
             peers,

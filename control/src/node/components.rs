@@ -139,14 +139,13 @@ impl CoreComponents {
     /// Fails if the bootstrap fails. Nothing is left running.
     pub(super) async fn start_remaining(
         mut self,
-        sockets: Sockets,
+        mut sockets: Sockets,
         leave_requests: mpsc::Receiver<LeaveRequest>,
     ) -> Result<WorkerHandover, GroupError> {
         let dependents = self.create_dependents();
-        let dashboard = sockets.dashboard(self.registration.node);
         let acceptor = self.acceptor(&dependents);
         self.serve_peers(&dependents, &acceptor);
-        for listener in sockets.listeners {
+        for listener in sockets.listeners.drain(..) {
             self.lifecycle.spawn("listener", sessions::listen(Arc::clone(&acceptor), listener));
         }
         let listening: Vec<SocketAddr> = sockets.listening.iter().map(|(_, address)| *address).collect();
@@ -160,29 +159,29 @@ impl CoreComponents {
             return Err(error);
         }
         self.spawn_loops(&dependents);
+        let handover = WorkerHandover {
+            me: self.registration.node,
+            group: self.group.clone(),
+            peers: self.peers.clone(),
+            proxies: dependents.proxies.clone(),
+        };
+        self.lifecycle.spawn("leave loop", leave::run(handover.clone(), self.lifecycle.clone(), leave_requests));
+        self.start_api(dependents, acceptor, sockets);
+        Ok(handover)
+    }
+
+    /// Starts the HTTP API, and the dialer through which it connects to listening workers.
+    fn start_api(self, dependents: DependentComponents, acceptor: Arc<Acceptor>, sockets: Sockets) {
+        let dashboard = sockets.dashboard(self.registration.node);
         let mut metrics = self.metrics(&dependents);
         let Self {
             registration: me, cluster, schedule, blobs, peers, group, lifecycle, discovery, dial, timers, ..
         } = self;
-        let DependentComponents {
-            replication,
-            files,
-            binaries,
-            proxies,
-            router,
-            requests,
-            kv,
-            topics,
-            credentials,
-            ..
-        } = dependents;
-        let drain =
-            WorkerHandover { me: me.node, group: group.clone(), peers: peers.clone(), proxies: proxies.clone() };
-        lifecycle.spawn("leave loop", leave::run(drain.clone(), lifecycle.clone(), leave_requests));
-        let logs = Logs::new(group.clone(), requests.clone());
-        let dialer =
-            WorkerDialer { acceptor: Arc::clone(&acceptor), discovery, dial_options: dial, proxies: proxies.clone() };
-        lifecycle.spawn("worker dialler", dialer.clone().run());
+        let DependentComponents { proxies, requests, .. } = dependents;
+        let fan_out = FanOut::new(group.clone(), requests.clone(), lifecycle.clone());
+        let logs = Logs::new(group.clone(), requests);
+        let dialer = WorkerDialer { acceptor, discovery, dial_options: dial, proxies: proxies.clone() };
+        lifecycle.spawn("worker dialer", dialer.clone().run());
         let readers = api::EventReaders::new(&group);
         let api_metrics = api::ApiMetrics {
             group: group.clone(),
@@ -197,17 +196,17 @@ impl CoreComponents {
             group,
             peers,
             proxies,
-            router,
+            router: dependents.router,
             logs,
-            fan_out: FanOut::new(drain.group.clone(), requests, lifecycle.clone()),
-            kv,
-            topics,
+            fan_out,
+            kv: dependents.kv,
+            topics: dependents.topics,
             blobs,
-            replication,
-            files,
+            replication: dependents.replication,
+            files: dependents.files,
             secret_keys: dependents.secret_keys,
-            binaries,
-            credentials,
+            binaries: dependents.binaries,
+            credentials: dependents.credentials,
             dashboard,
             request_metrics: api::RequestMetrics::new(&mut metrics, api_metrics),
             event_readers: readers,
@@ -218,7 +217,6 @@ impl CoreComponents {
             lifecycle: lifecycle.clone(),
         };
         serve_api(&lifecycle, sockets.api, context);
-        Ok(drain)
     }
 
     fn serve_peers(&self, dependents: &DependentComponents, acceptor: &Arc<Acceptor>) {

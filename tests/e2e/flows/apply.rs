@@ -49,7 +49,7 @@ fn apply_is_idempotent_and_an_invalid_file_changes_nothing() {
     apply(&leased("20s"), "", 0);
     assert_eq!(cli.json(&["flow", "show", "leased"])["lease_ms"], 20_000);
     assert!(apply(&leased("10s"), "", 4).contains("line 7: flows.leased.lease"));
-    assert!(apply("[flows.leased]\napp = \"app-web\"\n", "", 4).contains("another lease"));
+    assert!(apply("[flows.leased]\napp = \"app-web\"\n", "", 4).contains("cannot change its lease"));
 
     run(&cli, "flow start web --name other --on one --wait", 0);
     run(&cli, "topic append orders kept", 0);

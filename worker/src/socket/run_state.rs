@@ -63,7 +63,7 @@ impl RunState {
     }
 
     pub(crate) fn losses(&self) -> Option<Losses> {
-        self.losses.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(losses, _)| losses.clone())
+        self.losses.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(losses, _)| *losses)
     }
 
     /// Sets the time that remains until the task receives SIGKILL.
