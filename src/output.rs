@@ -50,7 +50,8 @@ pub(crate) fn is_closed() -> bool {
     STDOUT_CLOSED.load(Ordering::Relaxed)
 }
 
-/// Prints bytes unfiltered, including colour codes. For a terminal, untrusted text must first pass through [`sanitize`].
+/// Prints bytes unfiltered, including colour codes. For a terminal, untrusted text must first pass through
+/// [`sanitize`].
 pub(crate) fn styled(bytes: &[u8]) -> anyhow::Result<()> {
     let mut stdout = io::stdout().lock();
     ignore_broken_pipe(stdout.write_all(bytes).and_then(|()| stdout.flush()))

@@ -7,7 +7,7 @@
 //! placement  state ─────────────────────────────▶ Assign, CloseWorkers
 //! deadlines  state + clock ─────────────────────▶ ReleaseWorkers, ReleaseLeases, EndWave, DropVersions
 //! leases     state + clock ─────────────────────▶ RevokeLease
-//! ephemeral  state + clock ─────────────────────▶ ForgetWorkers
+//! ephemeral  state + clock ─────────────────────▶ RemoveExpiredWorkers
 //! retention  state + clock ─────────────────────▶ Expire
 //! level      state + group ─────────────────────▶ SetLevel
 //! webhooks   events ────────────────────────────▶ HTTP POST, Webhook

@@ -4,8 +4,8 @@
 //! Listener::accept ─▶ PendingConnection ─ waits for admission ─▶ TLS? ─▶ WebSocket? ─▶ Link
 //! ```
 //!
-//! [`Listener::accept`] never waits for data from a client. That happens in [`PendingConnection::upgrade`], which callers run in
-//! one task per connection. [`Admission`] limits the number of these connections.
+//! [`Listener::accept`] never waits for data from a client. That happens in [`PendingConnection::upgrade`], which
+//! callers run in one task per connection. [`Admission`] limits the number of these connections.
 
 mod rejection;
 

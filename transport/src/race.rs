@@ -2,8 +2,8 @@
 //! previous one, or as soon as an attempt fails. The first link wins and cancels the other attempts, so a dead endpoint
 //! costs 250 ms instead of a full timeout.
 //!
-//! The race does not include the handshake. If that fails, the caller calls [`DialRace::next`] again, and the race resumes
-//! with the remaining endpoints, including the cancelled ones.
+//! The race does not include the handshake. If that fails, the caller calls [`DialRace::next`] again, and the race
+//! resumes with the remaining endpoints, including the cancelled ones.
 
 use crate::dial::{DialError, DialOptions, dial};
 use crate::link::Link;

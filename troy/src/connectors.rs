@@ -1,4 +1,5 @@
-//! The sources and sinks of a flow. To add one, implement [`Connector`] in a new module and list it in [`CONNECTOR_KINDS`].
+//! The sources and sinks of a flow. To add one, implement [`Connector`] in a new module and list it in
+//! [`CONNECTOR_KINDS`].
 
 mod cluster_kv;
 mod cluster_topic;
@@ -35,7 +36,8 @@ use std::cell::Cell;
 trait Connector: Sized + 'static {
     /// Whether the connector's output events are replies to its input events.
     const EMITS_REPLIES: bool = false;
-    /// Whether the connector supports the `reconnect` setting, through [`Context::retry`] or [`Context::open`].
+    /// Whether the connector supports the `reconnect` setting, through [`Context::retry`] or
+    /// [`Context::open_with_retry`].
     const SUPPORTS_RECONNECT: bool = false;
 
     /// Validates the settings. Must have no side effects, because `app pack` calls it too.
@@ -45,8 +47,8 @@ trait Connector: Sized + 'static {
         &[&["in"]]
     }
 
-    /// Opens the connector's resources, calls [`Context::ready`], and runs until the source is exhausted and the input
-    /// queues are closed. An error stops the flow.
+    /// Opens the connector's resources, calls [`Context::mark_ready`], and runs until the source is exhausted and the
+    /// input queues are closed. An error stops the flow.
     async fn run(self, context: Context<'_>) -> Result<()>;
 }
 

@@ -124,7 +124,8 @@ impl Downloader {
         }
     }
 
-    /// Like [`Downloader::download_remaining`], but reads from a stream on which an owner of 0.1.0 pushes the whole content.
+    /// Like [`Downloader::download_remaining`], but reads from a stream on which an owner of 0.1.0 pushes the whole
+    /// content.
     pub(crate) async fn receive_pushed(
         &self,
         stream: impl AsyncRead + Unpin,

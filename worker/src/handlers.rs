@@ -6,9 +6,9 @@
 //! echo ────────────────────▶ the same bytes                              for clients, and as a liveness probe
 //! ```
 //!
-//! A handler is an `async` function that writes its response to an [`JobOutput`]. Dropping its future cancels everything
-//! that it has started. A handler never runs twice for one request, and blocks neither the session nor other handlers.
-//! Only `exec` commands outlive the worker process, because each has a guard process.
+//! A handler is an `async` function that writes its response to an [`JobOutput`]. Dropping its future cancels
+//! everything that it has started. A handler never runs twice for one request, and blocks neither the session nor other
+//! handlers. Only `exec` commands outlive the worker process, because each has a guard process.
 
 mod allowed_dirs;
 mod app;

@@ -113,8 +113,8 @@ impl Group {
         self.record_request(caller, &event.with("step", verb).with("sha256", digest), &nodes);
     }
 
-    /// Wraps the commands in [`Command::Audited`] if the current task has a caller. Returns the data writes that were left
-    /// unwrapped and must be counted instead.
+    /// Wraps the commands in [`Command::Audited`] if the current task has a caller. Returns the data writes that were
+    /// left unwrapped and must be counted instead.
     pub(super) async fn attribute(&self, commands: &mut [(WriteId, Command)]) -> UnrecordedWrites {
         let mut unrecorded = Vec::new();
         if ACTOR.try_with(|_| ()).is_err() {

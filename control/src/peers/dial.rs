@@ -168,8 +168,8 @@ pub(super) async fn dial_node(peers: &Peers, node: NodeId, addresses: &[ClusterU
     Err(failures.into_iter().collect::<Vec<_>>().join("; "))
 }
 
-/// Dials every endpoint that discovery finds. Once a node is connected, waits [`DISCOVERY_LINGER`] for the others, whose dials
-/// then continue in the background. Returns a human-readable summary of the result.
+/// Dials every endpoint that discovery finds. Once a node is connected, waits [`DISCOVERY_LINGER`] for the others,
+/// whose dials then continue in the background. Returns a human-readable summary of the result.
 pub(super) async fn discover(peers: &Peers) -> String {
     if let Err(reason) = peers.0.check_dial_allowed().await {
         return reason;

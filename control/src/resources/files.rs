@@ -5,8 +5,8 @@
 //!                             └─▶ each other owner, once ─▶ its workers
 //! ```
 //!
-//! The files are not part of the replicated state. This node removes a file [`FILE_TTL`] after its last use, and removes
-//! all files when it starts.
+//! The files are not part of the replicated state. This node removes a file [`FILE_TTL`] after its last use, and
+//! removes all files when it starts.
 
 mod compressed;
 

@@ -43,7 +43,7 @@ const EXEC_DISCONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(crate) struct FanOutRequest {
     pub(crate) workers: Vec<NodeId>,
-    /// The name of the worker's request handler, as in [`service`].
+    /// The name of the worker's request handler, as in [`handler`].
     pub(crate) handler: &'static str,
     /// The encoded request, in the handler's own format.
     pub(crate) body: Vec<u8>,

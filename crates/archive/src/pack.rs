@@ -43,8 +43,8 @@ pub struct PackReport {
 ///
 /// The archive contains the paths listed in `include`, or by default all files, including hidden ones. It excludes
 /// `.git` at any depth, and packing's own output at the top level: `app.json`, `NAME.tar`, and names that start with
-/// [`TEMP_FILE_PREFIX`]. A Troy app also gets the libraries that it uses. The output depends only on file names, contents and
-/// executable bits.
+/// [`TEMP_FILE_PREFIX`]. A Troy app also gets the libraries that it uses. The output depends only on file names,
+/// contents and executable bits.
 ///
 /// # Errors
 /// Fails if the directory is not an app, contains a special file or a link that points outside it, exceeds the default

@@ -33,7 +33,7 @@ const KILL_AFTER: Duration = Duration::from_millis(500);
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The name and unit of each case, in the order of the values that [`round`] returns.
+/// The name and unit of each case, in the order of the values that [`run_round`] returns.
 const CASES: [(&str, &str); 8] = [
     ("`node list`", "s"),
     ("request to all workers", "s"),

@@ -32,7 +32,7 @@ struct Inner {
 pub enum Transfer {
     /// The node already has the binary.
     NotNeeded(UpgradeState),
-    /// The caller must write the binary to this file, and then call [`Upgrader::keep`].
+    /// The caller must write the binary to this file, and then call [`Upgrader::stage`].
     Needed(IncomingBinary),
 }
 

@@ -26,8 +26,8 @@ use tokio::time::sleep;
 
 /// Idle timeout for a client that has not authenticated.
 const UNAUTHENTICATED_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Idle timeout for an authenticated client. Within it, the client must send the next request's headers, send [`CHUNK_BYTES`]
-/// bytes of a body, or read as many bytes of a response.
+/// Idle timeout for an authenticated client. Within it, the client must send the next request's headers, send
+/// [`CHUNK_BYTES`] bytes of a body, or read as many bytes of a response.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the idle timeouts are checked.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -72,7 +72,7 @@ impl ClientConnection {
         }
     }
 
-    /// Sets the memory charged for the current request. Up to [`CHUNK_BYTES`] bytes are covered by the connection's base
+    /// Sets the memory charged for the current request. Up to `CHUNK_BYTES` bytes are covered by the connection's base
     /// cost.
     ///
     /// # Errors

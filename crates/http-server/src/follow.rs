@@ -94,8 +94,8 @@ impl StreamBuilder {
         Self { first: chunk.into(), ..self }
     }
 
-    /// Sets the text to send after each [`KEEP_ALIVE_INTERVAL`] of silence. For JSON lines use a space, which every parser
-    /// skips.
+    /// Sets the text to send after each [`KEEP_ALIVE_INTERVAL`] of silence. For JSON lines use a space, which every
+    /// parser skips.
     pub fn keep_alive(self, filler: &'static str) -> Self {
         Self { keep_alive: filler, ..self }
     }

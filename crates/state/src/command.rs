@@ -171,7 +171,7 @@ pub enum Command {
     /// Sets the minimum number of request outcomes that are cached to deduplicate retries.
     #[serde(rename = "set_remembered")]
     SetDedupCapacity {
-        /// A new cluster starts with `REMEMBERED`.
+        /// A new cluster starts with `DEFAULT_DEDUP_CAPACITY`.
         outcomes: u32,
     },
     /// Adds an app version whose archive is already stored. Returns `Reply::Installed`.

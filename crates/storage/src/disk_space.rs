@@ -100,7 +100,7 @@ impl DiskSpace {
         self.free_and_total_bytes().is_none_or(|(free, _)| free >= bytes.saturating_add(self.0.threshold_bytes))
     }
 
-    /// Checks whether `bytes` of entries from the leader may be stored. At `Full`, only [`GRACE_BYTES`] more bytes are
+    /// Checks whether `bytes` of entries from the leader may be stored. At `Full`, only `GRACE_BYTES` more bytes are
     /// accepted, to cover entries that were already in flight.
     ///
     /// # Errors

@@ -1,8 +1,8 @@
 //! Atomic, durable file replacement: write a temporary file, sync it, rename it, and sync the directory.
 //!
-//! After a crash the destination has either its old or its new content. Callers choose the temporary path, because cleanup
-//! code and earlier releases rely on those names. It must be on the destination's file system, and must not be shared by
-//! concurrent writers. A failure leaves the temporary file behind, and the next attempt overwrites it.
+//! After a crash the destination has either its old or its new content. Callers choose the temporary path, because
+//! cleanup code and earlier releases rely on those names. It must be on the destination's file system, and must not be
+//! shared by concurrent writers. A failure leaves the temporary file behind, and the next attempt overwrites it.
 //!
 //! [`replace`] does all the steps. [`write()`] and [`rename`] are its two halves, for callers that act in between. All
 //! functions block.

@@ -12,7 +12,8 @@
 //! | control node → control node | `leaving`, `superseded`, `credential_use`, `node_summaries`, `upgrade`, `secret_key.*`, `raft.*` | | `tunnel`, `blob.*`, `file.get`, `raft.snapshot` |
 //!
 //! A request addressed to a worker is forwarded until it reaches that worker, whose handlers respond. Such a request
-//! can therefore never act as a command from the owner. The Raft group handles all classes that start with [`RAFT_PREFIX`].
+//! can therefore never act as a command from the owner. The Raft group handles all classes that start with
+//! [`RAFT_PREFIX`].
 //!
 //! Requests are documented below as payload → reply.
 
@@ -46,7 +47,8 @@ pub const NODE_INFO: &str = "node_info";
 /// An operation of the key-value store. A worker sends a [`TaskKv`](crate::worker::TaskKv), a client a
 /// [`ClientKv`](crate::client::ClientKv); the reply is a [`KvResponse`](crate::kv::KvResponse).
 pub const KV: &str = "kv";
-/// A topic operation of a task. [`TaskTopic`](crate::worker::TaskTopic) → [`TopicResponse`](crate::worker::TopicResponse).
+/// A topic operation of a task. [`TaskTopic`](crate::worker::TaskTopic) →
+/// [`TopicResponse`](crate::worker::TopicResponse).
 pub const TOPIC: &str = "topic";
 /// A task adds an event to the history. [`TaskEvent`](crate::events::TaskEvent) → the kind under which it is stored.
 pub const EVENT: &str = "event";
@@ -96,7 +98,8 @@ pub const FILE_GET_ZSTD: &str = "file.get.zstd";
 pub const ECHO: &str = "echo";
 /// Starts a job on a worker. [`JobRequest`](crate::job::JobRequest) → [`ResponsePart`](crate::job::ResponsePart).
 pub const ASK: &str = "ask";
-/// Fetches another part of a job's response. [`PartRequest`](crate::job::PartRequest) → [`ResponsePart`](crate::job::ResponsePart).
+/// Fetches another part of a job's response. [`PartRequest`](crate::job::PartRequest) →
+/// [`ResponsePart`](crate::job::ResponsePart).
 pub const MORE: &str = "more";
 /// Cancels a job whose caller has left. The job's [`RequestId`](crate::RequestId) → empty.
 pub const STOP: &str = "stop";

@@ -8,8 +8,8 @@
 //!    │ ◀─────────────── Welcome or Reject ──── │   the server proves that it has the verifier, or rejects the client
 //! ```
 //!
-//! Each is sent as a 4-byte big-endian length and a MessagePack body of at most [`MAX_MESSAGE_BYTES`] bytes. Both proofs
-//! cover the bytes of the first two messages, so those cannot be modified in transit.
+//! Each is sent as a 4-byte big-endian length and a MessagePack body of at most [`MAX_MESSAGE_BYTES`] bytes. Both
+//! proofs cover the bytes of the first two messages, so those cannot be modified in transit.
 
 use crate::{ClusterId, NodeId, Role};
 use serde::{Deserialize, Serialize};

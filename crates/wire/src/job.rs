@@ -21,8 +21,8 @@ pub mod handler {
     pub const ECHO: &str = "echo";
     /// Describes the machine: empty → [`NodeInfo`](crate::info::NodeInfo) as JSON.
     pub const NODE: &str = "node";
-    /// The result of an earlier request: [`OutcomeQuery`](super::OutcomeQuery) → [`ResponsePart`](super::ResponsePart), `More` while it
-    /// runs.
+    /// The result of an earlier request: [`OutcomeQuery`](super::OutcomeQuery) → [`ResponsePart`](super::ResponsePart),
+    /// `More` while it runs.
     pub const OUTCOME: &str = "outcome";
     /// Sends a request to an app: [`AppRequest`](super::AppRequest) → the app's response.
     pub const APP: &str = "app";
@@ -49,7 +49,7 @@ pub struct JobRequest {
     /// The caller's request id, under which the worker stores the result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<RequestId>,
-    /// The name of the handler; see [`service`].
+    /// The name of the handler; see [`handler`].
     pub service: String,
     /// The request body, which only the handler interprets.
     #[serde(with = "serde_bytes")]
@@ -85,7 +85,7 @@ pub struct PartRequest {
 pub struct OutcomeQuery {
     /// The [`JobRequest::id`] of that request.
     pub id: RequestId,
-    /// See [`More::boot`].
+    /// See [`PartRequest::boot`].
     pub boot: Option<RequestId>,
 }
 
@@ -139,7 +139,7 @@ pub struct AppRequest {
 pub struct ExecRequest {
     /// The executable and its arguments.
     pub command: Vec<String>,
-    /// The command's standard input; only with [`service::EXEC_WITH_INPUT`].
+    /// The command's standard input; only with [`handler::EXEC_WITH_INPUT`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub input: Option<ExecInput>,
 }

@@ -17,8 +17,8 @@ pub fn no_worker_fits(details: &str) -> String {
     format!("{NO_WORKER} fits: {details}")
 }
 
-/// Whether an instance's `reason` says that no worker is eligible. Released control nodes send no `reason_code`, and released
-/// CLIs apply this same test, so no other reason may pass it.
+/// Whether an instance's `reason` says that no worker is eligible. Released control nodes send no `reason_code`, and
+/// released CLIs apply this same test, so no other reason may pass it.
 pub fn is_no_worker_reason(reason: &str) -> bool {
     reason.contains(NO_WORKER)
 }
@@ -33,8 +33,8 @@ pub fn is_unknown_service(failure: &Failure) -> bool {
     failure.code == Code::NotFound && failure.message.starts_with(UNKNOWN_SERVICE)
 }
 
-/// A node's rejection of an upgrade file. It is the only way in which control nodes, and workers before 0.3, report their
-/// architecture, so `node upgrade` provokes it.
+/// A node's rejection of an upgrade file. It is the only way in which control nodes, and workers before 0.3, report
+/// their architecture, so `node upgrade` provokes it.
 pub fn wrong_binary(arch: &str, cause: impl Display) -> Failure {
     Failure::new(Code::Unsupported, format!("{WRONG_BINARY}{arch}): {cause}"))
 }
@@ -51,13 +51,15 @@ pub fn is_disk_full(failure: &Failure) -> bool {
         && ["(os error 28)", "(os error 122)"].iter().any(|errno| failure.message.ends_with(errno))
 }
 
-/// The start of the message for a command above the cluster's feature level. Released CLIs search a failed deploy's message for
+/// The start of the message for a command above the cluster's feature level. Released CLIs search a failed deploy's
+/// message for
 /// "feature level".
 pub fn needs_feature_level(level: impl Display) -> String {
     format!("this needs feature level {level}")
 }
 
-/// The end of the text of an event that concerns several nodes. Events are stored with it, and it is replaced for site tokens.
+/// The end of the text of an event that concerns several nodes. Events are stored with it, and it is replaced for site
+/// tokens.
 pub fn event_nodes_suffix(names: &str) -> String {
     format!(" on {names}")
 }

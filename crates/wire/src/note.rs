@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// A human-readable message of at most [`StatusMessage::MAX_BYTES`] bytes. A longer string is truncated and ends with `…`. The limit
-/// also applies on deserialization, so a peer cannot exceed it.
+/// A human-readable message of at most [`StatusMessage::MAX_BYTES`] bytes. A longer string is truncated and ends with
+/// `…`. The limit also applies on deserialization, so a peer cannot exceed it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String")]
 pub struct StatusMessage(Box<str>);

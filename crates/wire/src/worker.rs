@@ -170,8 +170,8 @@ pub struct OwnerCommand {
     pub epoch: Epoch,
     #[serde(rename = "order")]
     pub command: WorkerCommand,
-    /// With [`WorkerCommand::Start`]: the task's [`SecretValue`](crate::secret::SecretValue)s as a list, sealed with the
-    /// session key.
+    /// With [`WorkerCommand::Start`]: the task's [`SecretValue`](crate::secret::SecretValue)s as a list, sealed with
+    /// the session key.
     #[serde(default, with = "serde_bytes", skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<u8>,
 }

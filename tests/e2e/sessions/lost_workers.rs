@@ -6,14 +6,14 @@
 //! | a request that never arrived is sent again | `sessions::request_outcomes::request_that_never_arrived_is_resent` |
 //! | the outcome is unknown only if the worker has restarted | `sessions::request_outcomes::outcome_is_unknown_after_a_worker_restart` |
 //! | event subscribers are notified when the worker disconnects and reconnects | `events::membership::a7_…` |
-//! | its tasks are unknown while it is disconnected, and show their real state afterwards | `fleet::node_states::machines_are_shown_as_they_are_and_drained` |
+//! | its tasks are unknown while it is disconnected, and show their real state afterwards | `fleet::node_states::node_and_task_states_reflect_disconnects_and_drains` |
 //! | new requests to a disconnected worker fail immediately | here |
 //! | a listening worker is redialed by its owner | `network::dialback::listening_worker_is_redialed_after_a_disconnect` |
 //! | any other worker rediscovers the control nodes, also at new addresses | `storage::cluster_restart::workers_find_control_nodes_at_new_addresses` |
-//! | file transfers and commands in progress resume over the next connection | `fleet::files::a_file_reaches_all_workers_though_a_control_node_is_killed` |
-//! | a control node is killed: in-flight requests complete, and its workers get new owners | `fleet::requests::a_question_to_all_is_answered_though_a_control_node_is_killed` |
+//! | file transfers and commands in progress resume over the next connection | `fleet::files::a_file_reaches_all_workers_even_if_a_control_node_is_killed` |
+//! | a control node is killed: in-flight requests complete, and its workers get new owners | `fleet::requests::a_request_to_all_workers_completes_even_if_a_control_node_is_killed` |
 //! | the new owner dials the workers that listen | `network::dialback::the_new_owner_dials_a_listening_worker` |
-//! | a proxy panics: it restarts, and other workers are unaffected | `a_proxy_that_panics_ends_alone_and_starts_anew` in `control` |
+//! | a proxy panics: it restarts, and other workers are unaffected | `panicking_proxy_restarts_without_stopping_the_node` in `control` |
 //! | a worker that no longer exists stays in the list until it is removed | here |
 
 use crate::harness::process::{Cli, stderr, wait_for};

@@ -6,8 +6,8 @@
 //!                                                             ─── app remove ──▶
 //! ```
 //!
-//! A directory is always at the path where release 0.1.0 expects it (docs/decisions/0016-data-directories.md). Unless it
-//! is empty or `scratch`, only an operator's command deletes it. All functions that access the disk block.
+//! A directory is always at the path where release 0.1.0 expects it (docs/decisions/0016-data-directories.md). Unless
+//! it is empty or `scratch`, only an operator's command deletes it. All functions that access the disk block.
 
 mod commands;
 mod entry;

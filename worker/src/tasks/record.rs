@@ -11,8 +11,8 @@ use std::path::Path;
 
 /// The newest format version that this release reads and writes.
 const FORMAT_VERSION: u32 = 2;
-/// The version written for tasks that use no setting of [`level::TASK_CONFIG`]. An earlier release would silently ignore
-/// those settings, so a file that has them gets the newer version, which that release rejects.
+/// The version written for tasks that use no setting of [`level::TASK_CONFIG`]. An earlier release would silently
+/// ignore those settings, so a file that has them gets the newer version, which that release rejects.
 const BASE_FORMAT_VERSION: u32 = 1;
 pub(super) const FILE_NAME: &str = "task.json";
 /// The file that records the last stop command, as the owner's epoch and the task's revision.

@@ -2,8 +2,8 @@
 //! [`COMMIT_LINGER`].
 //!
 //! Under load this adds no latency, because entries arrive continuously. Otherwise followers apply an entry up to
-//! [`COMMIT_LINGER`] later than the leader. Writers do not wait for that, and a read on a follower makes the leader send
-//! immediately.
+//! [`COMMIT_LINGER`] later than the leader. Writers do not wait for that, and a read on a follower makes the leader
+//! send immediately.
 
 use super::types::Types;
 use crate::consensus::confirm::AdvertisedCommit;

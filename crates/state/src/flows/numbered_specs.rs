@@ -63,7 +63,7 @@ impl Task {
         self.spec.unwrap_or(self.version)
     }
 
-    /// Sets the task's specification. Its process is not restarted unless [`Task::replace`] is also called.
+    /// Sets the task's specification. Its process is not restarted unless [`Task::restart`] is also called.
     pub(crate) fn set_spec(&mut self, instance: &Instance, number: u32) {
         let stored = instance.specs.get(&number);
         self.spec = stored.map(|_| number);
@@ -165,7 +165,8 @@ impl Flows {
         copy
     }
 
-    /// Removes unused specifications beyond [`MAX_UNUSED_SPECS`]. The newest is always retained, so numbers are never reused.
+    /// Removes unused specifications beyond [`MAX_UNUSED_SPECS`]. The newest is always retained, so numbers are never
+    /// reused.
     pub(crate) fn prune_specs(&self, instance: &mut Instance) {
         let used = self.specs_in_use(instance);
         let unused = instance.specs.keys().rev().filter(|number| !used.contains(number));

@@ -23,7 +23,7 @@ impl State {
 
     /// Lists the keys that start with `prefix` and sort after `after`, in byte order, and returns whether more follow.
     ///
-    /// The result is limited by `limit`, by [`longshore_wire::kv::MAX_LIST`], and by the size of one message.
+    /// The result is limited by `limit`, by [`longshore_wire::kv::MAX_LIST_ENTRIES`], and by the size of one message.
     pub fn kv_list(&self, prefix: &str, after: Option<&str>, limit: u32) -> (Vec<KvEntry>, bool) {
         self.kv.list(prefix, after, limit)
     }

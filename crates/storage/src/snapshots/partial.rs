@@ -22,7 +22,7 @@ pub struct PartialSnapshotId {
     pub applied: Option<Position>,
     /// The size of the complete snapshot in bytes.
     pub size: u64,
-    /// Distinguishes between the sender's files; see [`SnapshotFile::stamp`].
+    /// Distinguishes between the sender's files; see [`SnapshotFile::modified_nanos`].
     pub stamp: u64,
 }
 

@@ -13,8 +13,8 @@ use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// sled reclaims space lazily. The database is rebuilt when its files exceed this size plus [`MAX_SPACE_AMPLIFICATION`] times the size
-/// of the content.
+/// sled reclaims space lazily. The database is rebuilt when its files exceed this size plus [`MAX_SPACE_AMPLIFICATION`]
+/// times the size of the content.
 const REBUILD_SLACK_BYTES: u64 = 16 << 20;
 const MAX_SPACE_AMPLIFICATION: u64 = 8;
 /// A write is attempted only if the free disk space is at least this much plus twice the size of the write.

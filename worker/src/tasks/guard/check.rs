@@ -1,7 +1,7 @@
 //! The checker: a process that runs one health check command, and leaves none of the command's children behind.
 //!
-//! Its stdin is a socket to the worker, which sends the [`CheckJob`] and reads the result. The checker kills the command at
-//! the timeout or when that socket closes, so a killed worker leaves no check running.
+//! Its stdin is a socket to the worker, which sends the [`CheckJob`] and reads the result. The checker kills the
+//! command at the timeout or when that socket closes, so a killed worker leaves no check running.
 
 use super::{CHECK_SUBCOMMAND, LaunchSpec, RenderedEnv, self_command, send_json};
 use crate::tasks::docker::Container;

@@ -32,7 +32,7 @@ pub struct Update {
     pub selector: Option<String>,
     /// What happens to a task whose worker is lost.
     pub when_lost: Option<WhenLost>,
-    /// See [`Instance::owner`].
+    /// See [`Instance::managed_by`].
     #[serde(rename = "owner")]
     pub managed_by: Option<String>,
     pub options: UpgradeOptions,

@@ -72,7 +72,7 @@ impl OutputBuffer {
         }
     }
 
-    /// Whether [`Self::part`] can respond to a request for this part without waiting for more output.
+    /// Whether [`Self::take_part`] can respond to a request for this part without waiting for more output.
     pub(super) fn has_part(&self, number: u32) -> bool {
         number != self.next_number() || !self.chunks.is_empty() || self.result.is_some()
     }
