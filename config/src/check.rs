@@ -56,6 +56,7 @@ fn fill_defaults(config: &mut Config, dir: &Path) {
     }
 }
 
+/// Validates a configuration. `path` is the main configuration file, which every error names.
 struct Validator<'a> {
     path: &'a Path,
 }
@@ -117,6 +118,7 @@ impl Validator<'_> {
         }
     }
 
+    /// Checks the length and characters of the node, cluster, credential and runtime names.
     fn check_names(&self, config: &Config) -> Result<(), ConfigError> {
         let names = [
             ("node.name", &config.node.name),
@@ -168,6 +170,7 @@ impl Validator<'_> {
         }
     }
 
+    /// Checks value ranges and the constraints between keys.
     fn check_constraints(&self, config: &Config) -> Result<(), ConfigError> {
         let Config { node, control, limits, snapshots, timers, listen, .. } = config;
         let is_duplicate = |(index, listener): (usize, &Listen)| {

@@ -133,7 +133,7 @@ pub struct Tls {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Api {
-    /// The TCP addresses to listen on. Their clients need a token. If empty, only the Unix socket is served.
+    /// The TCP addresses to listen on, where clients need a token. If empty, only the Unix socket is served.
     #[serde(deserialize_with = "list")]
     pub listen: Vec<SocketAddr>,
     /// The Unix socket for the local CLI. Defaults to `api.sock` in the data directory.
@@ -188,8 +188,8 @@ pub struct Control {
     pub voters: u32,
     /// Whether the node leaves the cluster when it receives a stop signal.
     pub on_stop: ControlOnStop,
-    /// Caps the feature level that this node advertises. Used for a binary on trial, and by tests that need an old
-    /// node.
+    /// Caps the feature level that this node advertises. Used while a newly upgraded binary is on trial, and by tests
+    /// that simulate an old node.
     pub feature_level: Option<u32>,
 }
 
@@ -268,7 +268,7 @@ pub enum WorkerOnStop {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Snapshots {
-    /// The directory to save them in. If unset, no snapshots are saved.
+    /// The directory in which snapshots are saved. If unset, no snapshots are saved.
     #[serde(rename = "folder")]
     pub dir: Option<PathBuf>,
     /// The interval between snapshots.

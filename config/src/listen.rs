@@ -6,7 +6,7 @@ use longshore_wire::{ClusterUri, Transport};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 
-/// One listener.
+/// A `[[listen]]` entry: an address on which the node accepts connections from other nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "RawListen", into = "RawListen")]
 pub struct Listen {
@@ -97,6 +97,7 @@ impl Listen {
         })
     }
 
+    /// Builds a URI with this listener's transport and path.
     fn uri(&self, host: String, port: u16) -> ClusterUri {
         let has_custom_path = self.transport.is_websocket() && self.path != DEFAULT_WS_PATH;
         let path = has_custom_path.then(|| self.path.clone());

@@ -76,6 +76,7 @@ fn read_files(path: &Path) -> Result<Vec<(PathBuf, String)>, ConfigError> {
     files.into_iter().map(read).collect()
 }
 
+/// Merges the files and the environment variables into one validated configuration.
 fn merge(
     path: &Path,
     files: Vec<(PathBuf, String)>,
@@ -121,8 +122,8 @@ fn list_drop_ins(dir: &Path) -> Result<Vec<PathBuf>, ConfigError> {
     Ok(paths)
 }
 
-/// Uses only the message and the line number, because the parser's full text quotes the line, which may hold a
-/// password.
+/// Converts a TOML error to a `ConfigError`. Uses only the message and the line number, because the parser's full text
+/// quotes the line, which may hold a password.
 fn file_error(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError {
     let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
     let message = error.message().trim().replace('\n', ", ");

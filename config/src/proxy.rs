@@ -17,7 +17,7 @@ pub struct Proxy {
     pub no_proxy: Vec<String>,
 }
 
-/// `scheme://[user:password@]host[:port]`. `Debug`, `Display` and serialization hide the password.
+/// A proxy URL: `scheme://[user:password@]host[:port]`. `Debug`, `Display` and serialization hide the password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ProxyUrl(Uri);
 
@@ -33,8 +33,7 @@ impl FromStr for ProxyUrl {
 
     /// The error never quotes the input, which may contain the password.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const FORMAT_HINT: &str =
-            "write a proxy as http://user:password@host:port; other schemes are https, socks5 and socks5h";
+        const FORMAT_HINT: &str = "invalid proxy URL; write a proxy as http://user:password@host:port; other schemes are https, socks5 and socks5h";
         let uri: Uri = text.parse().map_err(|_| FORMAT_HINT)?;
         let is_supported = matches!(uri.scheme_str(), Some("http" | "https" | "socks5" | "socks5h"));
         if is_supported && uri.path() == "/" && uri.query().is_none() { Ok(Self(uri)) } else { Err(FORMAT_HINT) }

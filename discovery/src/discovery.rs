@@ -19,7 +19,7 @@ const MAX_CACHED_URIS: usize = 1024;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DiscoveryError {
     /// DNS responded, but there is no address.
-    #[error("{uri}: no address found ({tried}); check the DNS zone, or give an IP address")]
+    #[error("{uri}: no address found ({tried}); check the DNS zone, or specify an IP address")]
     NotFound {
         uri: ClusterUri,
         /// The queries and their answers, on one line.
@@ -40,7 +40,7 @@ pub enum DiscoveryError {
     #[error("there is no URI to resolve; set cluster.discovery")]
     NoUris,
     /// Every one of several URIs failed.
-    #[error("none of the cluster's URIs leads to an address: {0}")]
+    #[error("none of the cluster's URIs resolves to an address: {0}")]
     AllFailed(String),
 }
 
@@ -48,6 +48,7 @@ pub enum DiscoveryError {
 #[derive(Clone)]
 pub struct Discovery {
     resolver: Arc<dyn Resolve>,
+    /// Whether a name that DNS cannot resolve is left for the outbound proxy to resolve.
     proxy_resolves: bool,
     cache: Arc<Mutex<HashMap<ClusterUri, CacheEntry>>>,
 }
@@ -135,6 +136,7 @@ impl Discovery {
         }
     }
 
+    /// Caches a successful resolution. Logs if the zone newly offers plaintext transports, or if a DNS outage is over.
     fn store_in_cache(&self, uri: &ClusterUri, current: &Resolution) {
         let mut entries = self.lock();
         if entries.len() >= MAX_CACHED_URIS && !entries.contains_key(uri) {
@@ -152,7 +154,7 @@ impl Discovery {
             warn!(%uri, "the DNS zone offers plaintext transports (LS+D2T or LS+D2W); remove its records to forbid them");
         }
         if previous.is_some_and(|entry| entry.outage_logged) {
-            info!(%uri, "DNS answers again");
+            info!(%uri, "DNS is responding again");
         }
     }
 
@@ -167,7 +169,7 @@ impl Discovery {
             let age_s = entry.resolved_at.elapsed().as_secs();
             // Warn once per outage: a disconnected worker resolves every few seconds.
             if entry.outage_logged {
-                debug!(%uri, reason, age_s, "DNS still does not answer");
+                debug!(%uri, reason, age_s, "DNS is still not responding");
             } else {
                 entry.outage_logged = true;
                 warn!(%uri, reason, age_s, "DNS does not answer; using the last known addresses");

@@ -65,7 +65,7 @@ impl NameServers {
     /// Queries the servers in turn until one answers.
     async fn query(&self, name: &str, kind: RecordType) -> Result<Answer, String> {
         let Ok(mut name) = Name::from_ascii(name) else {
-            return Ok(Answer { missing: "this is not a valid DNS name", ..Answer::default() });
+            return Ok(Answer { missing: "not a valid DNS name", ..Answer::default() });
         };
         // No search domains: a cluster's name must mean the same on every machine.
         name.set_fqdn(true);

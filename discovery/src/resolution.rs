@@ -9,7 +9,7 @@ use std::time::Duration;
 /// Endpoints in the order in which to try them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resolution {
-    /// Never empty in a successful result.
+    /// The endpoints, in the order in which to try them. Never empty in a successful result.
     pub endpoints: Vec<Endpoint>,
     /// The records that led to each endpoint, in the order of `endpoints`: `["NAPTR …", "SRV …", "A …"]`; empty for an
     /// IP address in the URI.
@@ -52,6 +52,7 @@ impl Resolution {
         self.stale |= other.stale;
     }
 
+    /// Adds an endpoint with the DNS records that led to it, unless the endpoint is already present.
     pub(crate) fn add(&mut self, endpoint: Endpoint, trail: Vec<String>) {
         if !self.endpoints.contains(&endpoint) {
             self.endpoints.push(endpoint);
@@ -92,6 +93,7 @@ pub struct AnnotatedRecord {
     pub record: String,
     /// What the record is used for, or why it is skipped.
     pub remark: String,
+    /// Whether the resolution ignored this record. `remark` then gives the reason.
     pub skipped: bool,
 }
 

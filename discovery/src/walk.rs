@@ -15,7 +15,7 @@ use std::time::Duration;
 /// Maximum number of records used from one NAPTR or SRV answer. A cluster has a handful of control nodes, so a zone
 /// that lists more is broken or hostile, and each name costs a query.
 const MAX_NAMES: usize = 32;
-/// Maximum number of endpoints in one resolution, for the same reason.
+/// Maximum number of endpoints in one resolution. A zone that yields more is broken or hostile.
 const MAX_ENDPOINTS: usize = 256;
 /// Maximum number of NAPTR records that one walk follows.
 const MAX_RULES: usize = 64;
@@ -32,14 +32,16 @@ pub(crate) async fn walk(resolver: &dyn Resolve, uri: &ClusterUri, has_cached: b
     let mut walk =
         Walk { resolver, uri, has_cached, first_error: None, resolution: Resolution::default(), rng: rand::make_rng() };
     if tokio::time::timeout(WALK_TIMEOUT, walk.run()).await.is_err() {
-        walk.first_error.get_or_insert_with(|| format!("not finished within {WALK_TIMEOUT:?}"));
+        walk.first_error.get_or_insert_with(|| format!("DNS resolution timed out after {WALK_TIMEOUT:?}"));
     }
     (walk.resolution, walk.first_error)
 }
 
+/// The state of one URI's resolution through its NAPTR, SRV and address records.
 struct Walk<'a> {
     resolver: &'a dyn Resolve,
     uri: &'a ClusterUri,
+    /// Whether the caller has an earlier resolution to fall back on.
     has_cached: bool,
     /// The error of the first failed query.
     first_error: Option<String>,
@@ -52,13 +54,16 @@ struct Target {
     transport: Transport,
     host: String,
     port: u16,
+    /// The DNS records that led to this target.
     trail: Vec<String>,
 }
 
 /// A NAPTR record to follow.
 struct Rule {
     next: NextLookup,
+    /// The DNS name to query next.
     name: String,
+    /// The DNS records that led to this rule.
     trail: Vec<String>,
 }
 
@@ -259,6 +264,7 @@ impl Walk<'_> {
         answer.records
     }
 
+    /// Attaches the annotated records to the last step. `rule` explains their order, and is shown if several are used.
     fn annotate_last_step(&mut self, mut annotated: Vec<AnnotatedRecord>, rule: &'static str) {
         let Some(Step { outcome: Outcome::Records(records), note, .. }) = self.resolution.steps.last_mut() else {
             return;
@@ -291,6 +297,7 @@ const fn srv_prefixes(transport: Transport) -> &'static [&'static str] {
     }
 }
 
+/// Returns a copy of `trail`, the list of DNS records followed so far, with `record` appended.
 fn extend_trail(trail: &[String], record: String) -> Vec<String> {
     [trail, &[record]].concat()
 }
@@ -303,6 +310,7 @@ fn describe_lookup(next: NextLookup) -> String {
     }
 }
 
+/// Pairs a record with its remark. An `Err` remark is the reason why the record is skipped.
 fn annotate(record: impl ToString, remark: Result<String, &'static str>) -> AnnotatedRecord {
     let skipped = remark.is_err();
     AnnotatedRecord { record: record.to_string(), remark: remark.unwrap_or_else(str::to_owned), skipped }

@@ -56,10 +56,13 @@ struct State {
     addresses: HashMap<IpAddr, AddressState>,
     /// The addresses that have a waiting connection eligible to become active. Each appears once, lowest key first.
     ready_queue: BTreeMap<i64, IpAddr>,
+    /// The number of unauthenticated connections, whether waiting, active or parked.
     pending: usize,
+    /// The number of connections whose handshake is in progress.
     active: usize,
     /// The last number assigned as a connection id or a queue key.
     sequence: i64,
+    /// The total number of connections rejected so far.
     rejected: u64,
     last_logged_at: Option<Instant>,
 }
@@ -67,9 +70,11 @@ struct State {
 /// The unauthenticated connections of one address.
 #[derive(Debug, Default)]
 struct AddressState {
+    /// The number of connections whose handshake is in progress.
     active: usize,
     /// Connections that failed authentication and are waiting for their delayed rejection.
     parked: usize,
+    /// The connections that wait to become active, by id. Sending on the channel activates one.
     waiting: BTreeMap<i64, oneshot::Sender<()>>,
     /// The key of this address in [`State::ready_queue`], if it is queued.
     queue_key: Option<i64>,
@@ -178,6 +183,7 @@ impl State {
         self.activate_waiting(limits);
     }
 
+    /// Stops counting a connection whose permit was dropped, and activates waiting connections in its place.
     fn release(&mut self, address: IpAddr, id: i64, is_parked: bool, limits: &AdmissionLimits) {
         let Some(entry) = self.addresses.get_mut(&address) else { return };
         self.pending -= 1;
@@ -220,6 +226,7 @@ pub(crate) struct AdmissionPermit {
     id: i64,
     /// Fires when the connection becomes active. `None` afterwards.
     activation: Option<oneshot::Receiver<()>>,
+    /// Whether the connection failed authentication and is waiting for its delayed rejection.
     is_parked: bool,
 }
 

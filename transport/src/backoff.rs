@@ -44,6 +44,7 @@ impl Backoff {
         self.attempt = 0;
     }
 
+    /// The upper bound of the next random delay.
     fn ceiling(&self) -> Duration {
         self.base.saturating_mul(2_u32.saturating_pow(self.attempt)).min(self.cap)
     }

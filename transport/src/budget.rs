@@ -39,12 +39,15 @@ struct State {
     last_logged_at: Option<Instant>,
 }
 
+/// The budget's record of one account.
 #[derive(Debug)]
 struct Entry {
+    /// The token, task or other party whose share of the budget this account counts against.
     consumer: Arc<str>,
     bytes_held: usize,
     /// When the account started waiting for its peer. `None` while this process is working on it.
     idle_since: Option<Instant>,
+    /// Cancelled when the account is evicted.
     evicted: CancellationToken,
 }
 

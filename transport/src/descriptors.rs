@@ -26,10 +26,12 @@ pub(crate) fn session_fd_limit() -> Option<u64> {
     getrlimit(Resource::Nofile).current.map(|limit| limit - api_share(limit) - reserved_share(limit))
 }
 
+/// The number of file descriptors for HTTP API connections, given the process limit.
 fn api_share(limit: u64) -> u64 {
     MAX_API_CONNECTIONS.min(limit / 4)
 }
 
+/// The number of file descriptors reserved for the node's own files and connections, given the process limit.
 fn reserved_share(limit: u64) -> u64 {
     MAX_RESERVED.min(limit / 4)
 }

@@ -76,6 +76,7 @@ struct Dial<'a> {
 }
 
 impl Dial<'_> {
+    /// Establishes all layers of the link, through `proxy` if it applies to the endpoint.
     async fn open(&mut self, proxy: Option<&Proxy>) -> Result<Link, DialError> {
         let is_quic = self.endpoint.transport == Transport::Quic;
         match proxy.filter(|proxy| proxy.applies_to(self.endpoint)) {

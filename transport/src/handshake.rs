@@ -56,7 +56,7 @@ pub struct Identity {
     membership: Arc<Mutex<Membership>>,
     /// The release version of this binary. Informational only.
     pub release: String,
-    /// For workers, the ticket that belongs to the secret used in the handshake.
+    /// For workers, the admission ticket that belongs to the secret used in the handshake.
     pub ticket: Option<Vec<u8>>,
 }
 

@@ -213,6 +213,7 @@ impl Listener {
         }
     }
 
+    /// Applies the file descriptor and admission limits. Closes the connection and returns `None` if it exceeds them.
     fn admit(&self, connection: RawConnection, remote: SocketAddr) -> Option<PendingConnection> {
         if let Some(descriptor) = connection.descriptor()
             && let Some(max_descriptor) = self.max_descriptor
@@ -293,6 +294,7 @@ impl PendingConnection {
 }
 
 impl Upgrader {
+    /// Establishes TLS and the WebSocket, or QUIC. Updates `stage` for the caller's timeout error.
     async fn open(
         &self,
         connection: RawConnection,

@@ -10,6 +10,7 @@ const RATE_LIMIT_PERIOD: Duration = Duration::from_secs(60);
 /// A rate limit for one kind of log line.
 #[derive(Debug)]
 pub struct LogLimit {
+    /// The events being logged, as a plural noun phrase for the suppression warning.
     subject: &'static str,
     /// The start of the current period, and the number of lines requested in it.
     period: Mutex<Option<(Instant, u64)>>,
@@ -36,7 +37,7 @@ impl LogLimit {
         drop(period);
         if lines == MAX_LINES_PER_PERIOD {
             tracing::warn!(
-                "more than {MAX_LINES_PER_PERIOD} {} in this minute; suppressing further messages",
+                "more than {MAX_LINES_PER_PERIOD} {} within one minute; suppressing further messages",
                 self.subject
             );
         }

@@ -31,6 +31,7 @@ struct Inner {
     port: u16,
     /// The parsed proxy URL, including the username and password.
     intercept: Intercept,
+    /// Decides which destinations use the proxy, according to `no_proxy`.
     rules: Matcher,
 }
 
@@ -81,6 +82,7 @@ impl Proxy {
         self.0.scheme != Scheme::Socks5
     }
 
+    /// Whether the connection to the proxy itself uses TLS.
     pub(crate) fn uses_tls(&self) -> bool {
         self.0.scheme == Scheme::Https
     }

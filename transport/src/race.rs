@@ -30,6 +30,7 @@ pub struct DialRace {
     options: DialOptions,
     /// Endpoints that are not being dialed yet, each with its index in the order of preference.
     waiting: VecDeque<(usize, Endpoint)>,
+    /// The endpoints being dialed, each with its index in the order of preference.
     running: Vec<(usize, Endpoint)>,
     dials: JoinSet<(usize, DialAttempt)>,
     next_attempt_at: Instant,
@@ -85,6 +86,7 @@ impl DialRace {
         });
     }
 
+    /// Records a finished dial. A success cancels the other dials, and a failure lets the next one start at once.
     fn on_dial_finished(&mut self, joined: Result<(usize, DialAttempt), JoinError>) -> Option<DialAttempt> {
         // A dial that panicked yields no result.
         let (index, attempt) = joined.ok()?;

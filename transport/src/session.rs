@@ -117,6 +117,7 @@ pub struct RejectAll;
 
 impl SessionHandler for RejectAll {}
 
+/// The failure for a message whose class this node does not handle.
 fn unsupported(head: &Head<'_>) -> Failure {
     let message = format!("this node does not support '{}'; it may be running a different release", head.class);
     Failure::new(Code::Unsupported, message)

@@ -30,9 +30,9 @@ pub enum TlsError {
     /// A certificate, key or password file cannot be read, written or parsed.
     #[error("cannot use {path}: {message}")]
     File { path: PathBuf, message: String },
-    #[error("tls_verify=ca needs tls.ca_file")]
+    #[error("tls_verify=ca requires tls.ca_file")]
     NoCaFile,
-    #[error("tls_verify=pin needs tls.pin_file")]
+    #[error("tls_verify=pin requires tls.pin_file")]
     NoPinFile,
     /// The system's trust store is empty or unreadable.
     #[error("tls_verify=system: the system's trust store cannot be used: {0}")]

@@ -17,6 +17,7 @@ pub(super) fn remove_key(text: &str, offset: usize) -> Option<String> {
     Some(remaining.to_string())
 }
 
+/// Removes the key whose name starts at byte `offset`, at any depth. Returns whether the key was found.
 fn remove_from_table(table: &mut DeTable<'_>, offset: usize) -> bool {
     if let Some(key) = table.keys().find(|key| key.span().start == offset).cloned()
         && table.remove(&key).is_some()
@@ -26,6 +27,7 @@ fn remove_from_table(table: &mut DeTable<'_>, offset: usize) -> bool {
     table.iter_mut().any(|(_, value)| remove_from_value(value.get_mut(), offset))
 }
 
+/// Removes the key whose name starts at byte `offset` from the tables in `value`. Returns whether the key was found.
 fn remove_from_value(value: &mut DeValue<'_>, offset: usize) -> bool {
     match value {
         DeValue::Table(table) => remove_from_table(table, offset),

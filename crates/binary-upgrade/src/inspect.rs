@@ -11,16 +11,18 @@ use tokio::time::{sleep, timeout};
 
 /// How long the binary may take to print its version.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
-/// The limit for each of stdout and stderr.
+/// The maximum number of bytes read from each of the binary's stdout and stderr.
 const MAX_OUTPUT_BYTES: u64 = 4096;
 /// Delay before retrying after `ETXTBSY`. A concurrently forked child briefly inherits the descriptor through which the
 /// binary was written.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// How many times to try to start the binary while the attempt fails with `ETXTBSY`.
 const MAX_SPAWN_ATTEMPTS: u32 = 100;
 
 /// The output of `longshore version -o json`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct VersionInfo {
+    /// The binary's release version, such as `0.2.0`.
     pub release: String,
     /// The highest feature level that the binary supports.
     pub feature_level: u32,
@@ -34,7 +36,7 @@ pub(crate) async fn inspect(binary: &Path) -> Result<VersionInfo, String> {
     let result = timeout(VERSION_TIMEOUT, run(binary, &["version", "-o", "json"])).await;
     let (status, stdout, stderr) = match result {
         Ok(Ok(output)) => output,
-        Ok(Err(error)) => return Err(format!("failed to execute it ({error}){}", exec_error_hint(&error))),
+        Ok(Err(error)) => return Err(format!("failed to execute the binary ({error}){}", exec_error_hint(&error))),
         Err(_) => return Err(format!("`longshore version` did not exit within {} s", VERSION_TIMEOUT.as_secs())),
     };
     match serde_json::from_slice(&stdout) {
@@ -82,6 +84,7 @@ async fn read_limited(pipe: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
     bytes
 }
 
+/// Returns the likely cause of a failure to execute the binary, to append to the error message. May be empty.
 fn exec_error_hint(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::PermissionDenied => "; node.data_dir may be on a file system that is mounted noexec",

@@ -92,12 +92,13 @@ impl BinaryStore {
         }
         self.reset_start_count();
         if let Some(UpgradeRecord { sha256, .. }) = self.read_record() {
-            let reason = format!("it crashed {MAX_CRASHED_STARTS} times in a row");
+            let reason = format!("the new binary crashed {MAX_CRASHED_STARTS} times in a row");
             self.save_state_or_warn(sha256, UpgradeState::RolledBack(reason));
         }
         false
     }
 
+    /// Clears the count of starts that detects a crash loop. Called after a stable run or a clean shutdown.
     pub fn reset_start_count(&self) {
         let path = self.dir.join(START_COUNT_FILE);
         warn_if_not_removed(&path, fs::remove_file(&path));
@@ -189,6 +190,7 @@ impl BinaryStore {
         serde_json::from_slice(&fs::read(self.dir.join(RECORD_FILE)).ok()?).ok()
     }
 
+    /// The paths in the store's directory. Errors are ignored.
     fn entries(&self) -> impl Iterator<Item = PathBuf> + use<> {
         fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path())
     }
@@ -208,6 +210,7 @@ fn create_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
+/// Logs a warning if `result`, the outcome of removing `path`, is an error other than `NotFound`.
 fn warn_if_not_removed(path: &Path, result: io::Result<()>) {
     if let Err(error) = result
         && error.kind() != io::ErrorKind::NotFound

@@ -16,8 +16,11 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::{env, io};
 
+/// The file name of the Troy runtime's executable.
 pub(crate) const BINARY_NAME: &str = "longshore-flow";
+/// File that records which runtime new tasks use.
 const ACTIVE_FILE: &str = "active.json";
+/// File next to each stored runtime that holds its release version.
 const RELEASE_FILE: &str = "release";
 
 /// The upgraded Troy runtimes in a node's data directory.
@@ -39,11 +42,13 @@ impl TroyStore {
         Self { dir: data_dir.join("troy") }
     }
 
+    /// The path of the active upgraded runtime, or `None` if the installed runtime applies.
     pub(crate) fn upgraded_binary(&self) -> Option<PathBuf> {
         let binary = self.version_dir(self.active_digest()?).join(BINARY_NAME);
         binary.exists().then_some(binary)
     }
 
+    /// The state of the upgrade to the runtime with this digest, or `None` if that runtime is not stored.
     pub(crate) fn state(&self, sha256: Digest) -> Option<UpgradeState> {
         let version_dir = self.version_dir(sha256);
         if !version_dir.join(BINARY_NAME).exists() {
@@ -78,6 +83,7 @@ impl TroyStore {
         version_dir.join(BINARY_NAME).ancestors().take(4).try_for_each(atomic_file::sync)
     }
 
+    /// Makes the stored runtime with this digest the one that new tasks use.
     pub(crate) fn activate(&self, sha256: Digest) -> io::Result<()> {
         let temp_path = self.dir.join(format!("active-{}", ulid::Ulid::generate()));
         let json = serde_json::to_vec(&ActiveRecord { sha256, replaces: installed_size_and_mtime() })?;
@@ -106,6 +112,7 @@ pub(crate) fn find_installed() -> Option<PathBuf> {
     candidates.find(is_executable)?.canonicalize().ok()
 }
 
+/// The size in bytes and the modification time in Unix seconds of the installed runtime, if there is one.
 fn installed_size_and_mtime() -> Option<(u64, i64)> {
     let metadata = find_installed()?.metadata().ok()?;
     Some((metadata.len(), metadata.mtime()))

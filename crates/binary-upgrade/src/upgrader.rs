@@ -24,6 +24,7 @@ pub struct Upgrader(Result<Arc<Inner>, &'static str>);
 struct Inner {
     store: BinaryStore,
     troy: TroyStore,
+    /// Notified when the node must restart with a staged binary.
     restart_requested: Notify,
 }
 
@@ -70,6 +71,7 @@ impl Upgrader {
         upgraded.or_else(troy::find_installed)
     }
 
+    /// Returns the shared state, or a `Forbidden` failure if remote upgrades are disabled.
     fn inner(&self) -> Result<&Inner, Failure> {
         self.0
             .as_deref()
@@ -174,6 +176,7 @@ impl Drop for IncomingBinary {
     }
 }
 
+/// Converts an error from writing the new binary to the failure that the caller receives.
 fn write_failure(error: &io::Error) -> Failure {
     Failure::new(Code::Internal, format!("failed to write the new binary to node.data_dir: {error}"))
 }

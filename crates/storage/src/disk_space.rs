@@ -44,10 +44,11 @@ pub struct DiskSpace(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     dir: PathBuf,
+    /// Free space below this amount counts as `SpaceLevel::Low`. 0 disables the limit.
     threshold_bytes: u64,
     free_bytes: AtomicU64,
     level: watch::Sender<SpaceLevel>,
-    /// What is left of [`GRACE_BYTES`].
+    /// How many more bytes of the leader's entries are accepted while the level is `Full`.
     grace_bytes: AtomicU64,
     stop: CancellationToken,
 }
@@ -148,6 +149,7 @@ impl DiskSpace {
         }
     }
 
+    /// Measures the free space, updates the level, and logs when space runs low or recovers.
     fn poll(&self) {
         let inner = &self.0;
         // If statvfs fails, the level stays as it is. A full disk then shows up as failed writes.
@@ -171,6 +173,7 @@ impl DiskSpace {
     }
 }
 
+/// Returns the level for `free` bytes. After dropping, the level is `Sufficient` again only at twice the threshold.
 fn next_level(previous: SpaceLevel, free: u64, threshold: u64) -> SpaceLevel {
     match previous {
         _ if free < threshold / 2 => SpaceLevel::Full,

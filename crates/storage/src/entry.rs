@@ -20,7 +20,7 @@ pub struct Vote {
     pub term: u64,
     /// The candidate that received the vote.
     pub node: NodeId,
-    /// Whether a majority has voted for that candidate.
+    /// Whether a majority has voted for the candidate in `node`.
     pub committed: bool,
 }
 

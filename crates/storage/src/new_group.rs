@@ -57,6 +57,7 @@ pub struct NewGroup {
     pub review: RestoreReview,
 }
 
+/// Returns a function for `map_err` that adds the path and the operation to an error.
 fn to_error<E: ToString>(path: &Path, operation: &'static str) -> impl FnOnce(E) -> NewGroupError {
     move |cause| NewGroupError { path: path.to_owned(), operation, cause: cause.to_string() }
 }

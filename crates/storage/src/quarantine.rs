@@ -69,6 +69,7 @@ pub fn quarantine_after_corruption(dir: &DataDir) {
     }
 }
 
+/// Whether the stored member list contains a node other than `node_id`.
 fn knows_other_members(dir: &Path, node_id: NodeId) -> bool {
     let Ok(text) = fs::read_to_string(dir.join(MEMBERS_FILE)) else { return false };
     text.lines().filter_map(|line| line.parse::<NodeId>().ok()).any(|member| member != node_id)

@@ -20,7 +20,7 @@ pub enum RecoverError {
     /// The directory does not belong to a control node.
     #[error("{}: there is no Raft log in this directory; specify the data directory of a control node (on a node with both roles, its subdirectory `control`)", path.display())]
     NoLog { path: PathBuf },
-    #[error("{}: this node never joined a cluster; recover on another node", path.display())]
+    #[error("{}: this node never joined a cluster; run the recovery on another node", path.display())]
     NeverJoined { path: PathBuf },
     #[error(transparent)]
     DataDir(#[from] DataDirError),
@@ -104,6 +104,7 @@ pub async fn recover(path: &Path) -> Result<(NodeDataSummary, NewGroup), Recover
     Ok((summary, group))
 }
 
+/// Locks the data directory, and rebuilds the state from the newest snapshot and the log.
 fn load(path: &Path) -> Result<NodeData, RecoverError> {
     let log_dir = path.join(LOG_DIR);
     if !log_dir.exists() {
@@ -155,6 +156,7 @@ fn replay(log: &Log, state: &mut State, meta: &mut SnapshotMetadata) -> Result<(
     }
 }
 
+/// Applies the entries to `state`, and records the last position and the membership in `meta`.
 fn apply(entries: Vec<Entry>, state: &mut State, meta: &mut SnapshotMetadata) -> Result<(), EntryError> {
     for entry in entries {
         match entry.payload {

@@ -15,15 +15,15 @@ const MARKER_FILE: &str = "restored";
 /// What the operator must review after a restore or recovery.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RestoreReview {
-    /// The valid tokens, including any that were revoked in the lost history.
+    /// The valid tokens, including any that were revoked after the restored state was saved.
     pub tokens: Vec<ValidToken>,
-    /// The valid credentials, including any that were revoked in the lost history.
+    /// The valid credentials, including any that were revoked after the restored state was saved.
     pub credentials: Vec<ValidCredential>,
-    /// Instances whose tasks start only on workers that report them, or when the operator starts them.
+    /// The instances on hold: their tasks run only on workers that still report them, until the operator starts them.
     pub held_instances: Vec<String>,
-    /// Whether exclusive tasks are prevented from running twice. False if the feature level is held too low.
+    /// Whether exclusive tasks are prevented from running twice. False if the cluster's feature level is too low.
     pub protects_exclusive_tasks: bool,
-    /// Whether workers whose secrets are newer than the snapshot can be admitted.
+    /// Whether the state has the key for admission tickets, without which workers with newer secrets cannot rejoin.
     pub has_ticket_key: bool,
     /// The secrets whose encryption key is not in the data directory, named as in `secret put`.
     pub secrets_without_key: Vec<String>,
@@ -77,6 +77,7 @@ impl RestoreReview {
     }
 }
 
+/// Writes the marker file which records that a restore created `node`.
 pub(crate) fn write_marker(dir: &Path, node: NodeId) -> io::Result<()> {
     durable::replace_file(dir, MARKER_FILE, |file| writeln!(file, "{node}"))
 }

@@ -48,6 +48,7 @@ struct SavedMetadata {
     applied: Option<Position>,
     members: Members,
     members_at: Option<Position>,
+    /// When the snapshot was taken, in Unix milliseconds.
     #[serde(default)]
     taken_ms: Option<u64>,
     /// Lets a release that cannot decode the state still save the snapshot and its archives.
@@ -55,6 +56,7 @@ struct SavedMetadata {
     contents: Option<Contents>,
 }
 
+/// A description of the state, stored in a saved snapshot's metadata. The fields are those of `Summary`.
 #[derive(Debug, Serialize, Deserialize)]
 struct Contents {
     cluster: String,
@@ -174,7 +176,7 @@ fn load(path: &Path) -> Result<(State, SnapshotMetadata, Summary), SavedSnapshot
     Ok((state, SnapshotMetadata { applied, members, members_at }, summary))
 }
 
-/// Returns the output of `parse`, the metadata and the file size.
+/// Reads a saved snapshot with `parse`. Returns the output of `parse`, the metadata and the file size.
 fn read<T>(
     path: &Path,
     parse: impl FnOnce(&mut BufReader<File>) -> Result<(T, Vec<u8>), SnapshotError>,

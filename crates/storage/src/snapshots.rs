@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
-/// The newest snapshot is retained, plus the previous one for the operator.
+/// How many snapshots are retained: the newest, and the previous one for the operator.
 const RETAINED_SNAPSHOTS: usize = 2;
 /// The suffix of complete snapshots.
 const SUFFIX: &str = ".snap";
@@ -36,7 +36,7 @@ pub struct SnapshotMetadata {
     /// The last applied entry.
     pub applied: Option<Position>,
     pub members: Members,
-    /// The entry that established `members`.
+    /// The position of the log entry that established `members`.
     pub members_at: Option<Position>,
 }
 
@@ -182,6 +182,7 @@ impl Snapshots {
         true
     }
 
+    /// Records `file` as the newest snapshot, unless a newer one is already known.
     fn set_newest(&self, file: SnapshotFile) {
         let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
         let applied_index = |file: &SnapshotFile| file.meta.applied.map(|position| position.index);
@@ -257,6 +258,7 @@ fn file_names(dir: &Path) -> Result<Vec<String>, SnapshotFileError> {
     entries.map(|entry| Ok(entry.map_err(io_error)?.file_name().to_string_lossy().into_owned())).collect()
 }
 
+/// Whether `name` is the file name of a complete snapshot: `INDEX-TERM.snap`, with 20 digits for each number.
 pub(crate) fn is_snapshot_name(name: &str) -> bool {
     let numbers = name.strip_suffix(SUFFIX).and_then(|stem| stem.split_once('-'));
     let is_padded_number = |text: &str| text.len() == 20 && text.bytes().all(|byte| byte.is_ascii_digit());

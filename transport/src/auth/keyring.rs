@@ -152,6 +152,7 @@ impl Shared {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the cached keys that were derived from the current secret with this salt and iteration count.
     fn find(&self, salt: &[u8], iterations: u32) -> Option<Arc<DerivedKeys>> {
         let generation = *self.generation.borrow();
         let is_match = |cached: &&Arc<DerivedKeys>| {
@@ -173,6 +174,7 @@ impl Shared {
         self.secret.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// Reloads the secret file if it has changed, and increments the generation if the secret differs. Blocks.
     fn refresh(&self) {
         let old = self.secret();
         let Some(file) = &old.file else { return };

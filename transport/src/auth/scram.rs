@@ -28,8 +28,11 @@ fn xor(a: &[u8; KEY_LEN], b: &[u8; KEY_LEN]) -> Zeroizing<[u8; KEY_LEN]> {
 
 /// The SCRAM keys derived from a secret, a salt and an iteration count.
 pub(crate) struct Keys {
+    /// The SCRAM ClientKey.
     client: Zeroizing<[u8; KEY_LEN]>,
+    /// The SCRAM StoredKey, which is the SHA-256 of the client key.
     pub(super) stored: Zeroizing<[u8; KEY_LEN]>,
+    /// The SCRAM ServerKey.
     pub(super) server: Zeroizing<[u8; KEY_LEN]>,
 }
 

@@ -36,6 +36,7 @@ pub enum SecretError {
     },
 }
 
+/// Formats ` in PATH` for an error message, or an empty string if there is no file.
 fn in_file(path: &Option<PathBuf>) -> String {
     path.as_ref().map_or_else(String::new, |path| format!(" in {}", path.display()))
 }
@@ -48,6 +49,7 @@ pub struct Secret {
     pub(super) file: Option<Arc<SecretFile>>,
 }
 
+/// The file that a secret was loaded from, which is watched for rotation.
 pub(super) struct SecretFile {
     pub(super) path: PathBuf,
     /// Detects changes made to the file since just before it was read.
@@ -97,7 +99,7 @@ fn read_file(path: &Path) -> std::io::Result<Zeroizing<Vec<u8>>> {
     let file = File::open(path)?;
     // Only a warning, because container platforms often mount secrets readable by every user in the container.
     if file.metadata()?.permissions().mode() & 0o077 != 0 {
-        tracing::warn!(path = %path.display(), "other users can read the secret file; run `chmod 600` on it");
+        tracing::warn!(path = %path.display(), "other users can read the secret file; run `chmod 600` on the file");
     }
     // Preallocated, because a reallocation would leave a copy of the secret in memory.
     let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_FILE_BYTES + 4));

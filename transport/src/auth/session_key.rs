@@ -20,8 +20,10 @@ impl SessionKey {
     /// Encrypts a message for the peer with ChaCha20-Poly1305 (RFC 8439). The output starts with the random nonce.
     pub fn seal(&self, plaintext: &[u8]) -> Vec<u8> {
         let nonce: [u8; NONCE_LEN] = rand::random();
-        let sealed =
-            self.cipher().encrypt(&Nonce::from(nonce), plaintext).expect("only messages above 256 GiB are too long");
+        let sealed = self
+            .cipher()
+            .encrypt(&Nonce::from(nonce), plaintext)
+            .expect("encryption fails only for messages above 256 GiB");
         [nonce.as_slice(), &sealed].concat()
     }
 

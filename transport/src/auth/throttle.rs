@@ -61,6 +61,7 @@ impl ProofThrottle {
         })
     }
 
+    /// Locks the number of pending rejections per key.
     fn pending(&self) -> MutexGuard<'_, HashMap<ThrottleKey, usize>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

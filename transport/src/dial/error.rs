@@ -13,7 +13,7 @@ pub enum DialError {
     Connect { endpoint: Endpoint, source: std::io::Error },
     /// The host name does not resolve locally, and no proxy that could resolve it is configured for this host.
     #[error(
-        "cannot connect to {endpoint}: DNS has no address for the host, and no proxy is configured for it; fix DNS, or proxy.url and proxy.no_proxy"
+        "cannot connect to {endpoint}: DNS has no address for the host, and no proxy is configured for it; check DNS, or the proxy.url and proxy.no_proxy settings"
     )]
     NoAddress { endpoint: Endpoint },
     /// The proxy rejected the request or failed.

@@ -85,6 +85,7 @@ struct Greeting {
     challenge_body: Vec<u8>,
 }
 
+/// Sends the hello, then receives and validates the server's challenge.
 async fn exchange_greeting(
     exchange: &mut Exchange,
     identity: &Identity,
@@ -102,6 +103,7 @@ async fn exchange_greeting(
     Ok(Greeting { hello, hello_body, challenge, challenge_body })
 }
 
+/// Sends the client's proof and verifies the server's. Returns the authenticated peer.
 async fn exchange_proofs(
     exchange: &mut Exchange,
     Greeting { hello, hello_body, challenge, challenge_body }: &Greeting,

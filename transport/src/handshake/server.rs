@@ -122,6 +122,7 @@ fn throttle_key(hello: &Hello, info: &LinkInfo, verifiers: &dyn Verifiers) -> Th
     ThrottleKey::new(&hello.credential, info.remote.map(|remote| remote.ip()), node)
 }
 
+/// Returns the error with which this server rejects the client.
 fn rejected<T>(code: RejectCode, message: String) -> Result<T, HandshakeError> {
     Err(HandshakeError::RejectedLocally { code, message })
 }
@@ -152,7 +153,7 @@ fn validate_hello(identity: &Identity, hello: &Hello, info: &LinkInfo) -> Result
     }
     if identity.is_other_cluster(hello.cluster_id) {
         let message = format!(
-            "this is another cluster with the same name '{cluster}' (the cluster ids differ); to join it, start with an empty node.data_dir"
+            "this control node belongs to another cluster with the same name '{cluster}' (the cluster ids differ); to join it, start with an empty node.data_dir"
         );
         return rejected(RejectCode::Cluster, message);
     }
@@ -175,7 +176,7 @@ fn authorize(hello: &Hello, known: &KnownCredential, secret: &KnownSecret) -> Re
     }
     if secret.retired {
         let message = format!(
-            "this secret of credential '{name}' was replaced by a rotation; write the new one to the file in auth.secret_file"
+            "this secret of credential '{name}' was replaced by a rotation; write the new secret to the file in auth.secret_file"
         );
         return rejected(RejectCode::Revoked, message);
     }

@@ -13,6 +13,7 @@ const RETRY_AFTER_SECS: u64 = 5;
 const MAX_DRAIN_BYTES: usize = 4096;
 
 impl Upgrader {
+    /// Closes a connection that exceeds the admission limits, telling the client so if the transport makes that cheap.
     pub(super) fn reject(&self, connection: RawConnection) {
         match connection {
             RawConnection::Tcp(tcp) => self.reject_tcp(tcp),
@@ -36,6 +37,7 @@ impl Upgrader {
     }
 }
 
+/// Encodes a `busy` rejection as a length-prefixed handshake message.
 fn handshake_rejection() -> Vec<u8> {
     let body = longshore_wire::encode(&Message::Reject(Reject {
         code: RejectCode::Busy,
@@ -46,6 +48,7 @@ fn handshake_rejection() -> Vec<u8> {
     [&length.to_be_bytes(), body.as_slice()].concat()
 }
 
+/// Builds the HTTP 503 response that rejects a WebSocket client.
 fn http_rejection() -> Vec<u8> {
     format!(
         "HTTP/1.1 503 Service Unavailable\r\nRetry-After: {RETRY_AFTER_SECS}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"

@@ -9,6 +9,7 @@ use zeroize::Zeroizing;
 const SOCKS_VERSION: u8 = 5;
 const METHOD_NO_AUTH: u8 = 0;
 const METHOD_PASSWORD: u8 = 2;
+/// The method code with which the proxy rejects all offered authentication methods.
 const METHOD_NONE_ACCEPTABLE: u8 = 255;
 /// Version of the username/password subnegotiation (RFC 1929).
 const PASSWORD_AUTH_VERSION: u8 = 1;

@@ -16,6 +16,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio_util::task::TaskTracker;
 
+/// Resolves when the peer has acknowledged all data of a finished stream, or has stopped the stream.
 type StoppedFuture = Pin<Box<dyn Future<Output = Result<Option<VarInt>, StoppedError>> + Send>>;
 
 /// How long a dropped stream keeps its connection open to deliver data that was already written.
@@ -30,6 +31,7 @@ pub(super) struct QuicIo {
     recv: RecvStream,
     /// Set on shutdown. Resolves when the peer has acknowledged all data.
     stopped: Option<StoppedFuture>,
+    /// Holds the dialer's connection migration task. Empty on the accepting side.
     roaming: JoinSet<()>,
 }
 

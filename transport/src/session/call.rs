@@ -22,7 +22,7 @@ type ReplyCallback = Box<dyn FnOnce(Result<Bytes, Failure>) + Send>;
 /// An outbound request that is waiting for its reply.
 pub(super) struct Call {
     pub(super) deadline: Instant,
-    /// The write batch that contains the request's frame. It shows whether the request can have been sent.
+    /// The number of the write batch with the request's frame. It shows whether the request may have been sent.
     pub(super) batch: u64,
     pub(super) callback: ReplyCallback,
 }
@@ -79,6 +79,7 @@ impl Shared {
         }
     }
 
+    /// Queues the request's frame, registers the call, and returns its id.
     fn add_call(
         &self,
         state: &mut State,
@@ -180,7 +181,7 @@ pub(super) fn check_size(head: &Head<'_>, body: &[u8]) -> Result<(), Failure> {
     // Allow 4 bytes for the timeout of a request.
     let length = 4 + head.length() + body.len();
     if length > MAX_MESSAGE_BYTES {
-        let message = format!("a message of {length} bytes cannot be sent; the limit is {MAX_MESSAGE_BYTES}");
+        let message = format!("a message of {length} bytes cannot be sent; the limit is {MAX_MESSAGE_BYTES} bytes");
         return Err(Failure::new(Code::TooLarge, message));
     }
     Ok(())

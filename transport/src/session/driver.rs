@@ -38,6 +38,7 @@ pub(super) fn start(shared: Arc<Shared>, io: Box<dyn Io>, handler: Arc<dyn Sessi
     TASKS.spawn(driver.run(tasks));
 }
 
+/// The task that supervises a session's reader and writer, sends pings and enforces deadlines.
 struct SessionDriver {
     shared: Arc<Shared>,
     last_ping: Option<Instant>,
@@ -95,6 +96,7 @@ impl SessionDriver {
         self.shared.close(reason.into(), CloseMode::Abort);
     }
 
+    /// Schedules the link to be closed after `delay`, unless an earlier time is already set.
     fn abort_within(&mut self, delay: Duration) {
         let at = Instant::now() + delay;
         self.abort_at = Some(self.abort_at.map_or(at, |earlier| earlier.min(at)));

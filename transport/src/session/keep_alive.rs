@@ -15,6 +15,7 @@ const HEARTBEATS_PER_RTT_PROBE: u32 = 24;
 pub(super) struct KeepAlive {
     ping_interval: Duration,
     pub(super) liveness_timeout: Duration,
+    /// The interval of the heartbeats that replace pings, if the session has any.
     heartbeat: Option<Duration>,
 }
 

@@ -185,6 +185,7 @@ fn dispatch_frames(shared: &Arc<Shared>, buffer: &mut BytesMut, handler: &dyn Se
     Ok(())
 }
 
+/// Removes a frame's payload from the buffer. A small payload is copied, and a large one shares the buffer.
 fn take_payload(buffer: &mut BytesMut, length: usize) -> Bytes {
     if length > ZERO_COPY_THRESHOLD {
         return buffer.split_to(length).freeze();

@@ -18,8 +18,9 @@ use std::sync::Arc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-/// The body bytes in progress are limited to this many times the request limit. Control nodes allow each other more
-/// requests than a client, so a client whose worker hangs cannot use up their limit and stall the Raft group.
+/// The body bytes allowed per request on average. Times the request limit, this caps the total size of the bodies in
+/// progress. Control nodes allow each other more requests than a client, so a client whose worker hangs cannot use up
+/// their limit and stall the Raft group.
 const AVERAGE_BODY_BYTES: usize = 64 * 1024;
 
 /// An inbound request that has not been replied to yet.
@@ -27,6 +28,7 @@ pub(super) struct InboundRequest {
     /// Distinguishes this request from an earlier one that had the same id.
     sequence: u64,
     body_len: usize,
+    /// What is currently handling the request, so that it can be cancelled.
     execution: Execution,
     /// The number of the attempt that is executing. A request may be forwarded or spawned several times.
     attempt: u32,
@@ -39,6 +41,7 @@ enum Execution {
     /// The peer has cancelled a request that the handler still holds. It counts against the limit until the handler is
     /// done, so that a peer cannot exceed the limit by cancelling.
     Cancelled,
+    /// A spawned task is handling the request.
     Task(AbortHandle),
     /// The request was forwarded over this session, with this call id.
     Forwarded(Arc<Shared>, u32),
@@ -151,6 +154,7 @@ pub(super) struct Responder {
     sequence: u64,
     /// How many times the request has been forwarded or spawned.
     attempt: u32,
+    /// Whether the reply has not been sent yet.
     is_pending: bool,
 }
 
@@ -160,7 +164,7 @@ impl Responder {
         let done_failure = |code, message: String| Failure { code, message, outcome: Outcome::Done };
         let reply = match reply {
             Ok(body) if body.len() > MAX_MESSAGE_BYTES => {
-                let message = format!("the reply is {} bytes long; the limit is {MAX_MESSAGE_BYTES}", body.len());
+                let message = format!("the reply is {} bytes long; the limit is {MAX_MESSAGE_BYTES} bytes", body.len());
                 Err(done_failure(Code::TooLarge, message))
             }
             other => other,

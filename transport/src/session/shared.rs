@@ -93,7 +93,7 @@ impl Shared {
             waker.wake();
         }
         if overflowed {
-            let message = format!("{self} does not read from the connection, and the send queue overflowed");
+            let message = format!("the send queue overflowed because {self} does not read from the connection");
             self.close(Failure::new(Code::Unavailable, message).into(), CloseMode::Abort);
         }
         result

@@ -38,7 +38,9 @@ pub(super) struct State {
     pub(super) writing_bytes: usize,
     /// How many times the writer has taken the control queue. Comparing with it shows whether a call is still queued.
     pub(super) batch: u64,
+    /// The queue of outgoing stream data.
     pub(super) data: VecDeque<DataFrame>,
+    /// Whether the writer task is asleep and must be notified of new output.
     writer_parked: bool,
     /// Tasks to wake once the lock is released.
     pub(super) wakers: Vec<Waker>,
@@ -46,7 +48,7 @@ pub(super) struct State {
     pub(super) calls: BTreeMap<u32, Call>,
     /// Requests from the peer that have not been replied to yet.
     pub(super) inbound_requests: BTreeMap<u32, InboundRequest>,
-    /// Total size of the bodies of those requests.
+    /// Total size of the bodies of the inbound requests.
     pub(super) inbound_body_bytes: usize,
     /// The number of inbound requests accepted so far.
     pub(super) next_request_sequence: u64,
@@ -59,6 +61,7 @@ pub(super) struct State {
     last_local_id: u32,
     /// The last request or stream id that the peer allocated.
     pub(super) last_peer_id: u32,
+    /// When the driver task next wakes up. A call with an earlier deadline must notify it.
     pub(super) driver_wakes_at: Instant,
     pub(super) last_received: Instant,
     /// When the writer last made progress. `None` while there is nothing to write.
@@ -70,6 +73,7 @@ pub(super) struct State {
     /// Send time of the outstanding ping, in nanoseconds since the session started.
     pub(super) ping_sent: Option<u64>,
     pub(super) rtt: Option<Duration>,
+    /// Why the session is closing or closed. `None` while it is open.
     pub(super) close_info: Option<CloseInfo>,
     pub(super) memory: MemoryCharge,
     /// Whether the link must be closed immediately.
@@ -132,6 +136,7 @@ impl State {
         }
     }
 
+    /// Whether the writer has work to do: queued frames, or a link to shut down.
     fn has_output(&self) -> bool {
         self.queued_bytes() > 0 || !self.data.is_empty() || self.close_info.is_some()
     }
@@ -256,6 +261,7 @@ impl State {
         });
     }
 
+    /// Queues a control frame, unless the session is closing. `write` must append a payload of `length` bytes.
     fn push_parts(&mut self, kind: Kind, id: u32, length: usize, write: impl FnOnce(&mut Vec<u8>)) {
         if self.close_info.is_some() {
             return;

@@ -36,6 +36,7 @@ pub(super) struct StreamState {
     recv_window_max: u32,
     /// Bytes read since credit was last granted to the peer.
     read_since_grant: u32,
+    /// When credit was last granted to the peer.
     granted_at: Instant,
     /// Whether the peer has finished sending.
     peer_finished: bool,
@@ -89,6 +90,7 @@ impl StreamState {
         self.write_waker.take()
     }
 
+    /// Fails if the stream was reset or its session has closed.
     pub(super) fn check_open(&self) -> io::Result<()> {
         match &self.error {
             Some((kind, failure)) => Err(io::Error::new(*kind, failure.clone())),
@@ -164,7 +166,10 @@ impl State {
     /// Adds a stream, unless the side that opened it has reached the limit.
     pub(super) fn add_stream(&mut self, id: u32, limit: usize) -> Result<(), Failure> {
         if self.streams.keys().filter(|other| **other % 2 == id % 2).count() >= limit {
-            return Err(Failure::new(Code::Busy, format!("{limit} streams are open; close some first")));
+            return Err(Failure::new(
+                Code::Busy,
+                format!("cannot open a stream: {limit} streams are open, which is the limit; close some first"),
+            ));
         }
         self.streams.insert(id, StreamState::new());
         Ok(())
@@ -180,6 +185,7 @@ impl State {
 
 /// The operations behind a [`Stream`](super::Stream) handle. A stream's state exists as long as its handle does.
 impl State {
+    /// The state of a stream whose handle still exists. Panics for any other id.
     pub(super) fn stream(&mut self, id: u32) -> &mut StreamState {
         self.streams.get_mut(&id).expect("a stream's state outlives its handle")
     }
@@ -236,6 +242,7 @@ impl State {
         Poll::Pending
     }
 
+    /// Queues a data frame and deducts its cost from the stream's send window.
     pub(super) fn send(&mut self, id: u32, bytes: Bytes, permit: OwnedSemaphorePermit) -> io::Result<()> {
         let stream = self.stream(id);
         stream.check_open()?;

@@ -39,6 +39,7 @@ struct Shared {
 
 /// One rustls configuration per verification mode.
 struct ModeConfigs {
+    /// The configuration that accepts any certificate and relies on channel binding.
     binding: Arc<ClientConfig>,
     ca: Option<Arc<ClientConfig>>,
     pin: Option<Arc<ClientConfig>>,
@@ -145,7 +146,9 @@ pub(crate) struct Connector {
 /// An established client TLS connection.
 pub(crate) struct TlsConnection<S> {
     pub(crate) stream: TlsStream<S>,
+    /// The `tls-exporter` channel binding of the connection (RFC 9266).
     pub(crate) exporter: [u8; 32],
+    /// Whether the server's certificate was verified against a CA or a pin.
     pub(crate) cert_verified: bool,
 }
 
@@ -205,7 +208,11 @@ fn config_with_system_roots() -> Result<Arc<ClientConfig>, String> {
     let (added, _) = roots.add_parsable_certificates(native.certs);
     if added == 0 {
         let errors: Vec<_> = native.errors.iter().map(ToString::to_string).collect();
-        return Err(if errors.is_empty() { "it contains no certificates".to_owned() } else { errors.join("; ") });
+        return Err(if errors.is_empty() {
+            "the trust store contains no certificates".to_owned()
+        } else {
+            errors.join("; ")
+        });
     }
     config_with_roots(roots).map_err(|error| error.to_string())
 }

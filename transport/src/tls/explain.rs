@@ -6,19 +6,21 @@ use std::borrow::Cow;
 use std::io;
 use std::path::{Path, PathBuf};
 
+/// The error for a peer that supports only TLS 1.1 or older.
 const OBSOLETE_VERSION: TlsHandshakeError = TlsHandshakeError::fixed(
     "the peer supports only TLS 1.1 or older, which is insecure",
-    "enable TLS 1.2 or 1.3 on it",
+    "enable TLS 1.2 or 1.3 on the peer",
 );
 const NO_EXTENDED_MASTER_SECRET: TlsHandshakeError = TlsHandshakeError::fixed(
     "the peer uses TLS 1.2 without the extended master secret (RFC 7627), which channel binding requires",
-    "upgrade the software that terminates TLS there, or enable TLS 1.3 on it",
+    "upgrade the software that terminates TLS for the peer, or enable TLS 1.3 on it",
 );
 
 /// A failed TLS handshake, with advice. Callers receive it inside an [`io::Error`].
 #[derive(Debug, thiserror::Error)]
 #[error("{problem}; {advice}")]
 pub(crate) struct TlsHandshakeError {
+    /// What went wrong, without the advice.
     pub(crate) problem: Cow<'static, str>,
     /// Advice that applies to links between nodes.
     advice: &'static str,
@@ -27,6 +29,7 @@ pub(crate) struct TlsHandshakeError {
 }
 
 impl TlsHandshakeError {
+    /// Creates an error from static texts, for use in constants.
     const fn fixed(problem: &'static str, advice: &'static str) -> Self {
         Self { problem: Cow::Borrowed(problem), advice, is_unknown_issuer: false }
     }
@@ -35,6 +38,7 @@ impl TlsHandshakeError {
         Self { problem: problem.into(), advice, is_unknown_issuer: false }
     }
 
+    /// Marks the error as caused by a certificate that no trusted CA has signed.
     fn unknown_issuer(self) -> Self {
         Self { is_unknown_issuer: true, ..self }
     }
@@ -127,7 +131,7 @@ impl Verification {
     }
 }
 
-/// Matches the variant's name, because rustls does not export the type of this error.
+/// Whether a CA certificate was used as a server certificate. Matches text, as rustls does not export the type.
 fn is_ca_used_as_end_entity(error: &OtherError) -> bool {
     format!("{error:?}").contains("CaUsedAsEndEntity")
 }
@@ -169,7 +173,7 @@ pub(super) fn explain_accept_error(error: io::Error) -> io::Error {
             "add the CA or the certificate to the client's tls.ca_file or tls.pin_file, or renew the certificate",
         )),
         Error::InvalidMessage(InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion) => {
-            Some(TlsHandshakeError::new("the client did not start a TLS handshake", "check its transport"))
+            Some(TlsHandshakeError::new("the client did not start a TLS handshake", "check the client's transport setting"))
         }
         _ => None,
     })
@@ -180,7 +184,7 @@ fn with_explanation(error: io::Error, classify: impl FnOnce(&Error) -> Option<Tl
     if error.kind() == io::ErrorKind::UnexpectedEof {
         let source = TlsHandshakeError::new(
             "the peer closed the connection during the TLS handshake",
-            "a firewall may be blocking it, or the port does not serve TLS",
+            "a firewall may be blocking the connection, or the port does not serve TLS",
         );
         return io::Error::new(io::ErrorKind::UnexpectedEof, source);
     }

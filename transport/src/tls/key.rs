@@ -11,6 +11,7 @@ const PEM_BEGIN: &str = "-----BEGIN ENCRYPTED PRIVATE KEY-----";
 const PEM_END: &str = "-----END ENCRYPTED PRIVATE KEY-----";
 const CONVERSION_ADVICE: &str = "convert it with `openssl pkcs8 -topk8 -v2 aes-256-cbc -in OLD -out NEW`";
 
+/// Reads the PEM private key at `path`. An encrypted key is decrypted with the password in `password_file`.
 pub(super) fn read(path: &Path, password_file: Option<&Path>) -> Result<PrivateKeyDer<'static>, TlsError> {
     let pem = Zeroizing::new(longshore_input::read_pem(path).map_err(|error| TlsError::file(path, error))?);
     let text = String::from_utf8_lossy(&pem);

@@ -24,7 +24,9 @@ const KEY_FILE_NAME: &str = "tls.key";
 #[derive(Clone)]
 pub struct ServerTls {
     config: Arc<ServerConfig>,
+    /// Holds the certificate that new connections receive.
     current: Arc<CertResolver>,
+    /// The files to reload from, or `None` for a certificate that exists only in memory.
     source: Option<Arc<CertFiles>>,
 }
 

@@ -52,6 +52,7 @@ pub(crate) async fn accept<S: Io>(path: &str, stream: S) -> Result<WsIo<S>, WsEr
     Ok(WsIo::new(socket))
 }
 
+/// A handshake callback that responds with 404 unless the request is for `path`.
 struct PathFilter {
     path: String,
 }

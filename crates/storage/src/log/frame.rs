@@ -19,8 +19,11 @@
 pub(super) const HEADER_BYTES: usize = 32;
 /// The smallest unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
+/// Marks a frame header.
 const MAGIC: [u8; 4] = *b"fram";
+/// Follows the body of a frame. A frame without it was not written completely.
 const END_MARKER: [u8; 4] = *b"end.";
+/// Pads a frame to its aligned size. It is not zero, because zeros indicate a torn write.
 const PADDING_BYTE: u8 = 0xff;
 
 /// The result of parsing a segment at a frame boundary.
@@ -58,6 +61,7 @@ pub(super) fn seal(buffer: &mut Vec<u8>, number: u64, salt: u64) {
     buffer.resize(size, PADDING_BYTE);
 }
 
+/// A decoded frame header: the length and CRC-32 of the body, and the frame's sequence number.
 struct Header {
     length: usize,
     crc: u32,
@@ -106,7 +110,7 @@ pub(super) fn parse(segment: &[u8], offset: usize, salt: u64, expected_number: O
     ParseOutcome::Corrupt(format!("the checksum of frame {number} is {actual_crc:08x} instead of {crc:08x}"))
 }
 
-/// Whether the last byte of the end marker, or one of the frame's sectors, was never written.
+/// Whether the frame is torn: the last byte of its end marker, or one of its sectors, was never written.
 fn is_torn(frame: &[u8], offset: usize, body_len: usize) -> bool {
     let first_sector_len = (SECTOR_BYTES - offset % SECTOR_BYTES).min(frame.len());
     let (first_sector, rest) = frame.split_at(first_sector_len);

@@ -19,6 +19,7 @@ pub(super) struct Index {
     pub(super) committed: Option<Position>,
     /// The newest entries, contiguous up to `last`: all unsynced entries and some synced ones.
     tail: BTreeMap<u64, Entry>,
+    /// The total size of the entries in `tail`.
     tail_bytes: usize,
     /// The on-disk locations of the synced entries.
     pub(super) locations: Locations,

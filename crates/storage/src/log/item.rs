@@ -6,13 +6,18 @@ use super::{Entry, Members, Payload, Position, Vote};
 use bytes::Bytes;
 use longshore_wire::NodeId;
 
+/// The item kind of a no-op entry, which a new leader appends first.
 const KIND_BLANK: u8 = 1;
+/// The item kind of an entry with proposals for the state machine.
 const KIND_PROPOSALS: u8 = 2;
+/// The item kind of a membership entry.
 const KIND_MEMBERS: u8 = 3;
 const KIND_VOTE: u8 = 4;
 const KIND_TRUNCATE: u8 = 5;
 const KIND_PURGE: u8 = 6;
+/// The item kind that records the last committed entry.
 const KIND_COMMITTED: u8 = 7;
+/// The item kind of a `LogState`, with which each segment starts.
 const KIND_STATE: u8 = 8;
 
 /// The state of the log apart from its entries. Each segment starts with it, so that older segments can be removed.
@@ -37,6 +42,7 @@ pub(super) enum Item {
     State(LogState),
 }
 
+/// Appends an item to `buffer`: its kind, its length, and the body that `put_body` writes.
 fn put_item(buffer: &mut Vec<u8>, kind: u8, put_body: impl FnOnce(&mut Vec<u8>)) {
     buffer.extend_from_slice(&[kind, 0, 0, 0, 0]);
     let start = buffer.len();
@@ -91,10 +97,12 @@ pub(super) fn put_truncate(buffer: &mut Vec<u8>, from: u64, new_last: Option<Pos
     });
 }
 
+/// Appends an item that purges the entries up to and including `upto`.
 pub(super) fn put_purge(buffer: &mut Vec<u8>, upto: &Position) {
     put_item(buffer, KIND_PURGE, |buffer| put_position(buffer, upto));
 }
 
+/// Appends an item that records the last committed entry.
 pub(super) fn put_committed(buffer: &mut Vec<u8>, committed: &Position) {
     put_item(buffer, KIND_COMMITTED, |buffer| put_position(buffer, committed));
 }
@@ -123,6 +131,7 @@ pub(super) fn decode_items(body: &[u8]) -> impl Iterator<Item = Result<Item, Str
     })
 }
 
+/// A cursor over encoded items. Its methods return `None` if the input is truncated.
 struct Reader<'a>(&'a [u8]);
 
 impl Reader<'_> {
@@ -164,6 +173,7 @@ impl Reader<'_> {
         })
     }
 
+    /// Reads the next item. Returns `None` if it is truncated, and an error message if it is invalid.
     fn read_item(&mut self) -> Option<Result<Item, String>> {
         let [kind] = self.take()?;
         let length = u32::from_le_bytes(self.take()?) as usize;

@@ -20,6 +20,7 @@ pub(super) struct LoadedLog {
     pub(super) current: Arc<Segment>,
     /// The offset of the next frame in `current`.
     pub(super) write_offset: usize,
+    /// The sequence number of the next frame to write.
     pub(super) next_frame: u64,
     /// The next segment, if it is already preallocated.
     pub(super) preallocated: Option<Arc<Segment>>,
@@ -29,7 +30,7 @@ pub(super) struct LoadedLog {
 struct FramesEnd {
     segment: Arc<Segment>,
     offset: usize,
-    /// The end offset of a torn frame that starts here.
+    /// The end offset of the torn frame that starts at `offset`, if there is one.
     torn_until: Option<usize>,
 }
 
@@ -112,6 +113,7 @@ fn erase_torn_frame(torn: &FramesEnd) -> Result<(), LogError> {
     result.map_err(|error| segment.io_error("writing", &error))
 }
 
+/// Rebuilds the in-memory index by replaying the frames of each segment.
 #[derive(Default)]
 struct Loader {
     index: Index,
@@ -194,6 +196,7 @@ impl Loader {
         self.missing_up_to = last.map(|last| last.index);
     }
 
+    /// Fails if removed segments held entries that were never purged.
     fn check_missing_entries(&self) -> Result<(), String> {
         if let Some(missing) = self.missing_up_to
             && self.index.purged.is_none_or(|purged| purged.index < missing)

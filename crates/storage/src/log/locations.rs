@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 /// The location of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Location {
+    /// The number of the segment that contains the frame.
     pub(super) segment: u64,
+    /// The frame's byte offset in that segment.
     pub(super) offset: u64,
     /// The size of the whole frame in bytes.
     pub(super) size: usize,

@@ -15,13 +15,14 @@ use tokio::sync::watch;
 
 /// Delay before a failed preallocation is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Never reached in practice, because the writer requests one segment at a time.
+/// The capacity of the request and result queues. Never reached, because the writer requests one segment at a time.
 const QUEUE_CAPACITY: usize = 64;
 
+/// A request from the writer to the preallocation thread.
 enum Request {
     /// Preallocates a segment (number, size in bytes) ahead of time.
     Preallocate(u64, u64),
-    /// Like the above, but the writer is waiting for the segment, so a failure is reported to it.
+    /// Preallocates a segment (number, size in bytes) that the writer is waiting for, and reports a failure to it.
     PreallocateNow(u64, u64),
     /// Removes these segments, in order.
     Remove(Vec<u64>),
@@ -30,7 +31,7 @@ enum Request {
 /// The writer's handle to the preallocation thread.
 pub(super) struct Preallocator {
     sizes: SegmentSizes,
-    /// `None` only during drop.
+    /// The channel to the preallocation thread. `None` only during drop.
     requests: Option<SyncSender<Request>>,
     results: Receiver<Result<Arc<Segment>, LogError>>,
     /// A segment that was preallocated before the log was opened.
@@ -120,9 +121,11 @@ impl Drop for Preallocator {
     }
 }
 
+/// The state of the background thread that preallocates and removes segments.
 struct PreallocatorThread {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
+    /// Publishes the error while preallocation fails, and `None` after it succeeds.
     space_error: watch::Sender<Option<LogError>>,
     result_sender: SyncSender<Result<Arc<Segment>, LogError>>,
     /// The number and size of the last segment passed to the writer. It may be in use, so it must not be recreated.
@@ -153,6 +156,7 @@ impl PreallocatorThread {
         }
     }
 
+    /// Preallocates a segment and sends it to the writer, unless that was already done. A failure schedules a retry.
     fn preallocate(&mut self, number: u64, size: u64) -> Result<(), LogError> {
         let (last_number, last_size) = self.last_allocated;
         if number < last_number || (number == last_number && size <= last_size) {
@@ -178,7 +182,8 @@ impl PreallocatorThread {
         }
     }
 
-    /// Syncs after each removal, because a gap in the segment numbers would look like corruption after a power failure.
+    /// Removes the segments in order. Syncs after each removal, because a gap in the segment numbers would look like
+    /// corruption after a power failure.
     fn remove(&self, numbers: &[u64]) {
         for number in numbers {
             let result = self.disk.remove(&segment::file_name(*number)).and_then(|()| self.disk.sync());

@@ -36,6 +36,7 @@ pub(super) struct SegmentSizes {
 }
 
 impl SegmentSizes {
+    /// The size in bytes of the segment with this number.
     pub(super) fn size(self, number: u64) -> u64 {
         let doublings = u32::try_from(number.saturating_sub(1)).unwrap_or(u32::MAX);
         let size = 2_u64.checked_pow(doublings).and_then(|factor| self.initial.checked_mul(factor));
@@ -47,6 +48,7 @@ impl SegmentSizes {
 #[derive(Debug)]
 pub(super) struct Segment {
     pub(super) number: u64,
+    /// A random value that every frame header repeats, so that client data cannot be mistaken for a frame.
     pub(super) salt: u64,
     /// The file size in bytes.
     pub(super) size: u64,
@@ -179,7 +181,7 @@ pub(super) fn open(disk: &dyn Disk, dir: &Path, number: u64) -> Result<Segment, 
     let size = u64_at(32);
     if header_number != number || size != file_size {
         return Err(corrupt(format!(
-            "it describes segment {header_number} of {size} bytes, but the file is segment {number} of {file_size} bytes"
+            "the header describes segment {header_number} of {size} bytes, but the file is segment {number} of {file_size} bytes"
         )));
     }
     Ok(Segment { number, salt, size, path, file })

@@ -36,6 +36,7 @@ struct Inner {
     thread: Mutex<Option<WriterThread>>,
 }
 
+/// The job queue and the join handle of the writer thread.
 struct WriterThread {
     queue: mpsc::Sender<Job>,
     handle: JoinHandle<()>,
@@ -46,7 +47,9 @@ pub(super) struct Shared {
     path: PathBuf,
     segments: Mutex<BTreeMap<u64, Arc<Segment>>>,
     index: Mutex<Index>,
+    /// The first error that stopped the log. Every later change fails with it.
     pub(super) fatal_error: OnceLock<LogError>,
+    /// Cancelled when a fatal error stops the log.
     failed: CancellationToken,
     /// Set when the log is closing, so that changes stop waiting for disk space.
     pub(super) closing: AtomicBool,
@@ -298,6 +301,7 @@ impl Log {
         Ok(extents)
     }
 
+    /// Queues a change and waits until it is durable.
     async fn write(&self, change: Change) -> Result<(), LogError> {
         let (sender, receiver) = oneshot::channel();
         let on_synced = Box::new(move |result| drop(sender.send(result)));
@@ -305,6 +309,7 @@ impl Log {
         receiver.await.unwrap_or(Err(LogError::Closed))
     }
 
+    /// Queues a job for the writer thread without waiting for the write. Fails if the log has failed or is closed.
     async fn submit(&self, job: Job) -> Result<(), LogError> {
         if let Some(error) = self.fatal_error() {
             return Err(error);

@@ -47,6 +47,7 @@ pub(super) struct Writer {
     pub(super) current: Arc<Segment>,
     /// The offset of the next frame in `current`.
     pub(super) write_offset: usize,
+    /// The sequence number of the next frame to write.
     pub(super) next_frame: u64,
     /// The log state as of the last synced frame.
     pub(super) state: LogState,
@@ -98,6 +99,7 @@ impl Writer {
         }
     }
 
+    /// The commit position, if it has changed since it was last written to disk.
     fn unsaved_committed(&self) -> Option<Position> {
         let committed = self.shared.index().committed;
         committed.filter(|committed| self.state.committed != Some(*committed))
@@ -201,6 +203,7 @@ impl Writer {
     }
 }
 
+/// Collects `first` and the jobs that are already queued, up to the batch limits.
 fn collect_batch(first: Job, queue: &mut mpsc::Receiver<Job>) -> Vec<Job> {
     let mut bytes = job_size(&first);
     let mut batch = vec![first];
@@ -212,6 +215,7 @@ fn collect_batch(first: Job, queue: &mut mpsc::Receiver<Job>) -> Vec<Job> {
     batch
 }
 
+/// The approximate encoded size of the job's change, in bytes.
 fn job_size(job: &Job) -> usize {
     match &job.change {
         Change::Append(entries) => entries.iter().map(Entry::size).sum(),

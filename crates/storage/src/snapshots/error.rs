@@ -46,6 +46,7 @@ impl SnapshotFileError {
         io::Error::new(kind, self)
     }
 
+    /// Returns a function for `map_err` that adds the path and the operation to an I/O error.
     pub(super) fn io(path: &Path, operation: &'static str) -> impl FnOnce(io::Error) -> Self {
         move |cause| Self::Io { path: path.to_owned(), operation, cause }
     }

@@ -22,7 +22,7 @@ pub struct PartialSnapshotId {
     pub applied: Option<Position>,
     /// The size of the complete snapshot in bytes.
     pub size: u64,
-    /// Distinguishes between the sender's files; see [`SnapshotFile::modified_nanos`].
+    /// The modification time of the sender's file, which distinguishes files with the same state and size.
     pub stamp: u64,
 }
 
@@ -97,6 +97,7 @@ impl PartialSnapshot {
     }
 }
 
+/// Removes a partial snapshot file. A failure is only logged.
 pub(super) fn remove(path: &Path) {
     match fs::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
