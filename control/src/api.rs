@@ -71,20 +71,32 @@ use std::sync::Arc;
 pub(crate) struct Context {
     pub(crate) node_id: NodeId,
     pub(crate) cluster_name: String,
+    /// This node's handle to the Raft group, through which handlers read and change the replicated state.
     pub(crate) group: Group,
+    /// The sessions with other control nodes.
     pub(crate) peers: Peers,
+    /// The proxies that manage the workers that this node owns.
     pub(crate) proxies: Proxies,
+    /// Routes requests and streams to a worker through the control node that owns it.
     pub(crate) router: WorkerRouter,
+    /// Sends one request to many workers.
     pub(crate) fan_out: FanOut,
+    /// Reads task logs from workers.
     pub(crate) logs: Logs,
     pub(crate) kv: Kv,
     pub(crate) topics: Topics,
+    /// The app archives stored on this node.
     pub(crate) blobs: Blobs,
+    /// Copies app archives between control nodes.
     pub(crate) replication: Arc<Replication>,
+    /// Uploaded files that are cached on this node for workers to download.
     pub(crate) files: Files,
     pub(crate) secret_keys: SecretKeys,
+    /// Upgrades the binaries of control nodes.
     pub(crate) binaries: ControlUpgrader,
+    /// Connects to workers that listen for control nodes.
     pub(crate) dialer: WorkerDialer,
+    /// Reports which credentials are in use, and rotates and revokes them.
     pub(crate) credentials: CredentialUsage,
     pub(crate) dashboard: Dashboard,
     pub(crate) request_metrics: RequestMetrics,
@@ -96,10 +108,11 @@ pub(crate) struct Context {
     pub(crate) lifecycle: Lifecycle,
 }
 
+/// The axum extractor through which a handler receives the shared `Context`.
 type Api = axum::extract::State<Arc<Context>>;
 type Routes = longshore_http::Routes<Arc<Context>>;
 
-/// Builds the router for a listener whose requests are authorized as `guard` specifies.
+/// Builds the router for a listener whose requests are authorized as `auth_mode` specifies.
 pub(crate) fn router(context: Arc<Context>, auth_mode: access::AuthMode) -> Router {
     let routes = Routes::new(Arc::clone(&context))
         .with_openapi()
@@ -139,7 +152,7 @@ pub(crate) fn router(context: Arc<Context>, auth_mode: access::AuthMode) -> Rout
             .await
         }
     };
-    let not_found = error_handler(|| Failure::new(Code::NotFound, "there is no such path in the API").into());
+    let not_found = error_handler(|| Failure::new(Code::NotFound, "API path not found").into());
     let method_not_allowed = error_handler(Problem::method_not_allowed);
     let router = routes.finish(move |endpoint, request| {
         let context = Arc::clone(&context);

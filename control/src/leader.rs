@@ -54,7 +54,9 @@ pub(crate) struct LeaderContext {
     group: Group,
     peers: Peers,
     timers: Arc<Timers>,
+    /// The current period of leadership. `None` while this node is not an up-to-date leader.
     tenure: Option<Tenure>,
+    /// When leadership was last checked. A long gap ends the tenure.
     last_checked_at: Instant,
 }
 

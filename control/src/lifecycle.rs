@@ -55,6 +55,7 @@ pub(crate) struct Lifecycle {
 }
 
 impl Lifecycle {
+    /// Creates a lifecycle without tasks.
     /// Also returns the receiver for requests to leave the cluster, which buffers one request.
     pub(crate) fn new() -> (Self, mpsc::Receiver<LeaveRequest>) {
         let (stop_reason, _) = watch::channel(None);
@@ -158,9 +159,9 @@ struct ExitGuard {
 impl Drop for ExitGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.lifecycle.fail(self.name, "it panicked; see standard error for the message");
+            self.lifecycle.fail(self.name, "the task panicked; see standard error for the message");
         } else if !self.lifecycle.stop.is_cancelled() {
-            self.lifecycle.fail(self.name, "it exited unexpectedly");
+            self.lifecycle.fail(self.name, "the task exited unexpectedly");
         }
     }
 }

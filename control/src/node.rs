@@ -87,6 +87,7 @@ pub enum StartError {
 pub struct ControlNode {
     dir: DataDir,
     lifecycle: Lifecycle,
+    /// Moves this node's workers to other control nodes before it stops.
     drain: WorkerHandover,
     api: Vec<ApiListen>,
     listening: Vec<(Transport, SocketAddr)>,

@@ -30,6 +30,7 @@ const FETCH_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone)]
 pub(crate) struct SecretKeys(Arc<Inner>);
 
+/// The state that all clones of `SecretKeys` share.
 #[derive(Debug)]
 struct Inner {
     node_id: NodeId,
@@ -135,8 +136,9 @@ impl SecretKeys {
                 Some(Ok(())) => holders += 1,
                 Some(Err(failure)) => reason = format!(" ({})", failure.message),
                 None => {
-                    let message =
-                        format!("the secret key is stored on only {holders} of the required {needed} control nodes");
+                    let message = format!(
+                        "the secret key was replicated to only {holders} of the required {needed} control nodes"
+                    );
                     return Err(Failure::new(Code::NoQuorum, message + &reason));
                 }
             }
@@ -168,7 +170,7 @@ impl SecretKeys {
         }
     }
 
-    /// Handles [`class::SECRET_KEY_PUT`].
+    /// Stores a key that another control node has sent with [`class::SECRET_KEY_PUT`].
     ///
     /// # Errors
     /// Fails if the key is not encrypted with this session's key, or cannot be written to disk.
@@ -177,7 +179,7 @@ impl SecretKeys {
         self.store(unseal_key(session, sealed).ok_or_else(invalid)?).await
     }
 
-    /// Handles [`class::SECRET_KEY_GET`].
+    /// Returns the key that another control node requested with [`class::SECRET_KEY_GET`], encrypted for its session.
     ///
     /// # Errors
     /// [`Code::NotFound`] if this node lacks the key.
@@ -187,6 +189,7 @@ impl SecretKeys {
         Ok(session.seal(&key.0))
     }
 
+    /// Returns the ids of the keys that the state refers to and this node lacks.
     fn missing_ids(&self) -> Vec<u64> {
         self.0.group.state().secrets().keys().iter().copied().filter(|id| self.get(*id).is_none()).collect()
     }
@@ -206,12 +209,14 @@ impl SecretKeys {
         Ok(self.get(id))
     }
 
+    /// Sends a key to another control node, and waits until that node has stored it.
     async fn send(&self, peer: NodeId, key: &SecretKey) -> Result<(), Failure> {
         let not_connected = || Failure::new(Code::Unavailable, format!("control node {peer} is not connected"));
         let session = self.0.peers.session(peer).ok_or_else(not_connected)?;
         session.request(class::SECRET_KEY_PUT, session.peer().key.seal(&key.0), PEER_REQUEST_TIMEOUT).await.map(drop)
     }
 
+    /// Syncs a key to this node's key file, unless the file already has it.
     async fn store(&self, key: SecretKey) -> Result<(), Failure> {
         // Move the lock guard into the blocking task, which keeps running if the caller is cancelled.
         let lock = Arc::clone(&self.0.write_lock).lock_owned().await;
@@ -230,6 +235,7 @@ impl SecretKeys {
     }
 }
 
+/// Decrypts a key that was received over a session. Returns `None` if it is invalid.
 fn unseal_key(session: &SessionKey, sealed: &[u8]) -> Option<SecretKey> {
     Some(SecretKey(session.open(sealed)?.as_slice().try_into().ok()?))
 }

@@ -42,6 +42,7 @@ pub(crate) enum AuthMode {
 /// The authorization requirements of a route.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AccessRule {
+    /// The access level that the caller needs.
     pub(super) access: Access,
     /// Whether the route accepts site tokens, which are limited by a selector.
     pub(super) allows_site_tokens: bool,
@@ -81,6 +82,7 @@ pub(super) struct CallerToken {
 impl CallerToken {
     const NONE: Self = Self { digest: None, session: None };
 
+    /// Whether the caller used a token or a dashboard session, either of which can be revoked during a request.
     const fn is_revocable(self) -> bool {
         self.digest.is_some() || self.session.is_some()
     }
@@ -132,6 +134,7 @@ pub(super) async fn authorize_and_run<F: Future<Output = Response>>(
     response
 }
 
+/// Passes an authorized request to `next`, or returns the error for a rejected one. Logs writes and rejections.
 async fn run_or_reject<F: Future<Output = Response>>(
     context: &Context,
     authorization: Result<(String, CallerToken, Site), Rejection>,

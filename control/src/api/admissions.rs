@@ -12,10 +12,12 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(admissions::LIST, list).add(admissions::ADMIT, admit).add(admissions::REKEY, rekey)
 }
 
+/// Lists the workers that are waiting for readmission or have been readmitted.
 async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<Admission>, Problem> {
     Ok(api.read(input.query.consistency).await?.admissions().filter_map(describe).collect())
 }
 
+/// Readmits the named workers, or all waiting ones, and reports the result for each.
 async fn admit(api: Api, input: Input<0, (), Admit>) -> Result<AdmitResult, Problem> {
     let Admit { nodes, all } = input.body;
     if all != nodes.is_empty() {
@@ -40,11 +42,13 @@ async fn admit(api: Api, input: Input<0, (), Admit>) -> Result<AdmitResult, Prob
     Ok(AdmitResult { admitted, refused })
 }
 
+/// Replaces the key that protects admission tickets, which invalidates all existing tickets.
 async fn rekey(api: Api, _: Input<0>) -> Result<KeyReplaced, Problem> {
     api.group.propose_one(Command::Admission(AdmissionCommand::ReplaceKey(TicketKey(rand::random())))).await?;
     Ok(KeyReplaced { replaced: true })
 }
 
+/// Converts a stored admission to the API's type. Returns `None` if it was removed.
 fn describe(admission: &stored::Admission) -> Option<Admission> {
     let (state, reason, address) = match &admission.status {
         AdmissionStatus::Waiting { removed, address } => {

@@ -59,6 +59,7 @@ async fn show(api: Api, Input { path: [app], query, .. }: Input<1, ReadQuery>) -
     Ok(state.app(&app).and_then(describe::details).ok_or_else(|| not_found(&app))?)
 }
 
+/// Removes an app. Its data on workers is set aside, or deleted if `purge` is set.
 async fn remove(api: Api, input: Input<1, RemoveAppQuery>) -> Result<AppRemoved, Problem> {
     let CallerName(caller) = input.extension();
     let [app] = input.path;

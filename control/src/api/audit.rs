@@ -9,6 +9,7 @@ use axum::response::Response;
 use longshore_http::{BufferedRequest, Endpoint};
 use longshore_state::NewEvent;
 
+/// Runs the handler, and attributes its writes to the caller. Records a generic audit event if it recorded none.
 pub(super) async fn run_audited(group: &Group, endpoint: &Endpoint, received: BufferedRequest) -> Response {
     let method = endpoint.spec.method;
     let request = &received.request;

@@ -16,6 +16,7 @@ const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 /// Maximum number of characters of a header value that an error message quotes.
 const MAX_QUOTED_CHARS: usize = 100;
 
+/// Returns the value of a header, or `?` if the value is not visible ASCII.
 fn header_text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name).map(|value| value.to_str().unwrap_or("?"))
 }

@@ -21,6 +21,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .add(cluster::SET_LIMITS, set_limits)
 }
 
+/// Returns this node's view of the cluster: the leader, the Raft progress, and the health of each member.
 async fn status(api: Api, _: Input<0>) -> Result<ClusterStatus, Problem> {
     let health = api.group.health_of_all().await;
     let state = api.group.state();
@@ -53,10 +54,12 @@ async fn status(api: Api, _: Input<0>) -> Result<ClusterStatus, Problem> {
     })
 }
 
+/// Returns the desired number of voters and the ids of the current voters.
 async fn voters(api: Api, _: Input<0>) -> Result<Voters, Problem> {
     Ok(describe_voters(&api))
 }
 
+/// Sets the desired number of voters. The leader then promotes or demotes nodes to match it.
 async fn set_voters(api: Api, input: Input<0, (), SetVoters>) -> Result<Voters, Problem> {
     api.group.propose_one(Command::SetVoters { desired: input.body.voters }).await?;
     api.read_after_write().await;
@@ -68,6 +71,7 @@ fn describe_voters(api: &Context) -> Voters {
     Voters { voters: api.group.state().cluster().map(|cluster| cluster.desired_voters), now: current }
 }
 
+/// Makes this control node leave the cluster permanently.
 async fn leave(api: Api, _: Input<0>) -> Result<NodeLeft, Problem> {
     // Commit the audit record first: after leaving, this node cannot commit anything.
     let name = api.group.state().node_name(api.node_id);
@@ -78,6 +82,7 @@ async fn leave(api: Api, _: Input<0>) -> Result<NodeLeft, Problem> {
     Ok(NodeLeft { id: api.node_id.to_string(), left: true })
 }
 
+/// Returns the cluster's limits and the current usage of the key-value store.
 async fn limits(api: Api, _: Input<0>) -> Result<ClusterLimits, Problem> {
     Ok(describe_limits(&api.group.state()))
 }
@@ -105,6 +110,7 @@ fn describe_limits(state: &State) -> ClusterLimits {
     ClusterLimits { quota, used, write_limit, brake: write_limit, worker_limit: state.worker_limit() }
 }
 
+/// Describes all registered control nodes, followed by any Raft members that are not registered.
 fn describe_members(
     api: &Context,
     state: &State,

@@ -56,6 +56,7 @@ async fn create(api: Api, input: Input<0, (), NewCredential>) -> Result<Credenti
     Ok(describe(&state, find_credential(&state, &name)?, &UsageReport::default()))
 }
 
+/// Converts an uploaded verifier to the stored type. Fails for an unknown role.
 fn convert_verifier(uploaded: credentials::Verifier) -> Result<Verifier, Problem> {
     let credentials::Verifier { credential, role, salt, iterations, stored_key, server_key } = uploaded;
     let role = match role {
@@ -75,7 +76,9 @@ fn resolve_holder(state: &State, role: Role, text: &str) -> Result<Holder, Probl
         Err(failure) if failure.code != Code::NotFound => Err(failure.into()),
         Err(_) => match text.parse::<NodeId>() {
             // A node id must refer to an existing node. It is never treated as the name of a future node.
-            Ok(id) => Err(Failure::new(Code::NotFound, format!("no node {id}; see `longshore node list`")).into()),
+            Ok(id) => {
+                Err(Failure::new(Code::NotFound, format!("there is no node {id}; see `longshore node list`")).into())
+            }
             Err(_) => Ok(Holder::Awaited(validate_node_name(text)?)),
         },
     }
@@ -89,15 +92,20 @@ fn validate_node_name(text: &str) -> Result<String, Problem> {
     Err(Problem::invalid("node: a node name must be 1 to 64 characters from letters, digits, '-', '_' and '.'"))
 }
 
+/// Starts a rotation by adding a second valid secret to the credential.
 async fn rotate(api: Api, input: Input<1, (), Rotate>) -> Result<RotationStarted, Problem> {
     let [credential] = input.path;
     let verifier = convert_verifier(input.body.verifier)?;
     if verifier.credential != credential {
-        return Err(Problem::invalid(format!("the verifier is for credential '{}'", verifier.credential)));
+        return Err(Problem::invalid(format!(
+            "cannot rotate: the verifier is for a different credential, '{}'",
+            verifier.credential
+        )));
     }
     Ok(RotationStarted { credential, secret_number: api.credentials.rotate(verifier).await?, valid: 2 })
 }
 
+/// Finishes a rotation by retiring the old secret. Fails if that secret is still in use, unless `force` is set.
 async fn finish(api: Api, input: Input<1, FinishQuery>) -> Result<RotationFinished, Problem> {
     let [credential] = input.path;
     let if_still_used = if input.query.force { InUsePolicy::Disconnect } else { InUsePolicy::Reject };
@@ -111,6 +119,7 @@ async fn revoke(api: Api, Input { path: [credential], .. }: Input<1>) -> Result<
     Ok(CredentialRevoked { credential, revoked: true, sessions_cut })
 }
 
+/// Converts a stored credential to the API's type, with the usage of each of its secrets.
 fn describe(state: &State, credential: &stored::Credential, report: &UsageReport) -> Credential {
     let name = &credential.name;
     let (node, awaits) = match &credential.holder {

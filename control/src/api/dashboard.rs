@@ -67,6 +67,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(dashboard::CREATE_LINK, create_link).add_limited(dashboard::SIGN_IN, MAX_SIGN_IN_BYTES, sign_in)
 }
 
+/// Creates a one-time sign-in link that grants the caller's permissions.
 async fn create_link(api: Api, input: Input<0, (), NewLink>) -> Result<Link, Problem> {
     let CallerName(caller) = input.extension();
     let token = input.extension::<CallerToken>();
@@ -85,6 +86,7 @@ async fn create_link(api: Api, input: Input<0, (), NewLink>) -> Result<Link, Pro
     Ok(Link { url: api.dashboard.base_url.as_deref().map(|address| link.at(address)), ..link })
 }
 
+/// Exchanges a one-time sign-in code for a dashboard session token.
 async fn sign_in(api: Api, input: Input<0, (), SignIn>) -> Result<dashboard::Session, Problem> {
     mark_audited();
     let now = now_ms();

@@ -21,6 +21,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(events::MEMBERSHIP, membership).add(events::HISTORY, history::history)
 }
 
+/// Streams changes of the cluster's membership as server-sent events.
 async fn membership(api: Api, input: Input<0, MembershipQuery>) -> Result<Reply<Events<MembershipEvent>>, Problem> {
     let mut feed =
         MembershipFeed::new(&api.group, input.query.follow.unwrap_or(true), api.event_readers.try_acquire()?)
@@ -46,6 +47,7 @@ impl EventReaders {
         MAX_READERS - self.0.available_permits()
     }
 
+    /// Reserves a permit for one reader. Fails with `Busy` if the limit is reached.
     fn try_acquire(&self) -> Result<OwnedSemaphorePermit, Failure> {
         Arc::clone(&self.0).try_acquire_owned().map_err(|_| {
             let message = format!(

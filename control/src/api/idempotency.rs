@@ -53,6 +53,7 @@ pub(super) async fn serve(context: &Arc<Context>, endpoint: Endpoint, request: R
     Ok(audit::run_audited(&context.group, &endpoint, received).await)
 }
 
+/// Runs a request at most once for its id, in a background task that continues if the client disconnects.
 async fn serve_idempotent(
     context: &Arc<Context>,
     endpoint: Endpoint,
@@ -81,10 +82,12 @@ async fn serve_idempotent(
 struct Attempt {
     context: Arc<Context>,
     identity: RequestIdentity,
+    /// A log index that was committed before the client's first attempt.
     since: u64,
 }
 
 impl Attempt {
+    /// Claims the request id and runs the handler, or replays the response of an earlier attempt.
     async fn run(self, endpoint: Endpoint, received: BufferedRequest, response_tx: oneshot::Sender<Response>) {
         let deadline = Instant::now() + FIRST_ATTEMPT_TIMEOUT;
         let result = loop {
@@ -185,6 +188,7 @@ impl Attempt {
         }
     }
 
+    /// Returns the Raft command that claims the request id for this attempt.
     fn claim_command(&self) -> Command {
         Command::Response(ResponseCommand::Claim { key: self.identity.key, since: self.since })
     }
@@ -193,6 +197,7 @@ impl Attempt {
         WriteId { id: ulid::Ulid::generate().into(), since: self.context.group.committed_index() }
     }
 
+    /// Commits a command that stores the response or releases the claim, with retries. Logs a failure.
     async fn commit(&self, command: ResponseCommand) {
         if !self.propose_with_retries(self.new_proposal_id(), Command::Response(command)).await {
             tracing::warn!("failed to store a response; a retry of the request will get the outcome `unknown`");

@@ -36,6 +36,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .add(instances::ROLLBACK, rollouts::rollback)
 }
 
+/// Starts an instance of a flow. With `dry_run`, only returns the instance that would result.
 async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<Instance>>, Problem> {
     let StartFlow { instance, version, args, on, selector, when_lost, lease_ms, paused, dry_run, owner } = input.body;
     let [app, flow] = input.path;
@@ -68,6 +69,7 @@ fn parse_lease(millis: u64) -> Result<LeaseLength, Problem> {
     millis.try_into().map_err(|range| Problem::invalid(format!("lease_ms: {range}")))
 }
 
+/// Parses the JSON value of a named flow argument.
 fn parse_argument((name, json): (String, Box<RawValue>)) -> Result<(String, Value), Problem> {
     longshore_input::check_integers(json.get()).map_err(Problem::invalid)?;
     // A list of instances nests the value three levels deeper, and that list must stay within the parser's depth limit.
@@ -76,6 +78,7 @@ fn parse_argument((name, json): (String, Box<RawValue>)) -> Result<(String, Valu
     Ok((name, value))
 }
 
+/// Converts the policy for tasks on a lost worker from the API's type. Fails for an unknown value.
 fn parse_when_lost(policy: instances::WhenLost) -> Result<WhenLost, Problem> {
     match policy {
         instances::WhenLost::Replace => Ok(WhenLost::Replace),
@@ -91,6 +94,7 @@ fn placement_text(on: Placement) -> String {
     }
 }
 
+/// Parses the `on` field into an otherwise default instance specification.
 fn parse_placement(on: Placement) -> Result<InstanceSpec, Problem> {
     InstanceSpec::default().with_on(&placement_text(on)).map_err(|error| Problem::invalid(format!("on: {error}")))
 }
@@ -124,6 +128,7 @@ async fn list(api: Api, input: Input<0, InstanceQuery>) -> Result<Reply<Json<Vec
     paginate(matching, (limit, after), |each| each.name.clone(), describe)
 }
 
+/// Counts instances by state, app or rollout state.
 async fn summary(api: Api, input: Input<0, InstanceSummaryQuery>) -> Result<Summary, Problem> {
     let site = input.extension::<Site>();
     let query = input.query;
@@ -164,10 +169,12 @@ async fn stop(api: Api, Input { path: [name], .. }: Input<1, (), Empty>) -> Resu
     Ok(InstanceStopped { instance: set_desired_state(&api, &name, DesiredInstanceState::Stopped).await?, data_warning })
 }
 
+/// Starts the tasks of an instance that are held back because their workers have not reported them since a restore.
 async fn release(api: Api, Input { path: [name], .. }: Input<1, (), Empty>) -> Result<Instance, Problem> {
     commit_and_describe(&api, &name, Command::ReleaseInstance(name.clone())).await
 }
 
+/// Triggers an immediate run of a scheduled instance, optionally on one worker only.
 async fn run(
     api: Api,
     Input { path: [name], body, .. }: Input<1, (), instances::RunFlow>,

@@ -18,6 +18,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(logs::INSTANCE, instance_logs).add(logs::TASK, task_logs)
 }
 
+/// Determines from the query which logs to read. `worker` limits the selection to one worker.
 fn parse_selection(
     api: &Api,
     (query, site): (&LogQuery, &Site),
@@ -96,9 +97,11 @@ fn respond(reader: LogReader, first_items: Vec<LogItem>, format: LogFormat, api:
     Reply::stream(follower.follow(LogFeed { reader, items: first_items.into_iter(), format }, ()))
 }
 
+/// A feed that encodes the log items of a `LogReader` for a streaming response.
 struct LogFeed {
     /// Tracks a read position for each worker.
     reader: LogReader,
+    /// Items that have been read but not sent yet.
     items: std::vec::IntoIter<LogItem>,
     format: LogFormat,
 }
@@ -145,6 +148,7 @@ fn write_item(item: &LogItem, format: LogFormat, out: &mut Vec<u8>) -> Result<()
     Ok(())
 }
 
+/// Converts a log item to the API's type. Returns `None` for a malformed line.
 fn describe(LogItem { origin, content }: &LogItem) -> Option<LogEntry> {
     let notice = |name: &str| LogEntry { notice: Some(name.to_owned()), ..LogEntry::default() };
     let entry = match content {

@@ -62,6 +62,7 @@ async fn list(api: Api, input: Input<0, NodeQuery>) -> Result<Reply<Json<Vec<nod
     paginate(state.select(&selector), (query.limit, query.after), key, describe)
 }
 
+/// Counts the selected nodes by state, role, version or label.
 async fn summary(api: Api, input: Input<0, NodeSummaryQuery>) -> Result<Summary, Problem> {
     let site = input.extension::<Site>();
     let query = input.query;
@@ -80,7 +81,11 @@ async fn summary(api: Api, input: Input<0, NodeSummaryQuery>) -> Result<Summary,
         (_, Some(name)) if !name.is_empty() => {
             &move |node| vec![node.label(name).map_or("", |value| value.unwrap_or("true")).to_owned()]
         }
-        _ => return Err(Problem::invalid(format!("by: '{by:.80}' is not state, role, version, labels or label:NAME"))),
+        _ => {
+            return Err(Problem::invalid(format!(
+                "by: expected state, role, version, labels or label:NAME, not '{by:.80}'"
+            )));
+        }
     };
     let items = nodes.flat_map(|node| {
         let node_state = query.states.then(|| api.api_node_state(&state, node).to_string());
@@ -96,6 +101,7 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<nodes::Node, Probl
     Ok(api.describe_node(&state, state.find_node(&node)?))
 }
 
+/// Removes a node (both roles, if its machine has two), or a worker that is waiting for readmission.
 async fn remove(
     api: Api,
     Input { path: [node], query, .. }: Input<1, RemoveNodeQuery>,
@@ -169,6 +175,7 @@ fn format_task_list(tasks: &[&TaskId]) -> String {
     }
 }
 
+/// Dials the listening worker at the given URI.
 async fn connect(api: Api, Input { body, .. }: Input<0, (), Connect>) -> Result<Connected, Problem> {
     let uri: ClusterUri = body.uri.parse().map_err(|error| Problem::invalid(format!("uri: {error}")))?;
     let event = NewEvent::action("node.dialled", format!("dialled the worker at {}", uri.host));

@@ -52,6 +52,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .add(longshore_api::upgrades::UPGRADE, upgrade::upgrade)
 }
 
+/// Sends a request to one worker, and returns its reply.
 async fn send_one(api: Api, input: Input<1, (), NodeRequest>) -> Result<RequestResult, Problem> {
     let CallerName(caller) = input.extension();
     let site = input.extension::<Site>();
@@ -69,6 +70,7 @@ async fn send_one(api: Api, input: Input<1, (), NodeRequest>) -> Result<RequestR
     Ok(request_result((worker.id, Some(&worker.name)), &class, id, Ok(&reply)))
 }
 
+/// Sends a request to many workers, and streams one result line per worker.
 async fn send(api: Api, input: Input<0, (), FleetRequest>) -> LinesResponse<RequestResult> {
     let CallerName(caller) = input.extension();
     let site = input.extension::<Site>();
@@ -127,8 +129,11 @@ fn request_result(
 
 /// A call to one of the worker's built-in request handlers or to an app.
 struct WorkerCall<'a> {
+    /// The name of the app, or of a built-in handler.
     app: &'a str,
+    /// The name of the app's request handler.
     name: &'a str,
+    /// The task that must handle the call, if the client named one.
     task: Option<TaskId>,
     body: Vec<u8>,
 }
@@ -216,8 +221,9 @@ fn parse_field<T: FromStr<Err: Display>>(field: &str, text: &str) -> Result<T, P
     text.parse().map_err(|error| Problem::invalid(format!("{field}: {error}")))
 }
 
+/// Returns the error for a fan-out that ended without a response from the worker.
 fn missing_response() -> Failure {
-    Failure::unknown(Code::Internal, "the worker's response was lost inside this control node")
+    Failure::unknown(Code::Internal, "internal error: this control node lost the worker's response")
 }
 
 #[cfg(test)]

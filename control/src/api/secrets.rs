@@ -30,6 +30,7 @@ async fn list(api: Api, Input { query, .. }: Input<0, SecretsQuery>) -> Result<R
     paginate(matching, (query.limit, query.after.clone()), |each| each.secret.to_string(), |each| describe(&api, each))
 }
 
+/// Encrypts and stores the value of a secret.
 async fn put(api: Api, Input { path, query, body, .. }: Input<2, SecretScope, Bytes>) -> Result<SecretStored, Problem> {
     let (secret, selector) = parse_secret_name(path, query)?;
     secret::check_value(&body).map_err(Problem::invalid)?;
@@ -81,16 +82,17 @@ async fn save_key(api: Api, input: Input<0>) -> Result<Reply<Raw>, Problem> {
     Ok(Reply::stream(([(header::CONTENT_TYPE, "text/plain"), (header::CACHE_CONTROL, "no-store")], Body::from(text))))
 }
 
+/// Loads the keys of a saved key file that this cluster uses, and replicates them to a majority of the voters.
 async fn load_key(api: Api, Input { body, .. }: Input<0, (), Bytes>) -> Result<SecretKeyLoaded, Problem> {
     let mut keys = SecretKey::parse_all(&longshore_input::decode(&body).unwrap_or_default());
     if keys.is_empty() {
-        return Err(Problem::invalid("this is not a key file written by `longshore secret key save`"));
+        return Err(Problem::invalid("invalid key file: expected a file written by `longshore secret key save`"));
     }
     let state = api.read(Consistency::Linearizable).await?;
     keys.retain(|key| state.secrets().keys().contains(&key.id()));
     if keys.is_empty() {
-        let reason = "nothing in this cluster is sealed with this key: it is corrupt, belongs to another cluster, or is \
-                   newer than the restored snapshot";
+        let reason = "cannot load the key, because nothing in this cluster is sealed with it: it is corrupt, belongs to \
+                   another cluster, or is newer than the restored snapshot";
         return Err(Failure::new(Code::Conflict, reason).into());
     }
     for key in &keys {

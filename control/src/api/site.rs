@@ -17,6 +17,7 @@ impl Site {
         Self(token.selector.as_ref().map(|text| Arc::new(Selector::parse_trusted(text).unwrap_or_default())))
     }
 
+    /// Returns the token's selector, or `None` if the token covers all nodes.
     pub(super) fn selector(&self) -> Option<&Selector> {
         self.0.as_deref()
     }
@@ -29,6 +30,7 @@ impl Site {
         }
     }
 
+    /// Whether the caller's token covers this node.
     pub(super) fn contains(&self, state: &State, node: NodeId) -> bool {
         self.selector().is_none_or(|selector| state.node(node).is_some_and(|node| node.matches_trusted(selector)))
     }

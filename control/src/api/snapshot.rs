@@ -22,6 +22,7 @@ const ARCHIVE_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size of the buffer for reading an archive.
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 
+/// Streams a snapshot of the replicated state.
 async fn save(api: Api, input: Input<0>) -> Result<Reply<Raw>, Problem> {
     let body = Body::from_stream(download(&api.group).await?);
     let CallerName(caller) = input.extension();
@@ -29,6 +30,7 @@ async fn save(api: Api, input: Input<0>) -> Result<Reply<Raw>, Problem> {
     Ok(Reply::stream(([(header::CONTENT_TYPE, "application/octet-stream")], body)))
 }
 
+/// Streams an app archive by its hash, after fetching it from another control node if necessary.
 async fn archive(api: Api, Input { path: [digest], .. }: Input<1>) -> Result<Reply<Raw>, Problem> {
     let digest: Digest = digest.parse().map_err(|_| Problem::invalid("invalid archive name: expected its SHA-256"))?;
     if !api.blobs.contains(&digest) {
@@ -40,7 +42,7 @@ async fn archive(api: Api, Input { path: [digest], .. }: Input<1>) -> Result<Rep
     let file = tokio::fs::File::open(api.blobs.path(&digest)).await.map_err(|error| {
         Failure::new(
             Code::Unavailable,
-            format!("this control node cannot read the archive: {error}; try again, or deploy it again"),
+            format!("this control node cannot read the archive: {error}; try again, or deploy the app again"),
         )
     })?;
     let body = Body::from_stream(ReaderStream::with_capacity(file, READ_BUFFER_BYTES));

@@ -18,6 +18,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(nodes::STREAMS, open)
 }
 
+/// Upgrades the connection to a stream session with one worker, which lasts while the caller has access.
 async fn open(api: Api, input: Input<1>) -> Result<Reply<Raw>, Problem> {
     let CallerName(caller) = input.extension();
     let site = input.extension::<Site>();

@@ -28,6 +28,7 @@ pub(super) fn count(
     Ok(summary)
 }
 
+/// Keeps only `limit` values: those with the most unhealthy items first, and then those with the most items.
 fn truncate(summary: &mut Summary, limit: usize) {
     let unhealthy_count = |value: &String| -> u64 {
         summary

@@ -42,6 +42,7 @@ async fn list(api: Api, input: Input<0, TaskQuery>) -> Result<Reply<Json<Vec<tas
     )
 }
 
+/// Counts the matching tasks by state, instance, node or version.
 async fn summary(api: Api, input: Input<0, TaskSummaryQuery>) -> Result<Summary, Problem> {
     let site: Site = input.extension();
     let TaskSummaryQuery { instance, node, selector, state: state_filter, unhealthy, by, states, limit, consistency } =
@@ -123,6 +124,7 @@ async fn stop(api: Api, input: Input<1>) -> Result<TaskChanged, Problem> {
     change(&api, input, Command::StopTask).await
 }
 
+/// Commits a restart or stop command for one task, and returns the task as it is afterwards.
 async fn change(api: &Context, input: Input<1>, command: fn(TaskId) -> Command) -> Result<TaskChanged, Problem> {
     let site = input.extension::<Site>();
     let [task] = input.path.map(TaskId);

@@ -57,6 +57,7 @@ async fn delete_group(api: Api, Input { path: [topic, group], .. }: Input<2>) ->
     Ok(GroupName { topic, group })
 }
 
+/// Returns the total size of all topics and their quota.
 async fn quota(api: Api, input: Input<0, ReadQuery>) -> Result<TopicUsage, Problem> {
     let (bytes, quota) = api.read(input.query.consistency).await?.topics().usage();
     Ok(TopicUsage { bytes, quota })

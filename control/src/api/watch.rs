@@ -38,6 +38,7 @@ async fn watch(api: Api, input: Input<0, WatchQuery>) -> Result<Reply<Events<Wat
     Ok(respond(LocalWatch { watch, api: api.clone() }, start, api.lifecycle.stop_token()))
 }
 
+/// A feed of the key changes that one watch reads from this node's state.
 struct LocalWatch {
     watch: Watch,
     api: Api,

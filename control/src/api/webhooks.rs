@@ -29,11 +29,14 @@ async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<webhooks::Webh
     Ok(described.map_err(|error| Failure::new(Code::Internal, error.to_string()))?)
 }
 
+/// Adds a webhook, and returns its newly generated signing key.
 async fn add(api: Api, input: Input<0, (), NewWebhook>) -> Result<WebhookAdded, Problem> {
     let NewWebhook { name, url, kinds } = input.body;
     Url::parse(&url).map_err(Problem::invalid)?;
     if kinds.len() > MAX_KINDS {
-        return Err(Problem::invalid(format!("kinds: at most {MAX_KINDS}; a prefix such as `node` covers several")));
+        return Err(Problem::invalid(format!(
+            "kinds: at most {MAX_KINDS} are allowed; use a prefix such as `node` to match several kinds"
+        )));
     }
     kinds.iter().try_for_each(|kind| longshore_state::check_kind(kind)).map_err(Problem::invalid)?;
     let target = WebhookTarget { url, key: rand::random() };
@@ -50,6 +53,7 @@ async fn add(api: Api, input: Input<0, (), NewWebhook>) -> Result<WebhookAdded, 
     Ok(added)
 }
 
+/// Posts a test message to a webhook, and reports whether it was delivered.
 async fn test(api: Api, Input { path: [name], .. }: Input<1>) -> Result<WebhookTested, Problem> {
     let target = api.read_best_effort().await.webhooks().find(&name)?.target.clone();
     let (status, error) =
@@ -68,6 +72,7 @@ async fn remove(api: Api, Input { path: [name], .. }: Input<1>) -> Result<Webhoo
     Ok(WebhookRemoved { name, removed: true })
 }
 
+/// Describes all webhooks, each with its number of undelivered events.
 fn describe_all(state: &State) -> Vec<webhooks::Webhook> {
     let mut all: Vec<(&Webhook, u64)> = state.webhooks().iter().map(|webhook| (webhook, 0)).collect();
     let oldest = all.iter().map(|(webhook, _)| webhook.delivery.cursor).min();

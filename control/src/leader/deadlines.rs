@@ -10,6 +10,7 @@ use tokio::time::Instant;
 /// How often the leader checks for old app versions to remove.
 const VERSION_GC_INTERVAL: Duration = Duration::from_secs(30);
 
+/// Runs the leader loop that commits due deadlines and removes old app versions.
 pub(super) async fn run(mut leader: LeaderContext) {
     let start = Instant::now();
     let mut term = None;

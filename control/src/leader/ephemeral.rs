@@ -12,6 +12,7 @@ use tokio::time::Instant;
 /// Maximum number of workers that one command removes.
 const MAX_WORKERS_PER_COMMAND: usize = 256;
 
+/// Runs the leader loop that removes ephemeral workers whose grace period has expired.
 pub(super) async fn run(mut leader: LeaderContext) {
     let mut last_tenure = None;
     let mut lost_since = HashMap::<NodeId, Instant>::new();

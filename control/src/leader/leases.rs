@@ -12,6 +12,7 @@ use tokio::time::Instant;
 /// Maximum number of leases that one log entry revokes.
 const MAX_LEASES_PER_ENTRY: usize = 256;
 
+/// Runs the leader loop that revokes expired key leases.
 pub(super) async fn run(mut leader: LeaderContext) {
     let mut timers = LeaseTimers::default();
     loop {

@@ -4,6 +4,7 @@ use super::LeaderContext;
 use crate::consensus::GroupStatus;
 use longshore_state::{Command, Node, State};
 
+/// Runs the leader loop that raises the feature level.
 pub(super) async fn run(mut leader: LeaderContext) {
     loop {
         let tenure = leader.next_pass().await;

@@ -12,6 +12,7 @@ use std::time::Duration;
 /// A learner that lags by more entries than this is not promoted, because it would delay commits.
 const MAX_PROMOTION_LAG: u64 = 1024;
 
+/// A single change to the membership of the Raft group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum MembershipChange {
     AddLearner(NodeId),
@@ -19,6 +20,7 @@ enum MembershipChange {
     Remove(NodeId),
 }
 
+/// Runs the leader loop that maintains the membership of the Raft group.
 pub(super) async fn run(mut leader: LeaderContext) {
     loop {
         let tenure = leader.next_pass().await;
@@ -26,6 +28,7 @@ pub(super) async fn run(mut leader: LeaderContext) {
     }
 }
 
+/// Applies the most urgent membership change, if one is needed.
 async fn reconcile(LeaderContext { group, peers, timers, .. }: &LeaderContext, tenure: Tenure) {
     let presence = |node| peers.presence(node);
     let state = group.state();

@@ -26,6 +26,7 @@ const PROBATION_RESET_TIME: Duration = Duration::from_secs(900);
 /// A node reports an applied read every 0.5 s. A longer gap than this (three missed reports) restarts its probation.
 const MAX_READ_GAP: Duration = Duration::from_secs(2);
 
+/// Runs the leader loop that tracks the liveness of control nodes and assigns workers to them.
 pub(super) async fn run(mut leader: LeaderContext) {
     let mut nodes = HashMap::new();
     loop {
@@ -34,6 +35,7 @@ pub(super) async fn run(mut leader: LeaderContext) {
     }
 }
 
+/// Commits any needed changes to the liveness of control nodes and to the set of owners in the ring.
 async fn reconcile(
     LeaderContext { group, peers, timers, .. }: &LeaderContext,
     tenure: Tenure,
@@ -73,7 +75,7 @@ async fn reconcile(
     }
 }
 
-/// What the leader currently knows about a control node.
+/// The connection state and progress of a control node, as observed by the leader.
 #[derive(Debug, Clone, Copy)]
 struct Observation {
     presence: Presence,
@@ -113,6 +115,7 @@ impl Eligibility {
         Self { is_eligible: owns_workers, steady_since, steady_until, probation: Duration::ZERO, last_failure_at: None }
     }
 
+    /// Updates the node's eligibility and probation period from the latest observation.
     fn update(&mut self, observation: Observation, Timing { now, grace, .. }: Timing) {
         let is_available = observation.presence == Presence::Connected && !observation.is_leaving;
         if !is_available || observation.last_read - self.steady_until > MAX_READ_GAP {

@@ -10,6 +10,7 @@ use tokio::time::sleep;
 /// Delay after each plan. Changes during it are planned together, while an isolated change is planned immediately.
 const COALESCE_DELAY: Duration = Duration::from_millis(10);
 
+/// Runs the leader loop that assigns tasks to workers.
 pub(super) async fn run(mut leader: LeaderContext) {
     let mut changed = leader.group.changed();
     let mut placer = Placer::default();

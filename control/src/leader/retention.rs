@@ -9,6 +9,7 @@ use std::time::Duration;
 /// otherwise cause a log entry in every pass.
 const MIN_EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Runs the leader loop that drops expired topic records.
 pub(super) async fn run(mut leader: LeaderContext) {
     loop {
         let tenure = leader.next_pass().await;
@@ -20,7 +21,7 @@ pub(super) async fn run(mut leader: LeaderContext) {
             continue;
         }
         if let Err(failure) = tenure.propose(&leader.group, commands).await {
-            tracing::debug!(%failure, "failed to drop expired records; retrying");
+            tracing::debug!(%failure, "failed to drop expired topic records; retrying");
         }
         tokio::time::sleep(MIN_EXPIRY_INTERVAL).await;
     }

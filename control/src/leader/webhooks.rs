@@ -34,6 +34,7 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(600);
 /// servers just close the connection.
 const SAFE_MESSAGE_BYTES: usize = 64 * 1024;
 
+/// Runs the leader loop that maintains one sender task per webhook.
 pub(super) async fn run(mut leader: LeaderContext, dial: DialOptions, keys: SecretKeys) {
     let tracker = TaskTracker::new();
     let mut senders = HashMap::<(u64, u64), AbortOnDropHandle<()>>::new();

@@ -46,6 +46,7 @@ const PEER_MEMORY_BYTES: usize = 256 * 1024 * 1024;
 
 /// All listening sockets. They are bound before other components start, because a port in use is the most common error.
 pub(super) struct Sockets {
+    /// The listeners for sessions with workers, clients and other control nodes.
     pub(super) listeners: Vec<Listener>,
     /// The bound address of each session listener.
     pub(super) listening: Vec<(Transport, SocketAddr)>,
@@ -54,6 +55,7 @@ pub(super) struct Sockets {
     pub(super) api: Vec<ApiListener>,
     /// The certificate, if there is one. All TLS listeners share it.
     pub(super) tls: Option<ServerTls>,
+    /// The URL scheme of the API's TCP listeners: `http` or `https`.
     api_scheme: &'static str,
 }
 
@@ -83,6 +85,7 @@ impl Sockets {
         Ok(sockets)
     }
 
+    /// Creates the dashboard state, with a base URL derived from the API's listeners.
     fn dashboard(&self, me: NodeId) -> api::Dashboard {
         let listeners: Vec<_> = self.api.iter().map(ApiListener::address).collect();
         api::Dashboard::new(me, self.api_scheme, &listeners, &self.addresses)
@@ -97,20 +100,26 @@ pub(super) fn peer_session_options(session: &SessionOptions) -> SessionOptions {
 
 /// The components that start first, and the options for the remaining ones.
 pub(super) struct CoreComponents {
+    /// The data directory.
     pub(super) dir: PathBuf,
+    /// The record with which this node registers in the cluster.
     pub(super) registration: Join,
     pub(super) identity: Identity,
+    /// The name of the cluster.
     pub(super) cluster: String,
     pub(super) max_sessions: usize,
     pub(super) timers: Timers,
+    /// The schedule for periodic snapshots.
     pub(super) schedule: Schedule,
+    /// Receives and stores new binaries for upgrades.
     pub(super) upgrades: Upgrader,
+    /// The app archives stored on this node.
     pub(super) blobs: Blobs,
     pub(super) peers: Peers,
     pub(super) group: Group,
     pub(super) disk: DiskSpace,
     pub(super) lifecycle: Lifecycle,
-    /// See [`Acceptor::own_verifier`].
+    /// The verifier of this node's own secret, which authenticates other control nodes until this node has joined.
     pub(super) own_verifier: Option<Arc<Verifier>>,
     pub(super) discovery: Discovery,
     pub(super) dial: DialOptions,
@@ -119,10 +128,13 @@ pub(super) struct CoreComponents {
 
 /// The components that depend on [`CoreComponents`]. All are cheap to clone.
 struct DependentComponents {
+    /// Copies app archives between control nodes.
     replication: Arc<Replication>,
+    /// Uploaded files that are cached on this node for workers to download.
     files: Files,
     secret_keys: SecretKeys,
     binaries: ControlUpgrader,
+    /// The proxies that manage the workers that this node owns.
     proxies: Proxies,
     router: WorkerRouter,
     requests: WorkerRequests,
@@ -219,6 +231,7 @@ impl CoreComponents {
         serve_api(&lifecycle, sockets.api, context);
     }
 
+    /// Installs the handler for requests from other control nodes.
     fn serve_peers(&self, dependents: &DependentComponents, acceptor: &Arc<Acceptor>) {
         self.peers.set_default_handler(Arc::new(ControlHandler {
             router: dependents.router.clone(),
@@ -287,6 +300,7 @@ impl CoreComponents {
         }
     }
 
+    /// Creates the acceptor, which authenticates incoming sessions and passes them to their handlers.
     fn acceptor(&self, dependents: &DependentComponents) -> Arc<Acceptor> {
         let DependentComponents { proxies, requests, kv, files, live_sessions, .. } = dependents;
         let attaching = Attacher {

@@ -41,8 +41,8 @@ async fn leave(drain: &WorkerHandover) -> Result<(), Failure> {
         return Ok(());
     }
     if status.voters.len() == 1 && status.voters.contains(me) {
-        let reason = "this node is the only voter of the control group, so the cluster cannot continue without it: stop \
-                   it instead, or first add other voters (`longshore cluster voters 3`)";
+        let reason = "cannot leave the cluster: this node is the only voter of the control group; stop it instead, or \
+                   first add other voters (`longshore cluster voters 3`)";
         return Err(Failure::new(Code::Conflict, reason));
     }
     if let Some(node) = group.state().node(*me) {
@@ -52,8 +52,8 @@ async fn leave(drain: &WorkerHandover) -> Result<(), Failure> {
     drain.run(LEAVE_TIMEOUT / 3).await;
     group.transfer_leadership(LEAVE_TIMEOUT / 4).await;
     if group.status().is_leader {
-        let reason = "this node is the leader of the control group, and no other voter took over; try again when \
-                   `longshore cluster status` shows a voter without lag";
+        let reason = "cannot leave the cluster: this node is the leader of the control group, and no other voter took \
+                   over; try again when `longshore cluster status` shows a voter without lag";
         return Err(Failure::new(Code::Unavailable, reason));
     }
     match group.propose_one(Command::RemoveNode { node: *me }).await {
@@ -74,8 +74,8 @@ async fn wait_for_other_owner(drain: &WorkerHandover) -> Result<(), Failure> {
         while group.state().ring().owners().iter().all(|owner| owner == me) && changed.changed().await.is_ok() {}
     };
     timeout(LEAVE_TIMEOUT / 3, other_owner).await.map_err(|_| {
-        let reason =
-            "no other control node is ready to own workers; see `longshore node list`, or stop this node instead";
+        let reason = "cannot leave the cluster: no other control node is ready to own workers; see \
+                   `longshore node list`, or stop this node instead";
         Failure::new(Code::Conflict, reason)
     })
 }

@@ -23,6 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 pub(super) struct RestoredNode {
     dir: PathBuf,
     node: NodeId,
+    /// The name of the control credential that this node is configured with.
     credential: String,
     secret: Secret,
 }
@@ -51,6 +52,7 @@ impl RestoredNode {
         }
     }
 
+    /// Makes one attempt to add this node's secret to its credential.
     async fn commit(&self, group: &Group) -> Result<(), Failure> {
         group.read_index().await?;
         let this = self.clone();

@@ -15,6 +15,7 @@ pub(crate) struct Batch {
     /// The id of the last event that was examined.
     pub(crate) cursor: u64,
     pub(crate) events: Vec<Event>,
+    /// The range of ids in which events were lost before delivery, if any.
     pub(crate) gap: Option<Gap>,
     /// Bytes that can be added before the batch is full.
     remaining_bytes: usize,
@@ -34,11 +35,14 @@ pub(crate) struct Message {
     pub(crate) body: Bytes,
 }
 
+/// The JSON body of a webhook request.
 #[derive(Serialize)]
 struct Payload<'a> {
+    /// A short summary for chat tools.
     text: String,
     cluster: &'a str,
     webhook: &'a str,
+    /// Whether this is a test message.
     test: bool,
     gap: Option<Gap>,
     events: &'a [Event],
@@ -109,6 +113,7 @@ impl Batch {
 }
 
 impl Message {
+    /// Builds the message that `webhook test` sends.
     pub(crate) fn test(cluster: &str, webhook: &str) -> Self {
         let text = text::format_block("test message", &[format!("cluster {cluster}: webhook {webhook} works")]);
         let body = encode(&Payload { text, cluster, webhook, test: true, gap: None, events: &[] });

@@ -33,6 +33,7 @@ const MAX_ADDRESSES: u32 = 16;
 pub(crate) struct DeliveryError {
     pub(crate) reason: String,
     pub(crate) status: Option<StatusCode>,
+    /// The delay that the receiver requested with `Retry-After`.
     pub(crate) retry_after: Option<Duration>,
 }
 
@@ -60,6 +61,7 @@ pub(crate) async fn post(
     })
 }
 
+/// Decrypts a webhook's URL and signing key, after fetching any missing secret keys.
 async fn unseal(keys: &SecretKeys, target: &StoredTarget) -> Result<WebhookTarget, &'static str> {
     let sealed = match target {
         StoredTarget::Plain(target) => return Ok(target.clone()),
@@ -106,6 +108,7 @@ async fn send_request(
     Ok(response.map_err(describe_error)?.into_parts().0)
 }
 
+/// Computes the value of the `webhook-signature` header.
 fn signature(key: &[u8], timestamp: u64, message: &Message) -> String {
     let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC takes keys of any length");
     mac.update(format!("{}.{timestamp}.", message.id).as_bytes());
@@ -113,6 +116,7 @@ fn signature(key: &[u8], timestamp: u64, message: &Message) -> String {
     format!("v1,{}", BASE64_STANDARD.encode(mac.finalize().into_bytes()))
 }
 
+/// Resolves the URL's host, and returns the first connection that succeeds. Errors do not contain the host name.
 async fn connect(options: &DialOptions, url: &Url) -> Result<Link, String> {
     let resolved = timeout(DNS_TIMEOUT, lookup_host((url.host.as_str(), url.port))).await;
     let mut addresses: Vec<SocketAddr> = resolved.into_iter().flatten().flatten().collect();

@@ -26,7 +26,7 @@ impl Url {
         const INVALID_URL: &str =
             "url: expected http://HOST/PATH or https://HOST/PATH, with special characters written as %XX";
         if text.len() > MAX_URL_BYTES {
-            return Err("url: longer than 4096 bytes");
+            return Err("url: must not be longer than 4096 bytes");
         }
         if !text.is_ascii() {
             return Err(INVALID_URL);

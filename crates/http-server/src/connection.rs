@@ -40,8 +40,10 @@ const MAX_DRAIN_BYTES: usize = 8 * 1024 * 1024;
 #[derive(Debug, Clone)]
 pub struct ClientConnection(Arc<Inner>);
 
+/// The state that all clones of a `ClientConnection` share.
 #[derive(Debug)]
 struct Inner {
+    /// The connection's share of the memory budget. It also tracks the idle time.
     account: Account,
     /// The bytes that the connection is charged without request and response bodies.
     base_bytes: usize,
@@ -155,7 +157,7 @@ impl ClientConnection {
         self.reserve(announced)?;
         let mut bytes = BytesMut::with_capacity(announced);
         while let Some(frame) = body.frame().await {
-            let incomplete = |error| Failure::new(Code::Invalid, format!("the body is incomplete: {error}"));
+            let incomplete = |error| Failure::new(Code::Invalid, format!("the request body is incomplete: {error}"));
             let Ok(data) = frame.map_err(incomplete)?.into_data() else { continue };
             if bytes.len() + data.len() > max_bytes {
                 return Err(too_large());
@@ -234,6 +236,7 @@ impl HttpBody for RequestBody {
 struct ResponseBody {
     body: Body,
     connection: ClientConnection,
+    /// The part of the current data frame that has not been sent yet.
     unsent: Bytes,
 }
 

@@ -58,10 +58,13 @@ pub enum ReadResult<P> {
 #[must_use]
 pub struct StreamBuilder {
     media_type: &'static str,
+    /// Ends the stream when it is cancelled.
     stop: CancellationToken,
+    /// A chunk to send before anything else. May be empty.
     first: Bytes,
+    /// The text to send while the stream is silent. Empty to send nothing.
     keep_alive: &'static str,
-    /// [`KEEP_ALIVE_INTERVAL`], except in tests.
+    /// The keep-alive interval: [`KEEP_ALIVE_INTERVAL`], except in tests.
     interval: Duration,
 }
 
@@ -140,6 +143,7 @@ impl StreamBuilder {
         }))
     }
 
+    /// Builds the response from a stream of chunks, and adds the first chunk, keep-alives and shutdown handling.
     fn respond(self, chunks: impl Stream<Item = Result<Bytes, Failure>> + Send + 'static) -> Response {
         let Self { media_type, stop, first, keep_alive, interval } = self;
         let sources = (Box::pin(chunks), Box::pin(stop.cancelled_owned()));

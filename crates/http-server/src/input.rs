@@ -11,7 +11,7 @@ use longshore_api::{Consistency, Json, Raw, ReadQuery, Upload, kv};
 use serde::de::DeserializeOwned;
 use std::any::TypeId;
 
-/// A decoded request.
+/// A decoded request with `N` path parameters, a query of type `Q`, and a body of type `B`.
 #[derive(Debug)]
 pub struct Input<const N: usize, Q = (), B = ()> {
     /// The path parameters, in order.
@@ -46,6 +46,7 @@ impl<const N: usize, Q: DeserializeOwned + 'static, B> Input<N, Q, B> {
     }
 }
 
+/// Percent-decodes the segments of `path` that match the `{name}` placeholders of `pattern` into `values`.
 fn decode_path_parameters(pattern: &str, path: &str, values: &mut [String]) -> Result<(), Problem> {
     let segments = pattern.split('/').zip(path.splitn(pattern.split('/').count(), '/'));
     for ((name, text), value) in segments.filter(|(name, _)| name.starts_with('{')).zip(values) {

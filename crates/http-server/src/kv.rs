@@ -18,9 +18,13 @@ use longshore_api::{Empty, Json, Raw, ReadQuery};
 use longshore_wire::kv::{Consistency, KvEntry, KvReply, KvRequest, MAX_LIST_ENTRIES, MAX_VALUE_BYTES, WriteId};
 use longshore_wire::{Code, Failure, RequestId};
 
+/// The response header with the revision of a key or a write.
 const REVISION: HeaderName = HeaderName::from_static(kv::REVISION);
+/// The response header with the revision at which a key was created.
 const CREATED_REVISION: HeaderName = HeaderName::from_static(kv::CREATED_REVISION);
+/// The response header with the id of a key's lease.
 const LEASE: HeaderName = HeaderName::from_static(kv::LEASE);
+/// The response header with the age, in seconds, of a value that came from a worker's cache.
 const STALE: HeaderName = HeaderName::from_static(kv::STALE);
 /// Set to `local` on a response that may be stale. Other responses omit this header.
 const CONSISTENCY: HeaderName = HeaderName::from_static("x-longshore-consistency");
@@ -142,6 +146,7 @@ async fn list<S: Store>(State(store): State<S>, input: Input<0, KeysQuery>) -> R
     }
 }
 
+/// Adds the header that marks a response as possibly stale, if the read was local.
 fn mark_stale<R>(reply: Reply<R>, consistency: Consistency) -> Reply<R> {
     if consistency == Consistency::Local { reply.header(CONSISTENCY, "local") } else { reply }
 }

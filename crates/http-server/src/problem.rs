@@ -10,26 +10,27 @@ const PROBLEM_MEDIA_TYPE: &str = "application/problem+json";
 /// Maximum size of an error text from axum that is passed on to the client.
 const MAX_ERROR_TEXT_BYTES: usize = 4096;
 
-/// An error response.
+/// An HTTP error response in the `application/problem+json` format (RFC 9457).
 #[derive(Debug)]
 pub struct Problem {
     failure: Failure,
     status: StatusCode,
+    /// A machine-readable reason that is more specific than the error code.
     reason: Option<ProblemReason>,
 }
 
 impl Problem {
-    /// The request is malformed or invalid.
+    /// Creates the error for a request that is malformed or invalid.
     pub fn invalid(detail: impl Into<String>) -> Self {
         Failure::new(Code::Invalid, detail).into()
     }
 
-    /// This release does not support the request.
+    /// Creates the error for a request that this release does not support.
     pub fn unsupported(detail: impl Into<String>) -> Self {
         Failure::new(Code::Unsupported, detail).into()
     }
 
-    /// The path exists, but does not support the method.
+    /// Creates the error for a path that exists but does not support the method.
     pub fn method_not_allowed() -> Self {
         let failure = Failure::new(Code::Unsupported, "method not allowed for this path");
         Self { failure, status: StatusCode::METHOD_NOT_ALLOWED, reason: None }

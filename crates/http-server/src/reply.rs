@@ -86,6 +86,7 @@ impl<R> Reply<R> {
         self
     }
 
+    /// Returns the response, with the status that the route declares unless that was overridden.
     pub(crate) fn finish(mut self, spec: &Spec) -> Response {
         *self.response.status_mut() = self.status.or(spec.status.try_into().ok()).unwrap_or_default();
         self.response
@@ -125,5 +126,5 @@ pub fn paginate<I, T: Serialize>(
 fn decode_cursor(cursor: &str) -> Result<String, Problem> {
     let key =
         cursor.strip_prefix('~').and_then(|text| String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(text).ok()?).ok());
-    key.ok_or_else(|| Problem::invalid("after: use the header X-Longshore-Next of the previous page"))
+    key.ok_or_else(|| Problem::invalid("after: invalid cursor; use the header X-Longshore-Next of the previous page"))
 }

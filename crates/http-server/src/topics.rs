@@ -60,6 +60,7 @@ async fn show_group<S: Store>(State(store): State<S>, input: Input<2, ReadQuery>
     group.map(describe_group).ok_or_else(not_found)
 }
 
+/// Commits the offsets of a consumer group.
 async fn commit<S: Store>(State(store): State<S>, input: Input<2, Empty, api::Commit>) -> Result<GroupName, Problem> {
     let Input { path: [topic, group], body, parts, .. } = input;
     let convert = |api::CommitOffset { partition, offset, expect }| CommitOffset { partition, offset, expect };

@@ -9,12 +9,14 @@ use longshore_wire::schedule::Schedule;
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{Limits, Ready, RestartPolicy, StopSignal};
 
+/// Describes the newest version of an app for the app list. Returns `None` if the app has no versions.
 pub(super) fn app(app: &App) -> Option<api::App> {
     let AppVersion { version, digest, size, ref manifest, .. } = *app.newest()?;
     let flows = manifest.flows.keys().cloned().collect();
     Some(api::App { app: app.name.clone(), version, sha256: digest.to_string(), size, flows })
 }
 
+/// Describes an app with its flows, files and versions. Returns `None` if the app has no versions.
 pub(super) fn details(app: &App) -> Option<api::AppDetails> {
     let AppVersion { version, digest, size, ref manifest, .. } = *app.newest()?;
     let request = |(name, RequestEntry { entry, timeout_ms })| (name, api::RequestHandler { entry, timeout_ms });
@@ -31,6 +33,7 @@ pub(super) fn details(app: &App) -> Option<api::AppDetails> {
     })
 }
 
+/// Converts a data policy to the API's type.
 pub(in crate::api) fn data_policy(policy: DataPolicy) -> api::DataPolicy {
     match policy {
         DataPolicy::Keep => api::DataPolicy::Keep,
@@ -39,6 +42,7 @@ pub(in crate::api) fn data_policy(policy: DataPolicy) -> api::DataPolicy {
     }
 }
 
+/// Converts a version warning to the API's type.
 pub(in crate::api) fn version_warning(warning: VersionWarning) -> api::VersionWarning {
     match warning {
         VersionWarning::UpgradeFailed => api::VersionWarning::UpgradeFailed,
@@ -46,6 +50,7 @@ pub(in crate::api) fn version_warning(warning: VersionWarning) -> api::VersionWa
     }
 }
 
+/// Converts a stored app version to the API's type.
 fn app_version(version: &AppVersion) -> api::AppVersion {
     api::AppVersion {
         version: version.version,
@@ -57,6 +62,7 @@ fn app_version(version: &AppVersion) -> api::AppVersion {
     }
 }
 
+/// Converts a flow definition to the API's type.
 #[deny(unused_variables)]
 fn flow(Flow { settings, args, data, topics, secrets }: Flow) -> api::Flow {
     let TaskSettings {
@@ -110,6 +116,7 @@ fn flow(Flow { settings, args, data, topics, secrets }: Flow) -> api::Flow {
     }
 }
 
+/// Converts a health check definition to the API's type.
 fn health_check(
     HealthCheck { probe, interval_ms, timeout_ms, failures, start_timeout_ms }: HealthCheck,
 ) -> api::HealthCheck {
@@ -121,6 +128,7 @@ fn health_check(
     api::HealthCheck { http, tcp, command, interval_ms, timeout_ms, failures, start_timeout_ms }
 }
 
+/// Converts a file entry of an app's manifest to the API's type.
 fn file(FileEntry { path, size, sha256, executable, link }: FileEntry) -> api::AppFile {
     api::AppFile { path, size, sha256: sha256.to_string(), executable, link }
 }

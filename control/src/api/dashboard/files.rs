@@ -8,11 +8,14 @@ use axum::routing::get;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use sha2::{Digest as _, Sha256};
 
+/// Embeds the named files of `control/ui` in the binary, as pairs of path and content.
 macro_rules! embed {
     ($($path:literal)*) => { &[$(($path, include_str!(concat!("../../../ui/", $path)))),*] };
 }
 
+/// The dashboard's index page.
 const INDEX: &str = include_str!("../../../ui/index.html");
+/// The path and content of every dashboard file except the index page.
 const FILES: &[(&str, &str)] = embed! {
     "actions.js" "api.js" "app.js" "format.js" "html.js" "icon.svg" "live.js" "parts.js" "route.js" "selector.js"
     "states.js" "style.css"

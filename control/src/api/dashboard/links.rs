@@ -16,6 +16,7 @@ const ISSUER_PREFIX_LEN: usize = 4;
 /// The access that a sign-in code grants.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Grant {
+    /// The name of the caller that created the link.
     pub(super) caller: String,
     /// The hash of the token that created the link. `None` if it was created on the Unix socket.
     pub(super) parent: Option<Digest>,
@@ -30,6 +31,7 @@ pub(super) struct SignInLinks {
 }
 
 struct UnusedLink {
+    /// The hash of the sign-in code.
     digest: Digest,
     expires_ms: u64,
     grant: Grant,
@@ -65,7 +67,7 @@ impl SignInLinks {
         let digest = hash_token(code);
         let mut unused = self.unused.lock().unwrap_or_else(PoisonError::into_inner);
         let found = unused.iter().position(|link| link.digest == digest && link.expires_ms > now_ms);
-        let invalid_code = || Failure::new(Code::Unauthenticated, "this link was already used, or has expired");
+        let invalid_code = || Failure::new(Code::Unauthenticated, "this sign-in link was already used, or has expired");
         Ok(unused.remove(found.ok_or_else(invalid_code)?).grant)
     }
 }

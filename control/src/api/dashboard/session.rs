@@ -28,6 +28,7 @@ impl Session {
         Some(session.ok_or_else(|| invalid_session("is not valid on this control node")))
     }
 
+    /// Encrypts this session into a bearer token.
     pub(super) fn seal(&self, context: &Context) -> String {
         format!("{SESSION_TOKEN_PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(sealing_key(context).seal(&encode(self))))
     }

@@ -16,6 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 /// Approximate number of record bytes that one read scans.
 const SCAN_CHUNK_BYTES: usize = 64 * 1024;
 
+/// Streams the events that match the query as JSON lines.
 pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<Reply<Lines<HistoryEvent>>, Problem> {
     let site: Site = input.extension();
     let HistoryQuery { since, after, before, tail, kind, selector, follow, consistency } = input.query;
@@ -42,7 +43,7 @@ pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<R
     let changed = api.group.subscribe_applied();
     let last_id = api.group.state().last_event_id();
     if after > Some(last_id) && consistency == Consistency::Linearizable {
-        return Err(Problem::invalid(format!("after: the newest event has the id {last_id}")));
+        return Err(Problem::invalid(format!("after: must not exceed {last_id}, the id of the newest event")));
     }
     let end = before.map_or(last_id, |before| before.saturating_sub(1).min(last_id));
     let feed = HistoryFeed {
@@ -70,18 +71,21 @@ pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<R
 /// A feed over the event history.
 struct HistoryFeed {
     group: Group,
+    /// Signals each time this node applies log entries.
     changed: watch::Receiver<u64>,
     filter: Filter,
     /// The reader expects every event after this id. Missing ones are reported as a gap.
     complete_after: u64,
-    /// The id of the last event to send, or `u64::MAX_BYTES` to follow new events.
+    /// The id of the last event to send, or `u64::MAX` to follow new events.
     until: u64,
     _permit: OwnedSemaphorePermit,
 }
 
+/// The conditions that an event must meet to be sent to a reader.
 struct Filter {
-    /// Formatted like event timestamps, which sort lexicographically.
+    /// The earliest time to include. Formatted like event timestamps, which sort lexicographically.
     since: Option<String>,
+    /// Patterns for the event kind. An empty list matches all kinds.
     kinds: Vec<String>,
     selector: Option<Selector>,
     site: Site,
@@ -166,6 +170,7 @@ impl Filter {
     }
 }
 
+/// Builds the synthetic event that reports the ids `first` to `last_id` as missing.
 fn gap_event(first: u64, last_id: u64) -> HistoryEvent {
     let text = format!("events {first} to {last_id} are missing: they were trimmed, or the cluster was restored");
     HistoryEvent {

@@ -17,7 +17,9 @@ const MAX_STORED_BODY_BYTES: usize = 256 * 1024;
 
 /// The lookup key and the cipher that a request shares with its retries.
 pub(super) struct RequestIdentity {
+    /// The hash of the request id, under which the response is stored.
     pub(super) key: Digest,
+    /// Encrypts the stored response. Its key is derived from the whole request.
     cipher: SessionKey,
 }
 
@@ -78,6 +80,7 @@ impl Recording {
         Self { status: head.status.as_u16(), headers: headers.collect(), body: Some(Vec::new()) }
     }
 
+    /// Appends a chunk of the body. Discards the whole body once it exceeds the size limit.
     pub(super) fn push(&mut self, chunk: &[u8]) {
         match &mut self.body {
             Some(body) if body.len() + chunk.len() <= MAX_STORED_BODY_BYTES => body.extend_from_slice(chunk),
@@ -85,6 +88,7 @@ impl Recording {
         }
     }
 
+    /// Discards the recorded body, because the response was interrupted.
     pub(super) fn into_incomplete(self) -> Self {
         Self { body: None, ..self }
     }

@@ -12,6 +12,7 @@ use longshore_wire::task::TaskState;
 /// Maximum number of skipped workers listed by name for each reason. The rest are only counted.
 const MAX_LISTED_WORKERS: usize = 10;
 
+/// Describes an instance, including its tasks.
 pub(super) fn instance(context: &Context, state: &State, instance: &Instance) -> api::Instance {
     let tasks = tasks::sorted(state, state.tasks_of_instance(&instance.name));
     api::Instance { tasks: tasks.map(|task| tasks::describe(context, state, task)).collect(), ..brief(state, instance) }
@@ -97,6 +98,7 @@ const fn pending_reason(cause: UnplacedCause) -> api::PendingReason {
     }
 }
 
+/// Converts the policy for tasks on a lost worker to the API's type.
 const fn when_lost(when_lost: WhenLost) -> api::WhenLost {
     match when_lost {
         WhenLost::Replace => api::WhenLost::Replace,
@@ -104,6 +106,7 @@ const fn when_lost(when_lost: WhenLost) -> api::WhenLost {
     }
 }
 
+/// Describes the instance's specification with the given number.
 fn specification(instance: &Instance, number: u32) -> api::Specification {
     let spec = instance.specification(number).into_owned();
     api::Specification {
@@ -161,6 +164,7 @@ fn describe_rollout(state: &State, instance: &Instance, rollout: &Rollout) -> ap
     }
 }
 
+/// Describes the workers that placement skipped for one reason.
 fn skipped(reason: SkipReason, nodes: &[&Node]) -> api::SkippedWorkers {
     let reason = match reason {
         SkipReason::NoRuntime => api::SkipReason::NoRuntime,

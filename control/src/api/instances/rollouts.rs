@@ -10,6 +10,7 @@ use longshore_api::instances::{Instance, StartRollout, UpdateInstance};
 use longshore_http::{Input, Problem};
 use longshore_state::{Command, RolloutState, Update, UpgradeOptions, UpgradeTarget};
 
+/// Starts a rollout to the requested app version, by default the newest.
 pub(super) async fn upgrade(api: Api, input: Input<1, (), StartRollout>) -> Result<Instance, Problem> {
     start_rollout(&api, &input.path[0], input.body, UpgradeTarget::Newest).await
 }
@@ -22,6 +23,7 @@ pub(super) async fn rollback(api: Api, input: Input<1, (), StartRollout>) -> Res
     start_rollout(&api, &input.path[0], input.body, UpgradeTarget::Previous).await
 }
 
+/// Changes an instance's specification and rolls out the change. With `dry_run`, only returns the result.
 pub(super) async fn update(api: Api, input: Input<1, (), UpdateInstance>) -> Result<Instance, Problem> {
     let [name] = input.path;
     let request = input.body;
@@ -89,7 +91,7 @@ fn merge_options(request: StartRollout, defaults: UpgradeOptions) -> Result<Upgr
         auto_rollback: request.auto_rollback.unwrap_or(defaults.auto_rollback),
     };
     if options.deadline_ms < 1000 {
-        return Err(Problem::invalid("the deadline must be at least 1 s"));
+        return Err(Problem::invalid("the rollout deadline must be at least 1 s"));
     }
     Ok(options)
 }

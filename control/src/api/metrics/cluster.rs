@@ -28,6 +28,7 @@ const TASK_STATES: [TaskState; 12] = [
     TaskState::Scheduled,
 ];
 
+/// Writes all metrics that are derived from the replicated state.
 pub(super) fn write(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
     write_workers(encoder, state)?;
     write_tasks(encoder, state, now_ms)?;
@@ -109,6 +110,7 @@ fn write_schedules(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::R
     write_family(encoder, ("longshore_scheduled_run_failures", help), [INSTANCE_LABEL], sums(|status| status.failures))
 }
 
+/// Returns the effective state of each task of an instance.
 fn task_states(state: &State, instance: &Instance, now_ms: u64) -> Vec<TaskState> {
     let worker = |id| state.node(id).map(|node| state.node_state(node));
     state.tasks_of_instance(&instance.name).map(|task| state.task_view(task, worker(task.node), now_ms).state).collect()

@@ -12,6 +12,7 @@ use longshore_wire::{Code, Failure, Labels, NodeId};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+/// Changes the desired state and the labels of one node.
 pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<nodes::Node, Problem> {
     let site = authorize_site(&input)?;
     let Input { path: [name], body: change, .. } = input;
@@ -31,6 +32,7 @@ pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<
     Ok(api.describe_node(&state, node))
 }
 
+/// Changes the desired state and the labels of all nodes that match a selector.
 pub(super) async fn update_all(
     api: Api,
     input: Input<0, NodeSelector, NodeUpdate>,
@@ -61,6 +63,7 @@ fn authorize_site<const N: usize, Q: DeserializeOwned + 'static>(
     Ok(site)
 }
 
+/// Commits the change of labels and desired state for the given nodes.
 async fn apply(api: &Context, change: &NodeUpdate, nodes: Vec<NodeId>) -> Result<(), Problem> {
     let desired = match change.state {
         None => None,

@@ -97,10 +97,12 @@ impl Context {
     }
 }
 
+/// Returns the node's role as the API's type.
 pub(super) fn role(node: &Node) -> Role {
     if node.is_control() { Role::Control } else { Role::Worker }
 }
 
+/// Converts a node's resource summary to the API's type.
 pub(super) fn machine(summary: &NodeSummary) -> MachineSummary {
     MachineSummary {
         system: summary.system.clone(),

@@ -47,6 +47,7 @@ pub(super) async fn restore(api: Api, input: Input<0, (), DataSelection>) -> Lin
     change(api, input, |filter, revision| DataRequest::Restore { filter, revision }).await
 }
 
+/// Sends a remove or restore request, built by `make_request`, to the selected workers.
 async fn change(
     api: Api,
     input: Input<0, (), DataSelection>,
@@ -71,6 +72,7 @@ async fn change(
     )
 }
 
+/// Builds a fan-out request for the workers' data handler. The caller fills in the workers.
 fn fan_out_request(request: &DataRequest, caller: String, timeout: Duration) -> FanOutRequest {
     let service = handler::DATA;
     let body = encode(request);
@@ -142,13 +144,15 @@ async fn record_locations(
     let updated = !commands.is_empty();
     for command in commands {
         api.group.propose_one(command).await.map_err(|failure| {
-            let reason = format!("done on the worker, but not recorded in the cluster; repeat the command: {failure}");
+            let reason =
+                format!("the worker changed its data, but recording the change failed: {failure}; repeat the command");
             Failure::unknown(failure.code, reason)
         })?;
     }
     Ok((copies, updated))
 }
 
+/// Returns the Raft commands that record which data the worker has removed or restored.
 fn location_updates(state: &State, node: NodeId, request: &DataRequest, copies: &[DataCopy]) -> Vec<Command> {
     let command = |filter: &DataFilter, app: &str, present| Command::SetDataLocation {
         instance: filter.instance.clone(),

@@ -22,6 +22,7 @@ const MAX_LOGGED_BYTES: usize = 512;
 /// Number of workers that download a large standard input concurrently, unless the client sets `batch`.
 const DEFAULT_DOWNLOAD_BATCH: usize = 128;
 
+/// Runs a command on the selected workers, and streams their output and exit codes as JSON lines.
 pub(super) async fn exec(api: Api, input: Input<0, (), Exec>) -> LinesResponse<ExecLine> {
     let CallerName(caller) = input.extension();
     let site = input.extension::<Site>();

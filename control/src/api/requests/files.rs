@@ -33,6 +33,7 @@ const MAX_LOGGED_BYTES: usize = 512;
 const OLD_WORKER_WARNING: &str =
     "this worker does not preserve the mode and owner of a file that it replaces; upgrade it";
 
+/// Stores the request body as a file on this control node, and returns its hash and size.
 pub(super) async fn upload(api: Api, input: Input<0, (), Body>) -> Result<UploadedFile, Problem> {
     let connection = input.extension::<ClientConnection>();
     connection.reserve(UPLOAD_MEMORY_BYTES)?;
@@ -43,6 +44,7 @@ pub(super) async fn upload(api: Api, input: Input<0, (), Body>) -> Result<Upload
     Ok(UploadedFile { sha256: sha256.to_string(), size, holder: api.node_id.to_string() })
 }
 
+/// Makes the selected workers write an uploaded file, and streams their progress as JSON lines.
 pub(super) async fn send(api: Api, input: Input<0, (), SendFile>) -> LinesResponse<FileLine> {
     let CallerName(caller) = input.extension();
     let site = input.extension::<Site>();

@@ -9,6 +9,7 @@ use longshore_http::{Problem, Reply, convert};
 use longshore_wire::{Failure, NodeId};
 use serde::Serialize;
 
+/// The result of a handler that streams JSON lines of type `T`.
 pub(super) type LinesResponse<T> = Result<Reply<Lines<T>>, Problem>;
 
 /// Streams groups of lines as they arrive. A response header carries the number of workers.
@@ -32,10 +33,12 @@ pub(super) fn pending(node: NodeId, name: Option<&str>) -> NodeResult {
     NodeResult { node: node.to_string(), node_name: name.map(str::to_owned), outcome: None, error: None }
 }
 
+/// Marks a node's result as successful.
 pub(super) fn done(node: NodeResult) -> NodeResult {
     NodeResult { outcome: Some(Outcome::Done), ..node }
 }
 
+/// Marks a node's result as failed with the given error.
 pub(super) fn failed(node: NodeResult, failure: &Failure) -> NodeResult {
     NodeResult { outcome: Some(convert::outcome(failure.outcome)), error: Some(node_error(failure)), ..node }
 }

@@ -17,6 +17,7 @@ use std::time::Duration;
 /// Timeout for the lookup. It is short because the worker responds from memory.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Queries a worker for the outcome of an earlier request.
 pub(super) async fn outcome(api: Api, input: Input<2, requests::OutcomeQuery>) -> Result<RequestOutcome, Problem> {
     let CallerName(caller) = input.extension();
     let site = input.extension::<Site>();

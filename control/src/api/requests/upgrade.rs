@@ -25,6 +25,7 @@ const MAX_DISCONNECT_TIME: Duration = Duration::from_secs(30);
 /// Timeout for a worker's response to the start step.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Sends an uploaded binary to the nodes or, if `start` is set, restarts them with it. Streams their progress.
 pub(super) async fn upgrade(api: Api, input: Input<0, (), NodeUpgrade>) -> LinesResponse<UpgradeLine> {
     let CallerName(caller) = input.extension();
     let NodeUpgrade { nodes, sha256, size, holder, start } = input.body;

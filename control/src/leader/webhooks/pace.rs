@@ -43,6 +43,7 @@ impl Pacer {
         self.messages.last().map_or(first_event_at, |last| *last + interval).max(first_event_at + GROUP_WAIT)
     }
 
+    /// Records that a message with these subjects was sent, and evicts entries that are no longer recent.
     pub(super) fn record_sent(&mut self, now: Instant, subjects: impl Iterator<Item = u64>) {
         self.messages.retain(|sent| now - *sent < RECENT_WINDOW);
         self.messages.push(now);

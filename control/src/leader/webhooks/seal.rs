@@ -11,6 +11,7 @@ use tokio::time::sleep;
 /// Delay after a failure, for example when too few control nodes can store the key.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
+/// Runs the leader loop that encrypts webhooks that are still stored in plain text.
 pub(in crate::leader) async fn run(mut leader: LeaderContext, keys: SecretKeys) {
     loop {
         let tenure = leader.next_pass().await;

@@ -18,6 +18,7 @@ pub fn write_event(out: &mut Vec<u8>, name: &str, id: impl Display, data: &impl 
     write_frame(out, name, Some(&id), data);
 }
 
+/// Appends a server-sent event with an optional id.
 pub(super) fn write_frame(out: &mut Vec<u8>, name: &str, id: Option<&dyn Display>, data: &impl Serialize) {
     // Writing to a Vec cannot fail.
     let _ = match id {

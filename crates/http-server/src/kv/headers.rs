@@ -48,7 +48,7 @@ pub fn write_id(headers: &HeaderMap) -> Result<Option<WriteId>, Problem> {
         }
     };
     let id = id.parse().map_err(|_| Problem::invalid(format!("{REQUEST_ID}: '{id}' is not a ULID (26 characters)")))?;
-    let since = since.parse().map_err(|_| Problem::invalid(format!("{SINCE}: '{since}' is not a log index")))?;
+    let since = since.parse().map_err(|_| Problem::invalid(format!("{SINCE}: '{since}' is not a Raft log index")))?;
     Ok(Some(WriteId { id, since }))
 }
 

@@ -22,6 +22,7 @@ use longshore_wire::topic::{Append, Commit, CommitOffset, NewRecord};
 /// Maximum body size. It allows for base64 or escaped values, and for the JSON structure around them.
 pub(super) const MAX_BODY_BYTES: usize = 4 * MAX_TXN_BYTES;
 
+/// Executes a transaction, and returns the result of each operation in the branch that ran.
 pub(super) async fn txn<S: Store>(
     State(store): State<S>,
     input: Input<0, (), api::Txn>,
@@ -100,6 +101,7 @@ fn parse_op(mut body: api::TxnOp) -> Result<TxnOp, Problem> {
     }
 }
 
+/// Takes the records of an append operation out of `body`: either its `records` list or its single `value`.
 fn take_records(topic: &str, body: &mut api::TxnOp) -> Result<Vec<NewRecord>, Problem> {
     if let Some(records) = body.records.take_if(|_| body.encoding == Encoding::Utf8) {
         return records.into_iter().map(|record| parse_record(record).map_err(Problem::invalid)).collect();

@@ -52,6 +52,7 @@ pub fn encode(changes: impl IntoIterator<Item = KvChange>) -> Bytes {
     out.into()
 }
 
+/// Encodes a server-sent event that carries only a revision, such as `start`, `gap` or `progress`.
 fn position_event(name: &str, revision: u64) -> Bytes {
     let mut out = Vec::new();
     write_event(&mut out, name, revision, &WatchEvent::Position { revision });
@@ -80,12 +81,14 @@ async fn watch_remote<S: Store>(
     }
 }
 
+/// A feed of key changes that polls the store on another node.
 struct RemoteWatch<S> {
     store: S,
     query: WatchQuery,
 }
 
 impl<S: Store> RemoteWatch<S> {
+    /// Requests the changes that start at revision `from`.
     async fn request(&self, from: Option<u64>) -> Result<KvReply, Failure> {
         let prefix = self.query.prefix.clone();
         let consistency = convert::consistency(self.query.consistency);

@@ -42,9 +42,11 @@ pub(crate) fn describe_appended(topic: String, ranges: &[OffsetRange]) -> Append
     Appended { topic, partition, offset, count: ranges.iter().map(|range| range.count).sum(), ranges }
 }
 
+/// Converts a record from the API's type. A string value is stored as its content, and other JSON as it is.
 pub(crate) fn parse_record(record: api::NewRecord) -> Result<NewRecord, String> {
     let json = record.value.get();
-    let text = || serde_json::from_str::<String>(json).map_err(|_| "the value is not a valid string".to_owned());
+    let text =
+        || serde_json::from_str::<String>(json).map_err(|_| "the record's value is not a valid string".to_owned());
     let value = if record.encoding == Encoding::Base64 {
         Encoding::Base64.decode(text()?).ok_or("the value is not base64 (RFC 4648 §4, with padding)")?
     } else if json.starts_with('"') {
@@ -55,12 +57,14 @@ pub(crate) fn parse_record(record: api::NewRecord) -> Result<NewRecord, String> 
     Ok(NewRecord { key: record.key, value, partition: record.partition })
 }
 
+/// Whether the request's content type is JSON lines, which makes the body a batch of records.
 fn is_batch(headers: &HeaderMap) -> bool {
     let media = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()?.split(';').next());
     let names = [NDJSON, "application/ndjson", "application/jsonl", "application/jsonlines", "application/x-jsonlines"];
     media.is_some_and(|media| names.iter().any(|name| name.eq_ignore_ascii_case(media.trim())))
 }
 
+/// Parses a body of JSON lines into records. `defaults` supplies the key and partition that a record omits.
 fn parse_batch(body: Bytes, defaults: &AppendQuery) -> Result<Vec<NewRecord>, Problem> {
     let text = longshore_input::decode(&body).map_err(|error| Problem::invalid(format!("invalid batch: {error}")))?;
     let mut records = Vec::new();

@@ -28,6 +28,7 @@ pub(super) async fn read<S: Store>(
     Ok(Reply::stream(StreamBuilder::lines(&stop).keep_alive(" ").follow(feed, request)))
 }
 
+/// A feed that reads a topic's records from the store, one page at a time.
 struct RecordFeed<S> {
     store: S,
     query: RecordsQuery,
@@ -38,6 +39,7 @@ struct RecordFeed<S> {
 }
 
 impl<S: Store> RecordFeed<S> {
+    /// Returns the prefetched first page, or else requests a page from the store.
     async fn fetch(&mut self, request: &Read) -> Result<Page, Failure> {
         if let Some(page) = self.first_page.take() {
             return Ok(page);
@@ -90,6 +92,7 @@ impl<S: Store> Feed for RecordFeed<S> {
     }
 }
 
+/// Converts a record or a gap to a line of the response.
 fn describe(item: Item) -> RecordLine {
     match item {
         Item::Gap(Gap { partition, from, to, restored }) => {
@@ -105,6 +108,7 @@ fn describe(item: Item) -> RecordLine {
     }
 }
 
+/// Validates the query, and builds the request for the first page.
 fn first_request(topic: String, query: &RecordsQuery) -> Result<Read, Problem> {
     let number = |text: &str| {
         text.trim().parse::<u32>().map_err(|_| Problem::invalid(format!("partition: '{text:.80}' is not a number")))
@@ -128,7 +132,7 @@ fn first_request(topic: String, query: &RecordsQuery) -> Result<Read, Problem> {
         && !partitions.is_empty()
         && (position.len() != partitions.len() || position.iter().any(|(number, _)| !partitions.contains(number)))
     {
-        return Err(Problem::invalid("`from` and `partition` name different partitions"));
+        return Err(Problem::invalid("`from` and `partition` must name the same partitions"));
     }
     if query.limit == Some(0) {
         return Err(Problem::invalid("limit: must be at least 1"));
@@ -137,6 +141,7 @@ fn first_request(topic: String, query: &RecordsQuery) -> Result<Read, Problem> {
     Ok(Read { topic, id: query.topic_id, partitions, from, consistency, ..Read::default() })
 }
 
+/// Parses a list of `partition:offset` pairs, such as `0:17,1:9`.
 fn parse_position(text: &str) -> Option<Start> {
     let pair =
         |pair: &str| pair.split_once(':').and_then(|(number, offset)| number.parse().ok().zip(offset.parse().ok()));
