@@ -91,8 +91,8 @@ async fn load_key(api: Api, Input { body, .. }: Input<0, (), Bytes>) -> Result<S
     let state = api.read(Consistency::Linearizable).await?;
     keys.retain(|key| state.secrets().keys().contains(&key.id()));
     if keys.is_empty() {
-        let reason = "cannot load the key, because nothing in this cluster is sealed with it: it is corrupt, belongs to \
-                   another cluster, or is newer than the restored snapshot";
+        let reason = "cannot load the key, because nothing in this cluster is sealed with it: it is corrupt, \
+                   belongs to another cluster, or is newer than the restored snapshot";
         return Err(Failure::new(Code::Conflict, reason).into());
     }
     for key in &keys {
