@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const MAIN_FILE: &str = "main.troy";
-/// Applies if the worker does not pass a stop timeout. Such a worker sends SIGKILL after this time.
+/// The stop timeout if the worker does not pass one. Such a worker sends SIGKILL after this time.
 const FALLBACK_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Run flows and pipelines written in Troy, the language of Tremor
@@ -73,6 +73,7 @@ impl Command {
     }
 }
 
+/// Builds the engine for `run`: the selected flow with its `--arg` values, or else the flows that the file deploys.
 fn build_local_engine(file: &Path, flow: Option<&str>, cli_args: &[(String, String)]) -> Result<Engine> {
     let program = Program::parse(&Source::open(file, ModuleSearch::Machine)?)?;
     let deployed = program.deployed();
@@ -91,6 +92,7 @@ fn build_local_engine(file: &Path, flow: Option<&str>, cli_args: &[(String, Stri
     Engine::build(&[program.instantiate(flow, &args)?])
 }
 
+/// Runs the flow that the worker specified in the `LONGSHORE_*` environment variables.
 async fn run_task() -> Result<()> {
     crate::log::set_running_archive();
     let require_env = |name| env::var(name).with_context(|| format!("{name} is not set; without a worker, use `run`"));

@@ -33,6 +33,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::cell::Cell;
 
+/// A source or sink of events, such as a file, a socket or a message broker.
 trait Connector: Sized + 'static {
     /// Whether the connector's output events are replies to its input events.
     const EMITS_REPLIES: bool = false;
@@ -43,6 +44,7 @@ trait Connector: Sized + 'static {
     /// Validates the settings. Must have no side effects, because `app pack` calls it too.
     fn new(settings: &ConnectorSettings) -> Result<Self>;
 
+    /// For each input queue, the names of the ports that feed it. Empty for a pure source.
     fn inputs(&self) -> InputPorts {
         &[&["in"]]
     }
@@ -78,6 +80,7 @@ const CONNECTOR_KINDS: &[(&str, PrepareFn)] = &[
 
 /// For each input queue of a connector, the names of the ports that feed it.
 type InputPorts = &'static [&'static [&'static str]];
+/// Validates a connector's settings and constructs the connector.
 type PrepareFn = fn(&ConnectorSettings) -> Result<PreparedConnector>;
 type RunFn = Box<dyn for<'a> FnOnce(Context<'a>) -> LocalBoxFuture<'a, Result<()>>>;
 
@@ -88,6 +91,7 @@ pub(crate) struct PreparedConnector {
     pub(crate) run: RunFn,
 }
 
+/// Constructs a connector of type `C`, and rejects the settings that it does not use.
 fn prepare<C: Connector>(settings: &ConnectorSettings) -> Result<PreparedConnector> {
     let connector = C::new(settings)?;
     let has_format = settings.has_read_format.get();
@@ -110,6 +114,7 @@ fn prepare<C: Connector>(settings: &ConnectorSettings) -> Result<PreparedConnect
     })
 }
 
+/// Returns the constructor for a connector type such as `file`, or an error that lists the known types.
 pub(crate) fn find_kind(kind: &str) -> Result<PrepareFn> {
     CONNECTOR_KINDS.iter().find(|(name, _)| *name == kind).map(|(_, prepare)| *prepare).with_context(|| {
         let known: Vec<&str> = CONNECTOR_KINDS.iter().map(|(name, _)| *name).collect();
@@ -127,18 +132,22 @@ pub(crate) struct ConnectorSettings {
     postprocessors: Vec<NamedConfig>,
     pub(crate) reconnect: Option<Reconnect>,
     pub(crate) metrics_interval_s: Option<u64>,
+    /// Whether the connector read `config`. Used to detect settings that have no effect.
     #[serde(skip)]
     has_read_config: Cell<bool>,
+    /// Whether the connector read the codec and processor settings. Used to detect settings that have no effect.
     #[serde(skip)]
     has_read_format: Cell<bool>,
 }
 
 impl ConnectorSettings {
+    /// Deserializes the `config` record, and marks it as used.
     fn config<T: DeserializeOwned>(&self) -> Result<T> {
         self.has_read_config.set(true);
         T::deserialize(&self.config).context("config")
     }
 
+    /// Builds the format from the codec and processor settings. Fails if no codec is set.
     fn format(&self) -> Result<Format> {
         self.format_with(self.codec.as_ref().context("a codec is required, for example `with codec = \"json\"`")?)
     }

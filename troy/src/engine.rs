@@ -25,7 +25,7 @@ use tremor_common::time::nanotime;
 pub(crate) const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// The minimum time between two loss reports, each of which is a write to the cluster.
 const LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// If the final report times out, the exit code and the log still show the losses.
+/// The timeout for the final loss report to the worker. If it expires, the exit code and the log still show the losses.
 const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the loss counters are checked. Also the delay before polling the worker for requests after an error.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -119,6 +119,7 @@ async fn handle_signals(hub: &Hub, shutdown: &Shutdown<'_>, worker: Option<&AppS
     }
 }
 
+/// Periodically reports changed loss counters to the worker.
 async fn report_losses(hub: &Hub, worker: Option<&AppSocket>) -> Infallible {
     let Some(worker) = worker else { return pending().await };
     let mut reported = Losses::default();
@@ -143,6 +144,7 @@ async fn run_ticks(hub: &Hub) -> Infallible {
     }
 }
 
+/// Serves the requests that the worker forwards to this task. Only `metrics` is supported.
 async fn serve_requests(hub: &Hub, worker: Option<&AppSocket>) -> Infallible {
     let Some(worker) = worker else { return pending().await };
     let handler = |name: &str| match name {

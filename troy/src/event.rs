@@ -10,16 +10,18 @@ use std::rc::Rc;
 
 pub(crate) type Port = tremor_common::ports::Port<'static>;
 
-/// Pipelines pass events in a `Box`, because they are moved at each step.
+/// A value that passes through a flow, with its metadata and acknowledgement state. Pipelines pass it in a `Box`.
 #[derive(Clone)]
 pub(crate) struct Event {
     pub(crate) id: EventId,
     /// The value and its metadata, `$`.
     pub(crate) data: EventPayload,
     pub(crate) ingest_ns: u64,
+    /// When the source received the event, in nanoseconds since the Unix epoch.
     pub(crate) origin: Option<Rc<EventOriginUri>>,
     /// For a batch, the watchers of each element. A batch's value is a list of `{"data": {"value", "meta", …}}`.
     pub(crate) batch: Option<Rc<Vec<Watchers>>>,
+    /// The listeners that are notified when the event is acknowledged or fails.
     pub(crate) watchers: Watchers,
 }
 
@@ -64,7 +66,7 @@ fn element_parts<'a>(element: &'a Value<'a>) -> Option<(&'a Value<'a>, &'a Value
     data.get("value").zip(data.get("meta"))
 }
 
-/// Inlined, so that only lists and records cost a call.
+/// The approximate memory usage of a value in bytes. Inlined, so that only lists and records cost a call.
 #[inline(always)]
 fn value_size(value: &Value) -> usize {
     let content = match value {
@@ -88,6 +90,7 @@ fn size_of_fields(fields: &tremor_value::Object) -> usize {
 /// Identifies a file, connection or request of one connector.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct StreamId {
+    /// The index of the connector in the hub.
     pub(crate) source: usize,
     pub(crate) number: u64,
 }
@@ -114,6 +117,7 @@ pub(crate) struct VnodeId(pub(crate) u64);
 /// The back-pressure from downstream sinks. Tremor calls this the circuit breaker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Pressure {
+    /// All sinks accept events.
     #[default]
     Open,
     /// A sink is connected, but its queue is full.

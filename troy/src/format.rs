@@ -102,6 +102,7 @@ impl Format {
         Ok(format)
     }
 
+    /// Creates a decoder with fresh state for one stream.
     pub(crate) fn decoder(&self) -> Result<Decoder> {
         let step = |(index, named_config)| {
             let (before, after) = self.preprocessors.split_at(index);
@@ -134,6 +135,7 @@ impl Format {
         Some(last.config::<Separate>().ok()?.separator.0)
     }
 
+    /// Creates an encoder with fresh state for one stream.
     pub(crate) fn encoder(&self) -> Result<Encoder> {
         let steps = self.postprocessors.iter().map(build_postprocessor).collect::<Result<_>>()?;
         let json = (self.codec.name() == "json").then(json::Writer::new);
@@ -179,7 +181,9 @@ fn build_postprocessor(named_config: &NamedConfig) -> Result<Box<dyn Postprocess
     })
 }
 
+/// Converts the bytes of one stream into events: runs the preprocessors, then the codec.
 pub(crate) struct Decoder {
+    /// The fast path that replaces `codec` for JSON.
     json: Option<json::Reader>,
     unread: Option<Vec<u8>>,
     is_eof: bool,
@@ -214,7 +218,7 @@ impl Decoder {
         message
     }
 
-    /// Returns `None` for a message that the codec consumes without producing an event.
+    /// Decodes one message. Returns `None` if the codec consumes the message without producing an event.
     pub(crate) async fn decode(
         &mut self,
         message: Vec<u8>,
@@ -232,6 +236,7 @@ impl Decoder {
     }
 }
 
+/// Converts events into the bytes of one stream: runs the codec, then the postprocessors.
 pub(crate) struct Encoder {
     steps: Vec<Box<dyn Postprocessor>>,
     json: Option<json::Writer>,
@@ -260,6 +265,7 @@ impl Encoder {
         Ok(())
     }
 
+    /// Ends the stream, and appends the remaining data and trailers of the postprocessors to `out`.
     pub(crate) fn finish(mut self, out: &mut Vec<u8>) -> Result<()> {
         while !self.steps.is_empty() {
             let rest = self.steps.remove(0).finish()?;

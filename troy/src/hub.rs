@@ -39,6 +39,7 @@ use std::time::Instant;
 use tokio::sync::{Notify, watch};
 use tremor_script::ast::Query;
 
+/// The lifecycle phase of the flows in this process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
     /// Sources wait. This is also the initial phase, until all connectors are ready.
@@ -51,6 +52,7 @@ pub(crate) enum Phase {
     Closing,
 }
 
+/// Owns the pipelines and connectors of this process, and routes events between them.
 #[derive(Default)]
 pub(crate) struct Hub {
     pub(crate) pipelines: Vec<WiredPipeline>,
@@ -67,9 +69,11 @@ pub(crate) struct Hub {
     pub(crate) has_exited: Cell<bool>,
 }
 
+/// A pipeline and the links from its outputs.
 pub(crate) struct WiredPipeline {
     pub(crate) pipeline: RefCell<Pipeline>,
     pub(crate) query: Query<'static>,
+    /// Each vnode's private copy of the pipeline.
     pub(crate) copies: RefCell<BTreeMap<VnodeId, Pipeline>>,
     /// The targets of each output. Links between pipelines never form a cycle.
     pub(crate) links: Vec<Vec<Link>>,
@@ -78,9 +82,11 @@ pub(crate) struct WiredPipeline {
     pub(crate) results: Cell<PipelineOutputs>,
 }
 
+/// The hub's state for one connector: its input queues, output links and counters.
 #[derive(Default)]
 pub(crate) struct WiredConnector {
     pub(crate) flow: String,
+    /// The connector's name within its flow.
     pub(crate) alias: String,
     /// Whether the connector's output events are replies to its input events.
     pub(crate) emits_replies: bool,
@@ -93,11 +99,13 @@ pub(crate) struct WiredConnector {
     pub(crate) down_count: Cell<usize>,
     /// The last connection error that was logged, and when.
     pub(crate) last_logged_outage: RefCell<Option<(Instant, String)>>,
+    /// The total size of the events that are waiting to be retried at this sink.
     pub(crate) retry_bytes: Cell<usize>,
     /// The number of consecutive distinct events for which the peer returned a server error.
     pub(crate) server_errors: Cell<u64>,
     /// The number of events that the connector has dropped.
     pub(crate) dropped: Cell<u64>,
+    /// The number of events that were sent to the connector's inputs.
     pub(crate) received: Cell<u64>,
     pub(crate) next_stream_number: Cell<u64>,
 }
@@ -108,12 +116,14 @@ pub(crate) struct OutputPort {
     events: Cell<u64>,
 }
 
+/// The destination of events: a pipeline input or a sink's queue, identified by indexes in the hub.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Link {
     Pipeline { index: usize, input: usize },
     Sink { index: usize, queue: usize },
 }
 
+/// The state that the hub shares with busy guards and tickets, to track in-flight work.
 #[derive(Default)]
 struct Activity {
     /// The number of live [`BusyGuard`] values.
@@ -196,6 +206,7 @@ impl Hub {
         }
     }
 
+    /// Whether all connectors have opened their files and ports.
     pub(crate) fn is_ready(&self) -> bool {
         self.ready_connectors.get() == self.connectors.len()
     }
@@ -205,6 +216,7 @@ impl Hub {
         self.activity.busy_count.get() == 0
     }
 
+    /// Whether a pipeline holds events that a later tick can release.
     pub(crate) fn needs_tick(&self) -> bool {
         self.pipelines.iter().any(|wired| wired.pipeline.borrow().needs_tick())
     }
@@ -213,6 +225,7 @@ impl Hub {
         BusyGuard::new(&self.activity)
     }
 
+    /// Fires the timeouts of windows and batches, and requeues due retries. `now` is in nanoseconds since the epoch.
     pub(crate) fn tick(&self, now: u64) {
         let vnodes = self.vnodes.borrow();
         let clocks =
@@ -234,6 +247,7 @@ impl Hub {
         }
     }
 
+    /// Drains the pipeline copies of one vnode, or the original pipelines if `vnode` is `None`.
     fn drain_copies(&self, vnode: Option<VnodeId>, mode: DrainMode) {
         // Upstream first, so that a window has all its events before it is flushed.
         let mut order: Vec<usize> = self.pipelines_of(vnode).collect();
@@ -252,6 +266,7 @@ impl Hub {
         depths.max().unwrap_or(0)
     }
 
+    /// Sends an event over each link: runs it through a pipeline, or queues it at a sink.
     fn send(&self, links: &[Link], vnode: Option<VnodeId>, event: Box<Event>) {
         if vnode.is_some_and(|vnode| !self.vnodes.borrow().contains_key(&vnode)) {
             // A late reply for a vnode that has moved. The partition's next holder repeats the request.
@@ -274,6 +289,7 @@ impl Hub {
         });
     }
 
+    /// Runs `work` on a pipeline, and forwards the events that the pipeline emits or rejects.
     fn run_pipeline(
         &self,
         index: usize,
@@ -304,6 +320,7 @@ impl Hub {
         self.pressure_at(&out.links, path, vnode).max(self.pressure_at(&err.links, path, vnode))
     }
 
+    /// The highest back-pressure among the targets of `links`.
     fn pressure_at(&self, links: &[Link], path: &[usize], vnode: Option<VnodeId>) -> Pressure {
         let pressures = links.iter().map(|link| match *link {
             Link::Pipeline { index, input } => {

@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+/// Whether this process runs a packed archive, where unused settings cause a warning instead of an error.
 static IS_RUNNING_ARCHIVE: AtomicBool = AtomicBool::new(false);
 
 /// Writes one message. A closed standard error must not stop a flow.

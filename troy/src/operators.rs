@@ -37,6 +37,7 @@ pub(crate) enum DrainMode {
     Replay,
 }
 
+/// A node of a pipeline, which receives events and emits events through its ports.
 pub(crate) trait Operator {
     /// Processes one event.
     /// On error, an operator may return the event by pushing it last to `out`, with the `err` port.

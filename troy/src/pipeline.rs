@@ -17,6 +17,7 @@ use tremor_script::Result;
 /// The events that a pipeline has emitted, each with the index of its output.
 pub(crate) type PipelineOutputs = Vec<(usize, Box<Event>)>;
 
+/// A graph of operators with named input and output ports.
 pub(crate) struct Pipeline {
     pub(crate) name: String,
     pub(crate) inputs: Vec<PortCounter>,
@@ -29,10 +30,13 @@ pub(crate) struct Pipeline {
     input_targets: Vec<Vec<Target>>,
     /// Each node sends only to nodes before it in this list.
     nodes: Vec<Node>,
+    /// The stack of events that still have to be passed to their targets.
     pending: Vec<(Target, Box<Event>)>,
+    /// A reusable buffer for the events that the current node emits.
     emitted: EmittedEvents,
 }
 
+/// An event on which the pipeline failed, to be emitted through its source's `err` port.
 pub(crate) struct RejectedEvent {
     pub(crate) error: String,
     pub(crate) data: EventPayload,
@@ -104,6 +108,7 @@ impl Pipeline {
         self.reject(error, (value.get("event").unwrap_or(value), meta), &event.watchers);
     }
 
+    /// Stores a failed event as a dead letter if its source is tracked.
     fn reject(&mut self, error: String, (value, meta): (&Value, &Value), watchers: &Watchers) {
         if watchers.is_tracked() {
             let data = (value.clone_static(), meta.clone_static()).into();
@@ -133,6 +138,7 @@ impl Pipeline {
         pressure_of(&self.input_targets[input], &nodes)
     }
 
+    /// Runs all pending events through the graph, and appends the output events to `results`.
     fn run(&mut self, results: &mut PipelineOutputs) {
         let first = results.len();
         while let Some((target, event)) = self.pending.pop() {

@@ -18,12 +18,13 @@ use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
 
-/// The worker itself responds within 40 s.
+/// The timeout for one request to the worker, which itself responds within 40 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(45);
-/// Tasks outlive their worker. A restarted worker opens the socket again within this time.
+/// How long to retry connecting. Tasks outlive their worker, and a restarted worker reopens the socket within this time.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
+/// A client for the API that the worker serves to this task over a Unix socket.
 pub(crate) struct AppSocket {
     client: Client,
     /// The log index in the last response.
@@ -37,6 +38,7 @@ pub(crate) struct WriteId {
     since: Option<u64>,
 }
 
+/// A value from the key-value store, with its revision.
 pub(crate) struct Entry {
     pub(crate) value: Bytes,
     revision: u64,
@@ -76,7 +78,7 @@ pub(crate) fn is_offline(error: &anyhow::Error) -> bool {
 
 impl AppSocket {
     pub(crate) fn open() -> Result<Self> {
-        let message = "this works only in a cluster, and LONGSHORE_SOCKET is not set; try `longshore dev DIR`";
+        let message = "LONGSHORE_SOCKET is not set: the app socket exists only in a cluster; try `longshore dev DIR`";
         let path = std::env::var_os("LONGSHORE_SOCKET").context(message)?;
         Ok(Self { client: Client::unix(path).with_timeout(REQUEST_TIMEOUT), index: Cell::default() })
     }
@@ -95,6 +97,7 @@ impl AppSocket {
         Ok(deadline.kill_in_ms.map(Duration::from_millis))
     }
 
+    /// Creates a new idempotency id for a write.
     pub(crate) fn write_id(&self) -> WriteId {
         WriteId { id: RandomState::new().hash_one(()), since: self.index.get() }
     }
@@ -158,11 +161,12 @@ impl AppSocket {
         Ok(self.fetch(|| self.client.call(kv::LIST, []).query(&query)).await?)
     }
 
+    /// Sends a request, and decodes its JSON response.
     async fn fetch<Q, B, T: DeserializeOwned>(&self, call: impl Fn() -> Call<Q, B, Json<T>>) -> Result<T, SocketError> {
         self.send(call).await?.json().await.map_err(SocketError)
     }
 
-    /// Discards the response body, which is read only so that the connection can be reused.
+    /// Sends a request, and discards the response body, which is read only so that the connection can be reused.
     async fn execute<Q, B, R>(&self, call: impl Fn() -> Call<Q, B, R>) -> Result<(), SocketError> {
         let response = self.send(call).await?;
         // The status has already confirmed the write, so a truncated body is no failure.
@@ -170,7 +174,7 @@ impl AppSocket {
         Ok(())
     }
 
-    /// Retries only a request that has certainly not reached the worker.
+    /// Sends a request, and retries only if it has certainly not reached the worker.
     /// Other retries follow each connector's own settings.
     async fn send<Q, B, R>(&self, call: impl Fn() -> Call<Q, B, R>) -> Result<Response<R>, SocketError> {
         let start = Instant::now();

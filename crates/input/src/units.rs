@@ -19,7 +19,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
         Ok(ByteSize(u64::MAX)) => Err("the size is too large".to_owned()),
         Ok(ByteSize(0)) => Err("the size must be greater than 0".to_owned()),
         Ok(ByteSize(bytes)) if !unit.is_empty() => Ok(bytes),
-        _ => Err("write a number with its unit, for example 256MiB or 1.5GB".to_owned()),
+        _ => Err("invalid size; write a number with its unit, for example 256MiB or 1.5GB".to_owned()),
     }
 }
 
@@ -32,7 +32,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         return Err("the unit `M` is ambiguous; write `m` for minutes, or `months`".to_owned());
     }
     humantime::parse_duration(text.trim())
-        .map_err(|_| "write a number with its unit, for example 30s or 500ms".to_owned())
+        .map_err(|_| "invalid duration; write a number with its unit, for example 30s or 500ms".to_owned())
 }
 
 #[cfg(test)]

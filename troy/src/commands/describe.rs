@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::io::{Write, stdout};
 use std::path::Path;
 
+/// Validates the app in `file`, and prints its flows, libraries and topics as JSON.
 pub(super) fn describe(file: &Path) -> Result<()> {
     let source = Source::open(file, ModuleSearch::Machine)?;
     let program = Program::parse(&source)?;

@@ -15,9 +15,12 @@ use std::rc::Rc;
 use tokio::io::{AsyncReadExt, stdin};
 use tremor_common::time::nanotime;
 
+/// The state of the `query` command, which feeds lines from standard input through one pipeline.
 struct QueryRunner {
     pipeline: Pipeline,
+    /// The index of the pipeline input that receives the events.
     input: usize,
+    /// The step of the simulated clock in nanoseconds per event, or `None` for the wall clock.
     clock: Option<u64>,
     decoder: Decoder,
     origin: Rc<EventOriginUri>,
@@ -26,7 +29,7 @@ struct QueryRunner {
     out: BufWriter<StdoutLock<'static>>,
 }
 
-/// Events that are still buffered in windows or batches at the end of the input are not printed.
+/// Runs the pipeline in `file` until standard input ends. Events still buffered in windows or batches are not printed.
 pub(super) async fn run_query(file: &Path, clock: Option<u64>) -> Result<()> {
     let mut query = QueryRunner::load(file, clock)?;
     let mut stdin = stdin();
@@ -71,6 +74,7 @@ impl QueryRunner {
         })
     }
 
+    /// Pushes the complete lines in `bytes` through the pipeline. An empty slice marks the end of the input.
     async fn feed(&mut self, bytes: &[u8]) -> Result<()> {
         let received_ns = nanotime();
         self.decoder.push(bytes);
@@ -100,6 +104,7 @@ impl QueryRunner {
         Ok(())
     }
 
+    /// Writes the pending results as JSON lines, and clears them.
     fn print(&mut self) -> Result<()> {
         for (value, _) in self.results.iter().flat_map(|(_, event)| event.elements()) {
             value.write(&mut self.out)?;

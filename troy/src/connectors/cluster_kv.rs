@@ -57,6 +57,7 @@ enum Operation {
     Scan,
 }
 
+/// A key-value command, parsed from an event's `$kv` metadata.
 struct Command<'a> {
     name: &'static str,
     operation: Operation,
@@ -109,6 +110,7 @@ impl Connector for ClusterKv {
 /// Emits the replies to one command.
 struct Replier<'a, 'hub> {
     outlet: &'a mut Outlet<'hub>,
+    /// The command's `$correlation` metadata, which is copied to each reply.
     correlation: Option<&'a Value<'a>>,
     /// The value's age in seconds, if it came from the worker's cache.
     stale_seconds: Option<u64>,
@@ -135,6 +137,7 @@ impl Replier<'_, '_> {
     }
 }
 
+/// Executes commands against the cluster's key-value store, under a key prefix.
 struct Store<'a> {
     context: Context<'a>,
     socket: AppSocket,
@@ -142,6 +145,7 @@ struct Store<'a> {
 }
 
 impl Store<'_> {
+    /// Executes the command in one event, emits the replies, and resolves the event's ticket.
     async fn deliver(&self, Delivery { event, ticket, .. }: Delivery, outlet: &mut Outlet<'_>) -> Result<()> {
         let (value, meta) = event.data.parts();
         let mut replier = Replier { outlet, correlation: meta.get("correlation"), stale_seconds: None };

@@ -16,8 +16,10 @@ use tokio::time::sleep;
 use tremor_common::time::nanotime;
 
 /// Sleeps are short because the system clock may be changed during one.
+/// The maximum duration of one sleep. It is short because the system clock may be changed during a sleep.
 const MAX_SLEEP: Duration = Duration::from_secs(1);
 
+/// The `crononome` connector, which emits events on cron schedules.
 pub(super) struct Crononome(Vec<Schedule>);
 
 #[derive(Deserialize)]
@@ -29,6 +31,7 @@ struct Config {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Entry {
+    /// The name that identifies the entry in the emitted events.
     name: String,
     expr: String,
     payload: Option<serde_json::Value>,
@@ -37,6 +40,7 @@ struct Entry {
 struct Schedule {
     name: String,
     cron: Cron,
+    /// The `trigger` field of the emitted events: the entry's name and payload.
     trigger: Value<'static>,
 }
 
@@ -69,7 +73,7 @@ impl Connector for Crononome {
 }
 
 impl Crononome {
-    /// Returns when no entry has a future occurrence.
+    /// Emits an event each time a schedule is due. Returns when no schedule has a future occurrence.
     async fn run_schedules(&self, context: Context<'_>) {
         let mut due = Vec::from_iter(self.0.iter().map(|schedule| next_occurrence(&schedule.cron, now())));
         for id in 0_u64.. {
@@ -91,7 +95,7 @@ impl Crononome {
     }
 }
 
-/// Five fields have crontab semantics. Six or more have Tremor's.
+/// Parses a cron expression. Five fields have crontab semantics; six or more have Tremor's.
 fn parse_cron(expr: &str) -> Result<Cron> {
     let is_tremor_syntax = expr.split_whitespace().count() > 5;
     let parser =

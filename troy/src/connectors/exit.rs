@@ -7,7 +7,7 @@ use anyhow::Result;
 use serde::Deserialize;
 use std::time::Duration;
 
-/// Event fields with the same names override these settings.
+/// The `exit` connector, which stops the flow. Event fields with the same names override its settings.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Exit {

@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde::Deserialize;
 use std::num::NonZeroUsize;
 
+/// The `file` connector: a source or a sink, depending on its mode.
 pub(super) struct File {
     config: Config,
     format: Format,
@@ -22,6 +23,7 @@ pub(super) struct File {
 struct Config {
     path: String,
     mode: Mode,
+    /// The size of one read in bytes.
     chunk_size: Option<NonZeroUsize>,
     /// Whether a restarted task resumes at the acknowledged position. Defaults to true.
     resume: Option<bool>,
@@ -31,10 +33,12 @@ struct Config {
 #[serde(rename_all = "lowercase")]
 enum Mode {
     Read,
+    /// Reads a log continuously and across rotations, like `tail -F`.
     Follow,
     Append,
     #[serde(alias = "write")]
     Truncate,
+    /// Writes from the start of the file without truncating it.
     Overwrite,
 }
 

@@ -20,7 +20,7 @@ use serde::Deserialize;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-/// Tremor's defaults.
+/// The default number of concurrent requests. This and the default timeout match Tremor's.
 const DEFAULT_CONCURRENCY: usize = 4;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 /// These statuses are not caused by the event: the server, or its upstream, currently accepts none of our requests.
@@ -104,10 +104,12 @@ enum DeliveryError {
     Invalid(anyhow::Error),
     /// The `reconnect` policy allows no more attempts.
     Unreachable(anyhow::Error),
+    /// The server responded with an error status, or its response could not be read.
     Failed(anyhow::Error),
 }
 
 impl HttpClient {
+    /// Sends the request for one event, emits the response, and resolves the event's ticket.
     async fn deliver(&self, context: Context<'_>, client: &Client, delivery: Delivery) -> Result<()> {
         let Delivery { event, ticket, .. } = delivery;
         let exchange = async {
@@ -142,7 +144,10 @@ impl HttpClient {
         // A flow that calls many servers and handles their errors must not block on one of them.
         let is_other_origin = self.url.as_ref().is_none_or(|url| url.origin() != origin);
         loop {
-            let error = match client.execute(request.try_clone().context("the body is a stream")?).await {
+            let error = match client
+                .execute(request.try_clone().context("cannot send the request: the body is a stream")?)
+                .await
+            {
                 Ok(response) if context.has_output() || !UNAVAILABLE_STATUSES.contains(&response.status().as_u16()) => {
                     return Ok(response);
                 }
@@ -217,6 +222,7 @@ fn parse_method(name: &str) -> Result<Method> {
     name.to_uppercase().parse().with_context(|| format!("invalid HTTP method '{name}'"))
 }
 
+/// Creates the outlet for the reply to `request`, and copies the request's `$correlation` metadata to it.
 fn reply_outlet<'a>(context: Context<'a>, origin: EventOriginUri, request: &Event) -> Outlet<'a> {
     let mut outlet = Outlet::new(context, origin).replying_to(&request.watchers);
     if let Some(correlation) = request.elements().next().and_then(|(_, meta)| meta.get("correlation")) {

@@ -16,7 +16,7 @@ use rumqttc::{AsyncClient, Event, EventLoop, MqttOptions, QoS, TlsConfiguration,
 use serde::Deserialize;
 use std::time::Duration;
 
-/// The protocol's limit. With a lower one, a large message would break every connection that it is redelivered on.
+/// The packet size limit of MQTT. With a lower limit, a large message would break each connection that redelivers it.
 const MAX_PACKET_BYTES: usize = 256 << 20;
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -113,7 +113,7 @@ async fn poll(events: &mut EventLoop) -> Result<Event> {
     events.poll().await.map_err(|error| anyhow!("{error}"))
 }
 
-/// Brokers disconnect a client that sends an invalid string.
+/// Whether `text` has 1 to 65,535 bytes and no control characters. Brokers disconnect clients that send other strings.
 fn is_valid_mqtt_string(text: &str) -> bool {
     (1..=u16::MAX.into()).contains(&text.len()) && !text.contains(char::is_control)
 }

@@ -17,7 +17,7 @@ use serde::Deserialize;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The library closes a connection after a few pings without a response.
+/// How often the server is pinged. The client library closes a connection after a few pings without a response.
 const PING_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) struct Nats {
@@ -31,8 +31,11 @@ pub(super) struct Nats {
 struct Config {
     url: String,
     subject: Option<String>,
+    /// The queue group, whose members share the subject's messages.
     queue: Option<String>,
+    /// The JetStream stream. Without it, the connector uses core NATS.
     stream: Option<String>,
+    /// The name of the durable JetStream consumer.
     consumer: Option<String>,
     username: Option<String>,
     password: Option<String>,
@@ -94,6 +97,7 @@ struct Connection {
 
 #[derive(Default)]
 struct ConnectionErrors {
+    /// The first error that made the connection unusable.
     fatal: Option<String>,
     denied_publishes: u64,
 }
@@ -104,6 +108,7 @@ impl Connection {
         anyhow!("{}", self.errors.borrow().fatal.as_deref().unwrap_or("closed"))
     }
 
+    /// Runs `work`, and fails early if the connection is lost.
     async fn while_connected<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
             biased;
@@ -135,7 +140,7 @@ impl Nats {
         Ok(options)
     }
 
-    /// Returns `None` if the flow closes first.
+    /// Connects to the server. Returns `None` if the flow closes first.
     async fn connect(&self, context: Context<'_>) -> Result<Option<Connection>> {
         let (sender, errors) = watch::channel(ConnectionErrors::default());
         let options = self.options()?.event_callback(move |event| {

@@ -24,6 +24,7 @@ pub(super) fn local_origin(scheme: &str, path: Option<String>) -> EventOriginUri
     EventOriginUri { scheme: scheme.to_owned(), host, port: None, path: path.into_iter().collect() }
 }
 
+/// The size of one read in bytes: the configured size, capped at the message size limit, or else the default.
 pub(super) fn read_size(configured: Option<NonZeroUsize>) -> usize {
     configured.map_or(READ_BUFFER_BYTES, |size| size.get().min(MAX_MESSAGE_BYTES))
 }

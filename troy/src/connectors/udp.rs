@@ -18,7 +18,7 @@ use tokio::net::{UdpSocket, lookup_host};
 use tokio::time::sleep;
 
 const MAX_DATAGRAM_BYTES: usize = 65_535;
-/// Absorbs bursts. The kernel caps it at `net.core.rmem_max`.
+/// The socket receive buffer size, which absorbs bursts. The kernel caps it at `net.core.rmem_max`.
 const RECEIVE_BUFFER_BYTES: usize = 8 << 20;
 /// The minimum space that a datagram occupies in the receive buffer.
 const DATAGRAM_OVERHEAD_BYTES: usize = 256;
@@ -134,6 +134,7 @@ impl Server {
 struct DropCounter<'a> {
     context: Context<'a>,
     inode: String,
+    /// The number of dropped datagrams that have already been reported.
     counted: u64,
 }
 
@@ -145,6 +146,7 @@ impl DropCounter<'_> {
         }
     }
 
+    /// Reads the socket's drop count from `/proc/net`, and reports new drops.
     fn poll(&mut self) {
         const INODE_COLUMN: usize = 9;
         let total = ["/proc/net/udp", "/proc/net/udp6"].into_iter().find_map(|table| {

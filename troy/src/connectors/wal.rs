@@ -27,7 +27,9 @@ const MAX_BATCH_BYTES: u64 = 256 << 10;
 #[serde(deny_unknown_fields)]
 pub(super) struct Wal {
     path: String,
+    /// The size in bytes at which a new chunk file is started.
     chunk_size: NonZeroU64,
+    /// The buffer stops accepting events when it holds `max_chunks` times `chunk_size` bytes.
     max_chunks: NonZeroU64,
 }
 
@@ -74,6 +76,7 @@ impl Connector for Wal {
     }
 }
 
+/// The state that the writer and the reader of a running `wal` share.
 struct Buffer<'a> {
     config: &'a Wal,
     context: Context<'a>,
@@ -87,6 +90,7 @@ struct Buffer<'a> {
 }
 
 impl Buffer<'_> {
+    /// Writes input events to disk in batches, and acknowledges them once they are synced.
     async fn write(&self) -> Result<()> {
         let context = self.context;
         let limit = MAX_BATCH_BYTES.min(self.config.chunk_size.get());
@@ -187,6 +191,7 @@ impl Buffer<'_> {
         Ok(())
     }
 
+    /// Counts the records numbered `first..end` as dropped, and advances the ledger past them.
     fn skip_corrupt(&self, first: u64, end: u64) {
         if first < end {
             self.context.count_dropped(end - first, &anyhow!("records in {} are corrupt", self.config.path));
@@ -194,6 +199,7 @@ impl Buffer<'_> {
         }
     }
 
+    /// Stores the acknowledged position and frees the disk space before it, until the flow closes.
     async fn release_acknowledged(&self) -> Result<()> {
         while let Some(number) = self.ledger.acknowledged().await.and_then(|mut positions| positions.pop()) {
             if let Err(error) = self.store.call(move |store| store.acknowledge(number)).await {

@@ -124,6 +124,7 @@ impl WsClient {
         bail!("the server closed the connection")
     }
 
+    /// Sends input events, with periodic pings that carry the number of messages sent so far.
     async fn write(&self, context: Context<'_>, mut writer: Writer, in_flight: &InFlight<'_>) -> Result<()> {
         let ping = |sent: u64| Message::Ping([PING_PREFIX, &sent.to_be_bytes()].concat().into());
         for sent in 0_u64.. {

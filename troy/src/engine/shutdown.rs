@@ -35,6 +35,7 @@ impl fmt::Display for EventsDroppedError {
 
 impl std::error::Error for EventsDroppedError {}
 
+/// Coordinates the stop of a flow: the drain, its deadline and the final result.
 pub(super) struct Shutdown<'a> {
     hub: &'a Hub,
     /// Why the drain was aborted, and how many events had been dropped by then.
@@ -127,6 +128,7 @@ impl<'a> Shutdown<'a> {
         sleep(close_time).await;
     }
 
+    /// Abandons the drain: closes the flow, and aborts the connectors' queues. Only the first reason is recorded.
     pub(super) fn abort(&self, reason: String) {
         let _ = self.aborted.set((reason, self.hub.losses().dropped));
         self.hub.enter_phase(Phase::Closing);

@@ -137,6 +137,7 @@ impl Engine {
         Ok(())
     }
 
+    /// Whether events sent over `link` reach the pipeline with this index without passing through a connector.
     fn leads_to(&self, link: Link, pipeline: usize) -> bool {
         let Link::Pipeline { index, .. } = link else { return false };
         index == pipeline || self.hub.pipelines[index].links.iter().flatten().any(|next| self.leads_to(*next, pipeline))

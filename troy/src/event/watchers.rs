@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
+/// The result of delivering an event, as reported to the event's watchers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// A sink delivered the event, with this latency.
@@ -23,12 +24,14 @@ pub(crate) enum Outcome {
 pub(crate) struct Position {
     /// Identifies the ledger, and thereby its connector.
     pub(crate) ledger: StreamId,
+    /// The sequence number of the ledger mark that covers the event.
     pub(crate) sequence: u64,
     pub(crate) vnode: Option<VnodeId>,
     /// Whether the default maximum age limits how long a window or batch may hold this position.
     pub(crate) expires: bool,
 }
 
+/// A listener that is attached to an event, and is notified of the event's delivery outcome.
 pub(crate) trait Watcher {
     fn report(&self, outcome: Outcome);
 
@@ -53,6 +56,7 @@ pub(crate) trait Watcher {
     }
 }
 
+/// The listeners that are notified of an event's delivery outcome.
 #[derive(Clone, Default)]
 pub(crate) struct Watchers {
     list: Vec<Rc<dyn Watcher>>,
@@ -76,6 +80,7 @@ impl Watchers {
         self.list.push(watcher);
     }
 
+    /// Adds the watchers of an event that is being combined into this batch or window.
     pub(crate) fn merge(&mut self, other: &Self) {
         self.has_unrecoverable |= !other.is_recoverable();
         self.is_dead_letter |= other.is_dead_letter;
@@ -99,6 +104,7 @@ impl Watchers {
         self.list.iter().filter_map(|watcher| watcher.stream())
     }
 
+    /// The source positions that cannot be acknowledged until the event is delivered.
     pub(crate) fn positions(&self) -> impl Iterator<Item = &Position> {
         self.list.iter().filter_map(|watcher| watcher.position())
     }
@@ -108,10 +114,12 @@ impl Watchers {
         self.positions().next().is_some()
     }
 
+    /// Whether the default maximum age limits how long a window or batch may hold the event.
     pub(crate) fn expires(&self) -> bool {
         self.positions().any(|position| position.expires)
     }
 
+    /// The vnode (per-partition pipeline copy) that the event belongs to, if any.
     pub(crate) fn vnode(&self) -> Option<VnodeId> {
         self.positions().find_map(|position| position.vnode)
     }

@@ -27,6 +27,7 @@ pub(super) enum Algorithm {
     Snappy,
 }
 
+/// The `compress` postprocessor, which compresses each message separately.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Compress {

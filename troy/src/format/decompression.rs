@@ -8,7 +8,7 @@ use bytes::{Buf, BytesMut};
 use serde::Deserialize;
 use std::mem::take;
 
-/// Applies if no later step splits the output. gzip expands at most 1,032-fold, so a read of 64 KiB always fits.
+/// The output limit if no later step splits it. gzip expands at most 1,032-fold, so a read of 64 KiB always fits.
 const MAX_DECOMPRESSED_BYTES: usize = 5 * MAX_MESSAGE_BYTES;
 const MAGIC_NUMBERS: &[(&[u8], Algorithm)] = &[
     (b"\x1f\x8b", Algorithm::Gzip),
@@ -31,23 +31,24 @@ pub(super) struct Config {
 }
 
 impl Config {
-    /// `None` means that the algorithm is detected from the first bytes.
+    /// The configured algorithm, or `None` if it is to be detected from the first bytes.
     pub(super) fn algorithm(self) -> Result<Option<Algorithm>> {
         let name = self.algorithm.filter(|name| name != "autodetect");
         name.map(|name| serde_json::from_value(name.into())).transpose().context("decompress")
     }
 }
 
-/// Accepts compressed messages, or a compressed stream in arbitrary chunks.
+/// The `decompress` preprocessor. It accepts compressed messages, or a compressed stream in arbitrary chunks.
 pub(super) struct Decompress {
     algorithm: Option<Algorithm>,
     framing: FramingContext,
     unread: BytesMut,
     content: Content,
-    /// `KeepRandom` while a frame is being decompressed.
+    /// `Some` while a frame is being decompressed.
     decompressor: Option<Decompressor>,
 }
 
+/// Whether the input has been detected as compressed.
 #[derive(PartialEq, Eq)]
 enum Content {
     Unknown,

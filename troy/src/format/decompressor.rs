@@ -9,7 +9,7 @@ use std::io::{ErrorKind, Read};
 use zstd::stream::raw::{InBuffer, Operation, OutBuffer};
 
 pub(super) const SNAPPY_MAGIC: &[u8] = b"\xff\x06\0\0sNaPpY";
-/// Enough for `xz -9`, and equal to zstd's default limit.
+/// The memory limit of an xz decoder. It is enough for `xz -9`, and equal to zstd's default limit.
 pub(super) const MAX_WINDOW_BYTES: u64 = 128 << 20;
 /// The output size of one step.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -20,6 +20,7 @@ const MAX_LZ4_BLOCK_BYTES: usize = 4 << 20;
 pub(super) enum Decompressor {
     GzipHeader,
     GzipBody(flate2::Decompress, Crc),
+    /// The checksum and length that the gzip trailer must contain.
     GzipTrailer([u32; 2]),
     Zlib(flate2::Decompress),
     Xz(xz2::stream::Stream),
@@ -106,6 +107,7 @@ fn gzip_header_len(input: &[u8]) -> Result<Option<usize>> {
     }
 }
 
+/// Decompresses one chunk of deflate data into `out`. Returns whether the stream has ended.
 fn inflate(stream: &mut flate2::Decompress, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<bool> {
     let before = stream.total_in();
     let mut chunk = Vec::with_capacity(CHUNK_BYTES);
@@ -120,7 +122,7 @@ fn peek_u32_le(input: &[u8]) -> Option<usize> {
     input.first_chunk().map(|word| u32::from_le_bytes(*word) as usize)
 }
 
-/// The library cannot resume in the middle of a block, so it is fed only complete blocks.
+/// The state of one lz4 frame. The library cannot resume in the middle of a block, so it gets only complete blocks.
 pub(super) struct Lz4 {
     decoder: lz4_flex::frame::FrameDecoder<VecDeque<u8>>,
     /// The header's FLG byte.

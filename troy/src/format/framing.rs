@@ -25,6 +25,7 @@ pub(super) struct Separate {
     is_skipping: bool,
 }
 
+/// A separator byte, configured as a one-byte string.
 #[derive(Deserialize)]
 #[serde(try_from = "String")]
 pub(super) struct Byte(pub(super) u8);
@@ -139,6 +140,7 @@ pub(super) struct TextualLength {
     /// The number of bytes of the previous message that remain to be discarded.
     skip: usize,
     /// After an invalid prefix, the next line is the best guess for the next message.
+    /// Whether input is being discarded up to the next newline, to recover from an invalid prefix.
     is_skipping_line: bool,
 }
 

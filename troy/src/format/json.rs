@@ -7,6 +7,7 @@ use std::io::{BufWriter, Write};
 
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
+/// A JSON parser that reuses its buffers across messages.
 #[derive(Default)]
 pub(super) struct Reader(simd_json::Buffers);
 
@@ -28,7 +29,7 @@ impl Reader {
     }
 }
 
-/// A `BufWriter` handles the printer's single-byte writes faster than a `Vec`.
+/// A JSON serializer that reuses its buffer. A `BufWriter` handles single-byte writes faster than a `Vec`.
 pub(super) struct Writer(BufWriter<Vec<u8>>);
 
 impl Writer {

@@ -12,7 +12,9 @@ use anyhow::{Context as _, Result, anyhow};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
+/// The check of nesting depth and decoded size that runs on each message before the codec does.
 pub(super) enum Limits {
+    /// A check that needs no schema.
     Plain(fn(&[u8]) -> Result<()>),
     Avro(Box<apache_avro::Schema>),
     Registry(registry::Registry),
@@ -46,7 +48,7 @@ impl Limits {
     }
 }
 
-/// The codec preallocates memory for the declared length of a list. This validation pass allocates nothing.
+/// Validates MessagePack without allocating, because the codec preallocates the declared length of each list.
 fn check_msgpack(message: &[u8]) -> Result<()> {
     let mut reader = rmp_serde::Deserializer::from_read_ref(message);
     reader.set_max_depth(MAX_NESTING + 1);

@@ -5,7 +5,7 @@ use anyhow::Result;
 /// A message, or the error that replaces a malformed one.
 pub(crate) type Message = Result<Vec<u8>>;
 
-/// Yields one message at a time, because a few compressed bytes can expand to millions of messages.
+/// Splits or transforms input before the codec. It yields one message at a time, as compressed input can hold millions.
 pub(super) trait Preprocessor {
     /// Adds input, and returns the first message that it completes.
     fn read(&mut self, bytes: Vec<u8>) -> Option<Message>;
@@ -21,6 +21,7 @@ pub(super) trait Preprocessor {
     }
 }
 
+/// Frames or transforms the messages that the codec has encoded.
 pub(super) trait Postprocessor {
     fn write(&mut self, message: &[u8], out: &mut Vec<u8>) -> Result<()>;
 

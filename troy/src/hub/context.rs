@@ -4,9 +4,11 @@ use super::{BusyGuard, Hub, Link, Phase, Queue, WiredConnector};
 use crate::event::{Pressure, StreamId, VnodeId};
 use crate::log::log_line;
 
+/// A connector's handle to its flow: its ports, the flow's phase, and error reporting.
 #[derive(Clone, Copy)]
 pub(crate) struct Context<'a> {
     pub(crate) hub: &'a Hub,
+    /// The index of the connector in the hub.
     index: usize,
     pub(super) vnode: Option<VnodeId>,
 }
@@ -25,11 +27,13 @@ impl<'a> Context<'a> {
         &self.connector().queues[0]
     }
 
+    /// Whether a pipeline is connected to the connector's `in` port.
     pub(crate) fn has_input(self) -> bool {
         let input_link = Link::Sink { index: self.index, queue: 0 };
         self.hub.pipelines.iter().flat_map(|wired| &wired.links).any(|links| links.contains(&input_link))
     }
 
+    /// Whether the connector's `out` port is connected to a pipeline.
     pub(crate) fn has_output(self) -> bool {
         !self.connector().out.links.is_empty()
     }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tremor_common::time::nanotime;
 
-/// With exponential backoff these retries take 6.2 s, which is less than the stall timeout of a drain.
+/// The retry limit per event. With backoff the retries take 6.2 s, which is less than the stall timeout of a drain.
 const MAX_RETRIES: u32 = 5;
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// After this many consecutive events get a server error, the errors are treated as an outage of the server.
@@ -29,12 +29,14 @@ pub(super) const MAX_RETRY_BYTES: usize = 1 << 20;
 pub(super) struct DeliveryFailure {
     pub(super) attempt: Attempt,
     pub(super) error: Option<String>,
+    /// Whether a retry cannot succeed.
     pub(super) is_permanent: bool,
 }
 
 /// The due time, the sink and queue indexes, and the delivery.
 type ScheduledRetry = (Instant, (usize, usize), Delivery);
 
+/// The failed deliveries that are waiting to be handled, retried or emitted as dead letters.
 #[derive(Default)]
 pub(super) struct Failures {
     pending: RefCell<Vec<DeliveryFailure>>,
@@ -60,6 +62,7 @@ impl Attempt {
 }
 
 impl Hub {
+    /// Runs forever, and handles delivery failures as they are reported.
     pub(crate) async fn handle_failures(&self) -> Infallible {
         loop {
             self.activity.failures.notify.notified().await;

@@ -13,13 +13,16 @@ use tokio::sync::Notify;
 /// Above this count, finished marks behind a pending one are compacted. It exceeds what a broker keeps in flight.
 const MAX_MARKS: usize = 1 << 16;
 
+/// Tracks which of a source's positions (of type `P`) are acknowledged, so that it can resume without losing events.
 pub(crate) struct Ledger<'a, P> {
     context: Context<'a>,
     pub(super) tracker: Rc<Tracker>,
     marks: RefCell<VecDeque<Mark<P>>>,
+    /// The number of marks at which the next compaction runs.
     compact_at: Cell<usize>,
 }
 
+/// A source position that is acknowledged once all events before it are delivered.
 struct Mark<P> {
     sequence: u64,
     hold: Weak<Hold>,
@@ -35,6 +38,7 @@ pub(super) struct Tracker {
     changed: Notify,
 }
 
+/// The watcher that all events between two marks share. While it exists, the later mark is not acknowledged.
 struct Hold {
     position: Position,
     tracker: Rc<Tracker>,

@@ -18,6 +18,7 @@ impl WiredConnector {
 }
 
 impl Hub {
+    /// The totals of dropped events, and of invalid events that no `err` port handled.
     pub(crate) fn losses(&self) -> Losses {
         self.collect_counts();
         let unhandled = self.connectors.iter().filter(|connector| connector.err.links.is_empty());

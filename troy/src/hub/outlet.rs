@@ -24,6 +24,7 @@ const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Limits the bytes read from a connection during a stop. It exceeds the socket buffers of both sides.
 const MAX_DRAIN_BYTES: usize = 16 << 20;
 
+/// The handle through which a connector emits the events of one stream (a file, connection or request).
 pub(crate) struct Outlet<'a> {
     context: Context<'a>,
     next_id: EventId,
@@ -34,7 +35,7 @@ pub(crate) struct Outlet<'a> {
     tracker: Option<Rc<Tracker>>,
     /// Overrides the current time as the ingest time of the following events.
     pub(crate) ingest_ns: Option<u64>,
-    /// Whether this outlet reads a client connection. A server connection sets `answers` instead.
+    /// Whether this outlet reads a client connection. A server connection sets `responses` instead.
     pub(crate) is_client: bool,
     /// The metadata of decoded events.
     pub(crate) meta: Value<'static>,

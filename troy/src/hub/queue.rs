@@ -18,11 +18,14 @@ const MAX_BYTES: usize = 256 << 20;
 /// Queued events are coalesced into writes of about this size.
 const WRITE_BATCH_BYTES: usize = 128 << 10;
 
+/// The events that are waiting for one sink. Sources pause while it is full.
 #[derive(Default)]
 pub(crate) struct Queue {
     deliveries: RefCell<VecDeque<Delivery>>,
     bytes: Cell<usize>,
+    /// Whether no more events are accepted.
     is_closed: Cell<bool>,
+    /// Whether the queue temporarily appears closed and empty, to stop the writer of a broken connection.
     is_interrupted: Cell<bool>,
     notify: Notify,
 }
@@ -69,6 +72,7 @@ impl Queue {
         self.notify.notify_one();
     }
 
+    /// Ends an interruption, so that queued events can be dequeued again.
     pub(crate) fn resume(&self) {
         self.is_interrupted.set(false);
     }
@@ -77,6 +81,7 @@ impl Queue {
         self.deliveries.borrow().len()
     }
 
+    /// Whether the queue has reached the size at which sources must wait.
     pub(crate) fn is_full(&self) -> bool {
         self.bytes.get() >= HIGH_WATER_BYTES
     }

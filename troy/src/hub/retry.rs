@@ -11,6 +11,7 @@ const MAX_BACKOFF_MS: u64 = 5000;
 /// Limits repeats of the same error, so that a long outage does not flood the log.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The `reconnect` setting of a connector.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Reconnect {
@@ -24,6 +25,7 @@ pub(crate) struct Backoff {
     interval_ms: u64,
     growth_rate: f64,
     max_retries: Option<u64>,
+    /// Whether each delay is shortened by a random amount of up to 25 %.
     randomized: bool,
 }
 
@@ -49,6 +51,7 @@ pub(crate) struct Retry<'a> {
 }
 
 impl<'a> Context<'a> {
+    /// Starts a retry loop that follows the connector's `reconnect` setting.
     pub(crate) fn retry(self) -> Retry<'a> {
         Retry { context: self, retries: 0, is_down: false }
     }
@@ -83,6 +86,7 @@ impl Retry<'_> {
         Ok(())
     }
 
+    /// Resets the backoff after a success, and releases the back-pressure.
     pub(crate) fn reset(&mut self) {
         self.retries = 0;
         self.mark_up();
@@ -104,6 +108,7 @@ impl Retry<'_> {
         }
     }
 
+    /// Logs a connection error, unless the same error was logged within `LOG_INTERVAL`.
     fn log(&self, error: &anyhow::Error) {
         let text = format!("{error:#}");
         let mut last = self.context.connector().last_logged_outage.borrow_mut();

@@ -7,10 +7,12 @@ use std::mem::take;
 use std::rc::Rc;
 use std::time::Instant;
 
+/// An event that is queued for a sink, with the ticket through which the sink reports the outcome.
 #[derive(Clone)]
 pub(crate) struct Delivery {
     pub(crate) event: Rc<Event>,
     pub(crate) ticket: Ticket,
+    /// The event's approximate memory usage in bytes.
     pub(super) size: usize,
 }
 
@@ -18,6 +20,7 @@ pub(crate) struct Delivery {
 #[derive(Clone)]
 pub(crate) struct Ticket(Option<Attempt>);
 
+/// The state of one event's delivery to one sink, which persists across retries.
 #[derive(Clone)]
 pub(super) struct Attempt {
     pub(super) sink: usize,
@@ -111,12 +114,14 @@ impl Ticket {
         self.0.as_ref().is_some_and(|attempt| attempt.retries > 0)
     }
 
+    /// Records the dequeue time, from which the delivery latency is measured.
     pub(super) fn start_clock(&mut self) {
         if let Some(attempt) = self.0.as_mut().filter(|attempt| !attempt.watchers.is_empty()) {
             attempt.dequeued_at = Some(Instant::now());
         }
     }
 
+    /// Wakes the sources that are waiting for queue capacity.
     pub(super) fn wake_sources(&self) {
         if let Some(attempt) = &self.0 {
             attempt.busy.0.changed.notify_waiters();

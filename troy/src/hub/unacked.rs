@@ -26,6 +26,7 @@ const MAX_MEMORY_BYTES: usize = 32 << 20;
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The events that were written to a byte stream, and whose bytes the peer has not yet acknowledged.
 pub(crate) struct UnackedEvents<'a> {
     hub: &'a Hub,
     gauge: Option<SendQueueGauge>,
@@ -70,7 +71,7 @@ impl TicketBatch {
 }
 
 impl<'a> UnackedEvents<'a> {
-    /// Without a gauge, events are acknowledged as soon as they are written.
+    /// Creates a tracker. Without a gauge, events are acknowledged as soon as they are written.
     pub(crate) fn new(hub: &'a Hub, gauge: Option<SendQueueGauge>, stall_timeout: Duration) -> Self {
         Self {
             hub,
@@ -175,6 +176,7 @@ impl<'a> UnackedEvents<'a> {
         }
     }
 
+    /// Acknowledges the batches that end at or before this byte offset in the stream.
     fn acknowledge(&self, position: u64) {
         self.acknowledged.update(|before| before.max(position));
         let next = || self.batches.borrow_mut().pop_front_if(|(_, end, ..)| *end <= position);

@@ -7,7 +7,7 @@ use crate::pipeline::Pipeline;
 use std::cell::Cell;
 use std::rc::Rc;
 
-/// Dropping a vnode discards its pipelines. The events in their windows remain unacknowledged.
+/// One partition's private copies of the pipelines. Dropping it discards them, and their windows stay unacknowledged.
 pub(crate) struct Vnode<'a> {
     /// The context for this vnode's outlet and ledger.
     pub(crate) context: Context<'a>,
@@ -19,6 +19,7 @@ pub(crate) struct Vnode<'a> {
 pub(crate) enum Clock {
     /// The source is reading a backlog, so time is fixed at the last record's timestamp.
     Replay(u64),
+    /// The source has caught up, so the wall clock applies.
     Live,
 }
 

@@ -8,6 +8,7 @@ use std::num::NonZeroUsize;
 use std::rc::Rc;
 use tremor_script::Result;
 
+/// The `generic::batch` operator, which combines up to `count` events into one.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Batch {

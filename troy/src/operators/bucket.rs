@@ -13,8 +13,10 @@ use tremor_script::Result;
 /// The number of dimensions tracked per class if `$cardinality` is not set. The defaults in this file are Tremor's.
 const DEFAULT_CARDINALITY: NonZeroUsize = NonZeroUsize::new(1000).expect("not zero");
 const DEFAULT_TIME_RANGE_MS: u64 = 1000;
+/// The number of slots that the time range is divided into if `$windows` is not set.
 const DEFAULT_SLOTS: u64 = 100;
 
+/// The `grouper::bucket` rate limiter, with one bucket for each class and combination of dimensions.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Buckets {
@@ -31,6 +33,7 @@ impl Operator for Buckets {
 }
 
 impl Buckets {
+    /// Returns the bucket for an event's metadata, creating it if needed. `None` if the rate settings are invalid.
     fn bucket(&mut self, meta: &Value) -> Option<&mut Bucket> {
         let class = self.classes.entry(meta.get_str("class")?.to_owned()).or_insert_with(|| {
             // `LruCache::new` would preallocate its capacity, which an event controls.
@@ -61,6 +64,7 @@ impl Bucket {
         Some(Self { remaining: meta.get_u64("rate")?, slots, slot_ns, passed: VecDeque::new() })
     }
 
+    /// Counts an event, and returns its port: `out` within the rate limit, and `overflow` above it.
     fn admit(&mut self, now: u64) -> Port {
         let slot = now / self.slot_ns;
         while let Some((_, count)) = self.passed.pop_front_if(|(old, _)| slot.saturating_sub(*old) >= self.slots) {

@@ -9,11 +9,14 @@ use std::time::Duration;
 use tremor_common::time::nanotime;
 use tremor_script::Result;
 
-/// Tremor's defaults.
+/// The default backoff delays of `qos::backpressure`. The defaults in this file are Tremor's.
 const DEFAULT_STEPS_MS: &[u64] = &[50, 100, 250, 500, 1000, 5000, 10_000];
+/// The default increase of the shed ratio after a failed or slow delivery.
 const DEFAULT_STEP_DOWN: f64 = 0.05;
+/// The default decrease of the shed ratio after a timely delivery.
 const DEFAULT_STEP_UP: f64 = 0.001;
 
+/// Whether the event was acknowledged within `timeout` nanoseconds.
 fn is_timely_ack(outcome: Outcome, timeout: u64) -> bool {
     matches!(outcome, Outcome::Ack(time) if time <= Duration::from_nanos(timeout))
 }
@@ -61,7 +64,9 @@ pub(super) struct Backpressure(Rc<Backoff>);
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Backoff {
+    /// A delivery that takes longer than this many nanoseconds counts as slow.
     timeout: u64,
+    /// The successive backoff delays in milliseconds.
     steps: Option<Vec<u64>>,
     #[serde(default)]
     method: Method,
@@ -74,6 +79,7 @@ struct Backoff {
     is_down: Cell<bool>,
 }
 
+/// Whether `qos::backpressure` sheds events or pauses the sources during a backoff.
 #[derive(Deserialize, Default, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 enum Method {
@@ -128,9 +134,11 @@ impl Operator for Backpressure {
 #[derive(Deserialize)]
 pub(super) struct Percentile(Rc<ShedState>);
 
+/// The settings and the current shed ratio of `qos::percentile`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ShedState {
+    /// A delivery that takes longer than this many nanoseconds counts as slow.
     timeout: u64,
     step_down: Option<f64>,
     step_up: Option<f64>,

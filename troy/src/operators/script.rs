@@ -18,7 +18,7 @@ pub(crate) struct Script {
 }
 
 impl Script {
-    /// All arguments of the definition must be bound.
+    /// Builds the operator. All arguments of the definition must be bound.
     pub(crate) fn new(mut definition: ScriptDefinition<'static>, helper: &mut Helper<'static, '_>) -> Result<Self> {
         Optimizer::new(helper).walk_definitional_args(&mut definition.params)?;
         let mut rewriter = ArgsRewriter::new(definition.params.render()?, helper, definition.params.meta());

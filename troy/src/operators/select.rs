@@ -84,9 +84,11 @@ impl Operator for PlainSelect {
     }
 }
 
+/// A select with `group by` or windows, which holds state for each group.
 struct GroupedSelect {
     statement: Statement,
     groups: IndexMap<String, Group>,
+    /// When the groups were last checked for frames that exceed their maximum age.
     age_checked_ns: u64,
 }
 
@@ -96,6 +98,7 @@ struct Group {
     frames: Vec<Frame>,
 }
 
+/// The contents of one open window for one group.
 struct Frame {
     progress: Progress,
     aggregates: Aggregates<'static>,
@@ -108,6 +111,7 @@ struct Frame {
 }
 
 impl GroupedSelect {
+    /// Adds an event to each of its groups, and emits the results of the windows that close.
     fn add(&mut self, event: &mut Event, out: &mut EmittedEvents) -> Result<()> {
         let statement = &self.statement;
         for values in statement.group_values(event, self.groups.len())? {
@@ -210,6 +214,7 @@ impl Operator for GroupedSelect {
 struct GroupStep<'a> {
     statement: &'a Statement,
     group: &'a Value<'static>,
+    /// The current number of groups.
     cardinality: usize,
     event: &'a mut Event,
     out: &'a mut EmittedEvents,
@@ -221,6 +226,7 @@ impl GroupStep<'_> {
         Ok(windows[0].on_tick(&mut frames[0].progress, self.event)? && self.close(windows, frames)?)
     }
 
+    /// Whether a non-empty frame has reached its window's maximum age. `default` applies while it holds back a source.
     fn is_expired(&self, frames: &[Frame], default: Option<u64>) -> bool {
         self.statement.windows.iter().zip(frames).any(|(window, frame)| {
             let default_limit = if frame.watchers.expires() { default } else { None };
@@ -285,6 +291,7 @@ impl GroupStep<'_> {
         Ok(())
     }
 
+    /// Evaluates the target expression and `having`, and emits the result if it passes.
     fn emit(&mut self, window: &Value<'static>, frame: Option<&Frame>) -> Result<()> {
         let Self { statement, event, .. } = self;
         let context = event_context(event, self.cardinality);

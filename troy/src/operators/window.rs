@@ -8,6 +8,7 @@ use crate::troy::error_at;
 use tremor_script::Result;
 use tremor_script::ast::{Script, WindowDefinition, WindowKind};
 
+/// A tumbling window's definition and limits, shared by all groups.
 pub(super) struct Window {
     /// The value of `window` in a select.
     pub(super) name: Value<'static>,
@@ -22,8 +23,15 @@ pub(super) struct Window {
 /// The progress of one group's window towards closing.
 #[derive(Clone)]
 pub(super) enum Progress {
-    Count { size: u64, seen: u64 },
-    Time { interval: u64, end: Option<u64> },
+    Count {
+        size: u64,
+        seen: u64,
+    },
+    Time {
+        interval: u64,
+        end: Option<u64>,
+    },
+    /// The state of a window whose script decides when it closes.
     State(Value<'static>),
 }
 
@@ -107,6 +115,7 @@ impl Window {
 }
 
 impl Progress {
+    /// Updates the progress for an event or tick, and returns whether the window closes.
     fn advance(&mut self, script: Option<&Script<'static>>, event: &mut Event) -> Result<CloseDecision> {
         let ingest_ns = event.ingest_ns;
         let mut number = |default| {
@@ -147,6 +156,7 @@ fn run_script(script: &Script<'static>, event: &mut Event, state: &mut Value<'st
     })
 }
 
+/// Interprets a window script's result, which is `emit` or `[emit, include]`.
 fn parse_decision(result: &Value) -> Option<CloseDecision> {
     let (emit, include) = match result.as_array().map(Vec::as_slice) {
         Some([emit, include]) => (emit.as_bool()?, include.as_bool()?),

@@ -42,6 +42,7 @@ impl Pipeline {
     }
 }
 
+/// The operator graph of a pipeline while it is being built.
 #[derive(Default)]
 struct Graph {
     vertices: Vec<Vertex>,
@@ -88,6 +89,7 @@ enum ScopeEntry {
     Pipeline(Ports),
 }
 
+/// Whether a name appears in the `from` or the `into` clause of a select.
 #[derive(Clone, Copy)]
 enum Side {
     From,
@@ -130,6 +132,7 @@ impl Graph {
         Ok(scope.ports)
     }
 
+    /// Executes a `create` statement, and returns the new name and its scope entry. `None` for other statements.
     fn create<'a>(
         &mut self,
         statement: &'a Stmt<'static>,
@@ -176,6 +179,7 @@ impl Graph {
         Ok(())
     }
 
+    /// Resolves the `from` or `into` clause of a select to a vertex and a port.
     fn endpoint(&mut self, (name, port): &(Ident, Ident), side: Side, scope: &mut Scope) -> Result<(usize, Port)> {
         let port = Port::from(port.to_string());
         let unknown_port = || error_at(name, format!("the pipeline `{name}` has no port `{port}`"));

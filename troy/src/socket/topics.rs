@@ -25,15 +25,17 @@ pub(crate) struct RecordStream {
 }
 
 impl AppSocket {
-    /// The topic of `--on partitions:TOPIC`.
+    /// The topic by whose partitions this task is placed (`--on partitions:TOPIC`), if any.
     pub(crate) async fn partitioned_topic(&self) -> Result<Option<String>> {
         Ok(self.fetch(|| self.client.call(socket::SELF, [])).await?.topic)
     }
 
+    /// Opens the stream of changes to this task's partition assignment.
     pub(crate) async fn follow_partitions(&self) -> Result<Response<Events<Assignment>>> {
         Ok(self.send(|| self.client.call(socket::PARTITIONS, [])).await?.idle_timeout(REQUEST_TIMEOUT))
     }
 
+    /// Notifies the worker that this task has stopped reading a revoked partition.
     pub(crate) async fn release(&self, partition: u32) -> Result<()> {
         Ok(self.execute(|| self.client.call(socket::RELEASE, [&partition.to_string()])).await?)
     }
@@ -55,6 +57,7 @@ impl AppSocket {
         Ok(next)
     }
 
+    /// Commits the offsets of a consumer group.
     pub(crate) async fn commit(&self, topic: &str, group: &str, offsets: &[Offset]) -> Result<()> {
         let offsets =
             offsets.iter().map(|&Offset { partition, offset }| CommitOffset { partition, offset, expect: None });
@@ -62,6 +65,7 @@ impl AppSocket {
         Ok(self.execute(|| self.client.call(topics::COMMIT, [topic, group]).body(&commit)).await?)
     }
 
+    /// Opens an endless stream of the topic's records, starting at the given offsets.
     pub(crate) async fn follow_records(&self, topic: &str, from: &[Offset]) -> Result<RecordStream> {
         let from: Vec<_> = from.iter().map(|entry| format!("{}:{}", entry.partition, entry.offset)).collect();
         let query =
@@ -72,7 +76,7 @@ impl AppSocket {
 }
 
 impl RecordStream {
-    /// Cancel safe.
+    /// Returns the next record, gap, progress or error line. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<RecordLine> {
         loop {
             while let Some(end) = memchr::memchr(b'\n', &self.buffer) {

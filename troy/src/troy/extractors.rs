@@ -30,6 +30,7 @@ impl ExtractorLimiter {
         Self { call: CALL_TEMPLATE.with(Invoke::clone) }
     }
 
+    /// Wraps a `match` target in a call that runs `checks` on its value.
     fn wrap_target(&self, target: &mut ImutExpr<'static>, checks: Vec<Check>) {
         if checks.is_empty() {
             return;
@@ -113,7 +114,7 @@ enum Check {
 }
 
 impl Check {
-    /// `time` is the remaining CPU time budget for `grok`.
+    /// Fails if `value` exceeds an extractor's limit. `time_budget` is the remaining CPU time for `grok`.
     fn run(&self, value: &Value, time_budget: &mut Duration) -> anyhow::Result<()> {
         match (self, value) {
             // Invalid JSON simply does not match, and the parser detects it without recursion.
@@ -132,6 +133,7 @@ impl Check {
     }
 }
 
+/// Collects the extractor checks for a group of `case` clauses.
 fn group_checks<E: Expression>(group: &ClauseGroup<'static, E>) -> Vec<Check> {
     let (precondition, checks) = match group {
         ClauseGroup::Single { precondition, pattern: clause } => (precondition, pattern_checks(&clause.pattern)),
@@ -177,6 +179,7 @@ fn record_checks(record: &RecordPattern) -> Vec<Check> {
     checks
 }
 
+/// Collects the extractor checks for the items of a list pattern. `step` wraps each check with its item's path.
 fn item_checks(items: &[ArrayPredicatePattern], step: fn(usize, Box<Check>) -> Check) -> Vec<Check> {
     let mut checks = Vec::new();
     for (index, item) in items.iter().enumerate() {

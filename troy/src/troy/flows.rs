@@ -12,6 +12,7 @@ use tremor_script::deploy::Deploy;
 use tremor_script::lexer::{Lexer, Token};
 use tremor_script::pos::Span;
 
+/// The arguments of a flow, by name.
 pub(crate) type Args = BTreeMap<String, serde_json::Value>;
 
 /// A parsed `.troy` file.
@@ -92,6 +93,7 @@ impl Program {
         Ok(defaults)
     }
 
+    /// Binds `args` to the flow `name`. Fails if an argument is unknown or a required one is missing.
     pub(crate) fn instantiate(&self, name: &str, args: &Args) -> Result<Flow> {
         let mut definition = self.definition(name)?.clone();
         let params = &mut definition.params.args.0;

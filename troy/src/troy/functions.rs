@@ -19,6 +19,7 @@ static REGISTRIES: LazyLock<(Registry, AggrRegistry)> = LazyLock::new(|| {
     (registry.clone(), tremor_script::aggr_registry())
 });
 
+/// The registries of functions and aggregate functions that scripts can call.
 pub(super) fn registries() -> &'static (Registry, AggrRegistry) {
     &REGISTRIES
 }

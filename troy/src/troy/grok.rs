@@ -15,7 +15,7 @@ use rustix::time::{ClockId, clock_gettime};
 use std::path::Path;
 use std::time::Duration;
 
-/// Large enough for a syslog datagram.
+/// The maximum input size for a `grok` pattern. It is large enough for a syslog datagram.
 const MAX_INPUT_BYTES: usize = 64 << 10;
 /// The CPU time budget for the patterns of one `match`. It is shorter than the time after which the matcher gives up,
 /// which would be indistinguishable from a mismatch.
@@ -26,6 +26,7 @@ const FAST_PATH_MAX_STEPS: usize = 1 << 23;
 /// If this file exists, Tremor prefers its definitions to the built-in ones.
 const SYSTEM_PATTERNS_FILE: &str = "/etc/tremor/grok.patterns";
 
+/// Enforces the input size and CPU time limits for one `grok` pattern.
 pub(super) struct GrokLimiter {
     rule: String,
     /// Searches the whole input in a single match attempt, because the backtracking limit applies per attempt.
@@ -59,6 +60,7 @@ impl GrokLimiter {
         Ok(())
     }
 
+    /// Whether matching finishes within the backtracking limit, so that no child process has to time it.
     fn passes_fast_path(&self, text: &str) -> bool {
         let mut limit = MatchParam::default();
         limit.set_retry_limit_in_match((FAST_PATH_MAX_STEPS / text.len().max(256)) as u32);
@@ -82,7 +84,7 @@ fn expand(rule: &str) -> Option<String> {
     grok_split(rule).map(part).collect()
 }
 
-/// Limits use CPU time instead of wall-clock time, so that events do not fail just because the machine is busy.
+/// Reads a CPU time clock. Limits use CPU time, so that events do not fail just because the machine is busy.
 fn cpu_time(clock: ClockId) -> Duration {
     clock_gettime(clock).try_into().unwrap_or_default()
 }

@@ -20,6 +20,7 @@ pub(crate) fn make_random_deterministic() {
     IS_DETERMINISTIC.store(true, Ordering::Relaxed);
 }
 
+/// Replaces the functions of the guarded modules with wrappers that check their arguments.
 pub(super) fn install(registry: &mut Registry) {
     for &module in GUARDED_MODULES {
         for (name, inner) in registry.find_module(module).cloned().into_iter().flatten() {
@@ -28,6 +29,7 @@ pub(super) fn install(registry: &mut Registry) {
     }
 }
 
+/// A standard library function, wrapped with argument limits and fresh random seeds.
 #[derive(Clone)]
 struct GuardedFn {
     module: &'static str,
@@ -43,7 +45,7 @@ impl GuardedFn {
             ("range", "range", [first, end]) => integer(end) - integer(first),
             _ => 0,
         };
-        ensure!(length <= MAX_GENERATED_LEN.into(), "the result would be longer than {MAX_GENERATED_LEN}");
+        ensure!(length <= MAX_GENERATED_LEN.into(), "the result would be longer than {MAX_GENERATED_LEN} elements");
         Ok(())
     }
 }

@@ -19,6 +19,7 @@ const CLUSTER_MODULE: &str =
 /// The main file, and the user's module directories.
 static LOADED_PATHS: OnceLock<(PathBuf, Vec<PathBuf>)> = OnceLock::new();
 
+/// Where `use` searches for modules.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ModuleSearch {
     /// Only the file's directory.

@@ -16,10 +16,12 @@ pub(crate) fn format_error(error: Error) -> anyhow::Error {
     anyhow!("{}: {error}\n{highlighted}", location(&inner.unwrap_or(outer)))
 }
 
+/// Creates a script error that points to the source location of `at`.
 pub(crate) fn error_at(at: &impl Ranged, message: impl Display) -> Error {
     error_generic(at, at, &message)
 }
 
+/// Logs a warning with the source location of `at`.
 pub(crate) fn warn(at: &impl Ranged, message: &str) {
     log_line(format_args!("warning: {}: {message}", location(at)));
 }

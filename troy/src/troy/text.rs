@@ -33,7 +33,7 @@ pub(super) fn read(file: &Path) -> io::Result<SourceText> {
     Ok(SourceText { was_changed: normalized.as_bytes() != bytes, normalized })
 }
 
-/// The modules in `folders` that `main` may import, directly or transitively, keyed by relative path. The first
+/// The modules in `dirs` that `main` may import, directly or transitively, keyed by relative path. The first
 /// directory that has a module wins.
 pub(super) fn referenced_modules(main: &str, dirs: &[PathBuf]) -> BTreeMap<PathBuf, SourceText> {
     let mut found = BTreeMap::new();

@@ -17,6 +17,7 @@ pub(super) const COMMIT_INTERVAL: Duration = Duration::from_millis(250);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The topic partitions that one source currently holds, with their consumer group.
 pub(super) struct Partitions<'a> {
     pub(super) context: Context<'a>,
     pub(super) socket: &'a AppSocket,
@@ -29,6 +30,7 @@ pub(super) struct Partitions<'a> {
     pub(super) held: RefCell<BTreeMap<u32, Rc<Partition<'a>>>>,
 }
 
+/// The read and commit progress of one held partition.
 pub(super) struct Partition<'a> {
     pub(super) context: Context<'a>,
     pub(super) ledger: Ledger<'a, u64>,
@@ -37,6 +39,7 @@ pub(super) struct Partition<'a> {
     /// The offset that is acknowledged but not yet committed.
     uncommitted: Cell<Option<u64>>,
     vnode: Option<Vnode<'a>>,
+    /// The fencing number of the assignment. `None` if the task reads all partitions.
     fence: Option<u64>,
     revoked_at: Cell<Option<Instant>>,
 }
@@ -63,6 +66,7 @@ impl<'a> Partitions<'a> {
         Ok(offsets.map(open).collect())
     }
 
+    /// Creates the state of a partition that is read from offset `next`. A fenced partition gets its own vnode.
     fn open(&self, next: u64, fence: Option<u64>) -> Rc<Partition<'a>> {
         let vnode = fence.map(|_| Vnode::open(self.context, self.clock.clone()));
         let context = vnode.as_ref().map_or(self.context, |vnode| vnode.context);
@@ -105,6 +109,7 @@ impl<'a> Partitions<'a> {
         }
     }
 
+    /// Commits offsets, and releases the revoked partitions that have drained or exceeded the handover timeout.
     async fn commit_and_release(&self) -> Result<()> {
         for partition in self.held.borrow().values().filter(|held| held.revoked_at.get().is_some()) {
             if let Some(vnode) = &partition.vnode {
@@ -141,6 +146,7 @@ impl<'a> Partitions<'a> {
 }
 
 impl Partition<'_> {
+    /// Whether the partition's events run through their own copies of the pipelines (a vnode).
     pub(super) fn is_vnode(&self) -> bool {
         self.vnode.is_some()
     }

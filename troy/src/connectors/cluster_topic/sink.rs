@@ -16,13 +16,14 @@ use std::mem::{replace, take};
 use std::pin::pin;
 use tremor_value::utils::sorted_serialize;
 
-/// Half of the limits of one append request.
+/// The maximum number of records in a batch. This and the byte limit are half of the limits of one append request.
 const MAX_BATCH_RECORDS: usize = 5000;
 const MAX_BATCH_BYTES: usize = 512 << 10;
 /// After a timeout the batch is halved, down to this size, so that appends succeed over a slow link.
 const MIN_BATCH_BYTES: usize = 8 << 10;
 const MAX_KEY_BYTES: usize = 1024;
 
+/// Encoded records for one append request, as JSON lines.
 #[derive(Default)]
 struct Batch {
     lines: Vec<u8>,
@@ -39,6 +40,7 @@ struct Record<'a> {
     encoding: Option<&'static str>,
 }
 
+/// Appends the connector's input events to the topic until the input queue closes.
 pub(super) async fn run(connector: &ClusterTopic, context: Context<'_>, socket: &AppSocket) -> Result<()> {
     let mut writer = RecordEncoder { connector, encoder: connector.format.encoder()?, value: Vec::new() };
     let mut batch = Batch::default();
@@ -70,10 +72,12 @@ pub(super) async fn run(connector: &ClusterTopic, context: Context<'_>, socket: 
 struct RecordEncoder<'a> {
     connector: &'a ClusterTopic,
     encoder: Encoder,
+    /// A reusable buffer for the encoded value of one record.
     value: Vec<u8>,
 }
 
 impl RecordEncoder<'_> {
+    /// Encodes an event as a record, and appends it to `lines` as one JSON line.
     async fn write(&mut self, event: &Event, lines: &mut Vec<u8>) -> Result<()> {
         let (value, meta) = event.data.parts();
         let key = match meta.get("cluster_topic").and_then(|fields| fields.get("key")).filter(|key| !key.is_null()) {

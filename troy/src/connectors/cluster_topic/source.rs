@@ -22,6 +22,7 @@ thread_local! {
     static CONSUMED_TOPICS: RefCell<BTreeSet<String>> = RefCell::default();
 }
 
+/// Reads the topic and commits offsets until the flow stops.
 pub(super) async fn run(connector: &ClusterTopic, context: Context<'_>, socket: &AppSocket) -> Result<()> {
     let topic = connector.topic.as_str();
     let busy = context.busy_guard();
@@ -69,7 +70,7 @@ pub(super) async fn run(connector: &ClusterTopic, context: Context<'_>, socket: 
     }
 }
 
-/// Cancel safe: a record that is not yet marked in the ledger is read again.
+/// Reads the held partitions, and reconnects after transient errors. Cancel safe: an unmarked record is read again.
 async fn read(connector: &ClusterTopic, partitions: &Partitions<'_>) -> Result<Infallible> {
     let mut retry = partitions.context.retry();
     let error_context = || format!("cannot read topic '{}'", connector.topic);
@@ -88,6 +89,7 @@ async fn read(connector: &ClusterTopic, partitions: &Partitions<'_>) -> Result<I
     }
 }
 
+/// Decodes the records of one stream, and emits each through the outlet of its partition.
 struct Reader<'a, 'hub> {
     connector: &'a ClusterTopic,
     partitions: &'a Partitions<'hub>,
@@ -149,6 +151,7 @@ impl<'a, 'hub> Reader<'a, 'hub> {
         Ok(())
     }
 
+    /// Reports a range of offsets that no longer exists, and advances the partition past it.
     fn skip_gap(&self, RecordGap { partition, from, to, reason }: &RecordGap) {
         let context = self.partitions.context;
         let description = format!("partition {partition} of '{}'", self.connector.topic);

@@ -17,7 +17,7 @@ const TAIL_BYTES: usize = 1024;
 /// How long the writers of a renamed log get to finish.
 const ROTATION_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Stored in the task's data directory, so a new field needs a default.
+/// A read position that survives log rotation. It is stored in the task's data directory, so new fields need defaults.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Position {
     pub(super) offset: u64,
@@ -32,6 +32,7 @@ pub(super) struct Position {
 }
 
 impl Position {
+    /// Moves the position past `bytes`, and updates the checksum.
     pub(super) fn advance(&mut self, bytes: &[u8]) {
         let mut crc = crc32fast::Hasher::new_with_initial(self.crc);
         crc.update(bytes);
@@ -40,6 +41,7 @@ impl Position {
     }
 }
 
+/// The result of one call to `Reader::step`.
 pub(super) enum ReadStep {
     /// A chunk of the file, and the position of its first byte.
     Data(Vec<u8>, Position),
@@ -47,6 +49,7 @@ pub(super) enum ReadStep {
     End(Position),
     /// The file no longer exists, and had at least this many unread bytes.
     Gone(u64),
+    /// No new data is available yet.
     Idle,
 }
 
@@ -54,6 +57,7 @@ struct OpenFile {
     file: File,
     gzip: Option<MultiGzDecoder<File>>,
     position: Position,
+    /// The last bytes read, which are compared with the file to detect a truncation.
     tail: Vec<u8>,
 }
 
@@ -72,7 +76,7 @@ impl OpenFile {
         Ok(Self { file, gzip: None, position, tail: Vec::new() })
     }
 
-    /// Fails with `NotFound` if the files were renamed since they were listed.
+    /// Opens a rotated file. Fails with `NotFound` if the files were renamed since they were listed.
     fn from_generation(generation: &Generation) -> io::Result<Self> {
         let mut open = Self::new(&generation.path)?;
         if generation.is_gzip {
@@ -81,7 +85,7 @@ impl OpenFile {
         if open.position.inode == generation.inode { Ok(open) } else { Err(ErrorKind::NotFound.into()) }
     }
 
-    /// Returns an empty buffer at the end of the file, and `None` if previously read bytes have changed.
+    /// Reads up to `size` bytes. Returns an empty buffer at the end of the file, and `None` if earlier bytes changed.
     fn read(&mut self, size: u64) -> io::Result<Option<Vec<u8>>> {
         let mut bytes = Vec::with_capacity(size as usize);
         let metadata = self.file.metadata()?;
@@ -125,6 +129,7 @@ impl OpenFile {
     }
 }
 
+/// Reads one file to its end, or follows a log across rotations.
 pub(super) struct Reader {
     path: PathBuf,
     is_following: bool,
@@ -138,6 +143,7 @@ pub(super) struct Reader {
 }
 
 impl Reader {
+    /// Opens a file to be read once, to its end.
     pub(super) fn open_once(path: PathBuf) -> io::Result<Self> {
         Ok(Self {
             current: Some(OpenFile::new(&path)?),
@@ -149,6 +155,7 @@ impl Reader {
         })
     }
 
+    /// Opens a log to be followed across rotations. The file does not have to exist yet.
     pub(super) fn open_following(path: PathBuf) -> io::Result<Self> {
         Ok(Self {
             current: ignore_not_found(OpenFile::new(&path))?,
@@ -175,6 +182,7 @@ impl Reader {
         self.current.as_ref().map(|open| open.position)
     }
 
+    /// Finds the current or rotated file whose prefix matches `position`, and opens it at that position.
     fn locate(&self, position: &Position) -> Option<OpenFile> {
         let rotated = if self.is_following { list_generations(&self.path, position.inode) } else { Vec::new() };
         // Compression may round a file's modification time down.
@@ -188,6 +196,7 @@ impl Reader {
         candidates.into_iter().find_map(|mut open| open.matches_prefix(position).then_some(open))
     }
 
+    /// Reads up to `size` bytes, and switches to the next file after a rotation or truncation.
     pub(super) fn step(&mut self, size: u64) -> io::Result<ReadStep> {
         if self.current.is_none() {
             self.current = ignore_not_found(

@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+/// A rotated copy of a log, such as `app.log.1`.
 pub(super) struct Generation {
     pub(super) path: PathBuf,
     pub(super) inode: u64,
@@ -18,7 +19,7 @@ pub(super) fn modified_time(metadata: &Metadata) -> SystemTime {
     metadata.modified().unwrap_or(UNIX_EPOCH)
 }
 
-/// Lists the rotated files, oldest first. The file with inode `known` is included regardless of its name.
+/// Lists the rotated files, oldest first. The file with inode `known_inode` is included regardless of its name.
 pub(super) fn list_generations(log: &Path, known_inode: u64) -> Vec<Generation> {
     let name = log.file_name().unwrap_or_default().to_string_lossy();
     let entries = fs::read_dir(parent_dir(log)).into_iter().flatten().flatten();

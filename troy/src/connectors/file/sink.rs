@@ -16,6 +16,7 @@ use tokio::fs;
 use tokio::io::{AsyncSeekExt, AsyncWrite, AsyncWriteExt};
 
 impl File {
+    /// Runs the sink: writes input events to the file until the input queue closes.
     pub(super) async fn write(&self, context: Context<'_>) -> Result<()> {
         let path = writable_path(&self.config.path);
         let mode = self.config.mode;
@@ -67,6 +68,7 @@ impl File {
 /// A file whose `flush` also syncs it.
 struct SyncedFile {
     file: fs::File,
+    /// A second handle to the file, used to sync it on a blocking thread.
     handle: Arc<std::fs::File>,
     pending_sync: Option<LocalBoxFuture<'static, io::Result<()>>>,
 }

@@ -23,13 +23,14 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
 const BYTES_PER_MARK: usize = 4 << 10;
 
 impl File {
+    /// Runs the source: emits the file's content, resuming at the stored position if there is one.
     pub(super) async fn read(&self, context: Context<'_>) -> Result<()> {
         let path = &self.config.path;
         let is_following = self.config.mode == Mode::Follow;
         let mut outlet = Outlet::new(context, local_origin("tremor-file", Some(path.clone())));
         outlet.meta = literal!({"file": {"path": path.clone()}});
         if fs::metadata(path).await.is_ok_and(|file| !file.is_file()) {
-            ensure!(!is_following, "only a regular file can be followed");
+            ensure!(!is_following, "cannot follow this path: only a regular file can be followed");
             let pipe = context.open_with_retry(async || Ok(fs::File::open(path).await?)).await?;
             context.mark_ready();
             return outlet.read(pipe, &self.format, read_size(self.config.chunk_size)).await;
@@ -98,6 +99,7 @@ impl File {
         if start.is_some_and(|start| start.has_ended) { self.format.decoder() } else { Ok(decoder) }
     }
 
+    /// Emits the reader's data and marks each position in the ledger, until the file ends or the flow stops.
     async fn emit(
         &self,
         context: Context<'_>,
@@ -136,6 +138,7 @@ impl File {
         Ok(())
     }
 
+    /// Reports that the file was truncated or replaced while at least `unread` bytes were not yet read.
     fn report_lost_file(&self, context: Context<'_>, unread: u64) {
         let message = format!("{} was truncated or replaced, and there is no readable copy", self.config.path);
         match unread {
@@ -145,6 +148,7 @@ impl File {
     }
 }
 
+/// Loads the stored read position. An unreadable checkpoint is logged and ignored.
 async fn load_position(context: Context<'_>, checkpoint: Option<&Path>) -> Option<Position> {
     let result = match fs::read(checkpoint?).await {
         Err(error) if error.kind() == ErrorKind::NotFound => return None,
@@ -156,6 +160,7 @@ async fn load_position(context: Context<'_>, checkpoint: Option<&Path>) -> Optio
         .ok()
 }
 
+/// Periodically writes the last acknowledged position to the checkpoint file, until the flow closes.
 async fn store_positions(
     context: Context<'_>,
     ledger: &Ledger<'_, Position>,

@@ -10,7 +10,7 @@ use rumqttc::{AsyncClient, Event, MqttOptions, Outgoing, Packet, QoS};
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-/// The library's default.
+/// The maximum number of unacknowledged messages. This is the client library's default.
 const MAX_IN_FLIGHT: usize = 100;
 /// An MQTT 3.1.1 broker can reject a message only by disconnecting. After this many consecutive disconnects, the
 /// oldest event fails.
@@ -19,6 +19,7 @@ const MAX_REJECTIONS: u32 = 5;
 const REJECTION_WINDOW: Duration = Duration::from_secs(10);
 
 impl Mqtt {
+    /// Runs the sink: publishes input events, and reconnects after errors.
     pub(super) async fn publish(&self, context: Context<'_>, options: MqttOptions) -> Result<()> {
         let rejections = Cell::new(0);
         let connection = async |retry: &mut Retry<'_>| {
@@ -52,13 +53,14 @@ impl Mqtt {
                 rejections.set(0);
                 delivery
                     .ticket
-                    .fail(&anyhow!("the broker disconnects on this message; it may be too large or forbidden"));
+                    .fail(&anyhow!("the broker disconnects on this message, which may be too large or forbidden"));
             }
             Err(error)
         };
         run_with_reconnect(context, &self.broker.address(), connection).await
     }
 
+    /// Publishes input events on one connection until the input queue closes.
     async fn send(
         &self,
         context: Context<'_>,
@@ -80,6 +82,7 @@ impl Mqtt {
         Ok(client.disconnect().await?)
     }
 
+    /// Returns the topic and the retain flag for an event. Fails if the topic is invalid or the payload too large.
     fn destination(&self, event: &crate::event::Event, payload: &[u8]) -> Result<(String, bool)> {
         let topic = meta_field(event, "mqtt", "topic").map_or(self.config.topic.as_deref(), Value::as_str);
         let topic = topic.context("no topic for the event; set `$mqtt.topic` to a string, or configure `topic`")?;

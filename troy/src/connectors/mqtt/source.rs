@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// More than brokers keep in flight by default, so that keep-alives continue while the flow is under back-pressure.
+/// Capacity of the receive buffer. It exceeds brokers' default in-flight limit, so keep-alives survive back-pressure.
 const READ_AHEAD_MESSAGES: usize = 128;
 /// How long the broker gets to read the last acknowledgements and close the connection.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,6 +30,7 @@ struct Source<'a> {
 }
 
 impl Mqtt {
+    /// Runs the source: subscribes to the configured topics, and reconnects after errors.
     pub(super) async fn subscribe(&self, context: Context<'_>, mut options: MqttOptions) -> Result<()> {
         options.set_manual_acks(true).set_clean_session(self.config.clean_session);
         let client = RefCell::new(None);
@@ -44,6 +45,7 @@ impl Mqtt {
 }
 
 impl Source<'_> {
+    /// Runs one connection: subscribes if necessary, and forwards the received messages to `sender`.
     async fn receive(
         &self,
         options: &MqttOptions,
@@ -85,6 +87,7 @@ impl Source<'_> {
         Ok(())
     }
 
+    /// Emits the received messages as events until the flow stops.
     async fn emit(&self, mut receiver: mpsc::Receiver<ReceivedMessage>) -> Result<()> {
         let context = self.context;
         let _busy = self.context.busy_guard();
@@ -127,6 +130,7 @@ impl Source<'_> {
         })
     }
 
+    /// Sends a PUBACK for each message whose events were delivered, and disconnects when the flow closes.
     async fn acknowledge(&self) -> Result<()> {
         while let Some(acknowledged) = self.ledger.acknowledged().await {
             for (message, client) in acknowledged {

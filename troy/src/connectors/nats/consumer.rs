@@ -16,6 +16,7 @@ use tokio::time::{Instant, interval_at};
 
 /// After this time the server redelivers the messages of a crashed task.
 const ACK_WAIT: Duration = Duration::from_secs(15);
+/// The maximum number of unacknowledged messages that the server delivers to the consumer.
 const MAX_ACK_PENDING: i64 = 10_000;
 const PULL_BATCH_MESSAGES: usize = 256;
 /// A stop waits for the last pull to expire, so that no message is left to time out.
@@ -31,6 +32,7 @@ struct Source<'a> {
 }
 
 impl Nats {
+    /// Runs the JetStream source: pulls messages from `stream`, and reconnects after errors.
     pub(super) async fn consume(&self, context: Context<'_>, stream: &str) -> Result<()> {
         let source = Source { nats: self, context, ledger: Ledger::new(context), unacked: RefCell::default() };
         let connection = async |retry: &mut Retry<'_>| {
@@ -48,6 +50,7 @@ impl Nats {
 }
 
 impl Source<'_> {
+    /// Gets or creates the durable consumer, and checks that its configuration is compatible.
     async fn open(&self, connection: &Connection, stream: &str) -> Result<PullConsumer> {
         let name = self.nats.config.consumer.clone().unwrap_or_else(|| durable_name(self.context));
         let subject = self.nats.config.subject.clone().unwrap_or_default();
@@ -71,6 +74,7 @@ impl Source<'_> {
         Ok(consumer)
     }
 
+    /// Pulls batches of messages and emits them as events until the flow stops.
     async fn pull(&self, consumer: &PullConsumer) -> Result<()> {
         let context = self.context;
         let _busy = self.context.busy_guard();
@@ -97,6 +101,7 @@ impl Source<'_> {
         Ok(())
     }
 
+    /// Acknowledges delivered messages, and periodically extends the deadline of those still in progress.
     async fn acknowledge(&self, client: &Client, ack_wait: Duration) -> Result<()> {
         let send = async |subjects: Vec<Subject>, kind: AckKind| {
             for subject in subjects {

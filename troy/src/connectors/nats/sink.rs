@@ -20,6 +20,7 @@ const MAX_IN_FLIGHT: usize = 256;
 const LATE_ERROR_WAIT: Duration = Duration::from_millis(200);
 
 impl Nats {
+    /// Runs the sink: publishes input events, and reconnects after errors.
     pub(super) async fn publish(&self, context: Context<'_>) -> Result<()> {
         let connection = async |retry: &mut Retry<'_>| {
             let Some(connection) = self.connect(context).await? else { return Ok(()) };
@@ -36,6 +37,7 @@ impl Nats {
         run_with_reconnect(context, &self.broker.address(), connection).await
     }
 
+    /// Counts denied publishes as dropped events. Returns an error on a disconnect, or on a denial with JetStream.
     async fn watch_permissions(&self, context: Context<'_>, connection: &Connection) -> anyhow::Error {
         let mut errors = connection.errors.clone();
         let mut counted = 0;
@@ -52,6 +54,7 @@ impl Nats {
         connection.wait_for_disconnect().await
     }
 
+    /// Publishes input events on one connection, and processes their acknowledgements.
     async fn send(&self, context: Context<'_>, connection: &Connection, retry: &mut Retry<'_>) -> Result<()> {
         let client = &connection.client;
         let queue = context.input();
@@ -100,6 +103,7 @@ impl Nats {
         tokio::try_join!(write, read_acks).map(drop)
     }
 
+    /// Returns the subject and headers for an event. `header_capacity` is the part of `max_payload` left, in bytes.
     fn destination(&self, event: &Event, header_capacity: Option<usize>) -> Result<(String, HeaderMap)> {
         let subject = meta_field(event, "nats", "subject").map_or(self.config.subject.as_deref(), Value::as_str);
         let subject =

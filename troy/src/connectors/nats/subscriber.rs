@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 use tokio::task::coop::unconstrained;
 
 impl Nats {
+    /// Runs the core NATS source: subscribes to `subject`, and reconnects after errors.
     pub(super) async fn subscribe(&self, context: Context<'_>, subject: &str) -> Result<()> {
         let connection = async |retry: &mut Retry<'_>| {
             let Some(connection) = self.connect(context).await? else { return Ok(()) };

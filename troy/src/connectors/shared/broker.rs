@@ -6,6 +6,7 @@ use crate::hub::Context;
 use crate::prelude::*;
 use anyhow::{Context as _, Result, ensure};
 
+/// The address and TLS settings of a message broker.
 pub(crate) struct Broker {
     /// An IPv6 address includes its brackets.
     pub(crate) host: String,
@@ -14,7 +15,7 @@ pub(crate) struct Broker {
 }
 
 impl Broker {
-    /// `schemes` has the URL scheme and default port for plain TCP, and then those for TLS.
+    /// Parses a broker URL. `schemes` has the URL scheme and default port for plain TCP, and then those for TLS.
     pub(crate) fn new(url: &str, tls: Option<&TlsSetting>, schemes: [(&str, u16); 2]) -> Result<Self> {
         let [(plain, plain_port), (secure, secure_port)] = schemes;
         let url = parse_url(url, plain)?;

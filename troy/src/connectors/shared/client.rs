@@ -19,9 +19,9 @@ use std::time::Duration;
 use tokio::io::{self, AsyncWriteExt, WriteHalf};
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// More than Linux buffers by default in a sender (4 MiB) and a receiver (6 MiB).
+/// The size of the resend buffer. It exceeds Linux's default socket buffers: 4 MiB to send and 6 MiB to receive.
 const RESEND_BUFFER_BYTES: usize = 16 << 20;
-/// Twice the time that it takes to detect a dead connection.
+/// How long a message stays in the resend buffer: twice the time that it takes to detect a dead connection.
 const RESEND_BUFFER_MAX_AGE: Duration = Duration::from_secs(60);
 /// Queued events are coalesced into writes of about this size.
 const WRITE_CHUNK_BYTES: usize = 32 << 10;
@@ -32,6 +32,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection that breaks sooner counts as a failed attempt, so the backoff keeps growing.
 const MIN_STABLE_UPTIME: Duration = Duration::from_secs(5);
 
+/// A reconnecting client for a byte stream, shared by the TCP and Unix socket connectors.
 pub(crate) struct StreamClient {
     format: Format,
     /// `format`, split into two stages. Messages are buffered between them, because a compressor restarts with each
@@ -50,6 +51,7 @@ struct ResendBuffer<'a> {
     busy: Option<BusyGuard>,
 }
 
+/// Encoded messages that are written to the connection together.
 struct Chunk {
     bytes: Vec<u8>,
     /// The end offset of each message in `bytes`.
@@ -162,6 +164,7 @@ impl StreamClient {
         read_result.and(written)
     }
 
+    /// Resends the buffered messages, and then writes input events until the queue closes or is interrupted.
     async fn write(
         &self,
         writer: &mut WriteHalf<Stream>,
@@ -220,11 +223,13 @@ impl StreamClient {
     }
 }
 
+/// Applies the postprocessors to an encoded message, and appends the result to `out`.
 async fn frame(framing: &mut Encoder, message: &[u8], out: &mut Vec<u8>) -> Result<()> {
     framing.encode(&Value::Bytes(message.into()), &NULL, out).await
 }
 
 impl Chunk {
+    /// Encodes an event into the chunk, and appends its framed bytes to `out`. Rejects an event that cannot be encoded.
     async fn add(&mut self, delivery: Delivery, codec: &mut Encoder, framing: &mut Encoder, out: &mut Vec<u8>) {
         let start = self.bytes.len();
         let (value, meta) = delivery.event.data.parts();
@@ -260,6 +265,7 @@ impl Chunk {
 }
 
 impl ResendBuffer<'_> {
+    /// Appends a chunk, after evicting acknowledged chunks that exceed the size or age limit.
     fn push(&mut self, chunk: Chunk) -> &mut Chunk {
         while let Some(old) = self.chunks.pop_front_if(|old| {
             old.tickets.len() == 0
@@ -290,8 +296,10 @@ impl Drop for ResendBuffer<'_> {
         // Events that still have a ticket are counted when the ticket is dropped.
         let messages: usize = self.chunks.iter().map(|chunk| chunk.message_ends.len() - chunk.tickets.len()).sum();
         if messages > 0 && self.busy.is_some() {
-            self.context
-                .count_dropped(messages as u64, &anyhow!("the connection broke, and the peer may not have read them"));
+            self.context.count_dropped(
+                messages as u64,
+                &anyhow!("the connection broke, and the peer may not have read the events"),
+            );
         }
     }
 }

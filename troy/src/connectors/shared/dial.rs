@@ -40,7 +40,7 @@ impl<'c> Dialer<'c> {
         Err(last_error)
     }
 
-    /// `kind` is the connector type, which appears in the origin and metadata of events.
+    /// Connects, and returns the stream with an outlet for its events. `kind` is the connector type, used in metadata.
     pub(crate) async fn connect<'a>(
         &self,
         context: Context<'a>,

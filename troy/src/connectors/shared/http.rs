@@ -29,6 +29,7 @@ const BUILTIN_TYPES: &[(&str, &str)] = &[
 /// The `mime_mapping` setting.
 pub(crate) type MimeMapping = BTreeMap<String, NamedConfig>;
 
+/// The format (codec and processors) for each HTTP content type.
 pub(crate) struct MimeFormats {
     /// Always contains [`ANY_TYPE`].
     by_type: BTreeMap<String, Format>,
@@ -63,6 +64,7 @@ impl MimeFormats {
         Ok(Self { by_type: formats.collect::<Result<_>>()?, default_type: default_type.parse()? })
     }
 
+    /// Returns the format for the `Content-Type` header, or else the fallback format.
     pub(crate) fn for_headers(&self, headers: &HeaderMap) -> &Format {
         let header = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or(ANY_TYPE);
         let content_type = header.split(';').next().unwrap_or(header).trim().to_lowercase();

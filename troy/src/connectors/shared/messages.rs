@@ -88,13 +88,14 @@ pub(crate) struct InFlight<'a> {
 }
 
 impl<'a> InFlight<'a> {
-    /// The bandwidth-delay product of a 100 Mbit/s link with a round trip of 300 ms.
+    /// The limit on unacknowledged bytes: the bandwidth-delay product of a 100 Mbit/s link with a 300 ms round trip.
     const MAX_BYTES: usize = 4 << 20;
 
     pub(crate) fn new(queue: &'a Queue) -> Self {
         Self { queue, sent: RefCell::default(), bytes: Cell::new(0), changed: Notify::new() }
     }
 
+    /// Whether fewer than `limit` events, and fewer than `MAX_BYTES` bytes, are in flight.
     pub(crate) fn has_capacity(&self, limit: usize) -> bool {
         self.sent.borrow().len() < limit && self.bytes.get() < Self::MAX_BYTES
     }
@@ -118,6 +119,7 @@ impl<'a> InFlight<'a> {
         Some(delivery)
     }
 
+    /// Acknowledges and removes the oldest event.
     pub(crate) fn ack(&self) {
         if let Some(delivery) = self.pop() {
             delivery.ticket.ack();

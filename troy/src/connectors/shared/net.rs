@@ -16,11 +16,11 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-/// Applies to connecting and to the TLS handshake.
+/// The timeout for establishing a connection, and for the TLS handshake.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A peer that blocks a write for this long is disconnected.
 pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Per server; further connections wait in the listen backlog. Stays below the usual limit of 1,024 open files.
+/// The limit per server, below the usual 1,024 open files. Further connections wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 900;
 const DEFAULT_BACKLOG: u32 = 128;
 /// The delay after `accept` fails, which usually means that file descriptors have run out.
@@ -55,6 +55,7 @@ impl TryFrom<String> for Address {
     }
 }
 
+/// Parses a URL, and prepends `scheme` if the text has none.
 pub(crate) fn parse_url(text: &str, scheme: &str) -> Result<Url> {
     let full_url = if text.contains("://") { text.to_owned() } else { format!("{scheme}://{text}") };
     Url::parse(&full_url).context("invalid URL")
@@ -85,6 +86,7 @@ impl SocketOptions {
     }
 }
 
+/// Converts a peer address to the event metadata record `{"host", "port"}`.
 pub(crate) fn peer_meta(peer: SocketAddr) -> Value<'static> {
     literal!({"host": peer.ip().to_string(), "port": peer.port()})
 }
@@ -95,6 +97,7 @@ pub(crate) fn peer_from_meta(event: &Event, kind: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(peer.get_str("host")?.parse().ok()?, peer.get_u16("port")?))
 }
 
+/// The scheme in the origin URI of a connector type's events: `tcp_server` becomes `tremor-tcp-server`.
 pub(super) fn origin_scheme(kind: &str) -> String {
     format!("tremor-{}", kind.replace('_', "-"))
 }
@@ -128,7 +131,7 @@ impl ListenOptions<'_> {
         accept_loop(context, async move || listener.accept().await, connection).await
     }
 
-    /// `kind` is the connector type, which appears in the origin and metadata of events.
+    /// Creates the outlet for a connection. `kind` is the connector type, which appears in event origins and metadata.
     pub(crate) fn outlet<'a>(&self, context: Context<'a>, kind: &'static str, peer: SocketAddr) -> Outlet<'a> {
         let scheme = origin_scheme(kind);
         let path = vec![self.address.port.to_string()];

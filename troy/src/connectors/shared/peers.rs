@@ -20,7 +20,7 @@ use tokio::time::timeout;
 /// How long a half-closed connection stays open for responses that are in flight.
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// `K` identifies a peer in event metadata.
+/// The open connections of a server, each with its output queue. `K` identifies a peer in event metadata.
 pub(crate) struct Peers<K> {
     queues: RefCell<HashMap<StreamId, Rc<Queue>>>,
     streams: RefCell<HashMap<K, StreamId>>,
@@ -32,6 +32,7 @@ pub(crate) struct Connection<'a, K> {
     context: Context<'a>,
     peer: K,
     id: StreamId,
+    /// Resolves when all events from this connection are processed. `None` if the server sends no responses.
     receipt: Option<oneshot::Receiver<bool>>,
 }
 
@@ -40,6 +41,7 @@ impl<K: Copy + Eq + Hash> Peers<K> {
         Self { queues: RefCell::default(), streams: RefCell::default() }
     }
 
+    /// Registers a new connection, so that input events can be routed to it.
     pub(crate) fn add<'a>(&'a self, context: Context<'a>, peer: K, outlet: &mut Outlet) -> Connection<'a, K> {
         let id = outlet.stream_id();
         let queue = Rc::new(Queue::default());
@@ -59,6 +61,7 @@ impl<K: Copy + Eq + Hash> Peers<K> {
         Ok(())
     }
 
+    /// Queues an event for `peer`, or else for each connection that the event originated from.
     fn dispatch(&self, peer: Option<K>, delivery: Delivery) -> Result<()> {
         let streams: Vec<StreamId> = match peer {
             Some(peer) => self.streams.borrow().get(&peer).copied().into_iter().collect(),

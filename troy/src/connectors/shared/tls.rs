@@ -40,6 +40,7 @@ impl TlsSetting {
         Ok(settings)
     }
 
+    /// Returns the client's TLS settings, or `None` if TLS is disabled.
     pub(crate) fn settings(&self) -> Option<ClientTls> {
         match self {
             Self::Enabled(enabled) => enabled.then(ClientTls::default),

@@ -20,6 +20,7 @@ pub(crate) fn config() -> WebSocketConfig {
     config.max_message_size(Some(MAX_MESSAGE_BYTES)).max_frame_size(Some(MAX_MESSAGE_BYTES))
 }
 
+/// Emits a text or binary WebSocket message as events. Control frames are ignored.
 pub(crate) async fn emit(outlet: &mut Outlet<'_>, message: Message, format: &Format) -> Result<()> {
     match message {
         Message::Binary(_) => _ = outlet.meta.try_insert("binary", true),
@@ -29,6 +30,7 @@ pub(crate) async fn emit(outlet: &mut Outlet<'_>, message: Message, format: &For
     outlet.emit_message(&message.into_data(), format).await.map(drop)
 }
 
+/// Returns the next queued event and its WebSocket message. Rejects events that exceed the message size limit.
 pub(crate) async fn next_frame(queue: &Queue, format: &Format) -> Option<(Delivery, Message)> {
     loop {
         let (delivery, bytes) = next_message(queue, format).await?;

@@ -12,7 +12,7 @@ use std::os::unix::fs::FileExt;
 /// Invalid UTF-8, so that text in an event cannot be mistaken for the start of a record.
 const MAGIC: &[u8] = b"\xc1LW1";
 pub(super) const HEADER_BYTES: usize = 20;
-/// Fits a maximum-size message and its metadata, even after a script has enlarged it.
+/// The limit for one record. It fits a maximum-size message and its metadata, even after a script has enlarged it.
 pub(super) const MAX_PAYLOAD_BYTES: usize = 64 << 20;
 /// The size of one read, unless a single record is larger.
 const READ_WINDOW_BYTES: usize = 64 << 10;
@@ -24,6 +24,7 @@ pub(super) struct Record {
     pub(super) end: u64,
 }
 
+/// Appends one record, with its header and checksum, to `out`.
 pub(super) fn write(number: u64, payload: &[u8], out: &mut Vec<u8>) {
     out.put_slice(MAGIC);
     out.put_u32_le(0);

@@ -16,14 +16,17 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+/// The on-disk queue of a `wal` connector.
 pub(super) struct Store {
     directory: PathBuf,
     chunk_size: u64,
+    /// The `acknowledged` file, which also locks the directory.
     checkpoint: File,
     /// The synced length of each chunk, keyed by its first record number.
     chunks: BTreeMap<u64, u64>,
     /// The chunk and offset of the next read.
     cursor: (u64, u64),
+    /// The number of the first unacknowledged record.
     pub(super) acknowledged: u64,
     /// The number of the next appended record.
     pub(super) end: u64,
@@ -147,6 +150,7 @@ impl Store {
         Ok(())
     }
 
+    /// The path of the chunk whose first record has the number `first`.
     fn path(&self, first: u64) -> PathBuf {
         self.directory.join(format!("{first:020}.wal"))
     }
@@ -156,6 +160,7 @@ fn open_or_create(path: &Path) -> io::Result<File> {
     File::options().read(true).write(true).create(true).truncate(false).open(path)
 }
 
+/// Reads the first unacknowledged record number. `None` if the file is empty or torn.
 fn read_checkpoint(file: &File) -> Option<u64> {
     let mut words = [[0; 8]; 2];
     file.read_exact_at(words.as_flattened_mut(), 0).ok()?;

@@ -10,7 +10,7 @@ use apache_avro::schema::{Name, ResolvedSchema};
 use std::collections::HashMap;
 use std::io::Read;
 
-/// Unions and references to named types count as levels, since the codec recurses for them too.
+/// The nesting limit. Unions and references to named types count as levels, since the codec recurses for them too.
 const MAX_DEPTH: usize = 128;
 const MAX_SCHEMA_BYTES: usize = 256 << 10;
 /// Limits the memory of the decoded value: [`VALUE_OVERHEAD_BYTES`] per value, plus the names copied from the schema.
@@ -72,13 +72,16 @@ fn decompress(codec: &[u8], block: &[u8]) -> Result<Vec<u8>> {
     Ok(out)
 }
 
+/// Walks an encoded Avro value to estimate its decoded size, without decoding it.
 struct SizeChecker<'a> {
     names: &'a HashMap<Name, &'a Schema>,
+    /// The factor by which a union multiplies the cost of its content.
     union_factor: usize,
     size: usize,
 }
 
 impl SizeChecker<'_> {
+    /// Consumes one value from `input`, and adds `cost` bytes per value to the size. Fails if a limit is exceeded.
     fn scan_value(&mut self, input: &mut &[u8], schema: &Schema, depth: usize, cost: usize) -> Result<()> {
         self.size += cost;
         ensure!(depth <= MAX_DEPTH, "an Avro value is nested more than {MAX_DEPTH} levels deep");
@@ -118,6 +121,7 @@ impl SizeChecker<'_> {
     }
 }
 
+/// Calls `visit` for each item of an Avro array or map.
 fn for_each_item<'a>(input: &mut &'a [u8], mut visit: impl FnMut(&mut &'a [u8]) -> Result<()>) -> Result<()> {
     loop {
         let count = read_long(input)?;
@@ -131,6 +135,7 @@ fn for_each_item<'a>(input: &mut &'a [u8], mut visit: impl FnMut(&mut &'a [u8]) 
     }
 }
 
+/// Reads the index of an enum symbol or union variant, and returns that element of `choices`.
 fn read_choice<'a, T>(input: &mut &[u8], choices: &'a [T]) -> Result<&'a T> {
     choices.get(usize::try_from(read_long(input)?)?).context("an Avro index is out of range")
 }

@@ -6,6 +6,7 @@ use anyhow::{Result, bail, ensure};
 
 const VERSION_BYTES: u64 = 2;
 
+/// Checks the lengths, nesting depth and UTF-8 of a message in the `tremor` binary format.
 pub(super) fn check_tremor(mut message: &[u8]) -> Result<()> {
     take(&mut message, VERSION_BYTES)?;
     scan_value(&mut message, 0)
@@ -57,6 +58,7 @@ pub(super) fn check_binflux(mut message: &[u8]) -> Result<()> {
     Ok(())
 }
 
+/// Reads a big-endian unsigned integer that is `bytes` bytes wide.
 fn read_uint(input: &mut &[u8], bytes: u64) -> Result<u64> {
     Ok(take(input, bytes)?.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
 }

@@ -10,11 +10,12 @@ use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Breaks a cycle of schema references.
+/// The maximum number of referenced schemas to fetch. It breaks a cycle of references.
 const MAX_REFERENCES: usize = 1000;
-/// Covers a schema and all schemas that it references.
+/// The timeout for fetching a schema and all schemas that it references.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// A schema registry client that caches schemas by id.
 pub(in crate::format) struct Registry {
     settings: SrSettings,
     schemas: RefCell<HashMap<u32, Vec<Schema>>>,
@@ -25,6 +26,7 @@ impl Registry {
         Self { settings: SrSettings::new(url), schemas: RefCell::default() }
     }
 
+    /// Checks a message against the Avro limits, and first fetches its schema if that is not cached.
     pub(super) async fn check(&self, message: &[u8]) -> Result<()> {
         // The codec itself rejects messages without this header.
         let Some(([0, id @ ..], value)) = message.split_first_chunk::<5>() else { return Ok(()) };

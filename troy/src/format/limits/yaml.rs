@@ -6,11 +6,12 @@ use anyhow::{Context as _, Result, ensure};
 use saphyr_parser::{Event, Parser};
 use std::collections::HashMap;
 
-/// The codec's own limit.
+/// The maximum nesting depth, which equals the codec's own limit.
 const MAX_DEPTH: usize = 128;
 /// The memory overhead of a value, in addition to its text.
 const VALUE_OVERHEAD_BYTES: usize = 32;
 
+/// Rejects YAML that is nested too deeply, or whose aliases expand beyond the message size limit.
 pub(super) fn check(message: &[u8]) -> Result<()> {
     let may_have_aliases = message.contains(&b'&') && message.contains(&b'*');
     let openers = message.iter().filter(|byte| b"[{-?".contains(byte)).count();

@@ -21,13 +21,14 @@ const NO_COOKIE: [u8; 8] = [0xff; 8];
 
 thread_local!(static NETLINK_SOCKET: RefCell<Option<OwnedFd>> = const { RefCell::new(None) });
 
+/// A prepared sock_diag netlink request for the send queue of one socket.
 pub(super) struct DiagQuery {
     message: Vec<u8>,
     inode: u32,
 }
 
 impl DiagQuery {
-    /// Returns `None` unless the socket is a TCP or Unix stream socket.
+    /// Builds the request for a socket. Returns `None` unless it is a TCP or Unix stream socket.
     pub(super) fn new(socket: BorrowedFd<'_>, inode: u32) -> Result<Option<Self>> {
         let local = getsockname(socket)?;
         let family = local.address_family().as_raw() as u8;

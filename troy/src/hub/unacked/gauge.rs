@@ -24,6 +24,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// An upper bound on the outstanding bytes, if known, and the error that prevents their delivery, if any.
 type Reading = (Option<u64>, Option<io::Error>);
 
+/// Measures how many bytes written to a socket or pipe have not yet reached the peer.
 pub(crate) struct SendQueueGauge {
     shared: Rc<Shared<dyn AsFd>>,
     kind: Kind,
@@ -33,7 +34,7 @@ pub(crate) struct SendQueueGauge {
 pub(crate) struct Gauged<S>(Rc<Shared<S>>);
 
 struct Shared<S: ?Sized> {
-    /// The kernel reports a reset only once, perhaps to the reader.
+    /// Whether the connection was reset. It is stored because the kernel reports a reset only once, perhaps to the reader.
     was_reset: Cell<bool>,
     stream: RefCell<S>,
 }
@@ -46,6 +47,7 @@ enum Kind {
     Other,
 }
 
+/// Wraps a stream, and returns it with a gauge that measures its undelivered bytes.
 pub(crate) fn attach_gauge<S: AsFd + 'static>(stream: S) -> (Gauged<S>, SendQueueGauge) {
     let kind = Kind::detect(stream.as_fd()).unwrap_or(Kind::Other);
     let shared = Rc::new(Shared { was_reset: Cell::new(false), stream: RefCell::new(stream) });
@@ -69,6 +71,7 @@ impl Kind {
 }
 
 impl SendQueueGauge {
+    /// Whether the stream is a Unix socket or a pipe.
     pub(super) fn is_local(&self) -> bool {
         matches!(self.kind, Kind::Unix(_) | Kind::Pipe)
     }

@@ -15,13 +15,14 @@ use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 use tremor_script::grok::Pattern;
 
-/// Applies if the child gets no CPU time at all.
+/// How long to wait for the child's reply. It expires only if the child gets no CPU time at all.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the child checks its CPU time.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 thread_local!(static CHILD: RefCell<Option<TrialProcess>> = const { RefCell::new(None) });
 
+/// The child process that times `grok` matches, and the socket to it.
 struct TrialProcess {
     child: Child,
     socket: BufReader<UnixStream>,
