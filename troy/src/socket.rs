@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 /// The timeout for one request to the worker, which itself responds within 40 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(45);
-/// How long to retry connecting. Tasks outlive their worker, and a restarted worker reopens the socket within this time.
+/// How long to retry connecting. Tasks outlive their worker, which reopens the socket within this time after a restart.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 

@@ -34,7 +34,7 @@ pub(crate) struct SendQueueGauge {
 pub(crate) struct Gauged<S>(Rc<Shared<S>>);
 
 struct Shared<S: ?Sized> {
-    /// Whether the connection was reset. It is stored because the kernel reports a reset only once, perhaps to the reader.
+    /// Whether the connection was reset. The kernel reports a reset only once, perhaps to the reader.
     was_reset: Cell<bool>,
     stream: RefCell<S>,
 }
