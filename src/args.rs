@@ -201,7 +201,7 @@ const MAX_DURATION: Duration = Duration::from_secs(100 * 366 * 24 * 3600);
 /// Parses a positive duration with a unit, such as `500ms` or `1m 30s`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     match longshore_input::parse_duration(text) {
-        Ok(duration) if duration.is_zero() => Err("the duration must be more than 0".to_owned()),
+        Ok(duration) if duration.is_zero() => Err("the duration must be greater than 0".to_owned()),
         Ok(duration) if duration > MAX_DURATION => Err("the duration must be at most 100 years".to_owned()),
         other => other,
     }

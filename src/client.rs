@@ -72,7 +72,7 @@ async fn resolve_target(globals: &Globals) -> anyhow::Result<(Client, Option<Str
     Ok((Client::new(address.as_deref().unwrap_or(DEFAULT_ADDRESS))?, None))
 }
 
-/// Returns the client and token of a saved context. With `only`, the client uses just that address of the context.
+/// Returns the client and token of a saved context. With `api_address`, the client uses only that address.
 fn load_context(name: &str, api_address: Option<&str>) -> anyhow::Result<(Client, Option<String>)> {
     let mut context = contexts::load(name)?;
     if let Some(address) = api_address {

@@ -65,6 +65,7 @@ impl From<api::Code> for Exit {
 /// A command error with its exit code.
 #[derive(Debug, Clone)]
 pub(crate) struct CliError {
+    /// The process exit code: an `Exit` value, or the exit code of a remote command.
     exit: u8,
     /// `None` if the failure has already been reported, so that nothing more is printed.
     message: Option<String>,
@@ -155,8 +156,7 @@ impl From<api::Error> for CliError {
 
 /// Formats an API error, with a hint about the options that may help.
 pub(crate) fn explain(error: &api::Error) -> String {
-    let hint =
-        "start a control node (`longshore run` or `longshore dev`), or name a running one with --api or LONGSHORE_API";
+    let hint = "start a control node (`longshore run` or `longshore dev`), or specify a running one with --api or LONGSHORE_API";
     // A TLS server responds to plain HTTP with an alert, which is not valid HTTP.
     let tls_hint = "if the API uses TLS, write https:// instead of http://. Its port is normally 8138";
     match error.kind() {

@@ -32,6 +32,7 @@ use longshore_wire::handshake::VERSION;
 use serde::Serialize;
 use std::path::Path;
 
+/// The JSON output of `longshore version`.
 #[derive(Serialize)]
 struct Version {
     release: &'static str,
@@ -68,6 +69,7 @@ pub(crate) fn man(dir: &Path) -> anyhow::Result<()> {
     result.with_context(|| format!("cannot write to {}", dir.display()))
 }
 
+/// Writes the man pages of a command and all its visible subcommands to `dir`.
 fn write_pages(command: &clap::Command, dir: &Path) -> std::io::Result<()> {
     // By default, the footer would show only the last word of the command.
     let page = clap_mangen::Man::new(command.clone()).source(concat!("Longshore ", env!("CARGO_PKG_VERSION")));

@@ -36,6 +36,7 @@ const STABLE_AFTER_CONNECT: Duration = Duration::from_secs(30);
 /// an offline site do not count as crashes.
 const STABLE_AFTER_OFFLINE: Duration = Duration::from_mins(15);
 
+/// Runs `longshore run`: starts the configured roles, and runs until a signal, a failure or an upgrade.
 pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
     upgrade::reap_children();
     let config = upgrade::exec_upgraded_or_load_config(args)?;
@@ -115,6 +116,7 @@ async fn wait_for_replacement(phase: Option<UpgradePhase>, roles: &Roles, upgrad
     }
 }
 
+/// Waits until this binary has run long enough not to count as being in a crash loop.
 async fn wait_until_stable(roles: &Roles) {
     if tokio::time::timeout(STABLE_AFTER_OFFLINE, roles.connected()).await.is_ok() {
         tokio::time::sleep(STABLE_AFTER_CONNECT).await;

@@ -93,6 +93,7 @@ pub(crate) fn announce_control(control: &ControlNode) -> bool {
     false
 }
 
+/// Creates the symlink `dir/NODE_ID` to `socket`, and removes dangling symlinks from `dir`.
 fn create_link(dir: &Path, node: NodeId, socket: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     let link = dir.join(node.to_string());

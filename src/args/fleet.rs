@@ -85,7 +85,9 @@ pub(crate) struct Request {
 /// The positional arguments of `longshore request`, assigned to their meanings.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ParsedRequest<'a> {
+    /// The target worker; `None` if `--where`, `--all` or `--task` selects the target.
     pub(crate) node: Option<&'a str>,
+    /// The `APP[/NAME]` argument.
     pub(crate) app: &'a str,
     pub(crate) body: Option<&'a str>,
 }

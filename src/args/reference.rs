@@ -5,6 +5,7 @@ use crate::error::Exit;
 use clap::builder::StyledStr;
 use clap::{Arg, Command, CommandFactory as _};
 
+/// The non-zero exit codes and their descriptions in the command reference.
 const EXIT_CODES: [(Exit, &str); 7] = [
     (Exit::Failed, "any other failure"),
     (Exit::Usage, "incorrect usage or invalid input"),
@@ -27,6 +28,7 @@ fn command_reference_is_up_to_date() {
     assert!(committed == expected, "docs/commands.md is outdated; run `just commands`. First difference: {first:?}");
 }
 
+/// Renders the full Markdown text of docs/commands.md.
 fn render_page() -> String {
     let mut root = Args::command();
     root.build();
@@ -53,6 +55,7 @@ fn visible_subcommands(parent: &Command) -> impl Iterator<Item = &Command> {
     parent.get_subcommands().filter(|command| !command.is_hide_set() && command.get_name() != "help")
 }
 
+/// Appends the Markdown section of a command and its subcommands to `page`. `depth` is the heading level.
 fn write_section(command: &Command, depth: usize, page: &mut String) {
     let name = command.get_bin_name().unwrap();
     let about = to_markdown(command.get_long_about().or(command.get_about()));

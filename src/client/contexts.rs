@@ -20,6 +20,7 @@ const CURRENT_CONTEXT_FILE: &str = "current";
 /// The addresses and credentials for one cluster.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Context {
+    /// The API addresses of the cluster's control nodes.
     pub(crate) api: Vec<String>,
     pub(crate) token: String,
     /// PEM certificates that replace the system's trust store.
@@ -49,6 +50,7 @@ pub(crate) fn current() -> anyhow::Result<Option<String>> {
     Ok(Some(longshore_input::trim(&text).to_owned()).filter(|name| !name.is_empty()))
 }
 
+/// Selects the current context, or clears the selection if `name` is `None`.
 pub(crate) fn set_current(name: Option<&str>) -> anyhow::Result<()> {
     let path = contexts_dir()?.join(CURRENT_CONTEXT_FILE);
     match name {
@@ -80,7 +82,7 @@ pub(crate) fn load(name: &str) -> anyhow::Result<Context> {
         let path = path.display();
         let line = 1 + before.matches('\n').count();
         anyhow::anyhow!(
-            "{path}, line {line}: not a valid context; `longshore context add {name} --replace …` rewrites it"
+            "{path}, line {line}: not a valid context; `longshore context add {name} --replace …` overwrites the file"
         )
     })
 }

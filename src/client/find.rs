@@ -86,10 +86,8 @@ pub(super) async fn local_worker() -> anyhow::Result<PathBuf> {
         Some(last) => {
             let sockets: String =
                 live.iter().chain([&last]).map(|socket| format!("\n  {}", socket.display())).collect();
-            Err(CliError::usage(format!(
-                "several workers run on this machine; name the socket of one with --socket:{sockets}"
-            ))
-            .into())
+            Err(CliError::usage(format!("several workers run on this machine; select one with --socket:{sockets}"))
+                .into())
         }
         None => {
             let message = "no worker of this user runs on this machine; run this as the worker's user, or use `longshore node drain` on a control node";

@@ -21,6 +21,7 @@ use std::fs::File;
 use std::io::{BufWriter, Seek as _, Write as _};
 use std::path::Path;
 
+/// Runs a `longshore app` subcommand.
 pub(crate) async fn app(globals: &Globals, args: App) -> anyhow::Result<()> {
     let remote = || Remote::new(globals);
     match args {
@@ -59,7 +60,7 @@ fn describe_data_retention(removed: &AppRemoved) -> String {
     match (removed.workers_pending, removed.retention_days) {
         (Some(0), _) => "its data is deleted".to_owned(),
         (Some(pending), _) => format!(
-            "its data is being deleted; the remaining workers ({pending}) delete it within a minute, or when they connect"
+            "its data is being deleted; the remaining workers ({pending}) will delete it within a minute, or when they reconnect"
         ),
         (None, Some(days)) => format!("its data is set aside for {days} days: {undo}, and --purge deletes it now"),
         _ if removed.data.is_none() => {
@@ -76,7 +77,8 @@ fn pack(args: Pack) -> anyhow::Result<()> {
         (pack_into(&args.dir, args.name, out.file())?, out)
     } else {
         // The file is named after the app, and the app's name is known only after packing.
-        let mut packed = tempfile::tempfile_in(".").context("cannot write to .")?;
+        let mut packed =
+            tempfile::tempfile_in(".").context("cannot create a temporary file in the current directory")?;
         let report = pack_into(&args.dir, args.name, &mut packed)?;
         let mut out = OutputFile::create(format!("{}.tar", report.manifest.name).as_ref())?;
         packed.rewind().and_then(|()| std::io::copy(&mut packed, out.file())).context("cannot write the archive")?;
@@ -88,8 +90,7 @@ fn pack(args: Pack) -> anyhow::Result<()> {
     let source_dir = args.dir.canonicalize()?;
     let is_default_file = output_dir == source_dir && Path::new(&name).file_name() == Some(default_name.as_ref());
     if output_dir.starts_with(&source_dir) && !is_default_file {
-        let reason =
-            "is inside the directory that is packed, so the next archive would contain it; choose another path";
+        let reason = "is inside the directory being packed, so the next archive would contain it; choose another path";
         return Err(CliError::usage(format!("{name} {reason}")).into());
     }
     let mode = out.existing_mode().unwrap_or(0o644);
@@ -103,6 +104,7 @@ fn pack(args: Pack) -> anyhow::Result<()> {
     output::line(&format!("{name}: {app}, {files} files, {}, sha256 {}", format_size(report.size), report.digest))
 }
 
+/// Packs an app directory into `out`, and prints any warnings. `name` overrides the app name in the manifest.
 pub(super) fn pack_into(dir: &Path, name: Option<String>, out: &mut File) -> anyhow::Result<PackReport> {
     let mut out = BufWriter::new(out);
     let report = longshore_archive::pack(dir, &PackOptions { name }, &mut out)?;
@@ -113,6 +115,7 @@ pub(super) fn pack_into(dir: &Path, name: Option<String>, out: &mut File) -> any
     Ok(report)
 }
 
+/// The JSON output of `longshore app inspect`.
 #[derive(Serialize)]
 struct InspectOutput {
     sha256: Digest,
@@ -206,6 +209,7 @@ pub(super) async fn upload(client: &Client, mut archive: File, source: &Path) ->
     Ok(result?)
 }
 
+/// Runs `longshore app list`.
 async fn list(remote: &Remote, reading: ReadOptions) -> anyhow::Result<()> {
     let apps = remote.fetch(remote.api.call(apps::LIST, []).query(&reading.into()), reading).await?;
     remote.print(&apps, |apps| {
@@ -223,6 +227,7 @@ async fn list(remote: &Remote, reading: ReadOptions) -> anyhow::Result<()> {
     })
 }
 
+/// Runs `longshore app show`.
 async fn show(remote: &Remote, app: &str, reading: ReadOptions) -> anyhow::Result<()> {
     let app = remote.fetch(remote.api.call(apps::SHOW, [app]).query(&reading.into()), reading).await?;
     remote.print(&app, |app| {

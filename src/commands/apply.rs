@@ -58,7 +58,10 @@ pub(crate) async fn apply(remote: &Remote, file: &ApplyFile, mut apps: Apps, arg
     let client = &remote.api;
     if args.prune && file.name.is_none() {
         return Err(file
-            .error_at(0, "--prune needs a `name` at the top, which marks the instances of this file")
+            .error_at(
+                0,
+                "--prune needs a `name` at the top of the file, to identify the instances that the file manages",
+            )
             .into());
     }
     let has_lease = file.flows.values().any(|flow| flow.lease.is_some());
@@ -121,7 +124,7 @@ async fn check_feature_level(client: &Client, required: u32) -> anyhow::Result<(
         if status.level_held || start.elapsed() > FEATURE_LEVEL_TIMEOUT {
             let level = status.feature_level;
             let reason = format!(
-                "this file needs feature level {required}, and the cluster has {level}; see `longshore cluster level`"
+                "this file needs feature level {required}, but the cluster is at level {level}; see `longshore cluster level`"
             );
             return Err(CliError::new(Exit::Failed, reason).into());
         }

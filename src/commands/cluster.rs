@@ -10,6 +10,7 @@ use crate::output::{self, Table, cell};
 use longshore_api::cluster::{self, ClusterStatus, Member, MemberRole, SetLimits, SetVoters};
 use std::time::Duration;
 
+/// Runs a `longshore cluster` subcommand.
 pub(crate) async fn cluster(remote: &Remote, args: &Cluster) -> anyhow::Result<()> {
     match args {
         Cluster::Events(args) => return events::events(remote, args).await,
@@ -53,6 +54,7 @@ async fn voters(remote: &Remote, new_value: Option<u32>) -> anyhow::Result<()> {
     })
 }
 
+/// Permanently removes the queried control node from the cluster.
 async fn leave(remote: &Remote) -> anyhow::Result<()> {
     let departed = remote.api.call(cluster::LEAVE, []).await?;
     remote.print(&departed, |departed| {

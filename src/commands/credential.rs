@@ -15,6 +15,7 @@ use serde::Serialize;
 /// The number of random characters at the end of a generated name.
 const NAME_SUFFIX_LEN: usize = 6;
 
+/// Runs a `longshore credential` subcommand.
 pub(crate) async fn credential(remote: &Remote, args: Credential) -> anyhow::Result<()> {
     match args {
         Credential::Create(args) => create(remote, args).await,
@@ -35,7 +36,7 @@ pub(crate) async fn credential(remote: &Remote, args: Credential) -> anyhow::Res
         Credential::Rekey => {
             let replaced = remote.api.call(admissions::REKEY, []).await?;
             output::message(
-                "replaced the ticket key; save a new snapshot, since older ones cannot open the new tickets",
+                "replaced the ticket key; save a new snapshot, because older snapshots cannot decrypt the new worker tickets",
             );
             remote.print(&replaced, |_| Ok(()))
         }
@@ -67,6 +68,7 @@ async fn create(remote: &Remote, args: Create) -> anyhow::Result<()> {
     )
 }
 
+/// Starts a rotation: adds a second secret to the credential, and prints it with the next steps.
 async fn rotate(remote: &Remote, name: &str) -> anyhow::Result<()> {
     let current = remote.api.call(credentials::SHOW, [name]).await?;
     let (salt, iterations) = current
@@ -101,6 +103,7 @@ async fn rotate(remote: &Remote, name: &str) -> anyhow::Result<()> {
     print_secret(remote, added, &secret, &instructions)
 }
 
+/// The JSON output for a new secret: the API response, plus the locally generated secret.
 #[derive(Serialize)]
 struct SecretOutput<'a, T> {
     #[serde(flatten)]
@@ -117,6 +120,7 @@ fn print_secret(remote: &Remote, response: impl Serialize, secret: &Secret, pref
     output::line(secret.text())
 }
 
+/// Retires the credential's old secret. With `force`, does so even if nodes still use it.
 async fn finish_rotation(remote: &Remote, name: &str, force: bool) -> anyhow::Result<()> {
     let response = remote.api.call(credentials::FINISH, [name]).query(&FinishQuery { force }).await?;
     remote.print(&response, |response| {
@@ -176,6 +180,7 @@ fn format_secrets(credential: &credentials::Credential) -> String {
     }
 }
 
+/// Prints a credential, and the sessions and nodes that use each of its secrets.
 fn show(CredentialDetails { info, in_use, .. }: &CredentialDetails) -> anyhow::Result<()> {
     print_fields(&credentials::Credential { secrets: Vec::new(), ..info.clone() })?;
     for secret in &info.secrets {
@@ -197,7 +202,7 @@ async fn derive_verifier(
     let Verifier { credential, role, salt, iterations, stored_key, server_key } =
         tokio::task::spawn_blocking(move || make(&secret))
             .await
-            .context("the derivation of the secret was cancelled")?;
+            .context("cannot derive the credential's verifier: the task was cancelled")?;
     let role = match role {
         Role::Control => CredentialRole::Control,
         Role::Worker => CredentialRole::Worker,

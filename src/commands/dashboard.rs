@@ -6,6 +6,7 @@ use crate::output;
 use longshore_api::Code;
 use longshore_api::dashboard::{CREATE_LINK, NewLink};
 
+/// Runs `longshore dashboard`: creates a single-use sign-in link and prints it.
 pub(crate) async fn dashboard(remote: &Remote, request: &NewLink) -> anyhow::Result<()> {
     let mut link = match remote.api.call(CREATE_LINK, []).body(request).await {
         Err(error) if error.code() == Code::NotFound => {

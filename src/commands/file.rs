@@ -22,6 +22,7 @@ const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// The maximum size of the encoded [`FileHead`].
 const MAX_HEAD_BYTES: u32 = 64 * 1024;
 
+/// Runs `longshore file send` or `longshore file fetch`.
 pub(crate) async fn file(remote: &Remote, args: File) -> anyhow::Result<()> {
     match args {
         File::Send(args) => fleet::send(remote, &args).await,
@@ -31,7 +32,9 @@ pub(crate) async fn file(remote: &Remote, args: File) -> anyhow::Result<()> {
 
 /// Downloads a file from a worker. The destination is written only once the download is complete and verified.
 async fn fetch(remote: &Remote, args: &FetchFile) -> anyhow::Result<()> {
-    let name = Path::new(&args.path).file_name().ok_or_else(|| CliError::usage("name a file, not a directory"))?;
+    let name = Path::new(&args.path)
+        .file_name()
+        .ok_or_else(|| CliError::usage("the remote path must be a file, not a directory"))?;
     let target = match &args.local {
         Some(local) if local.is_dir() => local.join(name),
         Some(local) => local.clone(),
@@ -42,7 +45,7 @@ async fn fetch(remote: &Remote, args: &FetchFile) -> anyhow::Result<()> {
     let (head, expected) = download.run().await?;
     let (actual, bytes) = download.file.finish();
     if actual != expected {
-        anyhow::bail!("{} has changed on {} while it was read; fetch it again", args.path, args.node);
+        anyhow::bail!("{} changed on {} during the download; fetch it again", args.path, args.node);
     }
     // Mask the mode that the worker reports, so that it cannot plant a setuid or setgid file owned by this user.
     let mode = out.existing_mode().unwrap_or(head.mode & 0o777);
@@ -59,6 +62,7 @@ async fn fetch(remote: &Remote, args: &FetchFile) -> anyhow::Result<()> {
     }
 }
 
+/// The JSON output of `longshore file fetch`.
 #[derive(Serialize)]
 struct FetchOutput {
     path: PathBuf,
@@ -66,9 +70,11 @@ struct FetchOutput {
     sha256: Digest,
 }
 
+/// A resumable download of one file from a worker.
 struct Download<'a> {
     remote: &'a Remote,
     args: &'a FetchFile,
+    /// The local temporary file, wrapped to hash and count the bytes written.
     file: Hashing<&'a mut std::fs::File>,
     progress: Option<Progress>,
 }

@@ -73,6 +73,7 @@ struct ResponseStream<'a, T> {
 }
 
 impl<'a, T: DeserializeOwned> ResponseStream<'a, T> {
+    /// Sends a fan-out request, and returns the stream of its responses.
     async fn open<Q, B>(remote: &'a Remote, call: Call<Q, B, Lines<T>>) -> anyhow::Result<Self> {
         let response = call.send().await?;
         let total = response.header(WORKERS).and_then(|total| total.parse().ok()).unwrap_or_default();
@@ -90,7 +91,7 @@ impl<'a, T: DeserializeOwned> ResponseStream<'a, T> {
         }
     }
 
-    /// Passes each line to `each` until all workers have responded, Ctrl-C is pressed, or the connection is lost. Then
+    /// Passes each line to `on_line` until all workers respond, Ctrl-C is pressed, or the connection is lost. Then
     /// prints the summary, and fails unless the request succeeded everywhere.
     async fn for_each_line(
         mut self,

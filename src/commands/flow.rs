@@ -20,6 +20,7 @@ use rollout::{RolloutKind, run_rollout};
 use serde::Serialize;
 use warnings::{missing_topics, warnings};
 
+/// Runs a `longshore flow` subcommand.
 pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
     match args {
         Flow::Start(args) if args.dry_run => remote.print(&start(&remote.api, &args).await?, print_dry_run),
@@ -91,6 +92,7 @@ async fn stop(remote: &Remote, args: StateChange) -> anyhow::Result<()> {
     remote.print(&stopped, |stopped| print_action(&stopped.instance, if args.wait { "stopped" } else { "stopping" }))
 }
 
+/// Pauses, resumes or releases an instance through `route`, and with `--wait` waits for its tasks.
 async fn change(
     remote: &Remote,
     args: StateChange,
@@ -111,6 +113,7 @@ pub(crate) async fn stop_and_wait(client: &Client, instance: &str) -> anyhow::Re
         .map(drop)
 }
 
+/// For an instance with leases, prints a note that its tasks stop when their worker loses contact with the cluster.
 fn print_lease_note(instance: &Instance) {
     if instance.when_lost == WhenLost::Replace {
         let lease = lease_length(instance).unwrap_or_default();
@@ -155,6 +158,7 @@ fn print_dry_run(instance: &Instance) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Prints a confirmation such as `started instance web (version 2)`.
 fn print_action(instance: &Instance, action: &str) -> anyhow::Result<()> {
     output::message(&format!("{action} instance {} (version {})", display_text(&instance.instance), instance.version));
     Ok(())
@@ -212,6 +216,7 @@ fn format_version(instance: &Instance) -> String {
     }
 }
 
+/// Prints the output of `longshore flow show`: the instance's settings, rollout, tasks and recent runs.
 fn show(remote: &Remote, instance: &Instance) -> anyhow::Result<()> {
     let rows = [
         ("instance", display_text(&instance.instance)),

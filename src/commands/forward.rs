@@ -21,6 +21,7 @@ use tokio::time::sleep;
 /// The delay after a failed `accept`, for example when the process has run out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
+/// Runs `longshore forward`: relays a local port, or standard input and output, to a port on a worker.
 pub(crate) async fn forward(remote: &Remote, args: &Forward) -> anyhow::Result<()> {
     let Ports { local, remote: port } = args.ports;
     let session = open_worker_session(&remote.api, &args.node).await?;
@@ -106,6 +107,7 @@ fn reset_on_close(connection: &TcpStream) {
     let _ = connection.set_zero_linger();
 }
 
+/// Opens a stream to a port on the worker. With `only_check`, the worker only verifies that the port is allowed.
 async fn open_stream(session: &Session, port: u16, only_check: bool) -> Result<Stream, CliError> {
     let request = worker::Forward { caller: String::new(), port, only_check };
     let opened = session.open(class::FORWARD, encode(&request)).await;

@@ -16,6 +16,7 @@ use longshore_wire::kv::MAX_VALUE_BYTES;
 use std::io::{IsTerminal as _, Read as _};
 use std::path::PathBuf;
 
+/// Runs a `longshore kv` subcommand.
 pub(crate) async fn kv(remote: &Remote, args: Kv) -> anyhow::Result<()> {
     if let Kv::Get { key, .. } = &args
         && key == "watch"
@@ -56,6 +57,7 @@ async fn delete(remote: &Remote, Delete { key, revision }: Delete) -> anyhow::Re
     })
 }
 
+/// Runs `longshore kv cas` (compare-and-swap): sets a key only if it has the expected revision or value.
 async fn cas(remote: &Remote, Cas { key, value, revision, expect }: Cas) -> anyhow::Result<()> {
     let value = read_value(value).await?;
     let put = remote.api.call(kv::PUT, [&key]);
@@ -90,6 +92,7 @@ async fn txn(remote: &Remote, json: Vec<u8>) -> anyhow::Result<()> {
     check_conditions(&response)
 }
 
+/// Returns a conflict error if a condition of the transaction was false.
 fn check_conditions(response: &TxnResponse) -> anyhow::Result<()> {
     match &response.unmet {
         Some(unmet) => Err(CliError::new(Exit::Conflict, output::sanitize(unmet)).into()),
@@ -114,6 +117,7 @@ async fn get(remote: &Remote, key: &str, reading: ReadOptions) -> anyhow::Result
     output::json(&Entry { key: key.to_owned(), value, encoding, revision, created_revision, lease })
 }
 
+/// Prints the key and revision of a successful write.
 fn print_written(remote: &Remote, written: &KeyWritten) -> anyhow::Result<()> {
     remote.print(written, |written| {
         output::message(&format!("set '{}' (revision {})", output::sanitize(&written.key), written.revision));

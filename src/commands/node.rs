@@ -15,6 +15,7 @@ use longshore_api::nodes::{self, Connect, Connected, Node, NodeQuery, NodeState,
 use serde::Serialize;
 use serde_json::Value;
 
+/// Runs a `longshore node` subcommand.
 pub(crate) async fn node(remote: &Remote, args: args::Node) -> anyhow::Result<()> {
     match args {
         args::Node::List { selector, read_options: reading, format } => {
@@ -64,7 +65,7 @@ pub(crate) async fn node(remote: &Remote, args: args::Node) -> anyhow::Result<()
                 let tasks = removed.may_still_run.join(", ");
                 if !tasks.is_empty() {
                     output::message(&format!(
-                        "its tasks may still run there, until that machine shuts down or reconnects: {tasks}"
+                        "the removed node's tasks may still run there until its machine shuts down or reconnects: {tasks}"
                     ));
                 }
                 Ok(())

@@ -6,6 +6,7 @@ use crate::output::{self, Format};
 use longshore_api::requests::{self, OutcomeQuery, RequestState};
 use longshore_wire::json::ExactJson;
 
+/// Runs `longshore outcome`: prints the stored reply or the status of an earlier request.
 pub(crate) async fn outcome(remote: &Remote, args: &Outcome) -> anyhow::Result<()> {
     let query = OutcomeQuery { boot: args.boot.clone() };
     let response = remote.api.call(requests::OUTCOME, [&args.node, &args.id]).query(&query).await?;
@@ -17,11 +18,13 @@ pub(crate) async fn outcome(remote: &Remote, args: &Outcome) -> anyhow::Result<(
         (None, None) => {}
     }
     let (outcome, meaning) = match response.outcome {
-        RequestState::Done => ("done", "it has no reply"),
-        RequestState::Running => ("running", "the worker is still working on it"),
-        RequestState::NotDone => ("not done", "it never reached the worker, and will be rejected if it still arrives"),
+        RequestState::Done => ("done", "the request returned no reply"),
+        RequestState::Running => ("running", "the worker is still processing the request"),
+        RequestState::NotDone => {
+            ("not done", "the request never reached the worker, and will be rejected if it still arrives")
+        }
         RequestState::Unknown => {
-            ("unknown", "the worker has no record of it; it may have restarted or evicted the result")
+            ("unknown", "the worker has no record of the request; the worker may have restarted or evicted the result")
         }
     };
     let detail = response.error.as_ref().map_or(meaning, |error| &error.detail);

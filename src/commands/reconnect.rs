@@ -14,6 +14,7 @@ pub(super) enum Reconnect {
     #[default]
     NeverConnected,
     Connected,
+    /// The connection was lost at this time, and reconnecting has not succeeded yet.
     LostAt(Instant),
 }
 

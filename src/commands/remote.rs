@@ -26,7 +26,7 @@ impl Remote {
     ) -> anyhow::Result<T> {
         let response = call.await.map_err(|error| advise_local(error.into()))?;
         if reading.local {
-            output::message("this control node's local state, which may be stale:");
+            output::message("showing this control node's local state, which may be stale:");
         }
         Ok(response)
     }
@@ -36,7 +36,7 @@ impl Remote {
         self.format == Format::Wide
     }
 
-    /// Prints a value as JSON with `-o json`, and otherwise with `table`.
+    /// Prints a value as JSON with `-o json`, and otherwise with `print_text`.
     pub(crate) fn print<T: serde::Serialize>(
         &self,
         value: &T,

@@ -19,10 +19,11 @@ use std::path::Path;
 /// The maximum number of bytes read. It exceeds the size of the longest value in UTF-16 with CRLF line endings.
 const MAX_INPUT_BYTES: u64 = 4 * MAX_SECRET_BYTES as u64 + 16;
 
+/// Runs a `longshore secret` subcommand.
 pub(crate) async fn secret(remote: &Remote, args: Args) -> anyhow::Result<()> {
     match args {
         Args::Put { value, .. } if !value.is_empty() => {
-            Err(CliError::usage("pass the value on standard input: other users can read arguments").into())
+            Err(CliError::usage("pass the value on standard input: other users can read command-line arguments").into())
         }
         Args::Put { target, .. } => {
             let (path, scope) = parse_target(&target)?;
@@ -79,15 +80,17 @@ async fn undeclared_warning(remote: &Remote, [app, name]: [&str; 2]) -> Option<S
     Some(format!("version {} of the app '{app}' declares no secret '{name}'; it declares {names}", newest.version))
 }
 
+/// Splits `APP/NAME` into its two parts, and returns them with the `--where` scope.
 fn parse_target(target: &Target) -> Result<([&str; 2], SecretScope), CliError> {
     let (app, name) = target.secret.split_once('/').unwrap_or_default();
     if app.is_empty() {
-        return Err(CliError::usage("name the secret as APP/NAME, for example shop/db"));
+        return Err(CliError::usage("specify the secret as APP/NAME, for example shop/db"));
     }
     longshore_wire::secret::check_name(name).map_err(CliError::usage)?;
     Ok(([app, name], SecretScope { selector: target.selector.clone() }))
 }
 
+/// Reads a secret value from standard input, prompting without echo on a terminal.
 async fn read_value() -> anyhow::Result<String> {
     let bytes = if io::stdin().is_terminal() { prompt().await } else { read_limited(io::stdin()) };
     Ok(normalize(&bytes.context("cannot read the value from standard input")?).map_err(CliError::usage)?)
@@ -112,6 +115,7 @@ fn normalize(bytes: &[u8]) -> Result<String, &'static str> {
     Ok(value.unwrap_or_default().to_owned())
 }
 
+/// Reads to EOF, or up to `MAX_INPUT_BYTES`.
 fn read_limited(input: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     input.take(MAX_INPUT_BYTES).read_to_end(&mut bytes)?;
@@ -150,16 +154,17 @@ fn print_stored(stored: &SecretStored) -> anyhow::Result<()> {
         output::line(&format!("rolling out to {}; see `longshore flow show`", sanitize(&stored.rollouts.join(", "))))?;
     }
     if stored.workers == Some(0) {
-        output::message("no worker matches yet: only labels from `longshore node label` or a join token count");
+        output::message("no worker matches yet: only labels from `longshore node label` or a join token are matched");
     }
     if stored.new_key {
         output::message(
-            "snapshots do not contain the key of this secret; back it up once: longshore secret key save FILE",
+            "snapshots do not contain the key that encrypts this secret; back up the key once: longshore secret key save FILE",
         );
     }
     Ok(())
 }
 
+/// Formats a secret for messages, as `APP/NAME` or `APP/NAME for SELECTOR`.
 fn format_label(app: &str, name: &str, selector: Option<&str>) -> String {
     sanitize(&format!("{app}/{name}{}", selector.map(|selector| format!(" for {selector}")).unwrap_or_default()))
 }
@@ -177,11 +182,14 @@ fn list(remote: &Remote, all: &[Secret]) -> anyhow::Result<()> {
     }
     table.print()?;
     if all.iter().any(|secret| secret.key_missing) {
-        output::message("run `longshore secret key load FILE`, or put the secrets whose key is missing again");
+        output::message(
+            "run `longshore secret key load FILE`, or set the affected secrets again with `longshore secret put`",
+        );
     }
     Ok(())
 }
 
+/// Downloads the key that encrypts secrets, and writes it to `file` with mode 0600.
 async fn save_key(remote: &Remote, file: &Path) -> anyhow::Result<()> {
     let mut out = OutputFile::create(file)?;
     let mut response = remote.api.call(secrets::SAVE_KEY, []).send().await?;

@@ -10,6 +10,7 @@ use longshore_api::tasks::{self, Task, TaskChanged, TaskQuery, TaskState};
 use longshore_api::{Json, Route};
 use std::collections::BTreeMap;
 
+/// Runs a `longshore task` subcommand.
 pub(crate) async fn task(remote: &Remote, args: Args) -> anyhow::Result<()> {
     match args {
         Args::List { instance, node, read_options: reading } => {
@@ -27,6 +28,7 @@ pub(crate) async fn task(remote: &Remote, args: Args) -> anyhow::Result<()> {
     }
 }
 
+/// Restarts or stops a task through `route`. `progressive` is the verb to print, such as `stopping`.
 async fn change(
     remote: &Remote,
     task: &str,
@@ -80,6 +82,7 @@ pub(super) fn print_table(remote: &Remote, tasks: &[Task]) -> anyhow::Result<()>
     table.print()
 }
 
+/// Returns the texts of the REASON column: the reason for the task's state, and any note about its data.
 fn reasons(task: &Task) -> Vec<&str> {
     task.reason.iter().chain(&task.data_note).map(String::as_str).collect()
 }

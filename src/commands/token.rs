@@ -12,6 +12,7 @@ use std::time::Duration;
 /// The default lifetime of a join token. It is short because the token ends up in shell histories.
 const DEFAULT_JOIN_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 
+/// Runs a `longshore token` subcommand.
 pub(crate) async fn token(remote: &Remote, args: Token) -> anyhow::Result<()> {
     match args {
         Token::Create(args) => create(remote, &args).await,
@@ -44,10 +45,12 @@ pub(crate) async fn token(remote: &Remote, args: Token) -> anyhow::Result<()> {
     }
 }
 
+/// The JSON output of `longshore token create`.
 #[derive(Serialize)]
 struct CreateOutput {
     #[serde(flatten)]
     token: TokenCreated,
+    /// For a join token, the `longshore join` command to run on new machines.
     #[serde(skip_serializing_if = "Option::is_none")]
     command: Option<String>,
 }

@@ -11,6 +11,7 @@ use longshore_api::topics::{
     TopicsQuery,
 };
 
+/// Runs a `longshore topic` subcommand.
 pub(crate) async fn topic(remote: &Remote, command: Topic) -> anyhow::Result<()> {
     let api = &remote.api;
     match command {
@@ -51,6 +52,7 @@ pub(crate) async fn topic(remote: &Remote, command: Topic) -> anyhow::Result<()>
     }
 }
 
+/// Sets a topic's retention to `keep`, and reports how many records were dropped.
 async fn update(remote: &Remote, topic: String, keep: String) -> anyhow::Result<()> {
     // Count the offsets that have no record. Concurrent appends do not change that number.
     let dropped_offsets =
@@ -62,7 +64,7 @@ async fn update(remote: &Remote, topic: String, keep: String) -> anyhow::Result<
         // The leader applies age-based retention asynchronously, so the count is not known yet.
         Ok(after) if humantime::parse_duration(&after.summary.keep).is_ok() => {
             format!(
-                "of its {} records, those older than {} are being dropped",
+                "of the topic's {} records, those older than {} are being dropped",
                 before.summary.records, after.summary.keep
             )
         }
@@ -154,12 +156,13 @@ async fn read(remote: &Remote, args: Read) -> anyhow::Result<()> {
 fn describe_gap(RecordGap { partition, from, to, reason }: &RecordGap) -> String {
     let cause = match reason {
         GapReason::Retention => "were dropped by retention",
-        GapReason::Restore => "were skipped by a restore; records from after its snapshot are lost",
+        GapReason::Restore => "were skipped by a restore; records written after the snapshot are lost",
         GapReason::Other => "are missing",
     };
     format!("gap in partition {partition}: offsets {from} to {} {cause}", to.saturating_sub(1))
 }
 
+/// Runs `longshore topic commit`: sets a consumer group's offset in one or all partitions.
 async fn commit(remote: &Remote, Commit { topic, group, offset, partition }: Commit) -> anyhow::Result<()> {
     let mut partitions = remote.api.call(topics::SHOW, [&topic]).await?.offsets;
     partitions.retain(|part| partition.is_none_or(|selected| selected == part.partition));
@@ -171,7 +174,9 @@ async fn commit(remote: &Remote, Commit { topic, group, offset, partition }: Com
             ("start", _) => part.start,
             ("end", _) => part.end,
             (_, Ok(offset)) if partitions.len() == 1 => offset,
-            (_, Ok(_)) => return Err(CliError::usage("an offset belongs to one partition; name it with --partition")),
+            (_, Ok(_)) => {
+                return Err(CliError::usage("a numeric offset applies to one partition; specify it with --partition"));
+            }
             (_, Err(_)) => return Err(CliError::usage(format!("'{offset}' is not an offset, `start` or `end`"))),
         };
         Ok(CommitOffset { partition: part.partition, offset, expect: None })

@@ -11,6 +11,7 @@ use std::io::{self, IsTerminal as _, Read as _};
 /// The maximum number of bytes read from standard input. It exceeds the size of the longest URL in UTF-16.
 const MAX_INPUT_BYTES: u64 = 12 * 1024;
 
+/// Runs a `longshore webhook` subcommand.
 pub(crate) async fn webhook(remote: &Remote, args: Args) -> anyhow::Result<()> {
     match args {
         Args::Add { name, url, kinds } => {

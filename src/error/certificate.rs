@@ -20,6 +20,7 @@ pub(super) fn explain(errors: &[ConnectError]) -> Option<String> {
     Some(format!("cannot connect to {}; {advice}", groups.join(", nor to ")))
 }
 
+/// Describes why the connection to one address failed.
 fn reason(error: &ConnectError) -> String {
     match error.kind {
         Kind::UntrustedCertificate => "the certificate is not trusted".to_owned(),
@@ -37,6 +38,7 @@ fn unwrap_names(message: &str) -> String {
     message.replace("DnsName(", "").replace("IpAddress(", "").replace(['"', ')'], "")
 }
 
+/// Returns advice on fixing a certificate error, or `None` if no attempt failed because of a certificate.
 fn advice(errors: &[ConnectError]) -> Option<String> {
     let has = |kind| errors.iter().any(|error| error.kind == kind);
     if has(Kind::UntrustedCertificate) || has(Kind::EmptyTrustStore) {
@@ -45,13 +47,13 @@ fn advice(errors: &[ConnectError]) -> Option<String> {
             None => "set SSL_CERT_FILE=FILE, or save it with `longshore context add … --ca-file FILE`".to_owned(),
         };
         return Some(format!(
-            "get the certificate of its CA, or a copy of that control node's own (tls.cert_file, or else tls.crt in its data directory), and {instructions}"
+            "get the certificate of the control node's CA, or a copy of the node's own certificate (tls.cert_file, or else tls.crt in its data directory), and {instructions}"
         ));
     }
     let advice = if has(Kind::CertificateNameMismatch) {
         "use a name that the certificate contains; a node's own certificate has the hosts of its listen.advertise and listen.uri"
     } else if has(Kind::CaCertificate) {
-        "give it a server certificate in tls.cert_file: add `-addext basicConstraints=critical,CA:FALSE` to `openssl req -x509`"
+        "give the control node a server certificate in tls.cert_file: add `-addext basicConstraints=critical,CA:FALSE` to `openssl req -x509`"
     } else if errors.iter().any(|error| error.kind.is_certificate_error()) {
         "check this machine's clock, or renew the control node's certificate (tls.cert_file)"
     } else {

@@ -7,12 +7,14 @@ use longshore_transport::ServerTls;
 use serde::Serialize;
 use std::path::Path;
 
+/// The JSON output of `longshore config check`.
 #[derive(Serialize)]
 struct CheckResult<'a> {
     file: &'a Path,
     valid: bool,
 }
 
+/// Runs `longshore config check` or `longshore config show`.
 pub(crate) fn config(args: &Config, format: Format) -> anyhow::Result<()> {
     match args {
         Config::Check(file) => check(file, format),
@@ -38,6 +40,7 @@ pub(super) fn warn_if_ca_certificate(server_tls: Option<&ServerTls>) {
     }
 }
 
+/// Validates a configuration file, and the certificates and secrets that it refers to.
 fn check(file: &ConfigFile, format: Format) -> anyhow::Result<()> {
     let config = run::load(file)?;
     warn_if_ca_certificate(run::check_certificates(&config)?.as_ref());

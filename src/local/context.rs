@@ -10,6 +10,7 @@ use longshore_api::Client;
 use serde::Serialize;
 use serde_json::json;
 
+/// The printable details of a saved context, which exclude its token.
 #[derive(Serialize)]
 struct ContextInfo {
     name: String,
@@ -19,6 +20,7 @@ struct ContextInfo {
     ca: bool,
 }
 
+/// Runs a `longshore context` subcommand.
 pub(crate) fn context(args: Args, format: Format) -> anyhow::Result<()> {
     let (value, text) = match args {
         Args::List => return list(format),
@@ -71,6 +73,7 @@ fn add(args: &Add) -> anyhow::Result<()> {
     contexts::save(&args.name, &Context { api: client.addresses(), token, ca })
 }
 
+/// Loads a saved context, and returns its printable details.
 fn describe(name: &str) -> anyhow::Result<ContextInfo> {
     let Context { api, ca, .. } = contexts::load(name)?;
     let current = contexts::current()?;

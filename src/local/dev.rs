@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 /// Interval between readiness checks while the cluster starts.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Runs `longshore dev` until interrupted or, with `--once`, until all tasks have exited.
 pub(crate) async fn dev(args: Dev, timeout: Duration) -> anyhow::Result<()> {
     // Validate before starting anything, because a wrong directory is the most common error.
     let apply_file = validate_input(&args).await?;
@@ -91,6 +92,7 @@ async fn run_workload(
     follow::follow(&client, &instances, args).await
 }
 
+/// Sets the `--label` values on every worker, replacing `{n}` with the worker's number.
 async fn apply_labels(client: &Client, args: &Dev) -> anyhow::Result<()> {
     if args.labels.is_empty() {
         return Ok(());

@@ -9,6 +9,7 @@ use longshore_wire::{Endpoint, Transport};
 use serde::Serialize;
 use std::net::SocketAddr;
 
+/// The JSON output of `longshore discover`.
 #[derive(Serialize)]
 struct Report<'a> {
     endpoints: Vec<EndpointJson<'a>>,
@@ -18,9 +19,12 @@ struct Report<'a> {
     advice: String,
 }
 
+/// How long a DNS result stays valid, and whether it may be incomplete.
 #[derive(Serialize)]
 struct Freshness {
+    /// The shortest TTL of all lookups, in seconds.
     ttl_s: Option<u64>,
+    /// Whether some name servers did not respond, so that endpoints may be missing.
     stale: bool,
 }
 
@@ -30,9 +34,11 @@ struct EndpointJson<'a> {
     address: SocketAddr,
     host: &'a str,
     path: &'a str,
+    /// The DNS records that led to this endpoint.
     records: &'a [String],
 }
 
+/// Runs `longshore discover`: resolves a cluster URI, and prints the lookups and endpoints.
 pub(crate) async fn discover(args: Discover, format: Format) -> anyhow::Result<()> {
     let options = ResolverOptions { nameservers: args.dns.into_iter().collect(), ..ResolverOptions::default() };
     match Discovery::new(options).resolve(&args.uri).await {
@@ -93,7 +99,7 @@ fn advice(resolution: &Resolution) -> String {
         return "Some name servers did not respond, so endpoints may be missing. Check them, or choose a name server with --dns IP.".to_owned();
     }
     let hint = if has_plaintext {
-        "Some are NOT encrypted: to prevent that, remove the LS+D2T and LS+D2W records, or the transport in the URI."
+        "Some endpoints are not encrypted. To require encryption, remove the LS+D2T and LS+D2W records, or the transport in the URI."
     } else {
         "To check that a node can join, run `longshore doctor -c FILE`."
     };

@@ -26,6 +26,7 @@ use ulid::Ulid;
 /// The probe results for one URI in `cluster.discovery`.
 struct UriReport {
     uri: ClusterUri,
+    /// The DNS lookups made to resolve the URI.
     steps: Vec<Step>,
     result: Result<Vec<EndpointReport>, DiscoveryError>,
 }
@@ -58,13 +59,14 @@ impl ProbeError {
     }
 }
 
+/// Runs `longshore doctor`. Fails unless at least one endpoint accepts the configured node.
 pub(crate) async fn doctor(args: &ConfigFile, format: Format) -> anyhow::Result<()> {
     let config = run::load(args)?;
     match run::check_certificates(&config) {
         Ok(server_tls) => super::config::warn_if_ca_certificate(server_tls.as_ref()),
         Err(error) => {
             output::message(&format!(
-                "certificates: {error}; a running node keeps using the old ones, but would fail to restart"
+                "certificates: {error}; a running node keeps using its old certificates, but would fail to restart"
             ));
         }
     }
@@ -214,6 +216,7 @@ impl Probe {
         reports.into_iter().map(|(_, report)| report).collect()
     }
 
+    /// Probes an endpoint, retrying once if the handshake failed because key derivation was too slow.
     async fn check_endpoint(&self, endpoint: Endpoint) -> EndpointReport {
         let report = self.try_endpoint(endpoint).await;
         match report.result {
@@ -224,6 +227,7 @@ impl Probe {
         }
     }
 
+    /// Dials an endpoint and performs the handshake once, recording each stage.
     async fn try_endpoint(&self, endpoint: Endpoint) -> EndpointReport {
         let (dialed, mut stages) = dial_traced(&endpoint, &self.dial).await;
         let link = match dialed {

@@ -37,16 +37,21 @@ pub(super) fn table(steps: &[Step], format: Format) -> Table {
     table
 }
 
+/// One DNS lookup in the `-o json` output.
 #[derive(Serialize)]
 pub(super) struct StepJson<'a> {
+    /// The DNS query that was sent.
     question: &'a str,
     aliases: &'a [String],
     records: Vec<RecordJson<'a>>,
+    /// Set if the lookup returned no records.
     nothing: Option<NoRecords<'a>>,
     ttl_s: Option<u64>,
+    /// The rule by which records are selected from the response.
     rule: Option<&'a str>,
 }
 
+/// One DNS record in the `-o json` output, with a remark on how it is used.
 #[derive(Serialize)]
 struct RecordJson<'a> {
     record: &'a str,
@@ -54,8 +59,10 @@ struct RecordJson<'a> {
     skipped: bool,
 }
 
+/// The reason that a DNS lookup returned no records.
 #[derive(Serialize)]
 struct NoRecords<'a> {
+    /// Whether a name server responded. If false, the lookup itself failed.
     answered: bool,
     reason: &'a str,
 }

@@ -19,6 +19,7 @@ struct NewFile {
     content: String,
 }
 
+/// Runs `longshore init`: writes the files of a new cluster, and prints the next steps.
 pub(crate) fn init(args: &Init) -> anyhow::Result<()> {
     validate_cluster_name(&args.cluster)?;
     write_all(args)?;
@@ -134,6 +135,7 @@ files = []                          # directories that `longshore file` may acce
     )
 }
 
+/// Returns the instructions that `init` prints after writing its files to `dir`.
 fn next_steps(dir: &Path) -> String {
     let dir = dir.display();
     let binary = output::binary_name();

@@ -56,16 +56,20 @@ struct JoinOutcome {
     config_changed: bool,
 }
 
+/// The JSON output of `longshore join`.
 #[derive(Serialize)]
 struct Report<'a> {
     name: String,
     cluster: String,
     credential: String,
     config: &'a Path,
+    /// Whether the worker's systemd service was started and has connected.
     ready: bool,
+    /// The command that starts the worker manually.
     command: String,
 }
 
+/// Runs `longshore join`: obtains a credential, writes the configuration, and starts the systemd service if any.
 pub(crate) async fn join(globals: &Globals, args: Join) -> anyhow::Result<()> {
     let deadline = Instant::now() + globals.timeout;
     let token = read_join_token(&args.token)?;
@@ -137,7 +141,7 @@ async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
     drop(fs::remove_file(&pending));
     if let Some(node) = stored_node_id(data) {
         output::message(&format!(
-            "this machine has a new credential. If `longshore node list` still shows it, run `longshore node remove {node}` so that it can rejoin"
+            "this machine has a new credential. If `longshore node list` still shows this machine, run `longshore node remove {node}` so that it can rejoin"
         ));
     }
     Ok(JoinOutcome { name, credential, config_changed: is_changed })
@@ -159,7 +163,7 @@ fn existing_config(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
         _ => return Ok(config),
     };
     let message = format!(
-        "this machine {conflict}. To join as a new worker, stop it, and remove {} and the directory {}",
+        "this machine {conflict}. To join as a new worker, stop the node, and remove {} and the directory {}",
         file.display(),
         data.display()
     );
@@ -190,6 +194,7 @@ fn toml_literal(value: impl Serialize) -> String {
     serde_json::to_string(&value).unwrap_or_default()
 }
 
+/// Returns the `worker.exec` value for the `--exec` options: `"any"` or a list of executables.
 fn exec_setting(args: &Join) -> toml::Value {
     if args.exec == ["any"] { "any".into() } else { args.exec.clone().into() }
 }

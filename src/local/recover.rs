@@ -9,6 +9,7 @@ use longshore_wire::{ClusterId, NodeId};
 use serde::Serialize;
 use std::path::PathBuf;
 
+/// The Raft log position and cluster state found in a stopped control node's data directory.
 #[derive(Serialize)]
 struct NodeStateJson {
     cluster: String,
@@ -28,21 +29,28 @@ struct Voter {
     name: Option<String>,
 }
 
+/// The JSON output of `longshore recover --accept-lost-writes`.
 #[derive(Serialize)]
 struct RecoveryReport {
+    /// The node's state before the recovery.
     #[serde(flatten)]
     remains: NodeStateJson,
+    /// The recovered node, which is now the only member of the cluster.
     founded: RecoveredNodeJson,
     review: RestoreReview,
 }
 
+/// The control node that a recovery has created.
 #[derive(Serialize)]
 struct RecoveredNodeJson {
     node: NodeId,
+    /// The Raft log index at which the recovered cluster starts.
     index: u64,
+    /// The directory that holds the node's data from before the recovery.
     kept: Option<PathBuf>,
 }
 
+/// Runs `longshore recover`. Without `--accept-lost-writes`, only prints the node's state and fails.
 pub(crate) async fn recover(args: &Recover, format: Format) -> anyhow::Result<()> {
     if !args.accept_lost_writes {
         let copy = longshore_migrate::converted_control_dir(&args.data)?;

@@ -27,6 +27,7 @@ struct Backup {
     missing: Vec<Digest>,
 }
 
+/// The JSON output of `longshore snapshot save` and `verify`.
 #[derive(Serialize)]
 struct BackupJson {
     cluster: String,
@@ -34,6 +35,7 @@ struct BackupJson {
     index: u64,
     term: u64,
     kv_revision: u64,
+    /// When the snapshot was taken, in Unix milliseconds.
     taken_ms: Option<u64>,
     size: u64,
     counts: Counts,
@@ -41,12 +43,14 @@ struct BackupJson {
     archives: Vec<Archive>,
 }
 
+/// An app archive that a snapshot refers to, with its size in bytes.
 #[derive(Serialize)]
 struct Archive {
     digest: Digest,
     size: u64,
 }
 
+/// The JSON output of `longshore snapshot restore`.
 #[derive(Serialize)]
 struct RestoreReport<'a> {
     snapshot: BackupJson,
@@ -55,6 +59,7 @@ struct RestoreReport<'a> {
     review: RestoreReview,
 }
 
+/// Runs a `longshore snapshot` subcommand.
 pub(crate) async fn snapshot(globals: &Globals, args: Snapshot) -> anyhow::Result<()> {
     match args {
         Snapshot::Save { file, no_archives } => save(&Remote::new(globals).await?, &file, no_archives).await,
@@ -140,6 +145,7 @@ fn archive_dir(file: &Path) -> ArchiveDir {
     ArchiveDir::for_snapshot(file.canonicalize().as_deref().unwrap_or(file))
 }
 
+/// Returns the digests of the app archives that a snapshot refers to.
 fn digests(summary: &Summary) -> Vec<Digest> {
     summary.archives.iter().map(|(digest, _)| *digest).collect()
 }

@@ -18,11 +18,13 @@ const MAX_SYMLINKS: usize = 40;
 
 /// An output file. Dropped without [`OutputFile::commit`], it leaves the destination untouched.
 pub(crate) struct OutputFile {
+    /// The destination path as the user gave it.
     name: PathBuf,
     destination: Destination,
     temporary: NamedTempFile,
 }
 
+/// Where an `OutputFile` is written on commit.
 enum Destination {
     /// The path of a regular file with links resolved, and the metadata of the existing file, if any.
     File(PathBuf, Option<Box<Metadata>>),
@@ -106,6 +108,7 @@ impl OutputFile {
 }
 
 impl Destination {
+    /// Determines what kind of destination a path is, following symbolic links. Fails for a directory.
     fn resolve(name: &Path) -> io::Result<Self> {
         let old = match fs::metadata(name) {
             Ok(old) if old.is_dir() => return Err(ErrorKind::IsADirectory.into()),

@@ -9,6 +9,7 @@ const MAX_BUFFERED_BYTES: usize = 64 * 1024 * 1024;
 #[derive(Default)]
 pub(crate) struct PartialLines<K> {
     lines: BTreeMap<K, Vec<u8>>,
+    /// The total size of all buffered lines.
     bytes: usize,
 }
 

@@ -13,7 +13,9 @@ const BAR_WIDTH: usize = 20;
 /// A progress bar for a transfer. Dropping it clears the line.
 pub(crate) struct Progress {
     label: String,
+    /// The size of the transfer in bytes.
     total: u64,
+    /// The number of bytes transferred so far.
     done: u64,
     last_drawn: Option<Instant>,
     is_terminal: bool,

@@ -34,11 +34,13 @@ const HEALTHY_WORDS: [&str; 3] = ["ready", "running", "yes"];
 pub(crate) struct Table {
     columns: Vec<Column>,
     rows: Vec<Vec<String>>,
+    /// Whether the wide-only columns are shown.
     wide: bool,
 }
 
 struct Column {
     name: &'static str,
+    /// Whether the column is shown only with `-o wide`.
     wide: bool,
 }
 
@@ -74,11 +76,13 @@ impl Table {
         self.rows.iter().try_for_each(|row| line(&format!("{indent}{}", self.render(row, &widths, false))))
     }
 
+    /// Returns the width in characters of the column at `index`, at most `MAX_COLUMN_WIDTH`.
     fn width(&self, header: &[String], index: usize) -> usize {
         let cells = std::iter::once(&header[index]).chain(self.rows.iter().map(|row| &row[index]));
         cells.map(|cell| cell.chars().count()).max().unwrap_or_default().min(MAX_COLUMN_WIDTH)
     }
 
+    /// Formats one row as a line, with the visible cells padded to `widths`.
     fn render(&self, row: &[String], widths: &[usize], coloured: bool) -> String {
         let visible = self.columns.iter().zip(row).zip(widths).filter(|((column, _), _)| self.wide || !column.wide);
         let padded: Vec<String> = visible

@@ -13,6 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Default, Clone)]
 pub(super) struct Certificates(Vec<WatchedTls>);
 
+/// A TLS configuration whose files are watched for changes.
 #[derive(Clone)]
 enum WatchedTls {
     Server(ServerTls),
@@ -27,6 +28,7 @@ impl WatchedTls {
         }
     }
 
+    /// Reloads the certificate files. Returns whether they were reloaded.
     fn reload(&self, reload: Reload) -> Result<bool, TlsError> {
         match self {
             Self::Server(tls) => tls.reload(reload),
@@ -40,7 +42,7 @@ impl WatchedTls {
             Ok(true) => tracing::info!("{description}: reloaded; open sessions are not affected"),
             Ok(false) => {}
             Err(error) => {
-                tracing::error!(%error, "{description}: NOT reloaded, keeping the previous version; fix the file");
+                tracing::error!(%error, "{description}: reload failed, keeping the previous version; fix the file");
             }
         }
     }

@@ -26,6 +26,7 @@ pub(super) fn link_runtime(data_dir: &Path, phase: Option<UpgradePhase>) {
     }
 }
 
+/// Symlinks the installed runtime next to an upgraded binary. During the trial, first records the installed path.
 fn link(data_dir: &Path, phase: Option<UpgradePhase>) -> io::Result<()> {
     let binaries = BinaryStore::new(data_dir);
     let record = data_dir.join(INSTALLED_PATH_FILE);

@@ -157,13 +157,14 @@ fn admission(config: &Config) -> Admission {
     })
 }
 
+/// Builds the node's listeners from its `[[listen]]` sections, and warns about unencrypted ones.
 fn listeners(config: &Config, data_dir: &Path) -> anyhow::Result<Vec<Listen>> {
     let admission = admission(config);
     let encrypted = config.listen.iter().any(|listen| listen.transport.is_encrypted());
     let tls = encrypted.then(|| server_tls(config, data_dir)).transpose()?;
     let listener = |listen: &longshore_config::Listen| {
         if !listen.transport.is_encrypted() {
-            tracing::warn!(bind = %listen.bind, transport = %listen.transport, "this listener is NOT encrypted: anyone on the network path can read and modify the traffic");
+            tracing::warn!(bind = %listen.bind, transport = %listen.transport, "this listener is not encrypted: anyone on the network path can read and modify the traffic");
         }
         Listen {
             options: ListenOptions {

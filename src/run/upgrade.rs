@@ -110,8 +110,8 @@ pub(super) async fn supervise_trial(
     let current = current_binary()?;
     let mut signals = Signals::new()?;
     let result = match binaries.trial_binary().map(|new| Trial::start(&new, level)) {
-        None => Err("its file is missing".to_owned()),
-        Some(Err(error)) => Err(format!("it cannot be started: {error}")),
+        None => Err("the new binary's file is missing".to_owned()),
+        Some(Err(error)) => Err(format!("the new binary cannot be started: {error}")),
         Some(Ok(mut trial)) => {
             tracing::info!(?grace, "trying the new binary; rolling back unless it connects in time");
             let started = Instant::now();
@@ -136,7 +136,8 @@ pub(super) async fn supervise_trial(
             result
         }
     };
-    let install = |()| binaries.accept(&current).map_err(|error| format!("it cannot be installed: {error}"));
+    let install =
+        |()| binaries.accept(&current).map_err(|error| format!("the new binary cannot be installed: {error}"));
     let next = match result.and_then(install) {
         Ok(new) => {
             tracing::info!(binary = %new.display(), "the new binary connected; restarting with it");
@@ -182,6 +183,7 @@ fn exec_in_phase(binary: &Path, phase: UpgradePhase) -> anyhow::Error {
     exec(binary, arguments_for_phase(phase))
 }
 
+/// Replaces this process with `binary`. Returns only on failure.
 fn exec(binary: &Path, arguments: impl Iterator<Item = OsString>) -> anyhow::Error {
     let error = std::process::Command::new(binary).args(arguments).exec();
     anyhow::Error::new(error).context(format!("cannot start {}", binary.display()))
@@ -201,6 +203,7 @@ struct Trial {
     child: Child,
     /// The most recent bytes of the child's standard error.
     log_tail: Arc<Mutex<Vec<u8>>>,
+    /// The task that forwards the child's standard error.
     log_task: JoinSet<()>,
 }
 
@@ -228,7 +231,7 @@ impl Trial {
     /// Returns the reason if the child exits or times out first, followed by the last line of its log.
     async fn wait_connected(&mut self, grace: Duration) -> Result<(), String> {
         let Some(stdout) = self.child.stdout.take() else {
-            return Err("its standard output is not available".to_owned());
+            return Err("cannot read the new binary's standard output".to_owned());
         };
         let mut line = String::new();
         let mut stdout = BufReader::new(stdout).take(MAX_LOG_TAIL_BYTES as u64);
@@ -237,7 +240,7 @@ impl Trial {
             Err(_) => format!("it was not connected after {}", output::format_duration(grace)),
             Ok(_) => match timeout(FAILED_TRIAL_EXIT_TIMEOUT, self.child.wait()).await {
                 Ok(Ok(status)) => format!("it exited with {status}"),
-                _ => "it closed its standard output".to_owned(),
+                _ => "the new binary closed its standard output".to_owned(),
             },
         };
         // The child's own children may have inherited its standard error, so do not wait for EOF indefinitely.

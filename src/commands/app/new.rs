@@ -19,6 +19,7 @@ struct Example {
     files: &'static [(&'static str, &'static str)],
 }
 
+/// The JSON output of `longshore app new`.
 #[derive(Serialize)]
 struct NewAppOutput {
     app: String,
@@ -32,6 +33,7 @@ macro_rules! example {
     };
 }
 
+/// Returns the embedded example app for a template.
 fn example(template: Template) -> Example {
     match template {
         Template::Shell => example!("greeter": "app.toml", "greet.sh", "answer.sh"),
@@ -41,12 +43,15 @@ fn example(template: Template) -> Example {
     }
 }
 
+/// Runs `longshore app new`: writes the template's files to a new or empty directory.
 pub(super) fn new(args: &New, format: Format) -> anyhow::Result<()> {
     let example = example(args.template);
     let app = app_name(&args.dir)?;
     let dir = args.dir.display();
     if fs::read_dir(&args.dir).is_ok_and(|entries| entries.flatten().any(|entry| entry.file_name() != ".git")) {
-        return Err(CliError::new(Exit::Conflict, format!("{dir} is not empty; name a new directory")).into());
+        return Err(
+            CliError::new(Exit::Conflict, format!("{dir} is not empty; choose a new or empty directory")).into()
+        );
     }
     for (file, text) in example.files {
         let path = args.dir.join(file);
@@ -69,11 +74,13 @@ fn app_name(dir: &Path) -> anyhow::Result<String> {
     let name = std::path::absolute(dir)?.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     let name = name.replace(|character: char| !character.is_ascii_alphanumeric() && character != '_', "-");
     let name = name.trim_matches(['-', '_']);
-    check_name("app", name).map_err(|reason| CliError::usage(format!("{reason}; name another directory")))?;
+    check_name("app", name)
+        .map_err(|reason| CliError::usage(format!("{reason}; choose a different directory name")))?;
     // These names are reserved for the workers' built-in request handlers.
     Ok(if [handler::ECHO, handler::NODE].contains(&name) { format!("{name}-app") } else { name.to_owned() })
 }
 
+/// Creates a file and its parent directories. Fails if the file exists. A script with a shebang is made executable.
 fn write_new_file(path: &Path, text: &str) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     let mode = if text.starts_with("#!/") { 0o777 } else { 0o666 };

@@ -26,8 +26,11 @@ pub(crate) struct Apps {
     pub(super) resolved: BTreeMap<String, ResolvedFlow>,
 }
 
+/// A packed app that an apply file refers to.
 pub(super) struct Archive {
+    /// The directory or archive named in the apply file.
     source: PathBuf,
+    /// The archive file: `source` itself, or the temporary file that it was packed into.
     path: PathBuf,
     pub(super) manifest: Manifest,
     pub(super) sha256: String,
@@ -39,8 +42,10 @@ pub(super) struct Archive {
 pub(super) struct ResolvedFlow {
     /// Index in [`Apps::archives`].
     pub(super) archive: usize,
+    /// The flow's declaration in the app's manifest.
     pub(super) declared: app::Flow,
     pub(super) args: BTreeMap<String, Value>,
+    /// What happens to a task when its worker is lost, with the default applied.
     pub(super) when_lost: WhenLost,
 }
 
@@ -66,7 +71,7 @@ impl Apps {
             if let Some(lease) = &flow.lease
                 && when_lost == WhenLost::Wait
             {
-                let message = "tasks on all workers, with when_lost = \"wait\" or with pinned data have no lease";
+                let message = "cannot set a lease: tasks on all workers, with when_lost = \"wait\" or with pinned data have no lease";
                 return Err(file.error_at(lease.span().start, message).into());
             }
             apps.resolved.insert(name.clone(), ResolvedFlow { archive, declared, args, when_lost });
@@ -112,7 +117,7 @@ impl Apps {
 }
 
 impl Archive {
-    /// Reads the manifest of an archive file, or packs a directory into `spare`.
+    /// Reads the manifest of an archive file, or packs a directory into `temp_path`.
     fn read(source: &Path, temp_path: PathBuf) -> anyhow::Result<Self> {
         let (path, manifest, digest) = if source.is_dir() {
             let report =
@@ -127,6 +132,7 @@ impl Archive {
     }
 }
 
+/// Joins the keys with commas for an error message, or returns `none` if there are none.
 fn join_keys<T>(map: &BTreeMap<String, T>) -> String {
     if map.is_empty() { "none".to_owned() } else { map.keys().map(String::as_str).collect::<Vec<_>>().join(", ") }
 }
@@ -147,6 +153,7 @@ fn find_declared_flow<'a>(file: &ApplyFile, flow: &Flow, manifest: &'a Manifest)
     }
 }
 
+/// Converts the instance's arguments to JSON. Fails if one is undeclared or a required one is missing.
 fn resolve_args(file: &ApplyFile, flow: &Flow, declared: &app::Flow) -> Result<BTreeMap<String, Value>, CliError> {
     let mut args = BTreeMap::new();
     for (name, raw_value) in &flow.args {
@@ -162,24 +169,29 @@ fn resolve_args(file: &ApplyFile, flow: &Flow, declared: &app::Flow) -> Result<B
         args.insert(name.clone(), value);
     }
     match declared.args.iter().find(|(name, default)| default.is_null() && !args.contains_key(*name)) {
-        Some((name, _)) => Err(file.error_at(flow.offset, &format!("the flow needs an argument; add args.{name} = …"))),
+        Some((name, _)) => {
+            Err(file.error_at(flow.offset, &format!("a required flow argument is missing; add args.{name} = …")))
+        }
         None => Ok(args),
     }
 }
 
+/// Returns the instance's `when_lost` policy. The default is `wait` if its tasks cannot move, and `replace` otherwise.
 fn resolve_when_lost(file: &ApplyFile, flow: &Flow, declared: &app::Flow) -> Result<WhenLost, CliError> {
     let on = flow.on.get_ref();
     let is_pinned = declared.data == DataPolicy::Pinned;
     if is_pinned && on.is_partitioned() {
-        return Err(
-            file.error_at(flow.on.span().start, "the flow has data = \"pinned\", but partitions move between workers")
-        );
+        return Err(file.error_at(
+            flow.on.span().start,
+            "cannot partition a flow with data = \"pinned\": partitions move between workers",
+        ));
     }
     let cannot_move = is_pinned || *on == PlacementSpec::ALL;
     match &flow.when_lost {
-        Some(raw_value) if cannot_move && *raw_value.get_ref() == WhenLost::Replace => {
-            Err(file.error_at(raw_value.span().start, "tasks on all workers, or with data = \"pinned\", cannot move"))
-        }
+        Some(raw_value) if cannot_move && *raw_value.get_ref() == WhenLost::Replace => Err(file.error_at(
+            raw_value.span().start,
+            "when_lost must be \"wait\": tasks on all workers, or with data = \"pinned\", cannot move",
+        )),
         Some(raw_value) => Ok(*raw_value.get_ref()),
         None => Ok(if cannot_move { WhenLost::Wait } else { WhenLost::Replace }),
     }

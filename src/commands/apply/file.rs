@@ -23,6 +23,7 @@ const DEFAULT_FILE_NAME: &str = "apply.toml";
 pub(crate) struct ApplyFile {
     path: PathBuf,
     text: String,
+    /// The file's top-level `name`, which marks the instances that it manages.
     pub(crate) name: Option<String>,
     pub(crate) flows: BTreeMap<String, Flow>,
     pub(crate) topics: BTreeMap<String, Topic>,
@@ -35,7 +36,9 @@ pub(crate) struct Flow {
     pub(super) offset: usize,
     /// The app's directory or archive, relative to the working directory.
     pub(super) app: Spanned<PathBuf>,
+    /// The name of the flow within the app.
     pub(super) flow: Spanned<String>,
+    /// The placement: how many workers run the flow, or how it is partitioned.
     pub(super) on: Spanned<PlacementSpec>,
     pub(crate) selector: Spanned<String>,
     pub(super) when_lost: Option<Spanned<WhenLost>>,
@@ -51,6 +54,7 @@ pub(crate) struct Topic {
     pub(super) keep: Option<String>,
 }
 
+/// An apply file as deserialized, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 struct RawFile {
@@ -61,6 +65,7 @@ struct RawFile {
     topics: BTreeMap<Spanned<String>, RawTopic>,
 }
 
+/// A `[flows.INSTANCE]` table as deserialized, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 struct RawFlow {
@@ -75,6 +80,7 @@ struct RawFlow {
     args: BTreeMap<String, Spanned<Value>>,
 }
 
+/// A `[topics.NAME]` table as deserialized, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 struct RawTopic {
@@ -100,8 +106,12 @@ impl ApplyFile {
     }
 
     pub(super) fn read(path: &Path) -> Result<Self, CliError> {
-        let not_found =
-            || CliError::usage(format!("{} is a directory without {DEFAULT_FILE_NAME}; name the file", path.display()));
+        let not_found = || {
+            CliError::usage(format!(
+                "{} is a directory without {DEFAULT_FILE_NAME}; specify the file to apply",
+                path.display()
+            ))
+        };
         let path = Self::find(path).ok_or_else(not_found)?;
         let text = longshore_input::read_text(&path)
             .map_err(|error| CliError::usage(format!("cannot read {}: {error}", path.display())))?;
@@ -115,7 +125,9 @@ impl ApplyFile {
             file.error_at(error.span().map_or(0, |span| span.start), &reword_toml_error(error.message()))
         })?;
         if raw.name.is_none() && raw.flows.is_empty() && raw.topics.is_empty() {
-            return Err(file.error_at(0, "there is no flow and no topic; write [flows.NAME] with its app"));
+            return Err(
+                file.error_at(0, "the file declares no flows or topics; add a [flows.NAME] table with an `app` key")
+            );
         }
         let name = raw.name.map(|name| file.parse_value(name, |name| check_name("name", &name).map(|()| name)));
         file.name = name.transpose()?.map(Spanned::into_inner);
@@ -155,6 +167,7 @@ impl ApplyFile {
         self.text.get(value.span()).unwrap_or_default()
     }
 
+    /// Converts a value and preserves its span. A conversion error is reported at the value's location in the file.
     fn parse_value<T, U>(
         &self,
         value: Spanned<T>,
@@ -167,9 +180,9 @@ impl ApplyFile {
 
     fn parse_flow(&self, offset: usize, raw: RawFlow) -> Result<Flow, CliError> {
         let default = |text: &str| Spanned::new(offset..offset, text.to_owned());
-        let app = raw.app.ok_or_else(|| self.error_at(offset, "app is missing; write for example app = \"./web\""))?;
+        let app = raw.app.ok_or_else(|| self.error_at(offset, "app is missing; add, for example, app = \"./web\""))?;
         let app = self.parse_value(app, |app| match app.as_str() {
-            "" => Err("the path is empty; name a directory or an archive".to_owned()),
+            "" => Err("the path is empty; specify an app directory or an archive".to_owned()),
             _ => Ok(self.path.with_file_name("").join(app)),
         })?;
         let when_lost = |text: String| match text.as_str() {
@@ -222,6 +235,7 @@ impl Flow {
     }
 }
 
+/// Converts a TOML string or integer to a string, and rejects other types.
 fn text_or_number(value: Value) -> Result<String, String> {
     match value {
         Value::String(text) => Ok(text),

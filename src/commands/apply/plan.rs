@@ -18,6 +18,7 @@ use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The changes that `apply` will make to the cluster.
 #[derive(Default)]
 pub(super) struct Plan {
     pub(super) report: Report,
@@ -25,10 +26,12 @@ pub(super) struct Plan {
     /// The indexes of the archives to deploy.
     pub(super) deploy: Vec<usize>,
     pub(super) topics: Vec<TopicStep>,
+    /// The names of the instances to stop, because they are no longer in the file.
     pub(super) prune: Vec<String>,
     pub(super) flows: Vec<FlowStep>,
 }
 
+/// A planned change to a topic. The first field is the topic name.
 pub(super) enum TopicStep {
     Create(String, NewTopic),
     SetRetention(String, String),
@@ -51,6 +54,7 @@ pub(super) struct Report {
     unchanged: usize,
 }
 
+/// One printed entry of the plan: an `action`, such as `start`, on a resource of some `kind`, such as `instance`.
 #[derive(Serialize)]
 struct Change {
     action: &'static str,
@@ -119,6 +123,7 @@ impl Plan {
         self.report.changes.push(Change { action, kind, name: name.to_owned(), fields });
     }
 
+    /// Plans the creation of missing topics and any retention changes. Fails if a partition count differs.
     fn compare_topics(&mut self, file: &ApplyFile, existing: &[TopicSummary]) -> Result<(), CliError> {
         for (name, topic) in &file.topics {
             let partitions = topic.partitions.as_ref();
@@ -152,6 +157,7 @@ impl Plan {
         Ok(())
     }
 
+    /// Warns about declared topics that will not exist. Fails if the flow is partitioned by such a topic.
     fn check_topics(&mut self, entry: &FlowEntry, existing: &[TopicSummary]) -> Result<(), CliError> {
         let FlowEntry { file, name, flow, resolved, .. } = *entry;
         let is_missing = |topic: &&String| {
@@ -174,7 +180,7 @@ impl Plan {
         let stored = client.call(secrets::LIST, []).await?;
         for (app, name) in declared {
             if !stored.iter().any(|secret| secret.app == app && secret.name == name) {
-                let advice = format!("its tasks wait for `longshore secret put {app}/{name}`");
+                let advice = format!("tasks that use it will wait until you run `longshore secret put {app}/{name}`");
                 self.warnings.push(format!("the secret {app}/{name} has no value; {advice}"));
             }
         }
@@ -276,7 +282,7 @@ impl FlowEntry<'_> {
         let current_lease_ms = instance.lease_ms.unwrap_or(LeaseLength::default().term_ms());
         let (offset, message) = match &instance.owner {
             Some(owner) if Some(owner) != file.name.as_ref() => {
-                (flow.offset, format!("belongs to the file named '{owner}'"))
+                (flow.offset, format!("is managed by the apply file named '{owner}'"))
             }
             _ if instance.app != apps.app_name(resolved.archive) => {
                 (flow.app.span().start, format!("runs another app, '{}'", instance.app))
@@ -331,10 +337,12 @@ fn field_change(name: &str, from: impl Serialize, to: impl Serialize) -> FieldCh
     FieldChange { field: name.to_owned(), from: json!(from), to: json!(to) }
 }
 
+/// Removes the fields whose old and new values are equal.
 fn changed_fields(fields: impl IntoIterator<Item = FieldChange>) -> Vec<FieldChange> {
     fields.into_iter().filter(|field| field.from != field.to).collect()
 }
 
+/// Returns the old and new value of every argument in either map, including unchanged ones.
 fn compare_args(from: &BTreeMap<String, Value>, to: &BTreeMap<String, Value>) -> Vec<FieldChange> {
     let names: BTreeSet<&String> = from.keys().chain(to.keys()).collect();
     names.into_iter().map(|name| field_change(&format!("args.{name}"), from.get(name), to.get(name))).collect()
@@ -344,6 +352,7 @@ fn to_raw_args(args: &BTreeMap<String, Value>) -> serde_json::Result<BTreeMap<St
     args.iter().map(|(name, value)| Ok((name.clone(), to_raw_value(value)?))).collect()
 }
 
+/// Prints the plan as text: each change with its fields, then the totals.
 pub(super) fn print(report: &Report) -> anyhow::Result<()> {
     for Change { action, kind, name, fields } in &report.changes {
         let action = if *action == "wait" { "wait for" } else { action };

@@ -9,6 +9,7 @@ use longshore_api::{ErrorKind, Event};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
+/// Runs `longshore cluster events`: prints the current nodes, then each membership change.
 pub(super) async fn events(remote: &Remote, args: &Args) -> anyhow::Result<()> {
     let query = MembershipQuery { after: args.after.clone(), follow: args.no_follow.then_some(false) };
     let mut response = remote.api.call(events::MEMBERSHIP, []).query(&query).send().await?;
@@ -39,6 +40,7 @@ pub(super) async fn events(remote: &Remote, args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// One membership event in the `-o json` output.
 #[derive(Serialize)]
 struct JsonLine {
     event: String,
@@ -52,6 +54,7 @@ struct JsonLine {
 struct NodeNames(BTreeMap<String, String>);
 
 impl NodeNames {
+    /// Formats an event as lines of text, and records the node names that it contains.
     fn describe(&mut self, event: &MembershipEvent) -> Vec<String> {
         let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
         vec![match event {
@@ -64,7 +67,7 @@ impl NodeNames {
                     .map(|member| format!("  {}", self.describe_node(&member.node, member.role.as_deref())));
                 return std::iter::once(heading).chain(lines).collect();
             }
-            MembershipEvent::Resumed { .. } => "events since then:".to_owned(),
+            MembershipEvent::Resumed { .. } => "resuming after the given event:".to_owned(),
             MembershipEvent::Joined { node } => self.describe_node(node, None),
             MembershipEvent::Left { node, reason } => format!("{} ({reason})", self.describe_node(node, None)),
             MembershipEvent::State { node, before } => format!("{} (was {before})", self.describe_node(node, None)),
@@ -101,6 +104,7 @@ impl NodeNames {
         format!("{name} #{short_id}.{generation} {state}{role}{owner}")
     }
 
+    /// Returns the name of the node with this id, the id itself if the name is unknown, or `-` for `None`.
     fn name<'a>(&'a self, id: Option<&'a String>) -> &'a str {
         id.map_or("-", |id| self.0.get(id).unwrap_or(id))
     }

@@ -16,13 +16,17 @@ const HOLD_VALUE: &str = "set by `longshore cluster level --hold`";
 const LEVEL_RAISE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The JSON output of `longshore cluster level`.
 #[derive(Serialize)]
 struct LevelReport<'a> {
     level: u32,
+    /// Whether an operator has prevented the feature level from rising.
     held: bool,
+    /// The control nodes whose release is too old for a higher feature level.
     held_back_by: &'a [String],
 }
 
+/// Runs `longshore cluster level`: sets or releases the hold if requested, then prints the feature level.
 pub(super) async fn level(remote: &Remote, args: &Level) -> anyhow::Result<()> {
     if args.hold {
         remote.api.call(kv::PUT, [HOLD_KEY]).bytes(HOLD_VALUE).await?;
@@ -53,9 +57,11 @@ pub(super) async fn is_held(remote: &Remote, status: &ClusterStatus) -> bool {
 pub(super) fn describe(status: &ClusterStatus) -> String {
     let level = cell(&status.feature_level);
     match cell(&status.held_back_by).as_str() {
-        _ if status.level_held => format!("{level}, held; `longshore cluster level --release` lets it rise"),
+        _ if status.level_held => {
+            format!("{level}, held; run `longshore cluster level --release` to allow a higher level")
+        }
         "-" => level,
-        nodes => format!("{level}; it rises when these control nodes run the newest release: {nodes}"),
+        nodes => format!("{level}; the level will rise once these control nodes run the newest release: {nodes}"),
     }
 }
 

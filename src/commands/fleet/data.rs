@@ -12,6 +12,7 @@ use longshore_api::{Json, Lines, Route};
 use longshore_wire::data::expiry_warning;
 use serde::Serialize;
 
+/// Runs a `longshore data` subcommand.
 pub(crate) async fn data(remote: &Remote, args: Data) -> anyhow::Result<()> {
     match args {
         Data::List { selector } => list(remote, selector).await,
@@ -20,6 +21,7 @@ pub(crate) async fn data(remote: &Remote, args: Data) -> anyhow::Result<()> {
     }
 }
 
+/// One row of `longshore data list`: a data directory and the worker that stores it.
 #[derive(Serialize)]
 struct Row {
     #[serde(flatten)]
@@ -74,6 +76,7 @@ fn print_table(remote: &Remote, rows: &[Row]) -> anyhow::Result<()> {
     table.print()
 }
 
+/// Sends a remove or restore request to the selected workers, and prints each result. Fails if none has the data.
 async fn change(
     remote: &Remote,
     args: &DataTarget,
@@ -97,7 +100,9 @@ async fn change(
             found |= updated || !copies.is_empty();
             match remote.format {
                 Format::Json => output::json_line(&line),
-                _ if updated && copies.is_empty() => output::line(&format!("{node}: had no data; released {instance}")),
+                _ if updated && copies.is_empty() => {
+                    output::line(&format!("{node}: had no data; released the pin of {instance}"))
+                }
                 _ => copies.iter().try_for_each(|DataFolder { size, copy, .. }| {
                     output::line(&format!(
                         "{node}: {past_tense} {} of {instance}{}",
@@ -118,6 +123,7 @@ async fn change(
     Ok(())
 }
 
+/// Returns ` (copy ID)` for a message about a set-aside copy, or an empty string.
 fn copy_suffix(copy: Option<u64>) -> String {
     copy.map(|id| format!(" (copy {id})")).unwrap_or_default()
 }

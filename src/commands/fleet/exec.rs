@@ -13,6 +13,7 @@ use std::collections::HashMap;
 /// The maximum number of bytes that `-o json` captures per worker and output stream.
 const MAX_CAPTURED_BYTES: usize = 1024 * 1024;
 
+/// Runs `longshore exec`: runs a command on the selected workers, and prints their output.
 pub(crate) async fn exec(remote: &Remote, args: &Exec) -> anyhow::Result<()> {
     let targets = Targets::new(remote, &args.selection, &args.nodes);
     let Targets { selector, nodes, batch, timeout } = targets.clone();
@@ -54,6 +55,7 @@ async fn print_lines(responses: ResponseStream<'_, ExecLine>, targets: &Targets)
     result
 }
 
+/// Prints a worker's output lines, sanitized and prefixed with its name, to the local stream of the same name.
 fn write_lines(name: &str, stream: &str, lines: &[u8]) -> anyhow::Result<()> {
     let mut out = Vec::new();
     for line in lines.split_inclusive(|byte| *byte == b'\n') {
@@ -94,6 +96,7 @@ async fn print_json(responses: ResponseStream<'_, ExecLine>, targets: &Targets) 
         .await
 }
 
+/// One worker's result in the JSON output of `longshore exec`.
 #[derive(Serialize)]
 struct ExecOutput {
     #[serde(flatten)]

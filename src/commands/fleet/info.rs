@@ -8,6 +8,7 @@ use anyhow::Context as _;
 use longshore_api::requests::{self, FleetRequest, MachineInfo, Space};
 use std::time::Duration;
 
+/// Runs `longshore node info`: queries the selected workers, and prints their machine details.
 pub(crate) async fn info(remote: &Remote, selection: &WorkerSelection, nodes: &[String]) -> anyhow::Result<()> {
     let targets = Targets::new(remote, selection, nodes);
     let Targets { selector, nodes, batch, timeout } = targets.clone();

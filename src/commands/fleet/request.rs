@@ -15,6 +15,7 @@ use tokio::io::AsyncReadExt as _;
 /// The maximum number of bytes read from standard input. The API rejects a body of this size anyway.
 const MAX_INPUT_BYTES: u64 = 2 * 1024 * 1024;
 
+/// Runs `longshore request`: sends the request to the selected workers, and prints their replies.
 pub(crate) async fn request(remote: &Remote, args: &Request) -> anyhow::Result<()> {
     let ParsedRequest { node, app, body } = args.parse_positionals().map_err(CliError::usage)?;
     let nodes: Vec<String> = node.into_iter().map(str::to_owned).collect();
@@ -79,6 +80,7 @@ fn reply_text(line: &RequestResult) -> String {
     }
 }
 
+/// Returns the reply as raw JSON text, or `null` if there is none.
 fn reply_json(line: &RequestResult) -> &str {
     line.reply.as_deref().unwrap_or(RawValue::NULL).get()
 }

@@ -12,6 +12,7 @@ use longshore_api::files::{self, FileLine};
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt as _;
 
+/// Runs `longshore file send`: uploads a local file, and has the selected workers download it.
 pub(crate) async fn send(remote: &Remote, args: &SendFile) -> anyhow::Result<()> {
     let display_path = args.local.display();
     let local = File::open(&args.local).with_context(|| format!("cannot read {display_path}"))?;
@@ -86,6 +87,7 @@ async fn any_worker_accepts(remote: &Remote, request: &mut files::SendFile) -> a
     summary.finish(None, &[]).map(|()| false)
 }
 
+/// Has the workers download the uploaded file, and prints the progress and each worker's result.
 async fn deliver(
     remote: &Remote,
     request: &files::SendFile,

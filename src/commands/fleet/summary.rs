@@ -14,7 +14,9 @@ const MAX_LISTED_NAMES: usize = 20;
 pub(super) struct Summary {
     /// The plural noun for the targets in messages: "workers" or "nodes".
     noun: &'static str,
+    /// The number of targeted nodes.
     total: usize,
+    /// The number of nodes on which the request succeeded.
     done: usize,
     /// The ids of the nodes that have responded.
     responded: HashSet<String>,
@@ -22,6 +24,7 @@ pub(super) struct Summary {
     failures: BTreeMap<(&'static str, String), (Vec<String>, String)>,
     /// The names of the nodes whose command exited with a non-zero code, by that code.
     names_by_exit_code: BTreeMap<u8, Vec<String>>,
+    /// The highest exit code so far, which becomes the CLI's exit code.
     exit_code: u8,
 }
 
@@ -75,8 +78,8 @@ impl Summary {
         self.responded.contains(node)
     }
 
-    /// Prints the summary, unless the only target succeeded. `why` is set if the stream ended early, and `left` then
-    /// lists the nodes that are known not to have responded.
+    /// Prints the summary, unless the only target succeeded. If the stream ended early, `stop_reason` is set and
+    /// `pending` lists the nodes that are known not to have responded.
     ///
     /// # Errors
     /// Fails with the highest exit code unless the request succeeded on every node.
@@ -88,6 +91,7 @@ impl Summary {
         if exit == 0 { Ok(()) } else { Err(CliError::with_code(exit).into()) }
     }
 
+    /// Formats the summary: the outcome counts, the failures by cause, and the nodes that have not responded.
     fn lines(&self, stop_reason: Option<&str>, pending: &[String]) -> Vec<String> {
         let count = |outcome: &str| {
             let groups = self.failures.iter().filter(|((group_outcome, _), _)| *group_outcome == outcome);

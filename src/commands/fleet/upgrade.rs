@@ -66,6 +66,7 @@ struct Rollout<'a> {
     waiting: Vec<Target>,
 }
 
+/// Runs `longshore node upgrade`: sends the new binary to the selected nodes, and restarts them with it.
 pub(crate) async fn upgrade(remote: &Remote, args: &Upgrade) -> anyhow::Result<()> {
     let (files, names) = args.files_and_nodes().map_err(CliError::usage)?;
     let mut targets = resolve_targets(remote, &names, args.selector.as_deref()).await?;
@@ -83,7 +84,9 @@ pub(crate) async fn upgrade(remote: &Remote, args: &Upgrade) -> anyhow::Result<(
     }
     let targets = rollout.upload(binaries, targets).await?;
     if targets.values().any(|node| node.is_control) {
-        output::message("the installed CLI is not replaced: install the new one wherever `snapshot save` runs");
+        output::message(
+            "note: the installed CLI is not replaced; install the new version wherever `snapshot save` runs",
+        );
     }
     let run_result = tokio::select! {
         biased;
@@ -164,11 +167,11 @@ impl<'a> Rollout<'a> {
         Ok(())
     }
 
-    /// Fails if nodes are still waiting and more than `--max-failures` have failed. `end` completes the error message.
+    /// Fails if nodes are still waiting and more than `--max-failures` have failed. `consequence` ends the message.
     fn check_max_failures(&self, consequence: &str) -> Result<(), String> {
         if self.failures > self.max_failures && !self.waiting.is_empty() {
             return Err(format!(
-                "{} failed, and --max-failures is {}: {consequence}",
+                "{} failed, which exceeds --max-failures {}: {consequence}",
                 self.failures, self.max_failures
             ));
         }
@@ -183,7 +186,9 @@ impl<'a> Rollout<'a> {
         let sizes: Vec<String> = self.uploads.iter().map(|upload| output::format_size(upload.size)).collect();
         output::message(&format!("sending the binary ({}); each node verifies that it can run it", sizes.join(", ")));
         if targets.values().any(|node| !node.is_control) {
-            output::message("the first downloads may wait until a control node has compressed it, about 1 s per MB");
+            output::message(
+                "the first downloads may wait until a control node has compressed the binary, about 1 s per MB",
+            );
         }
         let total = targets.values().map(|node| self.uploads[node.upload_index].size).sum();
         let mut progress = Progress::new("sending the binary", total);
@@ -234,11 +239,11 @@ impl<'a> Rollout<'a> {
                     let is_leader = |node: &Target| status.leader.as_ref() == Some(&node.id);
                     let controls = || self.waiting.iter().enumerate().filter(|(_, node)| node.is_control);
                     let next = controls().find(|(_, node)| !is_leader(node)).or_else(|| controls().next());
-                    let (index, node) = next.ok_or("no control node is left")?;
+                    let (index, node) = next.ok_or("no control node is left to upgrade")?;
                     match quorum_blockers(&status.members, &node.id) {
                         None => return Ok(self.waiting.remove(index)),
                         Some(unhealthy) => {
-                            format!("without '{}' there is no majority; unavailable: {unhealthy}", node.name)
+                            format!("restarting '{}' would leave no majority; unavailable: {unhealthy}", node.name)
                         }
                     }
                 }

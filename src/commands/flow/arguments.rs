@@ -32,7 +32,7 @@ pub(super) async fn resolve(
             ));
         }
         if resolved.insert(name.clone(), to_raw_value(&value)?).is_some() {
-            return Err(CliError::usage("--arg: the same key is given twice").into());
+            return Err(CliError::usage("--arg: the same key is specified more than once").into());
         }
     }
     Ok(resolved)

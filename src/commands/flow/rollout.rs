@@ -20,6 +20,7 @@ pub(super) enum RolloutKind {
     Rollback,
 }
 
+/// Converts the command-line rollout options to an API request without a target version.
 pub(in crate::commands) fn options(waves: &RolloutOptions) -> StartRollout {
     StartRollout {
         to: None,
@@ -30,6 +31,7 @@ pub(in crate::commands) fn options(waves: &RolloutOptions) -> StartRollout {
     }
 }
 
+/// Starts an upgrade or rollback of the named instance, and follows it to the end unless `--detach` is set.
 pub(super) async fn run_rollout(
     client: &Client,
     name: &str,
@@ -47,6 +49,7 @@ pub(super) async fn run_rollout(
     announce_and_follow(client, instance, (verb, since), waves).await
 }
 
+/// Runs `longshore flow update`: changes an instance's specification, and follows the resulting rollout.
 pub(super) async fn update(remote: &Remote, args: &Update) -> anyhow::Result<()> {
     let client = &remote.api;
     let name = &args.instance.instance;
@@ -140,6 +143,7 @@ pub(in crate::commands) fn has_failed(instance: &Instance) -> bool {
     instance.upgrade.as_ref().is_some_and(|rollout| rollout.state == RolloutState::Failed)
 }
 
+/// Prints that the rollout has started, then follows it unless `--detach` is set.
 async fn announce_and_follow(
     client: &Client,
     instance: Instance,
@@ -208,6 +212,7 @@ pub(in crate::commands) async fn follow(
     }
 }
 
+/// Describes a failed rollout and the result of its automatic rollback.
 fn describe_rollback(instance: &Instance, failed: &FailedRollout) -> String {
     let name = display_text(&instance.instance);
     let result = match &instance.upgrade {
@@ -219,6 +224,7 @@ fn describe_rollback(instance: &Instance, failed: &FailedRollout) -> String {
     format!("{name}: {}. {result}; `longshore task logs {name}` shows the output", describe_failure(instance, failed))
 }
 
+/// Prints the result of a finished rollout, or returns an error with advice if it failed.
 fn report_result(instance: Instance) -> anyhow::Result<Instance> {
     let name = display_text(&instance.instance);
     let version = instance.version;

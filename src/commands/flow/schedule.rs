@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 /// The maximum number of runs that `flow show` lists, across all tasks.
 const MAX_LISTED_RUNS: usize = 10;
 
+/// Runs `longshore flow run`: triggers a run of a scheduled instance, and with `--wait` waits for the result.
 pub(super) async fn run(remote: &Remote, args: Run) -> anyhow::Result<()> {
     let request = RunFlow { node: args.node };
     let before = remote.api.call(instances::SHOW, [&args.instance.instance]).await?;
@@ -128,6 +129,7 @@ fn format_result(run: &TaskRun) -> String {
         .as_ref()
         .map_or_else(|| "succeeded".to_owned(), |reason| format!("failed: {}", display_text(reason)));
     let manual = if run.requested { " (flow run)" } else { "" };
-    let skipped = if run.skipped > 0 { format!("; ticks skipped meanwhile: {}", run.skipped) } else { String::new() };
+    let skipped =
+        if run.skipped > 0 { format!("; scheduled runs skipped meanwhile: {}", run.skipped) } else { String::new() };
     format!("{result}{manual}{skipped}")
 }

@@ -21,6 +21,7 @@ pub(super) fn print_table(instance: &Instance) -> anyhow::Result<()> {
     table.print()
 }
 
+/// Returns the STATE cell for the specification with this number, such as `current` or `rolling out`.
 fn spec_state(instance: &Instance, number: u32) -> &'static str {
     let last = instance.upgrade.as_ref();
     let rolled_back = last.and_then(|last| last.undoes.as_ref()).map(|failed| failed.specification);

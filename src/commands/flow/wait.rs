@@ -23,6 +23,7 @@ pub(super) async fn poll(client: &Client, instance: &Instance) -> anyhow::Result
     refresh(client, instance).await
 }
 
+/// Fetches the instance's current state, retrying temporary errors until the client's timeout.
 async fn refresh(client: &Client, instance: &Instance) -> anyhow::Result<Instance> {
     let start = Instant::now();
     loop {
@@ -61,6 +62,7 @@ pub(in crate::commands) fn is_offline(task: &Task) -> bool {
     task.node_state == Some(NodeState::NotConnected)
 }
 
+/// Polls until `find_blocker` returns `None`. Fails at the deadline, if the desired state changes, or if a task failed.
 async fn poll_until_settled(
     client: &Client,
     mut instance: Instance,
@@ -115,6 +117,7 @@ fn awaits_next_run(task: &Task) -> bool {
     task.state == TaskState::Scheduled || (task.state == TaskState::Failed && has_next_run)
 }
 
+/// Whether an assigned task has failed or is in a crash loop. A task that awaits its next scheduled run has not.
 fn has_failed(task: &Task) -> bool {
     let keeps_failing =
         task.restarts >= FAILURE_RESTART_THRESHOLD && (task.exit_code != Some(0) || task.health_reason.is_some());
@@ -123,6 +126,7 @@ fn has_failed(task: &Task) -> bool {
         && (task.state == TaskState::Failed || (task.state == TaskState::Pending && keeps_failing))
 }
 
+/// Returns an error that describes the first failed task, if any task has failed.
 fn check_failed(instance: &Instance) -> anyhow::Result<()> {
     let tasks = &instance.tasks;
     let failed: Vec<&Task> = tasks.iter().filter(|task| has_failed(task)).collect();

@@ -42,6 +42,7 @@ fn describe_skipped(group: &SkippedWorkers, runtime: &str) -> String {
     format!("{count} {reason}: {}{more}", names.join(", "))
 }
 
+/// Returns a warning if the instance's app version has previously failed an upgrade or been rolled back.
 fn version_warning(instance: &Instance) -> Option<String> {
     let problem = match instance.version_warning? {
         VersionWarning::RolledBack => "was rolled back",

@@ -6,6 +6,7 @@ use crate::output::{self, Table, cell};
 use longshore_api::leases::{self, NewLease};
 use std::time::Duration;
 
+/// Runs a `longshore kv lease` subcommand.
 pub(super) async fn lease(remote: &Remote, args: Lease) -> anyhow::Result<()> {
     match args {
         Lease::Grant { ttl } => {

@@ -19,6 +19,7 @@ struct WatchState {
     reconnect: Reconnect,
 }
 
+/// One watch event in the `-o json` output.
 #[derive(Serialize)]
 struct JsonLine<'a> {
     #[serde(flatten)]

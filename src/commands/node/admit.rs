@@ -10,6 +10,7 @@ use longshore_api::{Consistency, ReadQuery};
 /// The maximum number of workers named in the note below `node list`.
 const MAX_LISTED_NAMES: usize = 10;
 
+/// Runs `longshore node waiting`: lists the workers that await admission.
 pub(super) async fn list_waiting(remote: &Remote) -> anyhow::Result<()> {
     remote.print(&remote.api.call(admissions::LIST, []).await?, |workers| {
         let mut table = Table::new(&["NAME", "STATE", "REASON", "CREDENTIAL", "ADDRESS", "ID"], remote.wide());
@@ -34,6 +35,7 @@ pub(super) async fn print_waiting_note(remote: &Remote) {
     }
 }
 
+/// Runs `longshore node admit`. Fails if any of the workers was not admitted.
 pub(super) async fn admit(remote: &Remote, args: &Admit) -> anyhow::Result<()> {
     let request = admissions::Admit { nodes: args.nodes.clone(), all: args.all };
     let result = remote.api.call(admissions::ADMIT, []).body(&request).await?;

@@ -40,6 +40,7 @@ pub(super) async fn set_state(remote: &Remote, targets: &Targets, state: WantedS
     })
 }
 
+/// Runs `longshore node label`: sets and removes labels on the target nodes.
 pub(super) async fn label(remote: &Remote, args: Label) -> anyhow::Result<()> {
     let Label { mut words, selector } = args;
     let nodes = if selector.is_some() { Vec::new() } else { vec![words.remove(0)] };
@@ -68,6 +69,7 @@ pub(super) async fn label(remote: &Remote, args: Label) -> anyhow::Result<()> {
     })
 }
 
+/// A change to one label. `Set(None)` sets a label without a value, such as `gpu`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LabelEdit<'a> {
     Set(Option<&'a str>),

@@ -17,6 +17,7 @@ const DRAIN_TIMEOUT_MARGIN: Duration = Duration::from_secs(30);
 /// The longest default stop timeout of any task, which is that of a Troy flow.
 const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(90);
 
+/// Runs `longshore node drain`: marks the target workers as drained, and waits until their tasks have stopped.
 pub(super) async fn drain(remote: &Remote, args: &Drain) -> anyhow::Result<()> {
     let state = Some(WantedState::Drained);
     let deadline_ms = args.deadline.map(to_millis);
@@ -125,11 +126,12 @@ impl DrainSummary {
         progress
     }
 
+    /// Fails if any worker is disconnected, or if fewer than `expected` workers were drained.
     fn check_complete(&self, expected: usize) -> anyhow::Result<()> {
         if !self.disconnected.is_empty() {
             let disconnected = fleet::abbreviate_names(&self.disconnected);
             let message = format!(
-                "not connected, so their tasks may still run: {disconnected}. They will be drained as soon as they connect"
+                "these workers are not connected, so their tasks may still run: {disconnected}. They will be drained as soon as they connect"
             );
             return Err(CliError::new(Exit::Unreachable, message).into());
         }

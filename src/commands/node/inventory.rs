@@ -11,11 +11,13 @@ const SSH_PROXY_OPTION: &str = "-o ProxyCommand='longshore forward --stdio %h %p
 /// Names that have a special meaning in Ansible.
 const RESERVED_NAMES: [&str; 4] = ["all", "ungrouped", "localhost", "_meta"];
 
+/// The top level of an Ansible inventory.
 #[derive(Serialize)]
 pub(super) struct Inventory {
     all: Root,
 }
 
+/// Ansible's `all` group: every host, one child group per label, and the shared variables.
 #[derive(Serialize)]
 struct Root {
     hosts: OrderedMap<Host>,
@@ -23,16 +25,19 @@ struct Root {
     vars: Variables,
 }
 
+/// The Ansible variables of one worker.
 #[derive(Serialize)]
 struct Host {
     ansible_host: String,
 }
 
+/// An Ansible group: the hosts that have one label.
 #[derive(Serialize)]
 struct Group {
     hosts: OrderedMap<Empty>,
 }
 
+/// The Ansible variables that apply to all hosts.
 #[derive(Serialize)]
 struct Variables {
     ansible_ssh_common_args: &'static str,
@@ -115,6 +120,7 @@ fn to_identifier(label: &str, replace: fn(char) -> String) -> String {
     if name.starts_with(|character: char| character.is_ascii_digit()) { format!("_{name}") } else { name }
 }
 
+/// Escapes a character for an Ansible group name: `=` becomes `_eq_`, and others except `_` their hex code.
 fn escape_char(character: char) -> String {
     match character {
         '_' => "_".to_owned(),
@@ -123,6 +129,7 @@ fn escape_char(character: char) -> String {
     }
 }
 
+/// Appends underscores until the name is not in `taken`, and adds it to that set.
 fn make_unique(mut name: String, taken: &mut HashSet<String>) -> String {
     while !taken.insert(name.clone()) {
         name.push('_');

@@ -25,6 +25,7 @@ pub(super) struct FlattenedNode {
     other: BTreeMap<String, String>,
 }
 
+/// Merges the fields of a machine's other role into its node, for `node show`.
 pub(super) fn flatten(node: &Node) -> FlattenedNode {
     let mut node = node.clone();
     let mut other = BTreeMap::new();

@@ -40,6 +40,7 @@ pub(crate) enum Layout {
     Json,
 }
 
+/// Runs `longshore task logs`. The name is looked up as an instance first, then as a task.
 pub(super) async fn logs(remote: &Remote, args: &Logs) -> anyhow::Result<()> {
     let query = LogQuery {
         follow: args.follow.then_some(LogFollow::ToEnd),
@@ -94,14 +95,18 @@ pub(crate) async fn print(mut response: Response<Lines<LogEntry>>, layout: Layou
     Ok(printer.lines)
 }
 
+/// Formats log entries and writes them to standard output.
 struct Printer {
     layout: Layout,
     is_terminal: bool,
     has_colours: bool,
     /// The width of the label column.
     width: usize,
+    /// The ANSI colour code assigned to each worker or task name.
     colours: HashMap<String, u8>,
+    /// The number of log entries printed so far.
     lines: u64,
+    /// The number of notifications so far that a worker was unreachable.
     unreachable: usize,
 }
 
@@ -200,6 +205,7 @@ impl Printer {
         [format!("{time}{} ", self.paint(colour, label)).as_bytes(), &text, b"\n"].concat()
     }
 
+    /// Wraps text in an ANSI style code, if colours are enabled.
     fn paint(&self, code: u8, text: String) -> String {
         if self.has_colours { format!("\x1b[{code}m{text}\x1b[0m") } else { text }
     }

@@ -22,6 +22,7 @@ const READ_AHEAD_LINES: usize = 128;
 /// would grow the list without bound.
 const MAX_RANGES: usize = 4096;
 
+/// A line of standard input without its line ending, or the error that ended the input.
 type Line = anyhow::Result<Vec<u8>>;
 
 pub(super) async fn append(remote: &Remote, Append { topic, text, key }: Append) -> anyhow::Result<()> {
@@ -39,6 +40,7 @@ pub(super) async fn append(remote: &Remote, Append { topic, text, key }: Append)
     })
 }
 
+/// Appends each line of standard input as a record, in batches. `total` accumulates the acknowledged batches.
 async fn append_lines(remote: &Remote, query: &AppendQuery, total: &mut Appended) -> anyhow::Result<()> {
     // Fail on an unknown topic before waiting for input.
     remote.api.call(topics::SHOW, [&total.topic]).await?;

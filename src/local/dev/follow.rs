@@ -29,6 +29,7 @@ pub(super) async fn follow(client: &Client, instances: &[String], args: &Dev) ->
     }
 }
 
+/// Prints the task output of one instance, and returns the combined exit code of its tasks.
 async fn follow_instance(client: &Client, instance: &str, layout: Layout, args: &Dev) -> anyhow::Result<u8> {
     let follow = Some(if args.once { LogFollow::ToEnd } else { LogFollow::Forever });
     let logs =

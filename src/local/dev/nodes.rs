@@ -154,6 +154,7 @@ struct DevConfig {
     transport: Transport,
     control_secret: Secret,
     worker_secret: Secret,
+    /// Whether a previous run has already created the cluster in `dir`.
     bootstrapped: bool,
 }
 

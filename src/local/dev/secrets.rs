@@ -18,6 +18,7 @@ pub(super) struct DeclaredSecret {
     is_login: bool,
 }
 
+/// Lists the secrets that a flow of `app` declares, including its registry login.
 pub(super) fn declared_secrets<'a>(
     app: &str,
     names: impl IntoIterator<Item = &'a String>,

@@ -6,12 +6,14 @@ use longshore_wire::{ClusterUri, Transport};
 use serde::Serialize;
 use std::net::SocketAddr;
 
+/// The top-level object of the `doctor` JSON output.
 #[derive(Serialize)]
 pub(super) struct Report<'a> {
     uris: Vec<Uri<'a>>,
     advice: &'a str,
 }
 
+/// The DNS lookups and probe results for one URI in `cluster.discovery`.
 #[derive(Serialize)]
 struct Uri<'a> {
     uri: &'a ClusterUri,
@@ -20,19 +22,23 @@ struct Uri<'a> {
     candidates: Vec<Candidate>,
 }
 
+/// The probe result for one endpoint.
 #[derive(Serialize)]
 struct Candidate {
     endpoint: String,
     transport: Transport,
     address: SocketAddr,
+    /// Whether the endpoint accepted this node's handshake.
     lets_in: bool,
     stages: Vec<Stage>,
 }
 
+/// The result of one connection stage, such as the TLS handshake.
 #[derive(Serialize)]
 struct Stage {
     stage: &'static str,
     ok: bool,
+    /// The duration of the stage in milliseconds.
     ms: f64,
     detail: String,
 }
@@ -47,6 +53,7 @@ pub(super) fn report<'a>(reports: &'a [UriReport], advice: &'a str) -> Report<'a
     Report { uris: uris.collect(), advice }
 }
 
+/// Converts an endpoint's probe result to its JSON form.
 fn candidate(report: &EndpointReport) -> Candidate {
     let stages = report.stages.iter().map(|stage| {
         let error = report.error_at(stage);

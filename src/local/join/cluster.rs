@@ -71,12 +71,14 @@ struct ControlConnector {
     options: DialOptions,
     identity: Identity,
     keyring: Keyring,
+    /// The error message of each failed attempt so far.
     errors: Vec<String>,
     /// Whether any control node has rejected the secret.
     secret_rejected: bool,
 }
 
 impl ControlConnector {
+    /// Resolves `cluster.discovery`, and prepares to dial the resulting endpoints.
     async fn discover(config: &Config, identity: Identity, keyring: Keyring) -> anyhow::Result<Self> {
         let resolution = Discovery::new(run::resolver_options(config)).resolve_all(&config.cluster.discovery).await;
         let resolution = resolution.map_err(|error| CliError::new(Exit::Unreachable, error.to_string()))?;
@@ -85,6 +87,7 @@ impl ControlConnector {
         Ok(Self { race, options, identity, keyring, errors: Vec::new(), secret_rejected: false })
     }
 
+    /// Returns the next authenticated connection, or `None` when all endpoints have been tried.
     async fn next(&mut self) -> Option<AuthenticatedLink> {
         use RejectCode::{Credential, NotAdmitted, Revoked, Role as WrongRole};
         while let Some(DialAttempt { endpoint, result, .. }) = self.race.next().await {

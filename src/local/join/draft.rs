@@ -16,7 +16,9 @@ use toml::{Table, Value};
 /// A draft configuration file next to its final path. The file is removed on drop.
 pub(super) struct Draft {
     path: PathBuf,
+    /// The configuration text before any changes.
     original: String,
+    /// The parsed configuration, including the changes so far.
     table: Table,
 }
 

@@ -23,7 +23,8 @@ pub(super) async fn save(client: &Client, dir: &ArchiveDir, needed: &[Digest]) -
             return (to_download, Ok(()));
         }
         failed.push(digest);
-        result = result.and(Err(error.context(format!("the snapshot is saved, but not the archive {digest}"))));
+        result = result
+            .and(Err(error.context(format!("the snapshot was saved, but downloading the archive {digest} failed"))));
     }
     (failed, result)
 }

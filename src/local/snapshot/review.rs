@@ -5,6 +5,7 @@ use longshore_storage::{NewGroup, RestoreReview};
 use longshore_wire::worker::LEASE_WAIT_MS;
 use std::path::Path;
 
+/// Prints the operator's next steps after a restore or recovery into the directory `data`.
 pub(in crate::local) fn print_next_steps(group: &NewGroup, data: &Path, cluster: &str) -> anyhow::Result<()> {
     let review = &group.review;
     let data = data.display();
@@ -46,6 +47,7 @@ pub(in crate::local) fn print_next_steps(group: &NewGroup, data: &Path, cluster:
     line(&format!("  {}", sanitize(&review.held_instances.join(", "))))
 }
 
+/// Prints how to recover the secrets and webhooks whose encryption key is not in the restored state.
 fn print_missing_key_advice(review: &RestoreReview) -> anyhow::Result<()> {
     if review.secrets_without_key.is_empty() && review.webhooks_without_key.is_empty() {
         return Ok(());
@@ -65,7 +67,7 @@ fn print_missing_key_advice(review: &RestoreReview) -> anyhow::Result<()> {
 
 fn print_restored_credentials(review: &RestoreReview) -> anyhow::Result<()> {
     line(
-        "\nThese tokens and credentials are valid again. Repeat later revocations now, and later rotations after `longshore node admit`:",
+        "\nThese tokens and credentials are valid again. If any were revoked since, revoke them now; repeat any rotations after `longshore node admit`:",
     )?;
     for credential in &review.credentials {
         let secrets: Vec<String> = credential.secrets.iter().map(u32::to_string).collect();

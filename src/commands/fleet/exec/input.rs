@@ -36,6 +36,7 @@ pub(super) async fn attach(remote: &Remote, request: &mut Exec) -> anyhow::Resul
     Ok(())
 }
 
+/// Copies `head` and the rest of standard input to a temporary file. Returns the rewound file and its size in bytes.
 async fn spool(head: &[u8], rest: tokio::io::Stdin) -> io::Result<(File, u64)> {
     let mut spooled = tokio::fs::File::from_std(tempfile::tempfile()?);
     let size = tokio::io::copy(&mut head.chain(rest), &mut spooled).await?;

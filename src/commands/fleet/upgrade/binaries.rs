@@ -38,7 +38,7 @@ impl Binary {
                     let other = other.path.display();
                     let path = path.display();
                     let message =
-                        format!("{other} and {path} are both for {arch}; give one file for each architecture");
+                        format!("{other} and {path} are both for {arch}; specify one file for each architecture");
                     return Err(CliError::usage(message).into());
                 }
                 binary.arch = Some(arch);
@@ -73,7 +73,9 @@ impl Binary {
         let display_path = self.path.display();
         self.file.read_at(&mut header, 0).with_context(|| format!("cannot read {display_path}"))?;
         let message = || {
-            format!("{display_path} is not an ELF binary of a known architecture, so it cannot be one of several files")
+            format!(
+                "{display_path} is not an ELF binary of a known architecture, which is required when upgrading with several files"
+            )
         };
         Ok(elf_arch(&header).ok_or_else(|| CliError::usage(message()))?)
     }
@@ -94,6 +96,7 @@ pub(super) fn arch_from_rejection(error: &NodeError) -> Option<String> {
     longshore_wire::legacy::wrong_binary_arch(&error.detail).map(str::to_owned)
 }
 
+/// Returns the CPU architecture in an ELF header, or `None` if it is not ELF or the architecture is unknown.
 fn elf_arch(header: &ElfHeader) -> Option<&'static str> {
     let (is_64_bit, machine) = match *header {
         [0x7f, b'E', b'L', b'F', class, 1, .., low, high] | [0x7f, b'E', b'L', b'F', class, 2, .., high, low] => {

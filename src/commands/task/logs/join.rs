@@ -55,6 +55,7 @@ impl LineAssembler {
         self.flush(|_| true)
     }
 
+    /// Removes and returns the incomplete lines whose latest chunk matches `select`.
     fn flush(&mut self, select: impl Fn(&LogEntry) -> bool) -> Vec<LogEntry> {
         let keys: Vec<_> =
             self.latest.iter().filter(|(_, buffered)| select(buffered)).map(|(key, _)| key.clone()).collect();
