@@ -22,7 +22,7 @@ use toml::Spanned;
 
 pub(crate) const APP_TOML: &str = "app.toml";
 
-const ENTRY_HINT: &str = "write for example entry = [\"./run.sh\"]";
+const ENTRY_HINT: &str = "for example, use entry = [\"./run.sh\"]";
 
 /// The validated content of `app.toml`.
 #[derive(Default)]
@@ -37,6 +37,7 @@ pub(crate) struct AppToml {
     pub(crate) requests: BTreeMap<String, RequestEntry>,
 }
 
+/// `app.toml` as deserialized, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 struct RawAppToml {
@@ -52,6 +53,7 @@ struct RawAppToml {
     requests: BTreeMap<String, Spanned<RawRequest>>,
 }
 
+/// A `[requests.NAME]` table of `app.toml`, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 struct RawRequest {
@@ -60,6 +62,7 @@ struct RawRequest {
     timeout: Option<Spanned<String>>,
 }
 
+/// A `[flows.NAME]` table of `app.toml`, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 struct RawFlow {
@@ -92,6 +95,7 @@ struct RawFlow {
     topics: Vec<Spanned<String>>,
 }
 
+/// A flow's `required` table, which lists the arguments that have no default.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 struct RawRequired {
@@ -99,12 +103,14 @@ struct RawRequired {
     args: Vec<Spanned<String>>,
 }
 
+/// A flow's `restart` table, before validation.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 struct RawRestart {
     policy: Option<Spanned<RestartPolicy>>,
 }
 
+/// A flow's `stop` table, before validation.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 struct RawStop {
@@ -112,6 +118,7 @@ struct RawStop {
     timeout: Option<Spanned<String>>,
 }
 
+/// A flow's `limits` table, before validation.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 struct RawLimits {
@@ -169,6 +176,7 @@ struct Source<'a> {
 }
 
 impl Source<'_> {
+    /// Creates an error that names the line and key at this byte offset.
     fn error_at(&self, offset: usize, reason: String) -> ArchiveError {
         let line = 1 + self.text.as_bytes().iter().take(offset).filter(|byte| **byte == b'\n').count();
         let key = diagnostics::key_at(self.text, offset).map(|key| format!("{key}: "));
@@ -201,7 +209,8 @@ impl Source<'_> {
         parse(raw.get_ref()).map(Some).map_err(invalid)
     }
 
-    /// Third-party workers may offer their own runtimes, so only a misspelling of a built-in name is rejected.
+    /// Validates the runtime name. Third-party workers may offer their own runtimes, so only a misspelling of a
+    /// built-in name is rejected.
     fn runtime(&self, raw: Spanned<String>) -> Result<String, ArchiveError> {
         let name = raw.get_ref();
         match [EXEC, DOCKER, TROY].into_iter().find(|known| strsim::osa_distance(name, known) == 1) {
@@ -212,6 +221,7 @@ impl Source<'_> {
         }
     }
 
+    /// Validates an `entry` command line, which may be absent but not empty.
     fn entry(&self, raw: Option<Spanned<Vec<String>>>) -> Result<Vec<String>, ArchiveError> {
         match raw {
             Some(entry) if entry.get_ref().is_empty() => {
@@ -221,26 +231,29 @@ impl Source<'_> {
         }
     }
 
+    /// Validates a `[requests.NAME]` table and converts it to its manifest entry.
     fn request(&self, runtime: &str, raw: RawRequest) -> Result<RequestEntry, ArchiveError> {
         if let Some(entry) = &raw.entry
             && runtime == DOCKER
         {
-            let reason = "with runtime \"docker\" requests are handled by a running task; remove this line";
+            let reason = "a request cannot have an entry with runtime \"docker\", where a running task handles it; remove this line";
             return Err(self.error_at(entry.span().start, reason.to_owned()));
         }
         let timeout_ms =
             self.parse_value(raw.timeout, "a duration such as \"10s\"", |text| match parse_duration_ms(text)? {
-                0 => Err("must be at least 1ms".to_owned()),
+                0 => Err("the timeout must be at least 1ms".to_owned()),
                 millis => Ok(millis),
             })?;
         Ok(RequestEntry { entry: self.entry(raw.entry)?, timeout_ms })
     }
 
+    /// Validates a topic name.
     fn topic(&self, name: Spanned<String>) -> Result<String, ArchiveError> {
         longshore_wire::topic::check_name(name.get_ref()).map_err(|reason| self.error_at(name.span().start, reason))?;
         Ok(name.into_inner())
     }
 
+    /// Validates and converts a flow's `limits` table.
     fn limits(&self, raw: RawLimits) -> Result<Limits, ArchiveError> {
         // The kernel's minimum quota is 1% of a CPU.
         let cpu = |count: &f64| (0.01..=1024.0).contains(count).then(|| (count * 1000.0).round() as u32);
@@ -252,10 +265,11 @@ impl Source<'_> {
         })
     }
 
+    /// Validates and converts a `[flows.NAME]` table that starts at the byte `offset`.
     fn flow(&self, offset: usize, runtime: &str, raw: RawFlow) -> Result<Flow, ArchiveError> {
         match (runtime, &raw.image, &raw.entry) {
             (DOCKER, None, _) => {
-                let reason = "image is missing; write for example image = \"nginx:1.27\" or image = \"./image.tar\"";
+                let reason = "image is missing; for example, use image = \"nginx:1.27\" or image = \"./image.tar\"";
                 return Err(self.error_at(offset, reason.to_owned()));
             }
             (EXEC, Some(image), _) => {

@@ -23,6 +23,7 @@ impl ArchiveDir {
         Self(name.into())
     }
 
+    /// Returns the path at which the archive with this digest is stored.
     pub fn path(&self, digest: Digest) -> PathBuf {
         self.0.join(digest.to_string())
     }
@@ -94,6 +95,7 @@ impl ArchiveDir {
         Ok(())
     }
 
+    /// Creates the directory, accessible only to the current user, if it does not exist.
     fn create(&self) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.0)
     }

@@ -8,6 +8,7 @@ use std::io::{self, Read, Write};
 pub struct Hashing<T> {
     inner: T,
     hash: Sha256,
+    /// The number of bytes hashed so far.
     count: u64,
 }
 

@@ -16,14 +16,14 @@ pub enum ArchiveError {
     },
     /// The file is of another type, which the string describes.
     #[error(
-        "this is not an archive of an app: it is {0}; pass the app's directory, or a file from `longshore app pack`"
+        "the file is not an archive of an app: it is {0}; pass the app's directory, or a file from `longshore app pack`"
     )]
     NotAnArchive(&'static str),
     /// A file of an unpacked archive differs from the manifest.
     #[error("'{0}' is corrupt or missing")]
     CorruptFile(String),
     /// The bytes are not a tar archive.
-    #[error("this is not a tar archive, or it is corrupt: {0}")]
+    #[error("the file is not a tar archive, or is corrupt: {0}")]
     Corrupt(String),
     #[error("the archive is truncated after {0} bytes; upload it again")]
     Truncated(u64),

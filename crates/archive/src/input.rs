@@ -10,8 +10,10 @@ use std::io::{self, BufReader, ErrorKind, Read};
 /// The tar block size. An archive ends with two blocks of zeros.
 const BLOCK_BYTES: usize = 512;
 
+/// A reader that hashes an archive, enforces its size limit, and treats EOF as truncation.
 pub(crate) struct CheckedReader<R> {
     reader: Hashing<BufReader<R>>,
+    /// The maximum archive size in bytes.
     limit: u64,
     /// The error of the last failed read. The `tar` crate passes on only its message.
     failure: Option<ArchiveError>,

@@ -19,6 +19,7 @@ pub(crate) const DOCKER: &str = "docker";
 /// valid in format 1.
 pub(crate) const EMPTY_DIR_MARKER: &str = ".longshore-empty";
 
+/// Whether this entry is the placeholder file that represents an empty directory.
 pub(crate) fn is_empty_marker(file: &FileEntry) -> bool {
     file.size == 0 && file.path.rsplit('/').next() == Some(EMPTY_DIR_MARKER)
 }
@@ -113,6 +114,7 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
     Ok(())
 }
 
+/// Checks that a symbolic link's entry is consistent and that its target stays inside the archive.
 fn check_link(file: &FileEntry, format: u32) -> Result<(), ArchiveError> {
     let Some(target) = &file.link else { return Ok(()) };
     if format < LINKS_FORMAT || *file != (FileEntry { link: file.link.clone(), ..entry(&file.path, target.as_bytes()) })
@@ -148,7 +150,7 @@ pub(crate) fn check_templated_executables(manifest: &Manifest) -> Result<(), Arc
     Ok(())
 }
 
-/// With the `exec` runtime, the executable must be a file in the archive or an absolute path.
+/// Checks that an `exec` entry is an executable file in the archive, or an absolute path.
 fn check_executable(
     declared_by: String,
     executable: &str,
@@ -163,6 +165,7 @@ fn check_executable(
     }
 }
 
+/// Validates the paths and sizes of a manifest's files, and returns the files indexed by path.
 fn check_files<'a>(files: &'a [FileEntry], limits: &Limits) -> Result<HashMap<&'a str, &'a FileEntry>, ArchiveError> {
     if files.len() as u64 > limits.max_files {
         return Err(ArchiveError::TooManyFiles(limits.max_files));

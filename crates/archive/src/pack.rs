@@ -187,6 +187,7 @@ fn write_archive(
     Ok((digest, size))
 }
 
+/// Whether the path fits in a ustar header without a GNU long-name extension.
 fn fits_ustar(path: &str) -> bool {
     Header::new_ustar().set_path(path).is_ok()
 }

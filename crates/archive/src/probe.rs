@@ -10,11 +10,13 @@ use longshore_wire::health::Probe;
 /// # Errors
 /// Returns a user-facing message if the URL is invalid or unsupported.
 pub fn http_target(url: &str) -> Result<(Uri, String), String> {
-    let hint = || "write for example \"http://127.0.0.1:8080/health\"".to_owned();
+    let hint = || "expected a URL such as \"http://127.0.0.1:8080/health\"".to_owned();
     let uri: Uri = url.parse().map_err(|_| hint())?;
     let authority = uri.authority().filter(|authority| !authority.host().is_empty()).ok_or_else(hint)?;
     if uri.scheme_str() == Some("https") || authority.as_str().contains('@') {
-        return Err("for TLS or a login, use a command check, for example with curl".to_owned());
+        return Err(
+            "HTTP checks do not support TLS or credentials; use a command check, for example with curl".to_owned()
+        );
     }
     if uri.scheme_str() != Some("http") {
         return Err(hint());
@@ -32,17 +34,18 @@ pub fn check_address(address: &str) -> Result<(), String> {
     let parsed = address.parse::<Authority>().ok().filter(|parsed| !parsed.host().is_empty() && !address.contains('@'));
     match parsed.and_then(|parsed| parsed.port_u16()) {
         Some(1..) => Ok(()),
-        _ => Err("write HOST:PORT, for example \"127.0.0.1:5432\"".to_owned()),
+        _ => Err("expected HOST:PORT, for example \"127.0.0.1:5432\"".to_owned()),
     }
 }
 
+/// Validates a health check probe. Templated addresses are skipped, and validated after rendering.
 pub(crate) fn check(probe: &Probe) -> Result<(), String> {
     match probe {
         Probe::Http(text) | Probe::Tcp(text) if is_template(text) => Ok(()),
         Probe::Http(url) => http_target(url).map(drop),
         Probe::Tcp(address) => check_address(address),
         Probe::Command(words) if words.first().is_none_or(String::is_empty) => {
-            Err("must not be empty; write for example command = [\"./check.sh\"]".to_owned())
+            Err("the command must not be empty; for example, use command = [\"./check.sh\"]".to_owned())
         }
         Probe::Command(_) => Ok(()),
     }

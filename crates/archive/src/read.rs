@@ -14,6 +14,7 @@ pub struct Limits {
     /// Maximum size of the whole archive.
     pub max_bytes: u64,
     pub max_files: u64,
+    /// Maximum size of a single file.
     pub max_file_bytes: u64,
     pub max_manifest_bytes: u64,
 }
@@ -161,6 +162,7 @@ fn read_manifest(mut entry: Entry<'_, impl Read>, limits: &Limits) -> Result<(Ma
     Ok((manifest::parse(&json, limits)?, json))
 }
 
+/// Copies an entry's content to `out`, and verifies its SHA-256 against the manifest.
 fn copy(mut entry: Entry<'_, impl Read>, file: &FileEntry, out: impl Write) -> Result<(), ArchiveError> {
     let mut out = Hashing::new(out);
     io::copy(&mut entry, &mut out).map_err(|source| ArchiveError::io(&file.path, source))?;

@@ -4,10 +4,12 @@ use crate::ArchiveError;
 use longshore_wire::app::MANIFEST_NAME;
 use std::io::Read;
 
-/// The size of a tar header, and the position of the magic string in it.
+/// The size of a tar header.
 const TAR_HEADER_BYTES: u64 = 512;
+/// The position of the `ustar` magic string in a tar header.
 const TAR_MAGIC: std::ops::Range<usize> = 257..262;
 
+/// The leading bytes of common file types, each with a description for error messages.
 const FILE_SIGNATURES: [(&[u8], &str); 7] = [
     (b"\x1f\x8b", "compressed with gzip"),
     (b"\xfd7zXZ", "compressed with xz"),

@@ -165,7 +165,7 @@ impl<'a> Templates<'a> {
             };
             *used += text.len();
             if *used > max_bytes {
-                return Err(format!("the rendered values of this table exceed {} KiB", max_bytes >> 10).into());
+                return Err(format!("the total size of the rendered values exceeds {} KiB", max_bytes >> 10).into());
             }
             results.insert(name.to_owned(), text);
             Ok(())
@@ -203,6 +203,7 @@ impl<'a> Templates<'a> {
         Engine::run(visit_all).map_err(|error| TemplateError(format!("templates cannot be rendered: {error}")))?
     }
 
+    /// Returns a template's source text, reading it from the app's directory if it is a file.
     fn source(&self, template: Template<'_>) -> Result<String, RenderError> {
         match template {
             Template::Executable(source) | Template::Probe(source) | Template::Variable { source, .. } => {
@@ -214,6 +215,7 @@ impl<'a> Templates<'a> {
         }
     }
 
+    /// Prefixes a render error with the file, line and key of its template.
     fn with_location(&self, template: Template<'_>, RenderError { line, reason }: RenderError) -> TemplateError {
         let key = match (template, line) {
             (Template::File { path, .. }, Some(line)) => return TemplateError(format!("{path}:{line}: {reason}")),

@@ -25,12 +25,12 @@ impl CronSchedule {
         Ok(Self { cron, zone })
     }
 
-    /// The first tick after this time.
+    /// Returns the first scheduled time after `time`, both in Unix milliseconds.
     pub fn next_tick_after(&self, time: u64) -> Option<u64> {
         to_unix_ms(&self.cron.find_next_occurrence(&self.to_zoned(time)?, false).ok()?)
     }
 
-    /// The last tick at or before this time.
+    /// Returns the last scheduled time at or before `time`, both in Unix milliseconds.
     pub fn last_tick_until(&self, time: u64) -> Option<u64> {
         to_unix_ms(&self.cron.find_previous_occurrence(&self.to_zoned(time)?, true).ok()?)
     }
@@ -47,7 +47,7 @@ pub(crate) fn parse_cron(text: &str) -> Result<Cron, String> {
     let cron = parser.parse(text).map_err(|error| error.to_string())?;
     match cron.find_next_occurrence(&Timestamp::UNIX_EPOCH.to_zoned_datetime(TimeZone::UTC), false) {
         Ok(_) => Ok(cron),
-        Err(_) => Err("the expression matches no date".to_owned()),
+        Err(_) => Err("the cron expression matches no date".to_owned()),
     }
 }
 
@@ -57,7 +57,9 @@ pub(crate) fn find_time_zone(name: &str) -> Result<TimeZone, String> {
     let found = TimeZone::get(name).or_else(|_| TimeZoneDatabase::bundled().get(name)).ok();
     // Some systems list their local zone as `localtime`.
     let found = found.filter(|zone| !zone.is_unknown() && !name.eq_ignore_ascii_case("localtime"));
-    found.ok_or_else(|| "the IANA database has no such name; write for example \"Europe/Berlin\"".to_owned())
+    found.ok_or_else(|| {
+        "the name is not in the IANA time zone database; expected a name such as \"Europe/Berlin\"".to_owned()
+    })
 }
 
 fn to_unix_ms(time: &ZonedDateTime) -> Option<u64> {

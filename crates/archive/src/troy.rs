@@ -10,7 +10,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// The runtime's name.
+/// The name of the runtime that runs Troy flows.
 pub(crate) const TROY: &str = "troy";
 pub(crate) const MAIN_TROY: &str = "main.troy";
 const FLOW_BINARY: &str = "longshore-flow";
@@ -19,9 +19,10 @@ const FLOW_BINARY: &str = "longshore-flow";
 /// removed.
 pub(crate) type Libraries = BTreeMap<String, String>;
 
-/// What `longshore-flow describe` prints.
+/// The JSON output of `longshore-flow describe`.
 #[derive(Deserialize)]
 struct Description {
+    /// The default arguments of each flow, by flow name.
     flows: BTreeMap<String, BTreeMap<String, Value>>,
     libraries: Libraries,
     /// The topics that each flow's connectors use.
@@ -36,7 +37,7 @@ pub(crate) fn add_flows(dir: &Path, app: &mut AppToml) -> Result<Libraries, Arch
     let Description { flows, libraries, mut topics } = describe(&file).map_err(failed)?;
     for (name, flow) in &app.flows {
         if !flows.contains_key(name) {
-            return Err(failed(format!("it has no flow '{name}', but {APP_TOML} configures one")));
+            return Err(failed(format!("the file has no flow '{name}', but {APP_TOML} configures one")));
         }
         if !flow.settings.entry.is_empty()
             || !flow.args.is_empty()

@@ -116,6 +116,7 @@ impl StagingDir {
         Ok(inspection.manifest)
     }
 
+    /// Creates the parent directories of an entry, and returns the entry's path in the staging directory.
     fn create_parents(&self, file: &FileEntry) -> Result<PathBuf, ArchiveError> {
         let path = self.0.join(&file.path);
         fs::create_dir_all(path.parent().unwrap_or(&self.0))

@@ -15,6 +15,7 @@ const QUICK_INSTANCES: u32 = 3;
 /// The flow exits at once, so that idle processes do not load the machine.
 const MANIFEST: &str = "[flows.main]\nentry = [\"./run.sh\"]\nargs.site = \"\"\n";
 
+/// Runs the `apply` benchmark with a file of `instances` unchanged instances.
 pub(crate) async fn apply(instances: u32, timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
     let [build] = builds else { anyhow::bail!("this benchmark measures one build; omit --against") };
     let instances = if timing.quick { QUICK_INSTANCES } else { instances };

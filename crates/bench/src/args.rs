@@ -114,7 +114,7 @@ pub(crate) enum Command {
     OtherEnd(RemoteEnd),
 }
 
-/// `longshore-bench edge`
+/// Arguments of `longshore-bench edge`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Edge {
     /// The scheduler to compare with; needs `nomad` on the PATH
@@ -122,7 +122,7 @@ pub(crate) struct Edge {
     pub(crate) peer: Option<String>,
 }
 
-/// `longshore-bench topic`
+/// Arguments of `longshore-bench topic`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Topic {
     /// The store to compare with; needs `nats-server` 2.10 or later
@@ -142,7 +142,7 @@ pub(crate) struct Topic {
     pub(crate) data: Option<PathBuf>,
 }
 
-/// `longshore-bench rpc`
+/// Arguments of `longshore-bench rpc`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Rpc {
     /// Transports to benchmark
@@ -153,7 +153,7 @@ pub(crate) struct Rpc {
     pub(crate) in_flight: Vec<u32>,
 }
 
-/// `longshore-bench push`
+/// Arguments of `longshore-bench push`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Push {
     /// Size of the archive in MiB or with a unit, up to 1GiB
@@ -162,7 +162,7 @@ pub(crate) struct Push {
     /// Transports to benchmark
     #[arg(long, alias = "transport", value_delimiter = ',', default_value = "tcp,tls,wss")]
     pub(crate) transports: Vec<Transport>,
-    /// Instead, measure requests to the worker during a transfer over a 100 Mbit/s link; needs root, `ip` and `tc`
+    /// Measure request latency, not throughput, during a transfer over a 100 Mbit/s link; needs root, `ip` and `tc`
     #[arg(long, alias = "link")]
     pub(crate) line: bool,
 }
@@ -171,11 +171,11 @@ fn parse_mebibytes(text: &str) -> Result<u32, String> {
     match text.parse().or_else(|_| longshore_input::parse_size(text).map(|bytes| bytes.div_ceil(1 << 20)))? {
         // The archive's headers must also fit within the 1 GiB limit.
         size @ 1..=1024 => Ok(size.min(1023) as u32),
-        _ => Err("the size must be 1MiB to 1GiB".to_owned()),
+        _ => Err("the size must be between 1MiB and 1GiB".to_owned()),
     }
 }
 
-/// `longshore-bench workers`
+/// Arguments of `longshore-bench workers`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Workers {
     /// Number of workers
@@ -192,7 +192,7 @@ pub(crate) struct Workers {
     pub(crate) settle: Duration,
 }
 
-/// `longshore-bench dashboard`
+/// Arguments of `longshore-bench dashboard`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Dashboard {
     /// Number of workers
@@ -203,7 +203,7 @@ pub(crate) struct Dashboard {
     pub(crate) settle: Duration,
 }
 
-/// `longshore-bench fanout`
+/// Arguments of `longshore-bench fanout`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Fanout {
     /// Number of workers [default: 10000, or 50 with --peer]
@@ -212,7 +212,7 @@ pub(crate) struct Fanout {
     /// Transport that the workers use
     #[arg(long, default_value = "wss")]
     pub(crate) transport: Transport,
-    /// Instead, run a command and send a file to real workers, and compare with the same number of Salt minions
+    /// Use real workers: run a command and send a file, and compare with the same number of Salt minions
     #[arg(long)]
     pub(crate) peer: Option<FleetPeer>,
 }
@@ -224,7 +224,7 @@ pub(crate) enum FleetPeer {
     Salt,
 }
 
-/// `longshore-bench kv`
+/// Arguments of `longshore-bench kv`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Kv {
     /// Numbers of concurrent clients
@@ -243,10 +243,10 @@ pub(crate) struct Kv {
     /// Stores to compare with; three nodes of each are started on this machine
     #[arg(long, value_delimiter = ',')]
     pub(crate) peer: Vec<KvPeer>,
-    /// Instead, measure a node's memory with this many keys, and the time until a killed cluster serves reads again
+    /// Measure memory usage and restart time with this many keys, instead of throughput
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=900_000))]
     pub(crate) keys: Option<u32>,
-    /// Instead, kill the leader in every round and measure how long no write is acknowledged
+    /// Kill the leader in every round and measure the write outage, instead of throughput
     #[arg(long, conflicts_with = "keys")]
     pub(crate) kill_leader: bool,
     /// Same as --kill-leader --rounds COUNT
@@ -281,7 +281,7 @@ pub(crate) enum KvPeer {
     Etcd,
 }
 
-/// `longshore-bench other-end`
+/// Arguments of `longshore-bench other-end`
 #[derive(Debug, clap::Args)]
 pub(crate) struct RemoteEnd {
     /// Role of this process

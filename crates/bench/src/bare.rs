@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, Command};
 
+/// The size of each benchmark request and response.
 pub(crate) const MESSAGE_BYTES: usize = 64;
 const BUFFER_BYTES: usize = 64 * 1024;
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,7 +50,7 @@ async fn connect(transport: Transport, address: SocketAddr) -> anyhow::Result<Bo
 /// A transport connection to a child process, without a session.
 pub(crate) struct BareConnection {
     io: Box<dyn Io>,
-    /// Killed on drop.
+    /// The remote-end processes, which are killed on drop.
     _children: Vec<Child>,
 }
 

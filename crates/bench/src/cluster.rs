@@ -193,6 +193,7 @@ impl Cluster {
         )
     }
 
+    /// Writes a node's configuration file, and returns the node's process definition without starting it.
     fn node(&self, name: &str, config: &str, address: SocketAddr, namespace: Option<&str>) -> anyhow::Result<Node> {
         let file = self.dir.path().join(format!("{name}.toml"));
         std::fs::write(&file, config)?;
@@ -222,6 +223,7 @@ impl Cluster {
         self.dir.path()
     }
 
+    /// Returns the URL of the Unix API socket of control node `index`.
     fn socket(&self, index: usize) -> String {
         format!("unix://{}/{}/api.sock", self.dir.path().display(), control_name(index))
     }

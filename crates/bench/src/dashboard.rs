@@ -42,11 +42,12 @@ const OBSERVER_SCRIPT: &str = "window.firstScreen = new Promise((resolve) => {
 
 /// The name and unit of each case, in the order of the values that the observer script returns.
 const CASES: [(&str, &str); 3] = [
-    ("from opening the link to the complete first screen", "s"),
-    ("data from the API", "KB"),
-    ("files of the page", "KB"),
+    ("time from opening the link until the first screen is complete", "s"),
+    ("API data transferred", "KB"),
+    ("static files transferred", "KB"),
 ];
 
+/// Runs the `dashboard` benchmark: the load time and transfer size of the first screen.
 pub(crate) async fn dashboard(args: &Dashboard, timing: Timing, build: &Build) -> anyhow::Result<Vec<Case>> {
     let count = if timing.quick { 5 } else { args.count };
     let mut cluster = Cluster::start(build, None, 3, &[Transport::Tcp]).await?;
@@ -61,8 +62,8 @@ pub(crate) async fn dashboard(args: &Dashboard, timing: Timing, build: &Build) -
         browser.devtools("Network.clearBrowserCache", json!({})).await?;
         browser.post("url", json!({"url": link.url})).await?;
         let result = browser.post("execute/sync", json!({"script": "return firstScreen", "args": []})).await?;
-        let figures: [f64; 3] =
-            serde_json::from_value(result.clone()).with_context(|| format!("the page reported {result}"))?;
+        let figures: [f64; 3] = serde_json::from_value(result.clone())
+            .with_context(|| format!("the dashboard failed to load: {result}"))?;
         for (case, figure) in cases.iter_mut().zip(figures) {
             case.add_round(vec![Sample::value(figure)]);
         }
@@ -102,6 +103,7 @@ async fn populate(cluster: &mut Cluster, count: u32) -> anyhow::Result<Fleet> {
 struct Browser {
     driver: Child,
     address: SocketAddr,
+    /// The URL path prefix of the WebDriver session.
     session_path: String,
 }
 
@@ -138,10 +140,12 @@ impl Browser {
         Ok(browser)
     }
 
+    /// Runs a Chrome DevTools Protocol command.
     async fn devtools(&self, command: &str, parameters: Value) -> anyhow::Result<Value> {
         self.post("goog/cdp/execute", json!({"cmd": command, "params": parameters})).await
     }
 
+    /// Sends a WebDriver command and returns its result value.
     async fn post(&self, command: &str, body: Value) -> anyhow::Result<Value> {
         let mut connection = Connection::open(self.address).await?;
         let path = format!("{}/{command}", self.session_path);

@@ -49,17 +49,21 @@ trait Scheduler {
 
 /// The results for one scheduler.
 struct Measurements {
+    /// The memory of a worker without tasks, in MiB.
     idle_mib: f64,
+    /// The seconds from the start request until the tasks run, for each round.
     start_s: Vec<f64>,
+    /// The memory of a worker with tasks, in MiB.
     busy_mib: f64,
-    /// One value for each worker with tasks.
+    /// The idle traffic in MB per day, for each worker with tasks.
     daily_mb: Vec<f64>,
-    /// One value for each lease setting.
+    /// The failover time in seconds, for each lease setting.
     failover_s: Vec<f64>,
 }
 
+/// Runs the `edge` benchmark: start time, memory, idle traffic and failover.
 pub(crate) async fn edge(args: &Edge, timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
-    let [build] = builds else { anyhow::bail!("`edge` measures one build; run it once for each") };
+    let [build] = builds else { anyhow::bail!("`edge` measures one build; omit --against") };
     if args.peer.is_some() {
         nomad::check_installed()?;
     }
@@ -89,6 +93,7 @@ pub(crate) async fn edge(args: &Edge, timing: Timing, builds: &[Build]) -> anyho
     Ok(cases(&ours, peer.as_ref()))
 }
 
+/// Converts the measurements of Longshore and of the optional peer into reportable cases.
 fn cases(ours: &Measurements, peer: Option<&Measurements>) -> Vec<Case> {
     let others = Vec::from_iter(peer.map(|_| Comparison::Peer("nomad".to_owned())));
     let case = |name: &str, unit, rounds: usize, figure: &dyn Fn(&Measurements, usize) -> f64| {
@@ -101,13 +106,15 @@ fn cases(ours: &Measurements, peer: Option<&Measurements>) -> Vec<Case> {
     // The peer has a single result where Longshore has one for each setting.
     let setting = |figures: &[f64], index: usize| figures[index.min(figures.len() - 1)];
     let mut cases = vec![
-        case("request until the tasks run", "s", ours.start_s.len(), &|side, round| side.start_s[round]),
+        case("time from the start request until the tasks run", "s", ours.start_s.len(), &|side, round| {
+            side.start_s[round]
+        }),
         case("anonymous memory of an idle worker", "MiB", 1, &|side, _| side.idle_mib),
         case("anonymous memory of a worker with 10 tasks", "MiB", 1, &|side, _| side.busy_mib),
         case("idle traffic with 10 tasks", "MB/day", 1, &|side, _| setting(&side.daily_mb, 0)),
-        case("the same with worker.metered", "MB/day", 1, &|side, _| setting(&side.daily_mb, 1)),
+        case("idle traffic with 10 tasks and worker.metered", "MB/day", 1, &|side, _| setting(&side.daily_mb, 1)),
     ];
-    let failovers = ["cut until an exclusive task runs elsewhere, --lease 6s", "the same with the default lease"];
+    let failovers = ["exclusive task failover time, --lease 6s", "exclusive task failover time, default lease"];
     for (index, name) in failovers.into_iter().enumerate().take(ours.failover_s.len()) {
         cases.push(case(name, "s", 1, &|side, _| setting(&side.failover_s, index)));
     }
@@ -116,7 +123,9 @@ fn cases(ours: &Measurements, peer: Option<&Measurements>) -> Vec<Case> {
 
 /// The benchmark run for one scheduler.
 struct Run<'a> {
+    /// The network namespaces that host the nodes.
     net: &'a Net,
+    /// The directory in which each task creates a marker file when it starts.
     marker_dir: &'a Path,
     timing: Timing,
 }

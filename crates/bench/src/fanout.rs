@@ -42,9 +42,10 @@ const CASES: [(&str, &str); 8] = [
     ("`unknown` responses", "responses"),
     ("missing or incorrect responses", "responses"),
     ("leader killed: time until all workers have an owner again", "s"),
-    ("handshakes in that time, per worker of the killed node", "handshakes"),
+    ("handshakes during failover, per worker of the killed node", "handshakes"),
 ];
 
+/// Runs the `fanout` benchmark: requests to all workers while the leader is killed.
 pub(crate) async fn fanout(args: &Fanout, timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
     if args.peer.is_some() {
         return salt::compare_with_salt(args, timing, builds).await;
@@ -152,7 +153,7 @@ async fn wait_for_distribution(fleet: &Fleet, predicate: impl Fn(&[u32]) -> bool
         let error = fleet.last_error();
         anyhow::ensure!(
             start.elapsed() < ATTACH_TIMEOUT,
-            "after {ATTACH_TIMEOUT:?} the control nodes have {spread:?} workers: {error}"
+            "workers did not attach as expected within {ATTACH_TIMEOUT:?} (per control node: {spread:?}): {error}"
         );
         sleep(POLL_INTERVAL).await;
     }

@@ -158,6 +158,7 @@ pub(crate) fn print(cases: &[Case], json: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Formats one JSON report as the cells of a table row.
 fn row(report: &Value) -> [String; 11] {
     let cell = |value: &Value| match value {
         Value::Null => "-".to_owned(),

@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
+/// An HTTP/1.1 client connection without TLS.
 pub(crate) struct Connection {
     sender: SendRequest<Full<Bytes>>,
     /// The task that drives the connection. It is aborted on drop.

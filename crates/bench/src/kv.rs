@@ -27,6 +27,7 @@ fn key_name(number: u32) -> String {
     format!("bench/{number:06}")
 }
 
+/// Runs the `kv` benchmark that the arguments select: throughput, memory or failover.
 pub(crate) async fn kv(args: &Kv, timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
     let data = args.data.as_deref();
     let mut stores = Vec::new();
@@ -62,7 +63,7 @@ async fn measure_throughput(
     let mut cases = Vec::new();
     for operation in &args.operations {
         let (name, request, baseline) = match operation {
-            Operation::Put => ("put", Request::Put, "fdatasync of 256 bytes, one after the other"),
+            Operation::Put => ("put", Request::Put, "sequential fdatasync of 256 bytes"),
             Operation::Get => ("get linearizable", Request::Get, "livez"),
             Operation::GetLocal => ("get local", Request::GetLocal, "livez"),
         };

@@ -13,6 +13,7 @@ use tokio::process::{Child, Command};
 /// The clock tick rate of `/proc/PID/stat`, which is the same on every Linux platform that Longshore supports.
 const TICKS_PER_SECOND: f64 = 100.0;
 
+/// A server process of Longshore or of another system, killed on drop.
 pub(crate) struct Node {
     /// The path of the executable, or a name to look up on the PATH.
     pub(crate) executable: PathBuf,

@@ -14,6 +14,7 @@ use std::io::{Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::{Duration, Instant};
 
+/// Runs the `push` benchmark: archive transfer to a worker.
 pub(crate) async fn push(args: &Push, timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
     let size = if timing.quick { 4 } else { args.size };
     let mut cases = Vec::new();

@@ -9,6 +9,7 @@ use crate::session;
 use longshore_transport::Session;
 use longshore_wire::{NodeId, Role};
 
+/// Runs the `rpc` benchmark: request round trips to a worker.
 pub(crate) async fn rpc(args: &Rpc, timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
     let mut others: Vec<Comparison> = builds.iter().skip(1).map(|build| Comparison::Peer(build.name.clone())).collect();
     others.push(Comparison::Baseline("bare relay"));

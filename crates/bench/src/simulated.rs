@@ -36,10 +36,11 @@ const FIRST_SOURCE_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 16, 0, 1);
 /// A set of simulated workers.
 pub(crate) struct Fleet {
     shared: Arc<Shared>,
-    /// Aborted on drop.
+    /// The workers' async tasks, which are aborted on drop.
     workers: JoinSet<()>,
 }
 
+/// The configuration and counters that all simulated workers share.
 struct Shared {
     /// The endpoint of each control node, by index.
     endpoints: Vec<Endpoint>,
@@ -48,6 +49,7 @@ struct Shared {
     attached: Vec<AtomicU32>,
     lost_sessions: AtomicU32,
     failed_attempts: AtomicU32,
+    /// The number of connections opened so far.
     connections: AtomicU32,
     last_error: Mutex<String>,
     /// How many requests each worker has executed.
@@ -145,11 +147,13 @@ impl Shared {
     }
 }
 
+/// One simulated worker.
 struct Worker {
     shared: Arc<Shared>,
     number: usize,
     labels: Labels,
     identity: Identity,
+    /// A random id that identifies this simulated process start.
     boot: RequestId,
     dial: DialOptions,
     jobs: Arc<Jobs>,
@@ -215,7 +219,7 @@ impl Worker {
             let reply = session
                 .request(class::ATTACH, encode(&self.attach_request()), REQUEST_TIMEOUT)
                 .await
-                .context("attach")?;
+                .context("the attach request failed")?;
             match decode(&reply)? {
                 AttachReply::Accepted(_) => return Ok((node, session)),
                 AttachReply::Wait { retry_after_ms, reason } => {
@@ -228,7 +232,7 @@ impl Worker {
                 }
             }
         }
-        anyhow::bail!("redirected {MAX_REDIRECTS} times: the owner is changing")
+        anyhow::bail!("cannot attach after {MAX_REDIRECTS} redirects: the worker's owner keeps changing")
     }
 
     fn attach_request(&self) -> Attach {
@@ -268,6 +272,7 @@ impl Worker {
     }
 }
 
+/// Returns the status report of a ready worker without tasks.
 fn report() -> Report {
     Report { state: NodeState::Ready, tasks: Vec::new(), archives: Vec::new() }
 }

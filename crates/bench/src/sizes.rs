@@ -18,6 +18,7 @@ const PAUSED_TASKS: usize = 100;
 const LOG_BYTES_METRIC: &str = "longshore_raft_log_bytes";
 const BULK_SENT_METRIC: &str = "longshore_session_bytes_total{direction=\"sent\",kind=\"bulk\"}";
 
+/// Runs the `sizes` benchmark: Raft log bytes per task restart, and download bytes per binary.
 pub(crate) async fn sizes(timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
     let [build] = builds else { anyhow::bail!("this benchmark measures one build; omit --against") };
     let mut cluster = Cluster::start(build, None, 1, &[Transport::Wss]).await?;
@@ -45,7 +46,7 @@ async fn measure_restart(cluster: &mut Cluster, timing: Timing) -> anyhow::Resul
     let with_others = restart_bytes(cluster, &task, timing).await?;
     // Stop the task, because it would outlive a killed worker.
     cluster.run(&["flow", "stop", "restarted", "--wait"]).await?;
-    let name = format!("log written for one `task restart` beside {count} tasks");
+    let name = format!("Raft log written for one `task restart` with {count} other tasks");
     let mut case = Case::new(name, "bytes", PrimaryMetric::Rate, &[Comparison::Baseline("alone")]);
     for (with_others, alone) in with_others.into_iter().zip(alone) {
         case.add_round(vec![with_others, alone]);
@@ -69,17 +70,18 @@ fn count_in_state(tasks: &[Task], state: TaskState) -> usize {
     tasks.iter().filter(|task| task.state == state).count()
 }
 
-/// `file send` uses the same transfer path as `node upgrade`, but does not replace the worker's binary.
+/// Measures the bytes sent to deliver a binary, using `file send`, which shares its transfer path with `node upgrade`.
 async fn measure_download(cluster: &Cluster, binary: &Path) -> anyhow::Result<Case> {
     let before = metric(cluster, BULK_SENT_METRIC).await?;
     cluster.run(&["file", "send", &binary.to_string_lossy(), "--all"]).await?;
     let bytes = [metric(cluster, BULK_SENT_METRIC).await? - before, fs::metadata(binary)?.len() as f64];
-    let name = "download of the program, without the headers of TCP and TLS";
+    let name = "download size of the binary, excluding TCP and TLS headers";
     let mut case = Case::new(name, "MB", PrimaryMetric::Rate, &[Comparison::Peer("the file".to_owned())]);
     case.add_round(bytes.map(|bytes| Sample::value(bytes / 1e6)).to_vec());
     Ok(case)
 }
 
+/// Reads the current value of a metric from the first control node.
 async fn metric(cluster: &Cluster, name: &str) -> anyhow::Result<f64> {
     let text = cluster.api(0)?.call(health::METRICS, []).send().await?.bytes().await?;
     let value = std::str::from_utf8(&text)?.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());

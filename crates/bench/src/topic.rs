@@ -27,6 +27,7 @@ const RETAINED_RECORDS: i64 = 200_000;
 /// The timeout for one round of deliveries.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// Runs the `topic` benchmark: appends, and delivery to followers.
 pub(crate) async fn topic(args: &Topic, timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
     if let Some(records) = args.stored {
         return growth::growth(args, records, timing, &builds[0]).await;
@@ -74,6 +75,7 @@ pub(crate) async fn topic(args: &Topic, timing: Timing, builds: &[Build]) -> any
     Ok(cases)
 }
 
+/// Starts a cluster, and creates the benchmark topic with a retention of `retained` records.
 async fn start(args: &Topic, build: &Build, retained: i64) -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::start(build, args.data.as_deref(), NODES, &[Transport::Tcp]).await?;
     // The built-in topic exists once the feature level has risen.

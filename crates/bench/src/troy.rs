@@ -13,7 +13,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
-/// This many events fit within the default topic quota even if none is consumed.
+/// The number of events per round. They fit within the default topic quota even if none is consumed.
 const EVENTS: u32 = 500_000;
 const QUICK_EVENTS: u32 = 20_000;
 const FLOW_TIMEOUT: Duration = Duration::from_secs(300);
@@ -50,13 +50,16 @@ const FLOW: &str = r#"
   connect /connector/input to /pipeline/route; connect /pipeline/work to /connector/output;
   connect /pipeline/route/mark to /connector/stopwatch; connect /pipeline/work/mark to /connector/stopwatch;
 "#;
+/// The Troy statement that connects the two pipelines directly.
 const LOCAL: &str = "connect /pipeline/route to /pipeline/work;";
+/// The Troy statements that connect the two pipelines through a topic.
 const ROUTED: &str = r#"
   define connector topic from cluster_topic with codec = "json", config = {"topic": "routed"} end;
   create connector topic;
   connect /pipeline/route to /connector/topic; connect /connector/topic to /pipeline/work;
 "#;
 
+/// Runs the `troy` benchmark: the throughput of a flow with and without a topic.
 pub(crate) async fn troy(timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
     let [build] = builds else { anyhow::bail!("this benchmark measures one build; omit --against") };
     let events = if timing.quick { QUICK_EVENTS } else { EVENTS };
@@ -97,6 +100,7 @@ pub(crate) async fn troy(timing: Timing, builds: &[Build]) -> anyhow::Result<Vec
     Ok(vec![case])
 }
 
+/// Returns one sample sensor event as a JSON line.
 fn event(id: u32) -> String {
     let site = id % 100;
     let celsius = id % 40;

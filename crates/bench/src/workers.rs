@@ -16,15 +16,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The name and unit of each case, in the order of the values that [`measure`] returns.
 const CASES: [(&str, &str); 7] = [
-    ("first arrival: until all workers are attached", "s"),
+    ("initial connection: time until all workers are attached", "s"),
     ("memory of the control node per idle worker", "KiB"),
     ("CPU usage of the control node with idle workers", "% of a core"),
     ("sessions lost while idle", "sessions"),
-    ("control node killed and started again: until all workers are attached", "s"),
-    ("CPU time of the control node during that restart", "s"),
-    ("failed connection attempts during that restart", "attempts"),
+    ("control node killed and restarted: time until all workers are attached", "s"),
+    ("CPU time of the control node while workers reconnect after its restart", "s"),
+    ("failed connection attempts after the control node's restart", "attempts"),
 ];
 
+/// Runs the `workers` benchmark: idle resource usage and reconnection time.
 pub(crate) async fn workers(args: &Workers, timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
     let others: Vec<Comparison> = builds.iter().skip(1).map(|build| Comparison::Peer(build.name.clone())).collect();
     let mut sides = Vec::new();
@@ -40,6 +41,7 @@ pub(crate) async fn workers(args: &Workers, timing: Timing, builds: &[Build]) ->
     Ok(cases.collect())
 }
 
+/// Measures one build, and returns one value for each entry of `CASES`.
 async fn measure(args: &Workers, timing: Timing, build: &Build) -> anyhow::Result<[f64; 7]> {
     let count = if timing.quick { 5 } else { args.count };
     let idle = if timing.quick { timing.time } else { args.idle };
@@ -93,7 +95,7 @@ async fn wait_until_attached(fleet: &Fleet, count: u32, min_lost_sessions: u32) 
         let error = fleet.last_error();
         anyhow::ensure!(
             start.elapsed() < ATTACH_TIMEOUT,
-            "{attached} of {count} workers attached in {ATTACH_TIMEOUT:?}: {error}"
+            "only {attached} of {count} workers attached within {ATTACH_TIMEOUT:?}; last error: {error}"
         );
         sleep(POLL_INTERVAL).await;
     }

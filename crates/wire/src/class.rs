@@ -76,7 +76,7 @@ pub const CUT_OFF: &str = "cut_off";
 /// The worker's credential is being rotated, and the worker still uses the old secret.
 /// [`NewSecret`](crate::credential::NewSecret).
 pub const NEW_SECRET: &str = "new_secret";
-/// Opaque bytes that let a restored cluster recognize this session's secret. The worker sends them in later hellos.
+/// An opaque admission ticket, which the worker sends in later hellos so that a restored cluster recognizes its secret.
 pub const TICKET: &str = "ticket";
 /// The owner requests an archive download. [`ArchiveHead`](crate::worker::ArchiveHead) → whether the worker has it.
 pub const FETCH: &str = "fetch";

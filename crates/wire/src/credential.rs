@@ -39,7 +39,7 @@ pub struct Verifier {
 /// Instructs a worker to generate its own secret, because its credential is being rotated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewSecret {
-    /// The number of the credential's newest secret, which the worker's own secret replaces.
+    /// The version number of the credential's newest secret, which the worker's own secret replaces.
     pub secret: u32,
     /// Salt of the credential.
     #[serde(with = "serde_bytes")]
@@ -51,7 +51,7 @@ pub struct NewSecret {
 /// Registers the secret that a worker generated for itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnSecret {
-    /// Copied from [`NewSecret::secret`].
+    /// The version number of the secret being replaced, copied from [`NewSecret::secret`].
     pub secret: u32,
     /// The new secret's [`Verifier`], sealed with the session key.
     #[serde(with = "serde_bytes")]
@@ -115,7 +115,7 @@ impl FromStr for JoinToken {
             Some([cluster, name, secret]) if [cluster, name, secret].iter().all(|part| !part.is_empty()) => {
                 Ok(Self { cluster: (*cluster).to_owned(), name: (*name).to_owned(), secret: (*secret).to_owned() })
             }
-            _ => Err("this is not a join token; create one with `longshore token create NAME --scope join`"),
+            _ => Err("invalid join token; create one with `longshore token create NAME --scope join`"),
         }
     }
 }

@@ -76,9 +76,9 @@ pub enum DataRequest {
 /// Selects data directories on one worker.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DataFilter {
-    /// See [`DataCopy::instance`].
+    /// The instance whose data directories are selected; see [`DataCopy::instance`].
     pub instance: String,
-    /// Required if several apps have had an instance of this name.
+    /// The app's name. Required if several apps have had an instance of this name.
     pub app: Option<String>,
     /// Only the set-aside copy with this id.
     pub copy: Option<u64>,
@@ -102,12 +102,12 @@ pub struct DataCopy {
     pub copy: Option<u64>,
     /// The path on the worker.
     pub path: String,
-    /// The revision of the [`Removal`] that set it aside.
+    /// The revision of the [`Removal`] that set this copy aside.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub removal: Option<u64>,
 }
 
-/// For `skip_serializing_if`. Defaults are omitted because released binaries reject unknown fields.
+/// Whether a value is its type's default. Such fields are not serialized: released binaries reject unknown fields.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

@@ -34,7 +34,7 @@ pub struct MembersPage {
 /// An event that a task adds to the history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskEvent {
-    /// The sender.
+    /// The task that emitted the event.
     pub task: TaskId,
     /// The idempotency key, which makes retries safe.
     pub write: WriteId,

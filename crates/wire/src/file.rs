@@ -25,8 +25,7 @@ pub struct FileWrite {
     /// Whether an existing file retains its permissions, ignoring `mode`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep_mode: bool,
-    /// The file owner: `USER_DIR_NAME`, `USER_DIR_NAME:GROUP` or `:GROUP`, by name or id. An existing file retains
-    /// whichever is omitted.
+    /// The file owner: `USER`, `USER:GROUP` or `:GROUP`, by name or id. An existing file retains whichever is omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
     /// The content to download. If `None`, the worker only checks whether it could write the file.

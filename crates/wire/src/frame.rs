@@ -89,7 +89,7 @@ pub enum FrameError {
     #[error("frame of unknown kind {0}")]
     UnknownKind(u8),
     /// The payload length in the header exceeds the limit for this kind.
-    #[error("{kind:?} frame of {length} bytes; the limit is {}", kind.max_payload())]
+    #[error("{kind:?} frame of {length} bytes is too large; the limit is {}", kind.max_payload())]
     TooLong { kind: Kind, length: u32 },
     /// The message head is truncated, or its class is empty or not UTF-8.
     #[error("incomplete message head")]
@@ -154,6 +154,7 @@ impl<'a> From<&'a str> for Head<'a> {
 }
 
 impl<'a> Head<'a> {
+    /// The size of the head without the class name: request id, worker id and class length.
     const FIXED_BYTES: usize = 33;
 
     /// Size of the encoded head in bytes.
@@ -190,6 +191,7 @@ impl<'a> Head<'a> {
 /// The payload of the frame that closes a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Goodbye {
+    /// Why the session is being closed.
     pub reason: Failure,
     /// The dialer should wait at least this many milliseconds before it reconnects.
     pub retry_after_ms: Option<u64>,

@@ -19,6 +19,7 @@ use std::fmt;
 pub const VERSION: u16 = 1;
 /// Maximum size of a handshake message's body. It bounds the memory that an unauthenticated peer can consume.
 pub const MAX_MESSAGE_BYTES: usize = 4096;
+/// Maximum size of the admission ticket in a `Hello`.
 pub const MAX_TICKET_BYTES: usize = 2048;
 pub const NONCE_BYTES: usize = 32;
 
@@ -53,13 +54,14 @@ pub struct Hello {
     pub cluster_id: Option<ClusterId>,
     /// Name of the credential that the client authenticates with.
     pub credential: String,
+    /// The channel binding that the client's proof uses.
     pub binding: Binding,
     /// Random bytes, new in each handshake.
     #[serde(with = "serde_bytes")]
     pub nonce: [u8; NONCE_BYTES],
     /// The client's release, for display only.
     pub release: String,
-    /// The [ticket](crate::class::TICKET) for the client's secret.
+    /// The [admission ticket](crate::class::TICKET), with which a restored cluster recognizes the client's secret.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_bytes")]
     pub ticket: Option<Vec<u8>>,
 }

@@ -17,7 +17,9 @@ pub const SLOTS: u16 = 1024;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("'{text}' is not a {expected}")]
 pub struct IdError {
+    /// The kind and format of the expected id, for the error message.
     expected: &'static str,
+    /// The invalid input, truncated to 80 characters.
     text: String,
 }
 

@@ -68,6 +68,7 @@ pub struct NodeSummary {
 }
 
 impl NodeInfo {
+    /// Returns the compact form of this information, for the given node's row in a listing.
     pub fn summary(&self, node: NodeId) -> NodeSummary {
         let memory = self.memory;
         let disk = self.disks.first();

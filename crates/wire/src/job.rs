@@ -58,7 +58,7 @@ pub struct JobRequest {
     pub caller: String,
     /// The job is cancelled after this many milliseconds.
     pub timeout_ms: u64,
-    /// How long the job continues while the worker is disconnected and nobody polls it, in milliseconds; at least 15 s.
+    /// How long the job continues while the worker is disconnected and no caller polls it, in milliseconds; at least 15 s.
     #[serde(rename = "away_ms")]
     pub disconnect_grace_ms: u64,
     /// Maximum size of a response part; at least [`MIN_PART_BYTES`].
@@ -69,23 +69,24 @@ pub struct JobRequest {
 /// Fetches a part of a job's response: the next one, or the last one again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartRequest {
+    /// The id of the job whose response is fetched.
     pub job: RequestId,
     /// The 0-based index of the part.
     pub number: u32,
     /// Maximum size of the part.
     #[serde(rename = "part")]
     pub max_part_bytes: u32,
-    /// The boot id of the worker process that the job was sent to. Only that process can confirm that it never received
-    /// it.
+    /// The boot id of the worker process that the job was sent to. Only that process can confirm that the job never
+    /// arrived.
     pub boot: Option<RequestId>,
 }
 
 /// Queries the result of an earlier request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutcomeQuery {
-    /// The [`JobRequest::id`] of that request.
+    /// The [`JobRequest::id`] of the earlier request.
     pub id: RequestId,
-    /// See [`PartRequest::boot`].
+    /// The boot id of the worker process that the request was sent to; see [`PartRequest::boot`].
     pub boot: Option<RequestId>,
 }
 
@@ -125,7 +126,7 @@ pub struct AppRequest {
     /// requests.
     #[serde(default)]
     pub declared: bool,
-    /// See [`DataSpec::app_removed`](crate::data::DataSpec::app_removed).
+    /// The revision at which an app of this name was last removed, or 0. Older app data is not reused.
     #[serde(default, skip_serializing_if = "crate::data::is_default")]
     pub app_removed: u64,
     /// The task that must handle the request; `None` for any task of the app.

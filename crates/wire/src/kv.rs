@@ -190,7 +190,9 @@ impl TxnOp {
 pub struct Txn {
     /// The conditions. An empty list always holds.
     pub compare: Vec<Compare>,
+    /// The operations to execute if all comparisons hold.
     pub then: Vec<TxnOp>,
+    /// The operations to execute if any comparison fails.
     pub otherwise: Vec<TxnOp>,
 }
 

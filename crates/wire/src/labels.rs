@@ -23,7 +23,7 @@ pub enum LabelError {
     #[error("labels '{0}': a name or value is empty (write for example `dc=eu, gpu`)")]
     Empty(String),
     /// An item or key appears twice.
-    #[error("labels: '{0}' appears twice")]
+    #[error("invalid labels: '{0}' appears twice")]
     Repeated(String),
     /// Longer than [`MAX_LABELS_BYTES`].
     #[error("labels are {0} bytes long; the limit is {MAX_LABELS_BYTES}")]

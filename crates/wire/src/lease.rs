@@ -12,10 +12,11 @@ use std::time::Duration;
 pub struct LeaseLength(u64);
 
 impl LeaseLength {
-    /// The margin between SIGKILL and a start on another worker is a third of the length, and must suffice on a busy
-    /// machine.
+    /// The shortest allowed lease. The margin between SIGKILL and a start on another worker is a third of the length,
+    /// and must suffice on a busy machine.
     pub const MIN: Self = Self(5000);
-    /// Also the maximum. If the outstanding leases are unknown, as after a restore, the leader assumes this length.
+    /// The default lease length, which is also the maximum. If the outstanding leases are unknown, as after a restore,
+    /// the leader assumes this length.
     pub const DEFAULT: Self = Self(LEASE_TERM_MS);
 
     /// Milliseconds from the lease request to SIGTERM.
@@ -61,7 +62,7 @@ impl TryFrom<u64> for LeaseLength {
         if (Self::MIN.0..=Self::DEFAULT.0).contains(&millis) {
             return Ok(Self(millis));
         }
-        Err(format!("a lease lasts from {} to {}", Self::MIN, Self::DEFAULT))
+        Err(format!("lease duration must be from {} to {}", Self::MIN, Self::DEFAULT))
     }
 }
 
@@ -95,7 +96,7 @@ mod tests {
     #[test]
     fn out_of_range_length_is_rejected_with_the_valid_range() {
         for millis in [0, 4999, 30_001, u64::MAX] {
-            assert_eq!(LeaseLength::try_from(millis).unwrap_err(), "a lease lasts from 5 s to 30 s");
+            assert_eq!(LeaseLength::try_from(millis).unwrap_err(), "lease duration must be from 5 s to 30 s");
             assert!(decode::<LeaseLength>(&encode(&millis)).is_err());
         }
         assert_eq!(decode::<LeaseLength>(&encode(&6500)).unwrap().to_string(), "6.5 s");

@@ -5,21 +5,21 @@
 
 /// The initial level of a new cluster.
 pub const FIRST: u32 = 1;
-/// Release 0.1.0. This level is assumed for a node that reports none.
+/// The feature level of release 0.1.0. It is assumed for a node that reports none.
 pub const FLEET: u32 = 2;
-/// The cluster records each worker's level.
+/// The feature level from which the cluster records each worker's level.
 pub const WORKER_LEVELS: u32 = 3;
-/// Data policies, admission after a restore, resumable archives, numeric selectors.
+/// The feature level that adds data policies, admission after a restore, resumable archives and numeric selectors.
 pub const DURABLE_WORKERS: u32 = 4;
-/// Topics, the event history and webhooks.
+/// The feature level that adds topics, the event history and webhooks.
 pub const TOPICS: u32 = 5;
-/// Templates, secrets, health checks, schedules and numbered specifications.
+/// The feature level that adds templates, secrets, health checks, schedules and numbered specifications.
 pub const TASK_CONFIG: u32 = 6;
-/// Heartbeats; reports and commits that carry only changes.
+/// The feature level that adds heartbeats, and reports and commits that carry only changes.
 pub const HEARTBEATS: u32 = 7;
-/// Leases with a non-default length. They are granted in heartbeat replies.
+/// The feature level that adds leases with a non-default length. They are granted in heartbeat replies.
 pub const SHORT_LEASES: u32 = HEARTBEATS;
-/// Tokens with a selector, and the scope `metrics`.
+/// The feature level that adds tokens with a selector, and the scope `metrics`.
 pub const SITE_TOKENS: u32 = 8;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = SITE_TOKENS;

@@ -89,7 +89,7 @@ impl FromStr for Role {
             "control" => Ok(Self::Control),
             "worker" => Ok(Self::Worker),
             "client" => Ok(Self::Client),
-            other => Err(format!("'{other}' is not a role; roles are control, worker, client")),
+            other => Err(format!("'{other}' is not a role; expected control, worker or client")),
         }
     }
 }

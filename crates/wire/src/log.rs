@@ -16,7 +16,7 @@ pub struct LogRequest {
     pub tail: Option<u64>,
     /// Returns only this run of the task. Runs are numbered from 1.
     pub run: Option<u32>,
-    /// The page ends with the line that reaches this size.
+    /// The target page size in bytes. The page ends with the line that reaches it.
     pub bytes: u32,
 }
 

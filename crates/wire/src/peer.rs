@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 /// A leader's request to a voter to confirm that it is still the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfirmLeaderRequest {
+    /// The node that claims to be the leader in `term`.
     pub leader: NodeId,
     pub term: u64,
 }
@@ -32,11 +33,11 @@ pub struct NodeHealth {
     pub log_bytes: u64,
     /// The last log index included in the newest snapshot.
     pub snapshot: Option<u64>,
-    /// The age of that snapshot.
+    /// The age of the newest snapshot, in milliseconds.
     pub snapshot_age_ms: Option<u64>,
     /// Free bytes on the file system of the data directory.
     pub disk_free: Option<u64>,
-    /// Total bytes of that file system.
+    /// Total bytes of the file system of the data directory.
     pub disk_total: Option<u64>,
     /// Whether free space is too low for the node to be leader.
     #[serde(default)]
@@ -46,6 +47,7 @@ pub struct NodeHealth {
 /// Opens a stream to a worker's owner that carries the worker's own connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tunnel {
+    /// The worker whose connection is relayed.
     pub worker: NodeId,
     /// The worker's source address.
     pub origin: Option<SocketAddr>,
@@ -63,7 +65,7 @@ pub struct CredentialUseRequest {
 pub struct CredentialReport {
     /// The credential with which the node itself dials other control nodes.
     pub own: String,
-    /// The number of the secret that the node holds for that credential; 0 if it matches no known secret.
+    /// The version number of the secret that the node holds for that credential; 0 if it matches no known secret.
     pub own_secret: u32,
     /// The credentials that the node's sessions use.
     pub uses: Vec<CredentialUse>,
@@ -73,19 +75,20 @@ pub struct CredentialReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CredentialUse {
     pub credential: String,
-    /// Number of the secret.
+    /// The version number of the credential's secret; it increases with each rotation.
     pub secret: u32,
     /// The number of live sessions that authenticated with this secret.
     pub sessions: u64,
     /// The time of last use since the node started, in Unix milliseconds.
     pub last_used_ms: u64,
-    /// The nodes of those sessions, if requested; at most 1,000.
+    /// The nodes that are connected with this secret, if requested; at most 1,000.
     pub nodes: Vec<NodeId>,
 }
 
 /// A control node's request to register with the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Join {
+    /// The id of the joining control node.
     pub node: NodeId,
     pub name: String,
     /// A random id generated at each process start.
@@ -120,7 +123,7 @@ pub struct ReadIndex {
 /// response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotStream {
-    /// Encoded vote and metadata.
+    /// The sender's Raft vote and the snapshot's metadata, encoded.
     #[serde(with = "serde_bytes")]
     pub head: Vec<u8>,
     /// Size of the snapshot in bytes.

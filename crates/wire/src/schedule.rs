@@ -13,7 +13,7 @@ pub const MAX_RUN_HISTORY: usize = 10;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Schedule {
-    /// Five fields, or six with seconds first.
+    /// The cron expression: five fields, or six with seconds first.
     pub cron: String,
     /// An IANA time zone name.
     pub time_zone: String,
@@ -25,7 +25,7 @@ pub struct Schedule {
 /// The run history of a scheduled task on its worker, across all revisions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleStatus {
-    /// The next tick, while the task waits for it.
+    /// The next scheduled run time in Unix milliseconds; `None` unless the task is waiting for it.
     pub next_ms: Option<u64>,
     /// The number of finished runs.
     pub runs: u64,
@@ -43,11 +43,12 @@ pub struct ScheduleStatus {
 pub struct RunResult {
     /// The revision that ran.
     pub revision: u64,
-    /// The tick that triggered the run, if any.
+    /// The scheduled time that triggered the run, in Unix milliseconds, if any.
     pub tick_ms: Option<u64>,
     /// Whether an operator requested the run.
     #[serde(default, skip_serializing_if = "is_default")]
     pub requested: bool,
+    /// The start time, in Unix milliseconds.
     pub started_ms: u64,
     pub duration_ms: u64,
     /// See [`TaskStatus::exit_code`](crate::task::TaskStatus::exit_code).
@@ -59,12 +60,13 @@ pub struct RunResult {
     pub skipped: u32,
 }
 
-/// A leased task's request for permission to run a tick.
+/// An exclusive task's request for permission to execute one scheduled run (a cron tick).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TickClaim {
     pub task: TaskId,
     /// The task's revision, which fences the claim.
     pub revision: u64,
+    /// The scheduled time of the run, in Unix milliseconds.
     pub tick_ms: u64,
     /// An idempotency token: the same in every retry of this claim, and different in the worker's later claims.
     pub token: u64,

@@ -35,7 +35,7 @@ pub fn check_name(name: &str) -> Result<(), &'static str> {
     {
         return Ok(());
     }
-    Err("a secret's name has 1 to 64 letters, digits and - _ . and starts with a letter or digit")
+    Err("a secret's name must have 1 to 64 letters, digits or - _ . and start with a letter or digit")
 }
 
 /// Checks that a value can be passed as an environment variable.
@@ -44,7 +44,7 @@ pub fn check_name(name: &str) -> Result<(), &'static str> {
 /// Returns a message that does not contain the value.
 pub fn check_value(value: &[u8]) -> Result<(), &'static str> {
     match str::from_utf8(value) {
-        _ if value.len() > MAX_SECRET_BYTES => Err("the value is too long; a secret has at most 64 KiB"),
+        _ if value.len() > MAX_SECRET_BYTES => Err("the secret value is too long; the limit is 64 KiB"),
         Ok("") => Err("the value is empty"),
         Ok(text) if !text.contains('\0') => Ok(()),
         _ => Err("the value is not UTF-8 text; encode binary data with base64"),

@@ -37,7 +37,7 @@ pub struct TaskSettings {
     pub env: BTreeMap<String, String>,
     /// The archive path of each rendered file's template, by file name.
     pub files: BTreeMap<String, String>,
-    /// The name of the secret that holds `USER_DIR_NAME:PASSWORD` for the image's registry.
+    /// The name of the secret that holds `USER:PASSWORD` for the image's registry.
     pub registry_login: Option<String>,
 }
 

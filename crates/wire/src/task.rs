@@ -249,7 +249,9 @@ pub struct TaskSpec {
     pub version: u32,
     /// The SHA-256 of the archive.
     pub digest: Digest,
+    /// The name of the app's flow that the task runs.
     pub flow: String,
+    /// The runtime that runs the task, such as `exec` or `docker`.
     pub runtime: String,
     /// The settings inherited from the flow.
     pub settings: TaskSettings,
@@ -259,6 +261,7 @@ pub struct TaskSpec {
     pub run_request: u64,
     /// The version of each secret that the task receives. Only the start command carries the values.
     pub secrets: BTreeMap<String, u64>,
+    /// The retention policy and other settings of the task's data directory.
     pub data: DataSpec,
     /// Whether the task is paused. A paused task that has not started yet does not start.
     pub paused: bool,

@@ -4,7 +4,7 @@
 use crate::kv::Consistency;
 use serde::{Deserialize, Serialize};
 
-/// The built-in topic. Only the cluster appends to it.
+/// The name of the built-in topic that holds the cluster's event history. Only the cluster appends to it.
 pub const EVENTS: &str = "events";
 /// Maximum number of partitions of a topic. A reader's position lists all of them, and must fit into the 16 KiB of an
 /// HTTP request head.
@@ -49,7 +49,7 @@ pub struct NewRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Append {
     pub topic: String,
-    /// Must not be empty.
+    /// The records to append; must not be empty.
     pub records: Vec<NewRecord>,
 }
 
@@ -68,7 +68,7 @@ pub struct OffsetRange {
 pub struct Commit {
     pub topic: String,
     pub group: String,
-    /// May be empty.
+    /// The new offset in each affected partition; may be empty.
     pub offsets: Vec<CommitOffset>,
 }
 
@@ -108,6 +108,7 @@ pub struct Read {
     pub id: Option<u64>,
     /// The partitions to read; empty for all. Ignored with [`Start::Position`].
     pub partitions: Vec<u32>,
+    /// The position at which the read starts.
     pub from: Start,
     /// The [`Page::appended`] of an earlier page. Records appended since then are excluded.
     pub until: Option<u64>,
@@ -169,10 +170,11 @@ pub struct Gap {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicInfo {
     pub name: String,
+    /// The topic's retention policy.
     pub keep: Retention,
-    /// Ordered by partition number.
+    /// The topic's partitions, ordered by partition number.
     pub partitions: Vec<PartitionInfo>,
-    /// Ordered by name.
+    /// The topic's consumer groups, ordered by name.
     pub groups: Vec<GroupInfo>,
 }
 
@@ -201,13 +203,13 @@ pub struct GroupInfo {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TopicRequest {
-    /// Reply: [`TopicReply::Appended`].
+    /// Appends records. Reply: [`TopicAppends records. Reply::Appended`].
     Append(Append),
-    /// Reply: [`TopicReply::Committed`].
+    /// Commits a consumer group's offsets. Reply: [`TopicCommits a consumer group's offsets. Reply::Committed`].
     Commit(Commit),
-    /// Reply: [`TopicReply::Page`].
+    /// Reads one page of records. Reply: [`TopicReads one page of records. Reply::Page`].
     Read(Read),
-    /// Reply: [`TopicReply::Info`].
+    /// Describes a topic. Reply: [`TopicDescribes a topic. Reply::Info`].
     Show { topic: String, consistency: Consistency },
 }
 

@@ -24,11 +24,11 @@ pub enum UpgradeStep {
 pub enum UpgradeState {
     /// The number of bytes received so far.
     Received(u64),
-    /// The new binary, of this release, can run on this machine.
+    /// The new binary is downloaded and can run on this machine. The value is its release.
     Ready(String),
-    /// The new binary, of this release, is in its trial.
+    /// The new binary is running on trial, and the node may still roll back. The value is its release.
     Trying(String),
-    /// The new binary, of this release, is running.
+    /// The upgrade is complete. The value is the new binary's release.
     Running(String),
     /// The new binary failed for this reason, and the node rolled back to the old one.
     #[serde(rename = "returned")]

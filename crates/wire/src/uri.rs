@@ -75,7 +75,7 @@ impl FromStr for Transport {
         Self::ALL
             .into_iter()
             .find(|transport| transport.name() == text)
-            .ok_or_else(|| UriError::new(text, "transports are tcp, tls, ws, wss, quic"))
+            .ok_or_else(|| UriError::new(text, "unknown transport; expected tcp, tls, ws, wss or quic"))
     }
 }
 
@@ -115,7 +115,7 @@ impl FromStr for TlsVerify {
         Self::ALL
             .into_iter()
             .find(|verify| verify.name() == text)
-            .ok_or_else(|| UriError::new(text, "tls_verify is binding, system, ca or pin"))
+            .ok_or_else(|| UriError::new(text, "tls_verify must be binding, system, ca or pin"))
     }
 }
 
@@ -123,6 +123,7 @@ impl FromStr for TlsVerify {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("'{text}': {reason}")]
 pub struct UriError {
+    /// The invalid input, truncated to 120 characters.
     text: String,
     reason: &'static str,
 }
@@ -158,7 +159,7 @@ impl FromStr for ClusterUri {
     fn from_str(text: &str) -> Result<Self, UriError> {
         let fail = |reason| UriError::new(text, reason);
         if text.len() > MAX_URI_BYTES {
-            return Err(fail("longer than 2048 bytes"));
+            return Err(fail("the URI is longer than 2048 bytes"));
         }
         let rest =
             text.trim().strip_prefix("longshore://").ok_or_else(|| fail("a cluster URI starts with longshore://"))?;
@@ -166,13 +167,13 @@ impl FromStr for ClusterUri {
         let (host, port) = parse_authority(parts.next().unwrap_or_default()).map_err(fail)?;
         let mut uri = Self { host, port, transport: None, path: None, tls_verify: None };
         for part in parts {
-            let (key, value) = part.split_once('=').ok_or_else(|| fail("options are written ;key=value"))?;
+            let (key, value) = part.split_once('=').ok_or_else(|| fail("URI options must have the form ;key=value"))?;
             match key.trim() {
                 "transport" if uri.transport.is_none() => uri.transport = Some(value.trim().parse()?),
                 "path" if uri.path.is_none() => uri.path = Some(parse_path(value.trim()).map_err(fail)?),
                 "tls_verify" if uri.tls_verify.is_none() => uri.tls_verify = Some(value.trim().parse()?),
-                "transport" | "path" | "tls_verify" => return Err(fail("an option appears twice")),
-                _ => return Err(fail("options are transport, path and tls_verify")),
+                "transport" | "path" | "tls_verify" => return Err(fail("a URI option is specified twice")),
+                _ => return Err(fail("unknown URI option; expected transport, path or tls_verify")),
             }
         }
         Ok(uri)
@@ -181,7 +182,7 @@ impl FromStr for ClusterUri {
 
 fn parse_authority(text: &str) -> Result<(String, Option<u16>), &'static str> {
     let (host, port) = if let Some(rest) = text.strip_prefix('[') {
-        let (host, tail) = rest.split_once(']').ok_or("an IPv6 address is written [address]")?;
+        let (host, tail) = rest.split_once(']').ok_or("the IPv6 address has no closing ]")?;
         if host.contains('%') {
             return Err(
                 "an IPv6 address with a zone (%eth0) is valid on one machine only; use a global or unique local address, or a name",
@@ -190,7 +191,7 @@ fn parse_authority(text: &str) -> Result<(String, Option<u16>), &'static str> {
         host.parse::<std::net::Ipv6Addr>().map_err(|_| "the text in [ ] is not an IPv6 address")?;
         match tail {
             "" => (host, None),
-            tail => (host, Some(tail.strip_prefix(':').ok_or("after ] only :port is allowed")?)),
+            tail => (host, Some(tail.strip_prefix(':').ok_or("only :port may follow the IPv6 address")?)),
         }
     } else {
         if text.parse::<std::net::Ipv6Addr>().is_ok() {

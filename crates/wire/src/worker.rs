@@ -48,6 +48,7 @@ pub enum AttachReply {
     Redirect {
         owner: NodeId,
         /// The owner's name.
+        /// The id of the control node that owns the worker's slot.
         name: String,
         /// The owner's addresses.
         addresses: Vec<ClusterUri>,
@@ -56,7 +57,7 @@ pub enum AttachReply {
     Wait { retry_after_ms: u64, reason: String },
 }
 
-/// The owner's reply to a successful attach.
+/// The reply of the owning control node to a worker's successful attach request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Accepted {
     /// The owner's epoch. A worker that has seen a higher one closes the session.
@@ -67,6 +68,7 @@ pub struct Accepted {
     pub short_id: ShortId,
     /// The worker's generation.
     pub generation: Generation,
+    /// The id of the control node that accepted the worker.
     pub owner: NodeId,
     pub owner_name: String,
     /// The highest feature level that the owner's binary supports.
@@ -108,7 +110,7 @@ pub struct Drain {
 /// The reply to [`crate::class::LEASE`]: the exclusive tasks that the worker may run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// Each task with the revision of its assignment. The tasks may run for [`LEASE_TERM_MS`], counted from when the
+    /// Each leased task with the revision of its assignment. The tasks may run for [`LEASE_TERM_MS`], counted from when the
     /// request was sent. The owner reads the state only after it has received the request.
     pub tasks: Vec<(TaskId, u64)>,
     /// A committed log index, for [`WriteId::since`] of the next write.
@@ -225,6 +227,7 @@ pub struct ArchiveHead {
 pub struct Forward {
     /// The caller's identity, for logging. The control node sets it.
     pub caller: String,
+    /// The TCP port on the worker's machine.
     pub port: u16,
     /// If set, the worker does not connect. It finishes the stream if the port is allowed, and resets it otherwise.
     pub only_check: bool,

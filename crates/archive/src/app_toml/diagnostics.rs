@@ -23,6 +23,7 @@ pub(crate) fn line_of(text: &str, path: &[&str]) -> Option<usize> {
     Some(1 + text.get(..offset)?.matches('\n').count())
 }
 
+/// Recursively finds the dotted key in `table` whose name or value contains the byte offset.
 fn key_in(table: &DeTable<'_>, offset: usize) -> Option<String> {
     table.iter().find_map(|(key, value)| match value.get_ref().as_table().and_then(|inner| key_in(inner, offset)) {
         Some(rest) => Some(format!("{}.{rest}", key.get_ref())),

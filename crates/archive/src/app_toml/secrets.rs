@@ -18,7 +18,9 @@ impl Source<'_> {
         if let Some(login) = login
             && !is_registry_image
         {
-            return Err(self.error_at(login.span().start, "a login needs an image from a registry".to_owned()));
+            return Err(
+                self.error_at(login.span().start, "a registry login requires an image from a registry".to_owned())
+            );
         }
         let mut names = BTreeSet::new();
         for name in declared.into_iter().chain(login.cloned()) {

@@ -12,6 +12,7 @@ const DEFAULT_HEALTH_INTERVAL_MS: u64 = 10_000;
 const DEFAULT_HEALTH_TIMEOUT_MS: u64 = 2000;
 const DEFAULT_FAILURE_THRESHOLD: u32 = 3;
 
+/// A flow's `health` table, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(super) struct RawHealth {
@@ -24,6 +25,7 @@ pub(super) struct RawHealth {
     start_timeout: Option<Spanned<String>>,
 }
 
+/// A flow's `schedule` table, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(super) struct RawSchedule {
@@ -33,7 +35,7 @@ pub(super) struct RawSchedule {
 }
 
 impl Source<'_> {
-    /// `flow_offset` is the byte offset of the flow's table, for errors that concern no single key.
+    /// Validates a flow's `health` table. Errors that concern no single key are reported at the byte `flow_offset`.
     pub(super) fn health(&self, flow_offset: usize, raw: RawHealth) -> Result<HealthCheck, ArchiveError> {
         let validate = |probe: Probe| crate::probe::check(&probe).map(|()| probe);
         let http = self.parse_value(raw.http, "a URL", |text| validate(Probe::Http(text.to_owned())))?;
@@ -44,7 +46,7 @@ impl Source<'_> {
         });
         let mut probes = [http, tcp, command.transpose()?].into_iter().flatten();
         let (Some(probe), None) = (probes.next(), probes.next()) else {
-            return Err(self.error_at(flow_offset, "health needs exactly one of http, tcp and command".to_owned()));
+            return Err(self.error_at(flow_offset, "health must set exactly one of http, tcp and command".to_owned()));
         };
         let count = |count: &i64| u32::try_from(*count).ok().filter(|count| *count > 0);
         Ok(HealthCheck {
@@ -62,6 +64,7 @@ impl Source<'_> {
         })
     }
 
+    /// Validates a flow's `schedule` table, and rejects a restart policy that conflicts with it.
     pub(super) fn schedule(
         &self,
         flow_offset: usize,
@@ -69,7 +72,7 @@ impl Source<'_> {
         restart: &RawRestart,
     ) -> Result<Schedule, ArchiveError> {
         if let Some(policy) = restart.policy.as_ref().filter(|policy| *policy.get_ref() != RestartPolicy::Never) {
-            let reason = "a scheduled flow runs once for each tick and is not restarted; remove this line";
+            let reason = "a scheduled flow runs once at each scheduled time and is not restarted; remove this line";
             return Err(self.error_at(policy.span().start, reason.to_owned()));
         }
         let cron = self
@@ -77,9 +80,8 @@ impl Source<'_> {
         let zone = self.parse_value(raw.time_zone, "a time zone", |text| {
             timetable::find_time_zone(text).map(|_| text.to_owned())
         })?;
-        let missing = || {
-            self.error_at(flow_offset, "schedule.cron is missing; write for example cron = \"0 3 * * *\"".to_owned())
-        };
+        let missing =
+            || self.error_at(flow_offset, "schedule.cron is missing; for example, use cron = \"0 3 * * *\"".to_owned());
         Ok(Schedule {
             cron: cron.ok_or_else(missing)?,
             time_zone: zone.unwrap_or_else(|| "UTC".to_owned()),
@@ -90,7 +92,7 @@ impl Source<'_> {
 
 fn parse_positive_duration_ms(text: &str) -> Result<u64, String> {
     match parse_duration_ms(text)? {
-        0 => Err("must be at least 1ms".to_owned()),
+        0 => Err("the duration must be at least 1ms".to_owned()),
         duration_ms => Ok(duration_ms),
     }
 }

@@ -6,10 +6,12 @@ use crate::template::{check_file_name, check_variable_name};
 use std::collections::BTreeMap;
 use toml::{Spanned, Value};
 
+/// A flow's `env` or `files` table, before validation.
 pub(super) type RawTable = BTreeMap<Spanned<String>, Value>;
 type Table = BTreeMap<String, String>;
 
 impl Source<'_> {
+    /// Validates a flow's `env` table, and converts its values to strings.
     pub(super) fn env(&self, raw: RawTable) -> Result<Table, ArchiveError> {
         self.table(raw, check_variable_name, |value| match value {
             Value::String(text) => Ok(text),
@@ -19,13 +21,15 @@ impl Source<'_> {
         })
     }
 
+    /// Validates a flow's `files` table, which maps file names to template paths.
     pub(super) fn files(&self, raw: RawTable) -> Result<Table, ArchiveError> {
         self.table(raw, check_file_name, |value| match value {
             Value::String(path) => Ok(path.strip_prefix("./").unwrap_or(&path).to_owned()),
-            _ => Err("write both names in quotes, for example files.\"site.conf\" = \"site.conf.j2\""),
+            _ => Err("the file name and the template path must both be in quotes, for example files.\"site.conf\" = \"site.conf.j2\""),
         })
     }
 
+    /// Validates each key with `check_name`, and converts each value with `convert`.
     fn table(
         &self,
         raw: RawTable,

@@ -34,6 +34,7 @@ impl Selection {
         Ok(Self { root, include, reserved: [MANIFEST_NAME.to_owned(), format!("{app}.tar")] })
     }
 
+    /// Whether `include` selects this path, something below it, or one of its ancestors.
     pub(super) fn includes(&self, path: &Path) -> bool {
         self.include.is_empty()
             || self.include.iter().any(|included| included.starts_with(path) || path.starts_with(included))
@@ -100,6 +101,7 @@ impl Selection {
     }
 }
 
+/// Removes the `.` components of a path.
 fn without_dots(path: &Path) -> PathBuf {
     path.components().filter(|part| *part != Component::CurDir).collect()
 }

@@ -16,8 +16,10 @@ const MAX_WARNINGS_PER_KIND: usize = 10;
 /// The number of bytes of a `#!` line that Linux reads.
 const MAX_SHEBANG_BYTES: u64 = 256;
 const SECRET_FILE_NAMES: [&str; 6] = [".envrc", ".netrc", ".pgpass", "id_rsa", "id_ecdsa", "id_ed25519"];
+/// File name suffixes that mark a `.env` file as a sample without real secrets.
 const TEMPLATE_SUFFIXES: [&str; 4] = [".example", ".sample", ".template", ".dist"];
 
+/// Returns all warnings about the files that are being packed.
 pub(super) fn find(selection: &Selection, files: &[FileEntry]) -> Vec<String> {
     // Sort by depth, so that the app's own files are reported before those of its dependencies.
     let mut files: Vec<&FileEntry> = files.iter().collect();
@@ -53,7 +55,7 @@ fn excluded_file_warnings(selection: &Selection) -> Vec<String> {
     };
     let reserved = selection.reserved.iter().filter(is_user_file).map(|name| {
         format!(
-            "'{name}' is not packed: Longshore uses that name itself; rename the file or move it into a subdirectory"
+            "'{name}' is not packed: the name is reserved by Longshore; rename the file or move it into a subdirectory"
         )
     });
     let outside =
@@ -64,6 +66,7 @@ fn excluded_file_warnings(selection: &Selection) -> Vec<String> {
     reserved.chain(outside).collect()
 }
 
+/// Warns about packed files whose name or permissions suggest that they contain secrets.
 fn private_file_warnings(selection: &Selection, files: &[&FileEntry]) -> Vec<String> {
     let is_private =
         |path: &str| selection.root.join(path).metadata().is_ok_and(|file| file.permissions().mode() & 0o177 == 0);
@@ -74,17 +77,19 @@ fn private_file_warnings(selection: &Selection, files: &[&FileEntry]) -> Vec<Str
         .filter(|path| !selection.include.iter().any(|included| included == Path::new(path)))
         .filter(|path| has_secret_name(path) || (is_mode_significant && is_private(path)))
         .map(|path| {
-            format!("'{path}' looks private, and is packed for every worker even if git ignores it; list what to pack in `include` of {APP_TOML}")
+            format!("'{path}' looks private, but is packed and sent to workers even if git ignores it; list the files to pack in `include` of {APP_TOML}")
         })
         .collect()
 }
 
+/// Whether the file name is one that commonly holds secrets, such as `.env` or `id_rsa`.
 fn has_secret_name(path: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or(path);
     let is_template = TEMPLATE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
     SECRET_FILE_NAMES.contains(&name) || name.ends_with(".env") || (name.starts_with(".env.") && !is_template)
 }
 
+/// Warns about scripts whose `#!` line is broken by a byte order mark, UTF-16 or CRLF.
 fn shebang_warnings(root: &Path, files: &[&FileEntry]) -> Vec<String> {
     let warning = |file: &&FileEntry| {
         let head = read_head(&root.join(&file.path), MAX_SHEBANG_BYTES);

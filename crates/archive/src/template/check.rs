@@ -17,16 +17,20 @@ const ARCHITECTURES: [&str; 10] =
 pub(crate) fn check_variable_name(name: &str) -> Result<(), String> {
     let is_word = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
     if !is_word || !name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_') || name.len() > 128 {
-        return Err("a variable's name has up to 128 characters A-Z a-z 0-9 _ . - and starts with a letter or _".into());
+        return Err(
+            "a variable's name must be up to 128 characters A-Z a-z 0-9 _ . - and start with a letter or _".into()
+        );
     }
     if name.starts_with("LONGSHORE_") {
-        return Err("the worker sets the variables that begin with LONGSHORE_; choose another name".into());
+        return Err("variables that begin with LONGSHORE_ are reserved for the worker; choose another name".into());
     }
     Ok(())
 }
 
 pub(crate) fn check_file_name(name: &str) -> Result<(), String> {
-    path::check(name.as_bytes()).map(drop).map_err(|_| format!("{name:?} is not a relative path without . and .."))
+    path::check(name.as_bytes())
+        .map(drop)
+        .map_err(|_| format!("{name:?} is not a relative path without . or .. components"))
 }
 
 /// Validates the `env` and `files` tables of a manifest or a start command, which need not originate from `app.toml`.
@@ -65,10 +69,10 @@ pub(crate) fn check_templates(
         for name in &names {
             let result = match template {
                 Template::Executable(_) if name.split('.').next() == Some("secrets") => {
-                    Err("other users can see a command line; pass a secret in `env` or `files`".to_owned())
+                    Err("secrets are not allowed here, because other users can see a command line; pass the secret in `env` or `files`".to_owned())
                 }
                 Template::Probe(_) if name.split('.').next() == Some("secrets") => {
-                    Err("health checks are visible in status reports; pass a secret to the command in `env`".to_owned())
+                    Err("secrets are not allowed here, because health checks are visible in status reports; pass the secret in `env`".to_owned())
                 }
                 _ => check_reference(name, &context),
             };
@@ -90,6 +94,7 @@ pub(crate) fn render_per_architecture(source: &str) -> Vec<String> {
     Engine::run(|engine| ARCHITECTURES.iter().filter_map(|arch| render(engine, arch)).collect()).unwrap_or_default()
 }
 
+/// Checks that a dotted variable reference exists in the context, and suggests a correction if not.
 fn check_reference(name: &str, context: &BTreeMap<&str, Value>) -> Result<(), String> {
     let mut parts = name.split('.');
     let root = parts.next().unwrap_or_default();

@@ -10,13 +10,15 @@ use std::{io, thread};
 /// The fuel shared by all templates of a task. One unit covers an instruction or 64 bytes, so at most about 32 MB are
 /// allocated.
 const MAX_FUEL: u64 = 500_000;
-/// The template compiler and value destructors are recursive. Only touched stack pages use memory.
+/// The render thread's stack size. It is large because the compiler and destructors recurse; untouched pages are free.
 const STACK_BYTES: usize = 64 << 20;
 /// Maximum length of a template excerpt or engine message quoted in an error.
 const MAX_QUOTED_CHARS: usize = 120;
 
+/// The variables available to a template, by name.
 pub(super) type Context = BTreeMap<&'static str, Value>;
 
+/// A MiniJinja environment whose templates share one fuel budget.
 pub(super) struct Engine {
     environment: Environment<'static>,
 }
@@ -58,6 +60,7 @@ impl Engine {
         Ok(template.undeclared_variables(true).into_iter().filter(|name| !is_builtin(name)).collect())
     }
 
+    /// Renders a template. If the context has secrets, errors omit the details that could leak them.
     pub(super) fn render(&mut self, source: &str, context: Context) -> Result<String, RenderError> {
         let has_secrets = context.contains_key("secrets");
         self.evaluate(source, context).map_err(|error| match error.kind() {
@@ -82,6 +85,7 @@ impl Engine {
         }
     }
 
+    /// Renders a template, and deducts the fuel that it used from the shared budget.
     fn evaluate(&mut self, source: &str, context: Context) -> Result<String, Error> {
         let captured = self.environment.template_from_str(source)?.render_captured(context)?;
         let remaining = captured.state().fuel_levels().map(|(_, remaining)| remaining);

@@ -12,6 +12,7 @@ use std::path::Path;
 
 const METERED_WORKER: &str = WORKERS[1];
 
+/// Starts a control node and two workers in the namespaces, and deploys an idle app.
 pub(super) async fn start(build: &Build, net: &Net, marker_dir: &Path) -> anyhow::Result<Cluster> {
     let server_address = |port| (Net::address(SERVER), port).into();
     let addresses = ListenAddresses {

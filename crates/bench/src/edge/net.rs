@@ -122,6 +122,7 @@ impl Drop for Net {
     }
 }
 
+/// Runs the `ip` command with space-separated arguments, and returns its output.
 fn ip(arguments: &str) -> anyhow::Result<String> {
     let output = Command::new("ip").args(arguments.split(' ')).output().context("cannot start `ip`")?;
     anyhow::ensure!(output.status.success(), "`ip {arguments}`: {}", String::from_utf8_lossy(&output.stderr).trim());

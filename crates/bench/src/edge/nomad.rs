@@ -112,6 +112,7 @@ impl Scheduler for Nomad<'_> {
     }
 }
 
+/// Returns the Nomad agent configuration for this host.
 fn config(host: &str, data: &Path) -> String {
     let bind_address = Net::address(host);
     let server = Net::address(SERVER);

@@ -31,10 +31,10 @@ const KIB_PER_MIB: f64 = 1024.0;
 
 /// The name and unit of each case, in the order of the values that [`measure_longshore`] and [`measure_salt`] return.
 const CASES: [(&str, &str); 4] = [
-    ("`/bin/true` on all", "s"),
-    ("a file of 10 MiB to all", "s"),
-    ("memory of all workers, or minions", "MiB"),
-    ("memory of the control node, or master", "MiB"),
+    ("run `/bin/true` on all nodes", "s"),
+    ("send a 10 MiB file to all nodes", "s"),
+    ("memory of all workers or minions", "MiB"),
+    ("memory of the control node or Salt master", "MiB"),
 ];
 
 pub(super) async fn compare_with_salt(args: &Fanout, timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
@@ -43,7 +43,7 @@ pub(super) async fn compare_with_salt(args: &Fanout, timing: Timing, builds: &[B
     let mut cluster = Cluster::start(build, None, 1, &[args.transport]).await?;
     cluster.add_fleet(count, args.transport).await?;
     let salt = Salt::start(count).await?;
-    let name = |name: &str| format!("{name}, {count} of them");
+    let name = |name: &str| format!("{name}, {count} nodes");
     let mut cases: Vec<Case> = CASES
         .iter()
         .map(|(case, unit)| Case::new(name(case), unit, PrimaryMetric::Rate, &[Comparison::Peer("salt".to_owned())]))
@@ -87,7 +87,8 @@ fn memory_mib(nodes: &[Node]) -> anyhow::Result<f64> {
 /// Runs a command that must succeed, and returns its duration in seconds and its standard output.
 async fn run_timed(command: &mut Command) -> anyhow::Result<(f64, Vec<u8>)> {
     let start = Instant::now();
-    let output = command.output().await.context("are Salt's executables on the PATH? (pip install salt)")?;
+    let output =
+        command.output().await.context("cannot run the command; check that Salt is on the PATH (pip install salt)")?;
     let time = start.elapsed().as_secs_f64();
     anyhow::ensure!(output.status.success(), "{command:?} failed: {}", stderr_text(&output));
     Ok((time, output.stdout))

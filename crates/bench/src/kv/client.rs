@@ -12,12 +12,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::time::timeout;
 
+/// The operation that a benchmark client repeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Request {
     Put,
     Get,
     GetLocal,
-    /// Supported only over HTTP.
+    /// A liveness probe, used as the baseline for reads. Supported only over HTTP.
     Livez,
 }
 
@@ -79,7 +80,7 @@ impl Client {
         let length = response.await??;
         anyhow::ensure!(
             matches!(request, Request::Put | Request::Livez) || length >= VALUE_BYTES,
-            "the value is missing"
+            "the read returned no value, or a truncated one"
         );
         Ok(())
     }
@@ -105,7 +106,7 @@ async fn request_over_session(session: &Session, request: Request, key: String) 
         Request::Put => KvRequest::put(key, [b'x'; VALUE_BYTES]),
         Request::Get => KvRequest::Get { key, consistency: Consistency::Linearizable },
         Request::GetLocal => KvRequest::Get { key, consistency: Consistency::Local },
-        Request::Livez => anyhow::bail!("sessions have no /livez"),
+        Request::Livez => anyhow::bail!("/livez is not supported over the session protocol"),
     };
     let request = encode(&ClientKv { write: None, request });
     let response: KvResponse = decode(&session.request(class::KV, request, REQUEST_TIMEOUT).await?)?;

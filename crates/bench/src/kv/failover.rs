@@ -16,6 +16,7 @@ const OBSERVATION_TIME: Duration = Duration::from_secs(10);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
+/// Measures the write outage of each store after its leader is killed.
 pub(super) async fn failover(
     timing: Timing,
     mut stores: Vec<Store>,

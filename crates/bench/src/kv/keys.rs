@@ -12,6 +12,7 @@ const CLIENTS: u32 = 128;
 /// How long to wait for memory usage to settle after the last write.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
+/// Fills each store with `count` keys, and measures its memory usage and restart time.
 pub(super) async fn keys(count: u32, stores: Vec<Store>, peers: &[Comparison]) -> anyhow::Result<Vec<Case>> {
     let mut memory = Vec::new();
     let mut restart = Vec::new();
@@ -33,7 +34,7 @@ pub(super) async fn keys(count: u32, stores: Vec<Store>, peers: &[Comparison]) -
     let mut cases = Vec::new();
     for (name, unit, figures) in [
         (format!("memory of a node with {count} keys"), "MiB", memory),
-        (format!("all nodes with {count} keys killed and started again: until each reads"), "s", restart),
+        (format!("full restart with {count} keys: time until every node serves reads"), "s", restart),
     ] {
         let mut case = Case::new(name, unit, PrimaryMetric::Rate, peers);
         case.add_round(figures);
@@ -42,6 +43,7 @@ pub(super) async fn keys(count: u32, stores: Vec<Store>, peers: &[Comparison]) -
     Ok(cases)
 }
 
+/// Writes `count` keys to the store with concurrent clients.
 async fn fill(store: &Store, count: u32) -> anyhow::Result<()> {
     let targets = store.targets().await?;
     let mut writers = JoinSet::new();

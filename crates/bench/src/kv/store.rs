@@ -27,6 +27,7 @@ pub(super) struct Store {
     nodes: Nodes,
 }
 
+/// The processes of a running store.
 enum Nodes {
     Longshore(Box<Cluster>),
     // The nodes come before the directory, so that they are killed before it is removed.
@@ -62,7 +63,9 @@ impl Store {
             KvPeer::Etcd => ("etcd", Protocol::Etcd, etcd::nodes(dir.path())?),
         };
         for node in &mut nodes {
-            node.start().with_context(|| format!("is {name} installed? (apt-get install etcd-server)"))?;
+            node.start().with_context(|| {
+                format!("cannot start {name}; check that it is installed (apt-get install etcd-server)")
+            })?;
         }
         let targets = nodes.iter().map(|node| Target { protocol: protocol.clone(), address: node.address }).collect();
         let mut store = Self { name: name.to_owned(), targets, nodes: Nodes::Peer(peer, nodes, dir) };
@@ -133,6 +136,7 @@ impl Store {
     }
 }
 
+/// Returns the HTTP API target of the control node with this index.
 fn cluster_api(cluster: &Cluster, node: usize) -> Target {
     Target { protocol: Protocol::Http(Arc::clone(&cluster.token)), address: cluster.control[node].address }
 }

@@ -84,7 +84,7 @@ pub(super) async fn measure_requests_during_push(
         idle.push(session::run_round(&client, worker, 1, timing.time).await?);
     }
     cluster.run(&["flow", "start", "bulk"]).await?;
-    let name = format!("requests during a push over {transport} and 100 Mbit/s");
+    let name = format!("requests during a push over {transport} at 100 Mbit/s");
     let mut case = Case::new(name, "requests/s", PrimaryMetric::P99, &[Comparison::Baseline("idle")]);
     for idle in idle {
         case.add_round(vec![session::run_round(&client, worker, 1, timing.time).await?, idle]);

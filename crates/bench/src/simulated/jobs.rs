@@ -22,6 +22,7 @@ pub(super) struct Jobs {
     boot: RequestId,
     /// Each response and the time at which it is ready. `None` marks a request that was reported as never received.
     responses: Mutex<HashMap<RequestId, Option<(Instant, ResponsePart)>>>,
+    /// Signaled when the worker has a new owner.
     moved: Notify,
 }
 

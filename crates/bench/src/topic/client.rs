@@ -12,6 +12,7 @@ pub(super) enum Client {
     Nats(Box<async_nats::jetstream::Context>),
 }
 
+/// Returns an authenticated HTTP API client for the control node with this index.
 pub(super) fn api(cluster: &Cluster, node: usize) -> anyhow::Result<longshore_api::Client> {
     Ok(longshore_api::Client::new(&format!("http://{}", cluster.control[node].address))?.with_token(&cluster.token)?)
 }

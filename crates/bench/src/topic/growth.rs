@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 const CLIENTS: usize = 16;
 
+/// Benchmarks appends, reads and memory overhead with `records` stored records and with ten times as many.
 pub(super) async fn growth(args: &Topic, records: u32, timing: Timing, build: &Build) -> anyhow::Result<Vec<Case>> {
     let mut clusters = Vec::new();
     let mut sides = Vec::new();
@@ -30,12 +31,12 @@ pub(super) async fn growth(args: &Topic, records: u32, timing: Timing, build: &B
     };
     let appends =
         measure(case("append", "records/s"), timing, &sides, |side| append(side.1.clone(), 1, timing.time)).await?;
-    let reads = measure(case("read the last 100", "reads/s"), timing, &sides, |side| {
+    let reads = measure(case("read the last 100 records", "reads/s"), timing, &sides, |side| {
         measure_tail_reads(side.0.clone(), timing.time)
     })
     .await?;
     let per_record = (mean_rss_bytes(&clusters[0])? - mean_rss_bytes(&clusters[1])?) / f64::from(records * 9);
-    let mut overhead = Case::new("memory beyond the payload", "bytes/record", PrimaryMetric::Rate, &[]);
+    let mut overhead = Case::new("memory overhead per record", "bytes/record", PrimaryMetric::Rate, &[]);
     overhead.add_round(vec![Sample::value(per_record - VALUE.len() as f64)]);
     Ok(vec![appends, reads, overhead])
 }
@@ -54,7 +55,7 @@ async fn measure_tail_reads(api: longshore_api::Client, time: Duration) -> anyho
     while start.elapsed() < time {
         let sent_at = Instant::now();
         let body = api.call(topics::READ, [TOPIC]).query(&query).send().await?.bytes().await?;
-        anyhow::ensure!(body.len() > BATCH_RECORDS * VALUE.len(), "records are missing");
+        anyhow::ensure!(body.len() > BATCH_RECORDS * VALUE.len(), "the read returned fewer records than expected");
         latencies.push(sent_at.elapsed());
     }
     Ok(Sample::from_latencies(latencies, start.elapsed()))

@@ -17,9 +17,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// When the servers sync their files.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Durability {
-    /// Before each acknowledgement, as Longshore does.
+    /// Sync before each acknowledgement, as Longshore does.
     Always,
-    /// Every two minutes.
+    /// Sync every two minutes, which is the NATS default.
     Default,
 }
 
@@ -32,6 +32,7 @@ impl Durability {
     }
 }
 
+/// A running three-node NATS JetStream cluster.
 pub(super) struct Nats {
     /// The stream's leader is first. Declared before the directory, so that the nodes are killed before it is removed.
     nodes: Vec<Node>,
@@ -57,12 +58,15 @@ impl Nats {
             std::fs::write(&file, config)?;
             let arguments = vec!["-c".into(), file.into()];
             let mut node = Node { executable: "nats-server".into(), arguments, log, address, child: None };
-            node.start().context("is nats-server installed?")?;
+            node.start().context("cannot start nats-server; check that it is installed")?;
             nodes.push(node);
         }
         let start = Instant::now();
         let leader = loop {
-            nodes.iter_mut().try_for_each(Node::ensure_running).context("nats-server 2.10 or later is needed")?;
+            nodes
+                .iter_mut()
+                .try_for_each(Node::ensure_running)
+                .context("nats-server exited; version 2.10 or later is required")?;
             match create_stream(&nodes[0]).await {
                 Err(_) if start.elapsed() < START_TIMEOUT => tokio::time::sleep(Duration::from_millis(200)).await,
                 leader => break leader?,
@@ -112,7 +116,7 @@ pub(super) async fn append(context: &Context, batch: usize) -> anyhow::Result<()
     Ok(())
 }
 
-/// Uses an ordered push consumer, which is the cheapest kind: in memory, not replicated, and without acknowledgements.
+/// Subscribes to new records with the cheapest consumer kind: ordered push, in memory and without acknowledgements.
 pub(super) async fn follow(
     context: &Context,
     records: usize,
@@ -128,7 +132,7 @@ pub(super) async fn follow(
     }))
 }
 
-/// Abandoned consumers would slow down the next round.
+/// Deletes the stream's consumers, because abandoned ones would slow down the next round.
 pub(super) async fn delete_consumers(context: &Context) -> anyhow::Result<()> {
     let stream = context.get_stream(TOPIC).await?;
     for name in stream.consumer_names().try_collect::<Vec<_>>().await? {
