@@ -26,7 +26,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Long enough for a leader election and a retry.
+/// The default timeout of a call. It is long enough for a leader election and a retry.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay between attempts of a write.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -47,7 +47,9 @@ pub struct Client {
 /// Identifies one write across all attempts and control nodes. It can be persisted, to retry after a restart.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct RequestId {
+    /// The ULID that is unique to this write.
     id: String,
+    /// A log index that precedes the write; the server uses it to tell whether it may have evicted the outcome.
     since: u64,
 }
 
@@ -104,7 +106,7 @@ impl Client {
         value.set_sensitive(true);
         if !self.pool.addresses.iter().all(Address::is_confidential) {
             return Err(Error::usage(
-                "a token is not sent over plain HTTP to another machine; use https:// or unix://",
+                "cannot send a token over plain HTTP to another machine; use https:// or unix://",
             ));
         }
         Ok(Self { token: Some(value), ..self.clone() })
@@ -167,6 +169,7 @@ impl Client {
         Ok(RequestId { id: ulid::Ulid::generate().to_string(), since })
     }
 
+    /// Caches and returns the log index from a response's `X-Longshore-Index` header.
     fn record_index(&self, response: &Incoming) -> Option<u64> {
         let index = response.header(header::INDEX)?.parse().ok()?;
         *lock(&self.recent_index) = Some((index, Instant::now()));

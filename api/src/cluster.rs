@@ -178,7 +178,7 @@ enums! {
     }
 }
 
-/// Distinguishes `null` from an absent field.
+/// Deserializes a present field as `Some`, which distinguishes `null` from an absent field.
 fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Option<T>>, D::Error> {
     Option::deserialize(deserializer).map(Some)
 }

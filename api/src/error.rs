@@ -147,7 +147,7 @@ pub(crate) enum Cause {
 }
 
 impl Error {
-    /// Where the call failed.
+    /// The stage at which the call failed, such as connecting or reading the response.
     pub fn kind(&self) -> ErrorKind {
         self.kind
     }
@@ -228,10 +228,12 @@ impl Error {
         Self::new(ErrorKind::Connect, message).with_cause(Cause::Connect(errors))
     }
 
+    /// Creates an error for invalid client settings or an invalid request.
     pub(crate) fn usage(message: impl fmt::Display) -> Self {
         Self::new(ErrorKind::Usage, message.to_string())
     }
 
+    /// Creates an error for a response that does not conform to this API.
     pub(crate) fn protocol(message: impl fmt::Display) -> Self {
         Self::new(ErrorKind::Protocol, format!("{message}; is it a Longshore control node?"))
     }

@@ -36,7 +36,7 @@ requests! {
         /// Whether an existing file keeps its permissions instead of getting `mode`.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub keep_mode: bool,
-        /// The file's Unix owner: `USER_DIR_NAME`, `USER_DIR_NAME:GROUP` or `:GROUP`.
+        /// The file's Unix owner: `USER`, `USER:GROUP` or `:GROUP`.
         pub owner: Option<String>,
         /// The digest from the upload response. If it is absent, the workers only check that they could write the file.
         pub sha256: Option<String>,

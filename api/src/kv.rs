@@ -19,13 +19,16 @@ pub const LEASE: &str = "x-longshore-lease";
 /// last confirmed it.
 pub const STALE: &str = "x-longshore-stale";
 
+/// The name and OpenAPI description of the header that fences a write by partition.
 const PARTITION_HEADER: (&str, &str) =
     (crate::socket::PARTITION, "App socket: write only while the task holds this partition, `P` or `P:FENCE`.");
+/// The request headers that make a write conditional, with their OpenAPI descriptions.
 const CONDITION_HEADERS: Headers = &[
     ("if-match", "Only if the key has this revision."),
     ("if-none-match", "`*`: only if the key is absent."),
     PARTITION_HEADER,
 ];
+/// The response headers that carry a key's metadata, with their OpenAPI descriptions.
 const METADATA_HEADERS: Headers = &[
     (REVISION, "The revision of the key's last write."),
     (CREATED_REVISION, "The revision that created the key."),

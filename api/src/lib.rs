@@ -86,7 +86,7 @@ pub fn routes() -> impl Iterator<Item = &'static route::Spec> {
     ROUTES_BY_MODULE.iter().copied().flatten()
 }
 
-/// Requests omit default values, because an older server rejects unknown fields.
+/// Whether a value is its type's default. Requests omit such values, because an older server rejects unknown fields.
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

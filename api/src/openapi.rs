@@ -28,6 +28,7 @@ pub fn document() -> &'static str {
     &JSON
 }
 
+/// Builds the OpenAPI document as JSON, and collects its named schemas in `schemas`.
 fn build(schemas: &mut Schemas) -> String {
     let mut paths = Paths::new();
     for spec in crate::routes() {
@@ -146,6 +147,7 @@ fn response(spec: &Spec, status: u16, schemas: &mut Schemas) -> Response {
     contents.fold(response, |response, (media, content)| response.content(media, content)).build()
 }
 
+/// Returns the OpenAPI content entries of a body: its primary media type and an optional alternative.
 fn contents(
     content: route::Content,
     extra_media_type: Option<&'static str>,

@@ -152,7 +152,7 @@ impl RequestResult {
     }
 }
 
-/// Distinguishes the reply `null` from an absent reply.
+/// Deserializes a present field as `Some`, which distinguishes the reply `null` from an absent reply.
 fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Box<RawValue>>, D::Error> {
     Deserialize::deserialize(deserializer).map(Some)
 }

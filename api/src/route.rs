@@ -137,15 +137,23 @@ pub struct Spec {
     pub site: bool,
     /// Whether the request id is committed atomically with the write. The client retries such writes automatically.
     pub dedup: bool,
+    /// The path of the route's constant, from which the OpenAPI operation id is derived.
     pub(crate) name: &'static str,
+    /// The route's doc comment, which becomes its OpenAPI summary and description.
     pub(crate) doc: &'static str,
+    /// Produces the schema of the query parameters.
     pub(crate) query: SchemaFn,
     pub(crate) body: Content,
     pub(crate) response: Content,
+    /// A second HTTP status that a successful response may have.
     pub(crate) also_status: Option<u16>,
+    /// An alternative media type of the response.
     pub(crate) media: Option<&'static str>,
+    /// An alternative media type of the request body.
     pub(crate) accepts: Option<&'static str>,
+    /// The documented request headers.
     pub(crate) headers: Headers,
+    /// The documented response headers.
     pub(crate) reply_headers: Headers,
 }
 
@@ -190,6 +198,7 @@ impl Spec {
         Self { status, ..self }
     }
 
+    /// Documents a second HTTP status that a successful response may have.
     pub(crate) const fn also_status(self, status: u16) -> Self {
         Self { also_status: Some(status), ..self }
     }
@@ -212,6 +221,7 @@ impl Spec {
         Self { reply_headers, ..self }
     }
 
+    /// Marks the route as also served on a task's app socket.
     pub(crate) const fn app_socket(self) -> Self {
         Self { app_socket: true, ..self }
     }
@@ -226,11 +236,13 @@ impl Spec {
         Self { dedup: true, ..self }
     }
 
+    /// Documents the pagination header in the route's response.
     pub(crate) const fn paged(self) -> Self {
         self.reply_headers(&[(crate::header::NEXT, "The `after` of the next page. Absent on the last page.")])
     }
 }
 
+/// A body format, which determines the media type and schema in the OpenAPI document.
 pub(crate) trait Format {
     const CONTENT: Content;
 }
@@ -259,11 +271,13 @@ impl<T: ToSchema> Format for Events<T> {
     const CONTENT: Content = Some(("text/event-stream", Some(named_schema::<T>)));
 }
 
+/// Returns a type's full schema, and registers the schemas that it refers to.
 fn inline_schema<T: ToSchema>(schemas: &mut Schemas) -> RefOr<Schema> {
     T::schemas(schemas);
     T::schema()
 }
 
+/// Registers a type's schema under its name, and returns a reference to it.
 pub(crate) fn named_schema<T: ToSchema>(schemas: &mut Schemas) -> RefOr<Schema> {
     let schema = inline_schema::<T>(schemas);
     register(std::any::type_name::<T>(), schema, schemas)
@@ -291,6 +305,7 @@ pub(crate) fn is_null(schema: &RefOr<Schema>) -> bool {
     matches!(schema, RefOr::T(Schema::Object(object)) if object.schema_type == utoipa::openapi::Type::Null.into())
 }
 
+/// Counts the `{name}` parameters in a path pattern.
 pub(crate) const fn count_parameters(path: &str) -> usize {
     let (mut rest, mut count) = (path.as_bytes(), 0);
     while let [first, tail @ ..] = rest {

@@ -215,6 +215,7 @@ impl From<TextOrNumber> for String {
     }
 }
 
+/// Deserializes an optional string or integer as a string.
 fn text_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
     Ok(Option::<TextOrNumber>::deserialize(deserializer)?.map(String::from))
 }

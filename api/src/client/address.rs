@@ -15,10 +15,12 @@ const DEFAULT_PORT: u16 = 8138;
 
 pub(super) type Tls = Arc<ClientConfig>;
 
+/// A byte stream to the API: a Unix socket, TCP or TLS.
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
+/// A parsed API address.
 #[derive(Debug, Clone)]
 pub(super) enum Address {
     Unix(std::path::PathBuf),

@@ -90,6 +90,7 @@ impl<Q, B, R> Call<Q, B, R> {
         self.client.send(self.request?).await.map(Response::new)
     }
 
+    /// Applies a fallible change to the request. An error is stored, and returned when the call is sent.
     fn edit(mut self, edit: impl FnOnce(&mut Request) -> Result<(), Error>) -> Self {
         if let Ok(Err(error)) = self.request.as_mut().map(edit) {
             self.request = Err(error);
@@ -146,14 +147,18 @@ impl<Q: 'static, B: 'static, T: DeserializeOwned + 'static> IntoFuture for Call<
     }
 }
 
+/// An untyped HTTP request that can be rebuilt for each attempt.
 #[derive(Debug, Default)]
 pub(super) struct Request {
     pub(super) method: Method,
     path: String,
     pub(super) query: String,
     pub(super) headers: HeaderMap,
+    /// Whether the server deduplicates this write by request id, which makes retries safe.
     pub(super) dedup: bool,
+    /// The buffered request body.
     bytes: Bytes,
+    /// A streaming body that replaces `bytes`; it can be sent only once.
     upload: Option<Body>,
 }
 
@@ -186,6 +191,7 @@ impl Request {
     }
 }
 
+/// Substitutes percent-encoded parameters for the `{name}` segments of a route's path.
 fn expand_path(pattern: &str, parameters: &[&str]) -> String {
     let (mut path, mut parameters) = (String::new(), parameters.iter());
     for segment in pattern.split('/').skip(1) {
@@ -197,7 +203,7 @@ fn expand_path(pattern: &str, parameters: &[&str]) -> String {
     path
 }
 
-/// Omits unset options, because an older server rejects unknown fields.
+/// Removes the top-level `null` fields of a JSON object, because an older server rejects unknown fields.
 fn without_nulls(json: String) -> serde_json::Result<String> {
     let Ok(mut fields) = serde_json::from_str::<BTreeMap<String, &RawValue>>(&json) else { return Ok(json) };
     fields.retain(|_, value| value.get() != "null");

@@ -18,13 +18,13 @@ use tokio::time::{Instant, timeout};
 /// Connections that have been idle for longer are not reused: the server may close them after 5 s, and a write would
 /// race with the close.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(2);
-/// Limited because idle connections count against the server's connection limit.
+/// The maximum size of the pool. Idle connections count against the server's connection limit.
 const MAX_IDLE_CONNECTIONS: usize = 64;
 
 /// The idle connections to one cluster.
 #[derive(Debug)]
 pub(super) struct Pool {
-    /// Never empty.
+    /// The API addresses of the cluster; never empty.
     pub(super) addresses: Vec<Address>,
     /// The index of the address that is tried first.
     pub(super) preferred: AtomicUsize,
@@ -48,6 +48,7 @@ impl Pool {
         Self { addresses, preferred: AtomicUsize::new(0), tls, idle: Mutex::default() }
     }
 
+    /// Returns a connection to the pool, or closes it if the pool is full.
     pub(super) fn put(&self, connection: Connection) {
         let mut idle = lock(&self.idle);
         if idle.len() < MAX_IDLE_CONNECTIONS {
@@ -55,6 +56,7 @@ impl Pool {
         }
     }
 
+    /// Takes a usable idle connection, or opens a new one.
     async fn take(&self) -> Result<Connection, Error> {
         let pop = || lock(&self.idle).pop();
         while let Some((mut connection, since)) = pop() {

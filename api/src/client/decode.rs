@@ -32,6 +32,7 @@ impl Buffer {
         Some(self.bytes.split_to(std::mem::take(&mut self.searched) + at + delimiter.len()).freeze())
     }
 
+    /// Removes and returns all buffered bytes.
     pub(super) fn take(&mut self) -> Bytes {
         std::mem::take(self).bytes.freeze()
     }

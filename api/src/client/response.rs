@@ -107,12 +107,13 @@ impl<T: DeserializeOwned> Response<Events<T>> {
     }
 }
 
+/// An untyped HTTP response whose body is being read.
 #[derive(Debug)]
 pub(super) struct Incoming {
     response: http::Response<hyper::body::Incoming>,
     buffer: Buffer,
     idle_timeout: Duration,
-    /// Returned to the pool at the end of the body.
+    /// The response's connection, which is returned to the pool at the end of the body.
     connection: Option<Connection>,
     client: Client,
     /// The outcome of the request if the response cannot be read.
@@ -206,6 +207,7 @@ impl Incoming {
         Ok(true)
     }
 
+    /// Reads the next body chunk from the connection. At the end, returns `None` and puts the connection back.
     async fn receive(&mut self) -> Result<Option<Bytes>, Error> {
         let idle = self.idle_timeout;
         let outcome_if_lost = self.outcome_if_lost;

@@ -73,11 +73,13 @@ impl ExecLine {
     }
 }
 
+/// Returns the output as lossy text, and also as base64 if it is not valid UTF-8.
 fn encode(bytes: &[u8]) -> (Option<String>, Option<String>) {
     let exact = str::from_utf8(bytes).is_err().then(|| BASE64_STANDARD.encode(bytes));
     (Some(String::from_utf8_lossy(bytes).into_owned()), exact)
 }
 
+/// Returns the output's bytes from the base64 form `exact` if present, and otherwise from `text`.
 fn decode(text: Option<&str>, exact: Option<&str>) -> Vec<u8> {
     exact.and_then(|exact| BASE64_STANDARD.decode(exact).ok()).unwrap_or_else(|| text.unwrap_or_default().into())
 }

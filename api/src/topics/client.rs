@@ -4,7 +4,7 @@ use super::{APPEND, AppendQuery, Appended, NDJSON, NewRecord, READ, ReadError, R
 use crate::{Call, Client, Error, ErrorKind, Json, Lines, Raw, Response};
 use std::time::{Duration, Instant};
 
-/// The server reports progress at least every 10 s.
+/// How long a read may be silent before it counts as broken. The server reports progress at least every 10 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -42,6 +42,7 @@ pub struct Reader {
     /// The query that resumes after the last returned page.
     query: RecordsQuery,
     response: Option<Response<Lines<RecordLine>>>,
+    /// The records and gaps received since the last progress line.
     page: Vec<RecordLine>,
 }
 

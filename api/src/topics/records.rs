@@ -204,6 +204,7 @@ impl Record {
     }
 }
 
+/// Deserializes a boolean query parameter: `true`, `1`, `false` or `0`.
 fn flag<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
     match String::deserialize(deserializer)?.as_str() {
         "true" | "1" => Ok(true),
