@@ -58,7 +58,7 @@ pub struct JobRequest {
     pub caller: String,
     /// The job is cancelled after this many milliseconds.
     pub timeout_ms: u64,
-    /// How long the job continues while the worker is disconnected and no caller polls it, in milliseconds; at least 15 s.
+    /// How long the job continues while the worker is disconnected and not polled, in milliseconds; at least 15 s.
     #[serde(rename = "away_ms")]
     pub disconnect_grace_ms: u64,
     /// Maximum size of a response part; at least [`MIN_PART_BYTES`].

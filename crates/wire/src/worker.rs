@@ -110,7 +110,7 @@ pub struct Drain {
 /// The reply to [`crate::class::LEASE`]: the exclusive tasks that the worker may run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// Each leased task with the revision of its assignment. The tasks may run for [`LEASE_TERM_MS`], counted from when the
+    /// Each leased task with its assignment revision. The tasks may run for [`LEASE_TERM_MS`], counted from when the
     /// request was sent. The owner reads the state only after it has received the request.
     pub tasks: Vec<(TaskId, u64)>,
     /// A committed log index, for [`WriteId::since`] of the next write.
