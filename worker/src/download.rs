@@ -61,6 +61,7 @@ impl DownloadSource {
 /// Downloads from the current owner. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Downloader {
+    /// The directory of partial downloads.
     pub(crate) spool: Arc<Spool>,
     session: watch::Receiver<CurrentSession>,
     /// Rate limit for each download, in bytes per second.
@@ -136,6 +137,7 @@ impl Downloader {
         if file_len(file)? >= size { Ok(()) } else { copy_to_file(stream, file, 0, Some(size)).await }
     }
 
+    /// Preallocates disk space so that `file` can grow to `size` bytes.
     async fn reserve_space(&self, file: &File, size: u64) -> Result<(), Failure> {
         let spool = Arc::clone(&self.spool);
         let file = file.try_clone().map_err(disk_failure)?;

@@ -21,6 +21,7 @@ const FORMAT_VERSION: u32 = 1;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FenceState {
     format: u32,
+    /// The name of the cluster.
     cluster: String,
     /// `None` until an owner has sent it.
     pub(crate) cluster_id: Option<ClusterId>,
@@ -114,6 +115,7 @@ impl Fence {
         .await
     }
 
+    /// Checks the epoch, applies `change` to the state, and persists the result if it differs.
     async fn update(&self, epoch: Epoch, change: impl FnOnce(&mut FenceState)) -> Result<(), Failure> {
         let write_guard = Arc::clone(&self.write_lock).lock_owned().await;
         let before = self.state();

@@ -6,7 +6,7 @@
 //! echo ────────────────────▶ the same bytes                              for clients, and as a liveness probe
 //! ```
 //!
-//! A handler is an `async` function that writes its response to an [`JobOutput`]. Dropping its future cancels
+//! A handler is an `async` function that writes its response to a [`JobOutput`]. Dropping its future cancels
 //! everything that it has started. A handler never runs twice for one request, and blocks neither the session nor other
 //! handlers. Only `exec` commands outlive the worker process, because each has a guard process.
 
@@ -63,8 +63,10 @@ pub(crate) struct HandlerOptions<'a> {
 #[derive(Clone)]
 pub(crate) struct Handlers(Arc<Inner>);
 
+/// The state that all clones of `Handlers` share.
 struct Inner {
     jobs: Arc<Jobs>,
+    /// The results of recent requests, for retries and `longshore outcome`.
     outcomes: Outcomes,
     exec: ExecHandler,
     apps: AppHandler,
@@ -181,6 +183,7 @@ impl Handlers {
         Ok((job, 0, max_part_bytes))
     }
 
+    /// Dispatches a job's request to the handler that it names.
     async fn run_handler(&self, request: JobRequest, output: JobOutput) -> Result<(), Failure> {
         match request.service.as_str() {
             handler::ECHO => {

@@ -15,6 +15,7 @@ impl LogIndex {
         self.0.store(index, Ordering::Relaxed);
     }
 
+    /// Returns the most recently recorded log index.
     pub(crate) fn last(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }

@@ -98,6 +98,7 @@ fn is_json(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "json")
 }
 
+/// Whether a file occupies a spare from the disk reserve, which is recognized by its padded size.
 fn is_spare(path: &Path) -> bool {
     is_json(path) && path.metadata().is_ok_and(|file| file.len() == SPARE_FILE_BYTES as u64)
 }

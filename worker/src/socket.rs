@@ -67,9 +67,11 @@ pub(crate) struct Sockets {
     node: NodeId,
     name: String,
     tracker: TaskTracker,
+    /// The memory budget that the requests on all app sockets share.
     budget: Budget,
     mailbox: Mailbox,
     labels: Arc<NodeLabels>,
+    /// Limits the number of tasks' requests that watch the cluster membership at the same time.
     membership_permits: Arc<Semaphore>,
     key_cache: Arc<KeyCache>,
     supervisor_wakeup: Arc<Notify>,
@@ -103,6 +105,7 @@ struct AppState {
     mailbox: Mailbox,
     labels: Arc<NodeLabels>,
     membership_permits: Arc<Semaphore>,
+    /// The state that the current run shares with the supervisor.
     run: Arc<RunState>,
 }
 
@@ -285,6 +288,7 @@ async fn add_index_header(State(app): State<AppState>, mut response: Response) -
     response
 }
 
+/// Handles `GET /v1/self`: returns the calling task's identity.
 async fn get_self(State(app): State<AppState>, _: Input<0>) -> Result<TaskIdentity, Problem> {
     let spec = &app.spec;
     Ok(TaskIdentity {
@@ -305,6 +309,7 @@ async fn get_self(State(app): State<AppState>, _: Input<0>) -> Result<TaskIdenti
     })
 }
 
+/// Streams the worker's lifecycle state to a task, initially and after every change.
 async fn watch_status(State(app): State<AppState>, _: Input<0>) -> Result<Reply<Events<StatusEvent>>, Problem> {
     let to_event = |status: &Status| StatusEvent { state: status.state.to_string() };
     Ok(Reply::stream(StreamBuilder::events(&app.stop).latest("status", app.status, to_event)))

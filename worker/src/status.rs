@@ -15,6 +15,7 @@ const STOP_NOTICE_PERIOD: Duration = Duration::from_secs(1);
 pub(crate) struct Status {
     /// The state that tasks see.
     pub(crate) state: NodeState,
+    /// When the worker entered this state.
     since: Instant,
     /// Whether the worker process is shutting down, regardless of the owner's commands.
     is_shutting_down: bool,

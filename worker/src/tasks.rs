@@ -71,8 +71,10 @@ static LOG_READ_PERMITS: Semaphore = Semaphore::const_new(4);
 /// The dependencies and configuration that all parts of the supervisor share.
 pub(crate) struct Context {
     pub(crate) data_dir: DataDir,
+    /// Manages the apps' data directories.
     pub(crate) data: DataStore,
     pub(crate) archives: Arc<Archives>,
+    /// Rejects commands from a former owner of this worker, by their epoch.
     pub(crate) fence: Arc<Fence>,
     pub(crate) sockets: Sockets,
     pub(crate) status: StatusPublisher,
@@ -87,6 +89,7 @@ pub(crate) struct Context {
 }
 
 impl Context {
+    /// Returns a handle to the guard process of a task.
     fn guard(&self, task: &TaskId) -> GuardHandle {
         GuardHandle { dir: self.data_dir.task_dir(task), socket: self.sockets.socket_dir().guard_socket_path(task) }
     }
@@ -120,7 +123,7 @@ enum Message {
     },
     /// The owner has granted leases for these task revisions. The timestamp is when the worker sent the request.
     LeasesGranted { requested_at: u64, tasks: Vec<LeaseGrant> },
-    /// Takes unused files out of service, unless a task has started to use them since the janitor's scan.
+    /// Moves unused files to the trash, unless a task has started to use them since the janitor's scan.
     Discard { garbage: janitor::Garbage, done: oneshot::Sender<()> },
     /// Stops all tasks. `done` is dropped once no task is running.
     StopAll { grace: Duration, done: oneshot::Sender<()> },

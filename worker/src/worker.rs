@@ -188,6 +188,7 @@ impl Worker {
         }
     }
 
+    /// Sends the final report, which tells the owner that this worker has stopped.
     async fn report_stopped(&self, time_limit: Duration) {
         let Ok(session) = self.session.borrow().clone() else { return };
         match timeout(time_limit, self.reporter.send(&session)).await {
@@ -203,6 +204,7 @@ struct LocalState {
     data_dir: DataDir,
     node: NodeId,
     fence: Arc<Fence>,
+    /// The directory of the app sockets.
     sockets: SocketDir,
     users: AppUsers,
     secrets: Arc<Secrets>,
@@ -233,6 +235,7 @@ fn load_state_blocking(root: &Path, cluster: &str, keyring: Keyring) -> Result<L
     })
 }
 
+/// Creates the downloader, and opens the archive cache that uses it.
 async fn start_downloads(
     data_dir: &DataDir,
     options: &Options,

@@ -43,6 +43,7 @@ impl Spool {
         PartialDownload { _lock: self.locks.get(key).lock_owned().await, path: self.dir.join(key.to_string()) }
     }
 
+    /// Locks the partial download for `key`, or returns `None` if it is in use.
     pub(crate) fn try_claim(&self, key: Digest) -> Option<PartialDownload> {
         Some(PartialDownload {
             _lock: self.locks.get(key).try_lock_owned().ok()?,
@@ -91,6 +92,7 @@ impl Spool {
         Ok(victims)
     }
 
+    /// Lists the partial downloads that are not locked, and have not been written to for at least `min_idle`.
     fn idle_downloads(&self, min_idle: Duration) -> impl Iterator<Item = (Digest, Metadata)> {
         fs::read_dir(&self.dir).into_iter().flatten().flatten().filter_map(move |entry| {
             let key = entry.file_name().to_str()?.parse().ok()?;
@@ -139,6 +141,7 @@ impl PartialDownload {
         Ok(BufReader::with_capacity(BUFFER_BYTES, SpoolReader { file, offset: 0, punch_holes }))
     }
 
+    /// Deletes the partially downloaded file.
     pub(crate) fn discard(&self) {
         // If this fails, the periodic cleanup removes the file later.
         let _ = fs::remove_file(&self.path);

@@ -94,6 +94,7 @@ impl AllowedDirs {
         ))
     }
 
+    /// Builds the error for a path outside the allowed directories, with advice on how to allow it.
     fn forbidden_failure(&self, path: &Path) -> Failure {
         let suggested_dir =
             path.parent().filter(|parent| parent.is_absolute()).unwrap_or_else(|| Path::new("/srv/data"));

@@ -26,6 +26,7 @@ pub(super) struct AppHandler {
 }
 
 impl AppHandler {
+    /// Passes a request to the app's handler command or running task, and writes the response to `output`.
     pub(super) async fn run(&self, job_request: &JobRequest, output: &JobOutput) -> Result<(), Failure> {
         let request: AppRequest =
             decode(&job_request.body).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))?;

@@ -29,6 +29,7 @@ pub(super) struct ExecHandler {
     /// Large input is stored in an unnamed temporary file in this directory.
     pub(super) data_dir: PathBuf,
     pub(super) downloader: Downloader,
+    /// Cancelled when the worker stops, in which case running commands are left for the next worker process.
     pub(super) worker_stop: CancellationToken,
 }
 

@@ -42,6 +42,7 @@ const MAX_LOGGED_PATH_BYTES: usize = 512;
 /// Handles `longshore file` requests.
 pub(super) struct FileHandler {
     allowed_dirs: Arc<AllowedDirs>,
+    /// Holds symlinks to the temporary files of transfers in progress, for cleanup after a crash.
     incoming_dir: PathBuf,
     downloader: Downloader,
 }
@@ -104,6 +105,7 @@ impl FileHandler {
         }
     }
 
+    /// Writes a file to the stream: a header, the content from `offset` on, and the SHA-256 of the whole file.
     async fn send(&self, FileRead { caller, path, offset }: FileRead, stream: &mut Stream) -> Result<(), Failure> {
         let allowed_dirs = Arc::clone(&self.allowed_dirs);
         let logged_path = shorten(path.clone(), MAX_LOGGED_PATH_BYTES);
@@ -185,6 +187,7 @@ impl IncomingFile {
         Ok((temp_file, file))
     }
 
+    /// Links an earlier partial download to the temporary name and opens it, if that download can be resumed.
     fn resume(&self) -> Option<fs::File> {
         let partial = self.partial.as_ref()?;
         let path = partial.path().ok()?;
@@ -249,8 +252,8 @@ impl Drop for IncomingFile {
     }
 }
 
-/// The key includes the destination, because a partial file has inherited its group and ACL from that directory and
-/// must not be resumed elsewhere.
+/// Derives the key of a partial download from its digest and destination. A partial file inherits its group and ACL
+/// from the destination directory, so it must not be resumed elsewhere.
 fn spool_key(content: Digest, location: &FileLocation) -> Digest {
     Digest(
         Sha256::new()

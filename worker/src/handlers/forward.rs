@@ -21,6 +21,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct PortForwarder {
     /// Used in error messages.
     worker_name: String,
+    /// The local TCP ports to which streams may be forwarded.
     allowed: Vec<u16>,
     permits: Semaphore,
 }

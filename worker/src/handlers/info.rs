@@ -13,6 +13,7 @@ use sysinfo::{DiskRefreshKind, Disks, Networks, System};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+/// How often machine information is reported to the owner.
 pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// The report interval on a metered link.
 pub(super) const METERED_REPORT_INTERVAL: Duration = Duration::from_secs(600);
@@ -116,6 +117,7 @@ fn collect_info(data_dir: &Path, release: String) -> NodeInfo {
     }
 }
 
+/// Lists the size and free space of this machine's disks, starting with the one that holds the data directory.
 fn disks(data_dir: &Path) -> Vec<Disk> {
     let data_disk = rustix::fs::statvfs(data_dir).ok().map(|stats| Disk {
         path: shorten(data_dir.display().to_string(), MAX_STRING_BYTES),
@@ -132,6 +134,7 @@ fn disks(data_dir: &Path) -> Vec<Disk> {
     data_disk.into_iter().chain(others).take(MAX_LIST_LEN).collect()
 }
 
+/// Lists this machine's IP addresses, except loopback addresses.
 fn addresses() -> Vec<IpAddr> {
     let Ok(networks) = Networks::new_with_refreshed_list() else { return Vec::new() };
     let all = networks.values().flat_map(|network| network.ip_networks()).map(|network| network.addr);

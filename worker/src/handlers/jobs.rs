@@ -47,6 +47,7 @@ const ABANDON_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The jobs of this worker process.
 pub(super) struct Jobs {
+    /// Identifies this worker process; changes on every restart.
     boot_id: RequestId,
     background: Background,
     table: Mutex<JobTable>,
@@ -54,6 +55,7 @@ pub(super) struct Jobs {
     adopt_lock: Mutex<()>,
 }
 
+/// The running jobs, and the ids of recently finished ones.
 #[derive(Default)]
 struct JobTable {
     jobs: HashMap<RequestId, Arc<Job>>,
@@ -69,6 +71,7 @@ pub(crate) struct JobOutput {
     chunks: mpsc::Sender<Chunk>,
 }
 
+/// One item that a handler sends to its job: output, an exec guard that takes over the response, or the result.
 enum Chunk {
     Bytes(Vec<u8>),
     Guard(ExecGuard),
@@ -377,6 +380,7 @@ struct ResponseBuffer {
 }
 
 impl ResponseBuffer {
+    /// Waits for the response part with this number. A repeated number returns the previous part again.
     async fn part(&mut self, number: u32, max_bytes: usize) -> ResponsePart {
         let next = match &self.last_part {
             Some((last, part)) if *last == number => return part.clone(),

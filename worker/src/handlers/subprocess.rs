@@ -47,6 +47,7 @@ pub(super) async fn wait_for_exit<T>(
 /// The stdout or stderr pipe of a subprocess.
 pub(super) struct Pipe<'a, R> {
     pub(super) reader: R,
+    /// Cancelled when the subprocess has exited.
     pub(super) exited: &'a CancellationToken,
 }
 

@@ -34,6 +34,7 @@ impl UpgradeHandler {
         Ok(())
     }
 
+    /// Downloads a new binary unless the worker already has it, and stages it for an upgrade.
     async fn receive_binary(
         &self,
         content: FileContent,

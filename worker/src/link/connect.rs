@@ -51,7 +51,7 @@ pub(crate) struct AttachInfo {
     pub(crate) addresses: Vec<ClusterUri>,
 }
 
-/// Which owner an attach may end at.
+/// Which control nodes the worker accepts as its owner when it attaches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AttachTarget {
     /// The current owner or its successor.
@@ -65,6 +65,7 @@ pub(crate) struct Connector {
     pub(crate) identity: Identity,
     pub(crate) secrets: Arc<Secrets>,
     pub(crate) discovery: Discovery,
+    /// The configured cluster URIs, through which control nodes are discovered.
     pub(crate) uris: Vec<ClusterUri>,
     pub(crate) dial_options: DialOptions,
     pub(crate) session_options: SessionOptions,
@@ -168,7 +169,8 @@ impl Connector {
                     connection = self.connect_to_owner(&owner, connection.direct_session()).await?;
                 }
                 AttachReply::Redirect { name, .. } => {
-                    let message = format!("redirected {redirects} times, last to {name}: the owner is changing");
+                    let message =
+                        format!("cannot attach: redirected {redirects} times, last to {name}: the owner is changing");
                     return Err(ConnectError::new(message));
                 }
                 AttachReply::Wait { retry_after_ms, reason } => {
@@ -263,6 +265,7 @@ impl Connector {
         })
     }
 
+    /// Dials the owner's addresses directly, skipping those that are less secure than the `current` transport.
     async fn dial_owner(&self, owner: &Owner, current: Carrier) -> Result<Connection, ConnectError> {
         let (endpoints, mut errors) = self.safe_endpoints(&owner.addresses, current).await;
         let mut race = DialRace::new(endpoints, &self.fail_fast_dial_options());
@@ -279,6 +282,7 @@ impl Connector {
         Err(ConnectError::combine(errors, "the owner has no address that this worker may use"))
     }
 
+    /// Connects to the owner through a tunnel in the session with another control node.
     async fn open_tunnel(&self, owner: &Owner, outer_session: &Session) -> Result<Connection, ConnectError> {
         let stream = outer_session.open(class::TUNNEL, encode(&owner.node)).await.map_err(ConnectError::new)?;
         let connection = self.handshake(Link::tunnel(stream)).await?;

@@ -30,6 +30,7 @@ pub(crate) struct Connection {
     pub(super) session: Session,
     /// The outer session, if `session` runs in a tunnel.
     pub(super) tunnel: Option<Session>,
+    /// The control node's latest instruction to stay, move to a new owner, or search for one.
     pub(super) directive: watch::Receiver<OwnerDirective>,
 }
 
@@ -48,6 +49,7 @@ impl Connection {
 /// A connection to the owner, which has accepted this worker.
 pub(super) struct Attached {
     pub(super) connection: Connection,
+    /// The owner's reply to the attach request.
     pub(super) accepted: Accepted,
     /// The addresses of the control node that will own this worker if the owner fails, taken from heartbeat responses.
     pub(super) successor: watch::Sender<Vec<ClusterUri>>,

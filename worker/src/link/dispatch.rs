@@ -135,6 +135,7 @@ impl SessionHandler for ControlSessionHandler {
     }
 }
 
+/// Decrypts the secrets of a start command with the session's key.
 fn unseal_secrets(session: &Session, sealed: &[u8]) -> Result<Vec<SecretValue>, Failure> {
     if sealed.is_empty() {
         return Ok(Vec::new());

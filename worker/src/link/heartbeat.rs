@@ -31,6 +31,7 @@ pub(super) struct HeartbeatSender {
     reporter: Reporter,
     /// The most recent lease list from the owner.
     leases: Leases,
+    /// Publishes the addresses of the control node that takes over this worker if its owner fails.
     successor: watch::Sender<Vec<ClusterUri>>,
 }
 
@@ -74,6 +75,7 @@ impl HeartbeatSender {
         }
     }
 
+    /// Returns the heartbeat interval, which is shorter for short leases, and longer on a metered link without leases.
     fn interval(&self, required: &RequiredLeases) -> Duration {
         if self.is_metered && required.tasks.is_empty() {
             METERED_HEARTBEAT_INTERVAL
@@ -97,6 +99,7 @@ impl HeartbeatSender {
         }
     }
 
+    /// Sends one heartbeat, and passes the leases that the owner grants to the supervisor.
     async fn send_heartbeat(&mut self, required: &RequiredLeases, timeout: Duration) -> Result<(), Failure> {
         // A lease is measured from before the request was sent, no matter how late the response is read.
         let requested_at_ms = boot_ms();

@@ -34,6 +34,7 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(30);
 /// All secrets of this worker, and which one is in use.
 pub(crate) struct Secrets {
     file: PathBuf,
+    /// The secret from the worker's configuration.
     configured: Keyring,
     pub(super) tickets: Tickets,
     state: Mutex<SecretsState>,
@@ -43,6 +44,7 @@ pub(crate) struct Secrets {
     renewal_lock: tokio::sync::Mutex<()>,
 }
 
+/// The generated secrets, and which secret the worker currently authenticates with.
 struct SecretsState {
     /// Newest first.
     generated: Vec<GeneratedSecret>,
@@ -55,6 +57,7 @@ struct SecretsState {
 /// The secret that authenticated a session.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SessionSecret {
+    /// The number that the cluster assigned to the secret, or 0 for the configured secret.
     pub(super) number: u32,
     pub(super) fingerprint: Digest,
 }
@@ -143,6 +146,7 @@ impl Secrets {
         self.changes.subscribe()
     }
 
+    /// Makes the secret with this number the current one, and signals the connection loop to reconnect.
     fn switch_to(&self, number: u32) {
         self.state().current = number;
         self.changes.send_replace(());
@@ -179,6 +183,7 @@ impl Secrets {
         }
     }
 
+    /// Generates a secret, writes it to disk, and registers its verifier with the cluster.
     async fn generate_and_register(
         self: &Arc<Self>,
         session: &Session,

@@ -18,7 +18,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// Enough for the configured secret and the generated ones.
 const MAX_TICKETS: usize = 4;
 
-/// The tickets in a worker's data directory, keyed by secret fingerprint.
+/// The admission tickets in a worker's data directory, keyed by secret fingerprint. A restored cluster needs them.
 #[derive(Debug)]
 pub struct Tickets {
     file: PathBuf,

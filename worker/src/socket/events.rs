@@ -23,7 +23,7 @@ use ulid::Ulid;
 pub(super) const MAX_MEMBERSHIP_READERS: usize = 64;
 /// Limit for one task's concurrent requests to these routes.
 const MAX_REQUESTS_PER_TASK: usize = 32;
-/// Large enough for a snapshot of 100,000 nodes.
+/// The size limit for one page of membership events. It is large enough for a snapshot of 100,000 nodes.
 const MAX_PAGE_BYTES: u64 = 32 * 1024 * 1024;
 
 /// The socket's state, and the semaphore that enforces [`MAX_REQUESTS_PER_TASK`].
@@ -34,6 +34,7 @@ pub(super) fn routes(app: AppState) -> Routes<EventsState> {
     routes.add(events::MEMBERSHIP, watch_membership).add_limited(events::SEND, MAX_TASK_EVENT_BYTES, send_event)
 }
 
+/// Handles a task's request to add a custom event to the cluster's event history.
 async fn send_event(
     State((app, task_permits)): State<EventsState>,
     input: Input<0, (), CustomEvent>,
@@ -53,6 +54,7 @@ async fn send_event(
     Ok(RecordedEvent { kind: decode(&reply).map_err(decode_failure)? })
 }
 
+/// Streams cluster membership events to a task.
 async fn watch_membership(
     State((app, task_permits)): State<EventsState>,
     Input { query, parts, .. }: Input<0, MembershipQuery>,

@@ -38,6 +38,7 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limit for reads in flight while the cluster is not responding.
 const MAX_OVERDUE_READS: usize = 32;
 
+/// Caches the keys that tasks read with `consistency=cached`, so that those reads work while disconnected.
 pub(super) struct KeyCache {
     table: Mutex<CacheTable>,
     /// Locked while the table is loaded or persisted.
@@ -125,6 +126,7 @@ impl KeyCache {
         (is_overdue, should_send)
     }
 
+    /// Runs a cluster read in the background, updates the cache from the reply, and sends the reply to the caller.
     fn spawn_refresh(
         self: &Arc<Self>,
         id: CacheKey,
@@ -145,6 +147,7 @@ impl KeyCache {
         });
     }
 
+    /// Loads the cache that an earlier worker process left on disk, unless it is already loaded.
     async fn load(self: &Arc<Self>) {
         if self.existed_at_start && !self.table().is_loaded {
             self.with_disk(|_, _| ()).await;
@@ -157,6 +160,7 @@ impl KeyCache {
         }
     }
 
+    /// Runs `work` with the disk store on a blocking thread, after loading the cache. Waits at most `DISK_TIMEOUT`.
     async fn with_disk(self: &Arc<Self>, work: fn(&mut DiskStore, &Mutex<CacheTable>)) {
         let this = Arc::clone(self);
         let disk_io = async {

@@ -18,6 +18,7 @@ const WRITE_RETRY_DELAY: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub(crate) struct NodeLabels {
     configured: Labels,
+    /// The labels that operators have set through the cluster.
     assigned: watch::Sender<Labels>,
 }
 
@@ -36,6 +37,7 @@ impl NodeLabels {
         self.assigned.subscribe()
     }
 
+    /// Returns the configured labels, overridden by those that operators have set.
     pub(crate) fn merged(&self) -> Labels {
         self.configured.merged(&self.assigned.borrow(), &[])
     }

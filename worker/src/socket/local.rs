@@ -27,6 +27,7 @@ pub(super) struct LocalWorker {
     pub(super) uplink: Uplink,
     pub(super) status: watch::Receiver<Status>,
     pub(super) tasks: watch::Receiver<Vec<TaskStatus>>,
+    /// The longest stop timeout that any task has set, which a drain must wait for.
     pub(super) max_stop_timeout_ms: watch::Receiver<Option<u64>>,
 }
 

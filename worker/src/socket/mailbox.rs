@@ -55,6 +55,7 @@ pub(crate) enum IntakeState {
     Closed,
 }
 
+/// The state that all clones of a `Mailbox` share.
 struct Inner {
     state: Mutex<MailboxState>,
     /// Notified when a request is queued or a task's intake state changes.
@@ -63,12 +64,14 @@ struct Inner {
     supervisor_wakeup: Arc<Notify>,
 }
 
+/// The tasks that can receive requests, and the requests that await a reply.
 #[derive(Default)]
 struct MailboxState {
     tasks: BTreeMap<TaskId, Recipient>,
     requests: VecDeque<PendingRequest>,
 }
 
+/// A task that is registered to receive its app's requests.
 struct Recipient {
     app: String,
     intake: IntakeState,
@@ -77,6 +80,7 @@ struct Recipient {
     has_polled: bool,
 }
 
+/// A request to an app that is queued or being handled by a task.
 struct PendingRequest {
     id: RequestId,
     request: AppRequest,
@@ -91,6 +95,7 @@ pub(crate) struct MailboxRegistration {
 }
 
 impl MailboxRegistration {
+    /// Sets the task's app, and whether the task currently accepts requests.
     pub(crate) fn set_intake(&self, app: &str, intake: IntakeState) {
         let mut state = self.mailbox.state();
         let Some(recipient) = state.tasks.get_mut(&self.task) else { return };
@@ -196,6 +201,7 @@ impl Mailbox {
         Some(pending)
     }
 
+    /// Passes a task's reply to the waiting caller. Fails unless the request was delivered to that task.
     fn send_reply(&self, id: RequestId, task: &TaskId, reply: Result<Bytes, Failure>) -> Result<(), Failure> {
         let predicate = |pending: &PendingRequest| pending.id == id && pending.delivered_to.as_ref() == Some(task);
         let Some(pending) = self.remove(&mut self.state(), predicate) else {
@@ -265,6 +271,7 @@ impl MailboxState {
         Err(failure)
     }
 
+    /// Queues a request, unless its app has reached the limit for the number or size of pending requests.
     fn add(&mut self, pending: PendingRequest) -> Result<(), Failure> {
         let same_app = || self.requests.iter().filter(|other| other.request.app == pending.request.app);
         let bytes: usize = same_app().map(|other| other.request.body.len()).sum();
@@ -278,6 +285,7 @@ impl MailboxState {
         Ok(())
     }
 
+    /// Assigns the oldest matching queued request to a task, if the task accepts requests.
     fn deliver_next(&mut self, task: &TaskId) -> Option<(RequestId, AppRequest)> {
         self.tasks.get_mut(task)?.has_polled = true;
         if !self.is_accepting(task) {

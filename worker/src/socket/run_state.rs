@@ -39,9 +39,11 @@ pub(crate) struct RunState {
     ready: AtomicBool,
     /// Each receiver is a connection that is watching the partitions.
     pub(super) partitions: watch::Sender<Partitions>,
+    /// The partitions that the task has released, and that the supervisor has not collected yet.
     released: Mutex<BTreeSet<u32>>,
     /// The latest loss report, and when the supervisor was last woken for one.
     losses: Mutex<Option<(Losses, Instant)>>,
+    /// When the task will receive SIGKILL, if it has a stop deadline or a lease.
     kill_at: Mutex<Option<Instant>>,
     supervisor_wakeup: Arc<Notify>,
 }
@@ -62,6 +64,7 @@ impl RunState {
         self.ready.load(Ordering::Relaxed)
     }
 
+    /// Returns the counts of dropped and invalid events that the task last reported.
     pub(crate) fn losses(&self) -> Option<Losses> {
         self.losses.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(losses, _)| *losses)
     }
@@ -140,6 +143,7 @@ async fn get_deadline(State(app): State<AppState>, _: Input<0>) -> Result<KillDe
     Ok(KillDeadline { kill_in_ms: kill_at.map(|at| at.saturating_duration_since(Instant::now()).as_millis() as u64) })
 }
 
+/// Handles a task's report of dropped and invalid events.
 async fn report_losses(State(app): State<AppState>, input: Input<0, (), Losses>) -> Result<Reply<Raw>, Problem> {
     let mut losses = app.run.losses.lock().unwrap_or_else(PoisonError::into_inner);
     let recent_wakeup = losses.as_ref().map(|(_, at)| *at).filter(|at| at.elapsed() < MIN_LOSS_WAKEUP_INTERVAL);

@@ -43,6 +43,7 @@ pub(super) struct TaskStore {
     pub(super) task: TaskId,
     permits: Arc<Semaphore>,
     key_cache: Arc<KeyCache>,
+    /// The app's namespace in the key cache.
     scope: Scope,
 }
 
@@ -188,6 +189,7 @@ impl Uplink {
         }
     }
 
+    /// Sends a request to the owner once, after waiting for a session, and decodes the response.
     async fn attempt<A: DeserializeOwned>(&self, class: &str, body: Bytes, deadline: Instant) -> Result<A, Failure> {
         let session = self.wait_for_session(deadline).await?;
         let reply = session.request(class, body, deadline.saturating_duration_since(Instant::now())).await?;

@@ -10,7 +10,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-/// Without a prefix, an app could take the name of a real user and inherit that user's `sudoers` rules.
+/// The prefix of an app's Unix user name. Without it, an app could inherit the `sudoers` rules of a real user.
 const USER_NAME_PREFIX: &str = "longshore-";
 
 /// The Unix user and group of an app.

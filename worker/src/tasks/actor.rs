@@ -25,6 +25,7 @@ use task::{ActiveRuns, Task};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::sleep;
 
+/// The state of the supervisor's event loop: all tasks on this worker and their active runs.
 pub(super) struct Actor {
     context: Arc<Context>,
     tasks: BTreeMap<TaskId, Task>,
@@ -188,6 +189,7 @@ impl Actor {
         }
     }
 
+    /// Executes a command from the worker's owner, unless its epoch is stale.
     async fn execute(
         &mut self,
         epoch: Epoch,
@@ -207,6 +209,7 @@ impl Actor {
         Ok(())
     }
 
+    /// Validates a start command, and creates or updates the task. The process starts at the next reconciliation.
     async fn start_task(&mut self, spec: TaskSpec, epoch: Epoch, secrets: Vec<SecretValue>) -> Result<(), Failure> {
         if self.shutdown_waiters.is_some() {
             return Err(Failure::new(Code::NotReady, "this worker is stopping and accepts no new tasks"));
@@ -258,6 +261,7 @@ impl Actor {
         })
     }
 
+    /// Applies and persists a stop command. `grace` is in milliseconds, and defaults to the task's stop timeout.
     async fn stop_task(&mut self, id: &TaskId, grace: Option<u64>, epoch: Epoch) {
         let Some(task) = self.tasks.get_mut(id) else { return };
         let grace = grace.or(task.machine.run().map(|run| stop_timeout_ms(run.spec()))).unwrap_or(0);
@@ -290,6 +294,7 @@ impl Actor {
         self.machines().flat_map(TaskMachine::specs).map(|spec| spec.digest).collect()
     }
 
+    /// Removes the given archives from the cache, except those that a task uses.
     async fn drop_archives(&self, mut digests: Vec<Digest>) -> io::Result<()> {
         let in_use = self.archives_in_use();
         let archives = Arc::clone(&self.context.archives);

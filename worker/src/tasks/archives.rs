@@ -43,6 +43,7 @@ struct CacheState {
     verified: BTreeMap<Digest, (Fingerprint, Instant)>,
     /// The archives that running tasks use.
     running: BTreeSet<Digest>,
+    /// The downloads in progress, each with the channel that broadcasts its result.
     fetches: BTreeMap<Digest, fetch::FetchResultSender>,
 }
 
@@ -125,6 +126,7 @@ impl Archives {
         longshore_archive::remove(&removed)
     }
 
+    /// Verifies an unpacked archive, and evicts it and returns false if it is corrupt. Blocks.
     fn verify(&self, digest: Digest) -> bool {
         let cached_fingerprint = self
             .state()
@@ -175,6 +177,7 @@ impl Archives {
     }
 }
 
+/// Returns the digests of the cached archives, and removes partially unpacked ones. Blocks.
 fn scan_cache(dir: PathBuf) -> io::Result<BTreeSet<Digest>> {
     let mut cached = BTreeSet::new();
     for entry in fs::read_dir(dir)? {

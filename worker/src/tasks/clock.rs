@@ -16,7 +16,7 @@ pub(crate) fn boot_ms() -> u64 {
     now.tv_sec.unsigned_abs() * 1000 + millis(Duration::from_nanos(u64::try_from(now.tv_nsec).unwrap_or(0)))
 }
 
-/// Converts a duration to milliseconds, saturating at `u64::MAX_BYTES`.
+/// Converts a duration to milliseconds, saturating at `u64::MAX`.
 pub(super) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

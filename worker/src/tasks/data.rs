@@ -70,7 +70,7 @@ impl DataStore {
         if let Some(source) = self.select(&target, entries, workload.data.app_removed)?
             && source != target
         {
-            tracing::info!(task = %workload.task, from = %source.path().display(), "moving an instance's data to its task");
+            tracing::info!(task = %workload.task, from = %source.path().display(), "moving the instance's data into the task's directory");
             source.move_to(&target, record)?;
             if source.copy_id().is_none() {
                 redirects.push(source);
@@ -138,6 +138,7 @@ impl DataStore {
         result.map(|()| emptied)
     }
 
+    /// Deletes or sets aside one data directory, as the given removals of its app require.
     fn apply_removals_to(&self, entry: &DataEntry, removals: &[&Removal]) -> io::Result<()> {
         let may_be_newer = entry.copy_id().is_none() && (entry.is_for_requests() || entry.lacks_revision()?);
         if may_be_newer && removals.iter().any(|removal| removal.redeployed) {
@@ -225,6 +226,7 @@ impl DataStore {
         Ok(())
     }
 
+    /// Moves a data directory to the trash, and removes its metadata record.
     fn delete(&self, entry: &DataEntry) -> io::Result<()> {
         self.data_dir.move_to_trash(&entry.path())?;
         entry.remove_record();

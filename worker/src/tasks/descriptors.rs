@@ -10,7 +10,8 @@ use std::sync::LazyLock;
 
 /// Descriptors reserved for sessions, downloads, commands and files.
 const RESERVED_FDS: u64 = 96;
-/// The app socket, the guard connection and the guard's pidfd. Connections to app sockets have a separate budget.
+/// The descriptors that each task needs: its app socket, guard connection and guard pidfd.
+/// Connections to app sockets have a separate budget.
 const MIN_FDS_PER_TASK: u64 = 3;
 /// The soft limit per task, if the hard limit allows it. A quarter of it is for connections to app sockets.
 const TARGET_FDS_PER_TASK: u64 = 16;

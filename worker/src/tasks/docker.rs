@@ -146,6 +146,7 @@ fn describe_error(error: Error) -> String {
     }
 }
 
+/// Returns the first 12 hex digits of the path's SHA-256 hash, for use in Docker labels and tags.
 fn short_hash(path: &Path) -> String {
     Sha256::digest(path.as_os_str().as_encoded_bytes()).iter().take(6).map(|byte| format!("{byte:02x}")).collect()
 }

@@ -24,6 +24,7 @@ pub(super) fn unsupported_target(executable: &Path) -> Option<&'static str> {
     (!is_native && is_rejected()).then_some(target)
 }
 
+/// Returns the CPU architecture or foreign operating system that an executable's header names.
 fn parse_target(header: &FileHeader) -> Option<&'static str> {
     let machine = match *header {
         [0x7f, b'E', b'L', b'F', _, 2, .., high, low] | [0x7f, b'E', b'L', b'F', .., low, high] => {

@@ -106,8 +106,10 @@ pub(super) struct DesiredState {
     pub(super) lease: Option<u64>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) lease_length: LeaseLength,
+    /// The deadlines of a stop command, if the task must stop.
     pub(super) stop: Option<Deadlines>,
     pub(super) paused: bool,
+    /// Whether the task has become ready, after which it can handle pause signals.
     pub(super) ready: bool,
 }
 
@@ -164,15 +166,19 @@ impl DesiredState {
 /// after the process has exited.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct GuardStatus {
+    /// The guard's own process.
     guard: Process,
+    /// The task's main process, once it has been spawned.
     task: Option<Process>,
     /// The task's process has not started yet or has already exited, so the task must not become ready.
     is_preparing: bool,
+    /// When the worker requested the latest lease that the guard knows of, in boot-clock milliseconds.
     lease: Option<u64>,
     #[serde(default, skip_serializing_if = "is_default")]
     lease_length: LeaseLength,
     /// Set if the guard is stopping the task on its own initiative.
     cause: Option<StopCause>,
+    /// The outcome of the run, once it has finished.
     end: Option<RunOutcome>,
 }
 

@@ -89,6 +89,7 @@ impl HealthMonitor {
     }
 }
 
+/// Renders the templates of a health check on a blocking thread.
 async fn prepare(check: &HealthCheck, spec: &TaskSpec, context: &Arc<Context>) -> io::Result<PreparedProbe> {
     let check = check.clone();
     let spec = spec.clone();
@@ -99,6 +100,7 @@ async fn prepare(check: &HealthCheck, spec: &TaskSpec, context: &Arc<Context>) -
 /// Counts the results of individual checks, and derives verdicts from them.
 struct HealthTracker {
     check: HealthCheck,
+    /// When checking began, in boot-clock milliseconds. The start timeout counts from this time.
     started_at: u64,
     has_passed: bool,
     /// Whether a check could not run, and none has passed since.
@@ -116,6 +118,7 @@ impl HealthTracker {
         Duration::from_millis(interval.max(1))
     }
 
+    /// Records that the worker cannot run the check, and returns the verdict for that.
     fn mark_unknown(&mut self, error: &io::Error) -> HealthVerdict {
         self.is_unknown = true;
         HealthVerdict::Unknown(error.to_string())

@@ -63,6 +63,7 @@ pub(super) async fn maintain_reserve(context: Arc<Context>) {
     }
 }
 
+/// Runs the garbage collection loop until the future is dropped.
 pub(super) async fn run(context: Arc<Context>, actor: mpsc::Sender<Message>) {
     let mut archives = context.archives.cached();
     let mut next_scan = Instant::now();
@@ -79,6 +80,7 @@ pub(super) async fn run(context: Arc<Context>, actor: mpsc::Sender<Message>) {
     }
 }
 
+/// Runs one round of garbage collection: scans if a scan is due, applies app removals, and empties the trash.
 async fn sweep(context: &Arc<Context>, actor: &mpsc::Sender<Message>, next_scan: &mut Instant) -> io::Result<()> {
     let is_scan_due = *next_scan <= Instant::now();
     if is_scan_due {
@@ -116,6 +118,7 @@ pub(super) async fn apply_removals(
     Ok(())
 }
 
+/// Sends unused files to the supervisor's actor for removal, and waits until it has processed them.
 async fn discard(actor: &mpsc::Sender<Message>, garbage: Garbage) {
     let (done, discarded) = oneshot::channel();
     // Sending and receiving fail only during shutdown.
@@ -192,6 +195,7 @@ pub(super) fn disk_usage(dir: &Path) -> u64 {
     bytes
 }
 
+/// Deletes a directory tree that an app may have written, without following symlinks.
 fn remove(path: &Path) -> io::Result<()> {
     if path.is_symlink() {
         return fs::remove_file(path);

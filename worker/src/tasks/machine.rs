@@ -72,6 +72,7 @@ struct RunHistory {
     result: Option<TaskState>,
     /// For a complete task: the update that assigned its newest partition. The work of later updates was not done.
     last_update: Option<u64>,
+    /// The number of times that this revision has been restarted.
     restarts: u32,
     /// Whether the next start counts as a restart.
     is_restart: bool,
@@ -362,6 +363,7 @@ impl TaskMachine {
         if parts.is_empty() { None } else { Some(parts.join("; ")) }
     }
 
+    /// Returns the task's current state, with a message that explains it to users.
     fn state(&self, now: u64) -> (TaskState, Option<String>) {
         let message = self.history.message.clone();
         match (&self.run, self.history.result) {
@@ -398,6 +400,7 @@ impl TaskMachine {
 }
 
 impl RunHistory {
+    /// Sets the task's final state, after which it does not start again.
     fn finish(&mut self, result: TaskState, message: Option<String>) {
         self.result = Some(result);
         self.message = message;

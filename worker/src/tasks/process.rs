@@ -115,7 +115,7 @@ impl Process {
             return;
         };
         if let Err(error) = pidfd.readable().await.map(drop) {
-            tracing::warn!(pid = self.pid, %error, "cannot wait for a pidfd; polling the process");
+            tracing::warn!(pid = self.pid, %error, "cannot wait for a pidfd; polling the process instead");
             while self.is_alive() {
                 tokio::time::sleep(EXIT_POLL_INTERVAL).await;
             }
@@ -145,6 +145,7 @@ pub(super) fn exit_code(status: ExitStatus) -> i32 {
     status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))
 }
 
+/// Reads `/proc/PID/stat`.
 fn stat(pid: i32) -> io::Result<String> {
     // The kernel truncates the command name to 15 bytes, possibly in the middle of a UTF-8 character.
     fs::read(format!("/proc/{pid}/stat")).map(|stat| String::from_utf8_lossy(&stat).into_owned())

@@ -25,6 +25,7 @@ struct TaskFile {
     task: StoredTask,
 }
 
+/// Encodes a task as the content of `task.json`, in the oldest format version that can represent it.
 pub(super) fn serialize(task: &TaskMachine) -> io::Result<Vec<u8>> {
     let format =
         if task.specs().any(|spec| spec.level() >= level::TASK_CONFIG) { FORMAT_VERSION } else { BASE_FORMAT_VERSION };
@@ -66,7 +67,9 @@ fn read(path: &Path, expected: &TaskId) -> io::Result<TaskMachine> {
     let machine = TaskMachine::from(record.task);
     let task = &machine.spec().task;
     if task != expected || !is_valid_task_id(task) {
-        return Err(io::Error::other(format!("the file is for task '{task}', which does not match its directory")));
+        return Err(io::Error::other(format!(
+            "the task file is for task '{task}', which does not match its directory"
+        )));
     }
     Ok(machine)
 }

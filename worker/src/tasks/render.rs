@@ -116,6 +116,7 @@ fn write_file(path: &Path, content: &str, file_owner: Option<FileOwner>) -> io::
     file_owner.map_or(Ok(()), |file_owner| fchown(&file, Some(file_owner.uid), Some(file_owner.group.0)))
 }
 
+/// Whether a rendered file already has this content, and the expected file owner and mode.
 fn is_up_to_date(path: &Path, content: &str, file_owner: Option<FileOwner>) -> bool {
     let metadata_matches = |file: fs::Metadata| {
         let is_owned =

@@ -33,10 +33,13 @@ enum Runtime {
 /// The runtimes that this worker offers. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Runtimes {
+    /// The runtimes that `worker.runtimes` allows, by name. Each cell is set once its runtime has been detected.
     allowed: Arc<[(String, OnceLock<Runtime>)]>,
     /// This binary's path, read at startup because the kernel marks it as deleted once the file is replaced.
     binary: Option<PathBuf>,
+    /// Locates the `longshore-flow` binary for the Troy runtime.
     upgrades: Upgrader,
+    /// Publishes the names of the runtimes that the worker offers to the cluster.
     offered: watch::Sender<Vec<String>>,
 }
 
@@ -80,6 +83,7 @@ impl Runtimes {
         }
     }
 
+    /// Checks whether each allowed runtime that was not found so far has become available. Blocks.
     fn detect_missing(&self) {
         let find = |name: &str| match name {
             "exec" => Some(Runtime::Exec),

@@ -61,6 +61,7 @@ pub(super) fn remove_all(dir: &Path) -> io::Result<()> {
     write(dir, &[], &[])
 }
 
+/// Writes `values` to the secrets file if they differ from `stored`. Removes the file if `values` is empty.
 fn write(dir: &Path, stored: &[SecretValue], values: &[SecretValue]) -> io::Result<()> {
     let path = dir.join(FILE_NAME);
     if values.is_empty() {

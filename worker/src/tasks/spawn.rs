@@ -48,10 +48,12 @@ pub(super) enum SpawnError {
     ArchiveMissing(Digest),
     #[error("cannot start the process: {0}")]
     Io(#[from] io::Error),
+    /// The executable could not be run. The message is complete.
     #[error("{0}")]
     Exec(String),
     #[error("the registry login is not of the form USER:PASSWORD; correct it with `longshore secret put {0}`")]
     InvalidLogin(String),
+    /// A template could not be rendered. The message is complete.
     #[error("{0}")]
     Template(String),
 }
@@ -240,6 +242,7 @@ pub(super) fn set_entry(launch: &mut LaunchSpec, entry: &[String]) -> Result<(),
     Ok(())
 }
 
+/// Returns the bind mounts that an app's user needs to reach its files, if any.
 fn bind_mounts_for(launch: &LaunchSpec, context: &Context) -> Option<BindMounts> {
     // An installed executable in a restricted directory gets no bind mount, and stays inaccessible.
     let program = if launch.is_installed { &launch.dir } else { &launch.program };

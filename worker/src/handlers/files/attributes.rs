@@ -12,8 +12,8 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::Path;
 use std::process::Command;
 
-/// If a file has an ACL, the group bits of its mode are the ACL mask. Copying the mode without the ACL could therefore
-/// give the group more access than it had.
+/// The extended attribute that holds a file's ACL. With an ACL, the group bits of the mode are the ACL mask, so
+/// copying the mode without the ACL could give the group more access than it had.
 const ACL_XATTR: &str = "system.posix_acl_access";
 const SELINUX_XATTR: &str = "security.selinux";
 /// The Linux limit for the value of an extended attribute.
@@ -23,6 +23,7 @@ const MAX_XATTR_BYTES: usize = 64 * 1024;
 #[derive(Debug)]
 pub(super) struct Attributes {
     mode: u32,
+    /// Whether a file that is replaced passes its mode and ACL on to the new file, instead of `mode`.
     keep_mode: bool,
     uid: Option<u32>,
     gid: Option<u32>,

@@ -19,11 +19,14 @@ const MAX_REPLY_BYTES: usize = 64 * 1024;
 /// Rejected ids are never evicted, so beyond this limit the outcome of an unseen id is reported as unknown.
 const MAX_REJECTED_IDS: usize = 4096;
 
+/// The results of recent requests, by request id. It deduplicates retries, and serves `longshore outcome`.
 pub(crate) struct Outcomes {
+    /// Identifies this worker process; changes on every restart.
     boot_id: RequestId,
     table: Mutex<OutcomeTable>,
 }
 
+/// The stored results of recent requests, and the ids of requests that must not run anymore.
 #[derive(Default)]
 struct OutcomeTable {
     /// [`ResponsePart::More`] marks a request that is still running.
@@ -31,7 +34,9 @@ struct OutcomeTable {
     /// The ids and result sizes of finished requests, oldest first.
     finished: VecDeque<(RequestId, usize)>,
     total_bytes: usize,
+    /// Whether any result has been evicted. If so, an unknown id may belong to a request that has run.
     has_evicted: bool,
+    /// The ids that were reported as never received. Such a request is rejected if it arrives later.
     rejected: HashSet<RequestId>,
 }
 
@@ -82,6 +87,7 @@ impl Outcomes {
         result
     }
 
+    /// Looks up a request's result. An id that is reported as never received is rejected from then on.
     pub(crate) fn find(&self, OutcomeQuery { id, boot: boot_id }: OutcomeQuery) -> ResponsePart {
         let mut table = self.table();
         if let Some(result) = table.results.get(&id) {

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 /// Reads use the in-memory table, so sled's own page cache can be small.
 const PAGE_CACHE_BYTES: u64 = 256 << 10;
 
+/// The open sled database in which the key cache is persisted.
 pub(super) struct Database {
     path: PathBuf,
     db: sled::Db,

@@ -21,19 +21,21 @@ const MAX_SPACE_AMPLIFICATION: u64 = 8;
 const MIN_FREE_BYTES: u64 = 256 << 10;
 /// Delay after a failed write. A change that would leave a stale value on disk is attempted regardless.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Generous, because the disk is busy while the machine boots.
+/// Timeout for loading the database. It is generous, because the disk is busy while the machine boots.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(120);
-/// Shorter than the time that a reply waits for the disk, so that a stale value is removed before the new one is
-/// acknowledged.
+/// Timeout for one write. It is shorter than the time that a reply waits for the disk, so that a stale value is
+/// removed before the new one is acknowledged.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long to wait for sled to release its file lock after a failure.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Once this many threads are hung in sled, the cache is no longer persisted.
 const MAX_HUNG_THREADS: usize = 4;
 
+/// The on-disk copy of the key cache. It opens the database lazily, and rebuilds it after a failure.
 pub(super) struct DiskStore {
     path: PathBuf,
     db: Option<Database>,
+    /// When the last write failed, unless one has succeeded since.
     failed_at: Option<Instant>,
     /// Every thread that uses sled holds a clone, so the reference count reveals hung threads.
     thread_counter: Arc<()>,
@@ -106,7 +108,7 @@ impl DiskStore {
         timeout: Duration,
         work: impl FnOnce(&mut Database) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let hung_error = || io::Error::other("sled has panicked or is hung");
+        let hung_error = || io::Error::other("the key cache database (sled) has panicked or is hung");
         if Arc::strong_count(&self.thread_counter) > MAX_HUNG_THREADS {
             return Err(hung_error());
         }
@@ -130,6 +132,7 @@ impl DiskStore {
         Ok(value)
     }
 
+    /// Closes the database and deletes its files.
     fn remove(&mut self) {
         if let Some(db) = self.db.take() {
             // Close the database on a separate thread, because closing may hang. The space is freed when it finishes.

@@ -12,11 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) const MAX_CACHE_BYTES: usize = 16 << 20;
 /// Added to the size of every key, which also limits the number of keys.
 const KEY_OVERHEAD_BYTES: usize = 1024;
-/// Twice the number of keys that fit, so that tracked keys without a value never displace keys with one.
+/// Limit for tracked keys. It is twice the number that fit, so that keys without a value never displace others.
 const MAX_TRACKED_KEYS: usize = 2 * MAX_CACHE_BYTES / KEY_OVERHEAD_BYTES;
 
 /// An app's name, and the revision at which an app of that name was last removed.
 pub(in crate::socket) type Scope = (String, u64);
+/// Identifies a cached key: the app's scope and the key's name.
 pub(super) type CacheKey = (Scope, String);
 /// A logical timestamp that orders requests and changes within this process.
 pub(in crate::socket) type Stamp = u64;
@@ -30,11 +31,14 @@ pub(super) struct Record {
     confirmed: u64,
 }
 
+/// The in-memory key cache of all apps, and which of its entries differ from the disk.
 #[derive(Default)]
 pub(super) struct CacheTable {
+    /// Whether the records that an earlier worker process persisted have been loaded.
     pub(super) is_loaded: bool,
     keys: BTreeMap<CacheKey, KeyState>,
     bytes_by_scope: BTreeMap<Scope, usize>,
+    /// The logical clock that issues stamps.
     clock: Stamp,
     /// The keys that differ from the disk.
     dirty: BTreeSet<CacheKey>,
@@ -203,6 +207,7 @@ impl CacheTable {
         Some(KvEntry { key: key.to_owned(), value: value.to_vec(), revision, created_revision, lease })
     }
 
+    /// Applies an update to a tracked key if it is certainly newer. Returns whether the key is tracked.
     fn apply_update(&mut self, id: &CacheKey, update: &KeyUpdate<'_>, now_s: u64) -> bool {
         let now = self.stamp();
         let Some(state) = self.keys.get_mut(id) else { return false };
@@ -237,6 +242,7 @@ impl CacheTable {
         true
     }
 
+    /// Replaces a tracked key's cached value, updates the size accounting, and marks the key as dirty.
     fn set(&mut self, id: &CacheKey, record: Option<Record>) {
         let Some(state) = self.keys.get_mut(id) else { return };
         let bytes = self.bytes_by_scope.entry(id.0.clone()).or_default();
@@ -248,6 +254,7 @@ impl CacheTable {
         state.record = record;
     }
 
+    /// Evicts the least recently read keys of the largest app until the cache fits into its size limit.
     fn evict(&mut self) {
         while self.total_bytes() > MAX_CACHE_BYTES {
             let largest = self.bytes_by_scope.iter().max_by_key(|(_, bytes)| **bytes).map(|(scope, _)| scope);
@@ -291,6 +298,7 @@ impl CacheTable {
     }
 }
 
+/// Returns the number of bytes that a cached value counts against the cache's size limit.
 pub(super) fn record_size(id: &CacheKey, record: Option<&Record>) -> usize {
     record.map_or(0, |record| {
         KEY_OVERHEAD_BYTES + 2 * id.1.len() + record.entry.as_ref().map_or(0, |entry| entry.value.len())

@@ -14,6 +14,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 pub(super) struct PendingClaim {
     pub(super) claim: TickClaim,
     responses: watch::Receiver<Result<(), Failure>>,
+    /// The background task that sends the claim. It is aborted on drop.
     _attempts: JoinSet<()>,
 }
 

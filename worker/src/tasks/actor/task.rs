@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 /// The active runs. Each future resolves to the task's id and the run's outcome.
 pub(super) type ActiveRuns = JoinSet<(TaskId, RunOutcome)>;
 
+/// A task on this worker: its state machine, and the resources that the supervisor holds for it.
 pub(super) struct Task {
     pub(super) machine: TaskMachine,
     context: Arc<Context>,
@@ -28,6 +29,7 @@ pub(super) struct Task {
     saved_content: Vec<u8>,
     /// The secret versions that the secrets file was last pruned to.
     pub(super) stored_secrets: Option<secrets::Versions>,
+    /// The task's registration in the mailbox through which it receives requests.
     requests: MailboxRegistration,
     socket: Option<AppSocket>,
     /// The archive verification that the next start is waiting for.
@@ -274,6 +276,7 @@ impl Task {
         Ok(())
     }
 
+    /// Starts the task's next run. A failure to start is recorded as the run's outcome.
     pub(super) async fn start(&mut self, runs: &mut ActiveRuns) {
         match self.start_guard(runs.len()).await {
             Ok(child) => self.watch_guard(Some(child), runs),
@@ -325,6 +328,7 @@ impl Task {
         self.guard = Some((desired_sender, updates));
     }
 
+    /// Releases the resources of the current run, and passes its outcome to the state machine.
     pub(super) fn finish_run(&mut self, outcome: RunOutcome) {
         match &outcome {
             RunOutcome::NotStarted { reason, .. } => tracing::warn!(task = %self.id(), reason, "cannot start the task"),

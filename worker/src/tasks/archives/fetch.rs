@@ -62,6 +62,7 @@ impl Archives {
         self.install(digest, partial).await
     }
 
+    /// Runs a download and broadcasts its result, or `None` if all waiters have left.
     async fn run_fetch(self: Arc<Self>, digest: Digest, size: Option<u64>, outcome: FetchResultSender) {
         let abandoned = async {
             loop {
@@ -104,6 +105,7 @@ impl Archives {
         partial.open().map(Some)
     }
 
+    /// Unpacks a completed download into the cache, and deletes the downloaded file.
     async fn install(self: &Arc<Self>, digest: Digest, partial: PartialDownload) -> Result<(), Failure> {
         let archives = Arc::clone(self);
         run_blocking(move || {

@@ -42,6 +42,7 @@ impl DataStore {
         self.scan(None)?.iter().filter(|entry| !entry.is_redirect()).map(|entry| self.describe(entry)).collect()
     }
 
+    /// Deletes the data copies that match the filter, and returns their descriptions. Fails if one is in use.
     pub(super) fn remove(&self, filter: &DataFilter) -> Result<Vec<DataCopy>, Failure> {
         let select = || {
             let mut entries = self.find(filter)?;
@@ -56,6 +57,7 @@ impl DataStore {
         Ok(copies)
     }
 
+    /// Makes a set-aside copy the instance's current data again. Returns that copy, or nothing if none matches.
     pub(super) fn restore(&self, filter: &DataFilter, revision: u64) -> Result<Vec<DataCopy>, Failure> {
         let lock = self.lock();
         let (aside, current): (Vec<_>, Vec<_>) =
@@ -108,6 +110,7 @@ impl DataStore {
         Ok(entries)
     }
 
+    /// Builds the entry that `data list` shows for a data directory, including its size on disk.
     fn describe(&self, entry: &DataEntry) -> io::Result<DataCopy> {
         let in_use = self.is_used(entry);
         let record = entry.read_record()?;
@@ -125,6 +128,7 @@ impl DataStore {
     }
 }
 
+/// Returns the instance name to show to users, which is `APP/requests` for the data of request handlers.
 fn display_instance(entry: &DataEntry) -> String {
     match entry.instance() {
         "" => format!("{}/{}", entry.app, request::DIR_NAME),

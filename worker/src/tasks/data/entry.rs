@@ -33,6 +33,7 @@ pub(super) struct Record {
 /// The location of one data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DataEntry {
+    /// The task's directory, or a directory in `aside/`, that contains `data/APP`.
     pub(super) parent: PathBuf,
     pub(super) app: String,
 }
@@ -122,6 +123,7 @@ impl DataEntry {
         self.instance().is_empty()
     }
 
+    /// Extracts the task's revision from a serialized run plan, if the plan belongs to this entry's app.
     fn revision_from_plan(&self, plan: &[u8]) -> Option<u64> {
         let plan: crate::tasks::guard::RunPlan = serde_json::from_slice(plan).ok()?;
         let variable = |key: &str| plan.launch.env.iter().find(|(name, _)| name == key)?.1.to_str();

@@ -21,6 +21,7 @@ pub(super) async fn add(docker: &Docker, container: &str, account: &Account) {
     }
 }
 
+/// Reads `/etc/NAME` from a container. Returns `None` if it is missing, too large or not a regular file.
 async fn download(docker: &Docker, container: &str, name: &str) -> Option<Vec<u8>> {
     let options = DownloadFromContainerOptions { path: format!("/etc/{name}") };
     let mut chunks = docker.download_from_container(container, Some(options)).boxed();
@@ -38,6 +39,7 @@ async fn download(docker: &Docker, container: &str, name: &str) -> Option<Vec<u8
     Some(text)
 }
 
+/// Builds a tar archive that contains one root-owned file.
 fn pack(name: &str, text: &[u8]) -> Option<Vec<u8>> {
     let mut archive = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_ustar();

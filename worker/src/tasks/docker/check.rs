@@ -54,6 +54,7 @@ impl super::Container {
     }
 }
 
+/// Executes a command in the container `name`, collects its output in `tail`, and returns its exit code.
 async fn exec(
     docker: &Docker,
     name: &str,

@@ -29,6 +29,7 @@ const SOCKET_DIR: &str = "/longshore/socket";
 /// The CFS period to which the CPU quota applies, in microseconds.
 const CPU_PERIOD_MICROS: i64 = 100_000;
 
+/// The stream of a container's stdout and stderr.
 type Output = BoxStream<'static, Result<LogOutput, Error>>;
 
 /// Returns a task's directories as seen from inside its container.
@@ -45,6 +46,7 @@ pub(in crate::tasks) struct Container {
     /// Overrides the image's entrypoint, unless it is empty.
     entry: Vec<String>,
     user: UnixIdentity,
+    /// The passwd and group entry to add to the container for the app's user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     account: Option<Account>,
     limits: Limits,
@@ -95,6 +97,7 @@ impl Container {
         block_on(run_to_exit).map_err(|error| not_started(error.to_string()))?
     }
 
+    /// Creates and starts the container, and returns its output stream.
     async fn start(&self, docker: &Docker, config: ContainerCreateBody) -> Result<Output, Error> {
         let options = CreateContainerOptions { name: Some(self.name.clone()), ..Default::default() };
         for warning in docker.create_container(Some(options), config).await?.warnings {
@@ -163,6 +166,7 @@ impl Container {
         Err(RunOutcome::Exited { code: Some(code), cause: None, description })
     }
 
+    /// Builds the engine's request to create the container for a run.
     fn config(&self, image: String, RunPlan { id, launch, .. }: &RunPlan) -> ContainerCreateBody {
         let env = launch.env.iter().filter_map(|(name, value)| match name.as_str() {
             _ if launch.variables.0.contains_key(name) => None,
@@ -189,6 +193,7 @@ impl Container {
         }
     }
 
+    /// Builds the container's mounts, security options and resource limits.
     fn host_config(&self, launch: &LaunchSpec) -> HostConfig {
         let path = |variable| launch.env.iter().find(|(name, _)| name == variable).map(|(_, value)| Path::new(value));
         // Mount the socket's directory, because a restarted worker creates a new socket.

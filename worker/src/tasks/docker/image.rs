@@ -62,6 +62,7 @@ async fn pull(docker: &Docker, name: &str, login: Option<&RegistryLogin>) -> Res
     }
 }
 
+/// Loads a `docker save` file from an archive into the engine, unless already loaded. Returns the image's name.
 async fn load(docker: &Docker, archive: &Path, file: &str) -> Result<String, Error> {
     let archives = archive.parent().unwrap_or(archive);
     let digest = archive.file_name().unwrap_or_default();
@@ -140,6 +141,7 @@ pub(super) async fn remove_unused(docker: &Docker, archives: &Path) -> Result<()
     result
 }
 
+/// Returns the name prefix of the images that this worker has loaded from its archive cache.
 fn tag_prefix(archives: &Path) -> String {
     format!("{ARCHIVE_IMAGE_PREFIX}{}:", short_hash(archives))
 }

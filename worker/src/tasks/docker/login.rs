@@ -15,7 +15,7 @@ impl RegistryLogin {
     /// in a plan on disk. The container does not receive it.
     pub(in crate::tasks) const ENV_VAR: &str = "LONGSHORE_REGISTRY_LOGIN";
 
-    /// Parses `USER_DIR_NAME:PASSWORD`. The password may contain colons and newlines, as a JSON key file does.
+    /// Parses `USER:PASSWORD`. The password may contain colons and newlines, as a JSON key file does.
     pub(in crate::tasks) fn parse(value: &str) -> Option<Self> {
         let (user, password) = value.split_once(':')?;
         if user.is_empty() || password.is_empty() {

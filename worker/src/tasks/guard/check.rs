@@ -94,6 +94,7 @@ pub(super) fn serve() -> io::Result<()> {
     Ok(())
 }
 
+/// Reads a health check job from stdin, and runs its command as the task's user.
 fn execute_job() -> io::Result<CheckResult> {
     // Detach from the worker's terminal, so that the app cannot inject input there.
     setsid()?;
@@ -120,6 +121,7 @@ fn execute_job() -> io::Result<CheckResult> {
     })
 }
 
+/// Runs a check command outside a container, and kills its leftovers. Returns `None` if it is cancelled.
 async fn run_process(launch: &LaunchSpec, tail: &mut OutputTail, cancelled: impl Future) -> io::Result<Option<i32>> {
     let (reader, writer) = io::pipe()?;
     let mut command = Command::new(&launch.program);

@@ -78,6 +78,7 @@ pub(crate) struct ExecGuard {
     job: RequestId,
     /// Unused until the stop request. While it is open, the guard knows that a worker will read the output.
     connection: OwnedFd,
+    /// Cancelled when the worker stops, in which case dropping the handle leaves the command running.
     worker_stop: CancellationToken,
 }
 
@@ -166,6 +167,7 @@ fn is_same_user(socket: impl AsFd) -> bool {
     sockopt::socket_peercred(socket).is_ok_and(|peer| peer.uid == rustix::process::geteuid())
 }
 
+/// Builds the error for an `exec` command that could not be started.
 fn start_failure(command: &[String], worker: &str, error: &io::Error) -> Failure {
     let program = shorten(command.first().cloned().unwrap_or_default(), MAX_NAME_BYTES);
     let (code, reason) = match error.kind() {

@@ -109,7 +109,7 @@ impl GuardHandle {
             if let Some(outcome) = outcome {
                 let handle = self.clone();
                 if let Err(error) = blocking(move || handle.erase_fingerprint()).await {
-                    tracing::warn!(dir = %self.dir.display(), %error, "cannot remove the fingerprint of a run");
+                    tracing::warn!(dir = %self.dir.display(), %error, "cannot remove the template fingerprint from the plan of a finished run");
                 }
                 return outcome;
             }
@@ -160,6 +160,7 @@ impl GuardHandle {
     }
 }
 
+/// Whether a connection error proves that no guard is listening on the socket.
 fn is_absent(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused)
 }

@@ -35,8 +35,10 @@ pub(crate) struct LaunchSpec {
     pub(crate) dir: PathBuf,
     /// The Unix identity to run as, or `None` for the worker's.
     pub(crate) user: Option<UnixIdentity>,
+    /// The bind mounts needed to reach the task's files through directories that only root may enter.
     #[serde(rename = "passage")]
     pub(crate) bind_mounts: Option<BindMounts>,
+    /// The passwd and group entry to add for the app's user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) account: Option<Account>,
     /// Whether the executable is installed on the machine, rather than part of the archive.
@@ -52,7 +54,8 @@ pub(crate) struct LaunchSpec {
 pub(crate) struct RenderedEnv(pub(crate) BTreeMap<String, String>);
 
 impl RenderedEnv {
-    /// The guard and the launcher may run as root, so a name such as `LD_PRELOAD` must have no effect on them.
+    /// The prefix for variable names in the environment of the guard and the launcher. Both may run as root, so a
+    /// name such as `LD_PRELOAD` must have no effect on them.
     const NAME_PREFIX: &str = "LONGSHORE_ENV_";
 
     /// Returns the variables with prefixed names, for the environment of a guard or launcher.

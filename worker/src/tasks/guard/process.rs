@@ -70,22 +70,28 @@ pub(super) fn run(dir: &Path) -> io::Result<()> {
     result
 }
 
+/// The state of the guard process that supervises one run of a task.
 struct Guard<'a> {
     dir: &'a Path,
     plan: RunPlan,
     status: GuardStatus,
     desired: DesiredState,
     log: Arc<Mutex<LogWriter>>,
+    /// The threads that copy the task's stdout and stderr to its log.
     outputs: JoinSet<()>,
+    /// The connection from the worker, if one is connected.
     worker: Option<Lines<BufReader<UnixStream>>>,
+    /// The shell process that kills the task's leftover processes when the guard exits.
     cleaner: Option<Child>,
     enforced: EnforcedLimits,
+    /// Whether the guard has currently paused the task.
     paused: bool,
     /// The last signal sent to stop the task: SIGTERM, which stands for the configured stop signal, or SIGKILL.
     sent_signal: Option<Signal>,
 }
 
 impl Guard<'_> {
+    /// Starts and supervises the task, cleans up after it, and saves the outcome of the run.
     async fn run(mut self) -> io::Result<()> {
         let outcome = match self.start() {
             Ok((task, launcher)) => {

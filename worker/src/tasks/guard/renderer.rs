@@ -44,8 +44,9 @@ impl RenderJob {
             }
             _ => format!("cannot render the templates: {error}"),
         })?;
-        let result: Result<Rendered, TemplateError> = serde_json::from_slice(&response)
-            .map_err(|_| format!("the templates need more than {CPU_LIMIT_SECS} s of CPU time, or too much memory"))?;
+        let result: Result<Rendered, TemplateError> = serde_json::from_slice(&response).map_err(|_| {
+            format!("rendering failed: the templates need more than {CPU_LIMIT_SECS} s of CPU time, or too much memory")
+        })?;
         result.map_err(|error| error.to_string())
     }
 

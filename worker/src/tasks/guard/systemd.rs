@@ -16,6 +16,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(15);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// After the unit has failed to start, tasks start without it for this long.
 const START_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// The systemd properties of the transient unit that holds the tasks.
 const UNIT_PROPERTIES: [&str; 9] = [
     "Description=Longshore tasks",
     "Delegate=cpu memory",
@@ -46,6 +47,7 @@ pub(crate) struct TasksUnit {
 }
 
 #[derive(Debug, PartialEq, Eq)]
+/// The systemd system service in which the worker runs.
 struct WorkerService {
     /// The unit name without the `.service` suffix.
     name: String,
@@ -118,7 +120,10 @@ impl TasksUnit {
         while !self.is_running() {
             if start.elapsed() > START_TIMEOUT {
                 let stderr = String::from_utf8_lossy(&output.stderr);
-                return Err(io::Error::other(format!("not running after {START_TIMEOUT:?}. {}", stderr.trim())));
+                return Err(io::Error::other(format!(
+                    "the unit is not running after {START_TIMEOUT:?}. {}",
+                    stderr.trim()
+                )));
             }
             std::thread::sleep(START_POLL_INTERVAL);
         }

@@ -19,8 +19,8 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// The inner error means that the task failed the check. The outer error is the worker's, and says nothing about the
-/// task's health.
+/// The result of a probe. The inner error means that the task failed the check. The outer error means that the
+/// worker could not run the probe, and says nothing about the task's health.
 type ProbeResult<T = ()> = io::Result<Result<T, String>>;
 
 /// A probe whose templates have been rendered.
@@ -62,6 +62,7 @@ impl PreparedProbe {
         })
     }
 
+    /// Runs the probe once, within the given timeout.
     pub(super) async fn run(&self, timeout_ms: u64) -> ProbeResult {
         let (label, result) = match self {
             Self::Http(url) => (format!("GET {url}"), with_timeout(timeout_ms, get(url)).await?),
@@ -102,6 +103,7 @@ async fn connect(address: &str) -> ProbeResult<TcpStream> {
     }
 }
 
+/// Sends an HTTP GET request. The check passes on a 2xx or 3xx status.
 async fn get(url: &str) -> ProbeResult {
     let (uri, address) = match http_target(url) {
         Ok(target) => target,

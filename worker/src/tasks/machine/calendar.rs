@@ -27,8 +27,11 @@ pub(super) struct Calendar {
     due: Option<DueRun>,
     /// The id of the latest manual run request whose run has finished.
     run_request: u64,
+    /// The total number of finished runs.
     runs: u64,
+    /// The total number of failed runs.
     failures: u64,
+    /// The results of the most recent runs, oldest first.
     results: Vec<RunResult>,
     #[serde(skip)]
     timetable: Option<CronSchedule>,
@@ -45,9 +48,11 @@ pub(super) struct Calendar {
 struct DueRun {
     /// The tick that triggered the run, or `None` for a manual request.
     tick: Option<u64>,
+    /// The id of the latest manual run request that this run satisfies.
     run_request: u64,
     /// Set until the cluster has granted the claim for the tick.
     claim_token: Option<u64>,
+    /// When the run started, in Unix milliseconds.
     started: u64,
     /// The number of ticks that were skipped while the run was in progress.
     skipped: u32,
@@ -135,12 +140,14 @@ impl Calendar {
         Some(TickClaim { task: spec.task.clone(), revision: spec.revision, tick_ms: tick?, token: claim_token? })
     }
 
+    /// Records that the cluster has granted the claim for the due tick, so that the run may start.
     pub(super) fn grant_claim(&mut self) {
         if let Some(due) = &mut self.due {
             due.claim_token = None;
         }
     }
 
+    /// Records that the cluster has rejected the claim for the due tick, which cancels the run.
     pub(super) const fn reject_claim(&mut self) {
         self.due = None;
     }

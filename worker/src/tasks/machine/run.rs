@@ -91,6 +91,7 @@ pub(crate) struct Run {
     /// Whether the task has ever watched its partitions.
     pub(super) has_watched: bool,
     pub(super) pending_stop: Option<PendingStop>,
+    /// Set if the guard is stopping the run on its own initiative.
     pub(super) cause: Option<StopCause>,
     pub(super) lease: Option<Lease>,
     pub(crate) losses: EventLosses,
@@ -125,10 +126,12 @@ impl Run {
         &self.spec
     }
 
+    /// Returns the partitions that the task holds, with their fencing numbers.
     pub(super) const fn held(&self) -> &BTreeMap<u32, u64> {
         &self.held
     }
 
+    /// Returns the milliseconds since the run's guard was launched.
     pub(super) const fn age(&self, now: u64) -> u64 {
         now.saturating_sub(self.launched_at)
     }
@@ -167,6 +170,7 @@ impl Run {
         self.cause = Some(StopCause::Shutdown);
     }
 
+    /// Replaces the run's specification with an update of the same revision. Other revisions are ignored.
     pub(super) fn update(&mut self, spec: &TaskSpec) {
         if spec.revision == self.spec.revision {
             self.spec = spec.clone();
@@ -212,6 +216,7 @@ impl Run {
         pending_stop.grace = pending_stop.grace.min(new.grace);
     }
 
+    /// Applies the task's socket activity and the current time to readiness, partitions and stop deadlines.
     pub(super) fn tick(&mut self, activity: SocketActivity, now: u64) {
         self.ready |= activity.ready || self.ready_at().is_some_and(|deadline| deadline <= now);
         self.has_watched |= activity.is_watching;
@@ -240,6 +245,7 @@ impl Run {
         }
     }
 
+    /// Returns when `tick` must next be called, in boot-clock milliseconds.
     pub(super) fn deadline(&self) -> Option<u64> {
         self.ready_at().into_iter().chain(self.restart_at()).chain(self.timeout_at()).min()
     }
@@ -253,6 +259,7 @@ impl Run {
         Some(self.launched_at.saturating_add(timeout))
     }
 
+    /// Returns when the run counts as ready, if its flow sets a readiness delay and it is not ready yet.
     fn ready_at(&self) -> Option<u64> {
         match self.spec.settings.ready {
             Ready::After(delay) if !self.ready => Some(self.started?.saturating_add(delay)),
@@ -273,6 +280,7 @@ impl Run {
         })
     }
 
+    /// Returns the run's state, with a message that explains it to users.
     pub(crate) fn state(&self) -> (TaskState, Option<&str>) {
         match (self.cause, self.stop_reason()) {
             (Some(StopCause::Lease), _) => (TaskState::Stopping, Some("its lease has expired")),

@@ -11,6 +11,7 @@ use longshore_wire::{Code, Failure};
 const MAX_START_RETRIES: u32 = 6;
 
 impl TaskMachine {
+    /// Returns whether a scheduled run is in progress, as input for the schedule.
     pub(super) fn phase(&self) -> Phase {
         match &self.run {
             None => Phase::Idle,
@@ -35,6 +36,7 @@ impl TaskMachine {
         self.spec.settings.schedule.is_some() && self.calendar.as_ref().is_some_and(|calendar| !calendar.is_due())
     }
 
+    /// Returns the tick claim that the cluster must grant before the due run can start, if any.
     pub(super) fn pending_claim(&self) -> Option<TickClaim> {
         self.calendar.as_ref()?.claim(&self.spec)
     }

@@ -25,6 +25,7 @@ pub(in crate::tasks) struct StoredTask {
     calendar: Option<Calendar>,
 }
 
+/// The form of `RunHistory` in `task.json`.
 #[derive(Serialize, Deserialize)]
 struct StoredHistory {
     result: Option<TaskState>,
@@ -40,6 +41,7 @@ struct StoredHistory {
     losses: EventLosses,
 }
 
+/// The form of `Run` in `task.json`.
 #[derive(Serialize, Deserialize)]
 struct StoredRun {
     spec: TaskSpec,
@@ -62,6 +64,7 @@ struct StoredRun {
     losses: EventLosses,
 }
 
+/// The form of `PendingStop` in `task.json`.
 #[derive(Serialize, Deserialize)]
 struct StoredPendingStop {
     #[serde(with = "StoredReason")]
@@ -70,6 +73,7 @@ struct StoredPendingStop {
     grace: u64,
 }
 
+/// The form of `StopReason` in `task.json`.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "StopReason", rename_all = "snake_case")]
 enum StoredReason {

@@ -29,7 +29,9 @@ pub(super) struct OutputBuffer {
     /// The incomplete last line of each stream.
     partial: [Vec<u8>; 2],
     chunks: VecDeque<Vec<u8>>,
+    /// The total size of the queued chunks.
     bytes: usize,
+    /// The number of output bytes that were dropped and have not been reported yet.
     dropped: usize,
     result: Option<Result<(), Failure>>,
     /// The last part and its number, cached in case the reply was lost.
@@ -102,6 +104,7 @@ impl OutputBuffer {
         self.last_part.as_ref().map_or(0, |(last, _)| last + 1)
     }
 
+    /// Queues a warning on stderr if output has been dropped since the last warning.
     fn report_dropped(&mut self) {
         if let bytes @ 1.. = std::mem::take(&mut self.dropped) {
             self.flush();
@@ -118,6 +121,7 @@ impl OutputBuffer {
         }
     }
 
+    /// Moves the first `length` pending bytes of a stream into a chunk.
     fn queue(&mut self, stream: Stream, length: usize) {
         let bytes = self.partial[stream as usize].drain(..length).as_slice().to_vec();
         self.push(&match stream {

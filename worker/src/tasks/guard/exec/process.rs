@@ -61,6 +61,7 @@ pub(in crate::tasks::guard) fn run() -> io::Result<()> {
     })
 }
 
+/// The state that the exec guard's supervising future and its connections share.
 #[derive(Clone, Default)]
 struct Guard {
     buffer: watch::Sender<OutputBuffer>,
@@ -101,6 +102,7 @@ impl Guard {
         self.finish(result);
     }
 
+    /// Waits until the command exits, is stopped or times out, and then terminates its process group.
     async fn wait(&self, mut child: Child, timer: &BootTimer) -> Result<i32, Failure> {
         let group = child.id().expect("the child has not been reaped yet").cast_signed();
         let result = tokio::select! {
