@@ -70,6 +70,7 @@ pub(crate) struct Peers(Arc<Shared>);
 struct Shared {
     options: PeersOptions,
     table: SessionTable,
+    /// The control nodes with which a session is maintained, and their addresses.
     known: watch::Sender<BTreeMap<NodeId, Vec<ClusterUri>>>,
     /// Control nodes with which no session is allowed, each with the reason.
     banned: watch::Sender<BTreeMap<NodeId, &'static str>>,

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! command inside `with_actor` ───▶ Command::By ─▶ apply writes the record together with the change
-//! exec, files, forward ──────────▶ queue ─▶ file ─▶ Command::Record     (`services::audit` drains the queue)
+//! exec, files, forward ──────────▶ queue ─▶ file ─▶ Command::Record     (`resources::audit` drains the queue)
 //! data writes over the budget ───▶ counted ─▶ one summary in the queue
 //! ```
 

@@ -51,6 +51,7 @@ enum BootstrapDecision {
     Unclear(String),
 }
 
+/// Decides from the probe results whether node `me` bootstraps a cluster, joins one, or keeps probing.
 fn decide(me: NodeId, results: &[ProbeResult]) -> BootstrapDecision {
     let mut doubts = Vec::new();
     let mut decision = BootstrapDecision::Bootstrap;
@@ -92,7 +93,7 @@ impl Group {
         if !options.force && !self.should_bootstrap(&own).await? {
             engine.peers.me().set_membership(Membership::Empty);
             if !members.is_empty() {
-                let message = "a cluster already exists, and this data directory holds an unfinished bootstrap: delete the directory, then start again";
+                let message = "cannot bootstrap: a cluster already exists, and this data directory holds an unfinished bootstrap: delete the directory, then start again";
                 return Err(GroupError::Bootstrap(Failure::new(Code::Conflict, message)));
             }
             self.spawn_loop(join::join_cluster(self.clone(), me.clone()));

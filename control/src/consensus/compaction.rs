@@ -23,6 +23,7 @@ pub(super) async fn run(engine: Arc<Engine>) {
     }
 }
 
+/// Triggers a snapshot if one is due, and purges the log entries that are no longer needed.
 async fn compact_if_needed(engine: &Engine) -> Result<(), openraft::errors::Fatal<super::adapter::types::Types>> {
     let newest = engine.snapshots.newest();
     let snapshot = newest.as_ref().and_then(|file| file.meta.applied).map(|position| position.index);

@@ -35,9 +35,11 @@ pub(super) type ResponsiveVoters = BTreeSet<NodeId>;
 #[derive(Debug, Clone, Default)]
 pub(super) struct AdvertisedCommit(Arc<AdvertisedState>);
 
+/// The shared state behind `AdvertisedCommit`.
 #[derive(Debug, Default)]
 struct AdvertisedState {
     index: AtomicU64,
+    /// Notified when the commit index must be sent without delay.
     flush: Notify,
 }
 
@@ -121,6 +123,7 @@ async fn collect_confirmations(
     true
 }
 
+/// Sends an encoded `ConfirmLeaderRequest` to a voter. Returns whether the voter confirmed the leadership in time.
 async fn request_confirmation(session: &Session, body: Vec<u8>) -> bool {
     let reply = session.request(class::RAFT_CONFIRM, body, CONFIRM_TIMEOUT).await;
     reply.is_ok_and(|reply| decode::<ConfirmLeaderReply>(&reply).is_ok_and(|confirmed| confirmed.confirmed))

@@ -42,6 +42,7 @@ pub(super) async fn run(group: Group) {
     }
 }
 
+/// Runs one round of disk checks: updates election eligibility and the write gate, and may transfer leadership.
 async fn check_disks(group: &Group) {
     let engine = group.engine();
     let is_low = engine.disk.level() < SpaceLevel::Sufficient;
@@ -99,7 +100,7 @@ fn no_space_failure(group: &Group, low_on_space: &BTreeSet<NodeId>) -> Failure {
     let message = format!(
         "the disks of too many control nodes are nearly full ({}); free some space there to resume writes{}",
         names.join(", "),
-        if low_on_space.contains(&group.engine().node) { format!("; at the leader {disk}") } else { String::new() },
+        if low_on_space.contains(&group.engine().node) { format!("; on the leader: {disk}") } else { String::new() },
     );
     Failure::new(Code::NoSpace, message)
 }

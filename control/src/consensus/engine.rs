@@ -21,6 +21,7 @@ pub(super) struct Engine {
     pub(super) node: NodeId,
     pub(super) raft: Raft,
     pub(super) log: Log,
+    /// Read access to the applied state.
     pub(super) view: StateView,
     pub(super) snapshots: Snapshots,
     pub(super) peers: Peers,
@@ -38,10 +39,12 @@ pub(super) struct Engine {
     pub(super) held_snapshot: HeldSnapshot,
     /// The last commit index that was sent to followers.
     pub(super) advertised: AdvertisedCommit,
+    /// When each control node last confirmed that its applied state is up to date.
     pub(super) freshness: Freshness,
     pub(super) metrics: GroupMetrics,
     pub(super) limits: CompactionLimits,
     pub(super) disk: DiskSpace,
+    /// Rejects proposals on the leader while disk space is low.
     pub(super) write_gate: WriteGate,
 }
 
@@ -70,7 +73,7 @@ impl Engine {
             Ok(Err(_)) => Err(stopped()),
             Err(_) => Err(Failure::new(
                 Code::Timeout,
-                format!("this node has not applied log entry {index} in time; it may be catching up"),
+                format!("timed out waiting for this node to apply log entry {index}; it may be catching up"),
             )),
         }
     }
@@ -166,6 +169,7 @@ impl WriteGate {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone().map_or(Ok(()), Err)
     }
 
+    /// Sets the failure with which proposals are rejected, or accepts them again with `None`. Logs each change.
     pub(super) fn set(&self, rejection: Option<Failure>) {
         let mut current = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let code = |rejection: &Option<Failure>| rejection.as_ref().map(|failure| failure.code);

@@ -48,6 +48,7 @@ pub(super) async fn commit(engine: &Engine, batch: Bytes, deadline: Instant) -> 
     }
 }
 
+/// Makes one attempt to commit a batch: locally on the leader, otherwise by forwarding it to the leader.
 async fn try_commit(
     engine: &Engine,
     leadership: Leadership,
@@ -100,7 +101,7 @@ pub(super) async fn write(
         Ok(Err(failure)) => Err(failure),
         Err(_) => Err(Failure::unknown(
             Code::NoQuorum,
-            "no majority of the control group's voters has confirmed the write in time; see `longshore cluster status`",
+            "timed out waiting for a majority of the control group's voters to confirm the write; see `longshore cluster status`",
         )),
     }
 }

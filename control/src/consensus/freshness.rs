@@ -33,6 +33,7 @@ impl Freshness {
         *newest = started.max(*newest);
     }
 
+    /// The start time of the latest read that `node` has applied, if known.
     pub(super) fn get(&self, node: NodeId) -> Option<Instant> {
         self.reads().get(&node).copied()
     }

@@ -164,6 +164,7 @@ impl Group {
         commands.try_for_each(|command| state.check_command(command))
     }
 
+    /// Commits commands under their write ids in one log entry, after checking the feature level and adding the caller.
     async fn propose_all(&self, mut commands: Vec<(WriteId, Command)>) -> Result<Vec<Outcome>, Failure> {
         let check = || self.check_feature_level(commands.iter().map(|(_, command)| command));
         if check().is_err() {
@@ -227,7 +228,7 @@ impl Group {
             Ok(Err(_)) => Err(Failure::unknown(Code::Unavailable, "this control node is stopping")),
             Err(_) => Err(Failure::unknown(
                 Code::NoQuorum,
-                "no majority of the control nodes responded in time; see `longshore cluster status`",
+                "timed out waiting for a majority of the control nodes to respond; see `longshore cluster status`",
             )),
         }
     }
@@ -247,6 +248,7 @@ impl Group {
         Ok(())
     }
 
+    /// Obtains a read index from the leader, without waiting for this node to apply it.
     pub(super) async fn fetch_read_index(&self) -> Result<Option<u64>, Failure> {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         let (reply, response) = oneshot::channel();
@@ -256,7 +258,7 @@ impl Group {
             Ok(Err(_)) => Err(stopped()),
             Err(_) => Err(Failure::new(
                 Code::NoQuorum,
-                "no majority of the control nodes responded in time; see `longshore cluster status`",
+                "timed out waiting for a majority of the control nodes to respond; see `longshore cluster status`",
             )),
         }
     }
@@ -309,7 +311,7 @@ impl Group {
         reason.ok().flatten().unwrap_or_else(|| "the control group has stopped".to_owned())
     }
 
-    /// Stops the local member, waiting at most `deadline`. In-flight proposals fail with an unknown outcome.
+    /// Stops the local member, waiting at most `grace_period`. In-flight proposals fail with an unknown outcome.
     pub(crate) async fn stop(&self, grace_period: Duration) {
         self.engine().stop.cancel();
         self.0.tracker.close();
@@ -328,6 +330,7 @@ impl Group {
     }
 }
 
+/// Marks the group as failed if it is dropped during a panic.
 struct PanicGuard(Arc<Engine>);
 
 impl Drop for PanicGuard {
@@ -344,6 +347,7 @@ impl fmt::Debug for Group {
     }
 }
 
+/// Generates a random write id. `since` is a recently committed log index, from which retries are deduplicated.
 fn new_write_id(since: u64) -> WriteId {
     WriteId { id: RequestId::from(Ulid::generate()), since }
 }
@@ -370,7 +374,7 @@ fn check_submission_size(count: u32, proposals: &Bytes) -> Result<(), Failure> {
         return Ok(());
     }
     let message = format!(
-        "{count} commands of {size} bytes at once; the limits are {max_count} commands and {MAX_SUBMISSION_BYTES} bytes"
+        "proposal too large: {count} commands totaling {size} bytes; the limits are {max_count} commands and {MAX_SUBMISSION_BYTES} bytes"
     );
     Err(Failure::new(Code::TooLarge, message))
 }

@@ -55,6 +55,7 @@ pub(super) async fn register(group: &Group, from: NodeId, joiner: Join) -> Resul
     propose_record(group, joiner).await
 }
 
+/// Commits a control node's registration: its name, addresses, release, boot id and feature level.
 async fn propose_record(group: &Group, mut node: Join) -> Result<(), Failure> {
     // A node that has just started may not have applied the hold on the feature level yet.
     group.read_index().await?;
@@ -98,7 +99,7 @@ async fn join_loop(group: &Group, me: &Join) {
             Some(Err(failure)) => (failure.message, "retrying"),
             None => {
                 let reason = format!("no control node of the cluster is reachable: {discovery_summary}");
-                (reason, "if it is the very first one, start it once with --bootstrap")
+                (reason, "if this is the very first control node, start it once with --bootstrap")
             }
         };
         if reason != last_reason {
@@ -146,7 +147,7 @@ async fn update_record_loop(group: &Group, me: &Join) {
         if !group.engine().peers.is_leaving(me.node)
             && let Err(failure) = propose_record(group, me.clone()).await
         {
-            tracing::info!(%failure, "this node's record is not up to date yet");
+            tracing::info!(%failure, "failed to update this node's registration; will retry");
         }
         // Even after a success, the locally applied state may lag behind.
         sleep(RECORD_UPDATE_DELAY).await;
@@ -163,8 +164,12 @@ async fn rejoin_loop(group: &Group, me: &Join) {
             continue;
         }
         match request_join(group, me).await {
-            Some(Ok(())) => tracing::info!("this node knows no leader; another control node has registered it again"),
-            Some(Err(failure)) => tracing::debug!(%failure, "this node knows no leader, and could not register again"),
+            Some(Ok(())) => {
+                tracing::info!("no leader is known; registered this node again through another control node")
+            }
+            Some(Err(failure)) => {
+                tracing::debug!(%failure, "no leader is known, and registering this node again failed")
+            }
             None => (),
         }
     }

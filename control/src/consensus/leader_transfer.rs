@@ -27,7 +27,7 @@ impl Group {
         let me = self.engine().node;
         let mut leadership = self.leadership();
         if let Err(fatal) = self.engine().raft.trigger().transfer_leader(successor).await {
-            tracing::debug!(%fatal, "the leadership was not transferred");
+            tracing::debug!(%fatal, "failed to transfer leadership");
             return;
         }
         let transferred = leadership.wait_for(|current| current.leader.is_some_and(|leader| leader != me));

@@ -27,6 +27,7 @@ pub(crate) struct StateMachine {
     state: State,
     meta: SnapshotMetadata,
     view: StateView,
+    /// The membership after the last applied entry. Events are derived by comparing it with the next one.
     membership: MembershipView,
     /// Events that have not been published yet.
     events: Vec<Event>,

@@ -46,7 +46,10 @@ impl Group {
         if status.voters.contains(&node) {
             let rest: BTreeSet<NodeId> = status.voters.into_iter().filter(|voter| *voter != node).collect();
             if rest.is_empty() {
-                return Err(Failure::new(Code::Conflict, format!("{node} is the last voter of the control group")));
+                return Err(Failure::new(
+                    Code::Conflict,
+                    format!("cannot remove {node}: it is the last voter of the control group"),
+                ));
             }
             self.set_voters(term, rest).await?;
         } else if !status.learners.contains(&node) {
@@ -73,7 +76,7 @@ impl Group {
         timeout(CHANGE_TIMEOUT, committed).await.unwrap_or_else(|_| {
             Err(Failure::unknown(
                 Code::NoQuorum,
-                "the change of the control group's membership was not confirmed by a majority in time",
+                "timed out waiting for a majority to confirm the control group's membership change",
             ))
         })
     }

@@ -10,9 +10,12 @@ const FORMAT_VERSION: u8 = 1;
 /// An `AppendEntries` request (Raft §5.3). Without entries it is a heartbeat.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Append {
+    /// The sender's vote, which identifies the leader and its term.
     pub(super) leader: Vote,
+    /// The position of the entry that precedes `entries`.
     pub(super) previous: Option<Position>,
     pub(super) entries: Vec<Entry>,
+    /// The leader's commit position.
     pub(super) committed: Option<Position>,
 }
 
@@ -33,7 +36,9 @@ pub(super) enum AppendReply {
 /// A vote request (Raft §5.2), or a pre-vote request (Raft thesis §9.6).
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct VoteMessage {
+    /// The candidate's vote for itself, which identifies it and its term.
     pub(super) candidate: Vote,
+    /// The position of the last entry in the candidate's log.
     pub(super) last: Option<Position>,
     /// Set if the leader itself asked the candidate to take over, in which case voters ignore the leader's lease.
     pub(super) leader_transfer: bool,
@@ -42,14 +47,17 @@ pub(super) struct VoteMessage {
 /// The response to [`VoteMessage`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct VoteReply {
+    /// The responder's current vote.
     pub(super) vote: Vote,
     pub(super) granted: bool,
+    /// The position of the last entry in the responder's log.
     pub(super) last: Option<Position>,
 }
 
 /// A leadership transfer (Raft thesis §3.10). The successor starts an election immediately, and the others accept it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct TransferLeader {
+    /// The vote of the leader that is stepping down.
     pub(super) leader: Vote,
     pub(super) successor: NodeId,
     /// The last entry that the successor must have.
@@ -70,6 +78,7 @@ pub(super) enum TransferReply {
 /// Describes a snapshot before it is sent.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SnapshotHeader {
+    /// The sender's vote, which identifies the leader and its term.
     pub(super) leader: Vote,
     pub(super) meta: SnapshotMetadata,
 }
@@ -80,6 +89,7 @@ pub(super) type InstallResult = Result<Vote, Failure>;
 /// Initial size of a message buffer: enough for an append with a few entries.
 const MESSAGE_BUFFER_BYTES: usize = 4096;
 
+/// Encodes a Raft message, prefixed with the format version.
 pub(super) fn pack<T: Serialize>(message: &T) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(MESSAGE_BUFFER_BYTES);
     bytes.push(FORMAT_VERSION);
@@ -87,6 +97,7 @@ pub(super) fn pack<T: Serialize>(message: &T) -> Vec<u8> {
     bytes
 }
 
+/// Decodes a Raft message. Fails with `Unsupported` if its format version or its body is not understood.
 pub(super) fn unpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
     match bytes {
         [FORMAT_VERSION, body @ ..] => {

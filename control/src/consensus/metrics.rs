@@ -16,10 +16,13 @@ use std::sync::{Mutex, PoisonError};
 /// The metrics that are updated as events happen.
 #[derive(Debug, Default)]
 pub(super) struct GroupMetrics {
+    /// The last known leader, for detecting leader changes.
     leader: Mutex<Option<NodeId>>,
     leader_changes: Counter,
+    /// Number of proposals that are waiting for their outcome.
     pending: Gauge,
     proposals: Family<Label, Counter>,
+    /// How often a slow reader lost unread data, by stream.
     readers_cut_off: Family<Label, Counter>,
     pub(super) snapshot_installs: Counter,
 }

@@ -63,7 +63,7 @@ pub(super) fn unpack(body: &[u8]) -> Result<(u32, Bytes), Failure> {
         || count > MAX_BATCH_PROPOSALS
         || body.get(2..HEADER_BYTES) != Some(&count.to_be_bytes())
     {
-        return Err(invalid(format!("{count} proposals in {} bytes", body.len())));
+        return Err(invalid(format!("invalid or oversized batch of {count} proposals in {} bytes", body.len())));
     }
     Ok((count, Bytes::copy_from_slice(&body[HEADER_BYTES..])))
 }

@@ -88,6 +88,7 @@ fn len_u64(chunk: &[u8]) -> u64 {
 /// Receives one snapshot at a time; the newest transfer wins.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotReceiver {
+    /// Cancels the transfer in progress.
     cancel_current: Mutex<CancellationToken>,
     transfer_lock: AsyncMutex<()>,
     /// Snapshot bytes received since this node started.

@@ -81,7 +81,7 @@ pub enum GroupError {
         error: BinaryTooOldError,
     },
     /// Entries are missing between the snapshot and the log.
-    #[error("{}: the log begins after entry {purged}, but the newest snapshot ends at {snapshot}", dir.display())]
+    #[error("{}: log entries are missing: the log begins after entry {purged}, but the newest snapshot ends at {snapshot}", dir.display())]
     Incomplete {
         dir: PathBuf,
         /// Last purged entry.
@@ -99,7 +99,7 @@ pub enum GroupError {
     NoCluster,
     /// There may be a cluster already.
     #[error(
-        "--bootstrap creates a new cluster, but there may be one already: {0}. Make that address reachable, then start again: if a cluster is there, this node joins it. Only if you are sure that no other control node has data of this cluster, start once with --bootstrap=force"
+        "cannot bootstrap a new cluster, because there may be one already: {0}. Make that address reachable, then start again: if a cluster is there, this node joins it. Only if you are sure that no other control node has data of this cluster, start once with --bootstrap=force"
     )]
     MayExist(String),
     /// The new cluster could not be created.
@@ -233,7 +233,9 @@ async fn open(dir: PathBuf) -> Result<(Log, StateMachine), GroupError> {
         check_no_gap(&dir, &log, &machine)?;
         Ok((log, machine))
     });
-    opened.await.map_err(|error| GroupError::Log(StorageError(format!("reading log and snapshots failed: {error}"))))?
+    opened
+        .await
+        .map_err(|error| GroupError::Log(StorageError(format!("failed to read the log and snapshots: {error}"))))?
 }
 
 /// Checks that no entries are missing between the snapshot and the log. A gap would go undetected later.
@@ -243,10 +245,12 @@ fn check_no_gap(dir: &Path, log: &Log, machine: &StateMachine) -> Result<(), Gro
     if applied.is_some_and(|applied| applied >= purged.index) {
         return Ok(());
     }
-    let snapshot = applied.map_or_else(|| "nothing: there is none".to_owned(), |applied| format!("entry {applied}"));
+    let snapshot =
+        applied.map_or_else(|| "no entry (there is no snapshot)".to_owned(), |applied| format!("entry {applied}"));
     Err(GroupError::Incomplete { dir: dir.to_owned(), purged: purged.index, snapshot })
 }
 
+/// Checks that the stored state belongs to the configured cluster, and that this binary supports its feature level.
 fn check_cluster(options: &GroupOptions, state: &State) -> Result<(), GroupError> {
     let too_old = |error| GroupError::TooOld { dir: options.dir.clone(), error };
     state.check_binary_level(options.me.level).map_err(too_old)?;
@@ -281,6 +285,7 @@ fn config(options: &GroupOptions) -> Result<Config, GroupError> {
     config.validate().map_err(|error| GroupError::Engine(error.to_string()))
 }
 
+/// Creates the group's handle, and spawns its loops for proposals, reads, leader tracking, peers and compaction.
 fn spawn_loops(engine: Arc<Engine>, leader_timeout: Duration) -> Group {
     let (proposals, proposal_queue) = mpsc::channel(proposals::QUEUE_CAPACITY);
     let (reads, read_queue) = mpsc::channel(reads::QUEUE_CAPACITY);

@@ -55,6 +55,7 @@ fn index(id: Option<&LogId>) -> Option<u64> {
     id.map(|id| id.index)
 }
 
+/// Builds the group's status from openraft's metrics, the log and the last applied index.
 pub(super) fn status(metrics: &Metrics, log: &Log, applied: Option<u64>) -> GroupStatus {
     let membership = metrics.membership_config.membership();
     let last = metrics.last_log_index;

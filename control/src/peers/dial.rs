@@ -129,7 +129,7 @@ pub(super) async fn discover_when_isolated(peers: Peers) {
         let knows_others = peers.0.known.borrow().keys().any(|node| *node != peers.me().node);
         if knows_others && peers.connected().is_empty() {
             let found = discover(&peers).await;
-            tracing::info!(found, "no other control node is connected; ran discovery");
+            tracing::info!(found, "ran discovery because no other control node is connected");
         }
     }
 }
@@ -162,7 +162,7 @@ pub(super) async fn dial_node(peers: &Peers, node: NodeId, addresses: &[ClusterU
         });
     }
     if failures.is_empty() {
-        return Err("the node has no registered address".to_owned());
+        return Err("cannot dial the node: it has no registered address".to_owned());
     }
     // The set is sorted, so that the same failures always produce the same message.
     Err(failures.into_iter().collect::<Vec<_>>().join("; "))
@@ -207,7 +207,7 @@ pub(super) async fn discover(peers: &Peers) -> String {
     match (found.is_empty(), failures.is_empty()) {
         (false, _) => format!("control nodes {}", found.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")),
         (true, false) => failures.into_iter().collect::<Vec<_>>().join("; "),
-        (true, true) => "discovery leads only to this node itself".to_owned(),
+        (true, true) => "discovery found no control node other than this one".to_owned(),
     }
 }
 

@@ -23,6 +23,7 @@ pub(super) struct Revocation {
 }
 
 impl Shared {
+    /// A counter that changes whenever this node's secret is reloaded with a new value.
     fn secret_version(&self) -> u64 {
         *self.options.keyring.subscribe().borrow()
     }
@@ -62,6 +63,7 @@ pub(super) async fn run(peers: Peers) {
     }
 }
 
+/// Dials again each control node that this node had dialed, so that its session uses the new secret.
 async fn renew_sessions(peers: &Peers) {
     // Secret number 0 marks the sessions that this node dialed. The other sessions are renewed by the nodes that dialed
     // them.
@@ -69,7 +71,7 @@ async fn renew_sessions(peers: &Peers) {
     for node in peers.connected().into_iter().filter(is_outbound) {
         let addresses = peers.0.known.borrow().get(&node).cloned().unwrap_or_default();
         if let Err(reason) = dial::dial_node(peers, node, &addresses).await {
-            tracing::warn!(peer = %node, reason, "the session with a control node still uses the old secret");
+            tracing::warn!(peer = %node, reason, "failed to renew the session with a control node; the session still uses the old secret");
         }
     }
 }

@@ -13,12 +13,14 @@ use tokio::time::Instant;
 pub(super) struct SessionTable {
     me: NodeId,
     sessions: Mutex<Sessions>,
+    /// A counter that is incremented whenever a session is added or removed.
     changes: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
 struct Sessions {
     by_node: BTreeMap<NodeId, Vec<(u64, Session)>>,
+    /// The last session number that was allocated.
     last_number: u64,
     presence: PresenceTable,
 }
@@ -83,6 +85,7 @@ impl SessionTable {
         }
     }
 
+    /// The open session that is in use with `node`, if there is one.
     pub(super) fn get(&self, node: NodeId) -> Option<Session> {
         let sessions = self.sessions();
         let live = sessions.by_node.get(&node)?.iter().rev().find(|(_, session)| !session.is_closed());
@@ -93,6 +96,7 @@ impl SessionTable {
         self.sessions().by_node.values().flatten().map(|(_, session)| session.clone()).collect()
     }
 
+    /// The nodes that have an open session.
     pub(super) fn nodes(&self) -> Vec<NodeId> {
         let sessions = self.sessions();
         let live =
@@ -130,6 +134,7 @@ impl SessionTable {
         self.sessions().by_node.get(&node).map_or(0, Vec::len)
     }
 
+    /// Subscribes to sessions being added and removed.
     pub(super) fn changed(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }

@@ -49,6 +49,7 @@ pub(crate) async fn run(group: Group, me: NodeId, dir: PathBuf, stop: Cancellati
     save(&group, &dir).await;
 }
 
+/// Restores the audit queue from its file. An unreadable file is reported as an `audit.dropped` event.
 async fn load(group: &Group, dir: &Path) {
     let stored = match tokio::fs::read(dir.join(QUEUE_FILE)).await {
         Ok(bytes) => decode(&bytes).map_err(|error| error.to_string()),
@@ -65,7 +66,7 @@ async fn load(group: &Group, dir: &Path) {
     }
 }
 
-/// Returns whether the file is up to date.
+/// Writes the audit queue to its file, or removes the file if the queue is empty. Returns whether that succeeded.
 async fn save(group: &Group, dir: &Path) -> bool {
     let (group, dir) = (group.clone(), dir.to_owned());
     let save_task = spawn_blocking(move || {
@@ -87,6 +88,7 @@ async fn save(group: &Group, dir: &Path) -> bool {
     save_task.await.unwrap_or(false)
 }
 
+/// Commits the queued audit records in batches, oldest first.
 async fn commit_loop(group: &Group) {
     let queue = &group.audit().queue;
     let mut content = queue.subscribe();
@@ -124,6 +126,7 @@ async fn commit_one(group: &Group, QueuedRecord { write, who, time_ms, event }: 
     }
 }
 
+/// Periodically queues summaries of the writes that exceeded their audit budget, and evicts idle budgets.
 async fn summary_loop(group: &Group) {
     loop {
         for _ in 0..SUMMARIES_PER_EVICTION {

@@ -46,6 +46,7 @@ struct Inner {
     /// Held while a file is renamed, touched or removed, so that an archive that was just uploaded again is not removed
     /// as expired.
     dir_lock: Mutex<()>,
+    /// A counter that is incremented whenever an archive has been stored.
     arrivals: watch::Sender<u64>,
     verify_cache: verify::VerifyCache,
 }

@@ -48,6 +48,7 @@ struct Inner {
     disk: DiskSpace,
     next_file_id: AtomicU64,
     download_permits: Semaphore,
+    /// Allows only one xz encoder at a time, because each needs a lot of memory.
     xz_permits: Semaphore,
     entries: Mutex<HashMap<Digest, Arc<CachedFile>>>,
 }
@@ -139,6 +140,7 @@ impl Files {
         Ok(cached)
     }
 
+    /// Downloads a file from the control node that holds it, and verifies its digest.
     async fn fetch(&self, content: FileContent) -> Result<TempFile, Failure> {
         if content.holder == self.0.me {
             let message = "this control node no longer has the file; send it again";
@@ -153,6 +155,7 @@ impl Files {
         Ok(file)
     }
 
+    /// Writes an upload to a temporary file. Returns the file, its size in bytes and its SHA-256.
     async fn receive(&self, reader: impl AsyncRead + Unpin) -> Result<(TempFile, u64, Digest), Failure> {
         let path = self.0.dir.join(self.0.next_file_id.fetch_add(1, Ordering::Relaxed).to_string());
         let upload = Upload { kind: "file", max_bytes: u64::MAX, disk: &self.0.disk };

@@ -39,7 +39,7 @@ pub(crate) struct Kv {
     rate_limit: Arc<WriteRateLimit>,
     watch_permits: Arc<Semaphore>,
     task_watch_permits: Arc<Semaphore>,
-    /// Counts the gaps of all watches.
+    /// Counts how often a watch fell behind the retained history and missed changes.
     gaps: Counter,
     /// Set only in the clone that serves an exclusive task. Apply checks the fence for each write.
     fence: Option<(TaskId, Fence)>,
@@ -165,11 +165,13 @@ impl Kv {
         Ok(Watch::new(self.group.clone(), prefix, start, permit, self.gaps.clone()))
     }
 
+    /// Commits a write that counts against the cluster's write rate limit.
     async fn write(&self, id: Option<WriteId>, command: Command) -> Result<Reply, Failure> {
         self.rate_limit.check(&self.group.state())?;
         self.commit(id, command).await
     }
 
+    /// Commits a command without checking the rate limit, under the task's fence if there is one.
     async fn commit(&self, id: Option<WriteId>, command: Command) -> Result<Reply, Failure> {
         self.group.admit_user_write()?;
         let command = match self.fence.clone() {
@@ -202,6 +204,7 @@ impl Kv {
         KvResponse { index: self.group.committed_index(), reply }
     }
 
+    /// Returns the applied state, after waiting for a read index if the read is linearizable.
     async fn read_state(&self, consistency: Consistency) -> Result<Arc<State>, Failure> {
         if consistency == Consistency::Linearizable {
             self.group.read_index().await?;
@@ -295,7 +298,7 @@ fn check_request(request: &KvRequest) -> Result<(), Failure> {
             if !(1..=MAX_LIST_ENTRIES).contains(limit) {
                 return Err(Failure::new(
                     Code::Invalid,
-                    format!("limit is {limit}; it must be between 1 and {MAX_LIST_ENTRIES}"),
+                    format!("invalid limit {limit}: it must be between 1 and {MAX_LIST_ENTRIES}"),
                 ));
             }
             Ok(())
@@ -316,7 +319,7 @@ fn check_value(length: usize) -> Result<(), Failure> {
 }
 
 fn too_long(subject: &str, length: usize, limit: usize) -> Failure {
-    Failure::new(Code::TooLarge, format!("{subject} has {length} bytes; the limit is {limit}"))
+    Failure::new(Code::TooLarge, format!("{subject} is too long: it has {length} bytes; the limit is {limit}"))
 }
 
 #[cfg(test)]

@@ -90,6 +90,7 @@ impl MembershipFeed {
         Ok(Some(cursor))
     }
 
+    /// Encodes a `snapshot` event with the current membership. Returns it with the cursor after it.
     fn snapshot(&self, reason: &str) -> (Bytes, Cursor) {
         let membership = self.group.events().membership();
         (self.encode_visible([(membership.cursor(), describe::snapshot(&membership, reason))]), membership.cursor())
@@ -100,6 +101,7 @@ impl MembershipFeed {
         self.site.as_mut().is_some_and(|site| site.update(&self.group.state()))
     }
 
+    /// Encodes the events that the reader's token may see, as server-sent events.
     fn encode_visible(&self, events: impl IntoIterator<Item = (Cursor, MembershipEvent)>) -> Bytes {
         let Some(site) = &self.site else { return encode(events) };
         encode(events.into_iter().filter_map(|(id, event)| Some((id, site.filter(event)?))))

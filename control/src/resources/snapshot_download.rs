@@ -30,7 +30,9 @@ pub(crate) async fn download(group: &Group) -> Result<ReceiverStream<io::Result<
     let permit = DOWNLOAD_PERMITS.try_acquire().map_err(|_| {
         Failure::new(
             Code::Busy,
-            format!("{MAX_DOWNLOADS} snapshots are being downloaded from this node; try again later"),
+            format!(
+                "too many downloads: {MAX_DOWNLOADS} snapshots are being downloaded from this node; try again later"
+            ),
         )
     })?;
     group.read_index().await?;

@@ -36,8 +36,10 @@ struct Inner {
     last_result: Mutex<LastResult>,
 }
 
+/// The result of the most recent scheduled snapshot.
 #[derive(Debug, Default)]
 struct LastResult {
+    /// When the newest snapshot was taken, in Unix milliseconds.
     taken_ms: Option<u64>,
     file: Option<PathBuf>,
     /// Why the last attempt failed.

@@ -14,17 +14,20 @@ pub(super) struct TaskCaller<'a> {
 }
 
 impl<'a> TaskCaller<'a> {
+    /// Looks up task `id`, and checks that it is assigned to `worker`.
     pub(super) fn find(state: &'a State, worker: NodeId, id: &TaskId, fence: Option<Fence>) -> Result<Self, Failure> {
         match state.task(id) {
             Some(task) if task.node == worker => Ok(Self { state, task, fence }),
             // The outcome is unknown: this may be a retry of a write that succeeded before the assignment ended.
-            None if fence.is_some() => {
-                Err(Failure::unknown(Code::Conflict, format!("the assignment of task {id} has ended")))
-            }
+            None if fence.is_some() => Err(Failure::unknown(
+                Code::Conflict,
+                format!("request rejected: the assignment of task {id} has ended"),
+            )),
             _ => Err(Failure::new(Code::Forbidden, format!("task {id} is not one of this worker's tasks"))),
         }
     }
 
+    /// The prefix of all keys that the task may access: `apps/<app>/`.
     pub(super) fn key_prefix(&self) -> String {
         format!("apps/{}/", self.task.app)
     }

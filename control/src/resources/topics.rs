@@ -26,7 +26,9 @@ const MAX_TASK_FOLLOWERS: usize = 32_768;
 #[derive(Debug, Clone)]
 pub(crate) struct Topics {
     group: Group,
+    /// Limits the concurrent long-polling reads of operators.
     follower_permits: Arc<Semaphore>,
+    /// Limits the concurrent long-polling reads of tasks.
     task_follower_permits: Arc<Semaphore>,
     /// Set only in the clone that serves an exclusive task. Apply checks the fence for each write.
     fence: Option<(TaskId, Fence)>,
@@ -103,6 +105,7 @@ impl Topics {
         self.group.propose_with_id(id, command).await
     }
 
+    /// Reads a page of records. If `read.wait` is set and there are none, long-polls for new ones.
     async fn read(&self, mut read: Read) -> Result<Page, Failure> {
         let mut page = self.read_page(&read).await?;
         if !read.wait || !page.items.is_empty() {

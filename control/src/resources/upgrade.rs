@@ -11,6 +11,7 @@ use std::time::Duration;
 
 /// Time for another control node to download and check a binary.
 const SEND_TIMEOUT: Duration = Duration::from_secs(600);
+/// Time for another control node to acknowledge the request to start a new binary.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs upgrade steps on any control node. Cheap to clone.
@@ -20,6 +21,7 @@ pub(crate) struct ControlUpgrader {
     pub(crate) group: Group,
     pub(crate) peers: Peers,
     pub(crate) files: Files,
+    /// Stages and starts binaries on this node.
     pub(crate) upgrades: Upgrader,
 }
 

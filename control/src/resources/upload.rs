@@ -70,7 +70,7 @@ impl Upload<'_> {
 
     fn no_space_failure(&self, total_bytes: u64) -> Failure {
         let message = format!(
-            "this control node's disk has too little space for a new {} of {total_bytes} bytes or more; free some, or use another control node",
+            "this control node's disk has too little space for a new {} of {total_bytes} bytes or more; free some space, or use another control node",
             self.kind
         );
         Failure::new(Code::NoSpace, message)

@@ -191,6 +191,7 @@ impl Drop for RedirectOnDrop {
     }
 }
 
+/// Whether the authenticated peer is exactly this worker.
 fn is_worker(authenticated: &AuthenticatedLink, worker: NodeId) -> bool {
     authenticated.peer.role == Role::Worker && authenticated.peer.node == worker
 }

@@ -36,6 +36,7 @@ enum StreamRequest {
     /// A worker's tunneled connection.
     Tunnel(Tunnel),
     PutBlob(Digest),
+    /// Postpones the removal of an archive that is being deployed.
     KeepBlob(Digest),
     GetBlob(Digest),
     GetFile(FileGet),

@@ -45,7 +45,7 @@ pub(super) fn token_to_known_credential(grant: &JoinGrant) -> KnownCredential {
 
 /// Opens a verifier that the peer has sealed with the session key.
 pub(super) fn unseal(peer: &Peer, sealed: &[u8]) -> Result<Verifier, Failure> {
-    let wrong_key = || Failure::new(Code::Invalid, "this verifier was not sealed with the key of this session");
+    let wrong_key = || Failure::new(Code::Invalid, "invalid verifier: it was not sealed with the key of this session");
     let bytes = peer.key.open(sealed).ok_or_else(wrong_key)?;
     decode(&bytes).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))
 }
@@ -65,7 +65,7 @@ pub(super) fn invalid_secret_failure(state: &State, peer: &Peer) -> Option<Failu
         )
     } else {
         format!(
-            "this secret of credential '{name}' was retired by a rotation; put the new one into the file of auth.secret_file"
+            "this secret of credential '{name}' was retired by a rotation; put the new secret into the file that auth.secret_file names"
         )
     };
     Some(Failure::new(Code::Unauthenticated, message))

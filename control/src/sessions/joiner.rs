@@ -12,6 +12,7 @@ use longshore_wire::{Code, Failure, class, decode};
 use std::time::Duration;
 use tokio::time::timeout;
 
+/// A session that was authenticated with a join token is closed after this long.
 const MAX_SESSION_DURATION: Duration = Duration::from_secs(30);
 
 /// Handles the requests of one joining machine.
@@ -49,6 +50,6 @@ async fn join(group: &Group, peer: &Peer, body: &[u8]) -> Result<Bytes, Failure>
 /// Closes the session if it is still open after [`MAX_SESSION_DURATION`].
 pub(super) async fn enforce_max_duration(session: Session) {
     if timeout(MAX_SESSION_DURATION, session.closed()).await.is_err() {
-        session.close(Failure::new(Code::Timeout, "the session of a join token has reached its time limit"));
+        session.close(Failure::new(Code::Timeout, "the join session timed out"));
     }
 }

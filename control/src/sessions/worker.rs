@@ -64,7 +64,9 @@ pub(crate) struct WorkerContext {
     topics: Topics,
     files: Files,
     lifecycle: Lifecycle,
+    /// Serves the membership stream to tasks.
     members: events::MemberReaders,
+    /// Predicts each worker's next owner, should this node fail.
     successors: Successors,
     next_session_id: AtomicU64,
 }
@@ -76,6 +78,7 @@ impl WorkerContext {
         Self { attacher, kv, topics, files, lifecycle, members, successors, next_session_id: AtomicU64::new(0) }
     }
 
+    /// Sends a worker the requested content: a cached file, or else an app's archive with that digest.
     async fn serve_download(&self, content: FileContent, options: SendOptions, stream: Stream) {
         if self.files.can_serve(content) || !self.attacher.group.state().blobs().contains_key(&content.digest) {
             return self.files.serve_worker(content, options, stream).await;
@@ -94,13 +97,15 @@ struct WorkerSession {
     context: Arc<WorkerContext>,
     peer: Peer,
     id: u64,
+    /// The connection state that is shared with the worker's proxy. `None` until the worker has attached.
     connection: Mutex<Option<Arc<WorkerConnection>>>,
     /// Whether the worker has sent an attach request that was not rejected.
     has_requested_attach: AtomicBool,
+    /// Sends the worker its admission ticket, with which it can rejoin a restored cluster.
     ticket: TicketSender,
     /// The last list of leases that was granted in a heartbeat reply.
     leases: Mutex<Leases>,
-    /// The last successor that was sent in a heartbeat reply.
+    /// The worker's predicted next owner, as last sent in a heartbeat reply.
     successor: Mutex<Option<ShortId>>,
     download_permits: Semaphore,
 }
@@ -248,6 +253,7 @@ impl SessionHandler for WorkerHandler {
     }
 }
 
+/// Commits a worker's claim to run one scheduled occurrence (tick) of a task.
 async fn claim_tick(group: Group, node: NodeId, claim: Result<TickClaim, Failure>) -> Result<Bytes, Failure> {
     let claim = claim?;
     // Check first, so that a worker cannot fill the Raft log with arbitrary task names.
@@ -256,6 +262,7 @@ async fn claim_tick(group: Group, node: NodeId, claim: Result<TickClaim, Failure
 }
 
 impl WorkerSession {
+    /// Returns the recorded data removals of `apps`, for the worker to carry out. Fails if it is not attached.
     fn removals(&self, apps: &BTreeSet<String>) -> Result<Vec<Removal>, Failure> {
         self.connection().as_ref().ok_or_else(not_attached)?;
         let state = self.context.attacher.group.state();
@@ -276,6 +283,7 @@ impl WorkerSession {
         self.connection.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Handles an attach request: sends the decision, and hands the session to the worker's proxy if accepted.
     async fn attach(&self, session: Session, request: Request, attach: Attach) {
         let worker = self.peer.node;
         // Set this first: without a leader, the decision takes longer than the timeout for the first attach.
@@ -286,7 +294,7 @@ impl WorkerSession {
         };
         if let Err(failure) = &reply {
             self.has_requested_attach.store(false, Ordering::Relaxed);
-            tracing::warn!(%worker, %failure, "a worker was not accepted");
+            tracing::warn!(%worker, %failure, "rejected a worker's attach request");
         }
         let is_accepted = matches!(reply, Ok(AttachReply::Accepted(_)));
         if is_accepted && attach.level >= DURABLE_WORKERS {

@@ -31,6 +31,7 @@ const FRESHNESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub(crate) struct Attacher {
     pub(crate) me: NodeId,
+    /// This control node's name.
     pub(crate) name: String,
     pub(crate) group: Group,
     pub(crate) peers: Peers,
@@ -119,7 +120,7 @@ impl Attacher {
                     (true, _) => OwnerLookup::Reply(elsewhere),
                     (false, true) => OwnerLookup::OwnerDisconnected(elsewhere),
                     (false, false) => OwnerLookup::OwnerDisconnected(retry_later(format!(
-                        "its owner '{}' is not connected",
+                        "the worker's owner '{}' is not connected",
                         owner.name
                     ))),
                 }
@@ -140,7 +141,7 @@ impl Attacher {
             return Ok(retry_later("no control node owns workers yet".to_owned()));
         };
         if owner != self.me || epoch < attach.epoch {
-            return Ok(retry_later("its owner has just changed".to_owned()));
+            return Ok(retry_later("the worker's owner has just changed".to_owned()));
         }
         Ok(AttachReply::Accepted(Accepted {
             epoch,

@@ -18,6 +18,7 @@ use longshore_wire::task::NodeState;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+/// The maximum time that a stopping node spends handing over its workers.
 const MAX_DRAIN_DURATION: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Time for the requests to arrive that other nodes sent here before they saw the ring change.

@@ -80,6 +80,7 @@ pub(crate) struct FanOut {
     requests: WorkerRequests,
     lifecycle: Lifecycle,
     memory: Budget,
+    /// The id under which the workers store the result, if `with_id` has set one.
     id: Option<RequestId>,
 }
 

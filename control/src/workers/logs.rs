@@ -31,6 +31,7 @@ const MEMORY_BUDGET_BYTES: usize = 64 * 1024 * 1024;
 const PAGE_BYTES_PER_READER: usize = 4 * 1024 * 1024;
 /// The number of workers that one reader queries concurrently.
 const MAX_CONCURRENT_REQUESTS: usize = 128;
+/// Time for a worker to return one page of log lines.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a followed task is polled for new lines.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -60,6 +61,7 @@ pub(crate) struct LogSelection {
     pub(crate) site: Option<Selector>,
     /// Only the last lines of each task.
     pub(crate) tail: Option<u64>,
+    /// Only the output of the task's run with this number.
     pub(crate) run: Option<u32>,
     pub(crate) follow: Follow,
 }
@@ -160,10 +162,12 @@ impl LogSelection {
         workers
     }
 
+    /// Whether the caller's token allows reading this worker's logs.
     fn may_read(&self, node: &Node) -> bool {
         self.site.as_ref().is_none_or(|site| node.matches_trusted(site))
     }
 
+    /// The instance's tasks on the selected workers, by worker.
     fn tasks<'a>(&'a self, state: &'a State) -> BTreeMap<NodeId, &'a Task> {
         let mut tasks: BTreeMap<_, _> = state.tasks_of_instance(&self.instance).map(|task| (task.node, task)).collect();
         if self.worker.is_some() || self.selector.is_some() || self.site.is_some() {
@@ -205,6 +209,7 @@ impl LogReader {
         Ok(Some(items))
     }
 
+    /// Fails if a worker whose log is being read no longer matches the token's selector.
     fn check_site(&self) -> Result<(), Failure> {
         let state = self.group.state();
         let mut workers = self.sources.keys().filter_map(|worker| state.node(*worker));

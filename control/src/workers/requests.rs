@@ -31,6 +31,7 @@ pub(crate) struct WorkerRequest {
     pub(crate) id: RequestId,
     pub(crate) class: String,
     pub(crate) body: Bytes,
+    /// Whether the request may be forwarded to another control node.
     pub(crate) hop: Hop,
     pub(crate) deadline: Instant,
 }

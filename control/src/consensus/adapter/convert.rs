@@ -61,6 +61,7 @@ pub(in crate::consensus) fn raft_entry(entry: Entry) -> RaftEntry {
     RaftEntry { log_id: log_id(entry.position), payload }
 }
 
+/// Extracts openraft's membership, and the log id that set it, from a snapshot's metadata.
 pub(in crate::consensus) fn stored_membership(meta: &SnapshotMetadata) -> StoredMembership {
     StoredMembership::new(meta.members_at.map(log_id), membership(&meta.members))
 }

@@ -21,6 +21,7 @@ const MAX_APPLY_BATCH: usize = 256;
 #[derive(Debug)]
 pub(crate) struct MachineStore {
     pub(in crate::consensus) machine: StateMachine,
+    /// The snapshot that is retained while it is being sent to a follower.
     pub(in crate::consensus) held_snapshot: HeldSnapshot,
     pub(in crate::consensus) disk: DiskSpace,
 }

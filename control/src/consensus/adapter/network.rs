@@ -37,6 +37,7 @@ pub(in crate::consensus) struct Network {
     pub(in crate::consensus) peers: Peers,
     pub(in crate::consensus) held_snapshot: HeldSnapshot,
     pub(in crate::consensus) snapshots: Snapshots,
+    /// The last commit index that was sent to followers.
     pub(in crate::consensus) advertised: AdvertisedCommit,
 }
 
@@ -46,6 +47,7 @@ pub(in crate::consensus) struct RaftClient {
     peers: Peers,
     held_snapshot: HeldSnapshot,
     snapshots: Snapshots,
+    /// The last commit index that was sent to followers.
     advertised: AdvertisedCommit,
     target: NodeId,
 }

@@ -18,8 +18,10 @@ const MAX_OBJECTS: usize = 100;
 #[derive(Debug, Default)]
 pub(crate) struct AuditBudgets(Mutex<ByCaller>);
 
+/// The buckets by caller name, and then by event kind.
 type ByCaller = BTreeMap<String, BTreeMap<&'static str, Bucket>>;
 
+/// The audit budget of one caller for one event kind, and the writes that exceeded it.
 #[derive(Debug, Default)]
 struct Bucket {
     tokens: TokenBucket,

@@ -43,10 +43,12 @@ pub(crate) struct QueueContents {
     pub(crate) dropped: u64,
     /// Total number of records that were added since the process started.
     pushed: u64,
+    /// Total size of the queued events, which is limited to `MAX_QUEUE_BYTES`.
     bytes: usize,
 }
 
 impl AuditQueue {
+    /// Appends a record. If the queue is full, drops the record and counts it.
     pub(crate) fn push(&self, record: QueuedRecord) {
         self.content.send_modify(|content| {
             if content.bytes >= MAX_QUEUE_BYTES {
@@ -84,6 +86,7 @@ impl AuditQueue {
         self.content.subscribe()
     }
 
+    /// Records that a save of `content` to disk was attempted, which releases `wait_until_saved`.
     pub(crate) fn mark_saved(&self, content: &QueueContents) {
         self.saved.send_replace(content.pushed);
     }

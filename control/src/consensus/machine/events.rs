@@ -57,6 +57,7 @@ pub(crate) struct MembershipView {
     pub(crate) roster: Roster,
     /// The members of the Raft group.
     pub(crate) roles: Arc<BTreeMap<NodeId, RaftRole>>,
+    /// The position of the log entry that last changed `roles`.
     roles_at: Option<Position>,
 }
 
@@ -244,6 +245,6 @@ impl FromStr for Cursor {
             let (index, position) = text.split_once('.')?;
             Some(Self { index: index.parse().ok()?, position: position.parse().ok()? })
         };
-        parse().ok_or_else(|| "an event's id is INDEX.POSITION, for example 1204.1".to_owned())
+        parse().ok_or_else(|| "invalid event id: an event's id is INDEX.POSITION, for example 1204.1".to_owned())
     }
 }

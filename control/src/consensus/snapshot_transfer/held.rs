@@ -33,11 +33,13 @@ struct HoldState {
 #[derive(Debug)]
 pub(in crate::consensus) struct TransferGuard(HeldSnapshot);
 
+/// The last log index that a snapshot includes.
 fn last_index(file: &SnapshotFile) -> u64 {
     file.meta.applied.map_or(0, |position| position.index)
 }
 
 impl HoldState {
+    /// The held snapshot, unless the hold has expired.
     fn current(&self) -> Option<&SnapshotFile> {
         let now = Instant::now();
         let is_held = self.active_transfers > 0 || self.expires_at.is_some_and(|expiry| now < expiry);

@@ -156,6 +156,7 @@ impl Replication {
         spawn_blocking(move || unused.iter().try_for_each(|digest| blobs.remove_if_expired(digest))).await?
     }
 
+    /// Fetches an archive from the first connected control node that can supply it.
     async fn fetch(&self, digest: Digest) {
         for peer in self.peers.connected() {
             match self.fetch_from(peer, digest).await {
@@ -180,6 +181,8 @@ async fn push_to_peer(peers: Peers, peer: NodeId, digest: Digest, path: PathBuf)
 
 fn no_quorum_failure(holders: usize, needed: usize, last_error: Option<String>) -> Failure {
     let reason = last_error.map(|reason| format!(" ({reason})")).unwrap_or_default();
-    let message = format!("the archive is on {holders} of the {needed} control nodes that must hold it{reason}");
+    let message = format!(
+        "failed to replicate the archive: it is on {holders} of the {needed} control nodes that must hold it{reason}"
+    );
     Failure::new(Code::NoQuorum, message)
 }

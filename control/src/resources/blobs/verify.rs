@@ -75,6 +75,7 @@ impl Blobs {
         None
     }
 
+    /// Locks the cache of verified archives, which holds each file's metadata and when it was verified.
     fn stamps(&self) -> MutexGuard<'_, HashMap<Digest, (FileStamp, Instant)>> {
         self.inner.verify_cache.stamps.lock().unwrap_or_else(PoisonError::into_inner)
     }

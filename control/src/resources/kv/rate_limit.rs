@@ -11,6 +11,7 @@ use tokio::time::Instant;
 /// The burst size, as a fraction of one second's writes.
 const BURST_FRACTION: f64 = 0.25;
 
+/// This node's share of the cluster-wide limit on key-value writes per second.
 #[derive(Debug, Default)]
 pub(super) struct WriteRateLimit(Mutex<TokenBucket>);
 

@@ -32,11 +32,12 @@ pub(crate) struct Watch {
     group: Group,
     changed: watch::Receiver<u64>,
     prefix: String,
+    /// The last revision that was reported to the reader.
     after: u64,
     /// Whether a gap must be reported before any change.
     has_pending_gap: bool,
     _permit: OwnedSemaphorePermit,
-    /// Counts the gaps of all watches.
+    /// Counts how often a watch fell behind the retained history and missed changes.
     gaps: Counter,
 }
 

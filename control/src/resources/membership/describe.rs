@@ -5,6 +5,7 @@ use longshore_api::events::{Member, MemberRef, MembershipEvent, Ownership, Snaps
 use longshore_state::{Change, LeaveReason, NodeView};
 use longshore_wire::NodeId;
 
+/// Builds the API's `snapshot` event, which lists all nodes. `reason` tells the reader why it is sent.
 pub(super) fn snapshot(membership: &MembershipView, reason: &str) -> MembershipEvent {
     let MembershipView { applied, roster, roles, .. } = membership;
     let node = |view| SnapshotMember { node: member(&view), role: roles.get(&view.node.id).copied().map(role_name) };
@@ -17,6 +18,7 @@ pub(super) fn snapshot(membership: &MembershipView, reason: &str) -> MembershipE
     }
 }
 
+/// Converts one membership change into the API's event.
 pub(super) fn change(kind: &EventKind) -> MembershipEvent {
     match kind {
         EventKind::Node(Change::Joined(node)) => MembershipEvent::Joined { node: member(node) },

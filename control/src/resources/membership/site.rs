@@ -26,6 +26,7 @@ impl SiteMembers {
         std::mem::replace(&mut self.nodes, nodes) != self.nodes
     }
 
+    /// Restricts an event to the visible nodes. Returns `None` if the reader may not see the event.
     pub(super) fn filter(&self, mut event: MembershipEvent) -> Option<MembershipEvent> {
         use MembershipEvent::{Joined, Leader, Left, Owner, Role, Snapshot, State};
         let contains = |id: &str| id.parse().is_ok_and(|id| self.nodes.contains(&id));

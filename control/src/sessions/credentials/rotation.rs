@@ -16,6 +16,7 @@ const OLD_SESSION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A secret that has been retired, and the nodes that still used it.
 pub(crate) struct RetiredSecret {
+    /// The number of the retired secret within its credential.
     pub(crate) secret: u32,
     pub(crate) nodes: Vec<NodeId>,
     /// The number of sessions that are closed as a result.

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
+/// Time for another control node to report which credentials are in use.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of nodes that an error message lists.
 const MAX_LISTED_NODES: usize = 10;
@@ -19,6 +20,7 @@ const MAX_LISTED_NODES: usize = 10;
 /// The merged reports of the control nodes that responded.
 #[derive(Debug, Default)]
 pub(crate) struct UsageReport {
+    /// The usage of each secret, by credential name and secret number.
     uses: BTreeMap<(String, u32), CredentialUse>,
     /// The credential and secret with which each control node dials others.
     control_secrets: BTreeMap<NodeId, (String, u32)>,
@@ -114,6 +116,7 @@ impl CredentialUsage {
 }
 
 impl UsageReport {
+    /// Merges the report of control node `from` into this one.
     fn add(&mut self, from: NodeId, report: CredentialReport) {
         self.control_secrets.insert(from, (report.own, report.own_secret));
         for usage in report.uses {

@@ -10,12 +10,14 @@ use longshore_wire::task::DesiredNodeState;
 use longshore_wire::worker::Drain;
 use longshore_wire::{Failure, NodeId, encode};
 
+/// Commits a worker's request to drain itself.
 pub(super) async fn start(group: &Group, worker: NodeId, Drain { grace_ms }: Drain) -> Result<Bytes, Failure> {
     let command = Command::SetDesiredState { nodes: vec![worker], desired: DesiredNodeState::Drained, grace_ms };
     let caller = format!("worker:{}", group.state().node_name(worker));
     with_actor(caller, group.propose_one(command)).await.0.map(|_| Bytes::new())
 }
 
+/// Returns the worker's encoded `DrainStatus`, from a linearizable read.
 pub(super) async fn status(group: Group, worker: NodeId) -> Result<Bytes, Failure> {
     group.read_index().await?;
     let state = group.state();

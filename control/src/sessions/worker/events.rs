@@ -23,6 +23,7 @@ const MAX_READERS: usize = 32_768;
 const MAX_IN_FLIGHT_BYTES: usize = 64 * 1024 * 1024;
 /// Time for a worker to receive a page.
 const SEND_TIMEOUT: Duration = Duration::from_secs(300);
+/// The maximum length of a custom event's kind.
 const MAX_KIND_BYTES: usize = 64;
 
 /// The limits shared by all tasks that read the membership.
@@ -96,15 +97,15 @@ pub(super) async fn record(group: Group, worker: NodeId, request: TaskEvent) -> 
 
 fn parse_event(body: &str) -> Result<CustomEvent, String> {
     if body.len() > MAX_TASK_EVENT_BYTES {
-        return Err(format!("an event may have at most {MAX_TASK_EVENT_BYTES} bytes"));
+        return Err(format!("event too large: an event may have at most {MAX_TASK_EVENT_BYTES} bytes"));
     }
     // Readers of the history must be able to decode `data`.
-    serde_json::from_str::<Value>(body).map_err(|error| format!("the body: {error}"))?;
-    let event: CustomEvent = serde_json::from_str(body).map_err(|error| format!("the body: {error}"))?;
+    serde_json::from_str::<Value>(body).map_err(|error| format!("invalid event body: {error}"))?;
+    let event: CustomEvent = serde_json::from_str(body).map_err(|error| format!("invalid event body: {error}"))?;
     let is_word = |part: &str| !part.is_empty() && part.chars().all(|c| c.is_ascii_alphanumeric() || "_-".contains(c));
     if event.kind.len() > MAX_KIND_BYTES || !event.kind.split('.').all(is_word) {
         return Err(format!(
-            "kind: use up to {MAX_KIND_BYTES} letters, digits, '_', '-' and dots, as in backup.finished"
+            "invalid event kind: use up to {MAX_KIND_BYTES} letters, digits, '_', '-' and dots, as in backup.finished"
         ));
     }
     Ok(event)

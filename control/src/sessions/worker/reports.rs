@@ -61,6 +61,7 @@ impl WorkerSession {
         self.report(changes.apply(base))
     }
 
+    /// Handles a heartbeat: renews the worker's leases, and returns the encoded `HeartbeatReply`.
     async fn heartbeat(self: Arc<Self>, heartbeat: Heartbeat) -> Result<Bytes, Failure> {
         let connection = self.attached_connection()?;
         let attacher = &self.context.attacher;

@@ -21,9 +21,11 @@ pub(super) struct OutcomeRecorder {
     group: Group,
     caller: String,
     kind: String,
+    /// Links the record of the outcomes to the record of the request.
     action_id: String,
     worker_count: usize,
     pending_count: usize,
+    /// The workers that have not confirmed success. A worker's outcome is `Unknown` until it responds.
     not_done: BTreeMap<NodeId, Outcome>,
 }
 
@@ -101,6 +103,7 @@ fn data_event(verb: &str, DataFilter { instance, app, copy }: DataFilter) -> New
 }
 
 impl OutcomeRecorder {
+    /// Adds one worker's result. Writes the audit record once all workers have responded.
     pub(super) fn add<T>(&mut self, worker: NodeId, result: &Result<T, Failure>) {
         match result.as_ref().map_or_else(|failure| failure.outcome, |_| Outcome::Done) {
             Outcome::Done => self.not_done.remove(&worker),

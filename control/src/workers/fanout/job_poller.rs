@@ -86,7 +86,7 @@ impl JobPoller {
                 }
                 Some(ResponseEvent::End(Err(failure))) => Err(failure),
                 _ => {
-                    let message = format!("the response has more than {MAX_COLLECTED_BYTES} bytes; it was dropped");
+                    let message = format!("response dropped: it has more than {MAX_COLLECTED_BYTES} bytes");
                     Err(Failure { outcome: Outcome::Done, ..Failure::new(Code::TooLarge, message) })
                 }
             };
@@ -148,6 +148,7 @@ impl JobPoller {
         }
     }
 
+    /// Requests part `number` of the job's response. `boot` is the worker's boot id when the job was sent.
     async fn poll_part(&self, number: u32, boot: Option<RequestId>) -> Result<ResponsePart, Failure> {
         let more = PartRequest {
             job: self.job.unwrap_or_default(),
@@ -189,6 +190,7 @@ impl JobPoller {
             .map_err(|error| Failure::unknown(Code::Internal, format!("cannot decode the worker's response: {error}")))
     }
 
+    /// Replaces the message of a timeout with one that states the fan-out's timeout.
     fn with_timeout_message(&self, failure: Failure) -> Failure {
         match failure.code {
             Code::Timeout => {

@@ -13,20 +13,24 @@ use tokio::time::Instant;
 /// The delay before an unreachable worker is queried again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// How far a task's log has been read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Progress {
     /// The worker may have more lines, up to the end position that the first page reported. Fixing that position
     /// ensures that reading finishes even if the task writes faster than the caller reads.
     Behind(Option<u64>),
+    /// All output that existed at the last request has been read.
     AtEnd,
     /// A request to the worker failed at this time.
     Failed(Instant),
+    /// A request after a failure is in flight.
     Retrying,
 }
 
 /// The read state and the buffered lines of one task's log.
 pub(super) struct LogSource {
     origin: Arc<Origin>,
+    /// If set, reading starts this many lines before the end of the log.
     tail: Option<u64>,
     /// Where the next page starts.
     position: Option<u64>,
@@ -56,20 +60,22 @@ impl LogSource {
         }
     }
 
+    /// Whether the worker has returned at least one page of this task's log.
     pub(super) fn has_log(&self) -> bool {
         self.position.is_some()
     }
 
-    /// False once the worker is known to have neither the task nor its log.
+    /// Whether this source must be retained. False once the worker is known to have neither the task nor its log.
     pub(super) fn is_needed(&self) -> bool {
         self.has_log() || self.task.is_some() || self.progress != Progress::AtEnd
     }
 
+    /// Whether the worker may have lines that have not been fetched yet.
     pub(super) fn is_behind(&self) -> bool {
         matches!(self.progress, Progress::Behind(_))
     }
 
-    /// True before the buffer is empty, so that many sources fetch their pages in the same step.
+    /// Whether to fetch a page now. True before the buffer is empty, so that many sources fetch in the same step.
     pub(super) fn needs_page(&self, page_bytes: u32) -> bool {
         self.is_behind() && self.buffered_bytes <= page_bytes as usize / 2
     }
@@ -101,6 +107,7 @@ impl LogSource {
         LogRequest { task: self.origin.task.clone(), from: self.position, tail: self.tail, run, bytes }
     }
 
+    /// Buffers a page or records the failure, and appends any change of reachability or loss to `status_items`.
     pub(super) fn handle_reply(&mut self, page: Result<LogPage, Failure>, status_items: &mut Vec<LogItem>) {
         let was_unreachable = self.progress == Progress::Retrying;
         match page {

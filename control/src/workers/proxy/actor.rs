@@ -42,13 +42,19 @@ const RESEND_BACKOFF: (Duration, Duration) = (Duration::from_secs(5), Duration::
 /// Identifies a background job. At most one job with the same identity runs at a time.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Job {
+    /// Executes one reconciliation step on the worker.
     Step(StepKey),
+    /// Proposes the worker's feature level or platform.
     ReportLevel,
+    /// Proposes the worker's connection status.
     ReportStatus,
+    /// Proposes the task statuses that the worker has reported.
     ReportTasks,
+    /// Proposes the reason why a task cannot be started on the worker.
     ReportProblem,
     /// Notifies the worker whether this node is cut off.
     NotifyCutOff,
+    /// Sends the worker the labels that operators have set on it.
     SendLabels,
 }
 
@@ -172,6 +178,7 @@ impl Actor {
         self.attempts.retain(|job, attempt| attempt.is_running || !predicate(job));
     }
 
+    /// Removes the attempts that are long past their backoff, or whose start command appears in the report.
     fn prune_attempts(&mut self, view: &ConnectionView, now: Instant) {
         let is_reported = |job: &Job| match (job, &view.report) {
             (Job::Step(StepKey::Start(task, revision)), Some(report)) => {
@@ -201,6 +208,7 @@ impl Actor {
         }
     }
 
+    /// Proposes the worker's feature level or platform, if either differs from the state.
     fn report_level(&mut self, state: &State, view: &ConnectionView) {
         let Some(attached) = &view.attached else { return };
         let level = state.worker_level_update(self.worker(), attached.boot, attached.level);
@@ -238,6 +246,7 @@ impl Actor {
         (view.attached.is_none() && in_grace).then_some(grace_deadline)
     }
 
+    /// Proposes the task statuses in the worker's last report, if they differ from the state.
     fn report_tasks(&mut self, state: &State, view: &ConnectionView, epoch: Epoch) {
         let (Some(_), Some(report)) = (&view.attached, &view.report) else { return };
         let mut ended = state.ended_tasks(self.worker(), &report.tasks);
@@ -316,9 +325,9 @@ impl Actor {
                 None if has_recovered && state.task(&spec.task)?.start_error.is_some() => {
                     "it is being sent to its worker".to_owned()
                 }
-                Some(error) => format!("its worker did not accept it: {error}"),
+                Some(error) => format!("the worker did not accept the task: {error}"),
                 None => format!(
-                    "its archive cannot be delivered to the worker: {}",
+                    "the task's archive cannot be delivered to the worker: {}",
                     persistent_error(StepKey::Push(spec.digest))?
                 ),
             });

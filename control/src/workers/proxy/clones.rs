@@ -15,6 +15,7 @@ use std::time::Duration;
 
 /// Time for the connected process to respond to the probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a rejected clone waits before it tries to attach again.
 const CLONE_RETRY_AFTER_MS: u64 = 10_000;
 /// The alarm clears if no clone has attached for this long. This exceeds a clone's retry delay, including jitter.
 pub(super) const ALARM_TTL: Duration = Duration::from_secs(30);

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// The counter is global, because a session can outlive a [`WorkerConnection`].
+/// Numbers the stored worker reports. It is global, because a session can outlive a [`WorkerConnection`].
 static NEXT_REPORT_NUMBER: AtomicU64 = AtomicU64::new(1);
 
 /// A session over which a worker has attached.
@@ -27,6 +27,7 @@ pub(crate) struct AttachedSession {
     pub(crate) boot: RequestId,
     /// The highest feature level that this process supports.
     pub(crate) level: u32,
+    /// Labels that describe the worker's platform, such as its CPU architecture.
     pub(crate) platform: Arc<longshore_wire::Labels>,
     pub(crate) session: Session,
 }
@@ -43,6 +44,7 @@ pub(crate) struct WorkerConnection {
 struct ConnectionState {
     attached: Option<AttachedSession>,
     report: Option<Report>,
+    /// Whether `report` is newer than the attach and the last start command.
     has_reported: bool,
     /// The report's number, if the report was stored unfiltered. Only then can it be the base of a delta.
     base_number: Option<u64>,
@@ -60,6 +62,7 @@ struct ConnectionState {
     clone_attached_at: Option<Instant>,
     /// The worker's last summary of its machine.
     summary: Option<Arc<NodeSummary>>,
+    /// Free bytes in the worker's data directory, as it last reported.
     free_space: Option<u64>,
 }
 
@@ -74,7 +77,9 @@ pub(crate) struct ConnectionView {
     pub(crate) detached_at: Instant,
     /// When data last arrived from the worker. Only meaningful without a session.
     pub(crate) last_received_at: Instant,
+    /// Whether the worker has attached at least once since this node became its owner.
     pub(crate) was_attached: bool,
+    /// Set while a second live process uses this worker's node id.
     pub(crate) clone: Option<CloneAlarm>,
 }
 
@@ -155,6 +160,7 @@ impl WorkerConnection {
         self.changed.notify_one();
     }
 
+    /// Resolves when `wake_proxy` has been called.
     pub(crate) async fn changed(&self) {
         self.changed.notified().await;
     }

@@ -16,7 +16,9 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ConnectionStatus {
     pub(crate) state: NodeState,
+    /// The transport and remote address of the session. `None` if the worker is not connected.
     pub(crate) via: Option<ConnectionInfo>,
+    /// Set while a second live process uses this worker's node id.
     pub(crate) clone: Option<CloneAlarm>,
 }
 

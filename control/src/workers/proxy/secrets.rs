@@ -24,7 +24,7 @@ impl SealedSecrets {
             return failure;
         }
         let message = format!(
-            "the key of its secret is missing; run `longshore secret key load FILE`, or `longshore secret put {secret}` again"
+            "the encryption key of the task's secret is missing; run `longshore secret key load FILE`, or `longshore secret put {secret}` again"
         );
         Failure::new(Code::NotFound, message)
     }
