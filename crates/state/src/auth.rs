@@ -18,10 +18,13 @@ use std::sync::Arc;
 /// The state layer that adds credentials, tokens and admissions to [`Nodes`].
 #[derive(Clone, Default)]
 pub struct Auth {
+    /// The next lower state layer.
     pub(crate) inner: Nodes,
     pub(crate) credentials: OrdMap<String, Arc<Credential>>,
     pub(crate) tokens: OrdMap<String, Arc<Token>>,
+    /// The key that seals the admission tickets of workers; `None` until it is created.
     pub(crate) ticket_key: Option<TicketKey>,
+    /// The readmission state of workers that were removed, or lost in a restore.
     pub(crate) admissions: OrdMap<NodeId, Arc<Admission>>,
 }
 

@@ -16,26 +16,34 @@ use std::collections::BTreeMap;
 
 /// A task in a wave counts as successful once it has been ready for this long without a restart.
 const MIN_READY_TIME_MS: u64 = 10_000;
+/// The rollout failure reason for a long-running task whose new version exits immediately with code 0.
 const UNEXPECTED_EXIT_REASON: &str = "exited with code 0, but the previous version kept running; a long-running task must stay in the foreground, and a job can declare restart.policy = \"never\"";
 
 /// Tracks how long conditions in the state have held, and produces the commands that are due.
 #[derive(Debug, Default)]
 pub struct Deadlines {
+    /// The monotonic time passed to the current `due_commands` call, in milliseconds.
     now_ms: u64,
     /// The start time of each timer that was running in the previous call of [`Deadlines::due_commands`].
     previous_timers: BTreeMap<Timer, u64>,
-    /// The same for the current call. Timers that are not polled again are dropped.
+    /// The start time of each timer polled in the current call. Timers that are not polled again are dropped.
     timers: BTreeMap<Timer, u64>,
 }
 
 /// Identifies a timed condition. The `u64` is a revision, and revisions are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
+    /// Time since a disconnected worker stopped being granted leases.
     Closing(u64),
+    /// Time spent waiting for the leases from before a restore to expire.
     LeaseWait,
+    /// Time since a rollout wave started.
     Wave(u64),
+    /// Time that a task has spent in the current rollout wave.
     InWave(u64, NodeId),
+    /// Time for which a task has been continuously ready.
     Ready(u64, NodeId),
+    /// Marks a task that has been ready for at least `MIN_READY_TIME_MS`.
     Stable(u64, NodeId),
 }
 

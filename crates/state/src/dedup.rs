@@ -31,24 +31,28 @@ const MAX_CACHED_BYTES: usize = 512;
 /// Replies to topic writes are cached in full, and count as one extra outcome per this many bytes.
 const BYTES_PER_WEIGHT: usize = 128;
 
-/// Outcomes by request id, grouped by age.
+/// A cache of recent request outcomes by request id, grouped by age, which deduplicates retries.
 #[derive(Clone)]
 pub(crate) struct Dedup {
     /// The minimum number of outcomes to retain.
     capacity: u32,
+    /// The completed groups of outcomes, oldest first.
     full_groups: VecDeque<Group>,
+    /// The group to which new outcomes are added.
     newest_group: BTreeMap<RequestId, CachedReply>,
+    /// How many outcomes `newest_group` counts as toward the capacity.
     newest_weight: usize,
     /// The log index of the newest evicted outcome.
     evicted_index: u64,
 }
 
-/// A full group, sorted by request id.
+/// A completed group of cached request outcomes, sorted by request id and evicted as a unit.
 #[derive(Clone)]
 pub(crate) struct Group {
     outcomes: Arc<[(RequestId, CachedReply)]>,
     /// The log index of the group's newest outcome.
     last_index: u64,
+    /// How many outcomes the group counts as toward the capacity. Large replies count as several.
     weight: usize,
 }
 
@@ -64,6 +68,7 @@ pub(crate) enum CachedReply {
     /// Any other write to topics, with its checksum.
     #[serde(rename = "t")]
     TopicWrite(Arc<Outcome>, u32),
+    /// Any other outcome, including rejections.
     #[serde(rename = "o")]
     Other(Arc<Outcome>),
 }
@@ -120,6 +125,7 @@ impl CachedReply {
         }
     }
 
+    /// Expands the cached form into an outcome.
     fn outcome(&self) -> Outcome {
         match self {
             &Self::Appended(partition, offset, count, _) => {
@@ -133,10 +139,12 @@ impl CachedReply {
     }
 }
 
+/// Whether a transaction appended records or committed offsets.
 fn uses_topics(reply: &TxnReply) -> bool {
     reply.results.iter().any(|result| matches!(result, KvReply::Appended(_) | KvReply::Committed))
 }
 
+/// The error that a retry gets if the original reply was too large to cache.
 fn reply_too_large() -> Failure {
     let message = "the first attempt of this request succeeded, but its response was too large to cache";
     Failure { code: Code::Forgotten, message: message.to_owned(), outcome: longshore_wire::Outcome::Done }
@@ -225,10 +233,12 @@ impl Dedup {
         }
     }
 
+    /// The minimum number of outcomes that the cache retains.
     pub(crate) fn capacity(&self) -> u32 {
         self.capacity
     }
 
+    /// The log index of the newest evicted outcome.
     pub(crate) fn evicted_index(&self) -> u64 {
         self.evicted_index
     }

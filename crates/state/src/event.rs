@@ -36,6 +36,7 @@ pub enum Category {
 #[must_use]
 pub struct NewEvent {
     pub(crate) category: Category,
+    /// The event's kind, such as `node.lost`.
     pub(crate) kind: String,
     pub(crate) text: String,
     /// `,"name":JSON` for each additional field. Stored as text, so that user-supplied numbers keep their precision.

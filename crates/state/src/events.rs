@@ -22,6 +22,7 @@ use crate::topics::Topics;
 use serde_json::json;
 
 impl Topics {
+    /// Assigns the next id to an event, and appends it to its category's partition of the `events` topic.
     pub(crate) fn record_event(&mut self, who: &str, time_ms: u64, event: &NewEvent) {
         const MIB: u64 = 1024 * 1024;
         let NewEvent { category, kind, text, details } = event;

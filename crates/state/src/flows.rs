@@ -32,11 +32,15 @@ use std::sync::Arc;
 /// The state layer that adds apps, instances and tasks to [`Auth`].
 #[derive(Clone, Default)]
 pub struct Flows {
+    /// The next lower state layer.
     pub(crate) inner: Auth,
     pub(crate) apps: OrdMap<String, Arc<App>>,
     pub(crate) instances: OrdMap<String, Arc<Instance>>,
+    /// All tasks, keyed by instance name and worker.
     pub(crate) tasks: OrdMap<(Arc<str>, NodeId), Arc<Task>>,
+    /// An index of `tasks` by worker, then instance name.
     pub(crate) tasks_by_node: OrdSet<(NodeId, Arc<str>)>,
+    /// The workers on which instances have left data.
     pub(crate) locations: Locations,
     pub(crate) secrets: Secrets,
 }

@@ -3,7 +3,8 @@
 
 use imbl::Vector;
 
-/// Must absorb bursts: moving 10,000 workers produces 20,000 membership events at once.
+/// Maximum number of retained items. Must absorb bursts: moving 10,000 workers produces 20,000 membership events at
+/// once.
 pub(crate) const MAX_ITEMS: usize = 65_536;
 /// Limit on the total size of the items.
 pub(crate) const MAX_BYTES: usize = 16 * 1024 * 1024;
@@ -24,7 +25,9 @@ pub trait HistoryItem: Clone {
 #[derive(Debug, Clone)]
 pub struct History<T: HistoryItem> {
     items: Vector<T>,
+    /// The total size of the items.
     bytes: usize,
+    /// The position after which all items are retained.
     start: T::Position,
 }
 

@@ -38,11 +38,14 @@ const MAX_ENTRY_REPLY_BYTES: usize = MAX_TXN_BYTES;
 /// Everything that the control nodes agree on. A clone is cheap, and is unaffected by later changes.
 #[derive(Clone, Default)]
 pub struct State {
+    /// The next lower state layer.
     pub(crate) inner: Flows,
     pub(crate) kv: Store,
     pub(crate) topics: Topics,
     pub(crate) webhooks: Webhooks,
+    /// The stored responses to API writes, for retries.
     pub(crate) responses: Responses,
+    /// The recent outcomes of proposals, by request id.
     pub(crate) dedup: Arc<Dedup>,
 }
 
@@ -74,7 +77,7 @@ impl State {
             return cached;
         }
         if self.dedup.has_evicted_after(proposal.since) {
-            let message = "too many writes came after this request, so it is unknown whether it was applied; read the key, then send a new request";
+            let message = "cannot tell whether this request was applied: too many writes came after it; read the key, then send a new request";
             return Err(Failure::unknown(Code::Forgotten, message));
         }
         if proposal.since >= ctx.index {
@@ -107,6 +110,7 @@ impl State {
         Self { dedup: Arc::new(self.dedup.evicted_up_to(self.applied)), ..self.clone() }
     }
 
+    /// Dispatches a command to the module that handles it, without deduplication or derived events.
     #[allow(clippy::too_many_lines, reason = "one arm for each command")]
     pub(crate) fn execute(&mut self, ctx: ApplyContext, command: &Command) -> Outcome {
         if self.cluster.is_none() && !matches!(command, Command::InitCluster { .. }) {

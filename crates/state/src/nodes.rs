@@ -23,11 +23,14 @@ use std::sync::Arc;
 /// The lowest state layer: nodes, their owners, and the counters that the higher layers share.
 #[derive(Clone, Default)]
 pub struct Nodes {
+    /// The index of the last applied log entry; 0 before the first.
     pub(crate) applied: u64,
     /// The last revision issued by [`Nodes::next_revision`].
     pub(crate) last_revision: u64,
+    /// The cluster record; `None` before the cluster is bootstrapped.
     pub(crate) cluster: Option<Arc<Cluster>>,
     pub(crate) nodes: OrdMap<NodeId, Arc<Node>>,
+    /// An index of the nodes by short id.
     pub(crate) short_ids: OrdMap<ShortId, NodeId>,
     /// An index of the few control nodes, which many loops read on every change.
     pub(crate) controls: OrdSet<NodeId>,
@@ -35,6 +38,7 @@ pub struct Nodes {
     pub(crate) names: OrdSet<(String, NodeId)>,
     /// The short ids of removed nodes, each with the log index until which it is reserved.
     pub(crate) reserved_short_ids: OrdMap<ShortId, u64>,
+    /// The assignment of worker slots to control nodes.
     pub(crate) ring: Ring,
 }
 
@@ -103,6 +107,7 @@ impl Nodes {
     }
 }
 
+/// The key of an entry that was added, removed or updated between two maps.
 pub(crate) fn diff_key<'a, K, V>(item: &DiffItem<'a, 'a, K, V>) -> &'a K {
     match item {
         DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { old: (key, _), .. } => key,

@@ -38,7 +38,7 @@ pub enum Reply {
     Txn(TxnReply),
     /// The reply to `Append`.
     Appended(Vec<OffsetRange>),
-    /// The reply to `GrantLease` and `KeepLease`.
+    /// The reply to `GrantLease` and `RenewLease`.
     Lease {
         lease: u64,
         /// The time to live without a renewal, in milliseconds.

@@ -34,10 +34,12 @@ use std::sync::Arc;
 /// Plans task assignments. The first plan examines the whole state, and later ones only the changes.
 #[derive(Debug, Default)]
 pub struct Placer {
+    /// The state for which the last plan was made.
     last_state: State,
     /// The number of tasks on each worker, indexed by short id.
     load: Vec<u32>,
     instances: BTreeMap<String, InstanceTracker>,
+    /// The Unix time in milliseconds; `None` if plans must not wait for a worker that has an instance's data.
     now_ms: Option<u64>,
 }
 
@@ -82,6 +84,7 @@ impl Requirements {
         })
     }
 
+    /// Whether a worker offers the runtime, matches the selector, and is not draining.
     fn are_met_by(&self, node: &Node) -> bool {
         node.runtimes.contains(&self.runtime) && !node.is_draining() && self.selector.matches(node, node.state)
     }
@@ -129,6 +132,7 @@ impl Placer {
         commands
     }
 
+    /// Compares the state with that of the last plan, and updates the workers' loads and the workers to re-examine.
     fn track_changes(&mut self, state: &State) {
         let last_state = std::mem::replace(&mut self.last_state, state.for_placer());
         for item in last_state.nodes.diff(&state.nodes) {
@@ -260,6 +264,7 @@ fn entry_mut<T: Default + Clone>(table: &mut Vec<T>, id: ShortId) -> &mut T {
     &mut table[id.0 as usize]
 }
 
+/// Adds `delta` to a worker's task count in a table indexed by short id.
 fn adjust_load(load: &mut Vec<u32>, node: Option<&Node>, delta: i32) {
     if let Some(node) = node {
         let load = entry_mut(load, node.short_id);

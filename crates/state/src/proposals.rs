@@ -36,6 +36,7 @@ impl State {
         Ok(outcomes)
     }
 
+    /// Tells the operator which release to install to read an undecodable log entry.
     fn upgrade_advice(&self) -> String {
         match self.controls().max_by_key(|node| node.level) {
             Some(newest) => format!("install release {} of longshore or a newer one", newest.release),
@@ -65,6 +66,6 @@ pub fn decode_proposals(bytes: &[u8]) -> Result<Vec<Proposal>, String> {
     match bytes {
         [FORMAT, body @ ..] => longshore_wire::decode(body).map_err(|error| error.to_string()),
         [format, ..] => Err(format!("it has format {format}, but this release reads format {FORMAT}")),
-        [] => Err("it is empty".to_owned()),
+        [] => Err("the entry is empty".to_owned()),
     }
 }

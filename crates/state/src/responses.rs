@@ -38,6 +38,7 @@ pub enum ResponseCommand {
 /// A claimed request id. Stored in snapshots.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct StoredResponse {
+    /// The hash of the request id.
     key: Digest,
     /// The log index of the claim.
     index: u64,
@@ -56,14 +57,18 @@ impl StoredResponse {
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ResponseRecord {
+    /// The log index of the newest claim that was evicted.
     Evicted(u64),
     Entry(Arc<StoredResponse>),
 }
 
+/// The claimed request ids and responses of API writes, bounded by total size.
 #[derive(Clone, Default)]
 pub(crate) struct Responses {
     entries: OrdMap<Digest, Arc<StoredResponse>>,
+    /// The entries by the log index of their claim, for eviction.
     by_age: OrdSet<(u64, Digest)>,
+    /// The total size of the entries, including their overhead.
     bytes: usize,
     /// The log index of the newest claim that was evicted.
     evicted: u64,
@@ -82,7 +87,7 @@ impl Responses {
     pub(crate) fn apply(&mut self, ctx: ApplyContext, command: &ResponseCommand) -> Outcome {
         match command {
             ResponseCommand::Claim { key, .. } if self.entries.contains_key(key) => {
-                return Err(Failure::unknown(Code::Conflict, "this request id is in use"));
+                return Err(Failure::unknown(Code::Conflict, "the request id is already in use by an earlier request"));
             }
             ResponseCommand::Claim { since, .. } if !(self.evicted..ctx.index).contains(since) => {
                 let message = format!(
@@ -109,11 +114,13 @@ impl Responses {
         Ok(Reply::Done)
     }
 
+    /// Iterates over the snapshot records of the stored responses.
     pub(crate) fn snapshot(&self) -> impl Iterator<Item = ResponseRecord> {
         let evicted = (self.evicted > 0).then_some(ResponseRecord::Evicted(self.evicted));
         evicted.into_iter().chain(self.entries.values().cloned().map(ResponseRecord::Entry))
     }
 
+    /// Loads one snapshot record.
     pub(crate) fn restore(&mut self, record: ResponseRecord) {
         match record {
             ResponseRecord::Evicted(index) => self.evicted = index,

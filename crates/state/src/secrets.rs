@@ -76,21 +76,26 @@ pub struct Secrets {
     entries: OrdMap<Key, Arc<Entry>>,
     /// The entries that have more than one version.
     with_history: OrdSet<Key>,
+    /// The total size of all versions, as the quota counts it.
     bytes: usize,
 }
 
-/// App, name and scope.
+/// The key of a secret's entry: app name, secret name and scope.
 type Key = (String, String, Scope);
 
 /// The workers that an entry applies to. Most selectors are `label=value`. Those are looked up by a worker's labels, so
 /// 10,000 sites cost no more than one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Scope {
+    /// All workers that run the app.
     App,
+    /// The workers on which this label has this value.
     Label(String, String),
+    /// The workers that this selector matches.
     Expression(String),
 }
 
+/// The versions of one secret for one selector.
 #[derive(Debug, Clone)]
 struct Entry {
     selector: Selector,
@@ -144,6 +149,7 @@ impl Secrets {
         })
     }
 
+    /// Makes `key` the encryption key for new values, if the current key is still `replaces`.
     pub(crate) fn use_key(&mut self, key: u64, replaces: Option<u64>) {
         if self.key() == replaces && replaces != Some(key) {
             self.keys.push(key);
@@ -224,6 +230,7 @@ impl Secrets {
         self.entries.ptr_eq(&other.entries) && self.keys == other.keys
     }
 
+    /// Replaces the versions of an entry, and removes the entry if `versions` is empty.
     fn replace(&mut self, key: &Key, versions: Vec<Arc<SecretVersion>>) {
         let Some(old) = self.entries.remove(key) else { return };
         let size = |versions: &[Arc<SecretVersion>]| versions.iter().map(|version| version.size()).sum::<usize>();
@@ -237,6 +244,7 @@ impl Secrets {
         }
     }
 
+    /// Returns the map key and the parsed selector of a secret's entry. Equivalent selectors get the same key.
     fn locate(&self, SecretName { app, name, selector }: &SecretName) -> Result<(Key, Selector), Failure> {
         if selector.is_empty() {
             return Ok(((app.clone(), name.clone(), Scope::App), Selector::default()));
@@ -252,6 +260,7 @@ impl Secrets {
         Ok(((app.clone(), name.clone(), scope), selector))
     }
 
+    /// Iterates over a secret's entries whose selectors are not of the form `label=value`.
     fn expressions(&self, app: &str, name: &str) -> impl Iterator<Item = (&Key, &Entry)> + use<'_> {
         let app = app.to_owned();
         let name = name.to_owned();
@@ -261,6 +270,7 @@ impl Secrets {
 }
 
 impl Entry {
+    /// The newest version at or below the revision `pin`; `None` if there is none or it is a removal.
     fn value_at(&self, pin: u64) -> Option<&SecretVersion> {
         self.versions
             .iter()
@@ -276,6 +286,7 @@ impl Entry {
         later.last().map(Arc::as_ref)
     }
 
+    /// Whether the entry has more than one version.
     fn has_history(&self) -> bool {
         self.versions.len() > 1
     }

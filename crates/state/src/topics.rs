@@ -45,7 +45,7 @@ pub enum TopicCommand {
     /// Creates a topic. Succeeds if it already exists with the same settings.
     Create {
         topic: String,
-        /// Defaults to one.
+        /// The number of partitions; `None` for one.
         partitions: Option<u32>,
         /// The retention policy. By default all records are retained.
         keep: Option<Retention>,
@@ -74,6 +74,7 @@ pub struct Topics {
     by_name: OrdMap<Arc<str>, Arc<Topic>>,
     /// The total size of all topics except [`EVENTS`].
     bytes: u64,
+    /// The limit on `bytes`; `None` for the default.
     quota: Option<u64>,
 }
 
@@ -111,7 +112,10 @@ impl Topics {
         let total = partitions + self.iter().map(Topic::partitions).sum::<u32>();
         if self.by_name.len() >= MAX_TOPICS || total > MAX_TOTAL_PARTITIONS {
             let limit = format!("{MAX_TOPICS} topics with {MAX_TOTAL_PARTITIONS} partitions in total");
-            return Err(Failure::new(Code::TooLarge, format!("the limit is {limit}; delete a topic first")));
+            return Err(Failure::new(
+                Code::TooLarge,
+                format!("cannot create the topic: the limit is {limit}; delete a topic first"),
+            ));
         }
         self.insert(Topic::new(id, name, partitions, keep));
         Ok(())
@@ -154,14 +158,16 @@ impl Topics {
         Ok(())
     }
 
+    /// Sets the limit on the total size of all topics; `None` restores the default.
     pub(crate) fn set_quota(&mut self, bytes: Option<u64>) -> Result<(), Failure> {
         if bytes == Some(0) {
-            return Err(invalid("a quota of 0 would reject every append".to_owned()));
+            return Err(invalid("the topic quota must be greater than 0; 0 would reject every append".to_owned()));
         }
         self.quota = bytes;
         Ok(())
     }
 
+    /// Appends records to a topic, and returns their offsets. Fails without effect if they exceed the quota.
     pub(crate) fn append(&mut self, append: &Append, now_ms: u64) -> Result<Vec<OffsetRange>, Failure> {
         let added = (check_append(append)? + append.records.len() * chunk::HEADER_BYTES) as u64;
         let topic = self.find(&append.topic)?;
@@ -175,7 +181,7 @@ impl Topics {
         {
             *self = before;
             let message = format!(
-                "the topic quota is full: {used} of {quota} bytes are used, and this append to '{}' needs {added}; consume records, lower a retention, or raise it with `longshore topic quota`",
+                "the topic quota is full: {used} of {quota} bytes are used, and this append to '{}' needs {added}; consume records, reduce a topic's retention, or raise the quota with `longshore topic quota`",
                 append.topic
             );
             return Err(Failure::new(Code::NoSpace, message));
@@ -183,6 +189,7 @@ impl Topics {
         Ok(ranges)
     }
 
+    /// Deletes a topic's records that have exceeded its retention age.
     pub(crate) fn expire(&mut self, name: &str, now_ms: u64) -> Result<(), Failure> {
         self.modify(name, |topic| topic.expire(now_ms))
     }
@@ -273,7 +280,7 @@ pub fn check_append(append: &Append) -> Result<usize, Failure> {
 
 fn check_retention(keep: Retention) -> Result<(), Failure> {
     if matches!(keep, Retention::Records(0) | Retention::Bytes(0) | Retention::AgeMs(0)) {
-        return Err(invalid("a retention of 0 would drop every record; use `all` for no limit".to_owned()));
+        return Err(invalid("the retention must be greater than 0; use `all` for no limit".to_owned()));
     }
     Ok(())
 }

@@ -8,7 +8,8 @@ use longshore_wire::{Code, Failure};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Kept small because, for each webhook, the leader reads every event and may buffer a megabyte.
+/// Maximum number of webhooks. Kept small because, for each webhook, the leader reads every event and may buffer a
+/// megabyte.
 const MAX_WEBHOOKS: usize = 32;
 
 /// A URL to which the leader posts events.
@@ -17,6 +18,7 @@ pub struct Webhook {
     pub name: String,
     /// A random id that distinguishes this webhook from an earlier one with the same name.
     pub id: u64,
+    /// The receiver's URL and the signing key.
     pub target: StoredTarget,
     /// The patterns of the event kinds to deliver; empty for all kinds.
     pub kinds: Vec<String>,
@@ -70,19 +72,20 @@ pub enum WebhookCommand {
     Remove(String),
     /// Records the leader's delivery progress.
     Progress {
-        /// [`Webhook::id`].
+        /// The id of the webhook.
         id: u64,
         delivery: Delivery,
     },
     /// Replaces a plain target with its sealed form.
     Seal {
-        /// [`Webhook::id`].
+        /// The id of the webhook.
         id: u64,
         target: Sealed,
     },
 }
 
 impl WebhookCommand {
+    /// Whether the command carries an encrypted webhook target.
     pub(crate) const fn is_sealed(&self) -> bool {
         match self {
             Self::Add(webhook) => matches!(webhook.target, StoredTarget::Sealed(_)),
@@ -115,6 +118,7 @@ impl Webhooks {
         self.0.insert(webhook.name.clone(), webhook);
     }
 
+    /// Applies a webhook command. A new webhook receives the events after the id `last_event`.
     pub(crate) fn apply(&mut self, ctx: ApplyContext, command: &WebhookCommand, last_event: u64) -> Outcome {
         match command {
             WebhookCommand::Add(webhook) => {
@@ -145,6 +149,7 @@ impl Webhooks {
         Ok(Reply::Done)
     }
 
+    /// Checks that a new webhook's name is valid and unused, and that the limit on webhooks is not reached.
     fn check_new(&self, name: &str) -> Result<(), Failure> {
         // The message must not quote the name: if the operator swapped the arguments, it is the confidential URL.
         let rule =

@@ -22,7 +22,7 @@ use longshore_wire::{Code, Failure, NodeId};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Enough for a whole fleet, in about 12 MiB.
+/// Maximum number of admission entries: enough for a whole fleet, in about 12 MiB.
 const MAX_ADMISSIONS: usize = 16_384;
 
 /// The readmission state of one worker.
@@ -80,6 +80,7 @@ impl Admission {
         matches!(self.status, AdmissionStatus::Waiting { .. })
     }
 
+    /// The secret with which the worker may register; `None` unless the worker is admitted.
     pub(crate) const fn secret(&self) -> Option<&StoredSecret> {
         match &self.status {
             AdmissionStatus::Admitted(secret) => Some(secret),
@@ -89,6 +90,7 @@ impl Admission {
 }
 
 impl Auth {
+    /// Looks up the readmission state of a worker.
     pub fn admission(&self, node: NodeId) -> Option<&Admission> {
         self.admissions.get(&node).map(Arc::as_ref)
     }
@@ -137,6 +139,7 @@ impl Auth {
         Ok(Reply::Done)
     }
 
+    /// Lists a worker as waiting for `node admit`, unless it is already listed or its ticket holds no new valid secret.
     fn add_to_waiting_list(&mut self, ctx: ApplyContext, node: NodeId, ticket: &Ticket, address: Option<String>) {
         if self.is_waiting(node, ticket) || self.unadmitted_verifiers(node, ticket).is_empty() {
             return;
@@ -153,6 +156,7 @@ impl Auth {
         self.put_admission(ctx, node, ticket.clone(), AdmissionStatus::Waiting { removed, address });
     }
 
+    /// Allows a worker to register again with the secret in its admission ticket.
     fn admit(&mut self, ctx: ApplyContext, node: NodeId) -> Outcome {
         let ticket = self.valid_ticket(node)?;
         let secret = self.redeem(node, &ticket);
@@ -161,6 +165,7 @@ impl Auth {
         Ok(Reply::Done)
     }
 
+    /// Returns the ticket of a worker's admission entry. Fails if there is no entry, or its ticket is no longer valid.
     fn valid_ticket(&self, node: NodeId) -> Result<Ticket, Failure> {
         match self.admission(node) {
             Some(entry) if self.is_ticket_valid(node, &entry.ticket) => Ok(entry.ticket.clone()),
@@ -203,6 +208,7 @@ impl Auth {
         }
     }
 
+    /// Stores a worker's admission entry. At the limit, evicts the oldest entry, preferring those that are not waiting.
     fn put_admission(&mut self, ctx: ApplyContext, node: NodeId, ticket: Ticket, status: AdmissionStatus) {
         if self.admissions.len() >= MAX_ADMISSIONS && !self.admissions.contains_key(&node) {
             let oldest = self.admissions.values().min_by_key(|entry| (entry.is_waiting(), entry.since_ms));

@@ -21,6 +21,7 @@ pub const MAX_CREDENTIALS: usize = 65_536;
 pub const MAX_VALID_SECRETS: usize = 2;
 /// Retired secrets to retain per credential, so that a node that still uses one learns why it is rejected.
 const MAX_RETIRED_SECRETS: usize = 4;
+/// Length limit of the name of a credential, a token, or a node that has yet to join.
 const MAX_NAME_BYTES: usize = 64;
 /// The allowed lengths of a salt.
 const SALT_BYTES: std::ops::RangeInclusive<usize> = 8..=64;
@@ -78,10 +79,12 @@ impl Credential {
         Self::new(ApplyContext { index: 0, now_ms: created_ms, reply_budget: 0 }, verifier, None)
     }
 
+    /// The number for the credential's next secret: one above the highest so far.
     pub(crate) fn next_secret_number(&self) -> u32 {
         self.secrets.iter().map(|secret| secret.number).max().unwrap_or(0).saturating_add(1)
     }
 
+    /// Removes the oldest retired secrets beyond `MAX_RETIRED_SECRETS`.
     fn prune_retired_secrets(&mut self) {
         while self.secrets.len() - self.valid_secrets().count() > MAX_RETIRED_SECRETS {
             self.secrets.remove(0);
@@ -99,7 +102,7 @@ impl Auth {
     /// The control nodes whose connections must be rejected, each with the message to send.
     pub fn banned_control_nodes(&self) -> BTreeMap<NodeId, &'static str> {
         const REVOKED_MESSAGE: &str = "this control node's own credential was revoked; create another one with `longshore credential create control --node`";
-        const REPLACED_MESSAGE: &str = "this control node's data is from before the cluster was recovered; stop it, empty its data directory and start it again";
+        const REPLACED_MESSAGE: &str = "this control node's data is from before the cluster was recovered; stop the node, empty its data directory and start it again";
         let mut with_revoked = BTreeSet::new();
         let mut with_valid = BTreeSet::new();
         for credential in self.credentials().filter(|credential| credential.role == Role::Control) {
@@ -179,7 +182,9 @@ impl Auth {
             secret.verifier.salt == verifier.salt && secret.verifier.iterations == verifier.iterations
         };
         if !credential.valid_secrets().all(has_same_parameters) {
-            let message = format!("the new secret of credential '{name}' must be derived with its salt and rounds");
+            let message = format!(
+                "the new secret of credential '{name}' must be derived with the credential's salt and iteration count"
+            );
             return Err(Failure::new(Code::Invalid, message));
         }
         if credential.secrets.iter().any(|secret| secret.verifier.stored_key == verifier.stored_key) {
@@ -204,7 +209,7 @@ impl Auth {
         }
         if valid_count < MAX_VALID_SECRETS {
             let message = format!(
-                "secret {number} is the only secret of credential '{name}'; add another first with `longshore credential rotate {name}`"
+                "cannot retire secret {number}: it is the only secret of credential '{name}'; add another first with `longshore credential rotate {name}`"
             );
             return Err(Failure::new(Code::Conflict, message));
         }
@@ -226,7 +231,7 @@ impl Auth {
             |other: &Credential| is_shared_control(other) && other.name != name && other.revoked_ms.is_none();
         if is_shared_control(target) && !self.credentials().any(is_alternative) {
             let message = format!(
-                "'{name}' is the last credential that all control nodes may use: without it they could not connect to each other, and the cluster could not be repaired; rotate it instead"
+                "cannot revoke '{name}': it is the last credential that all control nodes may use to connect to each other; rotate it instead"
             );
             return Err(Failure::new(Code::Conflict, message));
         }
@@ -243,7 +248,10 @@ impl Auth {
         let worker_name = self.node(node).filter(|node| node.is_worker()).map(|node| node.name.clone());
         let credential = self.active_credential_mut(name)?;
         match &credential.holder {
-            None => Err(Failure::new(Code::Conflict, format!("credential '{name}' is not for a single node"))),
+            None => Err(Failure::new(
+                Code::Conflict,
+                format!("cannot bind credential '{name}': it is shared, not for a single node"),
+            )),
             Some(Holder::Node(holder)) if *holder == node => Ok(Reply::Done),
             Some(Holder::Node(holder)) => Err(Failure::new(Code::Forbidden, wrong_holder_message(name, *holder, node))),
             Some(Holder::Awaited(_)) => match worker_name {
@@ -261,6 +269,7 @@ impl Auth {
         }
     }
 
+    /// Looks up a credential by name, including revoked ones. Fails with `NotFound` if it does not exist.
     pub(crate) fn find_credential(&self, name: &str) -> Result<&Credential, Failure> {
         self.credential(name).ok_or_else(|| {
             let display_name: String =

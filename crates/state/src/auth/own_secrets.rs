@@ -44,7 +44,7 @@ impl Auth {
             .is_some_and(|newest| newest.number == number && has_same_parameters(&newest.verifier))
         {
             let message = format!(
-                "secret {number} is not the newest secret of credential '{name}', or the salt or number of rounds differs"
+                "secret {number} is not the newest secret of credential '{name}', or its salt or iteration count does not match"
             );
             return Err(Failure::new(Code::Conflict, message));
         }

@@ -92,7 +92,7 @@ impl Auth {
         if (token.scope == Scope::Join) != token.join.as_ref().is_some_and(|grant| grant.uses > 0) {
             return Err(Failure::new(
                 Code::Invalid,
-                "a number of uses is required for join tokens, and not allowed for others",
+                "a join token must have a number of uses, and other tokens must not have one",
             ));
         }
         if let Some(grant) = &token.join {
@@ -101,7 +101,10 @@ impl Auth {
         if let Some(selector) = &token.selector {
             Selector::parse_trusted(selector)?;
             if token.scope < Scope::Read {
-                return Err(Failure::new(Code::Invalid, "only the scopes read, operate and admin take a selector"));
+                return Err(Failure::new(
+                    Code::Invalid,
+                    "a selector is only allowed for tokens with the scope read, operate or admin",
+                ));
             }
         }
         if self.tokens.contains_key(&token.name) {
@@ -109,7 +112,8 @@ impl Auth {
             return Err(Failure::new(Code::Conflict, message));
         }
         if self.tokens.len() >= MAX_TOKENS {
-            let message = format!("there are {MAX_TOKENS} tokens, which is the limit; revoke some");
+            let message =
+                format!("cannot create the token: the limit of {MAX_TOKENS} tokens is reached; revoke unused ones");
             return Err(Failure::new(Code::Conflict, message));
         }
         let token = Token { created_ms: ctx.now_ms, ..token.clone() };

@@ -191,11 +191,13 @@ fn object_event(kind: &str, verb: &str, field: &'static str, name: &str) -> NewE
     NewEvent::action(kind, format!("{verb} {field} {name}")).with(field, name)
 }
 
+/// Builds the audit event for a change to an app's secret.
 fn secret_event(kind: &str, verb: &str, secret: &SecretName) -> NewEvent {
     let event = NewEvent::action(kind, format!("{verb} secret {secret}"));
     event.with("app", &secret.app).with("secret", &secret.name).with("where", &secret.selector)
 }
 
+/// Builds the audit event for a changed cluster setting. A `value` of `None` means that it was reset to its default.
 fn setting_event(name: &str, value: Option<impl Into<u64>>) -> NewEvent {
     let value: Option<u64> = value.map(Into::into);
     let text = value.map_or_else(|| format!("reset {name} to its default"), |value| format!("set {name} to {value}"));

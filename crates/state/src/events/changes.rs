@@ -34,6 +34,7 @@ fn changed_values<'a, K: Ord + Clone, V: PartialEq>(
     items.map(|item| (before.get(diff_key(&item)).map(Arc::as_ref), now.get(diff_key(&item)).map(Arc::as_ref)))
 }
 
+/// Returns the events for a change of one node record. `None` means that the node does not exist in that state.
 fn node_events(before: Option<&Node>, now: Option<&Node>) -> Vec<NewEvent> {
     let Some(node) = now.or(before) else { return Vec::new() };
     let role = if node.is_worker() { "worker" } else { "control node" };
@@ -71,6 +72,7 @@ fn reported_state(node: &Node) -> NodeState {
     }
 }
 
+/// Returns the rollout events for a change of one instance.
 fn instance_events(before: Option<&Instance>, now: Option<&Instance>) -> Vec<NewEvent> {
     let Some((before, Instance { rollout: Some(rollout), .. })) = before.zip(now) else { return Vec::new() };
     let mut events = Vec::new();
@@ -84,6 +86,7 @@ fn instance_events(before: Option<&Instance>, now: Option<&Instance>) -> Vec<New
     events
 }
 
+/// Returns the start, completion and failure events of a rollout, given the instance before the change.
 fn rollout_events(before: &Instance, rollout: &Rollout) -> Vec<NewEvent> {
     let Instance { name, app, .. } = before;
     let target = match rollout.spec {

@@ -4,6 +4,7 @@ use super::tasks::Transition;
 use longshore_wire::schedule::{RunResult, ScheduleStatus};
 use longshore_wire::task::{TaskState, TaskStatus};
 
+/// Derives a scheduled task's transitions from two successive status reports.
 pub(super) fn transitions(old: Option<&TaskStatus>, new: &TaskStatus, schedule: &ScheduleStatus) -> Vec<Transition> {
     // A worker that has lost the task's file restarts the count at 0.
     let old_schedule = old.and_then(|old| old.schedule.as_ref()).filter(|old| old.runs <= schedule.runs);
@@ -36,6 +37,7 @@ pub(super) fn transitions(old: Option<&TaskStatus>, new: &TaskStatus, schedule: 
     transitions
 }
 
+/// Describes how a scheduled run ended: its failure message, or "exit code 0".
 pub(super) fn result_reason(result: &RunResult) -> String {
     result.failure.as_ref().map_or_else(|| "exit code 0".to_owned(), ToString::to_string)
 }

@@ -8,14 +8,21 @@ use longshore_wire::schedule::RunResult;
 use longshore_wire::task::TaskState::{self, Failed, Paused, Pending, Running, Starting, Stopping};
 use longshore_wire::task::TaskStatus;
 
+/// A change in a task's lifecycle or health, which is recorded as one event.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Transition {
     Started,
     Ready,
     Paused,
     Resumed,
-    Ended { reason: String, exit_code: Option<i32>, failed: bool },
+    Ended {
+        reason: String,
+        exit_code: Option<i32>,
+        failed: bool,
+    },
+    /// One run of a scheduled task finished.
     RunEnded(RunResult),
+    /// The health check failed for this reason.
     Unhealthy(String),
     Healthy,
 }
@@ -75,6 +82,7 @@ pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -
     transitions.into_iter().map(describe).collect()
 }
 
+/// Derives a task's lifecycle and health transitions from two successive status reports.
 fn transitions_with_health(old: Option<&TaskStatus>, new: &TaskStatus) -> Vec<Transition> {
     let mut transitions = match &new.schedule {
         Some(schedule) => super::runs::transitions(old, new, schedule),
@@ -102,6 +110,7 @@ fn is_unhealthy(status: &TaskStatus) -> bool {
     status.health.as_ref().is_some_and(|health| health.reason.is_some())
 }
 
+/// Derives the lifecycle transitions of an unscheduled task from two successive status reports.
 fn process_transitions(old: Option<&TaskStatus>, new: &TaskStatus) -> Vec<Transition> {
     let mut transitions = Vec::new();
     if old.is_some_and(|old| old.revision != new.revision && is_live(old.state)) {
@@ -138,6 +147,7 @@ fn process_transitions(old: Option<&TaskStatus>, new: &TaskStatus) -> Vec<Transi
     transitions
 }
 
+/// Whether a task in this state has a process that is starting, running or stopping.
 const fn is_live(state: TaskState) -> bool {
     matches!(state, Starting | Running | Stopping)
 }

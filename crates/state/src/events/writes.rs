@@ -14,7 +14,9 @@ pub struct DataWrite {
     pub kind: &'static str,
     /// The name of the event detail that holds the object.
     field: &'static str,
+    /// The start of the event's text, such as "wrote key".
     verb: &'static str,
+    /// The names of the keys, leases, topics or groups that the command writes.
     objects: Vec<String>,
     /// The objects that a transaction writes if its conditions do not hold.
     otherwise: Vec<String>,
@@ -53,6 +55,7 @@ impl DataWrite {
         }
     }
 
+    /// Builds the audit event; `None` if the reply shows that nothing changed.
     pub(super) fn into_event(self, reply: &Reply) -> Option<NewEvent> {
         let Self { kind, field, verb, .. } = self;
         let objects = self.changed_objects(reply);
@@ -68,6 +71,7 @@ impl DataWrite {
     }
 }
 
+/// Describes a transaction's write operation, such as `put KEY`; `None` for a read.
 fn describe_operation(operation: &TxnOp) -> Option<String> {
     match operation {
         TxnOp::Get { .. } => None,

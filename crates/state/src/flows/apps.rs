@@ -11,10 +11,12 @@ use longshore_wire::{Code, Digest, Failure};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Retention limits for an app's unused versions, the newest of which are retained for `flow upgrade --to`: their
-/// number, total size, and age since deployment. Each one occupies disk space on every control node.
+/// Maximum number of an app's unused versions, the newest of which are retained for `flow upgrade --to`.
+/// Each one occupies disk space on every control node.
 const MAX_UNUSED_VERSIONS: usize = 10;
+/// Maximum total archive size of an app's unused versions.
 const MAX_UNUSED_BYTES: u64 = 1 << 30;
+/// An unused version is pruned once this much time has passed since its deployment.
 const MAX_UNUSED_AGE_MS: u64 = 30 * 24 * 3600 * 1000;
 /// Length limit of `Cluster::removed_apps`.
 const MAX_REMOVED_APPS: usize = 256;
@@ -26,6 +28,7 @@ pub(crate) struct StoredArchive {
 }
 
 impl Flows {
+    /// Adds a new version of an app and prunes unused ones. Redeploying the newest archive creates no version.
     pub(crate) fn install_app(&mut self, ctx: ApplyContext, manifest: &Manifest, archive: StoredArchive) -> Outcome {
         check_manifest(manifest)?;
         let StoredArchive { digest, size } = archive;
@@ -45,6 +48,7 @@ impl Flows {
         Ok(Reply::Installed { app: name.clone(), version })
     }
 
+    /// Removes the unused versions of an app that exceed the retention limits.
     pub(crate) fn drop_versions(&mut self, ctx: ApplyContext, name: &str) -> Outcome {
         let prunable = self.prunable_versions(self.app(name).ok_or_else(|| app_not_found(name))?, ctx.now_ms);
         if let Some(app) = self.apps.get_mut(name) {
@@ -98,6 +102,7 @@ impl Flows {
             && self.cluster().is_some_and(|cluster| cluster.removed_apps.iter().any(|name| name == app))
     }
 
+    /// Removes an app with its stopped instances. Fails while it has active instances, or tasks that must stop first.
     pub(crate) fn remove_app(&mut self, name: &str) -> Outcome {
         if !self.apps.contains_key(name) {
             return Err(app_not_found(name));
@@ -106,7 +111,10 @@ impl Flows {
         let active = app_instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped);
         let active: Vec<&str> = active.map(|instance| instance.name.as_str()).collect();
         if !active.is_empty() {
-            let message = format!("the app '{name}' still has instances: {}; stop them first", active.join(", "));
+            let message = format!(
+                "cannot remove the app '{name}': it still has instances: {}; stop them first",
+                active.join(", ")
+            );
             return Err(Failure::new(Code::Conflict, message));
         }
         // A disconnected worker stops unknown tasks when it reconnects, so only its exclusive tasks block the removal.
@@ -163,7 +171,7 @@ fn check_manifest(manifest: &Manifest) -> Result<(), Failure> {
         return Err(Failure::new(Code::Unsupported, message));
     }
     if manifest.flows.is_empty() && manifest.requests.is_empty() {
-        return Err(invalid(format!("app '{}' has neither a flow nor a request", manifest.name)));
+        return Err(invalid(format!("app '{}' must declare at least one flow or request", manifest.name)));
     }
     for name in manifest.flows.keys() {
         check_name("flow", name).map_err(invalid)?;

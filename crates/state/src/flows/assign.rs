@@ -40,6 +40,7 @@ pub enum Move {
 }
 
 impl Flows {
+    /// Validates a placement plan for one instance, and applies all its moves or none.
     pub(crate) fn assign(&mut self, ctx: ApplyContext, assignment: &Assignment) -> Outcome {
         let Assignment { instance: name, revision, moves } = assignment;
         let instance = self.find_instance(name)?.clone();
@@ -99,6 +100,7 @@ impl Flows {
         task.update = new_revision;
     }
 
+    /// Rejects moves that exceed the task count, assign a held partition, or target an unknown or unready worker.
     fn check_moves(&self, instance: &Instance, moves: &[(NodeId, Move)]) -> Result<(), Failure> {
         let reject = |reason: String| Err(Failure::new(Code::Conflict, format!("{reason}; plan again")));
         let name = &instance.name;

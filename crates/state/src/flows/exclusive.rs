@@ -90,6 +90,7 @@ impl Flows {
         grants
     }
 
+    /// Stops granting leases to those of these workers that are disconnected, so that their leases can expire.
     pub(crate) fn close_workers(&mut self, ctx: ApplyContext, workers: &[NodeId]) -> Outcome {
         let closing = Closing { revision: self.next_revision(ctx), until_ms: ctx.now_ms.saturating_add(LEASE_WAIT_MS) };
         for worker in workers {
@@ -100,6 +101,8 @@ impl Flows {
         Ok(Reply::Done)
     }
 
+    /// Frees the leased tasks of workers whose leases have expired. Skips a worker if the given revision is not that of
+    /// its current `Closing`.
     pub(crate) fn release_workers(&mut self, workers: &[(NodeId, u64)]) -> Outcome {
         for (worker, revision) in workers {
             let Ok(node) = self.worker_mut(*worker) else { continue };
@@ -110,6 +113,7 @@ impl Flows {
         Ok(Reply::Done)
     }
 
+    /// Like `release_workers`, but frees only tasks whose lease length is at most `up_to`.
     pub(crate) fn release_leases(&mut self, workers: &[(NodeId, u64)], up_to: LeaseLength) -> Outcome {
         for (worker, revision) in workers {
             if self.node(*worker).and_then(|node| node.closing).is_some_and(|closing| closing.revision == *revision) {
@@ -119,6 +123,7 @@ impl Flows {
         Ok(Reply::Done)
     }
 
+    /// Marks a worker's leased tasks as exited, if their lease length is at most `up_to`.
     fn expire_leased_tasks(&mut self, worker: NodeId, up_to: LeaseLength) {
         let expired = self.tasks_on(worker).filter(|task| task.has_lease() && task.lease <= up_to);
         let instances: Vec<String> = expired.map(|task| task.instance.clone()).collect();
@@ -140,7 +145,7 @@ impl Flows {
             let upcoming = Closing { revision: 0, until_ms: now_ms.saturating_add(LEASE_WAIT_MS) };
             let when = node.closing.unwrap_or(upcoming).format_deadline(longest, now_ms);
             format!(
-                "exclusive tasks may still run on '{name}' ({tasks}) until their leases expire {when}. Then they move automatically, and the node can be removed; --force does not shorten this"
+                "exclusive tasks may still run on '{name}' ({tasks}) until their leases expire {when}. The node cannot be removed until then, even with --force; the tasks will move automatically"
             )
         } else {
             format!(

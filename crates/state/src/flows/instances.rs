@@ -88,6 +88,7 @@ impl Flows {
         Ok(Reply::Started { revision, version })
     }
 
+    /// Removes the oldest stopped instances without tasks beyond `MAX_STOPPED_INSTANCES`.
     fn prune_stopped_instances(&mut self) {
         let is_finished = |instance: &&Instance| {
             instance.desired_state == DesiredInstanceState::Stopped
@@ -100,6 +101,7 @@ impl Flows {
         }
     }
 
+    /// Pauses, resumes or stops an instance and its tasks.
     pub(crate) fn set_instance(
         &mut self,
         ctx: ApplyContext,

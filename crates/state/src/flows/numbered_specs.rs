@@ -175,6 +175,7 @@ impl Flows {
         }
     }
 
+    /// The numbers of the specifications needed by the instance, its assigned tasks, its rollout or a rollback.
     pub(super) fn specs_in_use(&self, instance: &Instance) -> BTreeSet<u32> {
         let tasks = self.tasks_of_instance(&instance.name).filter(|task| task.assigned).map(Task::spec);
         let target = instance.unfinished_rollout().map(Rollout::spec);

@@ -26,7 +26,8 @@ pub struct InstanceSpec {
     pub on: Distribution,
     /// The selector of eligible workers; empty for all workers.
     pub selector: String,
-    /// `None` for the default: `wait` under `--on all`, and `replace` otherwise.
+    /// What happens to a task whose worker is lost; `None` for the default: `wait` under `--on all`, and `replace`
+    /// otherwise.
     pub when_lost: Option<WhenLost>,
     /// The length of the tasks' leases; `None` for the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -249,7 +250,9 @@ impl FromStr for Batch {
         match (text.trim().parse(), text.strip_suffix('%').map(|percent| percent.trim().parse())) {
             (Ok(count @ 1..), _) => Ok(Self::Count(count)),
             (_, Some(Ok(percent @ 1..=100))) => Ok(Self::Percent(percent)),
-            _ => Err(format!("'{text:.80}' is neither a number such as 10 nor a percentage such as 10%")),
+            _ => Err(format!(
+                "invalid batch size '{text:.80}': expected a number such as 10, or a percentage such as 10%"
+            )),
         }
     }
 }

@@ -21,6 +21,7 @@ pub struct App {
 }
 
 impl App {
+    /// The version with the highest number.
     pub fn newest(&self) -> Option<&AppVersion> {
         self.versions.values().next_back()
     }
@@ -111,10 +112,10 @@ pub struct Instance {
     /// The specifications by number; empty until the instance is started or changed at feature level 6.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) specs: BTreeMap<u32, Specification>,
-    /// See [`Instance::spec`].
+    /// The number of the current specification; `None` if none is stored, in which case `version` identifies it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) spec: Option<u32>,
-    /// See [`Instance::previous_spec`].
+    /// The number of the previous specification; `None` if it is not stored, in which case `previous` identifies it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) previous_spec: Option<u32>,
     /// The `name` of the apply file that manages the instance.

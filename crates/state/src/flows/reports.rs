@@ -18,7 +18,9 @@ const MAX_TASK_ID_BYTES: usize = 64 + 1 + 10;
 
 /// The effect of a report on one task.
 enum TaskChange {
+    /// The task has a new status; `None` if the worker no longer reports it.
     Status(Option<TaskStatus>),
+    /// The task had to stop, and has exited.
     Ended,
     /// The worker is ahead of the state: it has received commands that were lost in a recovery.
     Ahead,
@@ -58,6 +60,7 @@ impl Flows {
         Ok(Reply::Done)
     }
 
+    /// Records why a task could not be started. Ignored if the revision is stale or already has a status.
     pub(crate) fn set_start_error(&mut self, id: &TaskId, revision: u64, error: &StatusMessage) -> Outcome {
         if let Some(task) = self.task(id).filter(|task| task.revision == revision && task.current_status().is_none()) {
             self.insert_task(Task { start_error: Some(error.clone()), ..task.clone() });

@@ -57,6 +57,7 @@ impl Flows {
         }
     }
 
+    /// Allows leases to be granted again, once those from before a restore have expired.
     pub(crate) fn end_lease_wait(&mut self) -> Outcome {
         if let Some(cluster) = &mut self.cluster {
             Arc::make_mut(cluster).lease_wait = false;
@@ -80,8 +81,9 @@ impl Flows {
     }
 }
 
+/// The message that explains why an instance's task is not started after a restore.
 pub(crate) fn adoption_reason(instance: &str) -> String {
     format!(
-        "after the restore it may still run on a worker that has not reconnected; if it does not, start it with `longshore flow release {instance}`"
+        "after the restore, the task may still run on a worker that has not reconnected; if it is not running there, start it with `longshore flow release {instance}`"
     )
 }

@@ -51,7 +51,7 @@ pub struct Rollout {
     pub failures: usize,
     /// A description of the most recent failure.
     pub reason: Option<String>,
-    /// See [`Rollout::spec`].
+    /// The number of the target specification; `None` if none is stored, in which case `to` identifies it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) spec: Option<u32>,
     /// The specification of the current wave's tasks, if a newer secrets pin has changed the target since it started.
@@ -81,10 +81,14 @@ pub enum RolloutState {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct WaveResult {
     pub(crate) instance: String,
+    /// The revision that identifies the evaluated wave.
     pub(crate) wave_revision: u64,
+    /// The number of the wave's tasks that succeeded.
     #[serde(rename = "good")]
     pub(crate) succeeded: usize,
+    /// The number of the wave's tasks that failed.
     pub(crate) failures: usize,
+    /// A description of one of the failures.
     pub(crate) reason: Option<String>,
 }
 

@@ -17,14 +17,18 @@ const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 /// The newest claimed tick of an instance, and the tasks that have claimed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TickClaims {
+    /// The scheduled time of the tick, in Unix milliseconds.
     tick_ms: u64,
     holders: Vec<Claimant>,
 }
 
+/// A worker that has claimed a schedule tick.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Claimant {
     node: NodeId,
+    /// The token of the worker's claim. A repeated claim with the same token succeeds again.
     token: u64,
+    /// The partitions that the task held when it claimed the tick.
     partitions: Vec<u32>,
 }
 
@@ -92,7 +96,10 @@ impl Flows {
         let task = self.task(id).filter(is_current).ok_or_else(lease_expired)?;
         let instance = self.active_instance(&task.instance)?;
         if *tick_ms > ctx.now_ms.saturating_add(MAX_CLOCK_SKEW_MS) {
-            return Err(Failure::new(Code::Invalid, "the worker's clock is ahead of the control nodes' clocks"));
+            return Err(Failure::new(
+                Code::Invalid,
+                "cannot claim the scheduled run: the worker's clock is ahead of the control nodes' clocks",
+            ));
         }
         let TickClaims { tick_ms: newest, mut holders } = instance.claims.clone();
         if newest != *tick_ms {

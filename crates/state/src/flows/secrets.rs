@@ -113,6 +113,7 @@ impl Flows {
         self.secrets = secrets;
     }
 
+    /// Removes a secret's entry and rolls out the change. Fails if a task would be left without a value.
     fn remove_secret(&mut self, ctx: ApplyContext, secret: &SecretName) -> Result<(), Failure> {
         let SecretName { app, name, .. } = secret;
         if self.secrets.newest(secret).is_none() {
@@ -164,10 +165,10 @@ impl Flows {
 
     fn missing_secret_message(&self, app: &str, name: &str, node: &Node) -> String {
         if !self.secrets.has_value(app, name) {
-            return format!("its secret is missing; run `longshore secret put {app}/{name}`");
+            return format!("the task's secret is missing; run `longshore secret put {app}/{name}`");
         }
         format!(
-            "its secret has no value for '{}'; run `longshore secret put {app}/{name}`, or set the worker's site with `longshore node label`: labels in its own configuration do not count",
+            "the task's secret has no value for '{}'; run `longshore secret put {app}/{name}`, or set the worker's site with `longshore node label` (labels from the worker's configuration are ignored)",
             node.name
         )
     }
@@ -177,6 +178,7 @@ impl Flows {
         self.stored_spec(task).map(|spec| self.resolve_for_spec(task, spec)).unwrap_or_default()
     }
 
+    /// Each secret that a task declares, with its value at the pins of `spec`; `None` if the value is missing.
     fn resolve_for_spec(&self, task: &Task, spec: &Specification) -> Vec<(&str, Option<&SecretVersion>)> {
         let flow = self.instance(&task.instance).and_then(|instance| self.flow_of(instance, task.version));
         let Some(((_, flow), node)) = flow.zip(self.node(task.node)) else { return Vec::new() };
@@ -206,6 +208,7 @@ impl Flows {
             .collect()
     }
 
+    /// Whether the instance's flow declares the secret `name` in this app version.
     fn declares(&self, instance: &Instance, version: u32, name: &str) -> bool {
         self.flow_of(instance, version).is_some_and(|(_, flow)| flow.secrets.contains(name))
     }
@@ -233,6 +236,7 @@ impl Flows {
         pins
     }
 
+    /// Rolls out a secret's new version to every instance that declares the secret and is pinned to an older one.
     fn roll_out_secret(&mut self, ctx: ApplyContext, secret: &SecretName, version: u64) {
         let outdated = self
             .instances_declaring(&secret.app, &secret.name)

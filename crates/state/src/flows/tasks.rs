@@ -23,9 +23,11 @@ pub struct Task {
     pub app: String,
     /// The app version that the task should run.
     pub version: u32,
-    /// See [`Task::spec`].
+    /// The number of the specification that the task should run; `None` if none is stored, in which case `version`
+    /// identifies it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) spec: Option<u32>,
+    /// The worker that the task is placed on.
     pub node: NodeId,
     /// The revision of the assignment. It increases when the process must be replaced.
     pub revision: u64,
@@ -71,14 +73,17 @@ pub struct Task {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum StopState {
+    /// The stop was requested, but the process may still be running.
     #[serde(rename = "ordered")]
     Requested,
+    /// The process is known to have exited.
     Done,
 }
 
 /// A partition that was revoked from a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RevokedPartition {
+    /// The fencing number under which the task held the partition.
     pub(crate) fence: u64,
     /// The update that revoked the partition. Only a report of this or a later update can prove that it was released.
     pub(crate) update: u64,
@@ -174,6 +179,7 @@ impl Task {
         }
     }
 
+    /// Stores a reported status, and updates the partitions, run request and oldest revision that depend on it.
     pub(crate) fn apply_status(&mut self, status: Option<TaskStatus>) {
         if let Some(status) = status.as_ref().filter(|status| status.revision == self.revision) {
             self.start_error = None;
@@ -204,12 +210,13 @@ impl Flows {
         self.task(id).ok_or_else(missing)
     }
 
+    /// Has the worker replace a task's process, or start a task that has exited or was stopped.
     pub(crate) fn restart_task(&mut self, ctx: ApplyContext, id: &TaskId) -> Outcome {
         let mut task = self.find_task(id)?.clone();
         let instance = self.active_instance(&task.instance)?;
         if !task.assigned || self.node(task.node).is_some_and(|node| node.desired_state == DesiredNodeState::Drained) {
             let message = format!(
-                "the task '{id}' is being removed from its worker; see `longshore flow show {}`",
+                "cannot restart the task '{id}': it is being removed from its worker; see `longshore flow show {}`",
                 task.instance
             );
             return Err(Failure::new(Code::Conflict, message));
@@ -226,6 +233,7 @@ impl Flows {
         Ok(Reply::Done)
     }
 
+    /// Records an operator's request to stop a task until it is restarted.
     pub(crate) fn stop_task(&mut self, id: &TaskId) -> Outcome {
         let task = self.find_task(id)?;
         if task.should_run() && !task.is_done() {
@@ -263,6 +271,7 @@ impl Flows {
         }
     }
 
+    /// Looks up an instance's task on a worker.
     pub(crate) fn task_at(&self, instance: &str, node: NodeId) -> Option<&Task> {
         self.tasks.get(&(Arc::from(instance), node)).map(Arc::as_ref)
     }

@@ -47,7 +47,9 @@ impl Flows {
         let mut active = self.instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped);
         let Some(instance) = active.find(|instance| instance.topic.as_deref() == Some(topic)) else { return Ok(()) };
         let name = &instance.name;
-        let message = format!("the instance '{name}' runs on topic '{topic}'; run `longshore flow stop {name}` first");
+        let message = format!(
+            "cannot delete the topic: the instance '{name}' runs on topic '{topic}'; run `longshore flow stop {name}` first"
+        );
         Err(Failure::new(Code::Conflict, message))
     }
 }

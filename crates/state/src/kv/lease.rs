@@ -16,7 +16,7 @@ pub const MIN_TTL_MS: u64 = 1_000;
 /// Maximum time to live of a lease.
 pub const MAX_TTL_MS: u64 = 24 * 60 * 60 * 1_000;
 const MAX_LEASES: usize = 65_536;
-/// Bounds the work of revoking a lease, which deletes all its keys in one command.
+/// Maximum number of keys per lease. Bounds the work of revoking a lease, which deletes all its keys in one command.
 const MAX_KEYS_PER_LEASE: usize = 10_000;
 
 /// A lease to which keys can be attached.
@@ -29,12 +29,14 @@ pub struct Lease {
     pub renewals: u64,
 }
 
+/// A lease with the keys that are attached to it.
 #[derive(Clone)]
 struct LeaseEntry {
     lease: Lease,
     keys: OrdSet<Arc<str>>,
 }
 
+/// All key-value leases, by id.
 #[derive(Clone, Default)]
 pub(super) struct Leases(OrdMap<u64, LeaseEntry>);
 
@@ -47,8 +49,9 @@ impl Leases {
     pub(super) fn check_attach(&self, lease: u64, key: &str) -> Result<(), Failure> {
         let entry = self.0.get(&lease).ok_or_else(|| lease_not_found(lease))?;
         if entry.keys.len() >= MAX_KEYS_PER_LEASE && !entry.keys.contains(key) {
-            let message =
-                format!("lease {lease} already has {MAX_KEYS_PER_LEASE} keys, which is the limit; grant another lease");
+            let message = format!(
+                "cannot attach the key: lease {lease} has reached the limit of {MAX_KEYS_PER_LEASE} keys; grant another lease"
+            );
             return Err(Failure::new(Code::TooLarge, message));
         }
         Ok(())
@@ -79,29 +82,34 @@ impl Store {
         Some((entry.lease, entry.keys.iter().map(AsRef::as_ref)))
     }
 
+    /// Creates a lease with this id and time to live.
     pub(crate) fn grant(&mut self, id: u64, ttl_ms: u64) -> Outcome {
         if !(MIN_TTL_MS..=MAX_TTL_MS).contains(&ttl_ms) {
             let message = format!("the lease TTL must be between 1 second and 24 hours, not {ttl_ms} ms");
             return Err(Failure::new(Code::Invalid, message));
         }
         if self.leases.0.len() >= MAX_LEASES {
-            let message = format!("there are {MAX_LEASES} leases, which is the limit; revoke some, or share them");
+            let message = format!(
+                "cannot grant the lease: the limit of {MAX_LEASES} leases is reached; revoke unused ones, or share leases between keys"
+            );
             return Err(Failure::new(Code::TooLarge, message));
         }
         self.leases.insert(Lease { id, ttl_ms, renewals: 0 });
         Ok(Reply::Lease { lease: id, ttl_ms })
     }
 
+    /// Counts a renewal of a lease, which makes the leader restart its expiry timer.
     pub(crate) fn renew(&mut self, id: u64) -> Outcome {
         let entry = self.leases.0.get_mut(&id).ok_or_else(|| lease_not_found(id))?;
         entry.lease.renewals += 1;
         Ok(Reply::Lease { lease: id, ttl_ms: entry.lease.ttl_ms })
     }
 
+    /// Revokes a lease and deletes its keys. If `renewals` is set, fails unless it equals the lease's renewal count.
     pub(crate) fn revoke(&mut self, id: u64, renewals: Option<u64>) -> Outcome {
         let entry = self.leases.0.get(&id).ok_or_else(|| lease_not_found(id))?;
         if renewals.is_some_and(|seen| seen != entry.lease.renewals) {
-            let message = format!("lease {id} was renewed in the meantime");
+            let message = format!("cannot revoke lease {id}: it was renewed in the meantime");
             return Err(Failure::new(Code::Conflict, message));
         }
         let keys = entry.keys.clone();

@@ -21,9 +21,13 @@ const MAX_LIST_BYTES: usize = 512 * 1024;
 #[derive(Clone)]
 pub(crate) struct Store {
     entries: OrdSet<ByKey>,
+    /// The revision of the last write; 0 before the first.
     revision: u64,
+    /// The total size of all keys and values.
     bytes: u64,
+    /// The limit on `bytes`.
     quota: u64,
+    /// The newest changes, for watches.
     history: History<KvRecord>,
     pub(super) leases: Leases,
 }
@@ -78,7 +82,7 @@ impl Store {
                 self.check_expected(key, expect.as_ref())?;
                 self.delete(key)
             }
-            _ => Err(Failure::new(Code::Invalid, "this command takes only a put or a delete")),
+            _ => Err(Failure::new(Code::Invalid, "a key-value write must be a put or a delete")),
         }
     }
 
@@ -95,7 +99,7 @@ impl Store {
         let bytes = self.bytes - old.map_or(0, |old| old.size() as u64) + entry_size(key, value);
         if bytes > self.quota && bytes > self.bytes {
             let message = format!(
-                "the key-value store is full: it would hold {bytes} bytes, the quota is {}; delete keys, or raise it with `longshore cluster quota`",
+                "the key-value store is full: it would hold {bytes} bytes, the quota is {}; delete keys, or raise the quota with `longshore cluster quota`",
                 self.quota
             );
             return Err(Failure::new(Code::TooLarge, message));
@@ -142,6 +146,7 @@ impl Store {
         true
     }
 
+    /// Fails with `Conflict` if the write's precondition does not hold for the key.
     fn check_expected(&self, key: &str, expect: Option<&Condition>) -> Result<(), Failure> {
         match expect.and_then(|condition| self.unmet_condition(key, condition)) {
             Some(unmet) => Err(Failure::new(Code::Conflict, unmet)),
@@ -177,6 +182,7 @@ impl Store {
         (self.bytes, self.quota)
     }
 
+    /// Sets the limit on the total bytes of keys and values; `None` restores the default.
     pub(crate) fn set_quota(&mut self, bytes: Option<u64>) {
         self.quota = bytes.unwrap_or(DEFAULT_KV_QUOTA_BYTES);
     }
@@ -185,6 +191,7 @@ impl Store {
         self.record(key)?.entry()
     }
 
+    /// Lists up to `limit` entries that start with `prefix` and sort after `after`, and returns whether more follow.
     pub(crate) fn list(&self, prefix: &str, after: Option<&str>, limit: u32) -> (Vec<KvEntry>, bool) {
         let from: Bound<&[u8]> = match after {
             Some(after) if after >= prefix => Bound::Excluded(after.as_bytes()),

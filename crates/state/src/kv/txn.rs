@@ -102,6 +102,7 @@ pub fn check_txn(txn: &Txn) -> Result<(), Failure> {
     compared.chain(txn.operations().filter_map(TxnOp::key)).try_for_each(super::store::check_key)
 }
 
+/// Checks that the bytes that a transaction has read fit both its own limit and the log entry's reply budget.
 fn check_reply_size(bytes: usize, reply_budget: usize) -> Result<(), Failure> {
     if bytes > MAX_TXN_BYTES {
         let message = format!("the transaction would read more than {MAX_TXN_BYTES} bytes; split it");

@@ -11,6 +11,8 @@ use longshore_wire::topic::Commit;
 use longshore_wire::worker::Fence;
 
 impl State {
+    /// Starts an instance. If it consumes a topic, also takes its partition count from the topic and creates its
+    /// consumer group.
     pub(super) fn start_flow(&mut self, ctx: ApplyContext, spec: &InstanceSpec) -> Outcome {
         let Some(topic) = &spec.topic else { return self.start_instance(ctx, spec) };
         let on = Distribution::Partitions(self.topics.find(topic)?.partitions());

@@ -56,6 +56,7 @@ impl State {
         self.kv.lease(id)
     }
 
+    /// Sets the limit on the total bytes of keys and values; `None` restores the default.
     pub(crate) fn set_quota(&mut self, bytes: Option<u64>) -> Outcome {
         if bytes.is_some_and(|bytes| bytes < MIN_QUOTA_BYTES) {
             let message = format!("the quota of the key-value store must be at least {MIN_QUOTA_BYTES} bytes");
@@ -68,6 +69,7 @@ impl State {
         Ok(Reply::Done)
     }
 
+    /// Sets the cluster-wide limit of key-value writes per second; `None` removes the limit.
     pub(crate) fn set_write_limit(&mut self, writes: Option<u32>) -> Outcome {
         if writes == Some(0) {
             return Err(Failure::new(

@@ -9,6 +9,7 @@ use longshore_wire::task::NodeState;
 use longshore_wire::{ClusterId, Code, Failure, NodeId};
 
 impl State {
+    /// Bootstraps the cluster with its initial credentials. Idempotent for the same id.
     pub(crate) fn init(&mut self, ctx: ApplyContext, id: ClusterId, name: &str, verifiers: &[Verifier]) -> Outcome {
         let is_new = self.cluster.is_none();
         self.create_cluster(ctx, id, name)?;
@@ -18,6 +19,7 @@ impl State {
         Ok(Reply::Done)
     }
 
+    /// Removes a node and its tasks. Fails if one of its tasks may hold a lease, or it is the ring's only owner.
     pub(crate) fn remove_node(&mut self, ctx: ApplyContext, id: NodeId) -> Outcome {
         let Some(node) = self.nodes.get(&id).cloned() else {
             return Err(Failure::new(Code::NotFound, format!("no node {id}")));
@@ -30,6 +32,7 @@ impl State {
         Ok(Reply::Done)
     }
 
+    /// Removes those of these ephemeral workers that are still expirable, and allows them to register again later.
     pub(crate) fn remove_expired_workers(&mut self, ctx: ApplyContext, workers: &[NodeId]) -> Outcome {
         for worker in workers {
             if self.node(*worker).is_some_and(|node| self.is_expirable(node)) {

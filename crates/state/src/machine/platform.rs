@@ -19,6 +19,7 @@ impl State {
         needs_update.then(|| Command::SetPlatform { node, platform: platform.clone() })
     }
 
+    /// Records a worker's `arch` and `os` labels.
     pub(super) fn set_platform(&mut self, node: NodeId, platform: &Labels) -> Outcome {
         if !is_valid_platform(platform) {
             return Err(Failure::new(Code::Invalid, "a platform must have the labels `arch` and `os`"));

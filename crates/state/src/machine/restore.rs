@@ -24,6 +24,7 @@ pub struct Counts {
 }
 
 impl State {
+    /// Counts the nodes, credentials, apps, instances, tasks and keys.
     pub fn counts(&self) -> Counts {
         Counts {
             control_nodes: self.controls().count(),

@@ -13,6 +13,7 @@ impl State {
         &self.topics
     }
 
+    /// Appends records to a topic, if the reply fits the log entry's reply budget.
     pub(super) fn append(&mut self, ctx: ApplyContext, append: &Append) -> Outcome {
         self.budget_after_append(ctx.reply_budget, append)?;
         self.topics.append(append, ctx.now_ms).map(Reply::Appended)
@@ -32,7 +33,7 @@ impl State {
         let reply = self.kv.txn(txn, reply_budget, |op| match op {
             TxnOp::Append(append) => topics.append(append, ctx.now_ms).map(KvReply::Appended),
             TxnOp::Commit(commit) => topics.commit(commit).map(|()| KvReply::Committed),
-            _ => Err(Failure::new(Code::Internal, "not a topic operation")),
+            _ => Err(Failure::new(Code::Internal, "expected a topic operation (append or commit) in the transaction")),
         })?;
         self.topics = topics;
         Ok(Reply::Txn(reply))

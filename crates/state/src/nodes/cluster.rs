@@ -10,6 +10,7 @@ use std::ops::Range;
 pub struct Cluster {
     pub id: ClusterId,
     pub name: String,
+    /// The desired number of Raft voters.
     #[serde(rename = "voters_wanted")]
     pub desired_voters: u32,
     /// Bootstrap time in Unix milliseconds.
@@ -44,27 +45,34 @@ pub struct Cluster {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppRemoval {
     pub(crate) app: String,
+    /// The revision of the removal, which applies only to data from before it.
     pub(crate) revision: u64,
+    /// When workers delete the app's data.
     pub(crate) deletion: Deletion,
 }
 
+/// When workers delete the data of a removed app.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Deletion {
     /// The data is deleted at this Unix time in milliseconds.
     At(u64),
+    /// The data is deleted immediately.
     Purge,
+    /// A restore cancelled the deletion, so the data stays until an operator deletes it.
     Cancelled,
 }
 
 /// The runs that workers have reported from the time between a snapshot and its restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostHistory {
+    /// The range of revisions that may have been issued after the restored snapshot.
     pub(crate) revisions: Range<u64>,
     /// The newest reported run, by instance name or task id.
     pub(crate) newest: BTreeMap<String, LastRun>,
 }
 
+/// The newest reported run of an instance or task that started after the restored snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LastRun {
     pub(crate) revision: u64,

@@ -68,15 +68,20 @@ impl Nodes {
         self.controls().map(|node| node.level).min().filter(|level| *level > self.level())
     }
 
+    /// Records the highest feature level that a worker supports. Fails if `boot` is not its current boot id.
     pub(crate) fn set_worker_level(&mut self, node: NodeId, boot: RequestId, level: u32) -> Outcome {
         let record = self.worker_mut(node)?;
         if record.is_control() || record.boot(Role::Worker) != Some(boot) {
-            return Err(Failure::new(Code::Conflict, format!("worker {node} has re-registered in the meantime")));
+            return Err(Failure::new(
+                Code::Conflict,
+                format!("cannot record the feature level of worker {node}: it has re-registered in the meantime"),
+            ));
         }
         record.level = level;
         Ok(Reply::Done)
     }
 
+    /// Raises the cluster's feature level. Fails unless all control nodes support the new level.
     pub(crate) fn set_level(&mut self, level: u32) -> Outcome {
         if level <= self.level() || self.next_level().is_none_or(|next| next < level) {
             let message = format!(

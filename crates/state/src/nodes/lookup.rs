@@ -76,6 +76,7 @@ impl Nodes {
     }
 }
 
+/// The error for a node name or id that matches no node, or several.
 fn lookup_error(text: &str, candidates: &[&Node]) -> Failure {
     if candidates.is_empty() {
         return Failure::new(Code::NotFound, format!("no node '{text}'; see `longshore node list`"));

@@ -154,6 +154,7 @@ pub struct Closing {
 /// How a worker is connected to its owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionInfo {
+    /// The name of the session's transport protocol.
     pub transport: String,
     /// The worker's address as its owner sees it.
     pub remote: Option<String>,
@@ -217,8 +218,9 @@ pub struct WorkerNode {
 /// One secret of a credential, as the control nodes store it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredSecret {
-    /// Never reused within a credential.
+    /// The secret's sequence number, which is never reused within a credential.
     pub number: u32,
+    /// The data that checks a peer's proof of the secret. The secret itself is not stored.
     pub verifier: Verifier,
     /// Creation time in Unix milliseconds.
     pub created_ms: u64,

@@ -20,7 +20,7 @@ use std::sync::Arc;
 pub const SHORT_ID_RESERVATION_ENTRIES: u64 = 1_000;
 /// The desired number of voters in a new cluster.
 const DEFAULT_VOTERS: u32 = 3;
-/// Limited because each write waits for a majority of the voters.
+/// Maximum number of Raft voters. Limited because each write waits for a majority of the voters.
 const MAX_VOTERS: u32 = 9;
 /// Length limit of a node or cluster name.
 const MAX_NAME_BYTES: usize = 128;
@@ -57,6 +57,7 @@ impl Nodes {
         Ok(Reply::Done)
     }
 
+    /// Sets the desired number of Raft voters, which must be odd.
     pub(crate) fn set_voters(&mut self, count: u32) -> Outcome {
         if count.is_multiple_of(2) || count > MAX_VOTERS {
             let message = format!("the number of voters must be odd and at most {MAX_VOTERS}, not {count}");
@@ -68,6 +69,7 @@ impl Nodes {
         Ok(Reply::Done)
     }
 
+    /// Registers a control node or updates its record, and marks it as alive.
     pub(crate) fn register_control(&mut self, ctx: ApplyContext, control: &ControlNode) -> Outcome {
         check_control(control)?;
         let too_old =
@@ -86,6 +88,7 @@ impl Nodes {
         Ok(self.finish_registration(node))
     }
 
+    /// Registers a worker or updates its record. A new worker is also counted in the ring.
     pub(crate) fn register_worker(&mut self, ctx: ApplyContext, worker: &WorkerNode) -> Outcome {
         self.check_worker(worker)?;
         let mut node = self.existing_or_new(ctx, worker.node);
@@ -108,6 +111,7 @@ impl Nodes {
         Ok(reply)
     }
 
+    /// Fails with `StaleEpoch` unless `owner` currently owns the worker's slot under `epoch`.
     pub(crate) fn check_owner(&self, worker: NodeId, owner: NodeId, epoch: Epoch) -> Result<(), Failure> {
         match self.owner_of(worker) {
             Some(current) if current == (owner, epoch) => Ok(()),
@@ -115,6 +119,7 @@ impl Nodes {
         }
     }
 
+    /// Records a worker's connection state as its owner reported it. A connected worker may be granted leases again.
     pub(crate) fn set_connected(
         &mut self,
         worker: NodeId,
@@ -136,6 +141,7 @@ impl Nodes {
         Ok(Reply::Done)
     }
 
+    /// Records whether a control node is connected to the leader.
     pub(crate) fn set_alive(&mut self, ctx: ApplyContext, control: NodeId, alive: bool) -> Outcome {
         match self.nodes.get_mut(&control) {
             Some(node) if node.is_control() => {
@@ -150,6 +156,7 @@ impl Nodes {
         }
     }
 
+    /// Distributes the ring's slots over these control nodes.
     pub(crate) fn set_ring(&mut self, owners: &[NodeId]) -> Outcome {
         let invalid = owners.iter().find(|owner| !self.node(**owner).is_some_and(Node::is_control));
         if let Some(owner) = invalid {
@@ -157,7 +164,7 @@ impl Nodes {
             return Err(Failure::new(Code::Invalid, message));
         }
         if owners.is_empty() {
-            return Err(Failure::new(Code::Invalid, "the ring needs at least one owner"));
+            return Err(Failure::new(Code::Invalid, "the ring must have at least one owner"));
         }
         Ok(Reply::Ring { moved: self.ring.set_owners(owners) })
     }
@@ -168,8 +175,7 @@ impl Nodes {
         if owners.contains(&node.id) {
             let rest: Vec<NodeId> = owners.iter().copied().filter(|owner| *owner != node.id).collect();
             if rest.is_empty() {
-                let message =
-                    format!("{} is the only control node that manages workers; it cannot be removed", node.name);
+                let message = format!("cannot remove {}: it is the only control node that manages workers", node.name);
                 return Err(Failure::new(Code::Conflict, message));
             }
             self.ring.set_owners(&rest);
@@ -205,6 +211,7 @@ impl Nodes {
         Node { short_id: self.next_free_short_id(ctx.index), since_ms: ctx.now_ms, ..Node::new(id, String::new()) }
     }
 
+    /// Stores the node's record, and builds the reply with its short id and generation.
     fn finish_registration(&mut self, node: Node) -> Reply {
         let reply = Reply::Registered { short_id: node.short_id, generation: node.generation };
         self.insert_node(node);
@@ -257,8 +264,10 @@ fn record_boot(node: &mut Node, role: Role, boot: RequestId) {
     }
 }
 
+/// The error for a control node that reports on a worker under an epoch that is not current.
 pub(crate) fn stale_epoch_error(worker: NodeId, epoch: Epoch, current: Option<Epoch>) -> Failure {
-    let current = current.map_or_else(|| "it has no owner".to_owned(), |current| format!("the epoch is {current}"));
+    let current = current
+        .map_or_else(|| "the worker has no owner".to_owned(), |current| format!("the current epoch is {current}"));
     Failure::new(Code::StaleEpoch, format!("this node does not own worker {worker} under epoch {epoch}: {current}"))
 }
 

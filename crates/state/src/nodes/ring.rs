@@ -13,10 +13,12 @@ use std::sync::Arc;
 /// Maps each slot to its owner and epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ring {
+    /// The control nodes that share the ring, in id order.
     owners: Arc<Vec<NodeId>>,
     slots: Arc<Vec<SlotState>>,
 }
 
+/// The owner, epoch and worker count of one ring slot.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct SlotState {
     /// The control node that manages the slot's workers.

@@ -50,7 +50,9 @@ pub struct Selector {
 /// A node of a selector's syntax tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Expr {
+    /// Logical or (`||`) of the operands.
     Any(Vec<Expr>),
+    /// Logical and (`&&`) of the operands.
     All(Vec<Expr>),
     Not(Box<Expr>),
     /// The node has this label.
@@ -81,12 +83,15 @@ enum Field {
 /// The operator and right-hand side of a comparison.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Pattern {
+    /// Matches exactly this text.
     Equal(String),
+    /// Matches this glob pattern.
     Like(String),
     /// Matches a number whose ordering relative to this one is among the listed ones.
     Order(&'static [Ordering], Number),
 }
 
+/// The node fields that selectors can compare, by their names in the selector syntax.
 const FIELDS: [(&str, Field); 7] = [
     ("name", Field::Name),
     ("id", Field::Id),
@@ -109,6 +114,7 @@ impl Selector {
         Ok(Self { text: text.into(), expr })
     }
 
+    /// Parses a stored selector with the original grammar if possible, and otherwise with the extended one.
     fn parse_stored(text: &str) -> Result<Self, Failure> {
         let expr = parse::parse(text, Grammar::Original).or_else(|_| parse::parse(text, Grammar::Extended))?;
         Ok(Self { text: text.trim().into(), expr })
@@ -189,7 +195,7 @@ impl Expr {
         }
     }
 
-    /// `None` if the result depends on a number that the node does not have.
+    /// Whether the expression matches a node; `None` if the result depends on a number that the node does not have.
     fn matches(&self, node: &Node, state: NodeState) -> Option<bool> {
         match self {
             Self::Any(_) | Self::All(_) | Self::Not(_) => self.evaluate(&|expr| expr.matches(node, state)),
@@ -204,6 +210,7 @@ impl Expr {
         }
     }
 
+    /// Whether the expression tests a node's current or desired state.
     fn depends_on_state(&self) -> bool {
         match self {
             Self::Any(operands) | Self::All(operands) => operands.iter().any(Self::depends_on_state),

@@ -80,6 +80,7 @@ impl Affinity<'_> {
         nodes.filter(|node| is_pinned || (node.accepts_tasks() && requirements.are_met_by(node))).count()
     }
 
+    /// Whether a worker is eligible for a task of the instance, and has none yet.
     fn is_free(&self, node: NodeId) -> bool {
         self.state.node(node).is_some_and(|node| self.free.get(node.short_id.0 as usize) == Some(&true))
     }

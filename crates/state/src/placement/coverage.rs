@@ -81,6 +81,7 @@ impl State {
         Shortages(self.instances().filter_map(shortage).collect())
     }
 
+    /// Describes an instance that lacks workers; `None` if its work is running or about to be placed.
     fn stranded(&self, instance: &Instance, now_ms: u64) -> Option<StrandedInstance> {
         let active =
             || self.placed_tasks(instance).filter(|(task, node)| !task.state().is_final() && !node.is_disconnected());
@@ -99,6 +100,7 @@ impl State {
         Some(StrandedInstance { instance: instance.name.clone(), remaining, reason })
     }
 
+    /// The selector and runtime that an instance requires of its workers; `None` if it is stopped.
     fn requirements(&self, instance: &Instance) -> Option<(Selector, &String)> {
         if instance.desired_state == DesiredInstanceState::Stopped {
             return None;

@@ -107,6 +107,7 @@ impl State {
         Some(Unplaced::new(count, cause, reason))
     }
 
+    /// Explains that a previous task must stop or release its partitions before new work is placed.
     fn blocking_task_reason(&self, task: &Task, now_ms: u64) -> Option<String> {
         let node = self.node(task.node)?;
         let action = if task.assigned { "release partitions" } else { "stop" };

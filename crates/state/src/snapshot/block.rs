@@ -10,9 +10,12 @@ const MAX_BLOCK_BYTES: usize = 64 * 1024 * 1024;
 /// The size of a length or checksum field.
 const FIELD_BYTES: usize = 4;
 
+/// Writes a snapshot's records as checksummed blocks.
 pub(super) struct BlockWriter<'a, W> {
     out: &'a mut W,
+    /// The number of the next block.
     number: u64,
+    /// The payload of the block that has not been written yet.
     pending: Vec<u8>,
 }
 
@@ -50,6 +53,7 @@ impl<'a, W: Write> BlockWriter<'a, W> {
     }
 }
 
+/// Reads and verifies the checksummed blocks of a snapshot.
 pub(super) struct BlockReader<'a, R> {
     input: &'a mut R,
     /// The number of the next block.
@@ -117,6 +121,7 @@ pub(super) fn fill(input: &mut impl Read, buffer: &mut [u8], block: u64) -> Resu
     })
 }
 
+/// The length of `bytes` as a `u32`. Fails if it exceeds `MAX_BLOCK_BYTES`.
 fn checked_length(bytes: &[u8]) -> io::Result<u32> {
     match u32::try_from(bytes.len()) {
         Ok(length) if bytes.len() <= MAX_BLOCK_BYTES => Ok(length),

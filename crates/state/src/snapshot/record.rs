@@ -31,6 +31,7 @@ use std::sync::Arc;
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Record<'a> {
+    /// The first record, with the counters and the cluster record.
     Head {
         applied: u64,
         #[serde(rename = "stamp")]
@@ -57,6 +58,7 @@ pub(super) enum Record<'a> {
     TicketKey(TicketKey),
     Admission(Cow<'a, Admission>),
     Node(Cow<'a, Node>),
+    /// The short id of a removed node, and the log index until which it is reserved.
     Reserved {
         short_id: ShortId,
         until: u64,
@@ -64,6 +66,7 @@ pub(super) enum Record<'a> {
     /// Leases come before the keys that are attached to them.
     Lease(Lease),
     Kv(KvEntry),
+    /// A topic's metadata, a chunk of its records, or the topic quota.
     Topics(TopicRecord),
     Responses(ResponseRecord),
     /// One version of an app. A manifest lists every file, so all versions together might not fit into one record.
@@ -77,6 +80,7 @@ pub(super) enum Record<'a> {
         /// The log index of the group's newest outcome; `None` for the newest group, which is not full.
         last: Option<u64>,
     },
+    /// The trailer, with the number of records before it.
     End {
         records: u64,
     },

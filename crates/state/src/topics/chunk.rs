@@ -12,6 +12,7 @@ pub(super) const HEADER_BYTES: usize = 22;
 /// A chunk ends with the record that reaches either limit. The limits bound the cost of a read, which scans its first
 /// chunk from the start.
 const MAX_BYTES: usize = 32 * 1024;
+/// Maximum number of records per chunk.
 const MAX_RECORDS: u32 = 256;
 
 /// A stored record.
@@ -28,6 +29,7 @@ pub struct RecordRef<'a> {
 }
 
 impl<'a> RecordRef<'a> {
+    /// The record's encoded size in bytes, including its header.
     pub(super) fn size(&self) -> usize {
         HEADER_BYTES + self.key.map_or(0, str::len) + self.value.len()
     }
@@ -60,6 +62,7 @@ impl<'a> RecordRef<'a> {
 #[derive(Clone)]
 pub(super) struct Chunk {
     pub(super) first_offset: u64,
+    /// The number of records in the chunk.
     pub(super) count: u32,
     /// The range of `data` that belongs to this chunk.
     span: Range<usize>,
@@ -122,10 +125,12 @@ impl Chunk {
         Self { count: whole.count - self.count, span: whole.span.start..self.span.start, ..whole }
     }
 
+    /// The offset after the chunk's last record.
     pub(super) fn end(&self) -> u64 {
         self.first_offset + u64::from(self.count)
     }
 
+    /// The chunk's encoded records.
     pub(super) fn bytes(&self) -> &[u8] {
         &self.data[self.span.clone()]
     }
@@ -145,6 +150,7 @@ impl Chunk {
     }
 }
 
+/// Whether a chunk with this many records and bytes has reached either limit.
 pub(super) const fn is_full(records: u32, bytes: usize) -> bool {
     records >= MAX_RECORDS || bytes >= MAX_BYTES
 }

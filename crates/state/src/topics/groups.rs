@@ -8,16 +8,20 @@ use longshore_wire::{Code, Failure};
 
 /// Per-topic limits on groups, and on groups times partitions. A topic's description must fit into one message.
 const MAX_GROUPS: usize = 1024;
+/// Maximum number of committed offsets per topic, counted as groups times partitions.
 const MAX_OFFSETS: usize = 65_536;
 
 impl Topics {
+    /// Stores a consumer group's offsets, creating the group if necessary, and applies the `consumed` retention.
     pub(crate) fn commit(&mut self, commit: &Commit) -> Result<(), Failure> {
         check_commit(commit)?;
         let Commit { topic: name, group, offsets } = commit;
         let topic = self.find(name)?;
         let max = MAX_GROUPS.min(MAX_OFFSETS / topic.partitions.len());
         if topic.groups.len() >= max && !topic.groups.contains_key(group.as_str()) {
-            let message = format!("topic '{name}' has {max} groups, which is the limit; delete one first");
+            let message = format!(
+                "cannot create the consumer group: topic '{name}' has reached the limit of {max} groups; delete one first"
+            );
             return Err(Failure::new(Code::TooLarge, message));
         }
         offsets.iter().try_for_each(|offset| topic.check_offset(group, offset))?;
@@ -74,6 +78,8 @@ impl Topic {
         }
     }
 
+    /// Checks that a committed offset is within the partition, and that the group is at the expected offset, if one is
+    /// given.
     fn check_offset(&self, group: &str, commit: &CommitOffset) -> Result<(), Failure> {
         let partition = self.partition_at(commit.partition, commit.offset)?;
         let Some(expected) = commit.expect else { return Ok(()) };

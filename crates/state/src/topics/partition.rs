@@ -10,15 +10,18 @@ use imbl::OrdMap;
 use longshore_wire::topic::PartitionInfo;
 use std::ops::{Bound, Range};
 
-/// A longer tail makes cloning more expensive, and a shorter one increases the chunk overhead per record.
+/// Maximum number of unmerged chunks at the end of a partition. A longer tail makes cloning more expensive, and a
+/// shorter one increases the chunk overhead per record.
 const MAX_TAIL_CHUNKS: usize = 32;
-/// A power of two, minus the size of an `Arc`'s reference counts.
+/// The size of an allocation that chunks share: a power of two, minus the size of an `Arc`'s reference counts.
 const BLOCK_BYTES: usize = 512 * 1024 - 16;
 
+/// The stored records of one topic partition.
 #[derive(Clone, Default)]
 pub(super) struct Partition {
-    /// Keyed by the offset after each chunk's last record. No chunk is empty.
+    /// The merged chunks, keyed by the offset after each chunk's last record. No chunk is empty.
     sealed: OrdMap<u64, Chunk>,
+    /// The small chunks of recent appends, which have not been merged yet.
     tail: Vec<Chunk>,
     /// Records from this offset on have not been moved into a block yet.
     unpacked_from: u64,
@@ -26,12 +29,16 @@ pub(super) struct Partition {
     unpacked_bytes: u64,
     /// Offsets that restores have skipped, oldest first.
     pub(super) gaps: Vec<Range<u64>>,
+    /// The offset that the next appended record gets.
     pub(super) end: u64,
+    /// The number of stored records.
     pub(super) records: u64,
+    /// The encoded size of the stored records.
     pub(super) bytes: u64,
 }
 
 impl Partition {
+    /// The offset of the oldest stored record, or `end` if there is none.
     pub(super) fn start(&self) -> u64 {
         self.front().map_or(self.end, |chunk| chunk.first_offset)
     }
@@ -100,16 +107,19 @@ impl Partition {
         }
     }
 
+    /// Advances the end offset to at least `offset` after a restore, and records the skipped offsets as a gap.
     pub(super) fn skip_to(&mut self, offset: u64) {
         let end = offset.max(self.end + 1);
         self.gaps.push(self.end..end);
         self.end = end;
     }
 
+    /// The oldest chunk.
     fn front(&self) -> Option<&Chunk> {
         self.sealed.get_min().map(|(_, chunk)| chunk).or(self.tail.first())
     }
 
+    /// Merges the tail into one chunk, and packs chunks into blocks once they fill one.
     fn seal(&mut self) {
         if let Some(chunk) = Chunk::join(&std::mem::take(&mut self.tail)) {
             self.unpacked_bytes = self.bytes.min(self.unpacked_bytes + chunk.bytes().len() as u64);

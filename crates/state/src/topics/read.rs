@@ -24,6 +24,7 @@ impl Topics {
 }
 
 impl Topic {
+    /// Reads one page of records and gaps, merged across partitions in append order.
     fn page(&self, read: &Read) -> Result<Page, Failure> {
         let mut next = self.start_position(read)?;
         let mut sources = Vec::new();

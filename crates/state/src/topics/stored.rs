@@ -11,9 +11,11 @@ use std::ops::Range;
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum TopicRecord {
+    /// The limit on the total size of all topics, in bytes.
     Quota(u64),
     /// Comes before the topic's records.
     Topic(StoredTopic),
+    /// A chunk of encoded records, of which the first has `offset`.
     Records {
         topic: String,
         partition: u32,
@@ -23,13 +25,18 @@ pub(crate) enum TopicRecord {
     },
 }
 
+/// A topic's settings, counters and consumer groups in a snapshot, without its records.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct StoredTopic {
     id: u64,
     name: String,
+    /// The retention policy.
     keep: Retention,
+    /// How many records were ever appended.
     appended: u64,
+    /// The partition of the next record without a key.
     round_robin: u32,
+    /// The timestamp of the last append, in Unix milliseconds.
     last_ms: u64,
     partitions: Vec<StoredPartition>,
     groups: Vec<StoredGroup>,
@@ -37,17 +44,22 @@ pub(crate) struct StoredTopic {
 
 #[derive(Serialize, Deserialize)]
 struct StoredPartition {
+    /// The offset that the next appended record gets.
     end: u64,
+    /// The ranges of offsets that restores have skipped.
     gaps: Vec<Range<u64>>,
 }
 
+/// A consumer group in a snapshot.
 #[derive(Serialize, Deserialize)]
 struct StoredGroup {
     name: String,
+    /// The committed offset of each partition, as partition number and offset.
     offsets: Vec<(u32, u64)>,
 }
 
 impl Topics {
+    /// Iterates over the snapshot records of all topics.
     pub(crate) fn snapshot(&self) -> impl Iterator<Item = TopicRecord> {
         let topics = self.iter().flat_map(|topic| {
             let records = topic.partitions.iter().flat_map(|(number, partition)| {
@@ -63,6 +75,7 @@ impl Topics {
         self.quota.map(TopicRecord::Quota).into_iter().chain(topics)
     }
 
+    /// Loads one snapshot record.
     pub(crate) fn restore(&mut self, record: TopicRecord) {
         match record {
             TopicRecord::Quota(bytes) => self.quota = Some(bytes),

@@ -17,19 +17,25 @@ const MAX_EXPIRED_PER_COMMAND: usize = 100_000;
 /// An append-only list of records in partitions. Cloning is cheap.
 #[derive(Clone)]
 pub struct Topic {
+    /// Distinguishes this topic from an earlier one with the same name.
     pub(super) id: u64,
     pub(super) name: Arc<str>,
+    /// The retention policy.
     pub(super) keep: Retention,
+    /// How many records were ever appended.
     pub(super) appended: u64,
     /// The partition of the next record without a key.
     pub(super) round_robin: u32,
+    /// The timestamp of the last append, in Unix milliseconds.
     pub(super) last_ms: u64,
     pub(super) partitions: OrdMap<u32, Arc<Partition>>,
     /// Committed offsets by group and partition.
     pub(super) groups: OrdMap<Arc<str>, OrdMap<u32, u64>>,
     /// The `seq` and partition number of each partition's oldest record.
     oldest: OrdSet<(u64, u32)>,
+    /// The number of stored records.
     records: u64,
+    /// The size of the stored records, as the quota counts it.
     bytes: u64,
 }
 
@@ -120,6 +126,7 @@ impl Topic {
         Ok(partition)
     }
 
+    /// Appends records to their partitions, applies retention by count or size, and returns their offsets.
     pub(super) fn append(&mut self, records: &[NewRecord], now_ms: u64) -> Vec<OffsetRange> {
         if now_ms > self.last_ms || self.last_ms - now_ms > CLOCK_SKEW_MS {
             self.last_ms = now_ms;
@@ -165,6 +172,7 @@ impl Topic {
         }
     }
 
+    /// Deletes up to `MAX_EXPIRED_PER_COMMAND` records that have exceeded the retention age.
     pub(super) fn expire(&mut self, now_ms: u64) {
         for _ in 0..MAX_EXPIRED_PER_COMMAND {
             if !self.has_expired(now_ms) {
@@ -193,6 +201,7 @@ impl Topic {
         }
     }
 
+    /// Removes the oldest record across all partitions.
     fn pop(&mut self) {
         if let Some(&(_, number)) = self.oldest.get_min() {
             self.modify_partition(number, Partition::pop);

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
 
-/// The key that seals tickets. Snapshots include it, so a restored cluster can open tickets issued after the snapshot.
+/// The key that seals admission tickets. Snapshots include it, so a restored cluster can open tickets issued after the
+/// snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TicketKey(pub [u8; 32]);
 
@@ -35,7 +36,7 @@ pub struct Ticket {
 }
 
 impl Auth {
-    /// The key that seals tickets; `None` until the first ticket is issued or a snapshot is saved.
+    /// The key that seals admission tickets; `None` until the first ticket is issued or a snapshot is saved.
     pub const fn ticket_key(&self) -> Option<TicketKey> {
         self.ticket_key
     }
@@ -131,7 +132,8 @@ fn shares_salt(credential: &Credential, secret: &StoredSecret) -> bool {
     credential.secrets.last().is_some_and(|last| last.verifier.salt == secret.verifier.salt)
 }
 
-/// Compares both number and creation time. Numbers are exact within one history, but are reused after a restore.
+/// Whether a secret has a number of at least `min_number`, and was created after `after_ms`. Both are compared because
+/// numbers are exact within one history, but are reused after a restore.
 /// Times are not reused, but come from different clocks.
 fn is_newer(secret: &StoredSecret, min_number: u32, after_ms: Option<u64>) -> bool {
     secret.number >= min_number && Some(secret.created_ms) > after_ms

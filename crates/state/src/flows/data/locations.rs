@@ -34,11 +34,13 @@ pub(crate) struct Location {
     pub(crate) pinned: bool,
 }
 
-/// Instance, app, worker.
+/// The key of a data location: instance name, app name and worker.
 type Key = (String, String, NodeId);
 
+/// The recorded locations of instance data on workers.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Locations {
+    /// Every location, pinned or not.
     pub(crate) all: OrdMap<Key, Arc<Location>>,
     /// An index of the pinned locations by worker.
     pins: OrdSet<(NodeId, Key)>,
@@ -81,11 +83,13 @@ impl Locations {
         found
     }
 
+    /// Iterates over the pinned data locations on a worker.
     fn pins_on(&self, node: NodeId) -> impl Iterator<Item = &Location> {
         let pins = self.pins.range((node, Key::default())..).take_while(move |(pinned_node, _)| *pinned_node == node);
         pins.filter_map(|(_, key)| self.all.get(key).map(Arc::as_ref))
     }
 
+    /// Evicts the older half of the unpinned locations once there are more than `MAX_LOCATIONS`.
     fn evict_oldest(&mut self) {
         if self.all.len() > MAX_LOCATIONS + self.pins.len() {
             let unpinned = self.all.values().filter(|location| !location.pinned);
@@ -159,6 +163,7 @@ impl Flows {
         }
     }
 
+    /// Unpins an instance's data on a worker. The location stays recorded.
     pub(crate) fn unpin(&mut self, instance: &str, node: NodeId) {
         let pins: Vec<_> = self.locations.pins_on(node).filter(|pin| pin.instance == instance).cloned().collect();
         for pin in pins {
@@ -174,6 +179,7 @@ impl Flows {
         }
     }
 
+    /// Records that a worker has an instance's data, or removes that record if `present` is false.
     pub(crate) fn set_data_location(&mut self, key: Key, present: bool) -> Outcome {
         if present {
             let pinned = self.locations.all.get(&key).is_some_and(|location| location.pinned);
@@ -242,6 +248,7 @@ impl Flows {
         ))
     }
 
+    /// The data policy of a task's flow; `Keep` if the task has outlived its instance.
     fn task_data_policy(&self, task: &Task) -> DataPolicy {
         match self.instance(&task.instance).filter(|instance| instance.app == task.app) {
             Some(instance) => {
@@ -252,6 +259,7 @@ impl Flows {
         }
     }
 
+    /// Records that a worker has an instance's data, last used at the current log index.
     fn record_location(&mut self, (instance, app, node): Key, pinned: bool) {
         let node_name = self.node_name(node).to_string();
         self.locations.insert(Location { instance, app, node, node_name, index: self.applied, pinned });

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 /// Maximum number of recorded removals. After one is evicted, workers that have not yet deleted its data retain it.
 const MAX_REMOVALS: usize = 1024;
+/// How long workers retain the data of a removed app.
 const RETENTION_MS: u64 = RETENTION_DAYS * 24 * 3600 * 1000;
 
 impl Flows {
@@ -57,6 +58,7 @@ impl Flows {
         self.last_revision
     }
 
+    /// Removes an app, and schedules the deletion of its data after the retention period.
     pub(crate) fn remove_app_keeping_data(&mut self, ctx: ApplyContext, app: &str) -> Outcome {
         self.remove_app(app)?;
         if self.tracks_data() {
@@ -87,6 +89,7 @@ impl Flows {
         }
     }
 
+    /// Records an app's removal under a new revision, and removes the app's data locations.
     fn record_removal(&mut self, ctx: ApplyContext, app: &str, deletion: Deletion) {
         let revision = self.next_revision(ctx);
         self.locations.remove_where(|location| location.app == app);

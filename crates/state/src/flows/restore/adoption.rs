@@ -12,6 +12,7 @@ use longshore_wire::task::{TaskState, TaskStatus};
 use longshore_wire::{Code, Failure, NodeId, TaskId};
 use std::collections::BTreeSet;
 
+/// The instance name in a task id, which is the part before the last dash.
 pub(crate) fn instance_of(task: &TaskId) -> &str {
     task.as_str().rsplit_once('-').map_or("", |(instance, _)| instance)
 }
@@ -37,6 +38,7 @@ impl Flows {
         is_adoptable.then_some(instance)
     }
 
+    /// After a restore, records the reported exclusive tasks without a lease as confirmed on this worker.
     pub(crate) fn adopt_tasks(&mut self, worker: NodeId, reported: &[TaskStatus]) {
         for status in reported {
             let (Some(instance), Some(node)) = (self.adopting_instance(worker, status), self.node(worker)) else {
@@ -68,8 +70,9 @@ impl Flows {
     /// workers from the snapshot, where their data is.
     pub(crate) fn release_instance(&mut self, ctx: ApplyContext, name: &str) -> Outcome {
         if self.active_instance(name)?.adopt_after.is_none() {
-            let message =
-                format!("the instance '{name}' is not waiting after a restore; see `longshore flow show {name}`");
+            let message = format!(
+                "cannot release the instance '{name}': it is not waiting after a restore; see `longshore flow show {name}`"
+            );
             return Err(Failure::new(Code::Conflict, message));
         }
         let new_revision = self.next_revision(ctx);
@@ -92,6 +95,7 @@ impl Flows {
         self.end_adoption_if_complete(name);
     }
 
+    /// Ends adoption and removes the unconfirmed tasks, once confirmed tasks cover all of the instance's work.
     pub(super) fn end_adoption_if_complete(&mut self, name: &str) {
         if self.instance(name).is_some_and(|instance| self.unclaimed_count(instance) == 0) {
             for node in self.unconfirmed_workers(name) {
@@ -115,16 +119,19 @@ impl Flows {
             .saturating_sub(instance.completed + self.confirmed_tasks(instance).count())
     }
 
+    /// The partitions that are neither completed nor held by a task confirmed since the restore.
     fn unclaimed_partitions(&self, instance: &Instance) -> BTreeSet<u32> {
         let Distribution::Partitions(count) = instance.on else { return BTreeSet::new() };
         let held: BTreeSet<u32> = self.confirmed_tasks(instance).flat_map(Task::held_partitions).collect();
         (0..count).filter(|number| !held.contains(number) && !instance.completed_partitions.contains(number)).collect()
     }
 
+    /// The instance's assigned tasks, except those that are still unconfirmed after a restore.
     fn confirmed_tasks(&self, instance: &Instance) -> impl Iterator<Item = &Task> {
         self.tasks_of_instance(&instance.name).filter(|task| task.assigned && !task.unconfirmed)
     }
 
+    /// The workers that have not reported their task of this instance since a restore.
     fn unconfirmed_workers(&self, instance: &str) -> Vec<NodeId> {
         self.tasks_of_instance(instance).filter(|task| task.unconfirmed).map(|task| task.node).collect()
     }

@@ -49,6 +49,7 @@ impl Flows {
         }
     }
 
+    /// Records the reported runs that started after the restored snapshot, and that this worker has their newest data.
     pub(crate) fn record_lost_runs(&mut self, worker: NodeId, reported: &[TaskStatus]) {
         for status in reported {
             if !self.is_later_run(status) {
@@ -114,6 +115,7 @@ impl Flows {
         self.record_lost_run_data(name, worker);
     }
 
+    /// Records that `worker` has the data of an `--on one` instance, because it ran there after the restored snapshot.
     fn record_lost_run_data(&mut self, name: &str, worker: NodeId) {
         if let Some(instance) = self.instance(name).filter(|instance| instance.on == Distribution::One) {
             let app = instance.app.clone();

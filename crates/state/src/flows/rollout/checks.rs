@@ -55,6 +55,7 @@ impl Flows {
         Ok(Specification { version, args, on: start.on, selector, when_lost, ..instance.base_spec() })
     }
 
+    /// Checks that the instance can be rolled out to the specification with this number.
     pub(super) fn check_target(&self, instance: &Instance, number: u32) -> Result<(), Failure> {
         let target = instance.specification(number);
         let version = target.version;
@@ -100,7 +101,9 @@ impl Flows {
         let name = &instance.name;
         let selector = &target.selector;
         if instance.adopt_after.is_some() {
-            return Some(format!("the instance '{name}' is waiting after a restore; see `longshore flow show {name}`"));
+            return Some(format!(
+                "cannot move the tasks of '{name}': the instance is waiting for its workers to report after a restore; see `longshore flow show {name}`"
+            ));
         }
         let mut unleased =
             self.placed_tasks(instance).filter(|(task, _)| !task.leased && !placement.is_compatible(task));
@@ -142,6 +145,7 @@ impl Flows {
         })
     }
 
+    /// Looks up the instance's flow in an app version. Fails with `NotFound` if either is missing.
     fn find_flow(&self, instance: &Instance, version: u32) -> Result<&Flow, Failure> {
         let Instance { app, flow, .. } = instance;
         let message =

@@ -20,7 +20,9 @@ use std::collections::BTreeSet;
 pub(super) struct TargetPlacement<'a> {
     selector: Selector,
     pub(super) runtime: &'a String,
+    /// The feature level that a worker must support.
     level: u32,
+    /// The number of tasks or partitions.
     on: Distribution,
     when_lost: WhenLost,
 }
@@ -39,6 +41,7 @@ impl<'a> TargetPlacement<'a> {
         })
     }
 
+    /// Whether the target's selector matches this worker.
     pub(super) fn matches(&self, node: &Node) -> bool {
         self.selector.matches(node, node.state)
     }

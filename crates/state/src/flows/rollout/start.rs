@@ -32,7 +32,7 @@ pub struct Update {
     pub selector: Option<String>,
     /// What happens to a task whose worker is lost.
     pub when_lost: Option<WhenLost>,
-    /// See [`Instance::managed_by`].
+    /// The `name` of the apply file that manages the instance.
     #[serde(rename = "owner")]
     pub managed_by: Option<String>,
     pub options: UpgradeOptions,
@@ -82,6 +82,7 @@ impl Flows {
         }
     }
 
+    /// Starts a rollout of an instance to another app version, or a rollback to its previous specification.
     pub(crate) fn upgrade(
         &mut self,
         ctx: ApplyContext,
@@ -104,6 +105,7 @@ impl Flows {
         self.roll_out(ctx, instance, to, options, target == UpgradeTarget::Previous)
     }
 
+    /// Validates a change to an instance's specification, and starts its rollout.
     pub(crate) fn update(&mut self, ctx: ApplyContext, update: &Update) -> Outcome {
         let name = &update.instance;
         let mut instance = self.with_stored_specs(self.active_instance(name)?);
@@ -193,6 +195,7 @@ impl Flows {
         self.start_rollout(ctx, instance, Rollout { is_rollback: true, undoes, ..rollout })
     }
 
+    /// Builds a rollout to specification `to` under a new revision, without starting it.
     fn new_rollout(&mut self, ctx: ApplyContext, instance: &Instance, to: u32, options: UpgradeOptions) -> Rollout {
         let revision = self.next_revision(ctx);
         Rollout {
@@ -215,6 +218,7 @@ impl Flows {
         }
     }
 
+    /// Stores a rollout in its instance, and starts the first wave.
     fn start_rollout(&mut self, ctx: ApplyContext, mut instance: Instance, rollout: Rollout) -> Outcome {
         self.mark_rolled_back(&instance, rollout.to);
         let start =

@@ -16,19 +16,23 @@ use std::collections::BTreeSet;
 struct Wave {
     /// The tasks on these workers get the target specification without a restart.
     unchanged: Vec<NodeId>,
+    /// The workers whose tasks are restarted with the target specification.
     replaced: Vec<NodeId>,
     /// For exclusive tasks only the length matters, because the placer chooses the workers.
     added: Vec<NodeId>,
+    /// The workers whose tasks are unassigned.
     removed: Vec<NodeId>,
 }
 
 impl Wave {
+    /// The number of tasks that the wave replaces, adds or removes.
     const fn len(&self) -> usize {
         self.replaced.len() + self.added.len() + self.removed.len()
     }
 }
 
 impl Flows {
+    /// Records the result of a rollout wave, then starts the next wave, or completes or fails the rollout.
     pub(crate) fn end_wave(&mut self, ctx: ApplyContext, result: &WaveResult) -> Outcome {
         let name = &result.instance;
         let mut instance = self.find_instance(name)?.clone();

@@ -11,7 +11,8 @@ use std::sync::Arc;
 const MAX_RELEASE_BYTES: usize = 64;
 /// Maximum number of runtimes per worker.
 const MAX_RUNTIMES: usize = 16;
-/// Kept small because the owner of a disconnected worker repeatedly resolves each of its addresses.
+/// Maximum number of addresses per worker. Kept small because the owner of a disconnected worker repeatedly resolves
+/// each of its addresses.
 const MAX_WORKER_ADDRESSES: usize = 4;
 const MAX_CONTROL_ADDRESSES: usize = 16;
 /// Size limit of a node's runtime list, and of its address list.
@@ -21,9 +22,13 @@ const MAX_LIST_BYTES: usize = 1024;
 pub const DEFAULT_WORKERS_PER_CREDENTIAL: u32 = 16_384;
 
 impl Nodes {
+    /// Sets how many workers may register with one credential; `None` restores the default.
     pub(crate) fn set_worker_limit(&mut self, workers: Option<u32>) -> Outcome {
         if workers == Some(0) {
-            return Err(Failure::new(Code::Invalid, "a limit of 0 would reject every new worker; set at least 1"));
+            return Err(Failure::new(
+                Code::Invalid,
+                "the worker limit must be at least 1; 0 would reject every new worker",
+            ));
         }
         if let Some(cluster) = &mut self.cluster {
             Arc::make_mut(cluster).worker_limit = workers;

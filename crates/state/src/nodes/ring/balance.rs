@@ -9,6 +9,7 @@ use longshore_wire::NodeId;
 /// One owner's load while a distribution is being computed.
 struct Load {
     owner: NodeId,
+    /// The number of workers in the owner's slots.
     workers: u32,
     /// The indexes of the owner's slots that have workers.
     busy: Vec<usize>,
@@ -17,6 +18,7 @@ struct Load {
 }
 
 impl Load {
+    /// The number of slots that the owner has.
     fn slots(&self) -> usize {
         self.busy.len() + self.empty.len()
     }

@@ -24,15 +24,20 @@ pub(super) enum Grammar {
 /// A word or an operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Token<'a> {
+    /// An opening parenthesis.
     Open,
+    /// A closing parenthesis.
     Close,
     And,
     Or,
     Not,
     Equal,
     NotEqual,
+    /// `~`, a glob match.
     Like,
+    /// `!~`, a negated glob match.
     NotLike,
+    /// `<`, `<=`, `>` or `>=`, with the orderings that satisfy it.
     Order(&'static [Ordering]),
     Word(&'a str),
     Quoted(&'a str),
@@ -50,7 +55,7 @@ const OPERATORS: [(&str, Token<'static>); 8] = [
     ("~", Token::Like),
 ];
 
-/// Tried before [`OPERATORS`].
+/// The operators that the extended grammar adds. They are tried before `OPERATORS`.
 const EXTENDED_OPERATORS: [(&str, Token<'static>); 6] = [
     ("==", Token::Equal),
     ("!~", Token::NotLike),
@@ -60,7 +65,7 @@ const EXTENDED_OPERATORS: [(&str, Token<'static>); 6] = [
     (">", Token::Order(&[Ordering::Greater])),
 ];
 
-/// An error holds the byte offset and a message.
+/// The result of a parsing step. An error holds the byte offset and a message.
 type ParseResult<T> = Result<T, (usize, String)>;
 
 /// Parses a selector; `None` if it is empty.
@@ -83,7 +88,9 @@ pub(super) fn parse(text: &str, grammar: Grammar) -> Result<Option<Expr>, Failur
     match parser.tokens.first() {
         None => Ok(Some(expr)),
         Some((offset, Token::Close)) => Err(to_failure((*offset, "unmatched closing parenthesis".to_owned()))),
-        Some((offset, _)) => Err(to_failure((*offset, "write && (and) or || (or) between two conditions".to_owned()))),
+        Some((offset, _)) => {
+            Err(to_failure((*offset, "expected && (and) or || (or) between two conditions".to_owned())))
+        }
     }
 }
 
@@ -129,7 +136,7 @@ fn tokenize(text: &str, grammar: Grammar) -> ParseResult<Vec<(usize, Token<'_>)>
             tokens.push((offset, Token::Quoted(&rest[1..=length])));
             offset += length + 2;
         } else if let '&' | '|' | ',' = next {
-            return Err((offset, "write && for `and`, || for `or`".to_owned()));
+            return Err((offset, "unknown operator; write && for `and`, || for `or`".to_owned()));
         } else {
             let is_delimiter = |character: char| character.is_whitespace() || delimiters.contains(character);
             let length = rest.find(is_delimiter).unwrap_or(rest.len());
@@ -162,6 +169,7 @@ impl<'a> Parser<'a> {
         Some(first.1)
     }
 
+    /// Skips the next token if it is `expected`, and returns whether it was.
     fn consume(&mut self, expected: Token<'_>) -> bool {
         let found = self.peek() == Some(expected);
         if found {
@@ -175,6 +183,7 @@ impl<'a> Parser<'a> {
         self.tokens.first().map_or(self.end, |(offset, _)| *offset)
     }
 
+    /// Parses operands joined by `||`.
     fn parse_any(&mut self, depth: usize) -> ParseResult<Expr> {
         let first = self.parse_all(depth)?;
         let mut operands = vec![first];
@@ -184,6 +193,7 @@ impl<'a> Parser<'a> {
         Ok(if operands.len() == 1 { operands.remove(0) } else { Expr::Any(operands) })
     }
 
+    /// Parses operands joined by `&&`.
     fn parse_all(&mut self, depth: usize) -> ParseResult<Expr> {
         let first = self.parse_term(depth)?;
         let mut operands = vec![first];
@@ -193,10 +203,11 @@ impl<'a> Parser<'a> {
         Ok(if operands.len() == 1 { operands.remove(0) } else { Expr::All(operands) })
     }
 
+    /// Parses a negation, a parenthesized expression, or a test of one label or field.
     fn parse_term(&mut self, depth: usize) -> ParseResult<Expr> {
         let offset = self.offset();
         if depth > MAX_DEPTH {
-            return Err((offset, format!("more than {MAX_DEPTH} parentheses and ! are nested")));
+            return Err((offset, format!("parentheses and `!` are nested more than {MAX_DEPTH} levels deep")));
         }
         match self.next() {
             Some(Token::Not) => Ok(Expr::Not(Box::new(self.parse_term(depth + 1)?))),
@@ -259,7 +270,10 @@ impl<'a> Parser<'a> {
             Some(Token::Word(value)) => (value, false),
             Some(Token::Quoted(value)) => (value, true),
             Some(Token::Order(_)) => {
-                return Err((offset, "the operators are =, ==, !=, ~, !~, <, <=, > and >=".to_owned()));
+                return Err((
+                    offset,
+                    "unknown operator; the valid operators are =, ==, !=, ~, !~, <, <=, > and >=".to_owned(),
+                ));
             }
             _ => return Err((offset, "a value is missing".to_owned())),
         };
@@ -309,6 +323,7 @@ impl Field {
         }
     }
 
+    /// Rejects a value that the field can never have.
     fn check(self, value: &str) -> Result<(), String> {
         let values = self.values();
         if values.is_empty() || values.iter().any(|allowed| allowed == value) {
@@ -317,6 +332,7 @@ impl Field {
         Err(format!("`{value}` is not one of {}", values.join(", ")))
     }
 
+    /// An example value of the field, for error messages.
     const fn example(self) -> &'static str {
         match self {
             Self::Name => "edge-7",

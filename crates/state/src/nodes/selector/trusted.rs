@@ -49,6 +49,8 @@ impl Node {
 }
 
 impl Expr {
+    /// Whether the expression is definitely true for these labels. Comparisons with fields or missing labels are
+    /// unknown.
     fn matches_labels(&self, labels: &Labels) -> bool {
         let leaf = |expr: &Self| match expr {
             Self::Has(label) => Some(labels.get(label).is_some()),
@@ -63,6 +65,7 @@ impl Expr {
         self.evaluate(&leaf) == Some(true)
     }
 
+    /// Whether the expression compares a node field, such as `name`, rather than only labels.
     fn has_field(&self) -> bool {
         match self {
             Self::Any(operands) | Self::All(operands) => operands.iter().any(Self::has_field),
