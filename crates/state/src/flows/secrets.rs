@@ -168,7 +168,7 @@ impl Flows {
             return format!("the task's secret is missing; run `longshore secret put {app}/{name}`");
         }
         format!(
-            "the task's secret has no value for '{}'; run `longshore secret put {app}/{name}`, or set the worker's site with `longshore node label` (labels from the worker's configuration are ignored)",
+            "the task's secret has no value for '{}'; run `longshore secret put {app}/{name}`, or set the worker's site with `longshore node label` (labels in the worker's own configuration do not count)",
             node.name
         )
     }
