@@ -62,18 +62,18 @@ struct Validator<'a> {
 }
 
 impl Validator<'_> {
-    fn missing(&self, key: &'static str, reason: &'static str, example: &'static str) -> ConfigError {
+    fn missing_key_error(&self, key: &'static str, reason: &'static str, example: &'static str) -> ConfigError {
         ConfigError::Missing { path: self.path.to_owned(), key, reason, example }
     }
 
-    fn conflict(&self, key: &'static str, message: impl Into<String>) -> ConfigError {
+    fn conflict_error(&self, key: &'static str, message: impl Into<String>) -> ConfigError {
         ConfigError::Conflict { path: self.path.to_owned(), key, message: message.into() }
     }
 
     /// Fails with the first rule that is violated. A rule is a key, whether it is violated, and a message.
     fn check_rules<const N: usize>(&self, rules: [(&'static str, bool, &str); N]) -> Result<(), ConfigError> {
         match rules.into_iter().find(|(_, violated, _)| *violated) {
-            Some((key, _, message)) => Err(self.conflict(key, message)),
+            Some((key, _, message)) => Err(self.conflict_error(key, message)),
             None => Ok(()),
         }
     }
@@ -113,7 +113,7 @@ impl Validator<'_> {
             ),
         ];
         match rules.into_iter().find(|(_, missing, ..)| *missing) {
-            Some((key, _, reason, example)) => Err(self.missing(key, reason, example)),
+            Some((key, _, reason, example)) => Err(self.missing_key_error(key, reason, example)),
             None => Ok(()),
         }
     }
@@ -131,7 +131,7 @@ impl Validator<'_> {
         for (key, name) in names.into_iter().chain(runtimes) {
             if !(1..=64).contains(&name.len()) || !name.bytes().all(is_allowed) || name.starts_with('-') {
                 let message = format!("'{name}' must be 1 to 64 letters, digits, - _ or ., and must not start with -");
-                return Err(self.conflict(key, message));
+                return Err(self.conflict_error(key, message));
             }
         }
         Ok(())
@@ -141,17 +141,21 @@ impl Validator<'_> {
         let tls = &config.tls;
         match (&tls.cert_file, &tls.key_file) {
             (Some(_), None) => {
-                return Err(self.missing("tls.key_file", "cert_file requires a private key", "key_file = \"tls.key\""));
+                return Err(self.missing_key_error(
+                    "tls.key_file",
+                    "cert_file requires a private key",
+                    "key_file = \"tls.key\"",
+                ));
             }
             (None, None) if tls.key_password_file.is_some() => {
-                return Err(self.missing(
+                return Err(self.missing_key_error(
                     "tls.key_file",
                     "key_password_file requires a key to decrypt",
                     "key_file = \"tls.key\"",
                 ));
             }
             (None, Some(_)) => {
-                return Err(self.missing(
+                return Err(self.missing_key_error(
                     "tls.cert_file",
                     "key_file requires a certificate",
                     "cert_file = \"tls.crt\"",
@@ -160,12 +164,16 @@ impl Validator<'_> {
             _ => {}
         }
         match tls.verify {
-            TlsVerify::Ca if tls.ca_file.is_none() => {
-                Err(self.missing("tls.ca_file", "verify = \"ca\" requires CA certificates", "ca_file = \"ca.pem\""))
-            }
-            TlsVerify::Pin if tls.pin_file.is_none() => {
-                Err(self.missing("tls.pin_file", "verify = \"pin\" requires a certificate", "pin_file = \"peer.pem\""))
-            }
+            TlsVerify::Ca if tls.ca_file.is_none() => Err(self.missing_key_error(
+                "tls.ca_file",
+                "verify = \"ca\" requires CA certificates",
+                "ca_file = \"ca.pem\"",
+            )),
+            TlsVerify::Pin if tls.pin_file.is_none() => Err(self.missing_key_error(
+                "tls.pin_file",
+                "verify = \"pin\" requires a certificate",
+                "pin_file = \"peer.pem\"",
+            )),
             _ => Ok(()),
         }
     }
@@ -180,7 +188,7 @@ impl Validator<'_> {
             format!("must be odd and at most {MAX_VOTERS}; an even number of voters adds no fault tolerance");
         if let Some(dir) = config.worker.files.iter().find(|dir| !dir.is_absolute()) {
             let message = format!("'{}' must be an absolute path, for example \"/srv/data\"", dir.display());
-            return Err(self.conflict("worker.files", message));
+            return Err(self.conflict_error("worker.files", message));
         }
         self.check_rules([
             (

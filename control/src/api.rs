@@ -93,11 +93,11 @@ pub(crate) struct Context {
     pub(crate) files: Files,
     pub(crate) secret_keys: SecretKeys,
     /// Upgrades the binaries of control nodes.
-    pub(crate) binaries: ControlUpgrader,
+    pub(crate) control_upgrader: ControlUpgrader,
     /// Connects to workers that listen for control nodes.
     pub(crate) dialer: WorkerDialer,
     /// Reports which credentials are in use, and rotates and revokes them.
-    pub(crate) credentials: CredentialUsage,
+    pub(crate) credential_usage: CredentialUsage,
     pub(crate) dashboard: Dashboard,
     pub(crate) request_metrics: RequestMetrics,
     pub(crate) event_readers: EventReaders,

@@ -88,9 +88,9 @@ pub struct ControlNode {
     dir: DataDir,
     lifecycle: Lifecycle,
     /// Moves this node's workers to other control nodes before it stops.
-    drain: WorkerHandover,
-    api: Vec<ApiListen>,
-    listening: Vec<(Transport, SocketAddr)>,
+    handover: WorkerHandover,
+    api_addresses: Vec<ApiListen>,
+    listen_addresses: Vec<(Transport, SocketAddr)>,
 }
 
 impl ControlNode {
@@ -110,7 +110,7 @@ impl ControlNode {
             node: dir.node(),
             name: options.node_name,
             boot: RequestId::from(Ulid::generate()),
-            addresses: sockets.addresses.clone(),
+            addresses: sockets.advertised_addresses.clone(),
             release: options.release,
             level: options.feature_level.unwrap_or(LEVEL).min(LEVEL),
         };
@@ -149,7 +149,7 @@ impl ControlNode {
             dir: dir.path().to_owned(),
             registration,
             identity,
-            schedule: Schedule::new(options.snapshots, options.cluster.clone()),
+            snapshot_schedule: Schedule::new(options.snapshots, options.cluster.clone()),
             cluster: options.cluster,
             max_sessions: options.max_sessions,
             timers: options.timers,
@@ -165,19 +165,19 @@ impl ControlNode {
             bootstrap: options.bootstrap,
         };
         let api = sockets.api.iter().map(ApiListener::address).collect();
-        let listening = sockets.listening.clone();
+        let listening = sockets.bound_addresses.clone();
         let drain = core.start_remaining(sockets, leave_requests).await?;
-        Ok(Self { dir, lifecycle, drain, api, listening })
+        Ok(Self { dir, lifecycle, handover: drain, api_addresses: api, listen_addresses: listening })
     }
 
     /// Returns the addresses on which the API listens.
     pub fn api_addresses(&self) -> &[ApiListen] {
-        &self.api
+        &self.api_addresses
     }
 
     /// Returns the addresses that accept workers and control nodes, including the ports that the OS assigned.
     pub fn listen_addresses(&self) -> Vec<(Transport, SocketAddr)> {
-        self.listening.clone()
+        self.listen_addresses.clone()
     }
 
     /// Returns the node's persistent id.
@@ -187,15 +187,15 @@ impl ControlNode {
 
     /// Resolves when the node has caught up with the Raft group: it has applied everything that was committed recently.
     pub async fn wait_until_caught_up(&self) {
-        while !self.drain.group.is_fresh() {
+        while !self.handover.group.is_fresh() {
             tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
         }
     }
 
     /// Returns the shortest task lease that would expire while this node is down. That applies only with one or two
     /// voters, which have no quorum without this node.
-    pub fn sustained_lease(&self) -> Option<LeaseLength> {
-        let group = &self.drain.group;
+    pub fn shortest_lease_at_risk(&self) -> Option<LeaseLength> {
+        let group = &self.handover.group;
         let shortest = group.state().tasks().filter(|task| task.leased && !task.is_done()).map(|task| task.lease).min();
         if group.status().voters.len() < 3 { shortest } else { None }
     }
@@ -216,8 +216,8 @@ impl ControlNode {
 
     /// Shuts the node down gracefully, within about `timeout`. Calling it again has no effect.
     pub async fn stop(&self, timeout: Duration) {
-        let WorkerHandover { group, peers, .. } = &self.drain;
-        self.drain.run(timeout / 3).await;
+        let WorkerHandover { group, peers, .. } = &self.handover;
+        self.handover.run(timeout / 3).await;
         group.transfer_leadership(timeout / 4).await;
         if !self.lifecycle.stop(timeout).await {
             tracing::warn!(?timeout, "some control node components did not stop in time");

@@ -153,7 +153,7 @@ impl Peers {
         if let Some(reason) = self.ban_reason(link.peer.node) {
             self.reject(link, reason);
         } else if self.0.stop.is_cancelled() {
-            self.reject(link, stopping());
+            self.reject(link, stopping_failure());
         } else {
             serve::start(self, link);
         }
@@ -249,7 +249,7 @@ impl Peers {
         body: impl Into<Bytes>,
         timeout: Duration,
     ) -> Result<Bytes, Failure> {
-        let session = self.session(node).ok_or_else(|| no_session(node))?;
+        let session = self.session(node).ok_or_else(|| no_session_failure(node))?;
         session.request(class, body, timeout).await
     }
 
@@ -263,7 +263,7 @@ impl Peers {
         head: impl Into<Head<'_>>,
         body: impl Into<Bytes>,
     ) -> Result<Stream, Failure> {
-        let session = self.session(node).ok_or_else(|| no_session(node))?;
+        let session = self.session(node).ok_or_else(|| no_session_failure(node))?;
         session.open(head, body).await
     }
 
@@ -278,7 +278,7 @@ impl Peers {
         self.0.stop.cancel();
         for session in self.sessions() {
             session.close(CloseInfo {
-                reason: stopping(),
+                reason: stopping_failure(),
                 retry_after: Some(STOP_RETRY_AFTER),
                 redirect_to: Vec::new(),
             });
@@ -313,11 +313,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn stopping() -> Failure {
+fn stopping_failure() -> Failure {
     Failure::new(Code::Unavailable, "this control node is stopping")
 }
 
-fn no_session(node: NodeId) -> Failure {
+fn no_session_failure(node: NodeId) -> Failure {
     Failure::new(Code::Unavailable, format!("no session with control node {node} now"))
 }
 

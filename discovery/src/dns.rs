@@ -28,7 +28,7 @@ pub struct Answer {
     /// The records of the requested type.
     pub records: Vec<RData>,
     /// The reason to report if `records` is empty.
-    pub missing: &'static str,
+    pub missing_reason: &'static str,
     /// The aliases (CNAME) that led to the records, in order.
     pub aliases: Vec<String>,
     /// The shortest TTL in the answer, or the negative caching TTL for a missing record (RFC 2308).
@@ -65,7 +65,7 @@ impl NameServers {
     /// Queries the servers in turn until one answers.
     async fn query(&self, name: &str, kind: RecordType) -> Result<Answer, String> {
         let Ok(mut name) = Name::from_ascii(name) else {
-            return Ok(Answer { missing: "not a valid DNS name", ..Answer::default() });
+            return Ok(Answer { missing_reason: "not a valid DNS name", ..Answer::default() });
         };
         // No search domains: a cluster's name must mean the same on every machine.
         name.set_fqdn(true);
@@ -131,7 +131,11 @@ async fn lookup(resolver: &TokioResolver, name: &Name, kind: RecordType) -> Resu
         Err(NetError::Dns(DnsError::NoRecordsFound(no_records))) => {
             let is_nxdomain = no_records.response_code == ResponseCode::NXDomain;
             let missing = if is_nxdomain { "no such name" } else { "no such record" };
-            return Ok(Answer { missing, ttl: no_records.negative_ttl.map(seconds), ..Answer::default() });
+            return Ok(Answer {
+                missing_reason: missing,
+                ttl: no_records.negative_ttl.map(seconds),
+                ..Answer::default()
+            });
         }
         result => result?,
     };
@@ -139,7 +143,7 @@ async fn lookup(resolver: &TokioResolver, name: &Name, kind: RecordType) -> Resu
     let alias = |data: &RData| if let RData::CNAME(target) = data { Some(to_hostname(&target.0)) } else { None };
     Ok(Answer {
         records: records.iter().map(|record| &record.data).filter(|data| data.record_type() == kind).cloned().collect(),
-        missing: "no such record",
+        missing_reason: "no such record",
         aliases: records.iter().filter_map(|record| alias(&record.data)).collect(),
         ttl: records.iter().map(|record| seconds(record.ttl)).min(),
     })

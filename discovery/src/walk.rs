@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// Maximum number of records used from one NAPTR or SRV answer. A cluster has a handful of control nodes, so a zone
 /// that lists more is broken or hostile, and each name costs a query.
-const MAX_NAMES: usize = 32;
+const MAX_RECORDS_PER_ANSWER: usize = 32;
 /// Maximum number of endpoints in one resolution. A zone that yields more is broken or hostile.
 const MAX_ENDPOINTS: usize = 256;
 /// Maximum number of NAPTR records that one walk follows.
@@ -134,7 +134,7 @@ impl Walk<'_> {
         let mut annotated = Vec::new();
         for record in records {
             let next = match order::next_lookup(&record) {
-                Ok(_) if rules.len() >= MAX_NAMES => Err("skipped: too many records"),
+                Ok(_) if rules.len() >= MAX_RECORDS_PER_ANSWER => Err("skipped: too many records"),
                 result => result,
             };
             annotated.push(annotate(&record, next.map(describe_lookup)));
@@ -161,7 +161,7 @@ impl Walk<'_> {
         let mut annotated = Vec::new();
         for record in &records {
             let mut skip_reason = order::srv_skip_reason(record);
-            if skip_reason.is_none() && targets.len() == MAX_NAMES {
+            if skip_reason.is_none() && targets.len() == MAX_RECORDS_PER_ANSWER {
                 skip_reason = Some("skipped: too many records");
             }
             annotated.push(annotate(record, skip_reason.map_or(Ok(String::new()), Err)));
@@ -257,7 +257,7 @@ impl Walk<'_> {
                 self.first_error.get_or_insert_with(|| format!("{query}: {reason}"));
                 Outcome::Failed(reason)
             }
-            None if answer.records.is_empty() => Outcome::Missing(answer.missing.to_owned()),
+            None if answer.records.is_empty() => Outcome::Missing(answer.missing_reason.to_owned()),
             None => Outcome::Records(Vec::new()),
         };
         self.resolution.steps.push(Step { query, outcome, aliases: answer.aliases, ttl: answer.ttl, note: None });

@@ -36,8 +36,8 @@ pub(crate) async fn app(globals: &Globals, args: App) -> anyhow::Result<()> {
             })?;
             if upgrade { flow::upgrade_all(&remote.api, &deployed, &waves).await } else { Ok(()) }
         }
-        App::List(reading) => list(&remote().await?, reading).await,
-        App::Show { app: AppName { app }, read_options: reading } => show(&remote().await?, &app, reading).await,
+        App::List(read_options) => list(&remote().await?, read_options).await,
+        App::Show { app: AppName { app }, read_options } => show(&remote().await?, &app, read_options).await,
         App::Remove { app: AppName { app }, purge } => {
             let remote = remote().await?;
             let removed = remote.api.call(apps::REMOVE, [&app]).query(&RemoveAppQuery { purge }).await?;
@@ -210,8 +210,8 @@ pub(super) async fn upload(client: &Client, mut archive: File, source: &Path) ->
 }
 
 /// Runs `longshore app list`.
-async fn list(remote: &Remote, reading: ReadOptions) -> anyhow::Result<()> {
-    let apps = remote.fetch(remote.api.call(apps::LIST, []).query(&reading.into()), reading).await?;
+async fn list(remote: &Remote, read_options: ReadOptions) -> anyhow::Result<()> {
+    let apps = remote.fetch(remote.api.call(apps::LIST, []).query(&read_options.into()), read_options).await?;
     remote.print(&apps, |apps| {
         let mut table = Table::new(&["APP", "VERSION", "FLOWS", "SIZE", "(SHA256)"], remote.wide());
         for app in apps {
@@ -228,8 +228,8 @@ async fn list(remote: &Remote, reading: ReadOptions) -> anyhow::Result<()> {
 }
 
 /// Runs `longshore app show`.
-async fn show(remote: &Remote, app: &str, reading: ReadOptions) -> anyhow::Result<()> {
-    let app = remote.fetch(remote.api.call(apps::SHOW, [app]).query(&reading.into()), reading).await?;
+async fn show(remote: &Remote, app: &str, read_options: ReadOptions) -> anyhow::Result<()> {
+    let app = remote.fetch(remote.api.call(apps::SHOW, [app]).query(&read_options.into()), read_options).await?;
     remote.print(&app, |app| {
         let version = &app.version.to_string();
         for (name, text) in

@@ -58,9 +58,9 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
         }
         Flow::Run(args) => schedule::run(remote, args).await,
         Flow::Stop(args) => stop(remote, args).await,
-        Flow::Pause(args) => change(remote, args, instances::PAUSE, ["pausing", "paused"]).await,
-        Flow::Release(args) => change(remote, args, instances::RELEASE, ["starting", "started"]).await,
-        Flow::Resume(args) => change(remote, args, instances::RESUME, ["resuming", "resumed"]).await,
+        Flow::Pause(args) => change_state(remote, args, instances::PAUSE, ["pausing", "paused"]).await,
+        Flow::Release(args) => change_state(remote, args, instances::RELEASE, ["starting", "started"]).await,
+        Flow::Resume(args) => change_state(remote, args, instances::RESUME, ["resuming", "resumed"]).await,
         Flow::Upgrade { instance: InstanceName { instance }, to, waves } => {
             remote.print(&run_rollout(&remote.api, &instance, RolloutKind::Upgrade(to), &waves).await?, |_| Ok(()))
         }
@@ -93,7 +93,7 @@ async fn stop(remote: &Remote, args: StateChange) -> anyhow::Result<()> {
 }
 
 /// Pauses, resumes or releases an instance through `route`, and with `--wait` waits for its tasks.
-async fn change(
+async fn change_state(
     remote: &Remote,
     args: StateChange,
     route: Route<1, (), Json<Empty>, Json<Instance>>,
@@ -238,7 +238,7 @@ fn show(remote: &Remote, instance: &Instance) -> anyhow::Result<()> {
     let rollout_rows = owner.into_iter().chain(rolled_back).chain(upgrade);
     let pending = describe_pending(instance).map(|reason| ("pending", reason));
     let lease = lease_length(instance).map(|length| ("lease", length.to_string()));
-    let rows = rows.into_iter().chain(lease).chain(schedule::rows(instance));
+    let rows = rows.into_iter().chain(lease).chain(schedule::schedule_rows(instance));
     for (name, value) in rows.chain(rollout_rows).chain(pending).chain(warnings(instance)) {
         output::line(&format!("{name:<9}  {value}"))?;
     }

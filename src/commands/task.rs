@@ -22,14 +22,14 @@ pub(crate) async fn task(remote: &Remote, args: Args) -> anyhow::Result<()> {
             let task = remote.fetch(remote.api.call(tasks::SHOW, [&task]).query(&reading.into()), reading).await?;
             remote.print(&task, node::print_fields)
         }
-        Args::Restart { task } => change(remote, &task, tasks::RESTART, "restarting").await,
-        Args::Stop { task } => change(remote, &task, tasks::STOP, "stopping").await,
+        Args::Restart { task } => restart_or_stop(remote, &task, tasks::RESTART, "restarting").await,
+        Args::Stop { task } => restart_or_stop(remote, &task, tasks::STOP, "stopping").await,
         Args::Logs(args) => logs::logs(remote, &args).await,
     }
 }
 
 /// Restarts or stops a task through `route`. `progressive` is the verb to print, such as `stopping`.
-async fn change(
+async fn restart_or_stop(
     remote: &Remote,
     task: &str,
     route: Route<1, (), (), Json<TaskChanged>>,

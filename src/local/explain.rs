@@ -45,7 +45,8 @@ pub(super) struct StepJson<'a> {
     aliases: &'a [String],
     records: Vec<RecordJson<'a>>,
     /// Set if the lookup returned no records.
-    nothing: Option<NoRecords<'a>>,
+    #[serde(rename = "nothing")]
+    no_records: Option<NoRecords<'a>>,
     ttl_s: Option<u64>,
     /// The rule by which records are selected from the response.
     rule: Option<&'a str>,
@@ -83,7 +84,7 @@ pub(super) fn json(step: &Step) -> StepJson<'_> {
         question: &step.query,
         aliases: &step.aliases,
         records: records.collect(),
-        nothing,
+        no_records: nothing,
         ttl_s: step.ttl.map(|ttl| ttl.as_secs()),
         rule: step.note,
     }

@@ -34,9 +34,10 @@ struct Voter {
 struct RecoveryReport {
     /// The node's state before the recovery.
     #[serde(flatten)]
-    remains: NodeStateJson,
+    previous_state: NodeStateJson,
     /// The recovered node, which is now the only member of the cluster.
-    founded: RecoveredNodeJson,
+    #[serde(rename = "founded")]
+    recovered: RecoveredNodeJson,
     review: RestoreReview,
 }
 
@@ -47,7 +48,8 @@ struct RecoveredNodeJson {
     /// The Raft log index at which the recovered cluster starts.
     index: u64,
     /// The directory that holds the node's data from before the recovery.
-    kept: Option<PathBuf>,
+    #[serde(rename = "kept")]
+    backup_dir: Option<PathBuf>,
 }
 
 /// Runs `longshore recover`. Without `--accept-lost-writes`, only prints the node's state and fails.
@@ -71,8 +73,8 @@ pub(crate) async fn recover(args: &Recover, format: Format) -> anyhow::Result<()
     if format == Format::Json {
         let NewGroup { node, index, backup_dir: kept, review } = group;
         return output::json(&RecoveryReport {
-            remains: to_json(&remains),
-            founded: RecoveredNodeJson { node, index, kept },
+            previous_state: to_json(&remains),
+            recovered: RecoveredNodeJson { node, index, backup_dir: kept },
             review,
         });
     }
@@ -80,10 +82,10 @@ pub(crate) async fn recover(args: &Recover, format: Format) -> anyhow::Result<()
     print_next_steps(&group, &args.data, &remains.cluster)
 }
 
-fn print(remains: &NodeDataSummary) -> anyhow::Result<()> {
-    let committed_summary = match remains.committed {
-        Some(committed) if committed < remains.last_index => {
-            format!("up to {committed}; the last {} may be committed too, and are kept", remains.last_index - committed)
+fn print(summary: &NodeDataSummary) -> anyhow::Result<()> {
+    let committed_summary = match summary.committed {
+        Some(committed) if committed < summary.last_index => {
+            format!("up to {committed}; the last {} may be committed too, and are kept", summary.last_index - committed)
         }
         Some(_) => "everything".to_owned(),
         None => "unknown; everything is kept".to_owned(),
@@ -93,19 +95,19 @@ fn print(remains: &NodeDataSummary) -> anyhow::Result<()> {
         None => id.to_string(),
     };
     let rows = [
-        ("cluster", format!("{} ({})", remains.cluster, remains.cluster_id)),
-        ("node", remains.node.to_string()),
-        ("last entry", format!("term {}, index {}", remains.last_term, remains.last_index)),
+        ("cluster", format!("{} ({})", summary.cluster, summary.cluster_id)),
+        ("node", summary.node.to_string()),
+        ("last entry", format!("term {}, index {}", summary.last_term, summary.last_index)),
         ("committed", committed_summary),
-        ("voters", remains.voters.iter().map(voter).collect::<Vec<_>>().join(", ")),
-        ("contains", format!("{}; KV revision {}", format_counts(&remains.counts), remains.kv_revision)),
+        ("voters", summary.voters.iter().map(voter).collect::<Vec<_>>().join(", ")),
+        ("contains", format!("{}; KV revision {}", format_counts(&summary.counts), summary.kv_revision)),
     ];
     rows.iter().try_for_each(|(name, text)| output::line(&format!("{name:<10} {}", output::sanitize(text))))
 }
 
-fn to_json(remains: &NodeDataSummary) -> NodeStateJson {
+fn to_json(summary: &NodeDataSummary) -> NodeStateJson {
     let NodeDataSummary { cluster, cluster_id, node, last_term, last_index, committed, voters, kv_revision, counts } =
-        remains.clone();
+        summary.clone();
     let voters = voters.into_iter().map(|(id, name)| Voter { id, name }).collect();
     NodeStateJson { cluster, cluster_id, node, last_term, last_index, committed, voters, kv_revision, counts }
 }

@@ -19,7 +19,7 @@ const RUNTIME_BINARY: &str = "longshore-flow";
 
 /// Creates a symlink to the runtime next to this binary, which is the first location that the worker searches.
 pub(super) fn link_runtime(data_dir: &Path, phase: Option<UpgradePhase>) {
-    if let Err(error) = link(data_dir, phase)
+    if let Err(error) = create_runtime_link(data_dir, phase)
         && !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::AlreadyExists)
     {
         tracing::warn!(%error, "cannot link {RUNTIME_BINARY} next to the upgraded binary; only the PATH will be searched for it");
@@ -27,7 +27,7 @@ pub(super) fn link_runtime(data_dir: &Path, phase: Option<UpgradePhase>) {
 }
 
 /// Symlinks the installed runtime next to an upgraded binary. During the trial, first records the installed path.
-fn link(data_dir: &Path, phase: Option<UpgradePhase>) -> io::Result<()> {
+fn create_runtime_link(data_dir: &Path, phase: Option<UpgradePhase>) -> io::Result<()> {
     let binaries = BinaryStore::new(data_dir);
     let record = data_dir.join(INSTALLED_PATH_FILE);
     let current_exe = std::env::current_exe()?;

@@ -97,7 +97,7 @@ impl Roles {
     /// Returns the length of the shortest lease that would expire if this process stayed down.
     pub(super) fn shortest_dependent_lease(&self) -> Option<LeaseLength> {
         let worker = self.worker.as_ref().and_then(Worker::shortest_lease);
-        worker.into_iter().chain(self.control.as_ref().and_then(ControlNode::sustained_lease)).min()
+        worker.into_iter().chain(self.control.as_ref().and_then(ControlNode::shortest_lease_at_risk)).min()
     }
 
     /// Makes the worker leave its tasks running when it stops.

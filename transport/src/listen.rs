@@ -87,7 +87,7 @@ pub struct Listener {
     local: SocketAddr,
     admission: Admission,
     /// The lowest file descriptor number that connections may not use.
-    max_descriptor: Option<u64>,
+    descriptor_limit: Option<u64>,
     upgrader: Arc<Upgrader>,
 }
 
@@ -182,7 +182,7 @@ impl Listener {
             socket,
             local,
             admission,
-            max_descriptor: descriptors::session_fd_limit(),
+            descriptor_limit: descriptors::session_fd_limit(),
             upgrader: Arc::new(upgrader),
         })
     }
@@ -216,7 +216,7 @@ impl Listener {
     /// Applies the file descriptor and admission limits. Closes the connection and returns `None` if it exceeds them.
     fn admit(&self, connection: RawConnection, remote: SocketAddr) -> Option<PendingConnection> {
         if let Some(descriptor) = connection.descriptor()
-            && let Some(max_descriptor) = self.max_descriptor
+            && let Some(max_descriptor) = self.descriptor_limit
             && descriptor >= max_descriptor
         {
             tracing::warn!(%remote, "connection closed: too few file descriptors are left; raise the limit of this process (ulimit -n, LimitNOFILE)");

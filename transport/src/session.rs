@@ -230,8 +230,8 @@ impl Session {
             state.heartbeat = Some(keep_alive::clamp_heartbeat(interval));
             // Restart the idle timers, because the time so far was measured against a different timeout.
             state.last_received = Instant::now();
-            if state.last_sent.is_some() {
-                state.last_sent = Some(state.last_received);
+            if state.last_write_progress.is_some() {
+                state.last_write_progress = Some(state.last_received);
             }
         });
         self.0.driver_notify.notify_one();

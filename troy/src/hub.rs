@@ -74,7 +74,7 @@ pub(crate) struct WiredPipeline {
     pub(crate) pipeline: RefCell<Pipeline>,
     pub(crate) query: Query<'static>,
     /// Each vnode's private copy of the pipeline.
-    pub(crate) copies: RefCell<BTreeMap<VnodeId, Pipeline>>,
+    pub(crate) vnode_copies: RefCell<BTreeMap<VnodeId, Pipeline>>,
     /// The targets of each output. Links between pipelines never form a cycle.
     pub(crate) links: Vec<Vec<Link>>,
     pub(crate) metrics_interval_s: Option<u64>,
@@ -106,7 +106,7 @@ pub(crate) struct WiredConnector {
     /// The number of events that the connector has dropped.
     pub(crate) dropped: Cell<u64>,
     /// The number of events that were sent to the connector's inputs.
-    pub(crate) received: Cell<u64>,
+    pub(crate) received_events: Cell<u64>,
     pub(crate) next_stream_number: Cell<u64>,
 }
 
@@ -278,7 +278,7 @@ impl Hub {
             }
             Link::Sink { index, queue } => {
                 let connector = &self.connectors[index];
-                connector.received.update(|events| events + 1);
+                connector.received_events.update(|events| events + 1);
                 // Events that a closed sink drops are not logged individually, but summarized at exit.
                 if let Err(error) = connector.queues[queue].push(Delivery::new(event, index, queue, self.busy_guard()))
                     && !connector.queues[queue].is_closed()

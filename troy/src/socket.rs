@@ -144,10 +144,11 @@ impl AppSocket {
         check_key(key)?;
         let result = match new.map(Bytes::from) {
             Some(value) => {
-                self.execute(|| conditional(self.client.call(kv::PUT, [key]).bytes(value.clone()), old, id)).await
+                self.execute(|| with_write_condition(self.client.call(kv::PUT, [key]).bytes(value.clone()), old, id))
+                    .await
             }
             None if old.is_none() => return Ok(true),
-            None => self.execute(|| conditional(self.client.call(kv::DELETE, [key]), old, id)).await,
+            None => self.execute(|| with_write_condition(self.client.call(kv::DELETE, [key]), old, id)).await,
         };
         match result {
             Ok(()) => Ok(true),
@@ -199,7 +200,7 @@ impl AppSocket {
 }
 
 /// Makes a write depend on the key still being `old`, and attaches its id.
-fn conditional<Q, B, R>(call: Call<Q, B, R>, old: Option<&Entry>, write: WriteId) -> Call<Q, B, R> {
+fn with_write_condition<Q, B, R>(call: Call<Q, B, R>, old: Option<&Entry>, write: WriteId) -> Call<Q, B, R> {
     let call = match old {
         Some(old) => call.header("if-match", &old.revision.to_string()),
         None => call.header("if-none-match", "*"),

@@ -24,14 +24,14 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<Credential>, Problem> {
     let state = api.read(input.query.consistency).await?;
-    let report = api.credentials.cluster_report(None).await;
+    let report = api.credential_usage.cluster_report(None).await;
     Ok(state.credentials().map(|credential| describe(&state, credential, &report)).collect())
 }
 
 async fn show(api: Api, Input { path: [name], query, .. }: Input<1, ReadQuery>) -> Result<CredentialDetails, Problem> {
     let state = api.read(query.consistency).await?;
     let credential = find_credential(&state, &name)?;
-    let report = api.credentials.cluster_report(Some(&credential.name)).await;
+    let report = api.credential_usage.cluster_report(Some(&credential.name)).await;
     let newest = credential.secrets.last().map(|secret| &secret.verifier);
     let users =
         |secret| SecretUsers { secret, nodes: sorted_node_names(&state, report.nodes(&credential.name, secret)) };
@@ -102,20 +102,20 @@ async fn rotate(api: Api, input: Input<1, (), Rotate>) -> Result<RotationStarted
             verifier.credential
         )));
     }
-    Ok(RotationStarted { credential, secret_number: api.credentials.rotate(verifier).await?, valid: 2 })
+    Ok(RotationStarted { credential, secret_number: api.credential_usage.rotate(verifier).await?, valid: 2 })
 }
 
 /// Finishes a rotation by retiring the old secret. Fails if that secret is still in use, unless `force` is set.
 async fn finish(api: Api, input: Input<1, FinishQuery>) -> Result<RotationFinished, Problem> {
     let [credential] = input.path;
     let if_still_used = if input.query.force { InUsePolicy::Disconnect } else { InUsePolicy::Reject };
-    let finished = api.credentials.finish_rotation(&credential, if_still_used).await?;
+    let finished = api.credential_usage.finish_rotation(&credential, if_still_used).await?;
     let nodes_cut = sorted_node_names(&api.group.state(), finished.nodes);
     Ok(RotationFinished { credential, retired: finished.secret, valid: 1, nodes_cut, sessions_cut: finished.sessions })
 }
 
 async fn revoke(api: Api, Input { path: [credential], .. }: Input<1>) -> Result<CredentialRevoked, Problem> {
-    let sessions_cut = api.credentials.revoke(&credential).await?;
+    let sessions_cut = api.credential_usage.revoke(&credential).await?;
     Ok(CredentialRevoked { credential, revoked: true, sessions_cut })
 }
 

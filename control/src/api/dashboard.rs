@@ -18,7 +18,7 @@ use super::{Api, Routes};
 use crate::clock::now_ms;
 use crate::consensus::audit::mark_audited;
 use crate::options::ApiListen;
-use crate::resources::tickets::ensure_key;
+use crate::resources::tickets::ensure_ticket_key;
 use links::{Grant, SignInLinks};
 use longshore_api::dashboard::{self, Link, NewLink, SignIn};
 use longshore_api::tokens::Scope as ApiScope;
@@ -78,7 +78,7 @@ async fn create_link(api: Api, input: Input<0, (), NewLink>) -> Result<Link, Pro
     // Write no audit record: a `read` token must not be able to push operators' actions out of the event history.
     mark_audited();
     if api.group.is_fresh() {
-        ensure_key(&api.group).await;
+        ensure_ticket_key(&api.group).await;
     }
     let grant = Grant { caller, parent: token.digest, read_only: input.body.read_only };
     let (code, expires) = api.dashboard.links.issue(grant, now_ms());

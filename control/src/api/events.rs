@@ -38,7 +38,7 @@ pub(crate) struct EventReaders(Arc<Semaphore>);
 impl EventReaders {
     pub(crate) fn new(group: &Group) -> Self {
         // Create the metric series now, so that it is exported as 0 before the first increment.
-        group.cut_off_readers("events");
+        group.slow_reader_counter("events");
         Self(Arc::new(Semaphore::new(MAX_READERS)))
     }
 

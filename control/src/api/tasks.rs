@@ -117,15 +117,19 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<tasks::Task, Probl
 }
 
 async fn restart(api: Api, input: Input<1>) -> Result<TaskChanged, Problem> {
-    change(&api, input, Command::RestartTask).await
+    commit_task_command(&api, input, Command::RestartTask).await
 }
 
 async fn stop(api: Api, input: Input<1>) -> Result<TaskChanged, Problem> {
-    change(&api, input, Command::StopTask).await
+    commit_task_command(&api, input, Command::StopTask).await
 }
 
 /// Commits a restart or stop command for one task, and returns the task as it is afterwards.
-async fn change(api: &Context, input: Input<1>, command: fn(TaskId) -> Command) -> Result<TaskChanged, Problem> {
+async fn commit_task_command(
+    api: &Context,
+    input: Input<1>,
+    command: fn(TaskId) -> Command,
+) -> Result<TaskChanged, Problem> {
     let site = input.extension::<Site>();
     let [task] = input.path.map(TaskId);
     if site.selector().is_some() {

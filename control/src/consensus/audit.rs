@@ -59,7 +59,7 @@ pub(crate) struct Audit {
     pub(crate) queue: AuditQueue,
     pub(crate) budgets: AuditBudgets,
     /// The binary that each node was last requested to start, to avoid recording the same request twice.
-    started_binaries: Mutex<HashMap<NodeId, Digest>>,
+    last_requested_binary: Mutex<HashMap<NodeId, Digest>>,
 }
 
 /// Data writes that get no audit record of their own, each with its index in the submission.
@@ -95,7 +95,7 @@ impl Group {
     /// once.
     pub(crate) fn record_upgrade(&self, caller: &str, step: UpgradeStep, mut nodes: Vec<NodeId>) {
         let state = self.state();
-        let mut started = self.audit().started_binaries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut started = self.audit().last_requested_binary.lock().unwrap_or_else(PoisonError::into_inner);
         let (verb, digest) = match step {
             UpgradeStep::Send { content, .. } => {
                 started.retain(|node, _| state.node(*node).is_some());
@@ -115,7 +115,7 @@ impl Group {
 
     /// Wraps the commands in [`Command::Audited`] if the current task has a caller. Returns the data writes that were
     /// left unwrapped and must be counted instead.
-    pub(super) async fn attribute(&self, commands: &mut [(WriteId, Command)]) -> UnrecordedWrites {
+    pub(super) async fn attribute_to_caller(&self, commands: &mut [(WriteId, Command)]) -> UnrecordedWrites {
         let mut unrecorded = Vec::new();
         if ACTOR.try_with(|_| ()).is_err() {
             return unrecorded;
@@ -127,7 +127,7 @@ impl Group {
                 Some(write) if !has_budget(write.kind) || self.state().level() < TOPICS => {
                     unrecorded.push((index, write))
                 }
-                _ if Box::pin(self.wait_for_history()).await => {
+                _ if Box::pin(self.wait_for_event_history_support()).await => {
                     // `EndLeaseWait` is only a placeholder while the command is moved.
                     let inner = Box::new(std::mem::replace(command, Command::EndLeaseWait));
                     *command = Command::Audited { who: ACTOR.with(|actor| actor.name.clone()), command: inner };
@@ -143,13 +143,15 @@ impl Group {
     pub(super) fn count_unrecorded(&self, unrecorded: UnrecordedWrites, outcomes: &[Outcome]) {
         for (index, write) in unrecorded {
             if let Some(Ok(reply)) = outcomes.get(index) {
-                ACTOR.with(|actor| self.audit().budgets.count(&actor.name, write.kind, write.changed_objects(reply)));
+                ACTOR.with(|actor| {
+                    self.audit().budgets.count_unrecorded(&actor.name, write.kind, write.changed_objects(reply))
+                });
             }
         }
     }
 
     /// Returns whether the feature level allows an event history. Waits briefly if the level is about to be raised.
-    pub(crate) async fn wait_for_history(&self) -> bool {
+    pub(crate) async fn wait_for_event_history_support(&self) -> bool {
         let is_settled = |state: &State| state.level() >= TOPICS || !is_history_expected(state);
         let _ = timeout(FEATURE_LEVEL_WAIT, self.changed().wait_for(|()| is_settled(&self.state()))).await;
         self.state().level() >= TOPICS

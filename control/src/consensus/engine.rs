@@ -58,7 +58,7 @@ impl Engine {
         let known = async { leadership.wait_for(|current| current.leader.is_some()).await.map(|current| *current) };
         match timeout_at(deadline, known).await {
             Ok(Ok(current)) => Ok(current),
-            Ok(Err(_)) | Err(_) => Err(no_quorum()),
+            Ok(Err(_)) | Err(_) => Err(no_quorum_failure()),
         }
     }
 
@@ -70,7 +70,7 @@ impl Engine {
         let mut changed = self.view.subscribe_applied();
         match timeout_at(deadline, changed.wait_for(|next| *next > index)).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(stopped()),
+            Ok(Err(_)) => Err(stopping_failure()),
             Err(_) => Err(Failure::new(
                 Code::Timeout,
                 format!("timed out waiting for this node to apply log entry {index}; it may be catching up"),
@@ -111,14 +111,14 @@ impl Engine {
     }
 }
 
-pub(super) fn no_quorum() -> Failure {
+pub(super) fn no_quorum_failure() -> Failure {
     Failure::new(
         Code::NoQuorum,
         "the control group has no leader now: a majority of its voters must be up and reach each other; see `longshore cluster status`",
     )
 }
 
-pub(super) fn stopped() -> Failure {
+pub(super) fn stopping_failure() -> Failure {
     Failure::new(Code::Unavailable, "this control node is stopping")
 }
 

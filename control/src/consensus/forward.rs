@@ -3,7 +3,7 @@
 use super::adapter::convert;
 use super::adapter::types::Batch;
 use super::confirm::{self, ResponsiveVoters};
-use super::engine::{Engine, no_quorum};
+use super::engine::{Engine, no_quorum_failure};
 use super::messages;
 use super::status::Leadership;
 use bytes::Bytes;
@@ -29,7 +29,7 @@ pub(super) async fn commit(engine: &Engine, batch: Bytes, deadline: Instant) -> 
             Ok(leadership) => tokio::select! {
                 biased;
                 outcomes = try_commit(engine, leadership, &batch, deadline) => outcomes,
-                () = wait_for_leader_change(engine, leadership) => Err(leader_changed()),
+                () = wait_for_leader_change(engine, leadership) => Err(leader_changed_failure()),
             },
             Err(failure) => Err(failure),
         };
@@ -56,8 +56,8 @@ async fn try_commit(
     deadline: Instant,
 ) -> Result<Vec<Outcome>, Failure> {
     match leadership.leader {
-        Some(leader) if !leadership.is_leader => forward(engine, leader, batch, deadline).await,
-        _ => write(engine, None, batch.clone(), deadline).await,
+        Some(leader) if !leadership.is_leader => forward_to_leader(engine, leader, batch, deadline).await,
+        _ => commit_as_leader(engine, None, batch.clone(), deadline).await,
     }
 }
 
@@ -68,7 +68,7 @@ async fn wait_for_leader_change(engine: &Engine, initial: Leadership) {
         leadership.wait_for(|current| current.leader != initial.leader || current.is_leader != initial.is_leader).await;
 }
 
-fn leader_changed() -> Failure {
+fn leader_changed_failure() -> Failure {
     Failure::unknown(Code::NoQuorum, "the control group's leader was replaced while it was processing the request")
 }
 
@@ -77,7 +77,7 @@ fn is_retryable(failure: &Failure) -> bool {
 }
 
 /// Commits a batch if this node is the leader. If `term` is given, it must be the leader of that term.
-pub(super) async fn write(
+pub(super) async fn commit_as_leader(
     engine: &Engine,
     term: Option<u64>,
     batch: Bytes,
@@ -95,8 +95,8 @@ pub(super) async fn write(
     };
     match timeout_at(deadline, writing).await {
         Ok(Ok(Ok(written))) => Ok(written.data.0),
-        Ok(Ok(Err(ClientWriteError::ForwardToLeader(_)))) => Err(not_leader()),
-        Ok(Ok(Err(ClientWriteError::LogEntryDiscarded(_)))) => Err(leader_changed()),
+        Ok(Ok(Err(ClientWriteError::ForwardToLeader(_)))) => Err(not_leader_failure()),
+        Ok(Ok(Err(ClientWriteError::LogEntryDiscarded(_)))) => Err(leader_changed_failure()),
         Ok(Ok(Err(error))) => Err(Failure::new(Code::Internal, error.to_string())),
         Ok(Err(failure)) => Err(failure),
         Err(_) => Err(Failure::unknown(
@@ -106,7 +106,12 @@ pub(super) async fn write(
     }
 }
 
-async fn forward(engine: &Engine, leader: NodeId, batch: &Bytes, deadline: Instant) -> Result<Vec<Outcome>, Failure> {
+async fn forward_to_leader(
+    engine: &Engine,
+    leader: NodeId,
+    batch: &Bytes,
+    deadline: Instant,
+) -> Result<Vec<Outcome>, Failure> {
     let remaining = deadline.saturating_duration_since(Instant::now());
     let reply = engine.peers.request(leader, class::RAFT_PROPOSE, batch.clone(), remaining).await?;
     messages::unpack(&reply).map_err(|failure| Failure::unknown(failure.code, failure.message))
@@ -143,8 +148,8 @@ async fn local_read_index(engine: &Engine, responsive: &mut ResponsiveVoters) ->
     }
     match timeout(READ_INDEX_TIMEOUT, engine.raft.get_read_log_id(ReadPolicy::ReadIndex)).await {
         Ok(Ok((read, _))) => Ok(Some(read.index())),
-        Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_)))) => Err(not_leader()),
-        Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) | Err(_) => Err(no_quorum()),
+        Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_)))) => Err(not_leader_failure()),
+        Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) | Err(_) => Err(no_quorum_failure()),
         Ok(Err(RaftError::Fatal(fatal))) => Err(Failure::new(Code::Internal, fatal.to_string())),
     }
 }
@@ -156,6 +161,6 @@ async fn request_read_index(engine: &Engine, leader: NodeId) -> Result<Option<u6
     Ok(read.index)
 }
 
-pub(super) fn not_leader() -> Failure {
+pub(super) fn not_leader_failure() -> Failure {
     Failure::new(Code::Unavailable, "this control node is not the leader now")
 }

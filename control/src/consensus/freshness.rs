@@ -61,13 +61,13 @@ impl Engine {
 impl Group {
     /// The start time of the latest read that a control node has applied, as far as this node knows. Only the leader
     /// receives this from other nodes.
-    pub(crate) fn last_read(&self, node: NodeId) -> Option<Instant> {
+    pub(crate) fn last_read_started_at(&self, node: NodeId) -> Option<Instant> {
         self.engine().freshness.get(node)
     }
 
     /// Whether this node's state is fresh enough to manage workers.
     pub(crate) fn is_fresh(&self) -> bool {
-        self.last_read(self.engine().node).is_some_and(|started| started.elapsed() < MAX_STATE_AGE)
+        self.last_read_started_at(self.engine().node).is_some_and(|started| started.elapsed() < MAX_STATE_AGE)
     }
 }
 

@@ -1,7 +1,7 @@
 //! [`Group`], the handle through which the rest of the crate proposes commands and reads the replicated state.
 
 use super::audit::Audit;
-use super::engine::{Engine, stopped};
+use super::engine::{Engine, stopping_failure};
 use super::forward;
 use super::machine::{MembershipEvents, StateView};
 use super::proposals::{self, MAX_SUBMISSION_BYTES, Submission};
@@ -104,7 +104,8 @@ impl Group {
         check_submission_size(count, &proposals)?;
         let batch = pack_proposals(count, std::iter::once(&*proposals), proposals.len());
         let pending = self.engine().metrics.track_proposals(count);
-        let result = forward::write(self.engine(), Some(term), batch.into(), Instant::now() + REQUEST_TIMEOUT).await;
+        let result =
+            forward::commit_as_leader(self.engine(), Some(term), batch.into(), Instant::now() + REQUEST_TIMEOUT).await;
         pending.finish(&result);
         result
     }
@@ -135,14 +136,14 @@ impl Group {
     /// # Errors
     /// `Busy` if only the capacity reserved for this node's internal proposals is left.
     pub(crate) fn admit_user_write(&self) -> Result<(), Failure> {
-        if self.0.proposals.capacity() > proposals::RESERVED_CAPACITY { Ok(()) } else { Err(queue_full()) }
+        if self.0.proposals.capacity() > proposals::RESERVED_CAPACITY { Ok(()) } else { Err(queue_full_failure()) }
     }
 
     /// Returns a recent committed log index for a new write id. Once outcomes after that index have been evicted, the
     /// write is rejected (see docs/decisions/0009). A node that has just started may be far behind, so it catches up
     /// first.
     pub(super) async fn recent_index(&self) -> Result<u64, Failure> {
-        if self.last_read(self.engine().node).is_none() {
+        if self.last_read_started_at(self.engine().node).is_none() {
             self.read_index().await?;
         }
         Ok(self.committed_index())
@@ -180,7 +181,7 @@ impl Group {
             }
             check()?;
         }
-        let unrecorded = self.attribute(&mut commands).await;
+        let unrecorded = self.attribute_to_caller(&mut commands).await;
         let expected = commands.len();
         let proposals = encode_proposals(commands);
         let _permit = self.acquire_queue_permit(proposals.len()).await?;
@@ -200,8 +201,8 @@ impl Group {
         let size = u32::try_from(size.min(proposals::MAX_QUEUED_LARGE_BYTES)).expect("the budget is only a few MiB");
         let permit = timeout(REQUEST_TIMEOUT, self.0.large_submission_budget.acquire_many(size))
             .await
-            .map_err(|_| queue_full())?;
-        permit.map(Some).map_err(|_| stopped())
+            .map_err(|_| queue_full_failure())?;
+        permit.map(Some).map_err(|_| stopping_failure())
     }
 
     /// Queues encoded proposals and waits for their outcomes.
@@ -255,7 +256,7 @@ impl Group {
         enqueue(&self.0.reads, PendingRead { deadline, reply })?;
         match timeout_at(deadline + Duration::from_secs(1), response).await {
             Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(stopped()),
+            Ok(Err(_)) => Err(stopping_failure()),
             Err(_) => Err(Failure::new(
                 Code::NoQuorum,
                 "timed out waiting for a majority of the control nodes to respond; see `longshore cluster status`",
@@ -379,13 +380,13 @@ fn check_submission_size(count: u32, proposals: &Bytes) -> Result<(), Failure> {
     Err(Failure::new(Code::TooLarge, message))
 }
 
-fn queue_full() -> Failure {
+fn queue_full_failure() -> Failure {
     Failure::new(Code::Busy, "too many requests are waiting for the control group; try again later")
 }
 
 fn enqueue<T>(queue: &mpsc::Sender<T>, item: T) -> Result<(), Failure> {
     queue.try_send(item).map_err(|error| match error {
-        mpsc::error::TrySendError::Full(_) => queue_full(),
-        mpsc::error::TrySendError::Closed(_) => stopped(),
+        mpsc::error::TrySendError::Full(_) => queue_full_failure(),
+        mpsc::error::TrySendError::Closed(_) => stopping_failure(),
     })
 }

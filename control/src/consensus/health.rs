@@ -34,7 +34,7 @@ pub(crate) struct SnapshotInfo {
 }
 
 impl Group {
-    pub(crate) fn storage(&self) -> StorageStatus {
+    pub(crate) fn storage_status(&self) -> StorageStatus {
         let engine = self.engine();
         let snapshot = engine.snapshots.newest().map(|file| SnapshotInfo {
             index: file.meta.applied.map_or(0, |position| position.index),
@@ -70,7 +70,7 @@ impl Group {
             ("member", require(is_member, Code::Unavailable, "the leader has not added this node to the group yet")),
             ("leader", require(has_leader, Code::NoQuorum, "no leader is known; see `longshore cluster status`")),
             ("applied", fail_on(lag_error)),
-            ("log", fail_on(self.storage().log_error())),
+            ("log", fail_on(self.storage_status().log_error())),
             ("disk", fail_on(self.low_disk_error())),
         ]
     }
@@ -78,7 +78,7 @@ impl Group {
     /// The health of this node.
     pub(crate) fn health(&self) -> NodeHealth {
         let status = self.status();
-        let storage = self.storage();
+        let storage = self.storage_status();
         let (disk_free, disk_total) = self.engine().disk.free_and_total_bytes().unzip();
         let age = storage.snapshot.and_then(|snapshot| snapshot.age);
         NodeHealth {

@@ -36,7 +36,7 @@ const REJOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// # Errors
 /// `Forbidden` if a node tries to register another node, `Unavailable` if this node is not in a cluster itself, or the
 /// failure of the proposal.
-pub(super) async fn register(group: &Group, from: NodeId, joiner: Join) -> Result<(), Failure> {
+pub(super) async fn handle_join_request(group: &Group, from: NodeId, joiner: Join) -> Result<(), Failure> {
     if joiner.node != from {
         let message = format!("control node {from} may only register itself, not {}", joiner.node);
         return Err(Failure::new(Code::Forbidden, message));
@@ -137,7 +137,7 @@ async fn update_record_loop(group: &Group, me: &Join) {
     let mut changed = group.changed();
     loop {
         changed.borrow_and_update();
-        if !is_member(group, me) || is_up_to_date(&group.state(), me) {
+        if !is_member(group, me) || is_registration_current(&group.state(), me) {
             // Poll as well: the hold on the feature level is stored in a key, and key writes do not signal `changed`.
             if let Ok(Err(_)) = timeout(POLL_INTERVAL, changed.changed()).await {
                 return;
@@ -180,7 +180,7 @@ fn is_member(group: &Group, me: &Join) -> bool {
     status.voters.contains(&me.node) || status.learners.contains(&me.node)
 }
 
-fn is_up_to_date(state: &State, me: &Join) -> bool {
+fn is_registration_current(state: &State, me: &Join) -> bool {
     state.node(me.node).is_some_and(|node| {
         node.boot(Role::Control) == Some(me.boot)
             && node.name == me.name

@@ -2,8 +2,8 @@
 
 use super::adapter::convert;
 use super::adapter::types::{Metrics, Types};
-use super::engine::stopped;
-use super::forward::not_leader;
+use super::engine::stopping_failure;
+use super::forward::not_leader_failure;
 use super::group::Group;
 use longshore_wire::{Code, Failure, NodeId};
 use openraft::async_runtime::WatchReceiver as _;
@@ -87,7 +87,7 @@ impl Group {
         let is_committed =
             |current: &Metrics| current.committed_membership_config.log_id() == current.membership_config.log_id();
         while !is_committed(&metrics.borrow_and_update()) {
-            metrics.changed().await.map_err(|_| stopped())?;
+            metrics.changed().await.map_err(|_| stopping_failure())?;
         }
         Ok(())
     }
@@ -96,7 +96,7 @@ impl Group {
 fn map_change_result(result: ChangeResult) -> Result<(), Failure> {
     match result {
         Ok(_) => Ok(()),
-        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => Err(not_leader()),
+        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => Err(not_leader_failure()),
         Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_) | ClientWriteError::PreconditionFailed(_))) => {
             Err(Failure::unknown(
                 Code::NoQuorum,

@@ -73,7 +73,7 @@ impl Drop for PendingProposals<'_> {
 
 impl Group {
     /// The counter of readers of `stream` that were too slow, and lost data that they had not read yet.
-    pub(crate) fn cut_off_readers(&self, stream: &'static str) -> Counter {
+    pub(crate) fn slow_reader_counter(&self, stream: &'static str) -> Counter {
         self.engine().metrics.readers_cut_off.get_or_create_owned(&[("stream", stream)])
     }
 
@@ -124,7 +124,7 @@ impl Collector for Group {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let status = self.status();
         let health = self.health();
-        let snapshot = self.storage().snapshot;
+        let snapshot = self.storage_status().snapshot;
         let has_leader = self.leadership().borrow().leader.is_some();
         let gauges = [
             ("longshore_raft_term", "Current Raft term.", Some(status.term)),

@@ -8,7 +8,7 @@
 //! A log entry costs about as much as 20 proposals, so under load a few large entries give more throughput than many
 //! small ones.
 
-use super::engine::{Engine, stopped};
+use super::engine::{Engine, stopping_failure};
 use super::forward;
 use bytes::Bytes;
 use longshore_state::{Outcome, decode_proposals, pack_proposals};
@@ -87,7 +87,7 @@ pub(super) async fn run(engine: Arc<Engine>, queue: mpsc::Receiver<Submission>) 
     }
     batches.queue.close();
     while let Some(submission) = batches.overflow.take().or_else(|| batches.queue.try_recv().ok()) {
-        let _ = submission.reply.send(Err(stopped()));
+        let _ = submission.reply.send(Err(stopping_failure()));
     }
 }
 

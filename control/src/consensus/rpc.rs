@@ -4,7 +4,7 @@ use super::adapter::convert;
 use super::adapter::machine_store::Snapshot;
 use super::adapter::types::Types;
 use super::confirm;
-use super::forward::not_leader;
+use super::forward::not_leader_failure;
 use super::group::Group;
 use super::join;
 use super::messages::{
@@ -77,7 +77,7 @@ impl Group {
             class::RAFT_HEALTH => Ok(encode(&self.health())),
             class::RAFT_JOIN => {
                 let joiner = decode(body).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))?;
-                join::register(self, from, joiner).await.map(|()| Vec::new())
+                join::handle_join_request(self, from, joiner).await.map(|()| Vec::new())
             }
             other => Err(unknown_class(other)),
         }
@@ -88,25 +88,26 @@ impl Group {
         let proposals = message.entries.iter().filter(|entry| matches!(entry.payload, Payload::Proposals(_)));
         self.engine().disk.admit_entries(proposals.map(Entry::size).sum())?;
         let request = AppendEntriesRequest::<Types> {
-            vote: convert::vote(message.leader),
-            prev_log_id: message.previous.map(convert::log_id),
-            entries: message.entries.into_iter().map(convert::raft_entry).collect(),
-            leader_commit: message.committed.map(convert::log_id),
+            vote: convert::to_raft_vote(message.leader),
+            prev_log_id: message.previous.map(convert::to_log_id),
+            entries: message.entries.into_iter().map(convert::to_raft_entry).collect(),
+            leader_commit: message.committed.map(convert::to_log_id),
         };
         let reply = match self.engine().raft.append_entries(request).await.map_err(internal_failure)? {
             AppendEntriesResponse::Success => {
                 self.engine().record_leader_contact();
                 AppendReply::All
             }
-            AppendEntriesResponse::PartialSuccess(id) => AppendReply::UpTo(id.as_ref().map(convert::position)),
+            AppendEntriesResponse::PartialSuccess(id) => AppendReply::UpTo(id.as_ref().map(convert::to_position)),
             AppendEntriesResponse::Conflict => AppendReply::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => AppendReply::HigherVote(convert::stored_vote(&vote)),
+            AppendEntriesResponse::HigherVote(vote) => AppendReply::HigherVote(convert::to_stored_vote(&vote)),
         };
         Ok(messages::pack(&reply))
     }
 
     async fn handle_vote(&self, class: &str, message: &VoteMessage) -> Result<Vec<u8>, Failure> {
-        let mut request = VoteRequest::new(convert::vote(message.candidate), message.last.map(convert::log_id));
+        let mut request =
+            VoteRequest::new(convert::to_raft_vote(message.candidate), message.last.map(convert::to_log_id));
         request.leadership_transfer = message.leader_transfer;
         let raft = &self.engine().raft;
         let response = match class {
@@ -114,24 +115,24 @@ impl Group {
             _ => raft.vote(request).await,
         };
         let response = response.map_err(internal_failure)?;
-        let last = response.last_log_id.as_ref().map(convert::position);
+        let last = response.last_log_id.as_ref().map(convert::to_position);
         Ok(messages::pack(&VoteReply {
-            vote: convert::stored_vote(&response.vote),
+            vote: convert::to_stored_vote(&response.vote),
             granted: response.vote_granted,
             last,
         }))
     }
 
     async fn handle_transfer_leader(&self, message: &TransferLeader) -> Result<Vec<u8>, Failure> {
-        let leader = convert::vote(message.leader);
-        let request = TransferLeaderRequest::new(leader, message.successor, message.last.map(convert::log_id));
+        let leader = convert::to_raft_vote(message.leader);
+        let request = TransferLeaderRequest::new(leader, message.successor, message.last.map(convert::to_log_id));
         let reply = match self.engine().raft.handle_transfer_leader(request).await.map_err(internal_failure)? {
             Ok(()) => TransferReply::Accepted,
             Err(TransferLeaderError::VoteChanged { actual, .. }) => {
-                TransferReply::HigherVote(convert::stored_vote(&actual))
+                TransferReply::HigherVote(convert::to_stored_vote(&actual))
             }
             Err(TransferLeaderError::LogNotFlushed { actual, .. }) => {
-                TransferReply::LogTooShort(actual.as_ref().map(convert::position))
+                TransferReply::LogTooShort(actual.as_ref().map(convert::to_position))
             }
         };
         Ok(messages::pack(&reply))
@@ -141,7 +142,7 @@ impl Group {
     /// forever.
     async fn handle_proposals(&self, body: &[u8]) -> Result<Vec<u8>, Failure> {
         if !self.is_leader() {
-            return Err(not_leader());
+            return Err(not_leader_failure());
         }
         let (count, proposals) = proposals::unpack(body)?;
         Ok(messages::pack(&self.submit(count, proposals).await?))
@@ -149,7 +150,7 @@ impl Group {
 
     async fn handle_read_index(&self, from: NodeId, body: &[u8]) -> Result<Vec<u8>, Failure> {
         if !self.is_leader() {
-            return Err(not_leader());
+            return Err(not_leader_failure());
         }
         let request: ReadIndexRequest =
             decode(body).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))?;
@@ -195,11 +196,11 @@ impl Group {
     }
 
     async fn install_snapshot(&self, head: &SnapshotHeader, file: SnapshotFile) -> InstallResult {
-        let snapshot = Snapshot { meta: convert::snapshot_meta(&head.meta), snapshot: file };
+        let snapshot = Snapshot { meta: convert::to_raft_snapshot_meta(&head.meta), snapshot: file };
         let raft = &self.engine().raft;
         let response =
-            raft.install_full_snapshot(convert::vote(head.leader), snapshot).await.map_err(internal_failure)?;
+            raft.install_full_snapshot(convert::to_raft_vote(head.leader), snapshot).await.map_err(internal_failure)?;
         self.engine().metrics.snapshot_installs.inc();
-        Ok(convert::stored_vote(&response.vote))
+        Ok(convert::to_stored_vote(&response.vote))
     }
 }

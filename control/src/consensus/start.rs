@@ -157,7 +157,8 @@ impl Group {
             advertised: advertised.clone(),
         };
         let store = MachineStore { machine, held_snapshot: held_snapshot.clone(), disk: options.disk.clone() };
-        let raft = Raft::new(options.me.node, Arc::new(config(&options)?), network, LogStore(log.clone()), store);
+        let raft =
+            Raft::new(options.me.node, Arc::new(build_raft_config(&options)?), network, LogStore(log.clone()), store);
         let raft = raft.await.map_err(|error| match view.apply_error() {
             Some(message) => GroupError::Log(StorageError(message)),
             None => GroupError::Engine(error.to_string()),
@@ -264,7 +265,7 @@ fn check_cluster(options: &GroupOptions, state: &State) -> Result<(), GroupError
     }
 }
 
-fn config(options: &GroupOptions) -> Result<Config, GroupError> {
+fn build_raft_config(options: &GroupOptions) -> Result<Config, GroupError> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = Config {
         cluster_name: options.cluster.clone(),

@@ -100,10 +100,10 @@ pub(super) fn leadership(
         silence < leader_timeout
     };
     let leader = if in_contact { metrics.current_leader } else { None };
-    Leadership { leader, term: convert::stored_vote(&metrics.vote).term, is_leader: is_leader && in_contact }
+    Leadership { leader, term: convert::to_stored_vote(&metrics.vote).term, is_leader: is_leader && in_contact }
 }
 
 /// All members of the group.
 pub(super) fn members(metrics: &ServerMetrics) -> BTreeSet<NodeId> {
-    convert::members(metrics.membership_config.membership()).nodes
+    convert::to_stored_members(metrics.membership_config.membership()).nodes
 }

@@ -45,7 +45,7 @@ async fn reconcile(
     let observe = |node| Observation {
         presence: peers.presence(node),
         is_leaving: peers.is_leaving(node),
-        last_read: group.last_read(node).unwrap_or(tenure.since).max(tenure.since),
+        last_read: group.last_read_started_at(node).unwrap_or(tenure.since).max(tenure.since),
     };
     let timing = Timing { leader_since: tenure.since, now: Instant::now(), grace: timers.ring_grace };
     let commands = plan(&state, nodes, observe, timing);

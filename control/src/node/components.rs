@@ -49,9 +49,9 @@ pub(super) struct Sockets {
     /// The listeners for sessions with workers, clients and other control nodes.
     pub(super) listeners: Vec<Listener>,
     /// The bound address of each session listener.
-    pub(super) listening: Vec<(Transport, SocketAddr)>,
+    pub(super) bound_addresses: Vec<(Transport, SocketAddr)>,
     /// The addresses that this node advertises.
-    pub(super) addresses: Vec<ClusterUri>,
+    pub(super) advertised_addresses: Vec<ClusterUri>,
     pub(super) api: Vec<ApiListener>,
     /// The certificate, if there is one. All TLS listeners share it.
     pub(super) tls: Option<ServerTls>,
@@ -67,16 +67,22 @@ impl Sockets {
     ) -> Result<Self, StartError> {
         let tls = api_tls.clone();
         let api_scheme = if api_tls.is_some() { "https" } else { "http" };
-        let mut sockets =
-            Self { listeners: vec![], listening: vec![], addresses: vec![], api: vec![], tls, api_scheme };
+        let mut sockets = Self {
+            listeners: vec![],
+            bound_addresses: vec![],
+            advertised_addresses: vec![],
+            api: vec![],
+            tls,
+            api_scheme,
+        };
         for Listen { options, advertise } in listen {
             sockets.tls = sockets.tls.or_else(|| options.tls.clone());
             let transport = options.transport;
             let path = options.path.clone();
             let listener = Listener::bind(options).await?;
             let local = listener.local_addr();
-            sockets.addresses.extend(advertise.or_else(|| default_advertise_uri(transport, local, path)));
-            sockets.listening.push((transport, local));
+            sockets.advertised_addresses.extend(advertise.or_else(|| default_advertise_uri(transport, local, path)));
+            sockets.bound_addresses.push((transport, local));
             sockets.listeners.push(listener);
         }
         for api_listen in api {
@@ -88,7 +94,7 @@ impl Sockets {
     /// Creates the dashboard state, with a base URL derived from the API's listeners.
     fn dashboard(&self, me: NodeId) -> api::Dashboard {
         let listeners: Vec<_> = self.api.iter().map(ApiListener::address).collect();
-        api::Dashboard::new(me, self.api_scheme, &listeners, &self.addresses)
+        api::Dashboard::new(me, self.api_scheme, &listeners, &self.advertised_addresses)
     }
 }
 
@@ -110,7 +116,7 @@ pub(super) struct CoreComponents {
     pub(super) max_sessions: usize,
     pub(super) timers: Timers,
     /// The schedule for periodic snapshots.
-    pub(super) schedule: Schedule,
+    pub(super) snapshot_schedule: Schedule,
     /// Receives and stores new binaries for upgrades.
     pub(super) upgrades: Upgrader,
     /// The app archives stored on this node.
@@ -133,7 +139,7 @@ struct DependentComponents {
     /// Uploaded files that are cached on this node for workers to download.
     files: Files,
     secret_keys: SecretKeys,
-    binaries: ControlUpgrader,
+    control_upgrader: ControlUpgrader,
     /// The proxies that manage the workers that this node owns.
     proxies: Proxies,
     router: WorkerRouter,
@@ -141,7 +147,7 @@ struct DependentComponents {
     kv: Kv,
     topics: Topics,
     live_sessions: LiveSessions,
-    credentials: CredentialUsage,
+    credential_usage: CredentialUsage,
 }
 
 impl CoreComponents {
@@ -155,12 +161,12 @@ impl CoreComponents {
         leave_requests: mpsc::Receiver<LeaveRequest>,
     ) -> Result<WorkerHandover, GroupError> {
         let dependents = self.create_dependents();
-        let acceptor = self.acceptor(&dependents);
+        let acceptor = self.create_acceptor(&dependents);
         self.serve_peers(&dependents, &acceptor);
         for listener in sockets.listeners.drain(..) {
             self.lifecycle.spawn("listener", sessions::listen(Arc::clone(&acceptor), listener));
         }
-        let listening: Vec<SocketAddr> = sockets.listening.iter().map(|(_, address)| *address).collect();
+        let listening: Vec<SocketAddr> = sockets.bound_addresses.iter().map(|(_, address)| *address).collect();
         // Listen before bootstrapping, so that two nodes that bootstrap at once see each other and create one cluster.
         if let Some(bootstrap) = self.bootstrap.take()
             && let Err(error) = self.group.bootstrap(bootstrap, &self.registration, &listening).await
@@ -185,9 +191,19 @@ impl CoreComponents {
     /// Starts the HTTP API, and the dialer through which it connects to listening workers.
     fn start_api(self, dependents: DependentComponents, acceptor: Arc<Acceptor>, sockets: Sockets) {
         let dashboard = sockets.dashboard(self.registration.node);
-        let mut metrics = self.metrics(&dependents);
+        let mut metrics = self.build_metrics_registry(&dependents);
         let Self {
-            registration: me, cluster, schedule, blobs, peers, group, lifecycle, discovery, dial, timers, ..
+            registration: me,
+            cluster,
+            snapshot_schedule: schedule,
+            blobs,
+            peers,
+            group,
+            lifecycle,
+            discovery,
+            dial,
+            timers,
+            ..
         } = self;
         let DependentComponents { proxies, requests, .. } = dependents;
         let fan_out = FanOut::new(group.clone(), requests.clone(), lifecycle.clone());
@@ -217,8 +233,8 @@ impl CoreComponents {
             replication: dependents.replication,
             files: dependents.files,
             secret_keys: dependents.secret_keys,
-            binaries: dependents.binaries,
-            credentials: dependents.credentials,
+            control_upgrader: dependents.control_upgrader,
+            credential_usage: dependents.credential_usage,
             dashboard,
             request_metrics: api::RequestMetrics::new(&mut metrics, api_metrics),
             event_readers: readers,
@@ -239,14 +255,14 @@ impl CoreComponents {
             replication: Arc::clone(&dependents.replication),
             files: dependents.files.clone(),
             secret_keys: dependents.secret_keys.clone(),
-            upgrader: dependents.binaries.clone(),
+            upgrader: dependents.control_upgrader.clone(),
             acceptor: Arc::clone(acceptor),
-            credentials: dependents.credentials.clone(),
+            credentials: dependents.credential_usage.clone(),
         }));
     }
 
     /// Registers the metrics of all modules below the API.
-    fn metrics(&self, dependents: &DependentComponents) -> Registry {
+    fn build_metrics_registry(&self, dependents: &DependentComponents) -> Registry {
         let mut metrics = Registry::default();
         self.group.register_metrics(&mut metrics);
         dependents.live_sessions.register_metrics(&mut metrics, Arc::clone(&self.timers.session.traffic));
@@ -276,7 +292,7 @@ impl CoreComponents {
         let files = Files::new(node, peers.clone(), &self.dir, self.disk.clone());
         DependentComponents {
             replication,
-            binaries: ControlUpgrader {
+            control_upgrader: ControlUpgrader {
                 me: node,
                 group: group.clone(),
                 peers: peers.clone(),
@@ -290,7 +306,7 @@ impl CoreComponents {
             router,
             kv: Kv::new(group.clone()),
             topics: Topics::new(group.clone()),
-            credentials: CredentialUsage {
+            credential_usage: CredentialUsage {
                 me: node,
                 group: group.clone(),
                 peers: peers.clone(),
@@ -301,7 +317,7 @@ impl CoreComponents {
     }
 
     /// Creates the acceptor, which authenticates incoming sessions and passes them to their handlers.
-    fn acceptor(&self, dependents: &DependentComponents) -> Arc<Acceptor> {
+    fn create_acceptor(&self, dependents: &DependentComponents) -> Arc<Acceptor> {
         let DependentComponents { proxies, requests, kv, files, live_sessions, .. } = dependents;
         let attaching = Attacher {
             me: self.registration.node,
@@ -349,7 +365,8 @@ impl CoreComponents {
             audit::run(self.group.clone(), self.registration.node, self.dir.clone(), lifecycle.stop_token().clone());
         lifecycle.spawn_graceful("audit loop", audit_loop);
         lifecycle.spawn("members file", members_file_loop);
-        lifecycle.spawn("snapshot schedule", self.schedule.clone().run(self.group.clone(), self.blobs.clone()));
+        lifecycle
+            .spawn("snapshot schedule", self.snapshot_schedule.clone().run(self.group.clone(), self.blobs.clone()));
     }
 }
 

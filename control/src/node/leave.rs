@@ -17,9 +17,9 @@ use tokio::time::timeout;
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Handles requests to leave the cluster. After a successful one, the node stops.
-pub(crate) async fn run(drain: WorkerHandover, lifecycle: Lifecycle, mut requests: mpsc::Receiver<LeaveRequest>) {
+pub(crate) async fn run(handover: WorkerHandover, lifecycle: Lifecycle, mut requests: mpsc::Receiver<LeaveRequest>) {
     while let Some(request) = requests.recv().await {
-        let result = leave(&drain).await;
+        let result = leave(&handover).await;
         let has_left = result.is_ok();
         // The node leaves even if the requester has disconnected.
         let _ = request.send(result);
@@ -34,8 +34,8 @@ pub(crate) async fn run(drain: WorkerHandover, lifecycle: Lifecycle, mut request
 /// # Errors
 /// `Conflict` if the cluster needs this node, and `NoQuorum` or `Unavailable` if it cannot be removed now. It is then
 /// still a member. After a failure with an unknown outcome, its next start reveals whether it is.
-async fn leave(drain: &WorkerHandover) -> Result<(), Failure> {
-    let WorkerHandover { me, group, .. } = drain;
+async fn leave(handover: &WorkerHandover) -> Result<(), Failure> {
+    let WorkerHandover { me, group, .. } = handover;
     let status = group.status();
     if !status.voters.contains(me) && !status.learners.contains(me) {
         return Ok(());
@@ -48,8 +48,8 @@ async fn leave(drain: &WorkerHandover) -> Result<(), Failure> {
     if let Some(node) = group.state().node(*me) {
         group.state().check_no_leases(node, now_ms())?;
     }
-    wait_for_other_owner(drain).await?;
-    drain.run(LEAVE_TIMEOUT / 3).await;
+    wait_for_other_owner(handover).await?;
+    handover.run(LEAVE_TIMEOUT / 3).await;
     group.transfer_leadership(LEAVE_TIMEOUT / 4).await;
     if group.status().is_leader {
         let reason = "cannot leave the cluster: this node is the leader of the control group, and no other voter took \
@@ -67,8 +67,8 @@ async fn leave(drain: &WorkerHandover) -> Result<(), Failure> {
 }
 
 /// Waits until another node owns slots of the ring. A new node gets some soon after it joins.
-async fn wait_for_other_owner(drain: &WorkerHandover) -> Result<(), Failure> {
-    let WorkerHandover { me, group, .. } = drain;
+async fn wait_for_other_owner(handover: &WorkerHandover) -> Result<(), Failure> {
+    let WorkerHandover { me, group, .. } = handover;
     let mut changed = group.changed();
     let other_owner = async {
         while group.state().ring().owners().iter().all(|owner| owner == me) && changed.changed().await.is_ok() {}

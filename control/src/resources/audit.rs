@@ -111,7 +111,7 @@ async fn commit_loop(group: &Group) {
 async fn commit_one(group: &Group, QueuedRecord { write, who, time_ms, event }: &QueuedRecord) {
     let mut write = *write;
     loop {
-        if group.wait_for_history().await {
+        if group.wait_for_event_history_support().await {
             let command = Command::RecordEvent { who: who.clone(), time_ms: *time_ms, event: event.clone() };
             match group.propose_with_id(Some(write), command).await {
                 Ok(_) => return,

@@ -120,11 +120,11 @@ impl Blobs {
         let path = incoming.path();
         let file = fs::File::open(path).map_err(|error| disk_failure(path, &error))?;
         let inspection = inspect(io::BufReader::with_capacity(CHUNK_BYTES, file), &self.inner.limits)
-            .map_err(|error| rejection(&error))?;
+            .map_err(|error| rejection_failure(&error))?;
         if let Some(expected) = expected
             && expected != inspection.digest
         {
-            return Err(rejection(&ArchiveError::DigestMismatch { expected, actual: inspection.digest }));
+            return Err(rejection_failure(&ArchiveError::DigestMismatch { expected, actual: inspection.digest }));
         }
         touch(path).map_err(|error| disk_failure(path, &error))?;
         let rename_result = {
@@ -171,7 +171,7 @@ fn touch(path: &Path) -> io::Result<()> {
 }
 
 /// Converts an inspection error into the failure that the sender receives.
-fn rejection(error: &ArchiveError) -> Failure {
+fn rejection_failure(error: &ArchiveError) -> Failure {
     let code = match error {
         ArchiveError::Io { .. } => Code::Internal,
         ArchiveError::Corrupt { .. }

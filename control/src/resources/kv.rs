@@ -70,7 +70,7 @@ impl Collector for Kv {
 
 impl Kv {
     pub(crate) fn new(group: Group) -> Self {
-        let gaps = group.cut_off_readers("kv");
+        let gaps = group.slow_reader_counter("kv");
         Self {
             group,
             rate_limit: Arc::default(),
@@ -150,7 +150,7 @@ impl Kv {
         consistency: Consistency,
     ) -> Result<Watch, Failure> {
         if prefix.len() > MAX_KEY_BYTES {
-            return Err(too_long("the prefix", prefix.len(), MAX_KEY_BYTES));
+            return Err(too_long_failure("the prefix", prefix.len(), MAX_KEY_BYTES));
         }
         let too_many_watches = || {
             let message = "too many watches on this node; use another node, or try again later";
@@ -293,7 +293,7 @@ fn check_request(request: &KvRequest) -> Result<(), Failure> {
         KvRequest::List { prefix, after, limit, .. } => {
             let length = prefix.len().max(after.as_ref().map_or(0, String::len));
             if length > MAX_KEY_BYTES {
-                return Err(too_long("a prefix or key", length, MAX_KEY_BYTES));
+                return Err(too_long_failure("a prefix or key", length, MAX_KEY_BYTES));
             }
             if !(1..=MAX_LIST_ENTRIES).contains(limit) {
                 return Err(Failure::new(
@@ -309,16 +309,16 @@ fn check_request(request: &KvRequest) -> Result<(), Failure> {
 fn check_key(key: &str) -> Result<(), Failure> {
     match key.len() {
         0 => Err(Failure::new(Code::Invalid, "the key is empty")),
-        length if length > MAX_KEY_BYTES => Err(too_long("the key", length, MAX_KEY_BYTES)),
+        length if length > MAX_KEY_BYTES => Err(too_long_failure("the key", length, MAX_KEY_BYTES)),
         _ => Ok(()),
     }
 }
 
 fn check_value(length: usize) -> Result<(), Failure> {
-    if length > MAX_VALUE_BYTES { Err(too_long("the value", length, MAX_VALUE_BYTES)) } else { Ok(()) }
+    if length > MAX_VALUE_BYTES { Err(too_long_failure("the value", length, MAX_VALUE_BYTES)) } else { Ok(()) }
 }
 
-fn too_long(subject: &str, length: usize, limit: usize) -> Failure {
+fn too_long_failure(subject: &str, length: usize, limit: usize) -> Failure {
     Failure::new(Code::TooLarge, format!("{subject} is too long: it has {length} bytes; the limit is {limit}"))
 }
 

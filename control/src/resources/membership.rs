@@ -47,7 +47,7 @@ impl MembershipFeed {
             Some(after) if self.site.is_none() => after,
             _ => return Ok(self.snapshot("start")),
         };
-        Ok(match self.group.events().after(after, 0) {
+        Ok(match self.group.events().events_after(after, 0) {
             Ok(_) => (encode([(after, MembershipEvent::Resumed { after: after.to_string() })]), after),
             Err(gap) => self.snapshot(snapshot_reason(gap)),
         })
@@ -61,7 +61,7 @@ impl MembershipFeed {
         let step = match self.resolve_cursor(resume_id).await? {
             None => self.start(after).await.map(|(events, next)| ReadResult::Next(events, next))?,
             Some(after) => {
-                if self.group.events().after(after, 1).is_ok_and(|events| events.is_empty()) {
+                if self.group.events().events_after(after, 1).is_ok_and(|events| events.is_empty()) {
                     let _ = timeout(MEMBERS_POLL_TIMEOUT, self.changed()).await;
                 }
                 self.read(&after).await?
@@ -82,7 +82,7 @@ impl MembershipFeed {
     async fn resolve_cursor(&self, id: Option<&str>) -> Result<Option<Cursor>, Failure> {
         let Some(id) = id.filter(|id| !id.is_empty()) else { return Ok(None) };
         let cursor = id.parse().map_err(|error| Failure::new(Code::Invalid, format!("Last-Event-ID: {error}")))?;
-        if self.group.events().after(cursor, 0) == Err(Gap::Ahead)
+        if self.group.events().events_after(cursor, 0) == Err(Gap::Ahead)
             && let Err(failure) = self.group.read_index().await
         {
             tracing::debug!(%failure, "cannot determine whether an event id is ahead of this node or from another cluster");
@@ -108,7 +108,7 @@ impl MembershipFeed {
     }
 
     fn disconnect_slow_reader(&self, after: Cursor) -> Bytes {
-        self.group.cut_off_readers("events").inc();
+        self.group.slow_reader_counter("events").inc();
         tracing::warn!(last = %after, "disconnecting a slow event reader");
         let detail =
             "the reader is too slow, and the events after this id have been evicted; reconnect to get a new snapshot";
@@ -124,7 +124,7 @@ impl Feed for MembershipFeed {
             let (snapshot, cursor) = self.snapshot("the set of nodes that match the token's selector has changed");
             return Ok(ReadResult::Next(snapshot, cursor));
         }
-        Ok(match self.group.events().after(*after, MAX_EVENTS_PER_CHUNK).as_deref() {
+        Ok(match self.group.events().events_after(*after, MAX_EVENTS_PER_CHUNK).as_deref() {
             Ok([]) => ReadResult::CaughtUp,
             Ok(events @ [.., last]) => ReadResult::Next(
                 self.encode_visible(events.iter().map(|event| (event.id, describe::change(&event.kind)))),

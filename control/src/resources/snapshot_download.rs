@@ -36,7 +36,7 @@ pub(crate) async fn download(group: &Group) -> Result<ReceiverStream<io::Result<
         )
     })?;
     group.read_index().await?;
-    super::tickets::ensure_key(group).await;
+    super::tickets::ensure_ticket_key(group).await;
     let (state, applied) = group.state_with_position();
     let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let runtime = Handle::current();

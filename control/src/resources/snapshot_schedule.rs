@@ -112,7 +112,7 @@ impl Schedule {
 
     async fn save(&self, group: &Group, config: &SnapshotOptions, blobs: Blobs) -> io::Result<PathBuf> {
         group.read_index().await.map_err(|failure| io::Error::other(failure.to_string()))?;
-        super::tickets::ensure_key(group).await;
+        super::tickets::ensure_ticket_key(group).await;
         let (state, applied) = group.state_with_position();
         let this = self.clone();
         let config = config.clone();

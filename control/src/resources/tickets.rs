@@ -13,7 +13,7 @@ const KEY_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Creates the ticket key before its first use, if the feature level allows it. A cluster that is restored from a
 /// snapshot without the key could not open tickets that were issued later.
-pub(crate) async fn ensure_key(group: &Group) {
+pub(crate) async fn ensure_ticket_key(group: &Group) {
     let state = group.state();
     if state.ticket_key().is_some() || state.level() < DURABLE_WORKERS {
         return;

@@ -29,7 +29,7 @@ impl TicketSender {
         if !self.is_enabled.load(Ordering::Relaxed) {
             return;
         }
-        tickets::ensure_key(group).await;
+        tickets::ensure_ticket_key(group).await;
         let state = group.state();
         let peer = session.peer();
         let previous_key =

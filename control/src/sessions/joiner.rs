@@ -41,7 +41,7 @@ async fn join(group: &Group, peer: &Peer, body: &[u8]) -> Result<Bytes, Failure>
     let credential = verifier.credential.clone();
     with_actor(token.clone(), group.propose_one(Command::Join { token, name: name.clone(), verifier })).await.0?;
     tracing::info!(target: "longshore::audit", %who, name, credential, "audit: a machine has joined with a token");
-    tickets::ensure_key(group).await;
+    tickets::ensure_ticket_key(group).await;
     // If this fails and the join is not yet applied here, the worker gets its ticket in its first session instead.
     let _ = group.read_index().await;
     Ok(tickets::issue(&group.state(), None, &credential, 1).unwrap_or_default().into())

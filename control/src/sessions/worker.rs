@@ -88,7 +88,7 @@ impl WorkerContext {
 
     /// The machine summaries of this node's workers.
     pub(super) fn machines(&self) -> Vec<Arc<NodeSummary>> {
-        self.attacher.proxies.machines()
+        self.attacher.proxies.machine_summaries()
     }
 }
 
@@ -151,7 +151,7 @@ impl SessionHandler for WorkerHandler {
             },
             class::REPORT | class::CHANGES | class::HEARTBEAT | class::LEASE => reports::handle_request(this, request),
             class::DRAIN | class::DRAIN_STATUS | class::EVENT | class::CLAIM_TICK if this.connection().is_none() => {
-                request.reply(Err(not_attached()))
+                request.reply(Err(not_attached_failure()))
             }
             class::DRAIN => {
                 let drain = decode_body(&request.body);
@@ -185,7 +185,7 @@ impl SessionHandler for WorkerHandler {
                 Err(failure) => request.reply(Err(failure)),
             },
             class::KV => match decode_body::<TaskKv>(&request.body) {
-                Ok(_) if this.connection().is_none() => request.reply(Err(not_attached())),
+                Ok(_) if this.connection().is_none() => request.reply(Err(not_attached_failure())),
                 Ok(operation) => {
                     let kv = this.context.kv.clone();
                     let worker = this.peer.node;
@@ -193,7 +193,7 @@ impl SessionHandler for WorkerHandler {
                 }
                 Err(failure) => request.reply(Err(failure)),
             },
-            class::TOPIC if this.connection().is_none() => request.reply(Err(not_attached())),
+            class::TOPIC if this.connection().is_none() => request.reply(Err(not_attached_failure())),
             class::TOPIC => {
                 let topics = this.context.topics.clone();
                 let worker = this.peer.node;
@@ -237,7 +237,7 @@ impl SessionHandler for WorkerHandler {
                 }
                 Err(failure) => stream.reset(failure),
             },
-            class::MEMBERS if worker.connection().is_none() => stream.reset(not_attached()),
+            class::MEMBERS if worker.connection().is_none() => stream.reset(not_attached_failure()),
             class::MEMBERS => match decode_body(&body) {
                 Ok(request) => lifecycle.spawn_task(async move {
                     worker.context.members.serve(&worker.context.attacher.group, request, stream).await;
@@ -264,7 +264,7 @@ async fn claim_tick(group: Group, node: NodeId, claim: Result<TickClaim, Failure
 impl WorkerSession {
     /// Returns the recorded data removals of `apps`, for the worker to carry out. Fails if it is not attached.
     fn removals(&self, apps: &BTreeSet<String>) -> Result<Vec<Removal>, Failure> {
-        self.connection().as_ref().ok_or_else(not_attached)?;
+        self.connection().as_ref().ok_or_else(not_attached_failure)?;
         let state = self.context.attacher.group.state();
         let now = now_ms();
         Ok(apps.iter().flat_map(|app| state.removals(app, now)).collect())
@@ -273,7 +273,7 @@ impl WorkerSession {
     /// Filters `apps` down to those whose data may be deleted. Only the owner responds, because its state is certain to
     /// include every app that was assigned to the worker.
     fn removed_apps(&self, mut apps: Vec<String>) -> Result<Vec<String>, Failure> {
-        self.connection().as_ref().ok_or_else(not_attached)?;
+        self.connection().as_ref().ok_or_else(not_attached_failure)?;
         let state = self.context.attacher.group.state();
         apps.retain(|app| state.may_delete_data(app, now_ms()));
         Ok(apps)
@@ -366,7 +366,7 @@ impl WorkerSession {
             };
             if last_used_at.elapsed() > idle_timeout {
                 let Attacher { me, group, .. } = &self.context.attacher;
-                session.close(redirect::unused(&group.state(), *me, &self.peer));
+                session.close(redirect::unused_session(&group.state(), *me, &self.peer));
             }
         }
         if let Some(connection) = &*self.connection() {
@@ -412,7 +412,7 @@ fn decode_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     decode(body).map_err(decode_failure)
 }
 
-fn not_attached() -> Failure {
+fn not_attached_failure() -> Failure {
     Failure::new(Code::NotOwner, "this control node does not own this worker; attach first")
 }
 

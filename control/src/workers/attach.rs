@@ -98,7 +98,7 @@ impl Attacher {
     /// Looks up the worker's owner. `min_epoch` is the lowest epoch that the worker accepts.
     fn look_up_owner(&self, state: &State, worker: NodeId, min_epoch: Epoch) -> OwnerLookup {
         if !self.group.is_fresh() {
-            return match self.group.last_read(self.me) {
+            return match self.group.last_read_started_at(self.me) {
                 Some(_) => {
                     OwnerLookup::Reply(retry_later(format!("control node '{}' is cut off from the others", self.name)))
                 }

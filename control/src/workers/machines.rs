@@ -36,7 +36,7 @@ pub(crate) async fn collect_machines(proxies: &Proxies, peers: &Peers) -> HashMa
             decode::<Vec<NodeSummary>>(&reply).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))
         });
     }
-    let local = proxies.machines().into_iter();
+    let local = proxies.machine_summaries().into_iter();
     let mut machines: HashMap<_, _> = local.map(|machine| (machine.node, (*machine).clone())).collect();
     while let Some(result) = requests.join_next().await {
         match result {
@@ -50,7 +50,7 @@ pub(crate) async fn collect_machines(proxies: &Proxies, peers: &Peers) -> HashMa
 
 /// Writes the metrics of this node's workers.
 pub(super) fn write_metrics(proxies: &Proxies, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-    let machines = proxies.machines();
+    let machines = proxies.machine_summaries();
     let state = proxies.state();
     for (name, help, value) in WORKER_METRICS {
         let series = machines.iter().filter_map(|machine| {

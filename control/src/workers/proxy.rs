@@ -121,7 +121,7 @@ impl Proxies {
     }
 
     /// The machine summaries of this node's workers.
-    pub(crate) fn machines(&self) -> Vec<Arc<NodeSummary>> {
+    pub(crate) fn machine_summaries(&self) -> Vec<Arc<NodeSummary>> {
         self.read().values().filter_map(|connection| connection.summary()).collect()
     }
 

@@ -25,7 +25,7 @@ pub(crate) fn stopping(state: &State, me: NodeId, peer: &Peer) -> CloseInfo {
 }
 
 /// The close reason for a worker's unused session.
-pub(crate) fn unused(state: &State, me: NodeId, peer: &Peer) -> CloseInfo {
+pub(crate) fn unused_session(state: &State, me: NodeId, peer: &Peer) -> CloseInfo {
     if belongs_here(state, me, peer) {
         return Failure::new(Code::Timeout, "this session is idle; reconnect when needed").into();
     }

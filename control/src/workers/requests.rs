@@ -81,8 +81,8 @@ impl WorkerRequests {
     }
 
     /// The worker's boot id, if the state has one.
-    pub(super) fn boot(&self, worker: NodeId) -> Option<RequestId> {
-        self.0.boot(worker)
+    pub(super) fn boot_id(&self, worker: NodeId) -> Option<RequestId> {
+        self.0.boot_id(worker)
     }
 
     /// Sends a request, and retries it if it is lost in transit. `last_failure` is how an earlier attempt was lost.

@@ -67,8 +67,8 @@ impl WorkerRouter {
             return Route::None(Failure::new(Code::NotFound, format!("no worker {worker}; see `longshore node list`")));
         };
         match (ownership::owner(&state, self.me, worker), hop) {
-            (Owner::ThisNode | Owner::None, _) if was_connected(node) => Route::Pending(not_connected(node)),
-            (Owner::ThisNode | Owner::None, _) => Route::None(not_connected(node)),
+            (Owner::ThisNode | Owner::None, _) if was_connected(node) => Route::Pending(not_connected_failure(node)),
+            (Owner::ThisNode | Owner::None, _) => Route::None(not_connected_failure(node)),
             (Owner::Other(_), Hop::Never) => Route::None(Failure::new(
                 Code::NotOwner,
                 format!("this control node no longer owns worker '{}'", node.name),
@@ -87,7 +87,7 @@ impl WorkerRouter {
     }
 
     /// The worker's boot id, if the state has one.
-    pub(super) fn boot(&self, worker: NodeId) -> Option<RequestId> {
+    pub(super) fn boot_id(&self, worker: NodeId) -> Option<RequestId> {
         self.group.state().node(worker)?.boot(Role::Worker)
     }
 
@@ -120,7 +120,7 @@ fn was_connected(worker: &Node) -> bool {
     !matches!(worker.state, NodeState::Launching | NodeState::NotConnected)
 }
 
-fn not_connected(worker: &Node) -> Failure {
+fn not_connected_failure(worker: &Node) -> Failure {
     let message = format!("worker '{}' is not connected now; see `longshore node list`", worker.name);
     Failure::new(Code::NotConnected, message)
 }

@@ -67,12 +67,12 @@ impl Upgrader {
 
     /// The path of the `longshore-flow` binary that new tasks use.
     pub fn troy_runtime(&self) -> Option<PathBuf> {
-        let upgraded = self.inner().ok().and_then(|inner| inner.troy.upgraded_binary());
+        let upgraded = self.require_enabled().ok().and_then(|inner| inner.troy.upgraded_binary());
         upgraded.or_else(troy::find_installed)
     }
 
     /// Returns the shared state, or a `Forbidden` failure if remote upgrades are disabled.
-    fn inner(&self) -> Result<&Inner, Failure> {
+    fn require_enabled(&self) -> Result<&Inner, Failure> {
         self.0
             .as_deref()
             .map_err(|reason| Failure::new(Code::Forbidden, format!("the node cannot be upgraded remotely: {reason}")))
@@ -84,7 +84,7 @@ impl Upgrader {
     /// [`Code::Forbidden`] if upgrades are disabled, [`Code::Busy`] while another binary is on trial,
     /// [`Code::NoSpace`], or an I/O failure.
     pub async fn prepare_transfer(&self, sha256: Digest, size: u64) -> Result<Transfer, Failure> {
-        let Inner { store, troy, .. } = self.inner()?;
+        let Inner { store, troy, .. } = self.require_enabled()?;
         match troy.state(sha256).or_else(|| store.state(sha256)) {
             None | Some(UpgradeState::RolledBack(_) | UpgradeState::Received(_)) => {}
             Some(state) => return Ok(Transfer::NotNeeded(state)),
@@ -116,7 +116,7 @@ impl Upgrader {
         mut incoming: IncomingBinary,
         check: impl FnOnce(&VersionInfo) -> Result<(), Failure>,
     ) -> Result<UpgradeState, Failure> {
-        let Inner { store, troy, .. } = self.inner()?;
+        let Inner { store, troy, .. } = self.require_enabled()?;
         incoming.close().await.map_err(|error| write_failure(&error))?;
         let version = inspect(&incoming.path).await;
         if version.is_err()
@@ -139,7 +139,7 @@ impl Upgrader {
     /// # Errors
     /// [`Code::NotFound`] if the node does not have the binary.
     pub fn start(&self, sha256: Digest) -> Result<UpgradeState, Failure> {
-        let Inner { store, troy, restart_requested } = self.inner()?;
+        let Inner { store, troy, restart_requested } = self.require_enabled()?;
         if let Some(UpgradeState::Ready(release)) = troy.state(sha256) {
             troy.activate(sha256).map_err(|error| write_failure(&error))?;
             tracing::info!(release, "switched to the new Troy runtime");

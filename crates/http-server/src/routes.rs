@@ -29,7 +29,7 @@ pub struct Endpoint {
     /// The route's declaration.
     pub spec: &'static Spec,
     /// The size limit of the body, in bytes. `None` if the handler streams the body.
-    limit: Option<usize>,
+    max_body_bytes: Option<usize>,
     handler: Arc<dyn Fn(BufferedRequest) -> BoxFuture<'static, Result<Response, Problem>> + Send + Sync>,
 }
 
@@ -81,7 +81,11 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
             let future = Input::parse::<B>(spec, received).map(|input| handler(State(state.clone()), input));
             Box::pin(async move { Ok(future?.await?.into_reply().finish(spec)) })
         };
-        self.endpoints.push(Endpoint { spec, limit: (!B::IS_STREAMED).then_some(limit), handler: Arc::new(handler) });
+        self.endpoints.push(Endpoint {
+            spec,
+            max_body_bytes: (!B::IS_STREAMED).then_some(limit),
+            handler: Arc::new(handler),
+        });
         self
     }
 
@@ -144,7 +148,7 @@ impl Endpoint {
     /// # Errors
     /// Fails if the body is too large or incomplete, or the memory budget is exhausted.
     pub async fn receive(&self, mut request: Request) -> Result<BufferedRequest, Problem> {
-        let bytes = match self.limit {
+        let bytes = match self.max_body_bytes {
             Some(limit) => connection::read_body(&mut request, limit).await?,
             None => bytes::Bytes::new(),
         };

@@ -58,7 +58,7 @@ pub struct NewGroup {
 }
 
 /// Returns a function for `map_err` that adds the path and the operation to an error.
-fn to_error<E: ToString>(path: &Path, operation: &'static str) -> impl FnOnce(E) -> NewGroupError {
+fn error_context<E: ToString>(path: &Path, operation: &'static str) -> impl FnOnce(E) -> NewGroupError {
     move |cause| NewGroupError { path: path.to_owned(), operation, cause: cause.to_string() }
 }
 
@@ -90,27 +90,27 @@ pub(crate) async fn create(
     let meta = SnapshotMetadata { applied: Some(position), members, members_at: Some(position) };
 
     let temp_dir = dir.join(TEMP_DIR);
-    durable::remove_dir_all(&temp_dir).map_err(to_error(&temp_dir, "removing temporary files"))?;
+    durable::remove_dir_all(&temp_dir).map_err(error_context(&temp_dir, "removing temporary files"))?;
     let created = DirBuilder::new().recursive(true).mode(0o700).create(&temp_dir);
-    created.map_err(to_error(&temp_dir, "creating the directory"))?;
+    created.map_err(error_context(&temp_dir, "creating the directory"))?;
     let snapshots = Snapshots::open(&temp_dir.join(SNAPSHOT_DIR));
     let saved = snapshots.and_then(|snapshots| snapshots.save(&state, &meta));
-    saved.map_err(to_error(&temp_dir, "writing the snapshot"))?;
+    saved.map_err(error_context(&temp_dir, "writing the snapshot"))?;
     write_log(&temp_dir.join(LOG_DIR), position).await?;
     let id = format!("{node}\n");
     durable::replace_file(&temp_dir, NODE_ID_FILE, |file| file.write_all(id.as_bytes()))
-        .map_err(to_error(&temp_dir, "writing the node id"))?;
-    restored::write_marker(dir, node).map_err(to_error(dir, "writing the restore marker"))?;
+        .map_err(error_context(&temp_dir, "writing the node id"))?;
+    restored::write_marker(dir, node).map_err(error_context(dir, "writing the restore marker"))?;
     let staged_dir = dir.join(STAGED_DIR);
     let renamed = fs::rename(&temp_dir, &staged_dir).and_then(|()| durable::sync(dir));
-    renamed.map_err(to_error(&staged_dir, "renaming the directory"))?;
+    renamed.map_err(error_context(&staged_dir, "renaming the directory"))?;
     let backup_dir = install_staged(dir)?;
     Ok(NewGroup { node, index, backup_dir, review: RestoreReview::from_state(&state, dir, now_ms) })
 }
 
 /// Writes an empty log that starts after the snapshot, with a vote in the snapshot's term.
 async fn write_log(path: &Path, position: Position) -> Result<(), NewGroupError> {
-    let log_error = |error| to_error(path, "writing the log")(error);
+    let log_error = |error| error_context(path, "writing the log")(error);
     let log = Log::open(path).map_err(log_error)?;
     let vote = Vote { term: position.term, node: position.leader, committed: false };
     let write = async {
@@ -157,7 +157,7 @@ pub(crate) fn install_staged(dir: &Path) -> Result<Option<PathBuf>, NewGroupErro
         durable::sync(dir)?;
         Ok(backup_dir.exists().then_some(backup_dir))
     };
-    move_files().map_err(to_error(&staged_dir, "moving the new group's files into place"))
+    move_files().map_err(error_context(&staged_dir, "moving the new group's files into place"))
 }
 
 #[cfg(test)]

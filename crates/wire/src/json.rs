@@ -25,21 +25,21 @@ impl<'a> ExactJson<'a> {
 
 impl Serialize for ExactJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        Node(&self.value, self.text).serialize(serializer)
+        JsonNode(&self.value, self.text).serialize(serializer)
     }
 }
 
 /// A value and its source text. The value determines the key order, and bounds the recursion.
-struct Node<'a>(&'a Value, &'a RawValue);
+struct JsonNode<'a>(&'a Value, &'a RawValue);
 
-impl Serialize for Node<'_> {
+impl Serialize for JsonNode<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self(value, text) = self;
         match value {
             Value::Number(_) => text.serialize(serializer),
             Value::Array(items) => {
                 let texts: Vec<&RawValue> = serde_json::from_str(text.get()).map_err(serde::ser::Error::custom)?;
-                serializer.collect_seq(items.iter().zip(texts).map(|(item, text)| Node(item, text)))
+                serializer.collect_seq(items.iter().zip(texts).map(|(item, text)| JsonNode(item, text)))
             }
             Value::Object(fields) => serialize_object(fields, text, serializer),
             _ => value.serialize(serializer),
@@ -53,7 +53,7 @@ fn serialize_object<S: Serializer>(
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     let texts: HashMap<String, &RawValue> = serde_json::from_str(text.get()).map_err(serde::ser::Error::custom)?;
-    serializer.collect_map(fields.iter().filter_map(|(key, value)| Some((key, Node(value, texts.get(key)?)))))
+    serializer.collect_map(fields.iter().filter_map(|(key, value)| Some((key, JsonNode(value, texts.get(key)?)))))
 }
 
 #[cfg(test)]

@@ -53,7 +53,7 @@ impl Resolve for Zone {
         let query = (kind, name.to_owned());
         self.queries.lock().unwrap().push(query.clone());
         let records = self.answers.lock().unwrap().get(&query).cloned().unwrap_or_else(|| Ok(Vec::new()));
-        let answer = records.map(|records| Answer { records, missing: "no such record", ..Answer::default() });
+        let answer = records.map(|records| Answer { records, missing_reason: "no such record", ..Answer::default() });
         Box::pin(std::future::ready(answer))
     }
 }

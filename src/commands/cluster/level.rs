@@ -31,10 +31,10 @@ pub(super) async fn level(remote: &Remote, args: &Level) -> anyhow::Result<()> {
     if args.hold {
         remote.api.call(kv::PUT, [HOLD_KEY]).bytes(HOLD_VALUE).await?;
     } else if args.release {
-        exists(remote.api.call(kv::DELETE, [HOLD_KEY]).await)?;
+        key_exists(remote.api.call(kv::DELETE, [HOLD_KEY]).await)?;
     }
     // This read is linearizable, so the status after it is current too.
-    let held = exists(remote.api.call(kv::GET, [HOLD_KEY]).send().await)?;
+    let held = key_exists(remote.api.call(kv::GET, [HOLD_KEY]).send().await)?;
     let mut status = remote.api.call(cluster::STATUS, []).await?;
     let deadline = Instant::now() + LEVEL_RAISE_TIMEOUT;
     while args.release && status.feature_level < CURRENT && Instant::now() < deadline {
@@ -66,7 +66,7 @@ pub(super) fn describe(status: &ClusterStatus) -> String {
 }
 
 /// Maps success to `true` and a `NotFound` error to `false`.
-fn exists<T>(result: Result<T, Error>) -> Result<bool, Error> {
+fn key_exists<T>(result: Result<T, Error>) -> Result<bool, Error> {
     match result {
         Err(error) if error.code() == Code::NotFound => Ok(false),
         other => other.map(|_| true),

@@ -16,8 +16,8 @@ use serde::Serialize;
 pub(crate) async fn data(remote: &Remote, args: Data) -> anyhow::Result<()> {
     match args {
         Data::List { selector } => list(remote, selector).await,
-        Data::Remove(args) => change(remote, &args, data::REMOVE, ["remove", "deleted"]).await,
-        Data::Restore(args) => change(remote, &args, data::RESTORE, ["restore", "restored"]).await,
+        Data::Remove(args) => remove_or_restore(remote, &args, data::REMOVE, ["remove", "deleted"]).await,
+        Data::Restore(args) => remove_or_restore(remote, &args, data::RESTORE, ["restore", "restored"]).await,
     }
 }
 
@@ -77,7 +77,7 @@ fn print_table(remote: &Remote, rows: &[Row]) -> anyhow::Result<()> {
 }
 
 /// Sends a remove or restore request to the selected workers, and prints each result. Fails if none has the data.
-async fn change(
+async fn remove_or_restore(
     remote: &Remote,
     args: &DataTarget,
     route: Route<0, (), Json<DataSelection>, Lines<DataLine>>,

@@ -91,7 +91,7 @@ fn scheduled_tasks(instance: &Instance) -> impl Iterator<Item = (&Task, &TaskSch
 }
 
 /// Returns the `schedule` and `next run` rows of `flow show`.
-pub(super) fn rows(instance: &Instance) -> impl Iterator<Item = (&'static str, String)> {
+pub(super) fn schedule_rows(instance: &Instance) -> impl Iterator<Item = (&'static str, String)> {
     let schedule = scheduled_tasks(instance)
         .next()
         .map(|(_, each)| format!("{} ({})", display_text(&each.cron), display_text(&each.time_zone)));

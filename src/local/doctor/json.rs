@@ -29,7 +29,8 @@ struct Candidate {
     transport: Transport,
     address: SocketAddr,
     /// Whether the endpoint accepted this node's handshake.
-    lets_in: bool,
+    #[serde(rename = "lets_in")]
+    accepted: bool,
     stages: Vec<Stage>,
 }
 
@@ -65,7 +66,7 @@ fn candidate(report: &EndpointReport) -> Candidate {
         endpoint: report.endpoint.to_string(),
         transport: report.endpoint.transport,
         address: report.endpoint.address,
-        lets_in: report.result.is_ok(),
+        accepted: report.result.is_ok(),
         stages: stages.collect(),
     }
 }

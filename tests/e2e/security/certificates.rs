@@ -48,7 +48,7 @@ fn a_running_node_reloads_its_certificate() {
     // An invalid certificate file is logged and otherwise ignored.
     std::fs::write(file("node.pem"), "no certificate\n").unwrap();
     single.control.signal(Signal::HUP);
-    let line = single.control.wait_log(&["NOT reloaded", "node.pem"]);
+    let line = single.control.wait_log(&["reload failed", "node.pem"]);
     assert!(line.contains("ERROR"), "{line}");
     let (accepted, text) = doctor(&worker_trusting(&single, "meanwhile", &file("ca.pem")));
     assert!(accepted, "the old certificate should still be served: {text}");

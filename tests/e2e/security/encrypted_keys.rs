@@ -34,7 +34,7 @@ fn a_node_serves_and_reloads_an_encrypted_key() {
         "[tls]\ncert_file = \"cert.pem\"\nkey_file = \"key.pem\"\nkey_password_file = \"password\"\n".to_owned()
     });
     fs::write(single.dir.path().join("password"), "mistyped\n").unwrap();
-    single.control.wait_log(&["NOT reloaded", "does not decrypt"]);
+    single.control.wait_log(&["reload failed", "does not decrypt"]);
     let checked = single.control.command(&["config", "check"]);
     assert!(!checked.status.success() && stderr(&checked).contains("does not decrypt"), "{}", stderr(&checked));
 

@@ -117,7 +117,7 @@ fn bad_requests_store_nothing(node: &SingleNode) {
         ("GET", "t/records?from=4&follow=true", String::new(), 400, "in the future"),
         ("GET", "t/records?partition=1", String::new(), 400, "no partition 1"),
         ("PUT", "t/groups/g", r#"{"offsets": [{"offset": 4}]}"#.into(), 400, "in the future"),
-        ("PUT", "t/retention", r#"{"keep": 0}"#.into(), 400, "every record"),
+        ("PUT", "t/retention", r#"{"keep": 0}"#.into(), 400, "must be greater than 0"),
         ("PUT", "u", r#"{"partitions": 0}"#.into(), 400, "1 to 512"),
         ("PUT", "16", String::new(), 400, "not a topic name"),
     ] {

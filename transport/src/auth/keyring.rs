@@ -33,7 +33,7 @@ struct Shared {
     cache: Mutex<VecDeque<Arc<DerivedKeys>>>,
     /// The keys for the last server that dialed this node. A slow CPU finishes the derivation only after that server
     /// has timed out, so the keys are retained for its next attempt.
-    unauthenticated: Mutex<Option<Arc<DerivedKeys>>>,
+    last_inbound_keys: Mutex<Option<Arc<DerivedKeys>>>,
     outbound_lock: DerivationLock,
     inbound_lock: DerivationLock,
 }
@@ -67,7 +67,7 @@ impl Keyring {
             secret: RwLock::new(secret),
             generation: watch::Sender::new(0),
             cache: Mutex::default(),
-            unauthenticated: Mutex::default(),
+            last_inbound_keys: Mutex::default(),
             outbound_lock: derivation_lock(),
             inbound_lock: derivation_lock(),
         }))
@@ -128,7 +128,8 @@ impl Keyring {
             match direction {
                 Direction::Outbound => shared.cache_keys(&derived),
                 Direction::Inbound => {
-                    *shared.unauthenticated.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&derived));
+                    *shared.last_inbound_keys.lock().unwrap_or_else(PoisonError::into_inner) =
+                        Some(Arc::clone(&derived));
                     *next_allowed_at = Instant::now() + started.elapsed() * COOLDOWN_FACTOR;
                 }
             }
@@ -158,7 +159,7 @@ impl Shared {
         let is_match = |cached: &&Arc<DerivedKeys>| {
             cached.generation == generation && cached.iterations == iterations && cached.salt == salt
         };
-        let unauthenticated = self.unauthenticated.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let unauthenticated = self.last_inbound_keys.lock().unwrap_or_else(PoisonError::into_inner).clone();
         self.lock_cache().iter().chain(&unauthenticated).find(is_match).cloned()
     }
 

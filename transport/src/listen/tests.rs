@@ -71,7 +71,7 @@ async fn a_connection_over_the_limit_is_rejected_immediately() {
 #[tokio::test]
 async fn the_last_file_descriptors_are_reserved() {
     let mut listener = listen(Transport::Tcp, 4).await;
-    listener.max_descriptor = Some(3);
+    listener.descriptor_limit = Some(3);
     let mut client = connect(&listener).await;
     let mut byte = [0; 1];
     tokio::select! {

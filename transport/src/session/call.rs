@@ -92,7 +92,7 @@ impl Shared {
         // Round up, so that the peer does not time out before the caller does.
         let timeout = deadline.saturating_duration_since(Instant::now()).as_nanos().div_ceil(1_000_000);
         let timeout = u32::try_from(timeout).unwrap_or(u32::MAX);
-        let batch = state.batch;
+        let batch = state.write_batch_number;
         state.push_message(Kind::Request, id, Some(timeout), head, body);
         state.calls.insert(id, Call { deadline, batch, callback });
         if deadline < state.driver_wakes_at {

@@ -36,7 +36,7 @@ impl CloseInfo {
     pub(super) fn encode_goodbye(&self, last_request_id: u32) -> Vec<u8> {
         let retry_after_ms = self.retry_after.map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
         let mut goodbye =
-            Goodbye { reason: truncated(&self.reason), retry_after_ms, redirect_to: self.redirect_to.clone() };
+            Goodbye { reason: truncate_failure(&self.reason), retry_after_ms, redirect_to: self.redirect_to.clone() };
         loop {
             let payload = [&last_request_id.to_be_bytes()[..], &encode(&goodbye)].concat();
             if payload.len() <= Kind::Goodbye.max_payload() {
@@ -48,7 +48,7 @@ impl CloseInfo {
 }
 
 /// Returns the failure with its message truncated to fit in any frame.
-pub(super) fn truncated(failure: &Failure) -> Failure {
+pub(super) fn truncate_failure(failure: &Failure) -> Failure {
     let mut message = failure.message.clone();
     message.truncate(message.floor_char_boundary(MAX_REASON_BYTES));
     Failure { message, ..failure.clone() }

@@ -112,13 +112,13 @@ impl SessionDriver {
             // the timers instead of declaring the peer dead.
             self.shared.with_state(|state| {
                 state.last_received = now;
-                if state.last_sent.is_some() {
-                    state.last_sent = Some(now);
+                if state.last_write_progress.is_some() {
+                    state.last_write_progress = Some(now);
                 }
             });
         }
         let (is_closing, last_received, last_sent, last_taken) = self.shared.with_state(|state| {
-            (state.close_info.is_some(), state.last_received, state.last_sent, state.last_dequeued)
+            (state.close_info.is_some(), state.last_received, state.last_write_progress, state.last_dequeued)
         });
         if is_closing && self.abort_at.is_none() {
             self.abort_within(CLOSE_TIMEOUT);

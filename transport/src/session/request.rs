@@ -5,7 +5,7 @@
 //!        ◀═ reply ◀───────────── callback ───────────────────── ◀═ reply
 //! ```
 
-use super::close_info::truncated;
+use super::close_info::truncate_failure;
 use super::shared::{Shared, TASKS};
 use super::state::State;
 use super::{Head, Session};
@@ -183,7 +183,7 @@ impl Responder {
             };
             match reply {
                 Ok(body) => state.push_reply(self.id, body),
-                Err(failure) => state.push(Kind::Failed, self.id, &encode(&truncated(&failure))),
+                Err(failure) => state.push(Kind::Failed, self.id, &encode(&truncate_failure(&failure))),
             }
             Some(inbound)
         });

@@ -151,7 +151,7 @@ impl Shared {
                 state.push_goodbye(&close_info.encode_goodbye(state.last_peer_id));
             }
             // Calls that are still queued were certainly not sent, unless a graceful close flushes the queue.
-            let first_unsent_batch = if mode == CloseMode::Graceful { u64::MAX } else { state.batch };
+            let first_unsent_batch = if mode == CloseMode::Graceful { u64::MAX } else { state.write_batch_number };
             state.data.clear();
             if mode != CloseMode::Graceful {
                 state.drop_queued();

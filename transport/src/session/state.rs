@@ -37,7 +37,7 @@ pub(super) struct State {
     /// Bytes that the writer has dequeued and is writing.
     pub(super) writing_bytes: usize,
     /// How many times the writer has taken the control queue. Comparing with it shows whether a call is still queued.
-    pub(super) batch: u64,
+    pub(super) write_batch_number: u64,
     /// The queue of outgoing stream data.
     pub(super) data: VecDeque<DataFrame>,
     /// Whether the writer task is asleep and must be notified of new output.
@@ -65,7 +65,7 @@ pub(super) struct State {
     pub(super) driver_wakes_at: Instant,
     pub(super) last_received: Instant,
     /// When the writer last made progress. `None` while there is nothing to write.
-    pub(super) last_sent: Option<Instant>,
+    pub(super) last_write_progress: Option<Instant>,
     /// When the writer last dequeued output.
     pub(super) last_dequeued: Instant,
     /// The interval of the heartbeats on this session, if there are any.
@@ -108,7 +108,7 @@ impl State {
             deferred_replies: VecDeque::new(),
             deferred_bytes: 0,
             writing_bytes: 0,
-            batch: 0,
+            write_batch_number: 0,
             data: VecDeque::new(),
             writer_parked: false,
             wakers: Vec::new(),
@@ -124,7 +124,7 @@ impl State {
             last_peer_id: 0,
             driver_wakes_at: now,
             last_received: now,
-            last_sent: None,
+            last_write_progress: None,
             last_dequeued: now,
             heartbeat: None,
             ping_sent: None,
@@ -172,7 +172,7 @@ impl State {
         let wake = self.writer_parked && self.has_output();
         if wake {
             self.writer_parked = false;
-            self.last_sent = Some(Instant::now());
+            self.last_write_progress = Some(Instant::now());
         }
         wake
     }
@@ -181,7 +181,7 @@ impl State {
     pub(super) fn try_park_writer(&mut self) -> bool {
         self.writer_parked = !self.has_output();
         if self.writer_parked {
-            self.last_sent = None;
+            self.last_write_progress = None;
             self.control = Vec::new();
             self.data = VecDeque::new();
         }
@@ -200,9 +200,9 @@ impl State {
         std::mem::swap(&mut self.control, control);
         self.take_deferred(control, DEFER_THRESHOLD_BYTES);
         self.writing_bytes = control.len();
-        self.batch += 1;
+        self.write_batch_number += 1;
         self.last_dequeued = Instant::now();
-        self.last_sent = Some(self.last_dequeued);
+        self.last_write_progress = Some(self.last_dequeued);
         Output::Write(self.take_data(control))
     }
 

@@ -3,7 +3,7 @@
 //! A side may send as many bytes as it has credit for, which is its send window. The receiver returns credit as it
 //! reads, half a window at a time, and grants extra credit on high-latency paths.
 
-use super::close_info::truncated;
+use super::close_info::truncate_failure;
 use super::state::{DataFrame, State};
 use bytes::Bytes;
 use longshore_wire::frame::{INITIAL_WINDOW_BYTES, Kind, MIN_FRAME_COST_BYTES};
@@ -284,7 +284,7 @@ impl State {
         self.remove_stream(id);
         if !is_closed {
             let dropped = || Failure::unknown(Code::Unavailable, "the stream was dropped before it was finished");
-            self.push(Kind::Reset, id, &encode(&truncated(&reason.unwrap_or_else(dropped))));
+            self.push(Kind::Reset, id, &encode(&truncate_failure(&reason.unwrap_or_else(dropped))));
         }
     }
 }

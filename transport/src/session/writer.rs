@@ -51,6 +51,6 @@ async fn write_batch(shared: &Shared, io: &mut WriteHalf<Box<dyn Io>>, control: 
         if !bytes.has_remaining() {
             return Ok(());
         }
-        shared.with_state(|state| state.last_sent = Some(Instant::now()));
+        shared.with_state(|state| state.last_write_progress = Some(Instant::now()));
     }
 }

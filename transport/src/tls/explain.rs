@@ -139,7 +139,7 @@ fn is_ca_used_as_end_entity(error: &OtherError) -> bool {
 /// Formats the first few names of a certificate. Certificates of large providers have hundreds.
 fn format_names(presented: &[String]) -> String {
     const MAX_LISTED_NAMES: usize = 5;
-    let mut listed: Vec<_> = presented.iter().take(MAX_LISTED_NAMES).map(|name| unwrap_name(name)).collect();
+    let mut listed: Vec<_> = presented.iter().take(MAX_LISTED_NAMES).map(|name| extract_name(name)).collect();
     if presented.len() > MAX_LISTED_NAMES {
         listed.push("others");
     }
@@ -147,7 +147,7 @@ fn format_names(presented: &[String]) -> String {
 }
 
 /// Extracts the name from rustls's notation `DnsName("a.example")`.
-fn unwrap_name(name: &str) -> &str {
+fn extract_name(name: &str) -> &str {
     let inside = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')')).unwrap_or(name);
     inside.trim_matches('"')
 }

@@ -78,7 +78,8 @@ impl Connector for Server {
         let ServerConfig { url, socket_options, .. } = &self.config;
         let socket = context.open_with_retry(async || bind(resolve(url).await?, *socket_options)).await?;
         SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
-        let mut drops = DropCounter { context, inode: rustix::fs::fstat(&socket)?.st_ino.to_string(), counted: 0 };
+        let mut drops =
+            DropCounter { context, inode: rustix::fs::fstat(&socket)?.st_ino.to_string(), reported_drops: 0 };
         let _busy = context.busy_guard();
         context.mark_ready();
         let origin = EventOriginUri {
@@ -135,7 +136,7 @@ struct DropCounter<'a> {
     context: Context<'a>,
     inode: String,
     /// The number of dropped datagrams that have already been reported.
-    counted: u64,
+    reported_drops: u64,
 }
 
 impl DropCounter<'_> {
@@ -155,10 +156,10 @@ impl DropCounter<'_> {
                 table.lines().find(|line| line.split_whitespace().nth(INODE_COLUMN) == Some(&self.inode))?;
             socket_row.split_whitespace().last()?.parse::<u64>().ok()
         });
-        if let Some(total) = total.filter(|total| *total > self.counted) {
+        if let Some(total) = total.filter(|total| *total > self.reported_drops) {
             let error = anyhow!("the receive buffer has overflowed; add a `wal`, or raise net.core.rmem_max");
-            self.context.count_dropped(total - self.counted, &error);
-            self.counted = total;
+            self.context.count_dropped(total - self.reported_drops, &error);
+            self.reported_drops = total;
         }
     }
 }

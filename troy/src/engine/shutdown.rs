@@ -153,8 +153,8 @@ impl<'a> Shutdown<'a> {
         }
         hub.drain(DrainMode::Flush);
         hub.process_failures();
-        if hub.unfinished() > 0 {
-            log_line(format_args!("warning: {} undelivered events remain in their sources", hub.unfinished()));
+        if hub.unfinished_events() > 0 {
+            log_line(format_args!("warning: {} undelivered events remain in their sources", hub.unfinished_events()));
         }
         let dropped = hub.losses().dropped;
         let lossy_connectors = hub.connectors.iter().filter(|connector| connector.dropped.get() > 0);

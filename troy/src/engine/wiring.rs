@@ -91,7 +91,7 @@ impl Engine {
             pipeline: pipeline.into(),
             metrics_interval_s: query.config.get("metrics_interval_s").and_then(Value::as_u64),
             results: Cell::default(),
-            copies: RefCell::default(),
+            vnode_copies: RefCell::default(),
             query,
         });
         Ok(())

@@ -115,7 +115,7 @@ impl Watchers {
     }
 
     /// Whether the default maximum age limits how long a window or batch may hold the event.
-    pub(crate) fn expires(&self) -> bool {
+    pub(crate) fn has_max_age(&self) -> bool {
         self.positions().any(|position| position.expires)
     }
 

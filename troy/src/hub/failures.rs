@@ -127,7 +127,7 @@ impl Hub {
                 event.elements().filter(|data| !self.send_dead_letter(&attempt.watchers, &error, *data)).count() as u64
             }
             None if attempt.watchers.is_recoverable() => 0,
-            None => attempt.events,
+            None => attempt.event_count,
         };
         sink.dropped.update(|dropped| dropped + dropped_events);
         self.activity.record_progress();
@@ -151,7 +151,7 @@ impl Hub {
         let dropped_events = elements
             .filter(|(_, watchers)| !watchers.is_recoverable() && !attempt.watchers.is_recoverable())
             .count() as u64;
-        self.activity.failures.unfinished.update(|events| events + attempt.events - dropped_events);
+        self.activity.failures.unfinished.update(|events| events + attempt.event_count - dropped_events);
         dropped_events
     }
 

@@ -97,7 +97,7 @@ impl<'a, P> Ledger<'a, P> {
     }
 
     /// The number of marks that can still be acknowledged.
-    pub(crate) fn pending(&self) -> usize {
+    pub(crate) fn pending_marks(&self) -> usize {
         self.marks.borrow().partition_point(|mark| mark.sequence < self.tracker.first_unfinished.get())
     }
 
@@ -158,7 +158,7 @@ mod tests {
         third.report(Outcome::Unfinished);
         drop((first, third, fourth));
         assert_eq!(ledger.take_acknowledged(), [1, 2]);
-        assert_eq!(ledger.pending(), 0);
+        assert_eq!(ledger.pending_marks(), 0);
     }
 
     #[test]
@@ -169,7 +169,7 @@ mod tests {
         emit(&ledger, 0);
         (1..=3 * MAX_MARKS).for_each(|position| window.merge(&emit(&ledger, position)));
         assert_eq!((ledger.take_acknowledged(), window.positions().count()), (vec![0], 1));
-        assert!(ledger.pending() <= MAX_MARKS);
+        assert!(ledger.pending_marks() <= MAX_MARKS);
         drop(window);
         assert_eq!(ledger.take_acknowledged().last(), Some(&(3 * MAX_MARKS)));
     }

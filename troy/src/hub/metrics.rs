@@ -9,7 +9,7 @@ use tremor_common::time::nanotime;
 
 impl WiredConnector {
     fn counts(&self) -> [(&'static str, u64); 3] {
-        [("in", self.received.get()), ("out", self.out.events.get()), ("err", self.err.events.get())]
+        [("in", self.received_events.get()), ("out", self.out.events.get()), ("err", self.err.events.get())]
     }
 
     pub(crate) fn queued_events(&self) -> usize {
@@ -30,7 +30,7 @@ impl Hub {
     }
 
     /// The number of undelivered events that their sources will replay.
-    pub(crate) fn unfinished(&self) -> u64 {
+    pub(crate) fn unfinished_events(&self) -> u64 {
         self.activity.failures.unfinished.get()
     }
 

@@ -107,7 +107,7 @@ impl Queue {
         if was_full && !self.is_full() {
             delivery.ticket.wake_sources();
         }
-        delivery.ticket.start_clock();
+        delivery.ticket.record_dequeue_time();
         Some(delivery)
     }
 

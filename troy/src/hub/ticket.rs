@@ -29,7 +29,7 @@ pub(super) struct Attempt {
     /// Retained for retries, if the event's source is tracked.
     pub(super) event: Option<Rc<Event>>,
     /// The number of events, which is greater than one for a batch.
-    pub(super) events: u64,
+    pub(super) event_count: u64,
     pub(super) retries: u32,
     /// When the sink dequeued the event. Recorded only if the event has a watcher.
     dequeued_at: Option<Instant>,
@@ -44,7 +44,16 @@ impl Delivery {
         let retained = if watchers.is_tracked() { Some(event.clone()) } else { None };
         Self::with_attempt(
             event,
-            Attempt { sink, queue, watchers, event: retained, events, retries: 0, dequeued_at: None, busy },
+            Attempt {
+                sink,
+                queue,
+                watchers,
+                event: retained,
+                event_count: events,
+                retries: 0,
+                dequeued_at: None,
+                busy,
+            },
         )
     }
 
@@ -63,7 +72,7 @@ impl Delivery {
                 let data = (value.clone_static(), meta.clone_static()).into();
                 let event = Rc::new(Event { watchers, ..Event::new(self.event.id, data, self.event.ingest_ns) });
                 let retained = batch_attempt.event.as_ref().map(|_| event.clone());
-                Self::with_attempt(event, Attempt { event: retained, events: 1, ..batch_attempt.clone() })
+                Self::with_attempt(event, Attempt { event: retained, event_count: 1, ..batch_attempt.clone() })
             });
         deliveries.collect()
     }
@@ -115,7 +124,7 @@ impl Ticket {
     }
 
     /// Records the dequeue time, from which the delivery latency is measured.
-    pub(super) fn start_clock(&mut self) {
+    pub(super) fn record_dequeue_time(&mut self) {
         if let Some(attempt) = self.0.as_mut().filter(|attempt| !attempt.watchers.is_empty()) {
             attempt.dequeued_at = Some(Instant::now());
         }

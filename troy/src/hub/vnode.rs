@@ -44,7 +44,7 @@ impl Drop for Vnode<'_> {
         hub.collect_counts();
         hub.vnodes.borrow_mut().remove(&self.id);
         for wired in &hub.pipelines {
-            wired.copies.borrow_mut().remove(&self.id);
+            wired.vnode_copies.borrow_mut().remove(&self.id);
         }
     }
 }
@@ -60,7 +60,7 @@ impl Hub {
     ) -> Option<T> {
         let wired = &self.pipelines[index];
         let mut original = wired.pipeline.borrow_mut();
-        let mut copies = wired.copies.borrow_mut();
+        let mut copies = wired.vnode_copies.borrow_mut();
         let pipeline = match vnode {
             None => &mut *original,
             Some(vnode) if !self.vnodes.borrow().contains_key(&vnode) => return None,
@@ -75,14 +75,14 @@ impl Hub {
     /// The indexes of the pipelines that a vnode has a copy of, or of all pipelines if `vnode` is `None`.
     pub(super) fn pipelines_of(&self, vnode: Option<VnodeId>) -> impl Iterator<Item = usize> {
         let exists =
-            move |index: &usize| vnode.is_none_or(|id| self.pipelines[*index].copies.borrow().contains_key(&id));
+            move |index: &usize| vnode.is_none_or(|id| self.pipelines[*index].vnode_copies.borrow().contains_key(&id));
         (0..self.pipelines.len()).filter(exists)
     }
 
     /// Moves the counters of all copies to their originals, which the metrics read.
     pub(super) fn collect_counts(&self) {
         for wired in &self.pipelines {
-            for copy in wired.copies.borrow_mut().values_mut() {
+            for copy in wired.vnode_copies.borrow_mut().values_mut() {
                 wired.pipeline.borrow_mut().take_counts(copy);
             }
         }

@@ -25,7 +25,7 @@ pub(super) struct Batch {
 impl Operator for Batch {
     fn on_event(&mut self, _: &Port, event: Box<Event>, out: &mut EmittedEvents) -> Result<()> {
         let now = event.ingest_ns;
-        self.expires |= event.watchers.expires();
+        self.expires |= event.watchers.has_max_age();
         self.events.push(*event);
         if self.events.len() >= self.count.get() {
             self.on_drain(DrainMode::Flush, out)?;

@@ -229,7 +229,7 @@ impl GroupStep<'_> {
     /// Whether a non-empty frame has reached its window's maximum age. `default` applies while it holds back a source.
     fn is_expired(&self, frames: &[Frame], default: Option<u64>) -> bool {
         self.statement.windows.iter().zip(frames).any(|(window, frame)| {
-            let default_limit = if frame.watchers.expires() { default } else { None };
+            let default_limit = if frame.watchers.has_max_age() { default } else { None };
             let limit = window.max_age.or(default_limit);
             frame.last_event.is_some()
                 && limit.is_some_and(|limit| self.event.ingest_ns.saturating_sub(frame.opened_ns) >= limit)

@@ -36,7 +36,7 @@ impl AppSocket {
     }
 
     /// Notifies the worker that this task has stopped reading a revoked partition.
-    pub(crate) async fn release(&self, partition: u32) -> Result<()> {
+    pub(crate) async fn release_partition(&self, partition: u32) -> Result<()> {
         Ok(self.execute(|| self.client.call(socket::RELEASE, [&partition.to_string()])).await?)
     }
 

@@ -60,14 +60,14 @@ impl KeyCache {
     }
 
     /// Sends a task's request, and updates the cache from the reply.
-    pub(super) async fn observe<F: Future<Output = Result<KvReply, Failure>>>(
+    pub(super) async fn send_and_update<F: Future<Output = Result<KvReply, Failure>>>(
         self: &Arc<Self>,
         scope: &Scope,
         request: KvRequest,
         send: impl FnOnce(KvRequest) -> F,
     ) -> Result<KvReply, Failure> {
         // Always take a stamp, because the cache may come into use while this request is in flight.
-        let sent_at = self.table().stamp();
+        let sent_at = self.table().next_stamp();
         let request_copy = request.clone();
         let reply = send(request).await?;
         if self.existed_at_start {

@@ -82,7 +82,7 @@ impl Store for TaskStore {
         let task = self.task.clone();
         let fence = FENCE.try_get().ok();
         let send = |request| self.uplink.call_kv(TaskKv { task, fence, write: Some(write), request });
-        self.key_cache.observe(&self.scope, request, send).await
+        self.key_cache.send_and_update(&self.scope, request, send).await
     }
 
     async fn read_cached(&self, key: &str) -> Result<CachedRead, Failure> {

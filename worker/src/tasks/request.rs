@@ -23,13 +23,13 @@ pub(super) const DIR_NAME: &str = "requests";
 /// supervisor kills any leftover processes.
 pub(crate) struct RunningHandler {
     app: String,
-    answering: Option<ActiveRequestGuard>,
+    active_request: Option<ActiveRequestGuard>,
     sender: mpsc::Sender<Message>,
 }
 
 impl Drop for RunningHandler {
     fn drop(&mut self) {
-        self.answering = None;
+        self.active_request = None;
         // If the mailbox is full, a later request or task exit triggers the same cleanup.
         let _ = self.sender.try_send(Message::KillLeftovers { app: std::mem::take(&mut self.app) });
     }
@@ -49,7 +49,7 @@ impl Supervisor {
         let sender = self.sender.clone();
         let start = tokio::task::spawn_blocking(move || {
             let answering = Some(context.users.track_request(&workload.app));
-            let running = RunningHandler { app: workload.app.clone(), answering, sender };
+            let running = RunningHandler { app: workload.app.clone(), active_request: answering, sender };
             let prepared = context.data.prepare(&workload).and_then(|user| {
                 // Release 0.1.0 deletes the directory based on its modification time.
                 File::open(context.data_dir.task_data_dir(&workload.task, &workload.app))?

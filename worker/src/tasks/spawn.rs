@@ -157,7 +157,7 @@ pub(super) fn build_plan(
 
 /// Builds the launch settings of a health check command. They are those of the task's current run, whose plan is read
 /// from disk. Blocks.
-pub(super) fn check_launch_spec(
+pub(super) fn health_check_launch_spec(
     spec: &TaskSpec,
     context: &Context,
     mut argv: Vec<String>,

@@ -36,7 +36,7 @@ pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<R
         api.group.audit().queue.wait_until_committed().await;
     }
     api.read(consistency).await?;
-    if !api.group.wait_for_history().await {
+    if !api.group.wait_for_event_history_support().await {
         let reason = format!("the event history needs feature level {TOPICS}; see `longshore cluster level`");
         return Err(Failure::new(Code::Unsupported, reason).into());
     }

@@ -25,7 +25,7 @@ pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<
     }
     // Labels describe the machine, so addressing it by name sets them on both of its roles.
     let other = state.other_role(node).filter(|other| other.name.eq_ignore_ascii_case(&name));
-    apply(&api, &change, other.into_iter().chain([node]).map(|node| node.id).collect()).await?;
+    commit_node_update(&api, &change, other.into_iter().chain([node]).map(|node| node.id).collect()).await?;
     let state = site.view(api.read_after_write().await);
     let node =
         state.node(node.id).ok_or_else(|| Failure::new(Code::NotFound, "the node was removed during the update"))?;
@@ -46,7 +46,7 @@ pub(super) async fn update_all(
     if nodes.is_empty() {
         return Err(selector.no_match_error().into());
     }
-    apply(&api, &change, nodes.clone()).await?;
+    commit_node_update(&api, &change, nodes.clone()).await?;
     let state = site.view(api.read_after_write().await);
     Ok(nodes.iter().filter_map(|node| state.node(*node)).map(|node| api.describe_node(&state, node)).collect())
 }
@@ -64,7 +64,7 @@ fn authorize_site<const N: usize, Q: DeserializeOwned + 'static>(
 }
 
 /// Commits the change of labels and desired state for the given nodes.
-async fn apply(api: &Context, change: &NodeUpdate, nodes: Vec<NodeId>) -> Result<(), Problem> {
+async fn commit_node_update(api: &Context, change: &NodeUpdate, nodes: Vec<NodeId>) -> Result<(), Problem> {
     let desired = match change.state {
         None => None,
         Some(nodes::WantedState::Ready) => Some(DesiredNodeState::Ready),

@@ -40,15 +40,15 @@ pub(super) async fn list(api: Api, input: Input<0, DataQuery>) -> LinesResponse<
 }
 
 pub(super) async fn remove(api: Api, input: Input<0, (), DataSelection>) -> LinesResponse<DataLine> {
-    change(api, input, |filter, _| DataRequest::Remove(filter)).await
+    send_data_change(api, input, |filter, _| DataRequest::Remove(filter)).await
 }
 
 pub(super) async fn restore(api: Api, input: Input<0, (), DataSelection>) -> LinesResponse<DataLine> {
-    change(api, input, |filter, revision| DataRequest::Restore { filter, revision }).await
+    send_data_change(api, input, |filter, revision| DataRequest::Restore { filter, revision }).await
 }
 
 /// Sends a remove or restore request, built by `make_request`, to the selected workers.
-async fn change(
+async fn send_data_change(
     api: Api,
     input: Input<0, (), DataSelection>,
     make_request: fn(DataFilter, u64) -> DataRequest,

@@ -64,7 +64,7 @@ pub(super) async fn upgrade(api: Api, input: Input<0, (), NodeUpgrade>) -> Lines
         max_concurrency: (!start).then_some(MAX_CONCURRENT_TRANSFERS),
         disconnect_timeout: away,
     })?;
-    let binaries = api.binaries.clone();
+    let binaries = api.control_upgrader.clone();
     let control_responses = stream::iter(controls).map(move |node| {
         let binaries = binaries.clone();
         async move {

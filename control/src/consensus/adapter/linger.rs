@@ -79,12 +79,12 @@ mod tests {
     }
 
     fn message(entries: &[u64], committed: u64) -> Request {
-        let entry = |index: &u64| convert::raft_entry(Entry { position: position(*index), payload: Payload::Blank });
+        let entry = |index: &u64| convert::to_raft_entry(Entry { position: position(*index), payload: Payload::Blank });
         Request {
-            vote: convert::vote(Vote { term: 1, node: NodeId::from(1), committed: true }),
+            vote: convert::to_raft_vote(Vote { term: 1, node: NodeId::from(1), committed: true }),
             prev_log_id: None,
             entries: entries.iter().map(entry).collect(),
-            leader_commit: Some(convert::log_id(position(committed))),
+            leader_commit: Some(convert::to_log_id(position(committed))),
         }
     }
 

@@ -41,16 +41,16 @@ impl RaftLogReader<Types> for LogStore {
             Bound::Unbounded => u64::MAX,
         };
         let entries = self.read(from, to, usize::MAX)?;
-        Ok(entries.into_iter().map(convert::raft_entry).collect())
+        Ok(entries.into_iter().map(convert::to_raft_entry).collect())
     }
 
     async fn read_vote(&mut self) -> Result<Option<RaftVote>, io::Error> {
-        Ok(self.0.vote().map(convert::vote))
+        Ok(self.0.vote().map(convert::to_raft_vote))
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
         let entries = self.read(start, end, MAX_APPEND_BYTES)?;
-        Ok(entries.into_iter().map(convert::raft_entry).collect())
+        Ok(entries.into_iter().map(convert::to_raft_entry).collect())
     }
 }
 
@@ -59,7 +59,7 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
         let (purged, last) = self.0.bounds();
-        Ok(LogState { last_purged_log_id: purged.map(convert::log_id), last_log_id: last.map(convert::log_id) })
+        Ok(LogState { last_purged_log_id: purged.map(convert::to_log_id), last_log_id: last.map(convert::to_log_id) })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -67,16 +67,16 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &RaftVote) -> Result<(), io::Error> {
-        self.0.save_vote(convert::stored_vote(vote)).await.map_err(io::Error::other)
+        self.0.save_vote(convert::to_stored_vote(vote)).await.map_err(io::Error::other)
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        self.0.set_committed(committed.as_ref().map(convert::position));
+        self.0.set_committed(committed.as_ref().map(convert::to_position));
         Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        Ok(self.0.committed().map(convert::log_id))
+        Ok(self.0.committed().map(convert::to_log_id))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> Result<(), io::Error>
@@ -84,7 +84,7 @@ impl RaftLogStorage<Types> for LogStore {
         I: IntoIterator<Item = RaftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let entries = entries.into_iter().map(convert::entry).collect();
+        let entries = entries.into_iter().map(convert::to_stored_entry).collect();
         let on_flushed = Box::new(move |result: Result<(), LogError>| {
             callback.io_completed(result.map_err(io::Error::other));
         });
@@ -96,6 +96,6 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        self.0.purge(convert::position(&log_id)).await.map_err(io::Error::other)
+        self.0.purge(convert::to_position(&log_id)).await.map_err(io::Error::other)
     }
 }

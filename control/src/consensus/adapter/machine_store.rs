@@ -32,8 +32,8 @@ pub(crate) struct SnapshotBuilder {
     disk: DiskSpace,
 }
 
-fn snapshot(file: SnapshotFile) -> Snapshot {
-    Snapshot { meta: convert::snapshot_meta(&file.meta), snapshot: file }
+fn to_raft_snapshot(file: SnapshotFile) -> Snapshot {
+    Snapshot { meta: convert::to_raft_snapshot_meta(&file.meta), snapshot: file }
 }
 
 /// Runs file I/O on a blocking thread. Retries while the disk is full, because an error would stop the Raft engine.
@@ -54,7 +54,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let image = self.image.clone();
-        run_blocking(&self.disk, "writing a snapshot", move || image.save()).await.map(snapshot)
+        run_blocking(&self.disk, "writing a snapshot", move || image.save()).await.map(to_raft_snapshot)
     }
 }
 
@@ -64,7 +64,7 @@ impl RaftStateMachine<Types> for MachineStore {
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let meta = self.machine.meta();
-        Ok((meta.applied.map(convert::log_id), convert::stored_membership(meta)))
+        Ok((meta.applied.map(convert::to_log_id), convert::stored_membership(meta)))
     }
 
     /// Applies the ready entries, publishes the state once, and only then responds, so that a client that has its
@@ -78,7 +78,7 @@ impl RaftStateMachine<Types> for MachineStore {
             let mut responses = Vec::with_capacity(batch.len());
             for item in batch {
                 let (entry, responder) = item?;
-                let outcomes = self.machine.apply(convert::entry(entry)).map_err(io::Error::other)?;
+                let outcomes = self.machine.apply(convert::to_stored_entry(entry)).map_err(io::Error::other)?;
                 if let Some(responder) = responder {
                     responses.push((responder, Outcomes(outcomes)));
                 }
@@ -96,7 +96,7 @@ impl RaftStateMachine<Types> for MachineStore {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
-        let meta = convert::meta(meta);
+        let meta = convert::to_stored_snapshot_meta(meta);
         let snapshots = self.machine.snapshots().clone();
         let disk = self.disk.clone();
         let (state, meta) = run_blocking(&disk, "installing a snapshot", move || {
@@ -112,8 +112,11 @@ impl RaftStateMachine<Types> for MachineStore {
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         if self.machine.snapshots().is_newest_corrupt() {
             let image = self.machine.image();
-            return run_blocking(&self.disk, "writing a snapshot", move || image.save()).await.map(snapshot).map(Some);
+            return run_blocking(&self.disk, "writing a snapshot", move || image.save())
+                .await
+                .map(to_raft_snapshot)
+                .map(Some);
         }
-        Ok(self.held_snapshot.choose(self.machine.snapshots().newest()).map(snapshot))
+        Ok(self.held_snapshot.choose(self.machine.snapshots().newest()).map(to_raft_snapshot))
     }
 }

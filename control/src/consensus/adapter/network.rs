@@ -94,14 +94,14 @@ impl RaftClient {
         option: &RPCOption,
     ) -> Result<VoteResponse<Types>, RpcError> {
         let message = VoteMessage {
-            candidate: convert::stored_vote(&request.vote),
-            last: request.last_log_id.as_ref().map(convert::position),
+            candidate: convert::to_stored_vote(&request.vote),
+            last: request.last_log_id.as_ref().map(convert::to_position),
             leader_transfer: request.leadership_transfer,
         };
         let reply: VoteReply =
             self.send(class, &message, option.hard_ttl()).await.map_err(|error| rpc_error(&error))?;
-        let last = reply.last.map(convert::log_id);
-        Ok(VoteResponse::new(convert::vote(reply.vote), last, reply.granted))
+        let last = reply.last.map(convert::to_log_id);
+        Ok(VoteResponse::new(convert::to_raft_vote(reply.vote), last, reply.granted))
     }
 }
 
@@ -127,17 +127,17 @@ impl RaftNetworkV2<Types> for RaftClient {
         }
         let timeout = if rpc.entries.is_empty() { option.hard_ttl() } else { APPEND_TIMEOUT };
         let append = Append {
-            leader: convert::stored_vote(&rpc.vote),
-            previous: rpc.prev_log_id.as_ref().map(convert::position),
-            entries: rpc.entries.into_iter().map(convert::entry).collect(),
-            committed: rpc.leader_commit.as_ref().map(convert::position),
+            leader: convert::to_stored_vote(&rpc.vote),
+            previous: rpc.prev_log_id.as_ref().map(convert::to_position),
+            entries: rpc.entries.into_iter().map(convert::to_stored_entry).collect(),
+            committed: rpc.leader_commit.as_ref().map(convert::to_position),
         };
         let reply = self.send(class::RAFT_APPEND, &append, timeout).await.map_err(|error| rpc_error(&error))?;
         Ok(match reply {
             AppendReply::All => AppendEntriesResponse::Success,
-            AppendReply::UpTo(position) => AppendEntriesResponse::PartialSuccess(position.map(convert::log_id)),
+            AppendReply::UpTo(position) => AppendEntriesResponse::PartialSuccess(position.map(convert::to_log_id)),
             AppendReply::Conflict => AppendEntriesResponse::Conflict,
-            AppendReply::HigherVote(vote) => AppendEntriesResponse::HigherVote(convert::vote(vote)),
+            AppendReply::HigherVote(vote) => AppendEntriesResponse::HigherVote(convert::to_raft_vote(vote)),
         })
     }
 
@@ -167,20 +167,21 @@ impl RaftNetworkV2<Types> for RaftClient {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RpcError> {
         let request = TransferLeader {
-            leader: convert::stored_vote(rpc.from_leader()),
+            leader: convert::to_stored_vote(rpc.from_leader()),
             successor: *rpc.to_node_id(),
-            last: rpc.last_log_id().map(convert::position),
+            last: rpc.last_log_id().map(convert::to_position),
         };
         let reply =
             self.send(class::RAFT_TRANSFER, &request, option.hard_ttl()).await.map_err(|error| rpc_error(&error))?;
         Ok(match reply {
             TransferReply::Accepted => Ok(()),
-            TransferReply::HigherVote(vote) => {
-                Err(TransferLeaderError::VoteChanged { expected: *rpc.from_leader(), actual: convert::vote(vote) })
-            }
+            TransferReply::HigherVote(vote) => Err(TransferLeaderError::VoteChanged {
+                expected: *rpc.from_leader(),
+                actual: convert::to_raft_vote(vote),
+            }),
             TransferReply::LogTooShort(last) => Err(TransferLeaderError::LogNotFlushed {
                 expected: rpc.last_log_id().copied(),
-                actual: last.map(convert::log_id),
+                actual: last.map(convert::to_log_id),
             }),
         })
     }
@@ -192,7 +193,10 @@ impl RaftNetworkV2<Types> for RaftClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let head = SnapshotHeader { leader: convert::stored_vote(&vote), meta: convert::meta(&snapshot.meta) };
+        let head = SnapshotHeader {
+            leader: convert::to_stored_vote(&vote),
+            meta: convert::to_stored_snapshot_meta(&snapshot.meta),
+        };
         let unreachable = |failure: &Failure| StreamingError::Unreachable(Unreachable::new(failure));
         let head = messages::pack(&head);
         let file = &snapshot.snapshot;
@@ -220,7 +224,7 @@ impl RaftNetworkV2<Types> for RaftClient {
             send_guard.discard();
         }
         let vote = installed.map_err(|failure| unreachable(&failure))?;
-        Ok(SnapshotResponse { vote: convert::vote(vote) })
+        Ok(SnapshotResponse { vote: convert::to_raft_vote(vote) })
     }
 
     fn backoff(&self) -> Option<Backoff> {

@@ -42,7 +42,7 @@ impl AuditBudgets {
     }
 
     /// Counts a write that got no record, unless it changed nothing.
-    pub(crate) fn count(&self, caller: &str, kind: &'static str, objects: Vec<String>) {
+    pub(crate) fn count_unrecorded(&self, caller: &str, kind: &'static str, objects: Vec<String>) {
         self.with_bucket(caller, kind, |bucket| {
             bucket.count += u64::from(!objects.is_empty());
             let capacity = MAX_OBJECTS - bucket.objects.len();
@@ -97,7 +97,7 @@ mod tests {
         assert_eq!((0..2 * RECORD_BURST).filter(|_| budgets.try_take("busy", "kv.put")).count(), RECORD_BURST as usize);
         assert!(budgets.try_take("busy", "kv.delete") && budgets.try_take("other", "kv.put"));
         for number in 0..1000 {
-            budgets.count("busy", "kv.put", vec![number.to_string()]);
+            budgets.count_unrecorded("busy", "kv.put", vec![number.to_string()]);
         }
         assert_eq!(
             budgets.with_bucket("busy", "kv.put", |bucket| (bucket.count, bucket.objects.len())),

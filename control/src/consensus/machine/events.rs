@@ -212,7 +212,7 @@ impl MembershipEvents {
     ///
     /// # Errors
     /// Returns a [`Gap`] if some of them are not available.
-    pub(crate) fn after(&self, cursor: Cursor, limit: usize) -> Result<Vec<Event>, Gap> {
+    pub(crate) fn events_after(&self, cursor: Cursor, limit: usize) -> Result<Vec<Event>, Gap> {
         let history = self.lock();
         if cursor > history.membership.cursor() {
             return Err(Gap::Ahead);

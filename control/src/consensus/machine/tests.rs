@@ -143,9 +143,9 @@ fn events_do_not_depend_on_how_the_log_is_batched() {
         while !log.is_empty() {
             apply_all(&mut machine, log.drain(..batch_size.min(log.len())));
         }
-        let recorded = events.after(Cursor { index: 0, position: 0 }, 100).unwrap();
-        assert_eq!(events.after(recorded.last().unwrap().id, 100), Ok(vec![]));
-        assert_eq!(events.after(recorded[2].id, 100).unwrap(), recorded[3..]);
+        let recorded = events.events_after(Cursor { index: 0, position: 0 }, 100).unwrap();
+        assert_eq!(events.events_after(recorded.last().unwrap().id, 100), Ok(vec![]));
+        assert_eq!(events.events_after(recorded[2].id, 100).unwrap(), recorded[3..]);
         recorded
     };
     let whole = replay(100);
@@ -184,11 +184,11 @@ fn gap_explains_why_events_are_missing() {
     apply_all(&mut machine, log_with_events());
     let events = machine.view().events().clone();
     let first = Cursor { index: 1, position: 1 };
-    assert_eq!(events.after(Cursor { index: 9, position: 0 }, 1), Err(Gap::Ahead));
+    assert_eq!(events.events_after(Cursor { index: 9, position: 0 }, 1), Err(Gap::Ahead));
     machine.image().save().unwrap();
     let restored = StateMachine::restore(dir.path()).unwrap();
     let restored_events = restored.view().events().clone();
-    assert_eq!(restored_events.after(first, 1), Err(Gap::NeverSeen), "a snapshot carries no event history");
+    assert_eq!(restored_events.events_after(first, 1), Err(Gap::NeverSeen), "a snapshot carries no event history");
     assert_eq!(restored_events.membership().roster.node_views().count(), 3);
 
     // Overflow the history.
@@ -196,8 +196,8 @@ fn gap_explains_why_events_are_missing() {
         proposals(index, vec![Command::SetAlive { node: NodeId::from(3), alive: index.is_multiple_of(2) }])
     };
     apply_all(&mut machine, (8..70_000).map(alive));
-    assert_eq!(events.after(first, 1), Err(Gap::Evicted));
-    assert!(events.after(Cursor { index: 60_000, position: 1 }, 1).is_ok());
+    assert_eq!(events.events_after(first, 1), Err(Gap::Evicted));
+    assert!(events.events_after(Cursor { index: 60_000, position: 1 }, 1).is_ok());
 }
 
 #[test]

@@ -8,7 +8,8 @@ use longshore_wire::NodeId;
 /// Builds the API's `snapshot` event, which lists all nodes. `reason` tells the reader why it is sent.
 pub(super) fn snapshot(membership: &MembershipView, reason: &str) -> MembershipEvent {
     let MembershipView { applied, roster, roles, .. } = membership;
-    let node = |view| SnapshotMember { node: member(&view), role: roles.get(&view.node.id).copied().map(role_name) };
+    let node =
+        |view| SnapshotMember { node: to_api_member(&view), role: roles.get(&view.node.id).copied().map(role_name) };
     MembershipEvent::Snapshot {
         reason: reason.to_owned(),
         applied: applied.map(|applied| applied.index),
@@ -21,19 +22,19 @@ pub(super) fn snapshot(membership: &MembershipView, reason: &str) -> MembershipE
 /// Converts one membership change into the API's event.
 pub(super) fn change(kind: &EventKind) -> MembershipEvent {
     match kind {
-        EventKind::Node(Change::Joined(node)) => MembershipEvent::Joined { node: member(node) },
+        EventKind::Node(Change::Joined(node)) => MembershipEvent::Joined { node: to_api_member(node) },
         EventKind::Node(Change::Left(node, reason)) => {
             let reason = match reason {
                 LeaveReason::Removed => "removed",
                 LeaveReason::Restarted => "restarted",
             };
-            MembershipEvent::Left { node: member(node), reason: reason.to_owned() }
+            MembershipEvent::Left { node: to_api_member(node), reason: reason.to_owned() }
         }
         EventKind::Node(Change::State { now, before }) => {
-            MembershipEvent::State { node: member(now), before: before.to_string() }
+            MembershipEvent::State { node: to_api_member(now), before: before.to_string() }
         }
         EventKind::Node(Change::Owner { now, before }) => MembershipEvent::Owner {
-            node: member(now),
+            node: to_api_member(now),
             before: before.map(|(owner, epoch)| Ownership { owner: owner.to_string(), epoch: epoch.0 }),
         },
         EventKind::Role { node, view, before, now } => MembershipEvent::Role {
@@ -50,10 +51,10 @@ pub(super) fn change(kind: &EventKind) -> MembershipEvent {
 }
 
 fn member_ref(id: NodeId, view: Option<&NodeView>) -> MemberRef {
-    view.map_or_else(|| MemberRef::Id { id: id.to_string() }, |view| MemberRef::Known(member(view)))
+    view.map_or_else(|| MemberRef::Id { id: id.to_string() }, |view| MemberRef::Known(to_api_member(view)))
 }
 
-fn member(NodeView { node, state, owner }: &NodeView) -> Member {
+fn to_api_member(NodeView { node, state, owner }: &NodeView) -> Member {
     Member {
         id: node.id.to_string(),
         short_id: node.short_id.0,

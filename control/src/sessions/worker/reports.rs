@@ -1,6 +1,6 @@
 //! Handles a worker's reports and heartbeats.
 
-use super::{WorkerSession, decode_body, not_attached};
+use super::{WorkerSession, decode_body, not_attached_failure};
 use crate::workers::WorkerConnection;
 use bytes::Bytes;
 use longshore_transport::{Request, Session};
@@ -38,7 +38,10 @@ pub(super) fn set_heartbeat_interval(session: &Session, body: &[u8]) {
 impl WorkerSession {
     /// Returns the worker's connection, if this is the session that its proxy uses.
     fn attached_connection(&self) -> Result<Arc<WorkerConnection>, Failure> {
-        self.connection().clone().filter(|connection| connection.is_current_session(self.id)).ok_or_else(not_attached)
+        self.connection()
+            .clone()
+            .filter(|connection| connection.is_current_session(self.id))
+            .ok_or_else(not_attached_failure)
     }
 
     /// Passes a report to the proxy.
@@ -46,8 +49,10 @@ impl WorkerSession {
         let group = &self.context.attacher.group;
         let relevant = group.state().trim_report(self.peer.node, report.clone());
         let is_unfiltered = relevant == report;
-        let number =
-            self.attached_connection()?.store_report(self.id, relevant, is_unfiltered).ok_or_else(not_attached)?;
+        let number = self
+            .attached_connection()?
+            .store_report(self.id, relevant, is_unfiltered)
+            .ok_or_else(not_attached_failure)?;
         let number = is_unfiltered.then_some(number);
         Ok(encode(&ReportReply { index: group.committed_index(), same_name: self.workers_with_same_name(), number })
             .into())

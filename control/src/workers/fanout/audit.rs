@@ -71,7 +71,7 @@ fn record_app_request(group: &Group, request: &FanOutRequest, AppRequest { app, 
     let budgets = &group.audit().budgets;
     let class = shorten(format!("{app}/{name}"), 256);
     if !budgets.try_take(&request.caller, "request") {
-        return budgets.count(&request.caller, "request", vec![class]);
+        return budgets.count_unrecorded(&request.caller, "request", vec![class]);
     }
     let event = NewEvent::new(Category::Data, "request", format!("requested {class}"));
     group.record_request(&request.caller, &event.with("app", app).with("class", class), &request.workers);

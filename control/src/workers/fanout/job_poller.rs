@@ -131,7 +131,7 @@ impl JobPoller {
         self.deadline = Instant::now() + self.context.timeout + RESPONSE_MARGIN;
         loop {
             let job = RequestId::from(Ulid::generate());
-            let boot = self.context.requests.boot(self.worker);
+            let boot = self.context.requests.boot_id(self.worker);
             self.job = Some(job);
             let failure = match self.send(class::ASK, job, self.context.body.clone()).await {
                 Err(failure) if failure.outcome != Outcome::NotDone => failure,

@@ -273,7 +273,7 @@ impl Actor {
             return;
         }
         let desired = DesiredState::for_worker(state, node, report);
-        self.report_problem(state, &desired);
+        self.report_start_error(state, &desired);
         let referenced: HashSet<Digest> = state.blobs().into_keys().collect();
         let repairs =
             if attached.level >= DURABLE_WORKERS { reconcile::repair_steps(&desired, report) } else { Vec::new() };
@@ -311,7 +311,7 @@ impl Actor {
 
     /// Proposes the reason why a task cannot be delivered to the worker. A single failure is normal, and is not
     /// reported.
-    fn report_problem(&mut self, state: &State, desired: &DesiredState) {
+    fn report_start_error(&mut self, state: &State, desired: &DesiredState) {
         let persistent_error = |step| {
             let attempt = self.attempt(step)?;
             let is_persistent = attempt.failures > 1 || (attempt.failures > 0 && attempt.resends > 0);
@@ -323,7 +323,7 @@ impl Actor {
             let has_recovered = push.is_some_and(|attempt| attempt.failures == 0 && attempt.last_error.is_some());
             let problem = StatusMessage::from(match start_error {
                 None if has_recovered && state.task(&spec.task)?.start_error.is_some() => {
-                    "it is being sent to its worker".to_owned()
+                    "the task is being sent to its worker".to_owned()
                 }
                 Some(error) => format!("the worker did not accept the task: {error}"),
                 None => format!(
@@ -383,7 +383,7 @@ impl Actor {
             Ok(()) => drop(self.attempts.remove(&job)),
             Err(failure) => {
                 tracing::info!(%worker, ?job, code = %failure.code, %failure, "a job for a worker failed; will retry");
-                let is_costly = matches!(job, Job::Step(StepKey::Push(_))) && archive::is_costly(&failure);
+                let is_costly = matches!(job, Job::Step(StepKey::Push(_))) && archive::is_costly_to_retry(&failure);
                 let (base_delay, max_delay) = if is_costly { RESEND_BACKOFF } else { RETRY_BACKOFF };
                 let exponent = if is_costly { attempt.resends } else { attempt.failures };
                 let delay = base_delay.saturating_mul(2_u32.saturating_pow(exponent)).min(max_delay);

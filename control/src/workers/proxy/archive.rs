@@ -17,7 +17,7 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Whether a retry would probably transfer the whole archive again, only to fail in the same way.
-pub(super) fn is_costly(failure: &Failure) -> bool {
+pub(super) fn is_costly_to_retry(failure: &Failure) -> bool {
     matches!(failure.code, Code::Corrupt | Code::Unsupported | Code::TooLarge)
 }
 

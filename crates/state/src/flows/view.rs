@@ -111,7 +111,7 @@ fn not_running_reason(task: &Task) -> Option<String> {
         (None, None) => match &task.status {
             Some(status) if status.revision == 0 => status.message.as_ref().map(ToString::to_string),
             Some(_) => Some("its old process is being replaced".to_owned()),
-            None => Some("it is being sent to its worker".to_owned()),
+            None => Some("the task is being sent to its worker".to_owned()),
         },
     }
 }

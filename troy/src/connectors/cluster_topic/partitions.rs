@@ -118,13 +118,13 @@ impl<'a> Partitions<'a> {
         }
         let committed = self.commit().await;
         self.held.borrow_mut().retain(|_, held| {
-            let is_settled = held.ledger.pending() == 0 && held.uncommitted.get().is_none();
+            let is_settled = held.ledger.pending_marks() == 0 && held.uncommitted.get().is_none();
             held.revoked_at.get().is_none_or(|since| !is_settled && since.elapsed() < HANDOVER_TIMEOUT)
         });
         let release = self.assignment.borrow().as_ref().map(|assignment| assignment.release.clone());
         for number in release.into_iter().flatten().filter(|number| !self.held.borrow().contains_key(number)) {
             // The partition stays in the `release` list until the worker receives this call, so a failure is retried.
-            let _ = self.socket.release(number).await;
+            let _ = self.socket.release_partition(number).await;
         }
         committed
     }

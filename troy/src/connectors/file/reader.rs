@@ -197,7 +197,7 @@ impl Reader {
     }
 
     /// Reads up to `size` bytes, and switches to the next file after a rotation or truncation.
-    pub(super) fn step(&mut self, size: u64) -> io::Result<ReadStep> {
+    pub(super) fn read_next(&mut self, size: u64) -> io::Result<ReadStep> {
         if self.current.is_none() {
             self.current = ignore_not_found(
                 self.lost_position

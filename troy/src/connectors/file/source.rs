@@ -87,7 +87,7 @@ impl File {
         let mut remaining = start.map_or(0, |start| start.offset);
         while remaining > 0 {
             let size = remaining.min(read_size(self.config.chunk_size) as u64);
-            match reader.call(move |reader| reader.step(size)).await? {
+            match reader.call(move |reader| reader.read_next(size)).await? {
                 ReadStep::Data(bytes, _) => {
                     remaining -= bytes.len() as u64;
                     decoder.push(&bytes);
@@ -110,7 +110,7 @@ impl File {
         let size = read_size(self.config.chunk_size);
         let slice = if self.format.is_framed() { BYTES_PER_MARK } else { size };
         while context.run_until(Phase::Draining, context.wait_to_emit()).await.is_some() {
-            match reader.call(move |reader| reader.step(size as u64)).await? {
+            match reader.call(move |reader| reader.read_next(size as u64)).await? {
                 ReadStep::Data(bytes, mut position) => {
                     for bytes in bytes.chunks(slice).take_while(|_| context.hub.phase() < Phase::Draining) {
                         outlet.feed(&mut decoder, bytes).await;

@@ -41,7 +41,7 @@ impl Nats {
             let Some(consumer) = context.run_until(Phase::Closing, open).await.transpose()? else { return Ok(()) };
             retry.reset();
             // Messages that the previous connection received but did not emit are left to time out and be redelivered.
-            source.unacked.borrow_mut().truncate(source.ledger.pending());
+            source.unacked.borrow_mut().truncate(source.ledger.pending_marks());
             let acknowledge = source.acknowledge(&connection.client, consumer.cached_info().config.ack_wait);
             connection.while_connected(async { tokio::try_join!(source.pull(&consumer), acknowledge).map(drop) }).await
         };

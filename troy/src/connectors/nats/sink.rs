@@ -31,14 +31,14 @@ impl Nats {
             }
             tokio::select! {
                 result = connection.while_connected(self.send(context, &connection, retry)) => result,
-                error = self.watch_permissions(context, &connection) => Err(error),
+                error = self.watch_denied_publishes(context, &connection) => Err(error),
             }
         };
         run_with_reconnect(context, &self.broker.address(), connection).await
     }
 
     /// Counts denied publishes as dropped events. Returns an error on a disconnect, or on a denial with JetStream.
-    async fn watch_permissions(&self, context: Context<'_>, connection: &Connection) -> anyhow::Error {
+    async fn watch_denied_publishes(&self, context: Context<'_>, connection: &Connection) -> anyhow::Error {
         let mut errors = connection.errors.clone();
         let mut counted = 0;
         while let Ok(total) =

@@ -74,7 +74,7 @@ pub(super) struct Changes {
 }
 
 impl CacheTable {
-    pub(super) const fn stamp(&mut self) -> Stamp {
+    pub(super) const fn next_stamp(&mut self) -> Stamp {
         self.clock += 1;
         self.clock
     }
@@ -98,7 +98,7 @@ impl CacheTable {
 
     /// Returns the cached entry (`None` if the key is known not to exist), and when it was last confirmed.
     pub(super) fn get(&mut self, id: &CacheKey) -> Option<(Option<KvEntry>, u64)> {
-        let now = self.stamp();
+        let now = self.next_stamp();
         let state = self.keys.get_mut(id)?;
         state.used_at = now;
         state.record.as_ref().map(|record| (record.entry.clone(), record.confirmed))
@@ -110,7 +110,7 @@ impl CacheTable {
         if self.keys.len() >= MAX_TRACKED_KEYS {
             self.keys.retain(|_, state| state.record.is_some());
         }
-        let now = self.stamp();
+        let now = self.next_stamp();
         self.keys.entry(id.clone()).or_default().used_at = now;
         now
     }
@@ -209,7 +209,7 @@ impl CacheTable {
 
     /// Applies an update to a tracked key if it is certainly newer. Returns whether the key is tracked.
     fn apply_update(&mut self, id: &CacheKey, update: &KeyUpdate<'_>, now_s: u64) -> bool {
-        let now = self.stamp();
+        let now = self.next_stamp();
         let Some(state) = self.keys.get_mut(id) else { return false };
         // The revision is checked too, because a retried write gets its original reply again.
         let is_current = update.sent_at.is_some_and(|sent_at| sent_at > state.changed_at)

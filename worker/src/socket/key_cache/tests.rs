@@ -42,7 +42,7 @@ async fn read_offline(keys: &Arc<KeyCache>, app: &str, key: &str) -> String {
 }
 
 async fn observe_reply(keys: &Arc<KeyCache>, request: KvRequest, reply: KvReply) {
-    keys.observe(&scope("a"), request, |_| ready(Ok(reply))).await.unwrap();
+    keys.send_and_update(&scope("a"), request, |_| ready(Ok(reply))).await.unwrap();
 }
 
 const fn written_reply(revision: u64) -> KvReply {
@@ -108,14 +108,14 @@ fn reordered_reply_never_restores_a_stale_value() {
     let local = KvRequest::Get { key: "k".into(), consistency: Consistency::Local };
     // The first read is overtaken by a write.
     let read = table.track(&id);
-    let write = table.stamp();
+    let write = table.next_stamp();
     table.apply_reply(&id.0, (&KvRequest::put("k", "new"), &written_reply(5)), write, 0);
     table.apply_read(&id, Some(&entry("k", "old", 4)), read, 0);
-    let later = table.stamp();
+    let later = table.next_stamp();
     table.apply_reply(&id.0, (&local, &KvReply::Entry(Some(entry("k", "old", 4)))), later, 0);
     assert_eq!(cached_revision(&mut table), Some(Some(5)));
     // A write is overtaken by a read that finds that the key has since been deleted.
-    let write = table.stamp();
+    let write = table.next_stamp();
     let read = table.track(&id);
     table.apply_read(&id, None, read, 0);
     table.apply_reply(&id.0, (&KvRequest::put("k", "deleted"), &written_reply(6)), write, 0);

@@ -3,7 +3,7 @@
 use super::format_millis;
 use crate::tasks::Context;
 use crate::tasks::guard::check::{self, CheckJob, CheckResult};
-use crate::tasks::spawn::{check_launch_spec, render_templates};
+use crate::tasks::spawn::{health_check_launch_spec, render_templates};
 use http_body_util::BodyExt as _;
 use hyper::Request;
 use hyper::header::{CONNECTION, HOST, USER_AGENT};
@@ -53,7 +53,7 @@ impl PreparedProbe {
             Probe::Http(url) => Self::Http(resolve(url)),
             Probe::Tcp(address) => Self::Tcp(resolve(address)),
             Probe::Command(argv) => {
-                let (launch, container) = check_launch_spec(spec, context, argv.iter().map(resolve).collect())?;
+                let (launch, container) = health_check_launch_spec(spec, context, argv.iter().map(resolve).collect())?;
                 let job = Box::new(CheckJob { launch, variables: env, container, timeout_ms: check.timeout_ms });
                 // The output appears in reports and events, so it is omitted if it could contain a secret.
                 let include_output = spec.secrets.is_empty();
