@@ -4,7 +4,7 @@
 //! every 0.5 s, on every node: local disk nearly full, and another voter has space ─▶ do not stand for election
 //!              on the leader: a majority has space ─┬─ including the leader ─▶ accept writes
 //!                                                   └─ but not the leader ───▶ transfer leadership
-//!                             too few have space ─▶ reject writes as `no_space_failure`, and name the nodes
+//!                             too few have space ─▶ reject writes as `no_space`, and name the nodes
 //! ```
 //!
 //! If all disks are full, the leader stays in place so that linearizable reads keep working.
