@@ -28,6 +28,7 @@ pub(crate) fn record_link(link: Link) -> (Link, Arc<Mutex<Recording>>) {
     (Link::new(Recorder { link, recording: Arc::clone(&recording) }, info), recording)
 }
 
+/// A link wrapper that copies every byte read or written into `recording`.
 struct Recorder {
     link: Link,
     recording: Arc<Mutex<Recording>>,
@@ -67,8 +68,11 @@ type Tamper = fn(&mut Message);
 struct MitmSetup {
     outer: Transport,
     inner: Transport,
+    /// The TLS identity that the man in the middle presents to the worker.
     middle: ServerTls,
+    /// The worker's settings for verifying that identity.
     client: ClientTls,
+    /// Applied to the first handshake message in each direction.
     change: Tamper,
 }
 
@@ -149,6 +153,7 @@ async fn assert_all_rejected(changes: &[(&str, Tamper)]) {
     }
 }
 
+/// Builds a `Tamper` that applies a closure to messages of one kind, and leaves the others unchanged.
 macro_rules! change {
     ($kind:ident, $change:expr) => {
         |message| {

@@ -36,6 +36,7 @@ enum Behavior {
     RespondForever(Vec<u8>),
 }
 
+/// Plays the proxy's side of one connection, as `FakeProxy::start` describes. Returns `None` on an I/O error.
 async fn run(
     mut tcp: impl AsyncRead + AsyncWrite + Unpin,
     received: &Mutex<Vec<u8>>,
@@ -90,6 +91,7 @@ impl FakeProxy {
         Self { address, received, _server_task: server_task }
     }
 
+    /// Starts a proxy that answers the connect request with `response`, and opens no tunnel.
     async fn http(response: &str) -> Self {
         Self::start(Vec::new(), Behavior::Respond(response.as_bytes().to_vec())).await
     }
@@ -98,6 +100,7 @@ impl FakeProxy {
         self.received.lock().unwrap().clone()
     }
 
+    /// Returns options that dial through this proxy. `login` is `USERINFO` or empty.
     fn options(&self, scheme: &str, login: &str) -> DialOptions {
         let proxy = Proxy::new(&format!("{scheme}://{login}{}", self.address), "");
         DialOptions { proxy: Some(proxy.unwrap()), ..DialOptions::new(client_tls()) }
@@ -109,7 +112,9 @@ fn unresolved_endpoint(transport: Transport, port: u16) -> Endpoint {
     Endpoint { host: "inside.example".to_owned(), ..endpoint(transport, ([0, 0, 0, 0], port).into()) }
 }
 
+/// A successful response to CONNECT, preceded by an interim response that the dialer must skip.
 const HTTP_ESTABLISHED: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.0 200 Connection established\r\nVia: x\r\n\r\n";
+/// A successful SOCKS 5 reply whose bound address is a domain name.
 const SOCKS_SUCCESS: &[u8] = &[5, 0, 0, 3, 4, b'b', b'a', b'c', b'k', 1, 2];
 
 /// Returns the SOCKS exchanges that precede the connect request, with or without authentication.

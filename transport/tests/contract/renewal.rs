@@ -21,6 +21,7 @@ async fn connect(listener: &Listener, client: &ClientTls) -> Result<(Link, Link)
     .await
 }
 
+/// Asserts that a byte written at the accepting end still reaches the dialing end.
 async fn assert_connected(pair: &mut (Link, Link)) {
     pair.1.io.write_all(b"x").await.unwrap();
     pair.1.io.flush().await.unwrap();

@@ -17,6 +17,7 @@ fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
+/// Returns the connection's TLS channel binding value (RFC 9266).
 fn exporter<D>(connection: &rustls::ConnectionCommon<D>) -> [u8; 32] {
     connection.export_keying_material([0; 32], b"EXPORTER-Channel-Binding", Some(b"")).unwrap()
 }

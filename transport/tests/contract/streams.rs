@@ -22,6 +22,7 @@ on_every_carrier!(
     requests_overtake_bulk_data,
 );
 
+/// Returns `length` deterministic pseudo-random bytes.
 fn pattern(length: usize) -> Vec<u8> {
     (0..length).map(|index| (index.wrapping_mul(0x9e37_79b1) >> 13) as u8).collect()
 }

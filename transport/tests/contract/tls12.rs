@@ -13,8 +13,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
-/// TLS record content types.
+/// The TLS record content type of an alert.
 const ALERT: u8 = 21;
+/// The TLS record content type of a handshake message.
 const HANDSHAKE: u8 = 22;
 /// TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256.
 const CIPHER_SUITE: [u8; 2] = [0xc0, 0x2b];
@@ -57,6 +58,7 @@ async fn a_client_requests_the_servers_name() {
     }
 }
 
+/// Prefixes `content` with its length, as a big-endian integer of `length_bytes` bytes.
 fn length_prefixed(length_bytes: usize, content: &[u8]) -> Vec<u8> {
     let length = (content.len() as u32).to_be_bytes();
     [&length[4 - length_bytes..], content].concat()

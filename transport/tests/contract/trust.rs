@@ -40,20 +40,24 @@ impl Ca {
         Self { dir }
     }
 
+    /// Returns the path of `ca.pem`, `cert.pem`, `key.pem` or another file in the CA's directory.
     pub(crate) fn file(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
+    /// Returns server settings that present the `localhost` certificate.
     pub(crate) fn server(&self) -> ServerTls {
         ServerTls::from_files(self.file("cert.pem"), self.file("key.pem")).unwrap()
     }
 }
 
+/// Returns client settings that trust only the CAs in `file`.
 pub(crate) fn with_ca(file: &Path) -> ClientTls {
     let ca_file = Some(file.to_owned());
     ClientTls::new(ClientTlsOptions { verify: TlsVerify::Ca, ca_file, pin_file: None }).unwrap()
 }
 
+/// Returns client settings that accept only the exact certificates in `file`.
 pub(crate) fn with_pin(file: &Path) -> ClientTls {
     let pin_file = Some(file.to_owned());
     ClientTls::new(ClientTlsOptions { verify: TlsVerify::Pin, ca_file: None, pin_file }).unwrap()

@@ -3,12 +3,13 @@
 use super::*;
 use serde_json::json;
 
+/// Builds a format with the `string` codec and the given JSON lists of preprocessors and postprocessors.
 fn format(pre: serde_json::Value, post: serde_json::Value) -> Format {
     let list = |names| serde_json::from_value::<Vec<NamedConfig>>(names).unwrap();
     Format::new(&NamedConfig::Plain("string".into()), &list(pre), &list(post)).unwrap()
 }
 
-/// Returns the messages as text, with `!` for a malformed one.
+/// Decodes `bytes` in chunks of `chunk_size`. Returns the messages as text, with `!` for a malformed one.
 fn split(format: &Format, bytes: &[u8], chunk_size: usize) -> Vec<String> {
     let mut decoder = format.decoder().unwrap();
     let messages = bytes.chunks(chunk_size).chain([&[][..]]).flat_map(|bytes| {
@@ -82,6 +83,7 @@ async fn a_message_that_would_exhaust_stack_or_memory_is_an_error() {
 
 const ALGORITHMS: [&str; 6] = ["gzip", "zlib", "xz2", "zstd", "lz4", "snappy"];
 
+/// Returns the configuration of the compression or decompression processor `name` for `algorithm`.
 fn compress(name: &str, algorithm: &str) -> serde_json::Value {
     json!({"name": name, "config": {"algorithm": algorithm}})
 }
@@ -130,6 +132,7 @@ fn octet_counting_recovers_at_the_next_line() {
     }
 }
 
+/// Builds a format with only the codec `name`. A null `config` means that it has no configuration.
 fn codec(name: &str, config: serde_json::Value) -> Format {
     Format::new(
         &NamedConfig::Configured { name: name.into(), config: Some(config).filter(|config| !config.is_null()) },
@@ -139,6 +142,7 @@ fn codec(name: &str, config: serde_json::Value) -> Format {
     .unwrap()
 }
 
+/// Builds an Avro container file whose single block holds one already encoded `value`.
 fn avro_container(schema: &serde_json::Value, value: &[u8]) -> Vec<u8> {
     let sized = |bytes: &[u8]| apache_avro::to_avro_datum(&apache_avro::Schema::Bytes, bytes).unwrap();
     [

@@ -35,6 +35,7 @@ pub(crate) fn scan(data: &[u8]) -> Vec<&'static str> {
     results.into_iter().filter_map(|(codec, result)| result.ok().map(|()| codec)).collect()
 }
 
+/// Runs `check_prefixed` for both the textual and the binary length prefix.
 pub(crate) fn check_framing(data: &[u8]) {
     check_prefixed::<framing::TextualLength>(data);
     check_prefixed::<framing::LengthPrefixed>(data);
@@ -48,6 +49,7 @@ fn check_prefixed<P: Default + Preprocessor + Postprocessor>(data: &[u8]) {
     assert_eq!(messages::<P>(&stream, 7), vec![(data.len() <= MAX_MESSAGE_BYTES).then(|| data.to_vec()); 2]);
 }
 
+/// Splits `stream`, read in chunks of `chunk_size`, into messages. A malformed one is `None`.
 fn messages<P: Default + Preprocessor>(stream: &[u8], chunk_size: usize) -> Vec<Option<Vec<u8>>> {
     let mut reader = P::default();
     let mut found = Vec::new();

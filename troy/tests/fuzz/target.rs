@@ -11,6 +11,7 @@ pub(crate) mod troy {
     pub(crate) const MAX_NESTING: usize = 256;
 }
 
+/// Feeds one fuzz input to the codec scanners, the framing parsers and the WAL reader.
 pub(crate) fn run(data: &[u8]) {
     format::scan(data);
     format::check_framing(data);

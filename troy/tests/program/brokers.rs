@@ -14,8 +14,10 @@ use std::process::{Child, Command};
 use std::time::Duration;
 use tempfile::TempDir;
 
+/// A message broker process, which is killed on drop.
 struct Server {
     child: Child,
+    /// The command that started the broker, kept for restarts.
     command: Command,
     dir: TempDir,
 }
@@ -38,6 +40,7 @@ impl Server {
         self.child = self.command.spawn().unwrap();
     }
 
+    /// Waits until the broker has logged `text` at least `count` times. Panics if `flow` exits first.
     fn wait_log(&self, flow: &mut FlowProcess, text: &str, count: usize) {
         flow.wait(|_| {
             (fs::read_to_string(self.dir.path().join("log")).unwrap().matches(text).count() >= count).then_some(())
@@ -51,10 +54,12 @@ impl Drop for Server {
     }
 }
 
+/// Starts a flow that prints the events from a connector of type `kind`.
 fn source(kind: &str, config: &Value) -> FlowProcess {
     FlowProcess::flow(&[json_connector("a", kind, config), route_through("a", "p", PASSTHROUGH, "io")])
 }
 
+/// Starts a flow that sends its standard input to a connector of type `kind`.
 fn sink(kind: &str, config: &Value) -> FlowProcess {
     FlowProcess::flow(&[json_connector("a", kind, config), route_through("io", "p", PASSTHROUGH, "a")])
 }
@@ -63,6 +68,7 @@ fn wait_log(flow: &mut FlowProcess, text: &str) {
     flow.wait(|flow| flow.read_file("log").contains(text).then_some(()));
 }
 
+/// Waits until the flow has printed exactly the numbers `0..count`, in any order and allowing duplicates.
 fn receive_all(flow: &mut FlowProcess, count: u64) {
     flow.wait(|flow| {
         BTreeSet::from_iter(flow.events().iter().filter_map(Value::as_u64)).into_iter().eq(0..count).then_some(())

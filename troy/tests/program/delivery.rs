@@ -10,6 +10,7 @@ use std::os::unix::net::UnixListener;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+/// The number in each request that the HTTP sink received, and the status that it responded with.
 type Attempts = Arc<Mutex<Vec<(u64, u16)>>>;
 
 /// Starts an HTTP server that accepts numbers, and defines a connector `sink` for it. `status` receives each number
@@ -32,12 +33,14 @@ fn http_sink(settings: &str, status: impl Fn(u64, usize) -> u16 + Send + 'static
     (connector("sink", "http_client", &format!(r#"{settings} config = {{"url": "{address}"}}"#)), attempts)
 }
 
+/// Returns the numbers that got status 200, sorted and including duplicates.
 fn delivered(attempts: &Attempts) -> Vec<u64> {
     let mut numbers: Vec<_> = attempts.lock().unwrap().iter().filter(|it| it.1 == 200).map(|it| it.0).collect();
     numbers.sort_unstable();
     numbers
 }
 
+/// Returns the numbers `0..count`, one per line.
 fn lines(count: u64) -> String {
     (0..count).map(|number| format!("{number}\n")).collect()
 }
@@ -51,6 +54,7 @@ fn start_file_flow(count: u64, statements: &[String], options: &[&str]) -> FlowP
 }
 
 /// Starts a flow that forwards TCP input to `sink`, and sends it `count` numbers.
+/// `host` is the last octet of the loopback address to listen on, and must differ between tests.
 fn start_tcp_flow(count: u64, sink: String, host: u8, stop_timeout: &str) -> FlowProcess {
     let [.., high, low] = std::process::id().to_be_bytes();
     let address = SocketAddr::from(([127, high | 0x80, low, host], 14243));

@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+/// Returns the numbers as text, one per line.
 pub(crate) fn lines(numbers: Range<u64>) -> String {
     numbers.map(|number| format!("{number}\n")).collect()
 }
@@ -20,6 +21,7 @@ pub(crate) fn to_dead_sink(from: &str) -> String {
     dead + &route_through(from, "stuck", PASSTHROUGH, "dead") + &route_through(from, "printed", PASSTHROUGH, "io")
 }
 
+/// Defines a `file` connector for JSON lines, which decompresses what it reads.
 fn file(name: &str, path: &Path, mode: &str) -> String {
     let format = r#"codec = "json", preprocessors = ["decompress", "separate"], postprocessors = ["separate"]"#;
     connector(name, "file", &format!("{format}, config = {}", json!({"path": path, "mode": mode})))
@@ -116,6 +118,7 @@ fn follow_detects_copytruncate_before_first_read() {
     assert_eq!(flow.wait_events(2), [1, 2]);
 }
 
+/// Defines a connector `wal` that keeps up to four 4 KiB chunks in the directory `buffer`.
 fn wal() -> String {
     connector("wal", "wal", r#"config = {"path": "buffer", "chunk_size": 4096, "max_chunks": 4}"#)
 }

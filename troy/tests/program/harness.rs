@@ -10,10 +10,13 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Connector settings for one JSON value per line.
 pub(crate) const JSON_LINES: &str = r#"codec = "json", preprocessors = ["separate"], postprocessors = ["separate"]"#;
 
+/// A `longshore-flow` process, which is killed on drop.
 pub(crate) struct FlowProcess {
     child: Child,
+    /// The working directory. Standard output goes to its file `out`, and standard error to `log`.
     dir: TempDir,
 }
 
@@ -32,13 +35,16 @@ pub(crate) fn route_through(from: &str, name: &str, pipeline: &str, to: &str) ->
     )
 }
 
+/// A pipeline body that forwards every event unchanged.
 pub(crate) const PASSTHROUGH: &str = "select event from in into out;";
 
+/// Returns the Troy statements that define and create a connector of type `kind`.
 pub(crate) fn connector(name: &str, kind: &str, settings: &str) -> String {
     format!("define connector {name} from {kind} with {settings} end; create connector {name};")
 }
 
 impl FlowProcess {
+    /// Runs the binary with `args` in a new directory that holds `files`, given as pairs of path and content.
     pub(crate) fn start(args: &[&str], files: &[(&str, &str)]) -> Self {
         Self::spawn(args, files, &[])
     }
@@ -66,10 +72,12 @@ impl FlowProcess {
         Self { child: command.stdin(Stdio::piped()).stdout(file("out")).stderr(file("log")).spawn().unwrap(), dir }
     }
 
+    /// Runs the flow that `main_flow` builds from `statements`.
     pub(crate) fn flow(statements: &[String]) -> Self {
         Self::start(&["run", "main.troy"], &[("main.troy", &main_flow(&statements.join("\n")))])
     }
 
+    /// Writes `line` and a newline to standard input.
     pub(crate) fn send(&self, line: &str) {
         let result = self.child.stdin.as_ref().unwrap().write_all(format!("{line}\n").as_bytes());
         assert!(result.is_ok(), "{}", self.read_file("log"));
@@ -79,6 +87,7 @@ impl FlowProcess {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
+    /// Reads a file in the working directory, such as `out` (standard output) or `log` (standard error).
     pub(crate) fn read_file(&self, name: &str) -> String {
         fs::read_to_string(self.dir.path().join(name)).unwrap()
     }
@@ -90,10 +99,12 @@ impl FlowProcess {
         lines.map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
+    /// Waits until at least `count` events have been printed, and returns all of them.
     pub(crate) fn wait_events(&mut self, count: usize) -> Vec<Value> {
         self.wait(|this| Some(this.events()).filter(|events| events.len() >= count))
     }
 
+    /// Polls `probe` until it returns a value. Panics if the process exits or `WAIT_TIMEOUT` passes first.
     pub(crate) fn wait<T>(&mut self, mut probe: impl FnMut(&mut Self) -> Option<T>) -> T {
         let start = Instant::now();
         loop {

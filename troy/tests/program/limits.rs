@@ -4,6 +4,7 @@ use crate::harness::FlowProcess;
 use serde_json::{Value, json};
 use std::collections::HashSet;
 
+/// Runs the query `text` over `events`, and returns its output events and its log.
 fn query(text: &str, events: &[Value], options: &[&str]) -> (Vec<Value>, String) {
     let mut query = FlowProcess::start(&[&["query", "q.trickle"], options].concat(), &[("q.trickle", text)]);
     query.send(&Vec::from_iter(events.iter().map(Value::to_string)).join("\n"));

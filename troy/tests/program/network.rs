@@ -15,10 +15,12 @@ pub(crate) fn unique_address() -> SocketAddr {
     ([127, high | 0x80, low, NEXT.fetch_add(1, Ordering::Relaxed)], 14242).into()
 }
 
+/// Defines a JSON lines connector of type `kind`, which is `tcp_client` or `tcp_server`.
 fn tcp(name: &str, kind: &str, address: SocketAddr) -> String {
     connector(name, kind, &format!(r#"{JSON_LINES}, config = {{"url": "{address}"}}"#))
 }
 
+/// Connects to `address`, retrying until the flow listens there.
 fn connect(flow: &mut FlowProcess, address: SocketAddr) -> TcpStream {
     let stream = flow.wait(|_| TcpStream::connect(address).ok());
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();

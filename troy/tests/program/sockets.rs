@@ -11,6 +11,7 @@ use std::os::unix::net::UnixListener;
 use std::process::Command;
 use tokio_tungstenite::tungstenite::{self, Message};
 
+/// Defines a connector with the `json` codec and no preprocessors or postprocessors.
 pub(crate) fn json_connector(name: &str, kind: &str, config: &Value) -> String {
     connector(name, kind, &format!(r#"codec = "json", config = {config}"#))
 }

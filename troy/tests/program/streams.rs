@@ -16,17 +16,20 @@ use tokio_tungstenite::tungstenite::{self, Message};
 
 /// This many padded events fit into the sender's socket buffer, but not into that of a receiver that does not read.
 const EVENT_COUNT: usize = 1000;
+/// A pipeline body that turns each event into a pair of the event and 1000 bytes of padding.
 const PADDING_QUERY: &str = r##"use std::array; use std::range;
     select [event, array::join(for range::range(0, 100) of case (i, x) => "0123456789" end, "")] from in into out;"##;
 /// Long enough for a source to checkpoint its position, which it does twice a second.
 const CHECKPOINT_WAIT: Duration = Duration::from_millis(1500);
 
+/// Writes `EVENT_COUNT` numbers to a file in `data`, and defines a connector `numbers` that reads it.
 fn numbers(data: &Path) -> String {
     let path = data.join("numbers");
     fs::write(&path, lines(0..EVENT_COUNT as _)).unwrap();
     connector("numbers", "file", &format!(r#"{JSON_LINES}, config = {}"#, json!({"path": path, "mode": "read"})))
 }
 
+/// Reads the output of `PADDING_QUERY` until EOF, and returns the numbers without their padding.
 fn received(stream: impl Read) -> Vec<usize> {
     let number = |line: String| serde_json::from_str::<(usize, String)>(&line).unwrap().0;
     BufReader::new(stream).lines().map(Result::unwrap).map(number).collect()

@@ -30,6 +30,7 @@ fn errors_show_file_line_and_highlighted_source() {
     }
 }
 
+/// The paths and contents of a sample app's files. `elsewhere` is the library path that the harness sets.
 const APP: &[(&str, &str)] = &[
     (
         "main.troy",

@@ -9,6 +9,7 @@ use std::os::unix::fs::PermissionsExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
+/// Opens the app socket of task `t-3` on a worker that is not connected to a cluster.
 fn open(dir: &Path) -> OpenSocket {
     let node = (NodeId::from_u128(5), "w1".to_owned());
     let sockets = Sockets::new(
@@ -22,6 +23,7 @@ fn open(dir: &Path) -> OpenSocket {
     sockets.open(&spec("t-3", &["x"]), Partitions::default(), Some(ShortId(3)), None).unwrap()._open
 }
 
+/// Sends a request without a body, such as `GET /v1/self`, and returns the raw response.
 async fn http_request(socket: &OpenSocket, request_line: &str) -> String {
     let mut stream = UnixStream::connect(socket.path()).await.unwrap();
     let request = format!("{request_line} HTTP/1.1\r\nHost: app\r\nConnection: close\r\n\r\n");

@@ -16,6 +16,7 @@ use std::time::Instant;
 /// A supervisor with one test app. It can be stopped abruptly, as if the worker had been killed.
 struct Fixture {
     supervisor: Supervisor,
+    /// The spec of task `t-1`, which runs the test's script.
     spec: TaskSpec,
     background: Background,
     data_dir: crate::data_dir::DataDir,
@@ -40,6 +41,7 @@ impl Fixture {
         self.supervisor.statuses().borrow().iter().find(|status| status.task == self.spec.task).cloned()
     }
 
+    /// Returns the task's whole log, without the metadata prefix of each line.
     fn output(&self) -> String {
         let files = log::list_files(&self.data_dir.task_dir(&self.spec.task).join(log::DIR_NAME));
         let all: String = files.iter().map(|(_, path)| fs::read_to_string(path).unwrap()).collect();

@@ -56,10 +56,13 @@ impl SessionHandler for FileServer {
     }
 }
 
+/// A file handler with temporary directories, and without a session until a test provides one.
 struct Fixture {
     allowed_dir: PathBuf,
+    /// Holds a cleanup symlink to each temporary file that is being written.
     incoming_dir: PathBuf,
     files: Arc<FileHandler>,
+    /// Sets the session over which the handler downloads, or the reason why there is none.
     current_session: watch::Sender<CurrentSession>,
     _dir: tempfile::TempDir,
 }
@@ -130,6 +133,7 @@ fn new_jobs() -> Arc<Jobs> {
     Arc::new(Jobs::new(RequestId::default(), Background::default()))
 }
 
+/// Builds a request to write `bytes` as `a.txt` at `path`. Its mode includes the setuid bit.
 fn write_request(path: &str, bytes: &[u8]) -> FileWrite {
     let digest = Digest(Sha256::digest(bytes).into());
     let content = Some(FileContent { digest, holder: NodeId::from_u128(1), rate: None });

@@ -2,6 +2,7 @@
 
 use super::*;
 
+/// The boot id of the worker process under test.
 const BOOT: RequestId = RequestId::from_u128(99);
 const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 const PART_BYTES: u32 = 4096;

@@ -30,6 +30,7 @@ pub(super) enum KvAction {
     AbortSession,
 }
 
+/// A control node that records what workers send it, and responds as the test has scripted.
 pub(super) struct FakeControlNode {
     pub(super) node: NodeId,
     pub(super) name: String,
@@ -38,6 +39,7 @@ pub(super) struct FakeControlNode {
     pub(super) verifier: Mutex<Verifier>,
     /// Scripted replies to attach requests. The last one is repeated.
     pub(super) attach_replies: Mutex<VecDeque<AttachReply>>,
+    /// Scripted reactions to KV requests. Each request consumes one.
     pub(super) kv_actions: Mutex<VecDeque<KvAction>>,
     pub(super) attach_requests: Mutex<Vec<Attach>>,
     pub(super) reports: Mutex<Vec<Report>>,
@@ -87,6 +89,7 @@ impl FakeControlNode {
         fake
     }
 
+    /// Returns the attach reply that makes this node the worker's owner in `epoch`.
     pub(super) fn accept_reply(&self, epoch: u64) -> AttachReply {
         let owner = self.node;
         let owner_name = self.name.clone();
@@ -109,6 +112,7 @@ impl FakeControlNode {
         self.serve(link).boxed()
     }
 
+    /// Authenticates a worker on `link`, and serves its session until it closes.
     async fn serve(self: Arc<Self>, link: Link) {
         let identity = Identity::new(self.node, Role::Control, "prod", "test");
         let _ = identity.cluster_id.set(longshore_wire::ClusterId::from_u128(77));
@@ -133,6 +137,7 @@ impl FakeControlNode {
         self.session().request(class::ORDER, encode(&request), Duration::from_secs(10)).await.map(drop)
     }
 
+    /// Notifies the worker that `to`, reachable at `addresses`, is its new owner.
     pub(super) async fn notify_moved(&self, to: &Self, addresses: &[ClusterUri]) {
         let notification = Moved { owner: to.node, name: to.name.clone(), addresses: addresses.to_vec() };
         self.session().notify(class::MOVED, encode(&notification)).await.unwrap();
@@ -222,7 +227,7 @@ pub(super) fn worker_options(dir: &Path, control_nodes: &[&FakeControlNode]) -> 
     }
 }
 
-/// Waits until the worker's current session is with `owner`. Returns the session's transport.
+/// Waits until the worker's current session is with `owner`. Returns the session's carrier.
 pub(super) async fn wait_until_attached(worker: &Worker, owner: &FakeControlNode) -> Carrier {
     let session = worker.session();
     eventually(&format!("a session with {}", owner.name), || {

@@ -5,6 +5,7 @@ use longshore_wire::kv::{Consistency, KvChange, KvEntry, MAX_VALUE_BYTES, Txn, T
 use std::fs;
 use std::future::{Ready, pending, ready};
 
+/// Passed instead of a cluster request, to read as a worker without a session does.
 const OFFLINE: Option<Ready<Result<KvReply, Failure>>> = None;
 
 fn scope(app: &str) -> Scope {
@@ -28,12 +29,14 @@ fn restart(dir: &Path) -> (Arc<KeyCache>, tempfile::TempDir) {
     (open(copy.path()), copy)
 }
 
+/// Reads the entry's key while the cluster replies with `entry`, which caches it.
 async fn read_online(keys: &Arc<KeyCache>, app: &str, entry: KvEntry) {
     let key = entry.key.clone();
     let read = keys.read(&scope(app), &key, Some(ready(Ok(KvReply::Entry(Some(entry)))))).await.unwrap();
     assert_eq!(read.stale_secs, None);
 }
 
+/// Reads from the cache alone. Returns the value, `absent` for a key known not to exist, or the error code.
 async fn read_offline(keys: &Arc<KeyCache>, app: &str, key: &str) -> String {
     match keys.read(&scope(app), key, OFFLINE).await {
         Ok(read) => read.entry.map_or("absent".to_owned(), |entry| String::from_utf8(entry.value).unwrap()),
@@ -41,6 +44,7 @@ async fn read_offline(keys: &Arc<KeyCache>, app: &str, key: &str) -> String {
     }
 }
 
+/// Passes a request of app `a` through the cache, with `reply` as the cluster's response.
 async fn observe_reply(keys: &Arc<KeyCache>, request: KvRequest, reply: KvReply) {
     keys.send_and_update(&scope("a"), request, |_| ready(Ok(reply))).await.unwrap();
 }

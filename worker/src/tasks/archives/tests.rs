@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::io::AsyncWriteExt as _;
 use tokio_util::task::TaskTracker;
 
+/// The worker's download rate limit, in bytes per second.
 const RATE: u64 = 1 << 20;
 
 /// A mock control node that serves one archive.
@@ -44,11 +45,13 @@ impl SessionHandler for MockOwner {
     }
 }
 
+/// An archive, a mock owner that serves it, and the directories of a worker's archive cache.
 struct Fixture {
     dir: tempfile::TempDir,
     digest: Digest,
     size: u64,
     owner: Arc<MockOwner>,
+    /// The worker's end and the owner's end of one in-memory session.
     sessions: [Session; 2],
 }
 
@@ -80,14 +83,17 @@ impl Fixture {
         Archives::start(self.dir.path().join("cache"), downloader, &Background::default()).await.unwrap()
     }
 
+    /// Returns the path of the archive's incomplete download.
     fn partial_path(&self) -> PathBuf {
         self.dir.path().join(format!("downloads/{}", self.digest))
     }
 
+    /// Counts the entries in the cache and download directories.
     fn file_count(&self) -> usize {
         ["cache", "downloads"].iter().map(|name| fs::read_dir(self.dir.path().join(name)).unwrap().count()).sum()
     }
 
+    /// Returns the start offset of each transfer that the owner has served.
     fn offsets(&self) -> Vec<u64> {
         self.owner.offsets.lock().unwrap().clone()
     }

@@ -14,6 +14,7 @@ fn new_store() -> (tempfile::TempDir, DataStore) {
     (dir, DataStore::new(data_dir.clone(), AppUsers::open(data_dir).unwrap()))
 }
 
+/// Builds a task spec. `app_removed` is the revision at which the app was last removed, or 0 if it never was.
 fn spec(task: &str, revision: u64, app_removed: u64) -> TaskSpec {
     TaskSpec { revision, data: DataSpec { app_removed, ..DataSpec::default() }, ..testing::spec(task, &[]) }
 }
@@ -38,6 +39,7 @@ fn apply_removal(store: &DataStore, revision: u64, action: RemovalAction) {
     store.apply_removals(&[Removal { app: "app".into(), revision, action, redeployed: false }]).unwrap();
 }
 
+/// Returns a filter that selects the data of the instance `db`.
 fn db_filter() -> DataFilter {
     DataFilter { instance: "db".into(), ..DataFilter::default() }
 }

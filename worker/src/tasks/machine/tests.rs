@@ -11,16 +11,19 @@ fn spec() -> TaskSpec {
     crate::testing::spec("t-1", &["x"])
 }
 
+/// Advances the machine to `now`, without any activity on the task's socket.
 fn tick(machine: &mut TaskMachine, now: u64) -> Option<Action> {
     machine.tick(SocketActivity::default(), now)
 }
 
+/// Asserts that the machine wants to start a run at `now`, and simulates that start.
 fn start(machine: &mut TaskMachine, now: u64) {
     assert_eq!(tick(machine, now), Some(Action::Start));
     machine.start_run(now);
     machine.run_mut().unwrap().record_guard_status(None, now);
 }
 
+/// Returns a machine whose first run started at time 0.
 fn started(spec: TaskSpec) -> TaskMachine {
     let mut machine = TaskMachine::new(spec);
     start(&mut machine, 0);
@@ -31,6 +34,7 @@ fn exited(code: impl Into<Option<i32>>) -> RunOutcome {
     RunOutcome::Exited { code: code.into(), cause: None, description: "ended".into() }
 }
 
+/// Returns when the current run gets SIGTERM and SIGKILL, if a stop was requested.
 fn stop_deadlines(machine: &TaskMachine) -> Option<(u64, u64)> {
     machine.run().unwrap().desired_state().stop.map(|Deadlines { term, kill }| (term, kill))
 }

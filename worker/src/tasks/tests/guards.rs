@@ -16,10 +16,12 @@ async fn process_tree(fixture: &Fixture) -> (i32, [i32; 3]) {
     (pid(&output, "guard"), ["me", "child", "detached"].map(|name| pid(&output, name)))
 }
 
+/// Returns the content of `/proc/PID/stat`, or an empty string if the process is gone.
 fn stat(pid: i32) -> String {
     fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default()
 }
 
+/// Returns the pid of the guard's `task-cleaner` child, if it has one that is sleeping.
 fn cleaner_of(guard: i32) -> Option<i32> {
     let is_cleaner = |pid| fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.ends_with(b"task-cleaner\0"));
     let mut pids = process::descendants(None).into_iter().map(|(pid, _)| pid);

@@ -16,6 +16,7 @@ fn with_cron(cron: &str) -> TaskSpec {
     })
 }
 
+/// Returns a machine whose wall clock is one minute past `START_MS`, and that has not run yet.
 fn idle_task(spec: TaskSpec) -> TaskMachine {
     let mut machine = TaskMachine::new(spec);
     assert!(!runs_at(&mut machine, START_MS + MINUTE_MS));
