@@ -15,6 +15,7 @@ const MUTATIONS_PER_INPUT: u64 = 40;
 struct Rng(u64);
 
 impl Rng {
+    /// Returns a random number in `0..limit`, or 0 if `limit` is 0.
     fn below(&mut self, limit: usize) -> usize {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;

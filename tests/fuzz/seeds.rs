@@ -85,6 +85,7 @@ fn session_traffic(first_id: u32) -> Vec<u8> {
     .concat()
 }
 
+/// Returns the seeds of the `messages` target: a byte that selects the type, then an encoded message.
 fn messages() -> Vec<Vec<u8>> {
     let report = Report { state: NodeState::Ready, tasks: Vec::new(), archives: Vec::new() };
     let attach = Attach {
@@ -130,6 +131,7 @@ fn messages() -> Vec<Vec<u8>> {
     kinds.into_iter().map(|(kind, body)| [&[kind][..], &body].concat()).collect()
 }
 
+/// Returns the seeds of the `websocket` target: a byte that selects the side, then the peer's bytes.
 fn websockets() -> Vec<Vec<u8>> {
     let upgrade_request = "GET /longshore HTTP/1.1\r\nHost: c1\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n";
@@ -178,6 +180,7 @@ pub(crate) fn seeds() -> Vec<(&'static str, Vec<Vec<u8>>)> {
     ]
 }
 
+/// Returns the seeds of the `dns` target: a byte that selects the URI, then the bytes that generate records.
 fn zones() -> Vec<Vec<u8>> {
     vec![
         vec![0; 1],
@@ -188,6 +191,7 @@ fn zones() -> Vec<Vec<u8>> {
     ]
 }
 
+/// Returns the seeds of the `proxy` target: a byte that selects the kind of proxy, then its response.
 fn proxies() -> Vec<Vec<u8>> {
     vec![
         b"\0HTTP/1.1 200 Connection established\r\n\r\nrest".to_vec(),

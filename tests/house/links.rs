@@ -24,6 +24,7 @@ fn missing_files_and_headings_are_reported() {
     assert_eq!(broken_links(&page), ["#twice-2", "gone.png"].map(|link| format!("{}:8: {link}", page.display())));
 }
 
+/// Returns `page:line: destination` for each link or image that does not resolve.
 fn broken_links(page: &Path) -> Vec<String> {
     let text = read_to_string(page).expect("a page is readable");
     let broken = |(event, range): (Event<'_>, std::ops::Range<usize>)| match event {
@@ -35,6 +36,7 @@ fn broken_links(page: &Path) -> Vec<String> {
     Parser::new_ext(&text, Options::ENABLE_TABLES).into_offset_iter().filter_map(broken).collect()
 }
 
+/// Returns whether the link's file and heading exist. External links are not checked.
 fn resolves(page: &Path, link: &str) -> bool {
     if link.contains("://") || link.starts_with("mailto:") {
         return true;

@@ -115,10 +115,12 @@ const IMPORTED_ONLY_BY: &[(&str, &str, &str)] = &[("control/src", "leader", "nod
 /// Maximum length of a source file. A longer file usually hides a concept that deserves its own module.
 const MAX_FILE_LINES: usize = 500;
 
+/// Returns the workspace root.
 fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
 }
 
+/// Returns the output of `cargo metadata` for the workspace's own crates.
 fn metadata() -> Value {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--format-version", "1", "--no-deps", "--offline"])
@@ -209,6 +211,7 @@ fn source_files_have_module_docs_and_bounded_length() {
     assert!(too_long.is_empty(), "files exceed {MAX_FILE_LINES} lines; extract a module: {too_long:#?}");
 }
 
+/// Lists the Rust files under `dir`, recursively.
 fn sources(dir: &Path) -> Vec<PathBuf> {
     files(dir, "rs")
 }

@@ -30,8 +30,10 @@ const STORED_NAMES: &[&str] = &["passage", "wish"];
 /// (file, term) pairs for text that must not change. This list may only shrink: an unused entry fails the test.
 const EXCEPTIONS: &[(&str, &str)] = &[];
 
+/// The suggested replacement for a doc comment that says nothing.
 const EMPTY_COMMENT_ADVICE: &str = "a comment that adds information, or none";
 
+/// A banned term or an uninformative doc comment, with its 1-based line number.
 #[derive(Debug)]
 struct Violation {
     line: usize,
@@ -178,6 +180,7 @@ fn is_empty_doc_comment(line: &str) -> bool {
     )
 }
 
+/// Asserts that checking `text` as the file `path` reports exactly the `expected` terms.
 #[track_caller]
 fn assert_terms(path: &str, text: &str, expected: &[&str]) {
     let terms: Vec<_> = check(path, text).into_iter().map(|violation| violation.term).collect();

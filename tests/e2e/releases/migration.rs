@@ -8,14 +8,16 @@ use std::path::PathBuf;
 use std::process::Command;
 use tempfile::TempDir;
 
-/// Queries whose responses must have their old values. Other responses only need to keep their fields.
+/// Prefixes of queries whose responses must have their old values. Other responses only need to keep their fields.
 const EXACT_QUERY_PREFIXES: [&str; 7] =
     ["app ", "token ", "kv get", "kv lease", "cluster voters", "snapshot ", "config "];
 
+/// An unpacked copy of the old cluster's files.
 struct Fixture {
     _tasks: TaskReaper,
     dir: TempDir,
     subnet: Subnet,
+    /// The contents of `expected.json`: the old build's responses, metric names, flags and acknowledged writes.
     expected: Value,
 }
 
@@ -45,6 +47,7 @@ impl Fixture {
         node
     }
 
+    /// Returns a client of the node whose data directory is named `data`.
     fn cli(&self, data: &str) -> Cli {
         Cli::for_socket(&self.path(data).join("api.sock"))
     }
@@ -67,6 +70,7 @@ impl Fixture {
         serde_json::from_str(&text).unwrap_or(text.into())
     }
 
+    /// Waits for a quorum, and asserts that the keys under `fixed/` are those that the old build listed.
     fn wait_for_old_keys(&self, data: &str) {
         let keys = wait_for("a quorum", || self.cli(data).try_json(&["kv", "list", "fixed/"]));
         assert_eq!(keys["entries"], self.expected["answers"]["kv list fixed/"]["entries"]);

@@ -23,6 +23,7 @@ fn start_task(cli: &Cli, dir: &Path, options: &[&str]) -> Pid {
     })
 }
 
+/// Returns the log of the first listed task.
 fn task_log(cli: &Cli) -> Result<String, String> {
     let tasks = cli.try_json(&["task", "list"])?;
     let output = cli.run(&["task", "logs", tasks[0]["task"].as_str().ok_or("no task yet")?]);

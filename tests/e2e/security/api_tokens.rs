@@ -12,6 +12,7 @@ use std::process::{Command, Output, Stdio};
 struct Caller<'a> {
     api: String,
     certificate: &'a Path,
+    /// The file that contains the token.
     token: Option<PathBuf>,
 }
 

@@ -22,10 +22,12 @@ fn start_with_certificate(authority: &TestCa) -> SingleNode {
     })
 }
 
+/// Returns the control node's WSS URI with `tls_verify` set to `verify`.
 fn uri(single: &SingleNode, verify: &str) -> String {
     format!("longshore://{}:8143;transport=wss;tls_verify={verify}", single.subnet.host(1))
 }
 
+/// Configures a worker that verifies the control node against the CA file `authority`.
 fn worker_trusting(single: &SingleNode, name: &str, authority: &Path) -> Process {
     worker(single, name, &uri(single, "ca"), &format!("[tls]\nca_file = \"{}\"\n", authority.display()))
 }

@@ -35,6 +35,7 @@ fn worker(cluster: &Cluster, name: &str, credential: &str, file: &str) -> Proces
     process
 }
 
+/// Atomically replaces `file` in the cluster's secrets directory, and returns its path.
 fn write_secret(cluster: &Cluster, file: &str, secret: &str) -> PathBuf {
     let path = cluster.secrets_dir().join(file);
     let temp_path = cluster.secrets_dir().join("unfinished");
@@ -43,6 +44,7 @@ fn write_secret(cluster: &Cluster, file: &str, secret: &str) -> PathBuf {
     path
 }
 
+/// Runs `credential show` on control node `index`.
 fn show_credential(cluster: &Cluster, index: usize, credential: &str) -> Result<Value, String> {
     cluster.cli(index).try_json(&["credential", "show", credential])
 }
@@ -60,6 +62,7 @@ fn wait_unused(cluster: &Cluster, credential: &str, number: u64, node_count: usi
     });
 }
 
+/// Counts the lost sessions in the node's log.
 fn lost_sessions(process: &Process) -> usize {
     process.log().matches("the session was lost").count()
 }

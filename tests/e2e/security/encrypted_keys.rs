@@ -11,6 +11,7 @@ use std::process::Command;
 
 const PASSWORD: &str = "pässword with blanks";
 
+/// Runs `openssl` in `dir`, with `PASSWORD` for both input and output keys.
 fn openssl(dir: &Path, line: &str) {
     let mut command = Command::new("openssl");
     command.current_dir(dir).args(line.split(' ')).args(["-passin", "env:PASSWORD", "-passout", "env:PASSWORD"]);

@@ -25,6 +25,7 @@ echo "$seen"; echo "$seen" >>"$LONGSHORE_DATA/starts"
 while [ -e "$LONGSHORE_DATA" ]; do sleep 0.2; done
 "#;
 
+/// Deploys the app `shop`, which declares the secret `db`, and starts it on all workers.
 fn deploy(cli: &Cli, dir: &Path) {
     let directory = dir.join("shop");
     apps::write(&directory, "shop", SCRIPT);
@@ -36,10 +37,12 @@ fn deploy(cli: &Cli, dir: &Path) {
     cli.text(&["flow", "start", "shop", "--name", "shop", "--on", "all"]);
 }
 
+/// Generates a unique secret value.
 fn new_value() -> String {
     format!("pw-{}", ulid::Ulid::generate())
 }
 
+/// Returns the SHA-256 of a secret value, as `SCRIPT` logs it.
 fn hash(value: &str) -> String {
     Digest(Sha256::digest(value).into()).to_string()
 }
@@ -51,6 +54,7 @@ fn wait_value(cli: &Cli, worker: &str, value: &str) -> String {
     task
 }
 
+/// Waits until the `shop` task on `worker` is pending with a reason that contains `part`.
 fn wait_reason(cli: &Cli, worker: &str, part: &str) {
     wait_task(cli, "shop", worker, |task| task["state"] == "pending" && task["reason"].to_string().contains(part));
 }

@@ -88,10 +88,12 @@ impl Fixture {
         self.single.cli().text(&[&["token", "create", name], extra_args].concat()).trim().to_owned()
     }
 
+    /// Returns the base URL of the API over TCP.
     fn api(&self) -> String {
         format!("http://{}:8138", self.single.subnet.host(1))
     }
 
+    /// Returns the name of the `web` task on this worker.
     fn task(&self, node: &str) -> String {
         format!("web-{}", self.single.cli().json(&["node", "show", node])["short_id"])
     }
@@ -117,6 +119,7 @@ impl Fixture {
         (body.split_off(body.len() - 3).parse().unwrap(), body)
     }
 
+    /// Builds a CLI command from the words of `line`, authenticated with `token`.
     fn command(&self, token: &str, line: &str) -> Command {
         let mut command = Command::new(BINARY);
         command.args(line.split(' ')).env("LONGSHORE_API", self.api()).env("LONGSHORE_TOKEN", token);

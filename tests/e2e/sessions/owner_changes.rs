@@ -15,6 +15,7 @@ use std::time::Duration;
 struct Load {
     stop: Arc<AtomicBool>,
     succeeded: Arc<AtomicUsize>,
+    /// One error message per failed request.
     failed: Arc<Mutex<Vec<String>>>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -71,6 +72,7 @@ impl Load {
     }
 }
 
+/// Sends an echo request that contains `number` through the socket `api`, and checks the reply.
 fn send_echo(api: &Path, worker: &str, number: usize) -> Result<(), String> {
     let body = format!(r#"{{"class":"echo","body":"number-{number}.","timeout_ms":20000}}"#);
     let head = format!("POST /v1/nodes/{worker}/request HTTP/1.1\r\nhost: x\r\nconnection: close\r\n");

@@ -12,17 +12,20 @@ use std::thread;
 
 /// A marker in the request body, which the proxy can recognize in the traffic.
 const MARKER: &[u8] = b"the-mark-of-the-request";
+/// `MARKER` as a JSON string.
 const REQUEST_BODY: &str = r#""the-mark-of-the-request""#;
 
 /// A TCP proxy between the worker and the control node that can drop the traffic in either direction.
 #[derive(Clone, Default)]
 struct LossyProxy(Arc<Inner>);
 
+/// The state that the threads of a `LossyProxy` share.
 #[derive(Default)]
 struct Inner {
     drop_requests: AtomicBool,
     drop_replies: AtomicBool,
     dropped_bytes: Mutex<Vec<u8>>,
+    /// Both sockets of each proxied connection, kept so that `reset` can close them.
     connections: Mutex<Vec<TcpStream>>,
 }
 
@@ -44,6 +47,7 @@ impl LossyProxy {
         proxy
     }
 
+    /// Spawns a thread that forwards one direction, and diverts it to `dropped_bytes` while the flag is set.
     fn copy(&self, mut from: TcpStream, mut to: TcpStream, should_drop: fn(&Inner) -> &AtomicBool) {
         let inner = Arc::clone(&self.0);
         thread::spawn(move || {
@@ -79,6 +83,7 @@ impl LossyProxy {
     }
 }
 
+/// A control node and the worker `w1`, connected through a `LossyProxy`.
 struct Fixture {
     single: SingleNode,
     worker: Process,
@@ -111,11 +116,13 @@ impl Fixture {
         });
     }
 
+    /// Starts a CLI command that sends `w1` an echo request containing the marker.
     fn spawn_request(&self) -> Child {
         self.cli().spawn(&["request", "w1", "echo", REQUEST_BODY, "-o", "json"])
     }
 }
 
+/// Waits for the command to exit. Returns whether it succeeded, and its JSON output.
 fn wait_reply(request: Child) -> (bool, Value) {
     let output = request.wait_with_output().unwrap();
     let printed = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", stderr(&output)));

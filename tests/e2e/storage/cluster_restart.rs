@@ -88,6 +88,7 @@ fn sigterm_shuts_a_node_down_gracefully() {
     cluster.cli((follower + 1) % 3).text(&["kv", "put", "after", "the end of a follower"]);
 }
 
+/// Waits until three `greeter` tasks are running.
 fn wait_running(cluster: &Cluster) {
     wait_for("three running tasks", || {
         let tasks = cluster.cli(0).try_json(&["task", "list", "--instance", "greeter"])?;
@@ -99,6 +100,7 @@ fn wait_running(cluster: &Cluster) {
     });
 }
 
+/// Returns the name, id and short id of every node, sorted.
 fn identities(cluster: &Cluster) -> Vec<(String, String, u64)> {
     let nodes = cluster.cli(0).json(&["node", "list"]);
     let mut list: Vec<_> = nodes

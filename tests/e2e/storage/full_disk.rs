@@ -25,6 +25,7 @@ struct SmallDiskCluster {
 }
 
 impl SmallDiskCluster {
+    /// Starts the cluster, or returns `None` to skip the test if the disks cannot be mounted.
     fn start() -> Option<Self> {
         let mut cluster = Cluster::prepare(0, Reachability::All);
         let dirs = (1..=3).map(|number| cluster.dir.path().join(format!("control-{number}")));
@@ -168,12 +169,15 @@ fn writes_are_rejected_when_all_disks_are_full() {
 
 /// A thread that writes keys sequentially, retrying each until it is acknowledged.
 struct Writer {
+    /// The number of acknowledged writes, which is also the number of the next key.
     count: Arc<AtomicUsize>,
     stop: Arc<AtomicBool>,
+    /// Returns the longest gap between two acknowledgements.
     thread: JoinHandle<Duration>,
 }
 
 impl Writer {
+    /// Starts writing the keys `{name}/0`, `{name}/1` and so on through the socket `api`.
     fn start(api: PathBuf, name: &'static str) -> Self {
         let count = Arc::new(AtomicUsize::new(0));
         let stop = Arc::new(AtomicBool::new(false));

@@ -96,6 +96,7 @@ fn simulated_power_cut_loses_data_that_was_not_synced() {
     assert!(unsynced < RECORD_COUNT, "the simulation is ineffective: unsynced data survived");
 }
 
+/// Returns the contents of record `number`, padded to `RECORD_BYTES`.
 fn record(number: usize) -> Vec<u8> {
     let mut record = format!("record {number}").into_bytes();
     record.resize(RECORD_BYTES, b'.');
@@ -130,6 +131,7 @@ impl Load {
         self.counts.iter().map(|count| count.load(Ordering::SeqCst)).collect()
     }
 
+    /// Succeeds once the writers together have at least `target` acknowledged keys.
     fn check_reached(&self, target: usize) -> Result<(), String> {
         assert!(!self.writers.iter().any(JoinHandle::is_finished), "a writer exited early");
         let sum: usize = self.counts().iter().sum();

@@ -17,6 +17,7 @@ fn run_offline_json(arguments: &[&str]) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
+/// Returns the data directory of `control-{number}`, counting from 1.
 fn data_dir(cluster: &Cluster, number: usize) -> PathBuf {
     cluster.dir.path().join(format!("control-{number}"))
 }
@@ -253,6 +254,7 @@ fn corrupt_single_node_exits_without_changing_its_data() {
     assert!(dir.join("node-id").exists());
 }
 
+/// Returns the oldest log segment in this data directory.
 fn first_segment(dir: &Path) -> PathBuf {
     let items = std::fs::read_dir(dir.join("log")).unwrap().map(|item| item.unwrap().path());
     items.min().expect("the log should have a segment")

@@ -8,6 +8,7 @@ use serde_json::Value;
 use std::fs;
 use std::path::Path;
 
+/// A task that logs its fencing number, and runs until its data directory is deleted.
 const FENCE_SCRIPT: &str =
     "#!/bin/sh\necho fence=$LONGSHORE_LEASE\nwhile [ -e \"$LONGSHORE_DATA\" ]; do sleep 0.2; done\n";
 
@@ -22,6 +23,7 @@ fn small_cluster() -> Cluster {
     cluster
 }
 
+/// Repeats a command until it succeeds with JSON output that satisfies `predicate`, and returns that output.
 fn wait_json(cli: &Cli, arguments: &[&str], predicate: impl Fn(&Value) -> bool) -> Value {
     wait_for(&arguments.join(" "), || {
         let response = cli.try_json(arguments)?;

@@ -7,15 +7,17 @@ use crate::harness::workers::start_with_two_workers;
 use serde_json::{Value, json};
 use std::fs;
 
+/// A task that logs its socket path and then streams the topic `out` to its log.
 const FOLLOWER_SCRIPT: &str = r#"#!/bin/sh
 echo "socket=$LONGSHORE_SOCKET"
 exec curl -sN --unix-socket "$LONGSHORE_SOCKET" 'http://app/v1/topics/out/records?follow=true'
 "#;
 
-/// The path of a task's socket.
+/// A client of a task's socket, identified by its path.
 struct Task(String);
 
 impl Task {
+    /// Sends `request`, given as `METHOD /path`, asserts the status, and returns the JSON response.
     fn request_expecting(&self, status: u16, request: &str, headers: &[&str], body: &Value) -> Value {
         let (method, path) = request.split_once(' ').unwrap();
         let body = if body.is_null() { String::new() } else { body.to_string() };

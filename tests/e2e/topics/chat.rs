@@ -18,12 +18,14 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 use std::{fs, thread};
 
+/// A cluster that runs the chat app. The third worker is not started at first.
 struct Chat {
     cluster: Cluster,
     /// The chat server of each worker, in the same order.
     servers: Vec<Server>,
     /// Setting this flag cuts the third worker's network link.
     link_cut: Arc<AtomicBool>,
+    /// The messages that a server has acknowledged, none of which may be lost.
     acknowledged: Vec<Message>,
 }
 
@@ -46,6 +48,7 @@ impl Chat {
         chat
     }
 
+    /// Waits until the next worker's chat server is ready, and adds it to `servers`.
     fn find_next_server(&mut self) {
         let cli = self.cluster.cli(0);
         let worker = &self.cluster.workers[self.servers.len()].name;
@@ -164,6 +167,7 @@ impl Chat {
         assert!(received == log, "the client saw a gap or a duplicate");
     }
 
+    /// Upgrades the app one worker at a time, and asserts that some server responds throughout.
     fn upgrade(&mut self) {
         let cli = self.cluster.cli(0);
         let copy = self.cluster.dir.path().join("v2");
@@ -200,6 +204,7 @@ impl Chat {
         }
     }
 
+    /// Restarts the leader five times, then suspends one worker for 60 s and cuts another's link for 30 s.
     fn long_faults(&mut self) {
         for _ in 0..5 {
             let leader = wait_for("a leader", || self.cluster.leader_seen_by(0));

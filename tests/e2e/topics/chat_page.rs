@@ -6,8 +6,10 @@ use crate::harness::process::{BINARY, Cli, TaskReaper, wait_for};
 use std::fs::{self, File};
 use std::process::{Child, Command, Stdio};
 
+/// Chat text that the page must show literally instead of rendering it as HTML.
 const MARKUP: &str = "<img src=x onerror=alert(1)> &amp; <b>grüß</b>";
 
+/// A `longshore dev` process, killed on drop.
 struct DevProcess(Child);
 
 impl Drop for DevProcess {

@@ -24,6 +24,7 @@ const PARTITIONS: usize = 10;
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     KillLeader,
+    /// Kills a control node that owns a worker, preferably a follower.
     KillOwner,
     /// Kills a worker together with its tasks.
     KillWorker,
@@ -32,11 +33,12 @@ enum Fault {
     FullDisks,
 }
 
+/// Three control nodes and five workers that run both flows of `examples/wordcount`.
 struct Fixture {
     cluster: Cluster,
     /// Setting this flag cuts the last worker's network link.
     link_cut: Arc<AtomicBool>,
-    /// The disks of the control nodes, followed by that of the first worker.
+    /// The disks of the control nodes, followed by that of the first worker. `None` if they cannot be mounted.
     disks: Option<Vec<SmallDisk>>,
 }
 
@@ -122,6 +124,7 @@ impl Fixture {
         }
     }
 
+    /// Undoes the fault, and waits until all control nodes are voters.
     fn heal(&mut self, fault: Fault, victim: usize) {
         match fault {
             Fault::KillLeader | Fault::KillOwner => self.cluster.controls[victim].start(&[]),
@@ -137,6 +140,7 @@ impl Fixture {
         self.cluster.wait_voters();
     }
 
+    /// Asserts that every control node returns exactly the ledger's records from the topic `lines`.
     fn assert_stored(&self, ledger: &Ledger) {
         for node in 0..3 {
             let read = self.cluster.cli(node).text(&["topic", "read", "lines", "-o", "json"]);
@@ -153,6 +157,7 @@ impl Fixture {
         }
     }
 
+    /// Waits until both topics are consumed, and asserts that the stored word counts match the ledger.
     fn assert_counted(&self, ledger: &Ledger) {
         for (topic, group) in [("lines", "split"), ("words", "count")] {
             within(seconds(100), format!("{topic} is consumed"), || {

@@ -81,6 +81,7 @@ impl Task {
         self.0.get_mut().write_all(format!("[{command},{value}]\n").as_bytes()).unwrap();
     }
 
+    /// Returns the next reply, or `None` on a timeout, EOF or invalid JSON.
     fn read_reply(&mut self, timeout: Duration) -> Option<Value> {
         self.0.get_ref().set_read_timeout(Some(timeout)).unwrap();
         serde_json::from_str(&(&mut self.0).lines().next()?.ok()?).ok()
@@ -96,6 +97,7 @@ impl Task {
     }
 }
 
+/// Waits until the instance's tasks have exactly these states, in order.
 fn wait_tasks(cli: &Cli, instance: &str, states: &[&str]) {
     wait_for("the states of the tasks", || {
         let details = cli.try_json(&["flow", "show", instance])?;
@@ -190,6 +192,7 @@ fn an_app_shares_keys_and_survives_pause_upgrade_rollback_and_a_full_restart() {
     use_the_template(&cli, cluster.dir.path());
 }
 
+/// Runs the `cluster_kv` commands through the task, and checks their replies.
 fn use_all_commands(task: &mut Task) {
     let key = "a/../b ?ü";
     assert_eq!(task.get(key)["meta"]["kv"], json!({"op": "get", "ok": key, "missing": true}));

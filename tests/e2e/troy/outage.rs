@@ -21,7 +21,7 @@ use std::time::Duration;
 
 const PASS_THROUGH: &str = "select event from in into out;";
 const EVENTS_PER_REQUEST: u64 = 100;
-/// Padding that gives each event a minimum size.
+/// The size of the padding that gives each event a minimum size.
 const PADDING_BYTES: u64 = 200;
 
 #[test]
@@ -97,7 +97,9 @@ fn acknowledged_events_survive_an_outage_a_kill_a_power_cut_and_an_upgrade() {
 /// Sends numbered events, up to the number in `allowed`.
 #[derive(Default)]
 struct Client {
+    /// The number of events that the test permits the client to send so far.
     allowed: AtomicU64,
+    /// The number of events that the source has acknowledged.
     accepted: AtomicU64,
 }
 

@@ -83,8 +83,11 @@ fn every_accepted_event_is_processed_in_order_while_vnodes_move() {
     open_windows_are_rebuilt_by_replay(&cli);
 }
 
+/// A thread that posts events to the `collect` instance on one worker.
 struct Source {
+    /// The number of acknowledged requests, each of `KEYS_PER_SOURCE` events.
     accepted: Arc<AtomicU64>,
+    /// Returns the final value of `accepted`.
     thread: std::thread::JoinHandle<u64>,
 }
 
@@ -128,6 +131,7 @@ fn count_distinct_in_order(done: &[Value]) -> u64 {
     next.values().sum()
 }
 
+/// Counts the events for each distinct value of `field`.
 fn count_by(events: &[Value], field: &str) -> Vec<usize> {
     let mut counts = BTreeMap::new();
     for event in events {
@@ -146,6 +150,7 @@ fn wait_shares(cli: &Cli, instance: &str, expected: &[usize]) -> Vec<Value> {
     })
 }
 
+/// Waits until the topic's first consumer group has exactly this lag.
 fn wait_lag(cli: &Cli, topic: &str, lag: u64) {
     wait_for("the commits", || {
         let details = cli.try_json(&["topic", "show", topic])?;

@@ -50,10 +50,12 @@ impl Cluster {
         }
     }
 
+    /// Runs the client side of the handshake as the worker.
     pub(crate) async fn connect(&self, link: Link) -> Result<AuthenticatedLink, HandshakeError> {
         client_handshake(link, &self.worker, &self.keyring).await
     }
 
+    /// Runs the server side of the handshake as the control node.
     pub(crate) async fn serve(&self, link: Link) -> Result<AuthenticatedLink, HandshakeError> {
         let find = |name: &str| if name == "worker" { Some(self.verifier.clone()) } else { None };
         server_handshake(link, &self.control, &find).await

@@ -11,12 +11,15 @@ use std::sync::{Arc, Mutex};
 
 /// A resolver that builds its responses from the fuzzer's bytes.
 struct Zone {
+    /// The remaining fuzzer input. Once it is exhausted, reads yield 0.
     bytes: Mutex<std::vec::IntoIter<u8>>,
     /// Whether any NAPTR record has offered a plaintext transport.
     offered_plaintext: Mutex<bool>,
 }
 
+/// Plausible and edge-case target names for NAPTR and SRV records.
 const HOSTS: &[&str] = &["c1.test", "c2.test.", ".", "", "10.0.0.1", "_longshore._wss.c.test", "::1"];
+/// Supported and unsupported values for the service field of NAPTR records.
 const SERVICES: &[&str] = &["LSS+D2W", "lss+d2t", "LS+D2W", "NK+D2T", "NKS+D2W", "LSS+D2Q", "SIP+D2U"];
 
 impl Zone {
@@ -28,6 +31,7 @@ impl Zone {
         u16::from_be_bytes([self.next_byte(), self.next_byte()])
     }
 
+    /// Returns one of the `common` strings or arbitrary text, as the next byte selects.
     fn text(&self, common: &[&str]) -> String {
         match usize::from(self.next_byte()) {
             choice if choice < 2 * common.len() => common[choice / 2].to_owned(),

@@ -53,6 +53,7 @@ fn run_handshake(
     (client.and_then(Result::ok), server.and_then(Result::ok))
 }
 
+/// Polls the future once unless it has already finished, and stores its output in `done`.
 fn poll<T>(done: &mut Option<T>, future: Pin<&mut impl Future<Output = T>>, context: &mut Context<'_>) {
     if done.is_none()
         && let Poll::Ready(value) = future.poll(context)

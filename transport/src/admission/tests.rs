@@ -16,6 +16,7 @@ fn host(number: u8) -> IpAddr {
     Ipv4Addr::new(10, 0, 0, number).into()
 }
 
+/// Returns whether the permit is active, consuming its activation signal if one has arrived.
 fn is_active(permit: &mut AdmissionPermit) -> bool {
     if permit.activation.as_mut().is_some_and(|turn| turn.try_recv().is_ok()) {
         permit.activation = None;

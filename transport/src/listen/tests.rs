@@ -5,6 +5,7 @@ use crate::admission::AdmissionLimits;
 use longshore_wire::handshake::{Message, RejectCode};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+/// Binds a loopback listener that allows 4 pending connections and `active` active ones.
 async fn listen(transport: Transport, active: usize) -> Listener {
     let bind = "127.0.0.1:0".parse().unwrap();
     let tls = Some(ServerTls::self_signed(&["localhost".to_owned()], None).unwrap());

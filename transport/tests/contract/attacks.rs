@@ -172,6 +172,7 @@ async fn a_server_signs_nothing_for_a_client_without_the_secret() {
     assert!(one.is_err() && other.is_err());
 }
 
+/// Returns a valid hello from the test cluster's worker.
 pub(crate) fn hello() -> Hello {
     Hello {
         version: VERSION,

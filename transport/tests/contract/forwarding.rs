@@ -20,6 +20,7 @@ on_every_carrier!(
     a_failed_request_can_be_retried,
 );
 
+/// The head of an echo request addressed to a worker.
 const HEAD: Head<'_> = Head { class: "echo", worker: Some(NodeId::from_u128(3)), id: RequestId::from_u128(7) };
 
 /// Handles a request that the relay could not forward. The request's class selects the behaviour.
@@ -51,6 +52,7 @@ struct Relay {
     /// The relay's session with the worker.
     worker_side: Session,
     worker: Session,
+    /// The requests that reach the worker.
     inbox: Inbox,
 }
 

@@ -20,6 +20,7 @@ fn framed_bytes(body: &[u8]) -> Vec<u8> {
     [&u32::try_from(body.len()).unwrap().to_be_bytes(), body].concat()
 }
 
+/// Writes and flushes `bytes`, ignoring errors.
 async fn write(link: &mut Link, bytes: &[u8]) {
     // The peer may have closed the link already.
     let _ = link.io.write_all(bytes).await;

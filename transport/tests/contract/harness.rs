@@ -46,6 +46,7 @@ pub(crate) async fn accept(listener: &Listener) -> Link {
     listener.accept().await.unwrap().upgrade().await.unwrap()
 }
 
+/// Returns the carrier's network transport, or `None` if it has none, as for an in-memory link.
 pub(crate) fn transport_of(carrier: Carrier) -> Option<Transport> {
     Transport::ALL.into_iter().find(|transport| Carrier::from(*transport) == carrier)
 }
@@ -88,6 +89,7 @@ impl Cluster {
         self.serve_as(link, &identity(1, Role::Control)).await
     }
 
+    /// Runs the server handshake with this cluster's verifiers and the identity `me`.
     pub(crate) async fn serve_as(&self, link: Link, me: &Identity) -> HandshakeResult {
         let find = |name: &str| self.verifiers.iter().find(|verifier| verifier.credential == name).cloned();
         server_handshake(link, me, &find).await
@@ -117,6 +119,7 @@ impl Client {
     }
 }
 
+/// Returns the identity of the node with id `number` in the cluster `prod`.
 pub(crate) fn identity(number: u128, role: Role) -> Identity {
     Identity::new(NodeId::from_u128(number), role, "prod", "1.2.3")
 }

@@ -20,6 +20,7 @@ fn raw_session_with(options: SessionOptions, handler: Arc<dyn SessionHandler>) -
     (RawPeer(b.io), Session::start(fake_authenticated(a, true), options, handler))
 }
 
+/// Returns a raw peer, the session under test, and that session's inbox.
 fn raw_session() -> (RawPeer, Session, Inbox) {
     let (inbox, handler) = Inbox::new();
     let (raw, session) = raw_session_with(SessionOptions::default(), handler);
@@ -32,12 +33,14 @@ fn frame(kind: Kind, id: u32, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
+/// Encodes a message head with the class `any`.
 fn head() -> Vec<u8> {
     let mut bytes = Vec::new();
     Head::from("any").encode(&mut bytes);
     bytes
 }
 
+/// Encodes a frame that opens stream `id`.
 fn open(id: u32) -> Vec<u8> {
     frame(Kind::Open, id, &head())
 }
@@ -46,6 +49,7 @@ fn request_with(id: u32, timeout_ms: u32, body: &[u8]) -> Vec<u8> {
     frame(Kind::Request, id, &[&timeout_ms.to_be_bytes(), &head()[..], body].concat())
 }
 
+/// Encodes a request frame with an empty body and a timeout of 1 s.
 fn request(id: u32) -> Vec<u8> {
     request_with(id, 1000, &[])
 }
@@ -55,7 +59,7 @@ impl RawPeer {
         with_timeout(self.0.write_all(bytes)).await.unwrap();
     }
 
-    /// Returns the next frame other than a ping. Pings are answered.
+    /// Returns the kind, id and payload of the next frame other than a ping. Pings are answered.
     async fn next(&mut self) -> (Kind, u32, Vec<u8>) {
         loop {
             let mut header = [0; HEADER_BYTES];
@@ -70,6 +74,7 @@ impl RawPeer {
         }
     }
 
+    /// Skips to the goodbye frame. Returns the id of the last accepted request, and the reason.
     async fn read_goodbye(&mut self) -> (u32, Failure) {
         loop {
             if let (Kind::Goodbye, _, payload) = self.next().await {
@@ -79,6 +84,7 @@ impl RawPeer {
         }
     }
 
+    /// Encodes a goodbye that names `last` as the last accepted request.
     fn goodbye_frame(last: u32) -> Vec<u8> {
         let reason = Failure::new(Code::Unavailable, "leaving");
         let goodbye = encode(&Goodbye { reason, retry_after_ms: None, redirect_to: Vec::new() });

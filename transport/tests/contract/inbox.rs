@@ -56,6 +56,7 @@ impl Inbox {
         self.0.recv().await
     }
 
+    /// Returns the next message, and panics unless it is a request.
     pub(crate) async fn request(&mut self) -> Request {
         match self.next().await {
             Some(Incoming::Request(request)) => request,
@@ -63,6 +64,7 @@ impl Inbox {
         }
     }
 
+    /// Returns the next message, and panics unless it is a stream.
     pub(crate) async fn stream(&mut self) -> Stream {
         match self.next().await {
             Some(Incoming::Stream(_, stream)) => stream,
@@ -109,6 +111,7 @@ pub(crate) async fn authenticated_pair(carrier: Carrier) -> (AuthenticatedLink, 
     (dialed.unwrap(), accepted.unwrap())
 }
 
+/// Starts a session with the default options.
 pub(crate) fn start(link: AuthenticatedLink, handler: Arc<dyn SessionHandler>) -> Session {
     Session::start(link, SessionOptions::default(), handler)
 }

@@ -10,6 +10,7 @@ use std::time::Instant;
 /// A message's sequence number and text.
 pub(super) type Message = (u64, String);
 
+/// A client of the chat server at this address.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Server(pub(super) SocketAddr);
 
@@ -61,6 +62,7 @@ impl Server {
         wait_for("a ready server", || self.get("/ready"));
     }
 
+    /// Waits until `/ready` responds with 503.
     pub(super) fn wait_stale(self) {
         wait_for("a server that is not ready", || match self.call("GET", "/ready", b"")?.status {
             503 => Ok(()),
