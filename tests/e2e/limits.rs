@@ -97,6 +97,7 @@ impl Target {
         Self::on(SingleNode::start())
     }
 
+    /// Wraps a running node and creates the shared token.
     fn on(single: SingleNode) -> Self {
         let api = SocketAddr::new(single.subnet.host(1), 8138);
         let token = single.cli().text(&["token", "create", "app", "--scope", "operate"]).trim().to_owned();

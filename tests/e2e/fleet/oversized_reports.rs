@@ -20,7 +20,7 @@ const REGISTRATIONS: u128 = 150;
 /// The limit on the growth of the control node's resident memory.
 const MAX_RSS_GROWTH_KIB: u64 = 100 * 1024;
 
-/// Records the task of each start command without running it.
+/// A fake worker's session handler, which records the task of each start command without running it.
 struct StartRecorder(mpsc::Sender<TaskSpec>);
 
 impl SessionHandler for StartRecorder {
@@ -42,6 +42,7 @@ async fn connect_worker(single: &SingleNode, number: u128) -> (Session, mpsc::Re
     (Session::start(authenticated, SessionOptions::default(), Arc::new(StartRecorder(sender))), started_tasks)
 }
 
+/// Registers a ready worker without tasks that reports `release` and claims to have `archives`.
 async fn attach(session: &Session, name: &str, release: String, archives: Vec<Digest>) -> Result<(), Failure> {
     let attach = Attach {
         name: name.to_owned(),

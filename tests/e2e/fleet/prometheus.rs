@@ -13,11 +13,13 @@ const RULES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/promethe
 /// Fails on its first start only.
 const CRASH_ONCE_SCRIPT: &str = "#!/bin/sh\nmkdir \"$LONGSHORE_DATA/ran\" && exit 1\nexec sleep 600\n";
 
+/// Returns the body of `GET /metrics`.
 fn scrape(single: &SingleNode, headers: &[&str]) -> String {
     let response = Connection::open(single.socket()).unwrap().call("GET", "/metrics", headers, b"").unwrap();
     String::from_utf8(response.body).unwrap()
 }
 
+/// Waits until the metrics contain all `samples`, given without the `longshore_` prefix. Returns the metrics.
 fn wait_samples(single: &SingleNode, samples: &[&str]) -> String {
     wait_for("the samples", || {
         let text = scrape(single, &["accept: */*"]);

@@ -8,6 +8,7 @@ use crate::harness::process::{BINARY, stderr, wait_for};
 use std::fs;
 use std::process::{Command, Stdio};
 
+/// The start of the apply file, to which a test appends its flows.
 const FILE_HEADER: &str = "name = \"shops\"\n[topics.orders]\npartitions = 2\n";
 
 #[test]

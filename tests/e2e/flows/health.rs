@@ -24,6 +24,7 @@ note("starts", os.getpid())
 server.serve_forever()
 "#;
 
+/// Sends SIGSTOP, so that the process appears to hang.
 fn suspend(pid: &str) {
     kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap(), Signal::STOP).unwrap();
 }

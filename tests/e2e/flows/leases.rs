@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tempfile::NamedTempFile;
 
+/// Ignores SIGTERM, and appends its instance, fencing number and worker to the ledger ten times a second.
 const HOLDER_SCRIPT: &str = r#"
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 ledger = os.open(LEDGER, os.O_WRONLY | os.O_APPEND)
@@ -24,7 +25,9 @@ repeat(work)
 /// Workers 1 to 3 suffer the faults, and worker 4 takes over. The link of worker 1 can be cut.
 struct Fixture {
     cluster: Cluster,
+    /// While set, the proxy of worker 1 drops all traffic.
     cut: Arc<AtomicBool>,
+    /// The file to which running tasks append, which shows who ran in which order.
     ledger: NamedTempFile,
 }
 
@@ -49,6 +52,7 @@ impl Fixture {
         Self { cluster, cut, ledger }
     }
 
+    /// Starts the single-task instance `name`, which may move to worker 4, and waits until it runs on `worker`.
     fn start_holder(&self, name: &str, worker: u8, extra_flags: &str) {
         let selector = format!("name=worker-{worker}||name=worker-4");
         run(
@@ -80,6 +84,7 @@ impl Fixture {
     }
 }
 
+/// Waits until the cluster has noticed that the task's worker is gone and is waiting for the lease to expire.
 fn wait_closing(cli: &Cli, name: &str) {
     let is_closing =
         |flow: &Value| flow["tasks"][0]["reason"].as_str().is_some_and(|reason| reason.contains("lease expires"));

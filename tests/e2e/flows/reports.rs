@@ -6,6 +6,7 @@ use crate::harness::single::{PeerIdentity, SingleNode};
 use serde_json::{Value, json};
 use std::fs;
 
+/// The name that the control node shares with the worker on its machine.
 const DUAL_ROLE_NODE: &str = "control-1";
 const PRINT_ARGS_SCRIPT: &str = "#!/bin/sh\necho \"$LONGSHORE_ARGS\"\nexec sleep 600\n";
 
@@ -126,6 +127,7 @@ fn node_names(cli: &Cli, selector: &str) -> Vec<Value> {
     nodes.as_array().unwrap().iter().map(|node| node["name"].clone()).collect()
 }
 
+/// Waits until exactly `count` nodes match `selector`.
 fn wait_nodes(cli: &Cli, selector: &str, count: usize) {
     wait_for(selector, || {
         let found = node_names(cli, selector);

@@ -20,6 +20,7 @@ def serve():
 repeat(serve)
 "#;
 
+/// Writes the app `shop` with `VERSION` set to `number`, and returns its directory.
 fn write_version(cluster: &Cluster, number: u32) -> String {
     write_app(cluster, "shop", &format!("{PYTHON_PRELUDE}VERSION = {number}{SERVER_SCRIPT}"), "ready = \"socket\"\n")
 }
@@ -44,6 +45,7 @@ fn under_load(cli: &Cli, work: impl FnOnce()) {
     });
 }
 
+/// Returns the instance's tasks that have the given app version.
 fn with_version(flow: &Value, version: u32) -> impl Iterator<Item = &Value> {
     tasks(flow).iter().filter(move |task| task["version"] == version)
 }

@@ -16,15 +16,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::UNIX_EPOCH;
 
+/// One shop: a worker that reaches the cluster through its own proxy.
 struct Site {
     name: &'static str,
     worker: Process,
     dir: PathBuf,
+    /// The `IP:port` on which the shop's web server listens.
     address: String,
+    /// While set, the site's proxy drops all traffic.
     is_cut: Arc<AtomicBool>,
 }
 
 impl Site {
+    /// Joins a worker with a token and starts it. `host` is the host number of its web server in the subnet.
     fn join(single: &SingleNode, name: &'static str, host: u8) -> Self {
         let address = format!("{}:8080", single.subnet.host(host));
         let dir = single.dir.path().join(name);
@@ -43,6 +47,7 @@ impl Site {
         Self { name, worker, dir, address, is_cut }
     }
 
+    /// Sends a request to the shop's web server and parses the response as JSON.
     fn curl(&self, path: &str, arguments: &[&str]) -> Result<Value, String> {
         let url = format!("http://{}{path}", self.address);
         let output = Command::new("curl").args(["-sS", "--noproxy", "*", "-m", "20", &url]).args(arguments).output();
@@ -50,11 +55,13 @@ impl Site {
         serde_json::from_slice(&output.stdout).map_err(|_| stderr(&output))
     }
 
+    /// Posts a sale to the shop's web server, with `token` as the bearer token.
     fn sell(&self, token: &str, item: &str) -> Result<Value, String> {
         let reply = self.curl("/sales", &["-H", &format!("Authorization: Bearer {token}"), "-d", item])?;
         if reply["error"].is_null() { Ok(reply) } else { Err(reply.to_string()) }
     }
 
+    /// Waits until the shop's front page shows this banner and number of sales.
     fn wait_page(&self, banner: &str, sales: u64) {
         let expected = json!({"site": self.name, "banner": banner, "sales": sales});
         wait_for(&expected.to_string(), || {
@@ -72,6 +79,7 @@ impl Site {
         found.filter_map(|process| Pid::from_raw(process.file_name().to_str()?.parse().ok()?)).collect()
     }
 
+    /// Kills the worker and all its tasks, as a power cut would.
     fn kill_everything(&mut self) {
         self.worker.kill();
         drop(TaskReaper(self.dir.clone()));
@@ -81,6 +89,7 @@ impl Site {
         });
     }
 
+    /// Waits until one of the site's database dumps contains `item`.
     fn wait_dump(&self, item: &str) {
         wait_for(&format!("a dump with {item}"), || {
             let mut grep = Command::new("grep");
@@ -90,6 +99,7 @@ impl Site {
     }
 }
 
+/// Replaces every `from` in the file with `to`. Panics if there is none.
 fn edit(file: &Path, from: &str, to: &str) {
     let text = fs::read_to_string(file).unwrap();
     assert!(text.contains(from), "{} lacks {from}", file.display());

@@ -9,6 +9,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use tempfile::TempDir;
 
+/// A single-node cluster with workers, and a directory through which the test and its app exchange files.
 pub(super) struct SiteFixture {
     pub(super) workers: Vec<Process>,
     pub(super) single: SingleNode,
@@ -18,6 +19,7 @@ pub(super) struct SiteFixture {
 }
 
 impl SiteFixture {
+    /// Starts the control node and `count` workers, and waits until they respond.
     pub(super) fn start(count: usize) -> Self {
         let single = SingleNode::start();
         let shared = tempfile::tempdir().unwrap();
@@ -47,6 +49,7 @@ impl SiteFixture {
         self.cli.text(&["app", "deploy", app_dir.to_str().unwrap()]);
     }
 
+    /// Runs a command line that must exit with `code`. Returns its stdout followed by its stderr.
     pub(super) fn run(&self, line: &str, code: i32) -> String {
         run(&self.cli, line, code)
     }
@@ -62,19 +65,23 @@ impl SiteFixture {
         lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
+    /// Returns whether `/metrics` contains exactly this line.
     pub(super) fn has_metric(&self, line: &str) -> bool {
         let response = http::call(self.single.socket(), "GET", "/metrics", b"").unwrap();
         String::from_utf8_lossy(&response.body).lines().any(|each| each == line)
     }
 
+    /// Writes a file in the shared directory.
     pub(super) fn write(&self, file: &str, text: &str) {
         fs::write(self.shared_dir.path().join(file), text).unwrap();
     }
 
+    /// Returns the lines of a file in the shared directory, or none if it is missing.
     pub(super) fn lines(&self, file: &str) -> Vec<String> {
         fs::read_to_string(self.shared_dir.path().join(file)).unwrap_or_default().lines().map(str::to_owned).collect()
     }
 
+    /// Waits until a file in the shared directory has at least `count` lines, and returns them all.
     pub(super) fn wait_lines(&self, file: &str, count: usize) -> Vec<String> {
         wait_for(&format!("{count} lines in {file}"), || {
             let lines = self.lines(file);

@@ -19,6 +19,7 @@ pub(crate) fn example(name: &str) -> String {
     format!("{}/examples/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
+/// Waits until `key` has `value` in the key-value store.
 pub(crate) fn wait_key(cli: &Cli, key: &str, value: &str) {
     wait_for(&format!("{key} to be {value}"), || {
         let entry = cli.try_json(&["kv", "get", key])?;

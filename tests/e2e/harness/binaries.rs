@@ -16,6 +16,7 @@ pub(crate) fn fake_release(dir: &Path, name: &str, level: u32, body: &str) -> St
     script(dir, name, &format!("[ \"$1\" = version ] && echo '{version}' && exit\n{body}"))
 }
 
+/// Writes an executable shell script with the body `text`, and returns its path.
 pub(crate) fn script(dir: &Path, name: &str, text: &str) -> String {
     let path = dir.join(name);
     fs::write(&path, format!("#!/bin/sh\n{text}\n")).unwrap();

@@ -23,14 +23,18 @@ const CHROMIUM_FLAGS: [&str; 9] = [
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.*",
 ];
 
+/// A headless Chromium session. The browser and its driver are killed when this is dropped.
 pub(crate) struct Browser {
     driver: Child,
+    /// The base URL of the WebDriver session.
     url: String,
     dir: TempDir,
 }
 
+/// One browser window.
 pub(crate) struct Page<'a> {
     browser: &'a Browser,
+    /// The WebDriver handle of the window.
     handle: Value,
 }
 
@@ -59,6 +63,7 @@ impl Browser {
         Some(browser)
     }
 
+    /// Opens `url` in a new window.
     pub(crate) fn open(&self, url: &str) -> Page<'_> {
         let page = Page { browser: self, handle: self.post("window/new", &json!({"type": "window"}))["handle"].take() };
         page.post("url", &json!({"url": url}));
@@ -69,6 +74,7 @@ impl Browser {
         self.try_post(path, body).unwrap_or_else(|error| panic!("{error}"))
     }
 
+    /// Sends a WebDriver command and returns the `value` of its response.
     fn try_post(&self, path: &str, body: &Value) -> Result<Value, String> {
         // The body is passed in a file because a script can exceed the size limit of an argument.
         let url = format!("{}/{path}", self.url);
@@ -147,10 +153,12 @@ impl Page<'_> {
         BASE64_STANDARD.decode(self.post("goog/cdp/execute", &command)["data"].as_str().unwrap()).unwrap()
     }
 
+    /// Returns the page's visible text, for error messages.
     fn text(&self) -> String {
         self.run("return document.body.innerText").to_string()
     }
 
+    /// Switches to this window, then sends a WebDriver command.
     fn post(&self, path: &str, body: &Value) -> Value {
         self.browser.post("window", &json!({"handle": self.handle}));
         self.browser.post(path, body)

@@ -33,6 +33,7 @@ impl Capture {
         capture
     }
 
+    /// Forwards and records both directions of one connection, on two new threads.
     fn splice(&self, dialer: TcpStream, acceptor: TcpStream) {
         let index = {
             let mut recordings = self.recordings.lock().unwrap();
@@ -61,6 +62,7 @@ impl Capture {
     }
 }
 
+/// Forwards bytes until either side closes, and passes each chunk to `record`.
 fn copy(mut from: TcpStream, mut to: TcpStream, mut record: impl FnMut(&[u8])) {
     let mut buffer = [0; 16 * 1024];
     while let Ok(count @ 1..) = from.read(&mut buffer) {

@@ -35,6 +35,7 @@ impl Subnet {
 
 // Control nodes are hosts 1 to 3. All other hosts have higher numbers.
 const DNS_HOST: u8 = 53;
+/// The host number of the DNS server that the workers use.
 const EDGE_DNS_HOST: u8 = 54;
 
 /// Which control nodes the workers can discover and reach.
@@ -55,7 +56,9 @@ pub(crate) struct Cluster {
     pub(crate) subnet: Subnet,
     _task_reaper: TaskReaper,
     pub(crate) dir: TempDir,
+    /// The workers' DNS server, whose zone depends on the chosen reachability.
     edge_dns: Dns,
+    /// The control nodes' DNS server, which lists all of them.
     core_dns: Dns,
 }
 
@@ -111,6 +114,7 @@ impl Cluster {
         });
     }
 
+    /// Configures the control node `control-NUMBER` without starting it.
     fn control(&self, number: u8) -> Process {
         let name = format!("control-{number}");
         let ip = self.subnet.host(number);
@@ -195,6 +199,7 @@ secret_file = "{made}/{secret}"
         self.dir.path().join("made")
     }
 
+    /// Writes `config` to `NAME.toml` and returns the process for it, not yet started.
     fn process(&self, name: &str, config: &str) -> Process {
         let file = self.dir.path().join(format!("{name}.toml"));
         std::fs::write(&file, config).unwrap();

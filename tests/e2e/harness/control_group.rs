@@ -10,6 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 use tempfile::TempDir;
 
+/// The port of every node's plain TCP listener.
 const PORT: u16 = 8140;
 
 /// A group of control nodes. Node `index` has the address `subnet.host(index + 1)`.
@@ -99,6 +100,7 @@ listen = "{ip}:8138"
         index
     }
 
+    /// Returns the URI on which node `index` listens for peers.
     fn uri(&self, index: u8) -> String {
         format!("longshore://{}:{PORT};transport=tcp", self.subnet.host(index + 1))
     }

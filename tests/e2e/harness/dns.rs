@@ -51,6 +51,7 @@ impl Drop for Dns {
     }
 }
 
+/// Serves `zone` over UDP and TCP until `stop` is cancelled. Signals `ready` once the ports are bound.
 async fn run(address: SocketAddr, zone: &str, ready: std::sync::mpsc::SyncSender<()>, stop: CancellationToken) {
     let origin = Name::from_str("cluster.test.").unwrap();
     let (_, records) = Parser::new(zone, None, Some(origin.clone())).parse().expect("failed to parse the zone");

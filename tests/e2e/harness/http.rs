@@ -14,7 +14,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     pub(crate) body: Vec<u8>,
-    /// The header fields, in lower case.
+    /// The header fields except `content-length`, in lower case, one per line.
     pub(crate) headers: String,
 }
 
@@ -82,6 +82,7 @@ impl<S: Read + Write> Connection<S> {
         self.round_trip(&[head.as_bytes(), body].concat()).map_err(|error| format!("{method} {path}: {error}"))
     }
 
+    /// Sends a raw request and reads the response. A body without `content-length` is not read.
     fn round_trip(&mut self, request: &[u8]) -> std::io::Result<HttpResponse> {
         self.0.get_mut().write_all(request)?;
         let mut line = String::new();

@@ -26,6 +26,7 @@ pub(crate) fn start(cluster: &Cluster, join_output: &Output, name: &str) -> Proc
     process
 }
 
+/// Waits until the first control node reports the node `name` in `state`.
 pub(crate) fn wait_state(cluster: &Cluster, name: &str, state: &str) {
     wait_for(&format!("{name} to be {state}"), || {
         let node = cluster.cli(0).try_json(&["node", "show", name])?;

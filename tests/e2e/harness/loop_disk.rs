@@ -22,7 +22,9 @@ const INNER_SIZE: &str = "128M";
 /// A mounted disk that is unmounted and deleted when dropped.
 pub(crate) struct LoopDisk {
     // Field order matters: the inner file system must be unmounted first.
+    /// The file system that holds the data under test.
     inner: Mount,
+    /// The file system that holds the image of the inner one, and is frozen during a copy.
     outer: Mount,
     _dir: TempDir,
 }
@@ -57,6 +59,7 @@ impl LoopDisk {
         result.unwrap_or_else(|error| panic!("failed to copy the disk: {error}"))
     }
 
+    /// Mounts a new outer file system, lets `write_image` create the inner image in it, and mounts that image.
     fn create(write_image: impl FnOnce(&Path) -> Result<(), String>) -> Result<Self, String> {
         let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
         let file = dir.path().join("outer.img");
@@ -71,10 +74,12 @@ impl LoopDisk {
     }
 }
 
+/// Returns the path of the inner file system's image.
 fn image(outer: &Mount) -> PathBuf {
     outer.0.join("disk")
 }
 
+/// Creates an ext4 file system in the image file.
 fn format(image: &Path) -> Result<(), String> {
     run("mkfs.ext4", &["-q", "-b", "4096"], &[image])
 }

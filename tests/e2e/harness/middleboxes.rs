@@ -109,6 +109,7 @@ pub(crate) fn start_idle_firewall(listen_address: SocketAddr, upstream: SocketAd
     });
 }
 
+/// Forwards one direction until it closes or both have been idle for `idle_timeout`, then closes both streams.
 fn pump(mut from: TcpStream, mut into: TcpStream, last_activity: &Mutex<Instant>, idle_timeout: Duration) {
     const POLL_INTERVAL: Duration = Duration::from_millis(50);
     let mut bytes = [0; 16 * 1024];
@@ -129,6 +130,7 @@ fn pump(mut from: TcpStream, mut into: TcpStream, last_activity: &Mutex<Instant>
     }
 }
 
+/// Tunnels a client to `target` if its request starts with `expected_request`, and responds with 502 otherwise.
 fn serve_connect(mut client: TcpStream, expected_request: &str, target: SocketAddr) -> Option<()> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {

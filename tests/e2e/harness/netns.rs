@@ -19,7 +19,9 @@ const NAMESPACE_PREFIX: &str = "lsnet";
 
 /// A set of hosts and their router. The namespaces are deleted when this is dropped.
 pub(crate) struct Net {
+    /// The common prefix of this network's namespace names.
     name: String,
+    /// The number of hosts.
     hosts: u8,
 }
 
@@ -50,6 +52,7 @@ impl Net {
         Ok(net)
     }
 
+    /// Creates the namespace of host `number` and links it to the router.
     fn connect(&self, number: u8) -> Result<(), String> {
         let router = self.router();
         let host = self.host(number);
@@ -69,6 +72,7 @@ impl Net {
         run(&["ip", "-n", &host, "route", "add", "default", "via", &gateway]).map(drop)
     }
 
+    /// Returns the name of the router's namespace.
     fn router(&self) -> String {
         format!("{}-r", self.name)
     }

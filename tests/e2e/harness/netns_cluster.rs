@@ -42,10 +42,12 @@ impl<'a> ClusterPlan<'a> {
         self.controls + 1
     }
 
+    /// Returns the URI of the control node on host `control`.
     fn uri(self, control: u8) -> String {
         format!("longshore://{};transport={}", Net::address(control), self.transport)
     }
 
+    /// Builds the configuration that both roles share. It ends inside the `[auth]` section.
     fn config(self, name: &str, role: &str, base_dir: &Path, uris: &str) -> String {
         let base_dir = base_dir.display();
         format!(
@@ -218,6 +220,7 @@ impl NetnsCluster {
         line.split_whitespace().next().and_then(|bytes| bytes.parse().ok()).ok_or_else(|| line.to_owned())
     }
 
+    /// Reads a table of /proc/net as seen in the workers' namespace.
     fn read_proc_net(&self, name: &str) -> Result<String, String> {
         let path = format!("/proc/{}/net/{name}", self.workers[0].pid());
         std::fs::read_to_string(path).map_err(|error| error.to_string())

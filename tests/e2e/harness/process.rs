@@ -88,6 +88,7 @@ impl Process {
         command.envs(self.env_vars.iter().map(|(name, value)| (name, value)));
     }
 
+    /// Spawns `longshore run` with additional `arguments`, without waiting for the node to be ready.
     pub(crate) fn start(&mut self, arguments: &[&str]) {
         assert!(self.child.is_none(), "{} is already running", self.name);
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
@@ -214,6 +215,7 @@ impl Drop for TaskReaper {
 /// Runs CLI commands against one API endpoint.
 #[derive(Clone)]
 pub(crate) struct Cli {
+    /// The API's URL, passed to commands as `LONGSHORE_API`.
     pub(crate) api: String,
 }
 

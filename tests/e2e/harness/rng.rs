@@ -13,10 +13,12 @@ impl SeededRng {
         mixed ^ (mixed >> 31)
     }
 
+    /// Returns a number in `0..end`.
     pub(crate) fn below(&mut self, end: usize) -> usize {
         usize::try_from(self.next() % end as u64).unwrap()
     }
 
+    /// Returns a random ULID, for use as a request id.
     pub(crate) fn request_id(&mut self) -> String {
         ulid::Ulid::from(u128::from(self.next()) << 64 | u128::from(self.next())).to_string()
     }

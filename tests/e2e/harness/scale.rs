@@ -8,6 +8,7 @@ const TIME_LIMIT_FACTOR: u32 = 8;
 /// The minimum timeout in the ordinary suite, where tests share the CPU. Only full runs enforce the time limits.
 const MIN_TIMEOUT: Duration = Duration::from_secs(90);
 
+/// Returns the value of `LONGSHORE_FULL`: `1` for full counts and strict time limits, `slow` for full counts only.
 fn full_mode_setting() -> String {
     std::env::var("LONGSHORE_FULL").unwrap_or_default()
 }
@@ -25,7 +26,7 @@ pub(crate) fn scaled<T>(reduced: T, full_size: T) -> T {
 /// Polls `probe` until it returns `Ok`, and prints the elapsed time.
 ///
 /// # Panics
-/// Panics with the probe's last error after the [`limit`] for `target`.
+/// Panics with the probe's last error after `time_limit(target)`, at least `MIN_TIMEOUT` in the ordinary suite.
 pub(crate) fn within<T>(target: Duration, what: impl Display, mut probe: impl FnMut() -> Result<T, String>) -> T {
     let start = Instant::now();
     let limit = time_limit(target).max(scaled(MIN_TIMEOUT, Duration::ZERO));

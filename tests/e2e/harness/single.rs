@@ -24,6 +24,7 @@ pub(crate) struct SingleNode {
 pub(crate) struct PeerIdentity<'a> {
     pub(crate) role: &'a str,
     pub(crate) credential: &'a str,
+    /// The path of the file that holds the secret.
     pub(crate) secret: &'a Path,
     pub(crate) cluster: &'a str,
 }
@@ -82,6 +83,7 @@ impl SingleNode {
         wait_for("the control node", || self.cli().try_json(&["cluster", "status"]).map(drop));
     }
 
+    /// Writes the control node's configuration file.
     fn configure(&self) {
         let ip = self.subnet.host(1);
         let config = format!(

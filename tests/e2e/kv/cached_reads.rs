@@ -12,6 +12,7 @@ use rustix::process::Signal;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+/// Prints the path of its app socket and sleeps, so that the test can use the socket in its place.
 const IDLE_SCRIPT: &str = "#!/bin/sh\necho \"socket $LONGSHORE_SOCKET\"\nexec sleep 600\n";
 
 /// Starts a worker named `site` that uses `data` as its data directory.
@@ -36,6 +37,7 @@ fn start_app(single: &SingleNode, data: &Path, app: &str) -> PathBuf {
     Path::new(log.split_once("socket ").unwrap().1.trim()).strip_prefix(data).unwrap().to_owned()
 }
 
+/// Sends a GET with `consistency=cached`, retrying until the socket responds.
 fn get_cached(socket: &Path, key: &str) -> HttpResponse {
     wait_for("the socket", || call(socket, "GET", &format!("/v1/kv/{key}?consistency=cached"), b""))
 }
@@ -56,6 +58,7 @@ fn wait_fresh(socket: &Path, key: &str, value: &str) {
     });
 }
 
+/// Sends a PUT or DELETE for `key`, which must succeed.
 fn write(socket: &Path, method: &str, key: &str, value: &str) {
     call(socket, method, &format!("/v1/kv/{key}"), value.as_bytes()).and_then(HttpResponse::success_json).unwrap();
 }

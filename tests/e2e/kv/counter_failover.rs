@@ -85,6 +85,7 @@ fn no_increment_is_lost_when_the_leader_is_killed() {
     assert_eq!(parse_counter(&local), 450, "the killed node should have caught up");
 }
 
+/// Returns control node `index`'s own entry in its `cluster status`.
 fn member_status(cluster: &Cluster, index: usize) -> Value {
     find_member(&cluster.cli(index).json(&["cluster", "status"]), &cluster.controls[index].name)
 }

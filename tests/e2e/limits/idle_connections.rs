@@ -29,9 +29,12 @@ fn open_fd_count(pid: u32) -> usize {
     std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count()
 }
 
+/// The statistics and the stop flag that all silent peers share.
 #[derive(Default)]
 struct Flood {
+    /// The number of connections that the node has closed.
     closed: AtomicUsize,
+    /// The longest time for which a connection stayed open.
     oldest_ms: AtomicU64,
     stop: AtomicBool,
 }

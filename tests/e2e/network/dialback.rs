@@ -45,6 +45,7 @@ uri = "{uri}"
     (Process::new("worker-1", file), uri)
 }
 
+/// Returns the entry of `worker-1` in `node list`, or an error unless it is ready.
 fn ready_worker(single: &SingleNode) -> Result<Value, String> {
     let nodes = single.cli().try_json(&["node", "list"])?;
     let found = nodes.as_array().and_then(|nodes| nodes.iter().find(|node| node["name"] == "worker-1"));

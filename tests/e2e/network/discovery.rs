@@ -8,8 +8,9 @@ use serde_json::Value;
 use std::net::{IpAddr, TcpListener};
 use std::process::Command;
 
-/// Host numbers of the single node's subnet.
+/// The host number of the DNS server in the single node's subnet.
 const DNS_HOST: u8 = 53;
+/// The host number of the listener that never responds.
 const DEAD_HOST: u8 = 66;
 
 /// Configures a worker that resolves `uri` through the name server `dns`, with a connect timeout of 60 s.
@@ -165,6 +166,7 @@ c 10 IN A 127.0.0.2
     assert_eq!(silent.status.code(), Some(6));
 }
 
+/// Runs `doctor` with a configuration file. Returns its exit code, and its stdout followed by its stderr.
 fn doctor(config: &std::path::Path, extra_args: &[&str]) -> (i32, String) {
     let output = Command::new(BINARY).args(["doctor", "-c"]).arg(config).args(extra_args).output().unwrap();
     (output.status.code().unwrap(), String::from_utf8_lossy(&output.stdout).into_owned() + &stderr(&output))

@@ -8,6 +8,7 @@ use longshore_testkit::find_executable;
 use std::net::SocketAddr;
 use std::path::Path;
 
+/// The proxy's password as written in a URL, with percent-encoding.
 const ENCODED_PASSWORD: &str = "s3cr%2Dt";
 /// The same password without percent-encoding, as configured in the proxy.
 const PLAIN_PASSWORD: &str = "s3cr-t";
@@ -59,6 +60,7 @@ fn doctor_failure(single: &SingleNode, url: &str) -> String {
     text
 }
 
+/// Starts tinyproxy on host 20 with basic authentication. Returns `None` if it is not installed.
 fn start_tinyproxy(single: &SingleNode, extra_config: &str) -> Option<Middlebox> {
     let program = find_executable("tinyproxy")?;
     let proxy_address = address_of(single, 20, PROXY_PORT);

@@ -42,10 +42,12 @@ fn documented_config(language: &str, single: &SingleNode) -> String {
 /// A cluster behind one proxy.
 struct ProxiedCluster {
     single: SingleNode,
+    /// The proxy's IP address.
     edge: IpAddr,
 }
 
 impl ProxiedCluster {
+    /// Starts the control node and issues the proxy's certificate. The proxy is not started.
     fn new() -> Self {
         let single = control();
         let edge = single.subnet.host(PROXY_HOST);
@@ -66,6 +68,7 @@ impl ProxiedCluster {
         Middlebox::start(executable, arguments, self.single.dir.path().join("box.log"), &addresses)
     }
 
+    /// Configures a worker that dials the proxy on `port` with the URI parameters `options`, and trusts the test CA.
     fn worker(&self, name: &str, port: u16, options: &str) -> Process {
         let uri = format!("longshore://{}:{port};{options}", self.edge);
         let ca = self.single.dir.path().join("ca.pem");

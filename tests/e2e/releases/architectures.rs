@@ -78,6 +78,7 @@ async fn attach_board(single: &SingleNode) -> Session {
     session
 }
 
+/// Waits until the cluster knows the platform of the node `name`.
 fn wait_platform(cli: &Cli, name: &str) {
     wait_for("the worker's platform", || {
         let node = cli.try_json(&["node", "show", name])?;

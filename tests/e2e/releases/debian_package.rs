@@ -43,6 +43,7 @@ test ! -e /var/lib/longshore
 echo all done
 "#;
 
+/// Builds the Debian package in `dir` and returns its path.
 fn build_package(dir: &Path) -> Result<String, String> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("packaging/build-deb");
     let built = Command::new(script).arg(BINARY).arg(dir).output().map_err(|error| error.to_string())?;
@@ -52,6 +53,7 @@ fn build_package(dir: &Path) -> Result<String, String> {
     Ok(String::from_utf8(built.stdout).unwrap().trim().to_owned())
 }
 
+/// Runs `script` in a throwaway overlay of the file system, with the package at `/run/longshore.deb`.
 fn run_in_overlay(script: &str, package: &str) -> Output {
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new("unshare");

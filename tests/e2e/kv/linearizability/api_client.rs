@@ -27,6 +27,7 @@ pub(crate) enum RequestError {
 #[derive(Debug)]
 pub(crate) struct Reply {
     pub(crate) status: u16,
+    /// The revision that was read or written, from `x-longshore-revision`.
     pub(crate) revision: Option<u64>,
     /// A committed log index.
     pub(crate) index: Option<u64>,
@@ -47,6 +48,7 @@ pub(crate) type Headers<'a> = &'a [(&'a str, String)];
 /// An HTTP client that reuses its connection to one node.
 pub(crate) struct ApiClient {
     socket: PathBuf,
+    /// The idle connection, if there is one to reuse.
     sender: Option<SendRequest<Full<Bytes>>>,
     /// The tasks that drive hyper's connections.
     drivers: JoinSet<()>,
@@ -104,6 +106,7 @@ impl ApiClient {
         if response.status().is_success() { Ok(response) } else { Err(RequestError::NotSent) }
     }
 
+    /// Takes the idle connection if it is still usable, and otherwise opens a new one.
     async fn take_connection(&mut self, max_wait: Duration) -> Result<SendRequest<Full<Bytes>>, RequestError> {
         if let Some(mut sender) = self.sender.take()
             && sender.ready().await.is_ok()

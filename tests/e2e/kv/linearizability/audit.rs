@@ -13,7 +13,9 @@ type Changes = BTreeMap<u64, (String, Option<String>)>;
 pub(crate) struct AuditSummary {
     /// The number of individual changes that each observer received.
     pub(crate) changes: Vec<usize>,
+    /// The number of gap events that each observer received.
     pub(crate) gaps: Vec<usize>,
+    /// How often each observer resumed its watch at another node.
     pub(crate) resumed: Vec<usize>,
 }
 
@@ -143,6 +145,7 @@ fn assert_watch_agrees(record: &Record, changes: &Changes, gaps: &[(u64, u64)]) 
     }
 }
 
+/// Returns whether `revision` lies in one of the gaps, each of which excludes its start and includes its end.
 fn in_gap(gaps: &[(u64, u64)], revision: u64) -> bool {
     gaps.iter().any(|(from, to)| (*from + 1..=*to).contains(&revision))
 }

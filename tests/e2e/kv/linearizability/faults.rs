@@ -117,12 +117,14 @@ impl Nemesis<'_> {
         self.recorder.wait_progress(self.progress);
     }
 
+    /// Kills the leader, waits for a failover, and restarts it.
     fn kill(&mut self, leader: usize) {
         self.cluster.controls()[leader].kill();
         self.wait_failover(leader);
         self.cluster.controls()[leader].start(&[]);
     }
 
+    /// Applies the packet-dropping rules of a network fault, waits for progress, and heals the network.
     fn partition(&mut self, leader: usize, fault: Fault) {
         let follower = self.random_follower(leader);
         let address = |node: usize| Net::address(u8::try_from(node + 1).unwrap());
@@ -207,6 +209,7 @@ impl Nemesis<'_> {
         });
     }
 
+    /// Replaces a random follower (not `leader`) with a new, empty node, and removes the old node's id.
     fn replace(&mut self, leader: usize) {
         let node = self.random_follower(leader);
         let dir = self.cluster.data_dir(node);

@@ -29,6 +29,7 @@ impl Operation {
 /// The result of an operation, as the client saw it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
+    /// The value that was read, or `None` if the key was absent.
     Read(Option<u64>),
     Written {
         created: bool,
@@ -97,7 +98,9 @@ impl Specification for Register {
 #[derive(Debug)]
 pub(crate) struct CheckSummary {
     pub(crate) keys: usize,
+    /// The number of operations that were checked.
     pub(crate) checked: usize,
+    /// How many of the checked operations have an unknown outcome.
     pub(crate) unknown: usize,
     pub(crate) elapsed: Duration,
 }

@@ -55,6 +55,7 @@ pub(crate) struct Recorder {
     slots: Mutex<Vec<KeySlot>>,
     next_key: AtomicU64,
     records: Mutex<Vec<Record>>,
+    /// The number of operations whose outcome is neither `NotDone` nor `Unknown`.
     completed: AtomicUsize,
     stop: AtomicBool,
 }
@@ -90,6 +91,7 @@ impl Recorder {
         u32::try_from(self.next_key.fetch_add(1, Ordering::SeqCst)).unwrap()
     }
 
+    /// Picks a random key in use. Returns its slot's index and the key.
     fn pick_key(&self, rng: &mut SeededRng) -> (usize, u32) {
         let slot = rng.below(self.plan.keys);
         (slot, self.slots.lock().unwrap()[slot].key)
@@ -103,6 +105,7 @@ impl Recorder {
         self.records.lock().unwrap().push(record);
     }
 
+    /// Counts an operation on `key`, and gives the slot a new key once a limit of the plan is reached.
     fn count_use(&self, slot: usize, key: u32, unknown: bool) {
         let mut slots = self.slots.lock().unwrap();
         let entry = &mut slots[slot];
@@ -198,6 +201,7 @@ impl Client {
         Self { uses_request_ids: false, ..self }
     }
 
+    /// Executes random operations through random nodes until the load is stopped.
     async fn run(mut self) {
         while !self.recorder.stop.load(Ordering::SeqCst) {
             let (slot, key) = self.recorder.pick_key(&mut self.rng);

@@ -40,6 +40,7 @@ pub(crate) enum WatchEvent {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Listing {
     pub(crate) revision: u64,
+    /// The revision and value of each key.
     pub(crate) keys: BTreeMap<String, (u64, String)>,
 }
 

@@ -41,6 +41,7 @@ impl TestCluster {
         }
     }
 
+    /// Returns the network, or `None` if the nodes run on loopback addresses.
     pub(crate) fn net(&self) -> Option<&Net> {
         match self {
             Self::Namespaced(cluster) => Some(&cluster.net),
