@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tempfile::TempDir;
 
+/// A worker's `node.toml`. It ends in `[auth]`, and tests of error locations depend on its line count.
 const WORKER: &str = r#"[node]
 name = "edge-7"
 roles = ["worker"]
@@ -22,6 +23,7 @@ discovery = ["longshore://cluster.example.com", "longshore://10.0.0.1:8143;trans
 secret_file = "worker.secret"
 "#;
 
+/// A minimal `node.toml` for a control node.
 const CONTROL: &str = r#"
 [node]
 name = "control-1"
@@ -40,6 +42,7 @@ fn config_dir(text: &str) -> TempDir {
     dir
 }
 
+/// Loads `node.toml` from `dir`, with `variables` as the entire environment.
 fn load_in(dir: &Path, variables: &[(&str, &str)]) -> Result<Config, ConfigError> {
     let variables: Vec<_> = variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
     load(&dir.join("node.toml"), variables.into_iter())

@@ -28,6 +28,7 @@ async fn scripted_server<const N: usize>(responses: [String; N]) -> (Client, Joi
     (client, serving)
 }
 
+/// Builds a raw HTTP response that closes the connection and reports log index 7.
 fn response(status: u16, body: &str) -> String {
     format!(
         "HTTP/1.1 {status} X\r\nconnection: close\r\nx-longshore-index: 7\r\ncontent-length: {}\r\n\r\n{body}",
@@ -35,6 +36,7 @@ fn response(status: u16, body: &str) -> String {
     )
 }
 
+/// Builds an API error response whose outcome is `not_done`.
 fn rejection(status: u16, code: &str) -> String {
     response(status, &format!(r#"{{"code":"{code}","detail":"no","outcome":"not_done"}}"#))
 }
@@ -99,6 +101,7 @@ fn failover_client(servers: &[&Client]) -> Client {
     Client::with_failover(servers.iter().flat_map(|server| server.addresses())).unwrap().with_token("t").unwrap()
 }
 
+/// The response of a healthy node to the client's `/readyz` probe.
 fn ready_response() -> String {
     response(200, "ok")
 }

@@ -3,6 +3,7 @@
 use longshore_api::{Access, openapi, routes};
 use serde_json::Value;
 
+/// Asserts that `update` leaves `docs/<name>` unchanged. With `WRITE_OPENAPI` set, rewrites the file instead.
 fn assert_up_to_date(name: &str, update: impl Fn(&str) -> String) {
     let path = format!("{}/../docs/{name}", env!("CARGO_MANIFEST_DIR"));
     let committed = std::fs::read_to_string(&path).unwrap_or_default();
@@ -17,6 +18,7 @@ fn assert_up_to_date(name: &str, update: impl Fn(&str) -> String) {
     );
 }
 
+/// The OpenAPI document that the code generates, not the committed one.
 fn document() -> Value {
     serde_json::from_str(openapi::document()).unwrap()
 }

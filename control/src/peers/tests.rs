@@ -51,6 +51,7 @@ fn start_peers(id: u64) -> Peers {
     })
 }
 
+/// Opens a new in-memory session between two nodes, even if they already have one.
 async fn connect(dialer: &Peers, acceptor: &Peers, verifier: &Verifier) {
     let (client_link, server_link) = memory_pair();
     let find = |_: &str| Some(verifier.clone());
@@ -69,6 +70,7 @@ async fn send_request(from: &Peers, to: &Peers) -> Result<Vec<u8>, Failure> {
     from.request(node, CLASS, "", TEST_TIMEOUT).await.map(|reply| reply.to_vec())
 }
 
+/// How many sessions `peers` has with `other`.
 fn session_count(peers: &Peers, other: &Peers) -> usize {
     peers.0.table.count(other.me().node)
 }

@@ -19,6 +19,7 @@ async fn single_node_serves_the_api() {
     assert_eq!(node.control.stopped().await, StopReason::Requested);
 }
 
+/// Checks reading, writing and deleting single keys, and conditional writes.
 async fn check_keys(node: &TestNode) {
     let put = node.request("PUT /v1/kv/a/b", "", b"one").await;
     assert_eq!((put.status, &put.json()["created"]), (200, &true.into()));
@@ -50,6 +51,7 @@ async fn check_listings(node: &TestNode) {
     assert_eq!(node.get("/v1/kv?prefix=c").await["entries"][0]["encoding"], "base64");
 }
 
+/// Checks the status and error code of requests that are malformed, too large, or for missing resources.
 async fn check_rejections(node: &TestNode) {
     let large = vec![0; longshore_wire::kv::MAX_VALUE_BYTES + 1];
     let far_too_large = vec![0; longshore_wire::kv::MAX_VALUE_BYTES + 4096];

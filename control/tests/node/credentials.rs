@@ -15,6 +15,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The secret of the control node that has its own credential.
 const THIRD_NODE_SECRET: &str = "a secret of the third control node";
 
+/// Creates a credential whose secret is `text`. `holder` names the only node that may use it.
 async fn create_credential(node: &TestNode, credential: &str, role: Role, text: &str, holder: Option<&str>) {
     let secret = Secret::from_bytes(text.as_bytes()).unwrap();
     let verifier = make_verifier(&secret, credential, role, MIN_ITERATIONS);
@@ -29,6 +30,7 @@ async fn revoke(node: &TestNode, credential: &str) -> Value {
     node.request(&format!("POST /v1/credentials/{credential}/revoke"), "", b"").await.json()
 }
 
+/// Waits for the session to close because of a revocation, and prints the time elapsed since `since`.
 async fn assert_closed_as_revoked(session: &Session, what: &str, since: Instant) {
     let reason = tokio::time::timeout(TEST_TIMEOUT, session.closed()).await.expect("the session is closed").reason;
     println!("{what}: closed {:?} after the revocation request", since.elapsed());
@@ -86,6 +88,7 @@ async fn revocation_reaches_clients_tunnels_and_control_nodes() {
     }
 }
 
+/// Connects as a client, retrying until the node accepts the credential.
 async fn connect(node: &TestNode, number: u128, credential: &str) -> Session {
     let start = Instant::now();
     loop {

@@ -14,12 +14,16 @@ use tokio::net::UnixStream;
 use tokio::time::Instant;
 
 pub(crate) const CONTROL_SECRET: &str = "the control nodes' common secret";
+/// The secret of both the `worker` and the `client` credential.
 pub(crate) const WORKER_SECRET: &str = "the workers' common secret";
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// A complete control node that runs in the test's process.
 pub(crate) struct TestNode {
     pub(crate) control: ControlNode,
+    /// The address at which workers, clients and other control nodes connect.
     pub(crate) uri: ClusterUri,
+    /// Holds the API socket `api.sock` and the data directory `data`.
     pub(crate) dir: TempDir,
 }
 
@@ -104,6 +108,7 @@ async fn start_in(
 
 pub(crate) struct Response {
     pub(crate) status: u16,
+    /// The status line and the headers.
     pub(crate) head: String,
     pub(crate) body: Vec<u8>,
 }

@@ -30,6 +30,7 @@ async fn single_node_serves_the_key_value_store() {
 /// Reads a watch stream incrementally.
 struct WatchReader {
     stream: UnixStream,
+    /// Everything read so far, including the HTTP headers.
     text: String,
 }
 
@@ -72,6 +73,7 @@ impl WatchReader {
     }
 }
 
+/// Writes a key, and returns the write's revision.
 async fn put(node: &TestNode, key: &str, value: &[u8]) -> u64 {
     let put = node.request(&format!("PUT /v1/kv/{key}"), "", value).await;
     assert_eq!(put.status, 200, "{}", String::from_utf8_lossy(&put.body));
@@ -152,6 +154,7 @@ async fn check_conditions(node: &TestNode) {
     assert_eq!(node.request("DELETE /v1/kv/c", &format!("if-match: {revision}\r\n"), b"").await.status, 409);
 }
 
+/// Runs a transaction, and returns the HTTP status and the response body.
 async fn txn(node: &TestNode, request: Value) -> (u16, Value) {
     let response = node.request("POST /v1/kv/txn", "", request.to_string().as_bytes()).await;
     (response.status, response.json())
@@ -249,6 +252,7 @@ async fn check_idempotent_retries(node: &TestNode) {
     retain_outcomes(300_000).await;
 }
 
+/// Checks the storage quota and the write rate limit.
 async fn check_limits(node: &TestNode) {
     let set = async |limits: Value| node.request("PUT /v1/cluster/limits", "", limits.to_string().as_bytes()).await;
     assert_eq!(set(json!({"quota": 1})).await.status, 400);

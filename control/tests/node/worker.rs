@@ -28,6 +28,7 @@ pub(crate) struct TestWorker {
     state: Arc<Mutex<WorkerState>>,
     /// The new owner, once the worker is notified of one.
     moved: watch::Sender<Option<NodeId>>,
+    /// The tasks that receive archives.
     streams: TaskTracker,
 }
 
@@ -36,6 +37,7 @@ pub(crate) struct TestWorker {
 struct WorkerState {
     tasks: Vec<TaskStatus>,
     archives: Vec<Digest>,
+    /// How many start commands the worker has received.
     starts: usize,
     desired: DesiredNodeState,
 }
@@ -43,7 +45,9 @@ struct WorkerState {
 /// A control node's response to an attach request.
 pub(crate) enum AttachOutcome {
     Accepted(Box<Accepted>),
+    /// The worker must attach to this other control node, which is its owner.
     Elsewhere(NodeId),
+    /// The node told the worker to retry later, or the request failed.
     Wait,
 }
 
@@ -65,7 +69,7 @@ fn endpoint(uri: &ClusterUri) -> Endpoint {
     }
 }
 
-/// Connects as a client.
+/// Connects as a client whose node id is derived from `number`. Returns `None` if dialing or the handshake fails.
 pub(crate) async fn connect_client(number: u128, uri: &ClusterUri, credential: &str) -> Option<Session> {
     let link = dial(&endpoint(uri), &harness::dial_options()).await.ok()?;
     start_session(TestWorker::new(number).id, link, (Role::Client, credential), Arc::new(RejectAll)).await
@@ -84,12 +88,14 @@ async fn start_session(
 }
 
 impl TestWorker {
+    /// Creates a disconnected worker named `w<N>`, where `N` is the last byte of `number`.
     pub(crate) fn new(number: u128) -> Self {
         let id = NodeId::from_u128(1 << 80 | number);
         let moved = watch::Sender::new(None);
         Self { id, state: Arc::default(), moved, streams: TaskTracker::new() }
     }
 
+    /// Opens a session without attaching. Returns `None` if dialing or the handshake fails.
     pub(crate) async fn connect(&self, uri: &ClusterUri, credential: &str) -> Option<Session> {
         let link = dial(&endpoint(uri), &harness::dial_options()).await.ok()?;
         self.start_session(link, credential).await
@@ -280,6 +286,7 @@ async fn worker_runs_tasks_and_serves_requests_from_its_owner() {
     node.stop().await;
 }
 
+/// Checks that direct, fan-out and exec requests reach the worker, and that a client's request is relayed.
 async fn check_requests(node: &TestNode, worker: NodeId) {
     let response = node.request("POST /v1/nodes/w1/request", "", br#"{"class":"echo","body":{"a":1}}"#).await;
     let result = response.json();

@@ -50,6 +50,7 @@ fn manifest(files: &[Value]) -> Vec<u8> {
 struct TarBuilder(Vec<u8>);
 
 impl TarBuilder {
+    /// Appends an entry. The path is copied unchecked, so it may be absolute or contain `..`.
     fn entry(mut self, kind: EntryType, path: &str, mode: u32, content: &[u8]) -> Self {
         let mut header = Header::new_ustar();
         header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
@@ -61,6 +62,7 @@ impl TarBuilder {
         self.content(content)
     }
 
+    /// Appends `content`, padded to whole 512-byte blocks.
     fn content(mut self, content: &[u8]) -> Self {
         self.0.extend_from_slice(content);
         self.0.resize(self.0.len().next_multiple_of(512), 0);
@@ -83,6 +85,7 @@ impl TarBuilder {
         self
     }
 
+    /// Appends the end-of-archive marker and returns the bytes.
     fn finish(mut self) -> Vec<u8> {
         self.0.resize(self.0.len() + 1024, 0);
         self.0
@@ -130,10 +133,12 @@ fn assert_rejected_with_limits(bytes: &[u8], limits: &Limits) -> ArchiveError {
     error
 }
 
+/// Like `assert_rejected_with_limits`, with the default limits.
 fn rejection_error(bytes: &[u8]) -> ArchiveError {
     assert_rejected_with_limits(bytes, &Limits::default())
 }
 
+/// Asserts that the archive is rejected with an error that matches the pattern.
 macro_rules! assert_rejected {
     ($bytes:expr, $variant:pat $(if $guard:expr)?) => {
         let error = rejection_error(&$bytes);

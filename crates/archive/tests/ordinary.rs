@@ -8,8 +8,10 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
+/// A minimal `app.toml`.
 const APP: &str = "[flows.main]\nentry = [\"./run\"]\n";
 
+/// A temporary directory with an app's source in `shop/`, and its unpacked archive in `out/`.
 struct Project(tempfile::TempDir);
 
 impl Project {
@@ -20,6 +22,7 @@ impl Project {
         project
     }
 
+    /// Resolves a path within the app's source, and creates its parent directories.
     fn path(&self, path: &str) -> PathBuf {
         let path = self.0.path().join("shop").join(path);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -36,6 +39,7 @@ impl Project {
         pack(&self.path(""), &PackOptions::default(), &mut bytes).map(|report| (report, bytes))
     }
 
+    /// Packs the app and unpacks it again. Returns the pack report and the unpacked directory.
     fn unpack(&self) -> (PackReport, PathBuf) {
         let (report, bytes) = self.pack().unwrap();
         unpack(&bytes[..], report.digest, &Limits::default(), self.0.path(), "out").unwrap();

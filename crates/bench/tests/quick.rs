@@ -3,6 +3,7 @@
 use serde_json::Value;
 use std::process::{Command, Output};
 
+/// Runs `longshore-bench` in quick mode with JSON output.
 fn bench(arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_longshore-bench"));
     command.args(["--quick", "-o", "json"]).args(arguments).output().expect("failed to start longshore-bench")

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 /// The named fields of a command or record.
 pub(crate) type Fields = Map<String, Value>;
 
+/// A command as an old log entry stores it, with its request id and the proposer's time.
 #[derive(Deserialize)]
 pub(crate) struct Proposal {
     pub(crate) request_id: RequestId,
@@ -19,6 +20,7 @@ pub(crate) struct Proposal {
     pub(crate) command: Command,
 }
 
+/// An old command. Some variants are re-encoded as current commands, so their serialized names must match.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Command {
@@ -42,7 +44,7 @@ pub(crate) enum Command {
     KeepLease(Value),
     RevokeLease(Value),
     SetQuota(Value),
-    /// Now called `set_write_limit`.
+    /// Limits the rate of key writes. Now called `set_write_limit`.
     SetBrake(Value),
     /// A command that a client retried.
     Again(Box<Command>),
@@ -80,9 +82,19 @@ pub(crate) enum Command {
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum KvWrite {
-    Put { key: String, value: serde_bytes::ByteBuf },
-    Delete { key: String },
-    Cas { key: String, value: serde_bytes::ByteBuf, expect: Condition },
+    Put {
+        key: String,
+        value: serde_bytes::ByteBuf,
+    },
+    Delete {
+        key: String,
+    },
+    /// Compare-and-swap: writes the key only if `expect` holds.
+    Cas {
+        key: String,
+        value: serde_bytes::ByteBuf,
+        expect: Condition,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -91,15 +103,21 @@ pub(crate) struct StartInstance {
     pub(crate) app: String,
     pub(crate) flow: String,
     pub(crate) args: BTreeMap<String, Value>,
+    /// How the tasks are distributed over the matching workers.
     pub(crate) on: Distribution,
+    /// A selector in the old grammar.
     pub(crate) selector: String,
 }
 
+/// A placement decision that adds and drops tasks of one instance.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Assign {
     pub(crate) instance: String,
+    /// The instance revision that the decision was based on. The command is rejected if it has changed.
     pub(crate) revision: u64,
+    /// The workers that get a task.
     pub(crate) add: Vec<NodeId>,
+    /// The workers whose task must stop.
     pub(crate) drop: Vec<NodeId>,
 }
 
@@ -108,6 +126,7 @@ pub(crate) struct TaskReport {
     pub(crate) node: NodeId,
     pub(crate) epoch: Epoch,
     pub(crate) tasks: Vec<TaskStatus>,
+    /// The id and revision of each unassigned task that has exited.
     #[serde(default)]
     pub(crate) ended: Vec<(TaskId, u64)>,
 }

@@ -26,6 +26,7 @@ const STAGED_GROUP_DIR: &str = "founding";
 /// Limits how many entries are in memory at a time.
 const MAX_BATCH_BYTES: usize = 512 * 1024;
 
+/// Migrates a control node's directory in place. Does nothing if it has no old data.
 pub(crate) fn migrate(dir: &Path) -> io::Result<()> {
     let Some(_lock) = lock_if_old(dir)? else { return Ok(()) };
     tracing::info!(dir = %dir.display(), "migrating a control node's data from build 650837d");
@@ -37,6 +38,7 @@ pub(crate) fn migrate(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Converts old data into a temporary copy. `None` if `dir` is current, or after finishing a staged migration of it.
 pub(crate) fn converted_copy(dir: &Path) -> io::Result<Option<TempDir>> {
     if staging::is_staged(dir) {
         migrate(dir)?;
@@ -99,6 +101,7 @@ pub(crate) fn open_old_log(dir: &Path, copy_dir: &Path) -> io::Result<Log> {
     })
 }
 
+/// Writes the newest snapshot and the log of `dir` to `target`, in the current format.
 fn convert(dir: &Path, target: &Path) -> io::Result<()> {
     let snapshots = Snapshots::open(&target.join(SNAPSHOT_DIR)).map_err(io::Error::other)?;
     let mut replay = Replay::default();

@@ -26,6 +26,7 @@ fn str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
+/// Converts the record of cluster-wide settings, and puts the cluster at the first feature level.
 pub(crate) fn convert_cluster(old: Value) -> Value {
     let new_fields = json!({
         "name": sanitize_name(str_or_empty(&old["name"])), "kv_write_limit": old["kv_brake"],
@@ -45,6 +46,7 @@ pub(crate) fn sanitize_name(old: &str) -> String {
     old.char_indices().map(|(offset, c)| if is_allowed(offset, c) { c } else { '_' }).collect()
 }
 
+/// Returns the leading strings of `list` that fit within `max_items` and `MAX_LIST_BYTES`.
 fn truncate_list(list: &Value, max_items: usize) -> Vec<&Value> {
     let mut bytes = 0;
     let fits = |item: &&Value| {
@@ -65,6 +67,7 @@ fn convert_labels(old: &str) -> Labels {
     converted
 }
 
+/// Adds the new fields to a node's registration, and makes the old ones fit the current limits.
 fn convert_registration(old: Value, max_addresses: usize, level: u32) -> Value {
     let new_fields = json!({
         "name": sanitize_name(str_or_empty(&old["name"])),
@@ -85,6 +88,7 @@ pub(crate) fn convert_worker(old: Value) -> Value {
     convert_registration(old, MAX_WORKER_ADDRESSES, 0)
 }
 
+/// Converts a snapshot's node record, which holds the registration and the node's status.
 pub(crate) fn convert_node(old: Value) -> Value {
     let is_control = old["roles"].as_array().is_some_and(|roles| roles.contains(&json!("control")));
     let epoch = old["told"].as_u64().unwrap_or(0);

@@ -31,13 +31,17 @@ pub(crate) struct Replay {
     pub(crate) dedup: Dedup,
     /// The last revision or lease id that was issued.
     pub(crate) stamp: u64,
+    /// The log index of the entry being replayed.
     index: u64,
+    /// The time of the proposal being replayed, in Unix milliseconds.
     now_ms: u64,
     /// How many bytes the transactions of the current entry may still read.
     read_budget: usize,
+    /// The effects of the current entry so far, which become its new payload.
     edits: Vec<Edit>,
 }
 
+/// The result of a command that was accepted and has nothing to return.
 const SUCCESS: io::Result<Outcome> = Ok(Ok(Reply::Done));
 
 /// Rejects a command. The message is never displayed, but its length affects eviction in [`Dedup`], so do not reword
@@ -76,6 +80,7 @@ impl Replay {
         Ok(pack_edits(&std::mem::take(&mut self.edits)))
     }
 
+    /// Runs a command under the old rules. A rejection is an `Ok` outcome; `Err` aborts the migration.
     fn execute(&mut self, command: Command) -> io::Result<Outcome> {
         match command {
             Command::InitCluster { cluster_id, name, verifiers } => {
@@ -143,12 +148,14 @@ impl Replay {
         self.run(command)?.map_err(io::Error::other)
     }
 
+    /// Applies an edit that must succeed, and adds it to the current entry's payload.
     fn apply_edit(&mut self, apply_edit: Edit) -> io::Result<()> {
         self.state.edit(self.index, &apply_edit).map_err(io::Error::other)?.map_err(io::Error::other)?;
         self.edits.push(apply_edit);
         Ok(())
     }
 
+    /// Issues the next revision or lease id, which is never less than the current log index.
     fn next_stamp(&mut self) -> io::Result<u64> {
         self.stamp = self.index.max(self.stamp + 1);
         self.apply_edit(Edit::LastRevision(self.stamp))?;
@@ -202,6 +209,7 @@ impl Replay {
         }))
     }
 
+    /// Runs a transaction, and restores the old wording of its unmet condition.
     fn txn(&mut self, txn: Txn) -> io::Result<Outcome> {
         let unmet = txn.compare.iter().find_map(|compare| self.unmet_condition(&compare.key, &compare.condition));
         let mut outcome = self.run(&Command::Txn(txn))?;

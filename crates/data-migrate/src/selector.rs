@@ -47,6 +47,7 @@ pub(crate) fn translate(old: &str) -> Option<String> {
     Some(terms.join(" && "))
 }
 
+/// Translates one comma-separated term, which a leading `!` negates as a whole.
 fn translate_term(old: &str) -> Option<String> {
     let Some(negated) = old.trim().strip_prefix('!') else {
         return Some(translate_conditions(old.trim())?.join(" && "));
@@ -57,6 +58,7 @@ fn translate_term(old: &str) -> Option<String> {
     })
 }
 
+/// Translates `node=NAME` or `item;key=value;…` into conditions that must all hold.
 fn translate_conditions(term: &str) -> Option<Vec<String>> {
     if let Some(node) = term.strip_prefix("node=") {
         let node = trim_non_empty(node).filter(|node| !node.contains([';', '!', '=']))?;

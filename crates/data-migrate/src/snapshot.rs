@@ -22,11 +22,14 @@ use std::path::Path;
 const OLD_META_MARKER: u8 = 1;
 const MAX_BLOCK_BYTES: u32 = 64 * 1024 * 1024;
 
+/// A record of an old snapshot.
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Record {
+    /// The cluster's settings and the state's counters.
     Head(Value),
     Ring(Value),
+    /// A credential in format 1, which had only one secret.
     Verifier(Verifier),
     Credential(Credential),
     Token(Value),
@@ -40,10 +43,12 @@ enum Record {
     },
     Instance(Value),
     Task(Value),
+    /// An entry of the request deduplication cache.
     Outcome {
         request: RequestId,
         outcome: Outcome,
     },
+    /// The trailer, with the number of records before it.
     End {
         records: u64,
     },
@@ -70,6 +75,7 @@ fn corrupt_block(block: u64) -> io::Error {
     io::Error::other(format!("the snapshot is corrupt or truncated in block {block}"))
 }
 
+/// Reads a whole snapshot. Returns the state, and the metadata block still in its old format.
 pub(crate) fn read(mut input: impl Read) -> io::Result<(Replay, Vec<u8>)> {
     let header = read_up_to(&mut input, 12)?;
     let format = header.strip_prefix(&MAGIC).ok_or_else(|| corrupt_block(0))?;
@@ -113,6 +119,7 @@ fn read_up_to(input: &mut impl Read, length: u32) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// Reads a block's payload and verifies its checksum, which also covers `format` and the block's `number`.
 fn read_block(input: &mut impl Read, format: &[u8], number: u64) -> io::Result<Vec<u8>> {
     let header = read_up_to(input, 8)?;
     let ([length, expected], _) = header.as_chunks::<4>() else { return Err(corrupt_block(number)) };
@@ -124,6 +131,7 @@ fn read_block(input: &mut impl Read, format: &[u8], number: u64) -> io::Result<V
     if checksum.finalize().to_be_bytes() == *expected { Ok(payload) } else { Err(corrupt_block(number)) }
 }
 
+/// Stores the current-format record `{kind: fields}` in the state.
 fn put(replay: &mut Replay, kind: &str, fields: &impl Serialize) -> io::Result<()> {
     replay.state.edit(0, &put_record(kind, fields)).map(drop).map_err(io::Error::other)
 }

@@ -30,16 +30,19 @@ fn crash_point() -> io::Result<()> {
     Ok(())
 }
 
+/// Whether `dir` holds a complete conversion that has not been fully moved into place.
 pub(crate) fn is_staged(dir: &Path) -> bool {
     dir.join(STAGED_DIR).is_dir()
 }
 
+/// Creates a directory that only its owner can access, and syncs its parent.
 pub(crate) fn create_dir(path: &Path) -> io::Result<()> {
     crash_point()?;
     DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     path.parent().map_or(Ok(()), durable::sync)
 }
 
+/// Renames an entry, and syncs both parent directories.
 pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
     crash_point()?;
     fs::rename(from, to)?;

@@ -30,12 +30,14 @@ const UNKNOWN_APP: &str = "unknown.app";
 struct TaskRecord {
     spec: Value,
     step: TaskPhase,
+    /// How many times the task has been started, including the first time.
     runs: u32,
     exit_code: Option<i32>,
     since_ms: u64,
     message: Option<String>,
 }
 
+/// The `step` of an old task record: where the task was in its life cycle.
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum TaskPhase {
@@ -50,11 +52,15 @@ enum TaskPhase {
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum AfterStop {
+    /// Remove the task.
     Forget,
+    /// Start the task again with this specification.
     Replace(Value),
+    /// Leave the task stopped.
     Rest,
 }
 
+/// Stops the processes of a worker's old tasks and migrates their directories. Does nothing if there are none.
 pub(crate) fn migrate(dir: &Path) -> io::Result<()> {
     let old_tasks = || {
         let mut tasks = list_dir(&dir.join("tasks")).unwrap_or_default();
@@ -78,6 +84,7 @@ pub(crate) fn migrate(dir: &Path) -> io::Result<()> {
     tasks.iter().try_for_each(|task| migrate_task(task))
 }
 
+/// Reads the old `task.json`. Returns `None` if it is missing, unreadable or in another format.
 fn read_record(task: &Path) -> Option<TaskRecord> {
     serde_json::from_slice(&fs::read(task.join(RECORD_FILE)).ok()?).ok()
 }

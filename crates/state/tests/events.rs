@@ -11,6 +11,7 @@ use longshore_wire::{ClusterId, NodeId, RequestId};
 
 const CONTROL: NodeId = NodeId::from_u128(1);
 
+/// Applies a command with request id `id`, so that repeating the id simulates a retry.
 fn apply_as(state: &mut State, id: u64, command: Command) -> Outcome {
     let since = state.applied();
     let proposal = Proposal { request_id: RequestId::from_u128(id.into()), since, now_ms: since, command };
@@ -21,10 +22,12 @@ fn apply(state: &mut State, command: Command) -> Outcome {
     apply_as(state, state.applied() + 1, command)
 }
 
+/// Wraps a command so that its audit event is attributed to `ci`.
 fn by(command: Command) -> Command {
     Command::Audited { who: "ci".into(), command: Box::new(command) }
 }
 
+/// A cluster with one control node, at feature level `level`.
 fn cluster(level: u32) -> State {
     let mut state = State::default();
     let name = "c".to_owned();
@@ -37,6 +40,7 @@ fn cluster(level: u32) -> State {
     state
 }
 
+/// The command that registers worker `w<number>` with the label `site=s<number>`.
 fn worker(number: u128) -> Command {
     let labels = format!("site=s{number}").parse().unwrap();
     Command::RegisterWorker(WorkerNode {
@@ -47,12 +51,14 @@ fn worker(number: u128) -> Command {
     })
 }
 
+/// Round-trips the state through a snapshot.
 fn reloaded(state: &State) -> State {
     let mut bytes = Vec::new();
     snapshot::write(state, &[], &mut bytes).unwrap();
     snapshot::read(&mut bytes.as_slice()).unwrap().0
 }
 
+/// Formats each event as `WHO KIND: TEXT`.
 fn lines(events: impl Iterator<Item = Event>) -> Vec<String> {
     events.map(|event| format!("{} {}: {}", event.who, event.kind, event.text)).collect()
 }

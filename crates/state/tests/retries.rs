@@ -14,6 +14,7 @@ fn proposal(request: u64, since: u64, command: Command) -> Proposal {
     Proposal { request_id: RequestId::from_u128(request.into()), since, now_ms: 0, command }
 }
 
+/// A new cluster that remembers only `DEDUP_CAPACITY` outcomes.
 fn bootstrapped() -> State {
     let mut state = State::default();
     let init = Command::InitCluster { cluster_id: ClusterId::default(), name: "test".to_owned(), verifiers: vec![] };

@@ -25,6 +25,7 @@ fn worker_id(number: u128) -> NodeId {
     NodeId::from_u128((0x0192_3c1a << 96) | number)
 }
 
+/// A cluster with `CONTROL_NODE_COUNT` control nodes, no workers and an empty ring.
 fn cluster() -> State {
     let mut state = State::default();
     let init = Command::InitCluster { cluster_id: ClusterId::default(), name: "c".into(), verifiers: vec![] };
@@ -44,6 +45,7 @@ fn add_worker(state: &mut State, number: u128) {
     propose(state, Command::RegisterWorker(worker)).unwrap();
 }
 
+/// Makes these control nodes the ring's owners, and returns how many slots moved.
 fn set_ring(state: &mut State, owners: impl IntoIterator<Item = u128>) -> u32 {
     let owners = owners.into_iter().map(control).collect();
     match propose(state, Command::SetRing { owners }).unwrap() {
@@ -60,6 +62,7 @@ fn worker_counts(ring: &Ring) -> Vec<u32> {
     ring.owners().iter().map(|owner| ring.workers_of(*owner)).collect()
 }
 
+/// The difference between the largest and the smallest count.
 fn imbalance(counts: &[u32]) -> u32 {
     counts.iter().max().unwrap() - counts.iter().min().unwrap()
 }
@@ -79,8 +82,11 @@ fn max_workers_per_slot(state: &State) -> u32 {
 
 #[derive(Debug, Clone)]
 enum Step {
+    /// Registers the worker with this number.
     Add(u128),
+    /// Removes the worker with this number, if it exists.
     Remove(u128),
+    /// Makes the control nodes with these numbers the ring's owners.
     Ring(Vec<u128>),
 }
 

@@ -36,6 +36,7 @@ fn replay(text: &str) -> String {
     out.trim_end().to_owned() + "\n"
 }
 
+/// Checks that `scripts/<name>.txt` produces its recorded output, or rewrites it if `LONGSHORE_REWRITE` is set.
 fn check(name: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts").join(name).with_extension("txt");
     let text = std::fs::read_to_string(&path).unwrap();

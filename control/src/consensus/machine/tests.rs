@@ -11,6 +11,7 @@ fn entry(index: u64, payload: Payload) -> Entry {
     Entry { position: Position { term: 1, leader: NodeId::from(1), index }, payload }
 }
 
+/// Builds a log entry that proposes `commands`, each with its own request id.
 fn proposals(index: u64, commands: Vec<Command>) -> Entry {
     let encoded: Vec<Vec<u8>> = commands
         .into_iter()
@@ -37,12 +38,14 @@ fn value(state: &State, key: &str) -> Option<Vec<u8>> {
     state.kv_get(key).map(|entry| entry.value.clone())
 }
 
+/// Applies the entries and publishes them as one batch. Returns the outcomes of each entry.
 fn apply_all(machine: &mut StateMachine, entries: impl IntoIterator<Item = Entry>) -> Vec<Vec<Outcome>> {
     let outcomes = entries.into_iter().map(|entry| machine.apply(entry).unwrap()).collect();
     machine.publish();
     outcomes
 }
 
+/// A machine that has applied entries 0 to 2: a membership, the cluster's creation with `a = 1`, and a blank.
 fn populated_machine(dir: &Path) -> StateMachine {
     let mut machine = StateMachine::restore(dir).unwrap();
     let voters = [NodeId::from(1)].into();

@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 const SECRET: &[u8] = b"a secret of the control nodes";
 
+/// The verifier of the `control` credential, cached because deriving it is slow.
 fn verifier() -> Verifier {
     static VERIFIER: OnceLock<Verifier> = OnceLock::new();
     let secret = || Secret::from_bytes(SECRET).unwrap();
@@ -40,6 +41,7 @@ pub(super) struct TestNode {
     pub(super) address: SocketAddr,
     pub(super) peers: Peers,
     pub(super) group: Group,
+    /// The task that accepts incoming peer connections.
     accepting: JoinSet<()>,
 }
 
@@ -58,6 +60,7 @@ pub(super) async fn listen(bind: SocketAddr) -> Listener {
     Listener::bind(options).await.unwrap()
 }
 
+/// Authenticates incoming connections and hands them to `peers`.
 async fn accept(listener: Listener, me: Identity, peers: Peers) {
     let mut links = JoinSet::new();
     loop {
@@ -73,6 +76,7 @@ async fn accept(listener: Listener, me: Identity, peers: Peers) {
 }
 
 impl TestNode {
+    /// Starts a node that listens on `bind` and discovers its peers at `uris`.
     pub(super) async fn start(
         dir: &Path,
         id: u64,
@@ -106,6 +110,7 @@ impl TestNode {
         Self::start_with_listener(dir, id, listen(any_port()).await, vec![], (uris, None, limits)).await
     }
 
+    /// Starts a node that advertises `addresses` and discovers its peers at `uris`.
     pub(super) async fn start_with_listener(
         dir: &Path,
         id: u64,
@@ -158,6 +163,7 @@ impl TestNode {
         self.group.add_learner(self.group.status().term, joiner.id).await.unwrap();
     }
 
+    /// Commits this node's own registration to the cluster state.
     async fn register(&self) {
         let record = ControlNode {
             node: self.id,
@@ -186,6 +192,7 @@ impl TestNode {
         assert!(timeout(TEST_TIMEOUT, wait).await.is_ok(), "{what}: {:?}", self.group.status());
     }
 
+    /// Writes a key through this node, and returns the write's revision.
     pub(super) async fn put(&self, key: &str, value: &str) -> Result<u64, Failure> {
         match self.group.propose_one(Command::Kv(put(key, value))).await? {
             Reply::Kv(KvReply::Written { revision, .. }) => Ok(revision),
@@ -193,6 +200,7 @@ impl TestNode {
         }
     }
 
+    /// Reads a key linearizably through this node.
     pub(super) async fn get(&self, key: &str) -> Option<String> {
         self.group.read_index().await.unwrap();
         self.group.state().kv_get(key).map(|entry| String::from_utf8(entry.value).unwrap())
@@ -203,6 +211,7 @@ pub(super) fn put(key: &str, value: &str) -> KvRequest {
     KvRequest::put(key, value)
 }
 
+/// Options to bootstrap a cluster that wants three voters. Always `Some`, to fit `TestNode::start`.
 pub(super) fn bootstrap() -> Option<Bootstrap> {
     Some(Bootstrap { verifiers: vec![verifier()], voters: 3, force: false })
 }
@@ -236,6 +245,7 @@ pub(super) async fn start_three_voters() -> (Vec<TempDir>, Vec<TestNode>) {
     (dirs, nodes)
 }
 
+/// The leader's position in `nodes`, not a log index.
 pub(super) fn leader_index(nodes: &[TestNode]) -> usize {
     let is_leader = |node: &TestNode| node.group.leadership().borrow().is_leader;
     nodes.iter().position(is_leader).expect("one node is the leader")

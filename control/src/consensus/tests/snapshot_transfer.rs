@@ -18,6 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+/// The size of the chunks that these tests send manually.
 const CHUNK_BYTES: usize = 100_000;
 
 /// Takes a snapshot of everything that the node has applied.
@@ -28,6 +29,7 @@ async fn take_snapshot(node: &TestNode) -> SnapshotFile {
     node.group.engine().snapshots.newest().unwrap()
 }
 
+/// Writes `values` keys, `large/0` and up, with at least 600 kB each.
 async fn put_large_values(node: &TestNode, values: usize) {
     for number in 0..values {
         node.put(&format!("large/{number}"), &number.to_string().repeat(600_000)).await.unwrap();
@@ -44,6 +46,7 @@ async fn open_transfer(from: &TestNode, to: NodeId, file: &SnapshotFile, stamp: 
     (stream, usize::try_from(u64::from_be_bytes(offset)).unwrap())
 }
 
+/// Sends a chunk, preceded by its length and checksum.
 async fn send_chunk(stream: &mut Stream, chunk: &[u8]) {
     let length = u32::try_from(chunk.len()).unwrap();
     stream.write_all(&length.to_be_bytes()).await.unwrap();
@@ -51,6 +54,7 @@ async fn send_chunk(stream: &mut Stream, chunk: &[u8]) {
     stream.write_all(chunk).await.unwrap();
 }
 
+/// Closes the sending half of a transfer, and reads whether the receiver installed the snapshot.
 async fn read_result(mut stream: Stream) -> InstallResult {
     stream.shutdown().await.unwrap();
     let mut response = Vec::new();
@@ -58,6 +62,7 @@ async fn read_result(mut stream: Stream) -> InstallResult {
     messages::unpack(&response).unwrap()
 }
 
+/// The names of the partially received snapshots in a node's data directory.
 fn partial_files(dir: &Path) -> Vec<String> {
     let names = fs::read_dir(dir.join("snapshots")).unwrap().flatten();
     names.map(|item| item.file_name().to_string_lossy().into_owned()).filter(|name| name.ends_with(".part")).collect()

@@ -5,8 +5,10 @@ use crate::{PackOptions, pack};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
+/// The value of `secrets.db`, which no error message may reveal.
 const SECRET: &str = "hunter2";
 
+/// Renders `source` as a file template, with fixed labels, arguments and secrets.
 fn render(source: impl AsRef<[u8]>) -> Result<String, String> {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("a.json.j2"), source).unwrap();

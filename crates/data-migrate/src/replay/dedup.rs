@@ -12,10 +12,14 @@ const BYTES_PER_WEIGHT: usize = 256;
 /// The size that the 64-bit build charged for each result of a transaction.
 const RESULT_BYTES: usize = 80;
 
+/// The recent request ids, evicted oldest first once their total weight exceeds `MAX_WEIGHT`.
 #[derive(Default)]
 pub(crate) struct Dedup {
+    /// How many bytes each cached request read.
     read_bytes: HashMap<RequestId, usize>,
+    /// The cached requests with their weights, oldest first.
     weights: VecDeque<(RequestId, usize)>,
+    /// The sum of `weights`.
     weight: usize,
     /// The latest timestamp among the evicted request ids.
     pub(crate) evicted_ms: u64,
@@ -27,6 +31,7 @@ impl Dedup {
         self.read_bytes.get(&request).copied()
     }
 
+    /// Whether the request id is old enough to have been evicted, so that a miss does not prove it never ran.
     pub(super) fn may_have_evicted(&self, request: RequestId) -> bool {
         timestamp_ms(request) <= self.evicted_ms
     }
@@ -57,6 +62,7 @@ impl Dedup {
     }
 }
 
+/// The total size of the keys and values that a transaction read. Zero for any other outcome.
 pub(super) fn read_bytes(outcome: &Outcome) -> usize {
     let Ok(Reply::Txn(reply)) = outcome else { return 0 };
     let size = |result: &KvReply| match result {

@@ -47,6 +47,7 @@ impl Replay {
         SUCCESS
     }
 
+    /// Whether the instance is not stopped, or still has tasks.
     fn is_live(&self, instance: &Instance) -> bool {
         instance.desired_state != DesiredInstanceState::Stopped
             || self.state.tasks_of_instance(&instance.name).next().is_some()

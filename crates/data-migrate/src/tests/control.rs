@@ -13,7 +13,9 @@ use std::fs;
 use std::path::Path;
 
 const CONTROL_NODES: [&str; 3] = ["control-1", "control-2", "control-3"];
+/// An old snapshot with one verifier per credential.
 const FORMAT_1: &[u8] = include_bytes!("../../fixtures/format-1.bin");
+/// An old snapshot from before leases existed.
 const FORMAT_2: &[u8] = include_bytes!("../../fixtures/format-2.bin");
 
 fn entries(log: &Log) -> Vec<Entry> {
@@ -24,6 +26,7 @@ fn open_migrated_log(dir: &Path) -> Log {
     Log::open(&dir.join("log")).unwrap()
 }
 
+/// The index and payload of each entry that carries proposals.
 fn payloads(entries: &[Entry]) -> impl Iterator<Item = (u64, &[u8])> {
     entries.iter().filter_map(|entry| match &entry.payload {
         Payload::Proposals(bytes) => Some((entry.position.index, &bytes[..])),

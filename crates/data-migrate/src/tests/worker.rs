@@ -14,10 +14,12 @@ fn task_dir(worker: &Path, instance: &str) -> PathBuf {
     tasks.find(|path| path.file_name().unwrap().to_str().unwrap().starts_with(instance)).unwrap()
 }
 
+/// The result in a migrated task's record, or null if the task has not ended.
 fn task_result(task: &Path) -> Value {
     read_json(&task.join("task.json"))["task"]["history"]["result"].take()
 }
 
+/// Reassembles a task's raw output from its first migrated log file.
 fn task_output(task: &Path) -> Vec<u8> {
     let log = fs::read(task.join("log/00000000000000000000")).unwrap();
     let lines = log.split_inclusive(|byte| *byte == b'\n').map(|line| LogLine::parse(line).unwrap());

@@ -12,6 +12,7 @@ const MAX_LINE_BYTES: u64 = 16 * 1024;
 const MAX_FILE_BYTES: usize = 4 * 1024 * 1024;
 const MAX_FILES: usize = 4;
 
+/// Converts `log.1` and `log` in `task` to files in `target`, each named after its starting byte position.
 pub(super) fn convert(task: &Path, target: &Path) -> io::Result<()> {
     let mut files = VecDeque::new();
     let mut current = Vec::new();

@@ -18,7 +18,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Deserialize)]
 pub(super) struct Process {
     pid: i32,
+    /// The start time in clock ticks since boot, as in `/proc/<pid>/stat`.
     start: u64,
+    /// The kernel's boot id when the process started.
     boot: String,
 }
 

@@ -23,6 +23,7 @@ impl Feed for OddNumbers {
     }
 }
 
+/// Reads the whole body. Returns `None` if the stream is aborted.
 async fn body(response: Response) -> Option<Bytes> {
     axum::body::to_bytes(response.into_body(), usize::MAX).await.ok()
 }

@@ -8,6 +8,7 @@ use longshore_wire::settings::TaskSettings;
 use longshore_wire::{ClusterId, Digest, Epoch, NodeId, RequestId};
 use std::collections::BTreeMap;
 
+/// Applies a command as the next log entry, and panics if it is rejected.
 fn propose(state: &mut State, command: Command) {
     let id = state.applied() + 1;
     let proposal = Proposal { request_id: RequestId::from_u128(id.into()), since: 0, now_ms: id, command };
@@ -93,6 +94,7 @@ pub(crate) fn populated_state() -> State {
     state
 }
 
+/// Encodes the state as a snapshot whose metadata is `meta`.
 fn bytes_of(state: &State) -> Vec<u8> {
     let mut bytes = Vec::new();
     write(state, b"meta", &mut bytes).unwrap();

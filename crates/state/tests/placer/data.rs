@@ -19,6 +19,7 @@ struct Fixture {
 }
 
 impl Fixture {
+    /// Creates the cluster at the current feature level, and deploys `app` with this data policy.
     fn new(policy: &str) -> Self {
         let mut fixture = Self { state: cluster(3), placer: Placer::default() };
         let node = NodeId::from_u128(1);
@@ -34,6 +35,7 @@ impl Fixture {
         fixture
     }
 
+    /// Installs a version of `app` whose flow has this data policy.
     fn deploy(&mut self, policy: &str) {
         let digest = Digest([policy.as_bytes()[0]; 32]);
         let flows = json!({"main": {"args": {}, "data": policy}});
@@ -42,11 +44,13 @@ impl Fixture {
         self.run(Command::InstallApp { manifest: serde_json::from_value(manifest).unwrap(), digest, size: 1 });
     }
 
+    /// Commits a command, and lets the placer and the workers react.
     fn run(&mut self, command: Command) {
         commit(&mut self.state, command).unwrap();
         self.settle();
     }
 
+    /// Runs three rounds in which the placer plans and connected workers report their assigned tasks as running.
     fn settle(&mut self) {
         for _ in 0..3 {
             for command in self.placer.plan(&self.state) {
@@ -77,6 +81,7 @@ impl Fixture {
         self.run(connected(worker, NodeState::Stopped));
     }
 
+    /// Round-trips the state through a snapshot.
     fn reload(&mut self) {
         let mut bytes = Vec::new();
         snapshot::write(&self.state, &[], &mut bytes).unwrap();
@@ -172,6 +177,7 @@ fn restore(state: &mut State) {
     commit(state, Command::SetRing { owners: vec![node] }).unwrap();
 }
 
+/// Commits a report that `task` is the worker's only running task, and checks that nothing is left to adopt.
 fn report(state: &mut State, worker: usize, task: &str, revision: u64) {
     let running = json!([{"task": task, "revision": revision, "state": "running", "restarts": 0, "since_ms": 0}]);
     let tasks: Vec<TaskStatus> = serde_json::from_value(running).unwrap();

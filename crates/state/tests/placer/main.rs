@@ -15,10 +15,12 @@ use serde_json::json;
 /// There is one control node, so the epoch never changes.
 const EPOCH: Epoch = Epoch(1);
 
+/// The node id of a worker, numbered from 0. Id 1 belongs to the control node.
 fn id(worker: usize) -> NodeId {
     NodeId::from_u128(worker as u128 + 2)
 }
 
+/// Applies a command as the next log entry.
 fn commit(state: &mut State, command: Command) -> Outcome {
     let since = state.applied();
     let proposal = Proposal { request_id: RequestId::from_u128(since.into()), since, now_ms: 0, command };
@@ -58,6 +60,7 @@ fn register(worker: usize) -> Command {
     })
 }
 
+/// The command that sets a worker's reported state, which may also be `NotConnected`.
 fn connected(worker: usize, state: NodeState) -> Command {
     Command::SetConnected {
         node: id(worker),
@@ -71,6 +74,7 @@ fn connected(worker: usize, state: NodeState) -> Command {
     }
 }
 
+/// The command that starts an instance of `app`. `on` is its distribution, such as `all` or `partitions:4`.
 fn start(instance: &str, on: &str, selector: &str) -> Command {
     Command::StartInstance(InstanceSpec {
         instance: instance.into(),

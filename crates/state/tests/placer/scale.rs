@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 const WORKER_COUNT: usize = if cfg!(debug_assertions) { 1_000 } else { 10_000 };
 
+/// Builds the commands of a measured change. The argument selects the worker or instance.
 type Change = fn(usize) -> Vec<Command>;
 
 /// Plans and commits until nothing is left to do. Returns the time of the slowest plan.

@@ -14,6 +14,7 @@ use proptest::prelude::*;
 use std::collections::BTreeSet;
 
 const WORKER_COUNT: usize = 5;
+/// The name and distribution of each simulated instance.
 const FLOWS: [(&str, &str); 3] = [("one", "one"), ("two", "2"), ("parts", "partitions:13")];
 
 /// A task's process on a worker. It runs until its lease expires, at the latest time that the rules allow.
@@ -28,17 +29,21 @@ struct Simulation {
     placer: Placer,
     deadlines: Deadlines,
     now_ms: u64,
+    /// The processes on each worker.
     workers: [Vec<Process>; WORKER_COUNT],
+    /// Which workers are cut off from the network. Unrelated to a flow's partitions.
     partitioned: [bool; WORKER_COUNT],
     /// Commands that may be committed again at any later time.
     delayed: Vec<Command>,
 }
 
 impl Simulation {
+    /// Commits a command immediately, ignoring a rejection.
     fn commit(&mut self, command: Command) {
         let _ = commit(&mut self.state, command);
     }
 
+    /// Saves a command for a late commit, and also commits it now in six cases out of seven.
     fn propose(&mut self, command: Command, random: usize) {
         self.delayed.push(command.clone());
         if random % 7 != 1 {
@@ -46,6 +51,7 @@ impl Simulation {
         }
     }
 
+    /// Performs one step of a schedule. `action` selects what happens, and `random` its target and parameters.
     fn act(&mut self, action: u8, random: usize) {
         let worker = random % WORKER_COUNT;
         let (name, on) = FLOWS[random % 3];
@@ -127,6 +133,7 @@ impl Simulation {
         self.commit(Command::SetDesiredState { nodes: vec![id(worker)], desired, grace_ms: None });
     }
 
+    /// Advances the clock by 4 s, and proposes the placer's plan and the commands that are due.
     fn run_leader(&mut self, random: usize) {
         self.now_ms += 4_000;
         let plan = self.placer.plan(&self.state);
@@ -141,6 +148,7 @@ impl Simulation {
         self.commit(Command::SetWorkerLevel { node: id(worker), boot: RequestId::default(), level: SHORT_LEASES });
     }
 
+    /// Raises the cluster and all workers to the feature level `SHORT_LEASES`.
     fn raise_level(&mut self) {
         let node = NodeId::from_u128(1);
         let boot = RequestId::default();
@@ -153,6 +161,7 @@ impl Simulation {
         }
     }
 
+    /// Commits the state in which the owner would see the worker, or registers the worker again if it was removed.
     fn connect(&mut self, worker: usize) {
         let state = match self.state.node(id(worker)).map(|node| node.desired_state) {
             _ if self.partitioned[worker] => NodeState::NotConnected,
@@ -203,6 +212,7 @@ impl Simulation {
         self.workers[worker].iter().map(|process| process.status.clone()).collect()
     }
 
+    /// Proposes the worker's delta report, after checking that it has the same effect as a full one.
     fn report(&mut self, worker: usize, random: usize) {
         let node = id(worker);
         let tasks = self.statuses(worker);
@@ -234,6 +244,7 @@ impl Simulation {
         self.workers.iter().flatten().filter(is_running).map(|process| process.status.partitions.clone()).collect()
     }
 
+    /// Asserts that no instance runs too many tasks, and that no partition is held twice.
     fn check(&self) {
         assert!(self.running("one").len() <= 1 && self.running("two").len() <= 2, "too many tasks are running");
         let held = self.running("parts").concat();

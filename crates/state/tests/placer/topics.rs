@@ -8,6 +8,7 @@ use longshore_wire::task::NodeState;
 use longshore_wire::{Digest, NodeId, RequestId};
 use serde_json::json;
 
+/// The command that installs a version of `app` whose `main` flow declares `topic`.
 fn deploy(topic: &str) -> Command {
     let flows = json!({"main": {"args": {}, "topics": [topic]}, "side": {"args": {}, "topics": ["side"]}});
     let digest = Digest([topic.as_bytes()[0]; 32]);
@@ -16,6 +17,7 @@ fn deploy(topic: &str) -> Command {
     Command::InstallApp { manifest: serde_json::from_value(manifest).unwrap(), digest, size: 1 }
 }
 
+/// Commits a command, and then the placer's resulting plan.
 fn run(state: &mut State, command: Command) {
     commit(state, command).unwrap();
     for command in Placer::default().plan(state) {

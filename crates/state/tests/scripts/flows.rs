@@ -31,6 +31,7 @@ pub(super) fn schedule(line: &Line) -> Option<Schedule> {
 }
 
 impl Runner {
+    /// Parses a command for instances or tasks. Returns `None` if the line's first word is unknown.
     pub(super) fn flow_command(&mut self, line: &Line) -> Option<Command> {
         let instance = line.word(1).to_owned();
         let task = TaskId(line.word(1).to_owned());
@@ -115,6 +116,7 @@ impl Runner {
         self.state.restore(self.index, None, new_node, 1);
     }
 
+    /// Runs the placer once, and prints and commits its commands.
     pub(super) fn plan(&mut self) {
         let commands = self.placer.plan(&self.state);
         self.commit_all(commands);
@@ -187,6 +189,7 @@ impl Runner {
         }
     }
 
+    /// `flow INSTANCE`: prints the rollout, why tasks are pending, and each task's state and partitions.
     pub(super) fn show_flow(&mut self, name: &str) {
         let state = self.state.clone();
         let instance = state.instance(name).unwrap();

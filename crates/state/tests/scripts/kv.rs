@@ -34,6 +34,7 @@ impl Runner {
     }
 }
 
+/// Parses a transaction in the syntax that the module documentation describes.
 pub(super) fn txn(words: &[String]) -> Txn {
     let mut txn = Txn::default();
     let mut in_else_branch = false;
@@ -51,6 +52,7 @@ pub(super) fn txn(words: &[String]) -> Txn {
     txn
 }
 
+/// Parses the part of a comparison after the `?`.
 fn condition(text: &str) -> Condition {
     match text {
         "" => Condition::Exists,
@@ -60,6 +62,7 @@ fn condition(text: &str) -> Condition {
     }
 }
 
+/// Parses an operation: `KEY:=VALUE[@LEASE]`, `-KEY` or `KEY`.
 fn op(word: &str) -> TxnOp {
     if let Some(key) = word.strip_prefix('-') {
         return TxnOp::Delete { key: key.to_owned() };

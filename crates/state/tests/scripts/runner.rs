@@ -31,13 +31,17 @@ mod secrets;
 #[path = "show.rs"]
 mod show;
 
+/// Runs one script against a state machine, and collects the output.
 #[derive(Default)]
 pub(crate) struct Runner {
     state: State,
     /// The last log index. `skip` advances it.
     index: u64,
+    /// How many request ids have been issued.
     requests: u128,
+    /// The id of each node name that the script has mentioned.
     ids: BTreeMap<String, NodeId>,
+    /// The most recent proposal, which `retry` repeats.
     last: Option<Proposal>,
     output: String,
     placer: placement::Placer,
@@ -67,10 +71,12 @@ impl Line {
         Self { words, options }
     }
 
+    /// The positional word at `number`, where 0 is the command. Empty if there is none.
     fn word(&self, number: usize) -> &str {
         self.words.get(number).map_or("", String::as_str)
     }
 
+    /// The value of an option. Empty if it is not given.
     fn option(&self, key: &str) -> &str {
         self.options.get(key).map_or("", String::as_str)
     }
@@ -79,6 +85,7 @@ impl Line {
         self.options.get(key).map_or(default, |text| text.parse().unwrap())
     }
 
+    /// The comma-separated items of an option.
     fn list(&self, key: &str) -> Vec<String> {
         self.option(key).split(',').filter(|part| !part.is_empty()).map(str::to_owned).collect()
     }
@@ -143,6 +150,7 @@ impl Runner {
         }
     }
 
+    /// Applies a command with a new request id, and prints its outcome. Its time is one second per log entry.
     fn commit(&mut self, command: Command) {
         self.requests += 1;
         let request_id = RequestId::from_u128(self.requests);
@@ -160,6 +168,7 @@ impl Runner {
         writeln!(self.output, "{text}").unwrap();
     }
 
+    /// The id of the node with this name, assigned on first use.
     fn id(&mut self, name: &str) -> NodeId {
         let next = NodeId::from_u128((0x0192_3c1a << 96) | (self.ids.len() as u128 + 1));
         *self.ids.entry(name.to_owned()).or_insert(next)
@@ -178,6 +187,7 @@ impl Runner {
         Epoch(line.number("epoch", self.state.owner_of(worker).map_or(0, |(_, epoch)| epoch.0)))
     }
 
+    /// Parses a line that proposes a command. Returns `None` if its first word is unknown.
     fn command(&mut self, line: &Line) -> Option<Command> {
         let first = line.word(1).to_owned();
         Some(match line.word(0) {
@@ -332,6 +342,7 @@ impl Runner {
         self.deadlines = Deadlines::default();
     }
 
+    /// `find TEXT`: prints the node that the text identifies. `FIRST` stands for the first node's id.
     fn find(&mut self, text: &str) {
         let first = self.state.nodes().next().map(|node| node.id.to_string()).unwrap_or_default();
         let found = self.state.find_node(&text.replace("FIRST", &first));
@@ -355,6 +366,7 @@ impl Runner {
     }
 }
 
+/// Parses the condition of `cas`: `absent` or a revision.
 fn parse_expectation(text: &str) -> Condition {
     if text == "absent" { Condition::Absent } else { Condition::Revision(text.parse().unwrap()) }
 }

@@ -16,6 +16,7 @@ fn worker() -> NodeId {
     NodeId::from_u128(7)
 }
 
+/// A fake worker verifier, with its salt and keys filled with the given bytes.
 fn verifier(credential: &str, salt: u8, key: u8) -> Verifier {
     let salt = vec![salt; 16];
     let stored_key = vec![key; 32];
@@ -41,6 +42,7 @@ impl Fixture {
         self.state = snapshot::read(&mut bytes.as_slice()).unwrap().0;
     }
 
+    /// Registers the test's worker as an ephemeral node named `w`.
     fn register(&mut self) {
         let name = "w".to_owned();
         let credential = "worker".to_owned();
@@ -70,6 +72,7 @@ impl Fixture {
         self.apply(&Command::Admission(AdmissionCommand::Admit(worker())));
     }
 
+    /// Whether the worker can authenticate as credential `name` with the secret `key`, shared or its own.
     fn accepts(&self, name: &str, key: u8) -> bool {
         let Some(credential) = self.state.credential(name) else { return false };
         let mut secrets = self.state.own_secrets(credential, worker()).into_iter().chain(&credential.secrets);
