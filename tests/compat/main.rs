@@ -8,10 +8,12 @@ use std::process::Command;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_longshore");
 
+/// Runs the Python test `test_{test}` of the class `test_fixtures.Fixtures`.
 fn run(test: &str) {
     run_in("test_fixtures.Fixtures", test);
 }
 
+/// Runs the Python test `test_{test}` of `class` against the current binary, and asserts that it passes.
 fn run_in(class: &str, test: &str) {
     let output = Command::new("python3")
         .args(["-B", "-m", "unittest", &format!("{class}.test_{test}")])

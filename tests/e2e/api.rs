@@ -43,7 +43,7 @@ fn client(socket: &Path) -> Client {
     Client::unix(socket).with_timeout(WAIT_TIMEOUT)
 }
 
-/// Returns the task's app socket.
+/// Deploys and starts an idle app, and returns the path of its task's app socket.
 fn start_task(cluster: &Cluster) -> PathBuf {
     let dir = cluster.dir.path().join("idle");
     let cli = cluster.cli(0);
@@ -71,6 +71,7 @@ fn assert_served(socket: &Path, is_declared: fn(&Spec) -> bool) {
     }
 }
 
+/// Checks concurrent counter increments, and put, get and delete with keys that are awkward in a URL.
 async fn use_keys(client: &Client) {
     let mut counts = futures_util::future::try_join_all([(); 4].map(|()| counter::increment(client))).await.unwrap();
     counts.sort_unstable();

@@ -62,6 +62,7 @@ fn faults_lose_no_data_strand_no_worker_and_misreport_no_outcome() {
 /// An `exec` command that creates a marker file when it runs.
 struct Probe {
     command: Child,
+    /// The file whose existence proves that the command ran.
     marker: PathBuf,
 }
 
@@ -74,6 +75,7 @@ impl Probe {
         }
     }
 
+    /// Waits for the command. Returns the marker path and the reported outcome, which is empty if there was none.
     fn finish(self) -> (PathBuf, String) {
         let output = String::from_utf8(self.command.wait_with_output().unwrap().stdout).unwrap();
         let mut lines = output.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
@@ -82,7 +84,7 @@ impl Probe {
     }
 }
 
-/// Returns how many lines were appended so far.
+/// Asserts that every appended line is still stored on some worker, and returns the number of appended lines.
 fn assert_no_line_is_lost(fleet: &ChaosCluster) -> usize {
     let appended = fleet.appended_lines();
     let mut stored = BTreeSet::new();
@@ -94,6 +96,7 @@ fn assert_no_line_is_lost(fleet: &ChaosCluster) -> usize {
     appended.len()
 }
 
+/// Adds the content of every file named `lines` under `dir` to the set, line by line.
 fn collect_lines(dir: &Path, lines: &mut BTreeSet<String>) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {

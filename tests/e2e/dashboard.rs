@@ -27,6 +27,7 @@ fn start_cluster(greeting: &str) -> Cluster {
     cluster
 }
 
+/// Deploys a version of the app `shop` that prints `greeting`, from a new directory `dir_name`.
 fn deploy(cluster: &Cluster, dir_name: &str, greeting: &str) {
     let app_dir = cluster.dir.path().join(dir_name);
     apps::write(&app_dir, "shop", &format!("#!/bin/sh\necho '{greeting}'\nexec sleep 600\n"));

@@ -25,6 +25,7 @@ const COMMANDS: &str = "init_cluster register_control register_worker set_connec
 /// Each release's directory in tests/compat, and its feature level.
 const RELEASES: [(&str, u32); 4] = [("a29bf41", 2), ("5349b65", 5), ("8d48eca", 8), ("bcc92d44", 8)];
 
+/// The log and snapshots that an earlier release wrote.
 struct Fixture {
     /// The index and encoded proposals of each log entry.
     entries: Vec<(u64, Bytes)>,
@@ -34,6 +35,7 @@ struct Fixture {
     compacted: Vec<u8>,
 }
 
+/// Unpacks and loads the recorded data of a release from tests/compat.
 fn fixture(release: &str) -> Fixture {
     let dir = tempfile::tempdir().unwrap();
     let archive = format!("{}/../../tests/compat/{release}/folders.tar.gz", env!("CARGO_MANIFEST_DIR"));

@@ -55,6 +55,7 @@ mod tests {
     use super::*;
     use std::process::Command;
 
+    /// The test that is rerun in a child process with an empty `PATH`, to provoke a skip.
     const SHELL_TEST_NAME: &str = "tests::finds_sh_on_the_path";
 
     #[test]

@@ -35,6 +35,7 @@ impl TokenBucket {
         self.available(limit, now) >= limit.burst
     }
 
+    /// Returns the number of tokens at `now`, including the refill since the last update.
     fn available(&self, limit: Limit, now: Instant) -> f64 {
         let Some((tokens, updated_at)) = self.last_update else { return limit.burst };
         let elapsed = now.saturating_duration_since(updated_at);

@@ -74,6 +74,7 @@ fn assert_fields_documented(heading: &str, message: &impl Serialize) {
     assert_eq!(first_column(heading, "field"), fields(message), "{heading}");
 }
 
+/// Returns an arbitrary fixed id.
 fn id<T: From<u64>>() -> T {
     T::from(7)
 }

@@ -9,7 +9,9 @@ use hickory_server::proto::serialize::txt::Parser;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+/// The SRV name of the test cluster's TLS transport.
 const TLS: &str = "_longshore._tls.c.test";
+/// The SRV name of the test cluster's secure WebSocket transport.
 const WSS: &str = "_longshore._wss.c.test";
 
 type Query = (RecordType, String);
@@ -17,6 +19,7 @@ type Query = (RecordType, String);
 /// A resolver that serves a zone file for `test.`, and records the queries.
 #[derive(Default)]
 struct Zone {
+    /// The records, or the simulated failure, for each query.
     answers: Mutex<HashMap<Query, Result<Vec<RData>, String>>>,
     queries: Mutex<Vec<Query>>,
 }

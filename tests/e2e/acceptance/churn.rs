@@ -20,8 +20,10 @@ const MAX_LIVE_NODES: usize = 6;
 
 /// Polls every live node and records each short id that two nodes hold.
 struct Sampler {
+    /// The API sockets of the nodes to poll.
     live: Arc<Mutex<Vec<PathBuf>>>,
     stop: Arc<AtomicBool>,
+    /// The polling thread, which returns the number of samples and a description of each duplicate.
     thread: Option<JoinHandle<(usize, Vec<String>)>>,
 }
 
@@ -45,6 +47,7 @@ impl Sampler {
         Self { live, stop, thread: Some(thread) }
     }
 
+    /// Replaces the set of polled nodes with the nodes at these indexes.
     fn set_live(&self, group: &ControlGroup, live: &[usize]) {
         *self.live.lock().unwrap() = live.iter().map(|index| group.api_socket(*index)).collect();
     }
@@ -94,6 +97,7 @@ fn sample_node(api: &Path) -> Result<(String, Value), String> {
 struct Lcg(u64);
 
 impl Lcg {
+    /// Returns a pseudo-random number in `0..count`.
     fn below(&mut self, count: usize) -> usize {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         usize::try_from(self.0 >> 33).unwrap() % count
@@ -176,6 +180,7 @@ fn a4_no_short_id_is_used_twice() {
     );
 }
 
+/// Starts a new control node with the live nodes as its seeds, and adds its index to `live`.
 fn join(group: &mut ControlGroup, live: &mut Vec<usize>) {
     let seeds: Vec<u8> = live.iter().map(|index| u8::try_from(*index).unwrap()).collect();
     let joiner = group.add(&seeds);

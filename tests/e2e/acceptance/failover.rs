@@ -75,6 +75,7 @@ fn fail_over(group: &mut ControlGroup, round: usize) {
 /// Threads that write a sequence of keys through random nodes, each key once.
 struct Writers {
     stop: Arc<AtomicBool>,
+    /// The number of successful writes across all threads.
     acknowledged: Arc<AtomicUsize>,
     threads: Vec<JoinHandle<BTreeMap<String, bool>>>,
 }
@@ -109,6 +110,7 @@ impl Writers {
     }
 }
 
+/// Writes new keys through random nodes until `stop` is set. Returns each key and whether its write was acknowledged.
 fn write(writer: usize, apis: &[PathBuf], stop: &AtomicBool, acknowledged: &AtomicUsize) -> BTreeMap<String, bool> {
     let mut rng = SeededRng(writer as u64);
     let mut keys = BTreeMap::new();
@@ -124,6 +126,7 @@ fn write(writer: usize, apis: &[PathBuf], stop: &AtomicBool, acknowledged: &Atom
     keys
 }
 
+/// Returns the value to store under `key`: the key repeated to about `VALUE_BYTES` bytes.
 fn value(key: &str) -> String {
     format!("{key}.").repeat(VALUE_BYTES / (key.len() + 1))
 }

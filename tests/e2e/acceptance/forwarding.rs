@@ -35,6 +35,7 @@ fn normalize(status: u16, body: &str) -> String {
     format!("{} {status}", body.trim())
 }
 
+/// Sends `REQUESTS` to control node `index`, and returns the normalized responses.
 fn responses_from_node(group: &ControlGroup, index: usize) -> Vec<String> {
     let mut api = Connection::open(group.api_socket(index)).unwrap();
     let send = |(method, key, body): &(&str, &str, &str)| {
@@ -78,6 +79,7 @@ fn responses_from_task(group: &ControlGroup) -> Vec<String> {
     })
 }
 
+/// Writes the configuration of `worker-1` into `dir`, and returns its process, not yet started.
 fn worker(group: &ControlGroup, dir: &Path) -> Process {
     let config = format!(
         "[node]\nname = \"worker-1\"\nroles = [\"worker\"]\ndata_dir = \"{0}/worker-1\"\n[cluster]\nname = \"test\"\n\

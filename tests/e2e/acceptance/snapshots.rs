@@ -10,6 +10,7 @@ use std::process::Command;
 const KEYS_PER_TXN: usize = 100;
 const VALUE_BYTES: usize = 100;
 
+/// Returns the value of the metric `name` on control node `index`.
 fn metric(group: &ControlGroup, index: usize, name: &str) -> Result<u64, String> {
     let metrics = group.call(index, "GET", "/metrics", b"")?;
     let text = String::from_utf8_lossy(&metrics.body).into_owned();

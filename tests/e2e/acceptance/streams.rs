@@ -154,6 +154,7 @@ impl Watcher {
         Self { child, lines }
     }
 
+    /// Waits for the next line of output. Panics on a timeout.
     fn next(&self) -> Value {
         self.lines.recv_timeout(WAIT_TIMEOUT).expect("no output from `kv watch`")
     }
@@ -192,6 +193,7 @@ fn parse_change(line: &Value) -> Change {
     (line["revision"].as_u64().unwrap(), line["key"].clone(), value)
 }
 
+/// Returns all keys under `w/` with their values.
 fn list_keys(cli: &Cli) -> BTreeMap<String, Value> {
     let list = cli.json(&["kv", "list", "w/"]);
     let entries =
@@ -199,6 +201,7 @@ fn list_keys(cli: &Cli) -> BTreeMap<String, Value> {
     entries.iter().map(|entry| (entry["key"].as_str().unwrap().to_owned(), entry["value"].clone())).collect()
 }
 
+/// Replays puts and deletes onto the expected key-value map.
 fn apply(keys: &mut BTreeMap<String, Value>, changes: &[Change]) {
     for (_, key, value) in changes {
         let key = key.as_str().unwrap().to_owned();

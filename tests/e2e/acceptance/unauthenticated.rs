@@ -24,6 +24,7 @@ fn cluster_state(cli: &Cli) -> Vec<Value> {
     cluster_state
 }
 
+/// Counts the log lines that contain all of `parts`.
 fn count_log_lines(control: &Process, parts: &[&str]) -> usize {
     control.log().lines().filter(|line| parts.iter().all(|part| line.contains(part))).count()
 }

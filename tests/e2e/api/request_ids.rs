@@ -8,6 +8,7 @@ use longshore_api::tokens::{self, NewToken, Scope};
 use longshore_api::{Client, Code, Outcome, files, kv, leases, snapshots};
 use tokio::runtime::Runtime;
 
+/// Runs all request id checks, with one client per control node. The last check kills the first control node.
 pub(super) fn check(cluster: &mut Cluster, runtime: &Runtime, nodes: &[Client; 3]) {
     runtime.block_on(async {
         concurrent_retries_create_one_token(nodes).await;
@@ -28,6 +29,7 @@ pub(super) fn check(cluster: &mut Cluster, runtime: &Runtime, nodes: &[Client; 3
     assert_eq!(wait_for("the retry", || create(2)), first);
 }
 
+/// Builds a request to create a read-only token.
 fn token(name: &str) -> NewToken {
     NewToken { name: name.to_owned(), scope: Scope::Read, ..NewToken::default() }
 }

@@ -12,8 +12,10 @@ use std::path::Path;
 use std::process::{Child, Command};
 use tempfile::TempDir;
 
+/// A private `dockerd` in its own network namespace, which is stopped when dropped.
 struct Engine {
     process: Child,
+    /// The engine's socket address, as a value for `DOCKER_HOST`.
     host: String,
     dir: TempDir,
 }
@@ -48,6 +50,7 @@ impl Engine {
         or_skip(started).map(|_| engine)
     }
 
+    /// Runs a shell command line with `DOCKER_HOST` set to this engine, and returns its trimmed stdout.
     fn try_shell(&self, line: &str) -> Result<String, String> {
         // Prefer the client from the engine's own package, because a much newer client may reject the engine's version.
         let line = format!("PATH=/usr/bin:$PATH; {line}");
@@ -61,10 +64,12 @@ impl Engine {
         if output.status.success() { Ok(text) } else { Err(format!("{line}: {output:?}")) }
     }
 
+    /// Like `try_shell`, but panics if the command fails.
     fn shell(&self, line: &str) -> String {
         self.try_shell(line).unwrap()
     }
 
+    /// Reruns a shell command line until its output equals `expected`.
     fn wait_output(&self, line: &str, expected: &str) {
         wait_for(line, || self.try_shell(line).and_then(|text| if text == expected { Ok(()) } else { Err(text) }));
     }
@@ -104,6 +109,7 @@ fn start() -> Option<(Engine, SingleNode, Process)> {
     Some((engine, single, worker))
 }
 
+/// Waits until the `container` app's start counter for `worker-1` equals `number`.
 fn wait_start(cli: &Cli, number: &str) {
     wait_key(cli, "apps/container/starts/worker-1", number);
 }

@@ -37,6 +37,7 @@ fn deploy(single: &SingleNode, bytes: usize) -> String {
     deployed["sha256"].as_str().unwrap().to_owned()
 }
 
+/// Waits until `field` of the first listed task contains `expected`, and returns the task.
 fn wait_task(cli: &Cli, field: &str, expected: &str) -> Value {
     wait_for(&format!("a task whose {field} has '{expected}'"), || {
         let task = cli.try_json(&["task", "list"])?[0].clone();

@@ -26,6 +26,7 @@ wait
 #[derive(Debug, Clone)]
 struct Run {
     node: String,
+    /// The fencing number that the task received in `LONGSHORE_LEASE`.
     lease: u64,
     guard_pid: i32,
     pid: i32,
@@ -37,6 +38,7 @@ fn uptime_secs() -> f64 {
     fs::read_to_string("/proc/uptime").unwrap().split(' ').next().unwrap().parse().unwrap()
 }
 
+/// Returns the paths in a directory, or none if it cannot be read.
 fn entries(dir: &Path) -> Vec<PathBuf> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
@@ -78,6 +80,7 @@ fn wait_runs(cluster: &Cluster, instance: &str, copies: usize, total: usize) -> 
     })
 }
 
+/// Waits until the tasks of an instance have exactly these states, in listing order.
 fn wait_states(cli: &Cli, instance: &str, states: &[&str]) {
     wait_for(&format!("{instance} to be {states:?}"), || {
         let tasks = cli.try_json(&["task", "list", "--instance", instance])?;
@@ -90,6 +93,7 @@ fn kill(pid: i32) {
     kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
 }
 
+/// Deploys a single-script app, with `more_toml` appended to its manifest.
 fn deploy(cluster: &Cluster, app: &str, script: &str, more_toml: &str) {
     let dir = cluster.dir.path().join(app);
     apps::write(&dir, app, script);

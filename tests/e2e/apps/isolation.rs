@@ -88,7 +88,7 @@ fn wait_output(single: &SingleNode, app: &str, times: usize) -> String {
     })
 }
 
-/// Stops the flow, and waits until none of its processes is left.
+/// Stops the `bank` flow, and waits until the processes whose pids are in its output `bank` have exited.
 fn stop(single: &SingleNode, bank: &str) {
     single.cli().text(&["flow", "stop", "bank", "--wait"]);
     for name in ["me", "left"] {

@@ -25,6 +25,7 @@ fn setup(script: &str, flows: &str) -> (SingleNode, Process) {
     (single, worker)
 }
 
+/// Waits until the instance's first task is in `state` and its JSON contains `message`. Returns the task.
 fn wait_task(cli: &Cli, instance: &str, state: &str, message: &str) -> Value {
     wait_for(&format!("{instance} to be {state}: {message}"), || {
         let task = cli.try_json(&["task", "list", "--instance", instance])?[0].clone();

@@ -10,20 +10,28 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+/// A failure or a disruptive operator action that the chaos test injects.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Fault {
     Drain,
     StopFlow,
     UpgradeApp,
+    /// Upgrades a worker to a fake release, which at random either works or exits immediately.
     UpgradeNode,
     RemoveApp,
+    /// Kills a worker, attempts to force its removal from the cluster, and restarts it.
     RemoveNode,
+    /// Disconnects a worker from the control node until the cluster is healed.
     CutLink,
+    /// Kills a worker with SIGKILL and restarts it.
     KillWorker,
+    /// Stops a worker with SIGTERM and restarts it.
     StopWorker,
     KillControl,
     FillDisk,
+    /// Starts a rotation of the worker credential.
     Rotate,
+    /// Restores the control node from one of the last two backups.
     Restore,
 }
 
@@ -55,12 +63,14 @@ const APPEND_SCRIPT: &str = r#"while :; do
   sleep 0.2
 done"#;
 
+/// The cluster under test: one control node, and three workers that run the apps in `APPS`.
 pub(super) struct ChaosCluster {
     pub(super) sites: Vec<Site>,
     pub(super) cli: Cli,
     control: SingleNode,
     /// A counter that makes each app version, binary and backup unique.
     serial: usize,
+    /// The paths of the saved snapshots, oldest first.
     backups: Vec<String>,
 }
 
@@ -87,6 +97,7 @@ impl ChaosCluster {
         self.control.dir.path()
     }
 
+    /// Returns the path of `name` in the test's temporary directory.
     fn path(&self, name: &str) -> String {
         self.dir().join(name).to_str().unwrap().to_owned()
     }
@@ -110,6 +121,7 @@ impl ChaosCluster {
         println!("  {} ({}) {}", arguments.join(" "), output.status, stderr(&output).replace('\n', " | "));
     }
 
+    /// Injects a fault. A worker fault hits the worker at index `site`, and an app fault hits a random app.
     pub(super) fn inject(&mut self, fault: Fault, site: usize, rng: &mut SeededRng) {
         self.serial += 1;
         let name = &self.sites[site].worker.name.clone();

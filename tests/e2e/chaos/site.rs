@@ -9,10 +9,12 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::{io, thread};
 
+/// A worker that connects through a relay that can be cut, and has a small disk that can be filled.
 pub(super) struct Site {
     pub(super) worker: Process,
     /// The relayed connections, or `None` while the link is down.
     link: Arc<Mutex<Option<Vec<TcpStream>>>>,
+    /// The worker's data disk, or `None` if this machine cannot mount one.
     disk: Option<SmallDisk>,
     is_full: bool,
 }
@@ -37,12 +39,14 @@ impl Site {
         Self { worker, link, disk, is_full: false }
     }
 
+    /// Closes the relayed connections, and drops new ones until `reconnect` is called.
     pub(super) fn cut(&self) {
         for connection in self.link.lock().unwrap().take().unwrap_or_default() {
             let _ = connection.shutdown(Shutdown::Both);
         }
     }
 
+    /// Lets the relay accept connections again after `cut`.
     pub(super) fn reconnect(&self) {
         self.link.lock().unwrap().get_or_insert_default();
     }
@@ -63,6 +67,7 @@ impl Site {
     }
 }
 
+/// Forwards each accepted connection to `to` while the link is up, and records it in `link`.
 fn relay(listener: &TcpListener, to: SocketAddr, link: &Mutex<Option<Vec<TcpStream>>>) {
     for worker in listener.incoming().flatten() {
         if let Some(connections) = link.lock().unwrap().as_mut()

@@ -28,7 +28,9 @@ fn code_blocks(guide: &str) -> Vec<(String, Vec<String>)> {
 
 /// A simulated machine with its own network namespace, `/run` and working directory.
 struct Machine {
+    /// A sleeping process that keeps the machine's namespaces alive.
     namespace_holder: Child,
+    /// The node processes on this machine, in start order.
     started: Vec<Child>,
     _task_reaper: TaskReaper,
     dir: TempDir,
@@ -87,13 +89,14 @@ impl Machine {
         String::from_utf8(output.stdout).unwrap().trim().to_owned()
     }
 
-    /// Starts a node.
+    /// Runs `line` in the background, appending its output to the machine's log.
     fn start(&mut self, line: &str) {
         let log = File::options().create(true).append(true).open(self.dir.path().join("log")).unwrap();
         let child = self.command(line).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
         self.started.push(child);
     }
 
+    /// Runs a guide's `sh` blocks, checks the usage in its `console` blocks, and writes its file blocks.
     fn follow_guide(&mut self, guide: &str) {
         for (language, lines) in code_blocks(guide) {
             match (language.as_str(), lines[0].strip_prefix("# ")) {
@@ -109,10 +112,12 @@ impl Machine {
         }
     }
 
+    /// Starts a `longshore run` line in the background, and retries any other line until it succeeds.
     fn execute(&mut self, line: &str) {
         if line.starts_with("longshore run ") { self.start(line) } else { drop(self.retry(line)) }
     }
 
+    /// Asserts that the command and flags of a `longshore` line parse, by running it with `--help`.
     fn check_usage(&self, line: &str) {
         let command = line.trim_start_matches("$ ").trim_start_matches("sudo ").split(" <").next().unwrap();
         if command.starts_with("longshore ") {
@@ -131,10 +136,12 @@ impl Machine {
         Some(machine)
     }
 
+    /// Returns the combined output of all nodes started on this machine.
     fn log(&self) -> String {
         std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }
 
+    /// Kills the node at `index` in `started` and removes it, which shifts the later indexes.
     fn kill(&mut self, index: usize) {
         let mut child = self.started.remove(index);
         child.kill().unwrap();

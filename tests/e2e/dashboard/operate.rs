@@ -125,6 +125,7 @@ fn dev_prints_a_single_use_link_as_its_first_line() {
     browser.open(link).wait_texts("h1, [role=alert]", &["Sign in", "This link was already used, or has expired."]);
 }
 
+/// A `longshore dev` process that is killed when dropped.
 struct DevProcess(std::process::Child);
 
 impl Drop for DevProcess {

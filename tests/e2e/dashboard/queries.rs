@@ -27,6 +27,7 @@ fn the_server_filters_summarizes_and_tails() {
     tokio::runtime::Runtime::new().unwrap().block_on(tails_match_the_whole_history(&cluster));
 }
 
+/// Checks that history queries with `tail` and `before` return the matching slice of the full history.
 async fn tails_match_the_whole_history(cluster: &Cluster) {
     let client = Client::new(&cluster.cli(0).api).unwrap();
     // Write more events than fit in the first window of the backward search.

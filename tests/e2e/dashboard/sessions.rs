@@ -8,6 +8,7 @@ use longshore_api::{Access, Client, events, routes};
 use serde_json::{Value, json};
 use std::path::Path;
 
+/// Sends a (method, path) request over TCP to the control node with the one-based number `node`.
 fn call(
     cluster: &Cluster,
     node: u8,
@@ -18,15 +19,18 @@ fn call(
     Connection::try_tcp((cluster.subnet.host(node), 8138))?.call(request.0, request.1, headers, body.as_bytes())
 }
 
+/// Exchanges the code in a sign-in link for a session at the control node with the one-based number `node`.
 fn sign_in(cluster: &Cluster, node: u8, link: &str) -> HttpResponse {
     let body = json!({"code": link.split_once("/ui/#code=").unwrap().1}).to_string();
     call(cluster, node, ("POST", "/v1/dashboard/sessions"), &[], &body).unwrap()
 }
 
+/// Returns the `authorization` header line for a dashboard session.
 fn bearer(session: &Value) -> String {
     format!("authorization: Bearer {}", session["token"].as_str().unwrap())
 }
 
+/// Waits until listing the nodes with this session returns the HTTP status `expected`.
 fn wait_status(cluster: &Cluster, node: u8, session: &Value, expected: u16) {
     wait_for(&format!("status {expected} from control-{node}"), || {
         let status = call(cluster, node, ("GET", "/v1/nodes?consistency=local"), &[&bearer(session)], "")?.status;
@@ -93,6 +97,7 @@ fn a_session_has_its_parent_tokens_scope_on_every_node_and_is_revoked_with_it() 
     assert!(!cluster.controls[0].log().contains("lsd_"));
 }
 
+/// Checks that a session of a site-restricted token sees no other nodes and is denied cluster-wide routes.
 fn a_site_session_stays_in_its_site(cluster: &Cluster) {
     let sign_in_link = link_with_token(cluster, &["shop", "--scope", "admin", "--where", "shop"]);
     let session = bearer(&sign_in(cluster, 1, &sign_in_link).success_json().unwrap());
@@ -106,6 +111,7 @@ fn a_site_session_stays_in_its_site(cluster: &Cluster) {
     }
 }
 
+/// Asserts that running the CLI `command` aborts an event stream that was opened with `session`.
 fn assert_command_closes_stream(cluster: &Cluster, session: &Value, command: &[&str]) {
     let client = Client::new(&format!("http://{}:8138", cluster.subnet.host(1))).unwrap();
     let client = client.with_token(session["token"].as_str().unwrap()).unwrap();
@@ -118,6 +124,7 @@ fn assert_command_closes_stream(cluster: &Cluster, session: &Value, command: &[&
     });
 }
 
+/// Discards events until the stream ends or fails.
 async fn read_all(
     mut stream: longshore_api::Response<longshore_api::Lines<events::HistoryEvent>>,
 ) -> Result<(), longshore_api::Error> {

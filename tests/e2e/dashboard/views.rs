@@ -9,6 +9,7 @@ use serde_json::json;
 use std::fs;
 use std::path::Path;
 
+/// Text that looks like HTML, which the dashboard must display literally.
 const MARKUP: &str = "<b>grüß</b><script>alert(1)</script>&lt";
 
 /// Each view's URL fragment, and the selector of the element in which the markup must appear as text.
@@ -40,6 +41,7 @@ fn start_cluster_with_markup() -> Cluster {
     cluster
 }
 
+/// Opens an entry of `VIEWS`, and waits until it has loaded and its element, if any, shows `MARKUP` as text.
 fn open_view(page: &Page<'_>, (fragment, selector): (&str, Option<&str>)) {
     page.navigate(fragment);
     page.wait_script("return document.querySelector('.panel') && !document.querySelector('.loading, .error') && true");
@@ -149,6 +151,7 @@ fn every_view_passes_axe_and_fits_the_screen() {
     audit_page(&page, "signed-out");
 }
 
+/// Asserts that the page has no axe accessibility violations or horizontal overflow. Saves screenshots if enabled.
 fn audit_page(page: &Page<'_>, name: &str) {
     let screenshot_dir = std::env::var_os("LONGSHORE_SCREENSHOTS");
     let variants = [("dark", 400), ("light", 1600), ("light", 400), ("dark", 1600)];

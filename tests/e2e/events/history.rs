@@ -9,17 +9,20 @@ use crate::harness::workers::start_with_two_workers;
 use serde_json::{Value, json};
 use std::fs;
 
+/// The environment variable and value that let a worker run any `exec` command.
 const ALLOW_EXEC: (&str, &str) = ("LONGSHORE_WORKER__EXEC", "any");
 /// Prints the path of its app socket, followed by the membership event stream.
 const OBSERVER_SCRIPT: &str =
     r#"echo "$LONGSHORE_SOCKET"; curl -sN --unix-socket "$LONGSHORE_SOCKET" http://app/v1/events; exec sleep 600"#;
 
+/// Runs `longshore events` once with the arguments `filter`, and parses its JSON output.
 fn try_events(cli: &Cli, filter: &[&str]) -> Result<Vec<Value>, String> {
     let output = cli.run(&[&["events", "-o", "json"], filter].concat());
     let lines = serde_json::Deserializer::from_slice(&output.stdout).into_iter();
     if output.status.success() { Ok(lines.map(Result::unwrap).collect()) } else { Err(stderr(&output)) }
 }
 
+/// Like `try_events`, but retries until the command succeeds.
 fn events(cli: &Cli, filter: &[&str]) -> Vec<Value> {
     wait_for("the history", || try_events(cli, filter))
 }
@@ -92,6 +95,7 @@ fn tasks_and_rollouts_are_recorded(cli: &Cli) {
     assert_eq!(kinds, ["flow.started", "flow.upgrade", "rollout.started", "rollout.failed", "flow.stopped"]);
 }
 
+/// Checks that a burst of writes is recorded partly as summary events, whose counts cover every write.
 fn a_busy_writer_is_summarized(single: &SingleNode) {
     let mut connection = Connection::open(single.socket()).unwrap();
     for _ in 0..550 {

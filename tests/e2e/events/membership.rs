@@ -37,6 +37,7 @@ fn replay(events: &[Value]) -> BTreeMap<u64, (u64, String)> {
     nodes
 }
 
+/// Returns the events without the `snapshot` and `resumed` entries that open a stream.
 fn changes(events: &[Value]) -> Vec<Value> {
     events
         .iter()
@@ -45,6 +46,7 @@ fn changes(events: &[Value]) -> Vec<Value> {
         .collect()
 }
 
+/// Returns the output of `node list` in the form that `replay` produces: short id → (generation, state).
 fn listed_nodes(cli: &Cli) -> BTreeMap<u64, (u64, String)> {
     let nodes = cli.json(&["node", "list"]);
     let number = |node: &Value, name: &str| node[name].as_u64().unwrap();

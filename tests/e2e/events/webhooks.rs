@@ -15,8 +15,10 @@ use tempfile::TempDir;
 /// A path segment in every webhook URL. It must never appear in logs or output.
 const SECRET_PATH: &str = "s3cr3t-path";
 
+/// A running `receiver.py`, the HTTP server to which webhooks are delivered.
 struct Receiver {
     process: Child,
+    /// Holds a signing key file, a mode file and a message log for each webhook.
     dir: TempDir,
     url: String,
 }
@@ -31,7 +33,7 @@ impl Receiver {
         Self { process, dir, url: format!("{}://127.0.0.1:{port}", certificate.map_or("http", |_| "https")) }
     }
 
-    /// Adds a webhook, and returns its key.
+    /// Adds a webhook for events of `kind`, sets the receiver's `mode` for it, and returns its unprefixed signing key.
     fn add(&self, cli: &Cli, name: &str, kind: &str, mode: &str) -> String {
         self.set_mode(name, mode);
         let key = cli.text(&["webhook", "add", name, &format!("{}/{name}/{SECRET_PATH}", self.url), "--kind", kind]);
@@ -39,6 +41,7 @@ impl Receiver {
         key.trim().strip_prefix("whsec_").unwrap().to_owned()
     }
 
+    /// Sets how the receiver responds to the webhook `name`: an HTTP status code, `hang` or `small`.
     fn set_mode(&self, name: &str, mode: &str) {
         fs::write(self.dir.path().join(format!("{name}.mode")), mode).unwrap();
     }
@@ -68,6 +71,7 @@ fn event_fields(messages: &[Value], name: &str) -> Vec<Value> {
     events.filter(|event| seen.insert(&event["id"])).map(|event| event[name].clone()).collect()
 }
 
+/// Waits until the entry for `name` in `webhook list` satisfies `predicate`.
 fn wait_listed(cli: &Cli, name: &str, predicate: impl Fn(&Value) -> bool) {
     wait_for(&format!("the state of {name}"), || {
         let all = cli.try_json(&["webhook", "list"])?;
@@ -76,6 +80,7 @@ fn wait_listed(cli: &Cli, name: &str, predicate: impl Fn(&Value) -> bool) {
     });
 }
 
+/// Waits until the cluster has reached this binary's feature level.
 fn wait_feature_level(cli: &Cli) {
     wait_for("the feature level", || {
         let level = cli.try_json(&["cluster", "level"])?;

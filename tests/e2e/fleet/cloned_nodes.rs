@@ -5,15 +5,18 @@ use crate::harness::process::{Process, wait_for};
 use serde_json::Value;
 use std::process::Command;
 
+/// Returns the record of the first worker, as listed by control node `index`.
 fn worker_record(cluster: &Cluster, index: usize) -> Result<Value, String> {
     cluster.worker_records(index)?.first().cloned().ok_or_else(|| "no worker".to_owned())
 }
 
+/// Returns the control nodes' log lines that report a cloned node.
 fn clone_alarms(cluster: &Cluster) -> Vec<String> {
     let logs = cluster.controls.iter().map(Process::log).collect::<String>();
     logs.lines().filter(|line| line.contains("clone alarm")).map(str::to_owned).collect()
 }
 
+/// Waits until the worker's record at control node `index` satisfies `predicate`, and returns it.
 fn wait_record(cluster: &Cluster, index: usize, what: &str, predicate: impl Fn(&Value) -> bool) -> Value {
     wait_for(what, || {
         let record = worker_record(cluster, index)?;

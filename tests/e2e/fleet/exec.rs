@@ -10,6 +10,7 @@ use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
+/// The environment variable and value that let a worker run any `exec` command.
 const ALLOW_EXEC: (&str, &str) = ("LONGSHORE_WORKER__EXEC", "any");
 /// A shell prefix that runs its arguments with stdout and stderr on a pseudo-terminal, and prints what it shows.
 const ON_TERMINAL: &str = r#"python3 -c 'import os, pty, subprocess, sys
@@ -72,6 +73,7 @@ fn stdin_is_forwarded_or_a_warning_is_printed(single: &SingleNode) {
     }
 }
 
+/// Checks that `exec` and `task logs` preserve very long lines and bytes that are not UTF-8.
 fn lines_and_encodings_survive(single: &SingleNode) {
     let lines = [("é".repeat(40_000) + "\n").into_bytes(), b"S\xfcd\n".to_vec()];
     let app = single.dir.path().join("app");

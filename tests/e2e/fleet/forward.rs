@@ -107,6 +107,7 @@ fn assert_reset(connection: &mut TcpStream) {
 /// An SSH server on a loopback port, and the client options to connect to it.
 struct Ssh {
     _server: ChildGuard,
+    /// The `-o` arguments that make an SSH client connect through `longshore forward`.
     port: u16,
     options: Vec<String>,
 }
@@ -149,6 +150,7 @@ impl Ssh {
         Some(Self { _server: server, port, options })
     }
 
+    /// Runs `ssh`, `scp` or `rsync` with the client options, and asserts that it succeeds.
     fn run(&self, cli: &Cli, executable: &str, arguments: &[&str]) -> Output {
         let mut command = Command::new(executable);
         let options = match executable {

@@ -35,6 +35,7 @@ impl Runner {
         self.print(&newer.map_or_else(|failure| format!("{}: {failure}", failure.code), |()| "allowed".to_owned()));
     }
 
+    /// Prints how many workers and slots each control node in the ring owns.
     pub(super) fn show_owners(&mut self) {
         let ring = self.state.ring().clone();
         for owner in ring.owners() {
@@ -73,6 +74,7 @@ impl Runner {
         }
     }
 
+    /// Prints the number and first key byte of each secret of `credential` that belongs to `worker` alone.
     pub(super) fn show_own_secrets(&mut self, credential: &str, worker: &str) {
         let node = self.id(worker);
         let state = self.state.clone();

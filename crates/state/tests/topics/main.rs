@@ -11,6 +11,7 @@ use longshore_wire::{ClusterId, NodeId, RequestId};
 /// A state with the topic `t`.
 struct Fixture {
     state: State,
+    /// The time that is stamped on new proposals. Tests advance it by hand.
     now_ms: u64,
 }
 
@@ -38,23 +39,28 @@ impl Fixture {
         fixture
     }
 
+    /// Wraps a command in a proposal whose request id is derived from the last applied index.
     fn proposal(&self, command: Command) -> Proposal {
         let since = self.state.applied();
         Proposal { request_id: RequestId::from_u128(since.into()), since, now_ms: self.now_ms, command }
     }
 
+    /// Applies a proposal as the next log entry.
     fn apply(&mut self, proposal: &Proposal) -> Outcome {
         self.state.apply(self.state.applied() + 1, std::slice::from_ref(proposal)).remove(0)
     }
 
+    /// Applies a command under a new request id.
     fn run(&mut self, command: Command) -> Outcome {
         self.apply(&self.proposal(command))
     }
 
+    /// Applies a topic command under a new request id.
     fn change(&mut self, command: TopicCommand) -> Outcome {
         self.run(Command::Topic(command))
     }
 
+    /// Appends `count` records of 100 bytes to the topic `t`.
     fn append(&mut self, count: usize) -> Outcome {
         self.run(Command::Append(batch(count)))
     }
@@ -63,6 +69,7 @@ impl Fixture {
         self.state.topics().find("t").unwrap().info()
     }
 
+    /// Returns the number of records that the topic `t` retains.
     fn records(&self) -> u64 {
         self.state.topics().find("t").unwrap().records()
     }
@@ -87,6 +94,7 @@ impl Fixture {
         bytes
     }
 
+    /// Simulates a restart by reloading the state from its own snapshot.
     fn restart(&mut self) {
         self.state = snapshot::read(&mut self.snapshot().as_slice()).unwrap().0;
     }
@@ -97,6 +105,7 @@ fn batch(count: usize) -> Append {
     Append { topic: "t".into(), records: vec![NewRecord { value: vec![7; 78], ..NewRecord::default() }; count] }
 }
 
+/// Builds a commit of a group's offset in partition 0 of `t`. If set, `expect` must match the current offset.
 fn commit(group: &str, offset: u64, expect: Option<u64>) -> Commit {
     Commit { topic: "t".into(), group: group.into(), offsets: vec![CommitOffset { partition: 0, offset, expect }] }
 }

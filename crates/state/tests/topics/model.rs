@@ -6,11 +6,14 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use std::collections::VecDeque;
 
+/// An operation that the property test applies to both the topic and the model.
 #[derive(Debug, Clone)]
 enum Step {
     /// The number of commands, the records per command, and the bytes per value.
     Append(usize, usize, usize),
+    /// Reloads the first replica from its own snapshot.
     Restart,
+    /// Restores both replicas as from a backup, which makes the offsets jump ahead.
     Restore,
 }
 
@@ -24,6 +27,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
+/// Generates a retention policy.
 fn keep() -> impl Strategy<Value = Retention> {
     prop_oneof![
         Just(Retention::All),
@@ -32,15 +36,20 @@ fn keep() -> impl Strategy<Value = Retention> {
     ]
 }
 
+/// The reference model of a topic: a plain list of the retained records.
 #[derive(Default)]
 struct Model {
     records: VecDeque<Record>,
+    /// The next offset of each partition.
     ends: Vec<u64>,
+    /// The number of records ever appended, which selects the next partition in round-robin order.
     appended: u32,
+    /// The size of the retained records, including 22 bytes of overhead each.
     bytes: u64,
 }
 
 impl Model {
+    /// Adds a record with a value of `size` bytes, applies retention, and returns the record for the real topic.
     fn append(&mut self, size: usize, keep: Retention) -> NewRecord {
         let partition = self.appended % u32::try_from(self.ends.len()).unwrap();
         let value = vec![self.appended.to_le_bytes()[0]; size];

@@ -7,6 +7,7 @@ use longshore_wire::topic::{Gap, MAX_BATCH_BYTES, MAX_BATCH_RECORDS, OffsetRange
 use longshore_wire::worker::Fence;
 use longshore_wire::{Code, TaskId, level};
 
+/// Builds a transaction that puts `puts` keys, appends two records and commits a group's offset.
 fn txn(puts: usize, commit: Commit) -> Command {
     let puts = (0..puts).map(|number| TxnOp::Put { key: format!("k{number}"), value: vec![], lease: None });
     Command::Txn(Txn { then: puts.chain([TxnOp::Append(batch(2)), TxnOp::Commit(commit)]).collect(), ..Txn::default() })

@@ -16,11 +16,13 @@ use std::sync::Arc;
 /// Segments that hold only a few dozen entries.
 const SMALL_SEGMENTS: SegmentSizes = SegmentSizes { initial: 8192, max: 16384 };
 
+/// Builds a log entry with a payload of `size` bytes.
 fn entry(term: u64, index: u64, size: usize) -> Entry {
     let payload = Payload::Proposals(Bytes::from(vec![fill_byte(index); size]));
     Entry { position: position(term, index), payload }
 }
 
+/// Returns the non-zero byte that fills the payload of entry `index`.
 fn fill_byte(index: u64) -> u8 {
     u8::try_from(index % 250 + 1).unwrap()
 }
@@ -44,10 +46,12 @@ async fn try_append(log: &Log, entries: Vec<Entry>) -> Result<(), LogError> {
     receiver.await.unwrap()
 }
 
+/// Returns the indexes of all entries in the log.
 fn indexes(log: &Log) -> Vec<u64> {
     log.read(0, u64::MAX, usize::MAX).unwrap().iter().map(|entry| entry.position.index).collect()
 }
 
+/// Opens a log with small segments on the test disk, creating the first segment if the disk is empty.
 fn open(disk: &TestDisk) -> Result<Log, LogError> {
     let disk: Arc<dyn super::disk::Disk> = Arc::new(disk.clone());
     if disk.file_names().is_ok_and(|names| names.is_empty()) {

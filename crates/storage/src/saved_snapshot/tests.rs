@@ -9,6 +9,7 @@ use longshore_state::{Command, ControlNode, Proposal};
 use longshore_wire::kv::KvRequest;
 use longshore_wire::{NodeId, RequestId};
 
+/// Returns the state of a cluster with one control node and one key, at log index 9.
 fn state() -> State {
     let control = ControlNode {
         node: NodeId::from(1),
@@ -43,6 +44,7 @@ fn save_snapshot(dir: &Path) -> PathBuf {
 
 #[test]
 fn a_snapshot_of_a_newer_level_verifies_but_does_not_load() {
+    /// Mirrors the snapshot's head record, so that the test can forge a newer feature level.
     #[derive(Default, Serialize)]
     struct Head {
         cluster: Option<longshore_state::Cluster>,

@@ -17,6 +17,7 @@ fn state_with_value(index: u64, value: &str) -> (State, SnapshotMetadata) {
     (state, SnapshotMetadata { applied, ..SnapshotMetadata::default() })
 }
 
+/// Saves a snapshot at `index` in which the key `a` has this value.
 fn save(dir: &Path, index: u64, value: &str) -> SnapshotFile {
     let (state, meta) = state_with_value(index, value);
     Snapshots::open(dir).unwrap().save(&state, &meta).unwrap()

@@ -3,11 +3,13 @@
 use super::*;
 use serde::de::DeserializeOwned;
 
+/// A flow as JSON, with every field of release 0.4.2 set.
 const FULL_FLOW: &str = r#"{"entry":["./run"],"args":{"a":1},"restart":"never","limits":{"cpu":10},"ready":"socket",
     "health":{"probe":{"tcp":"h:1"},"interval_ms":1,"timeout_ms":2,"failures":3},
     "schedule":{"cron":"@daily","time_zone":"UTC"},"image":"i","user":"u","stop_timeout_ms":4,"stop_signal":"INT",
     "env":{"E":"e"},"files":{"f":"g"},"data":"pinned","topics":["t"],"secrets":["s"],"registry_login":"s"}"#;
 
+/// A task specification as JSON, with every field of release 0.4.2 set.
 const FULL_SPEC: &str = r#"{"task":"t-1","revision":1,"update":2,"instance":"t","app":"a","version":3,
     "digest":"0101010101010101010101010101010101010101010101010101010101010101","flow":"main","runtime":"exec",
     "entry":["./run"],"args":{"a":1},"restart":"never","limits":{"cpu":10},"ready":"socket",
@@ -16,6 +18,7 @@ const FULL_SPEC: &str = r#"{"task":"t-1","revision":1,"update":2,"instance":"t",
     "user":"u","stop_timeout_ms":4,"stop_signal":"INT","env":{"E":"e"},"files":{"f":"g"},
     "data":{"policy":"pinned","app_removed":7},"paused":true,"exclusive":true,"partitions":{"0":8},"topic":"t"}"#;
 
+/// Asserts that `json` keeps its fields and their order when it is encoded for the wire and decoded again.
 fn assert_round_trip<T: Serialize + DeserializeOwned>(json: &str) {
     let value: T = serde_json::from_str(json).unwrap();
     let value: T = crate::decode(&crate::encode(&value)).unwrap();

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::UdpSocket;
 
+/// The default TTL and the SOA record that start every test zone.
 const SOA: &str = "$TTL 60\n@ SOA ns admin 1 60 60 60 1\n";
 
 /// Serves `records` under `test.`, or responds with REFUSED to every query if there are none. Stops when dropped.
@@ -31,6 +32,7 @@ async fn serve(address: &str, records: &str) -> (Server<Catalog>, SocketAddr) {
     (server, address)
 }
 
+/// Returns a discovery client that queries these name servers, with a timeout of 2 s.
 fn client(nameservers: &[SocketAddr]) -> Discovery {
     let timeout = Duration::from_secs(2);
     Discovery::new(ResolverOptions { nameservers: nameservers.to_vec(), timeout, ..ResolverOptions::default() })

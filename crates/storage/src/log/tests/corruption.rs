@@ -20,6 +20,7 @@ fn payload_offset(bytes: &[u8], index: u64) -> usize {
     bytes.windows(100).position(|window| window == [fill_byte(index); 100]).unwrap()
 }
 
+/// Asserts that opening the log reports corruption, and returns the error message.
 fn expect_corruption(disk: &TestDisk) -> String {
     let error = open(disk).unwrap_err();
     assert!(matches!(error, LogError::Corrupt { .. }), "{error:?}");

@@ -8,6 +8,7 @@ use super::*;
 struct Acknowledged {
     /// The entries in `first..next` must exist.
     next: u64,
+    /// The lowest index that no attempted purge covers.
     first: u64,
     /// Once the truncation is acknowledged, all entries from this index on must have term 2.
     rewritten_from: Option<u64>,
@@ -54,6 +55,7 @@ async fn run_workload(log: &Log) -> Acknowledged {
     acknowledged
 }
 
+/// Asserts that the recovered log reflects every acknowledged change. `case` labels the failure messages.
 fn assert_contains(case: &str, log: &Log, acknowledged: &Acknowledged) {
     let stored = log.read(0, u64::MAX, usize::MAX).unwrap();
     let exists = |index: u64| stored.iter().any(|entry| entry.position.index == index);

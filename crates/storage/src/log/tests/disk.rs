@@ -18,6 +18,7 @@ struct DiskState {
     names: BTreeMap<String, usize>,
     /// The directory entries as of the last sync.
     durable_names: BTreeMap<String, usize>,
+    /// The number of modifying operations so far, including syncs.
     operations: usize,
     /// The power fails during the operation with this zero-based number. A write is then applied only in part.
     fail_at: Option<usize>,
@@ -46,6 +47,7 @@ pub(super) enum Unsynced {
     KeepRandom(u64),
 }
 
+/// An open file: its disk, and its index in `DiskState::files`.
 #[derive(Debug)]
 struct TestFile(TestDisk, usize);
 
@@ -54,6 +56,7 @@ fn next_random(rng_state: &mut u64) -> u64 {
     *rng_state >> 33
 }
 
+/// Writes `data` at `offset`, first padding `bytes` with zeros if it is too short.
 fn write_extending(bytes: &mut Vec<u8>, offset: u64, data: &[u8]) {
     let start = usize::try_from(offset).unwrap();
     let end = start + data.len();
@@ -68,23 +71,28 @@ impl TestDisk {
         self.0.lock().unwrap()
     }
 
+    /// Creates a disk that loses power during the operation with this zero-based number.
     pub(super) fn failing_at(fail_at: usize) -> Self {
         let state = DiskState { fail_at: Some(fail_at), rng_state: fail_at as u64, ..DiskState::default() };
         Self(Arc::new(Mutex::new(state)))
     }
 
+    /// Sets whether file syncs fail.
     pub(super) fn set_broken(&self, broken: bool) {
         self.state().broken = broken;
     }
 
+    /// Sets whether writes that extend a file fail for lack of space.
     pub(super) fn set_full(&self, full: bool) {
         self.state().full = full;
     }
 
+    /// Returns the number of modifying operations so far, including syncs.
     pub(super) fn operations(&self) -> usize {
         self.state().operations
     }
 
+    /// Returns the names of all files, sorted.
     pub(super) fn names(&self) -> Vec<String> {
         self.state().names.keys().cloned().collect()
     }
@@ -150,6 +158,7 @@ impl TestDisk {
         Ok(())
     }
 
+    /// Counts an operation, and runs `modify` unless the power has failed.
     fn run_operation(&self, modify: impl FnOnce(&mut DiskState) -> io::Result<()>) -> io::Result<()> {
         let mut state = self.state();
         Self::count_operation(&mut state, |_| ())?;
