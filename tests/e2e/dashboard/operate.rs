@@ -122,7 +122,9 @@ fn dev_prints_a_single_use_link_as_its_first_line() {
     let page = browser.open(link);
     page.wait_texts("#fleet .legend", &["2 ready"]);
     page.click("button", "Sign out");
-    browser.open(link).wait_texts("h1, [role=alert]", &["Sign in", "This sign-in link was already used, or has expired."]);
+    browser
+        .open(link)
+        .wait_texts("h1, [role=alert]", &["Sign in", "This sign-in link was already used, or has expired."]);
 }
 
 /// A `longshore dev` process that is killed when dropped.

@@ -190,7 +190,7 @@ fn put_when_a_majority_has_the_key(cluster: &Cluster, value: &str) {
         fs::create_dir(path).unwrap();
     }
     let rejected = try_put(&cluster.cli(0), &["shop/db"], value);
-    assert!(!rejected.status.success() && stderr(&rejected).contains("on only 1 of the required 2"), "{rejected:?}");
+    assert!(!rejected.status.success() && stderr(&rejected).contains("to only 1 of the required 2"), "{rejected:?}");
     assert_eq!(cluster.cli(0).json(&["secret", "list"]), json!([]));
     fs::remove_dir(&blockers[0]).unwrap();
     put(&cluster.cli(0), &["shop/db"], value);
