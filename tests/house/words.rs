@@ -196,7 +196,7 @@ fn banned_words_are_detected_in_identifiers_and_across_lines() {
 }
 
 #[test]
-fn dir_is_banned_only_in_prose() {
+fn folder_is_banned_only_in_prose() {
     assert_terms("a.md", "The **folder's** size. Folders.", &["folder", "folders"]);
     assert_terms("a.rs", "/// A folder.\nfail(\"no such folder\"); // Two folders.", &["folder", "folder", "folders"]);
     assert_terms("a.md", "Set `folder`.\n```toml\nfolder = \"/backups\"\n```\nA subfolder.", &["subfolder"]);
