@@ -41,6 +41,7 @@ pub struct Options {
     pub api_tls: Option<ServerTls>,
     /// Maximum number of concurrent sessions with workers and clients.
     pub max_sessions: usize,
+    /// Raft election timeouts, failover grace periods and session timeouts.
     pub timers: Timers,
     /// The human-readable release of this binary.
     pub release: String,
@@ -52,7 +53,7 @@ pub struct Options {
     pub min_free_disk_bytes: u64,
     /// The schedule for periodic snapshots, if any.
     pub snapshots: Option<SnapshotOptions>,
-    /// Receives and stores new binaries for upgrades.
+    /// Receives, stages and starts new Longshore binaries when this node is upgraded.
     pub upgrades: Upgrader,
 }
 
@@ -111,7 +112,8 @@ pub struct Timers {
     pub heartbeat: Duration,
     /// Lower bound of the random delay before a follower that has lost its leader starts an election.
     pub election_min: Duration,
-    /// Upper bound of that delay. A leader that is silent for this long is considered lost.
+    /// Upper bound of the random delay before a follower starts an election. A leader that is silent for this long is
+    /// considered lost.
     pub election_max: Duration,
     /// A control node that has no session for this long loses its workers to other nodes.
     pub ring_grace: Duration,
@@ -145,6 +147,7 @@ impl Default for Timers {
 pub struct SnapshotOptions {
     /// The directory for the snapshots. It is created if it does not exist.
     pub dir: PathBuf,
+    /// The time between two scheduled snapshots.
     pub interval: Duration,
     /// The number of snapshots to retain.
     pub keep: usize,

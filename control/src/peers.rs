@@ -58,6 +58,7 @@ pub(crate) struct PeersOptions {
     pub(crate) discovery: Discovery,
     /// The discovery URIs, which are used to find control nodes when no address is known.
     pub(crate) uris: Vec<ClusterUri>,
+    /// TLS and transport settings for connections to other control nodes.
     pub(crate) dial: DialOptions,
     /// Timeouts and limits of the sessions.
     pub(crate) session: SessionOptions,
@@ -67,16 +68,19 @@ pub(crate) struct PeersOptions {
 #[derive(Clone)]
 pub(crate) struct Peers(Arc<Shared>);
 
+/// The state that all clones of `Peers` share.
 struct Shared {
     options: PeersOptions,
+    /// The open sessions with other control nodes.
     table: SessionTable,
     /// The control nodes with which a session is maintained, and their addresses.
     known: watch::Sender<BTreeMap<NodeId, Vec<ClusterUri>>>,
     /// Control nodes with which no session is allowed, each with the reason.
     banned: watch::Sender<BTreeMap<NodeId, &'static str>>,
-    /// Handles the classes that start with `raft.`. `None` until startup completes, and after shutdown.
+    /// Handles the Raft requests and streams, whose message class starts with `raft.`. `None` until startup completes,
+    /// and after shutdown.
     raft_handler: Mutex<Option<Arc<dyn SessionHandler>>>,
-    /// Handles all other classes.
+    /// Handles all requests and streams from other control nodes that are not Raft messages.
     default_handler: Mutex<Option<Arc<dyn SessionHandler>>>,
     /// The node that last responded at each endpoint, and when.
     endpoint_nodes: Mutex<HashMap<Endpoint, (NodeId, Instant)>>,
@@ -84,7 +88,9 @@ struct Shared {
     dials_in_progress: Mutex<HashSet<Endpoint>>,
     /// Set while this node's credential is revoked.
     revoked: Mutex<Option<Revocation>>,
+    /// Tracks the background tasks, so that shutdown can wait for them.
     tracker: TaskTracker,
+    /// Cancelled on shutdown to stop the background loops.
     stop: CancellationToken,
 }
 
@@ -138,12 +144,13 @@ impl Peers {
         &self.0.options.uris
     }
 
-    /// Sets the handler for the classes that start with `raft.`. Until then, they are rejected as `Unavailable`.
+    /// Sets the handler for Raft messages, whose message class starts with `raft.`. Until it is set, such messages are
+    /// rejected as `Unavailable`.
     pub(crate) fn set_raft_handler(&self, service: Arc<dyn SessionHandler>) {
         *lock(&self.0.raft_handler) = Some(service);
     }
 
-    /// Sets the handler for all classes that neither the Raft group nor this module handles.
+    /// Sets the handler for all messages from other control nodes that neither the Raft group nor this module handles.
     pub(crate) fn set_default_handler(&self, service: Arc<dyn SessionHandler>) {
         *lock(&self.0.default_handler) = Some(service);
     }
@@ -188,6 +195,7 @@ impl Peers {
         }
     }
 
+    /// Returns the error to reject `node` with if sessions with it are banned, or `None` if they are allowed.
     fn ban_reason(&self, node: NodeId) -> Option<Failure> {
         self.0.banned.borrow().get(&node).map(|reason| Failure::new(Code::Unauthenticated, *reason))
     }
@@ -313,12 +321,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Returns the error for work that is rejected because this control node is shutting down.
 fn stopping_failure() -> Failure {
     Failure::new(Code::Unavailable, "this control node is stopping")
 }
 
 fn no_session_failure(node: NodeId) -> Failure {
-    Failure::new(Code::Unavailable, format!("no session with control node {node} now"))
+    Failure::new(Code::Unavailable, format!("control node {node} is not connected to this control node"))
 }
 
 #[cfg(test)]

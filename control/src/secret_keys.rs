@@ -36,13 +36,14 @@ struct Inner {
     node_id: NodeId,
     group: Group,
     peers: Peers,
+    /// The data directory, which contains `secret.key`.
     dir: PathBuf,
     /// The keys that are synced to this node's disk, by id.
     synced: RwLock<BTreeMap<u64, SecretKey>>,
     /// Held while the key file is being written.
     write_lock: Arc<Mutex<()>>,
-    /// Becomes the cluster's key if it needs a new one. All attempts use the same candidate, so that failed ones do not
-    /// fill the key file.
+    /// A pregenerated key that becomes the cluster's encryption key if a new one is needed. All attempts use the same
+    /// candidate, so that failed attempts do not fill the key file.
     candidate_key: SecretKey,
     /// Limits the warning about a failed fetch to one, because a full disk makes every retry fail.
     has_warned: AtomicBool,

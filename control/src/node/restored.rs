@@ -21,10 +21,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The first node of a restored cluster.
 #[derive(Clone)]
 pub(super) struct RestoredNode {
+    /// The node's data directory, which holds the marker that a snapshot restore leaves.
     dir: PathBuf,
     node: NodeId,
     /// The name of the control credential that this node is configured with.
     credential: String,
+    /// The configured secret of this node's control credential.
     secret: Secret,
 }
 
@@ -43,12 +45,12 @@ impl RestoredNode {
         }
         while let Err(failure) = self.commit(&group).await {
             if matches!(failure.code, Code::Forbidden | Code::Invalid | Code::TooLarge) {
-                return tracing::error!(%failure, "other control nodes cannot join with this node's secret");
+                return tracing::error!(%failure, "failed to add this node's secret to the restored cluster; other control nodes cannot join with it");
             }
             sleep(RETRY_DELAY).await;
         }
         if let Err(error) = longshore_storage::finish_restore(&self.dir) {
-            tracing::warn!(%error, "cannot remove the restore marker");
+            tracing::warn!(%error, "failed to remove the snapshot restore marker from the data directory");
         }
     }
 
@@ -59,7 +61,10 @@ impl RestoredNode {
         let state = group.state();
         let name = &self.credential;
         if state.node(self.node).is_none() {
-            return Err(Failure::new(Code::NotReady, "this node is not registered yet"));
+            return Err(Failure::new(
+                Code::NotReady,
+                "this control node is not registered yet in the restored cluster",
+            ));
         }
         let planning = spawn_blocking(move || this.plan_commands(state.credential(&this.credential)));
         let commands = planning.await.map_err(|error| Failure::new(Code::Internal, error.to_string()))??;

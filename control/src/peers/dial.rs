@@ -147,7 +147,7 @@ pub(super) async fn dial_node(peers: &Peers, node: NodeId, addresses: &[ClusterU
     }
     endpoints.retain(|endpoint| match connected_node_at(peers, endpoint) {
         Some(found) if found != node => {
-            failures.insert(format!("{endpoint} belongs to control node {found} now"));
+            failures.insert(format!("a different control node ({found}) responded at {endpoint}"));
             false
         }
         _ => true,
@@ -157,12 +157,12 @@ pub(super) async fn dial_node(peers: &Peers, node: NodeId, addresses: &[ClusterU
         let endpoint = dialed.endpoint.clone();
         failures.insert(match authenticate(peers, dialed, Some(node)).await {
             Ok(found) if found == node => return Ok(()),
-            Ok(found) => format!("{endpoint} belongs to control node {found} now"),
+            Ok(found) => format!("a different control node ({found}) responded at {endpoint}"),
             Err(error) => error,
         });
     }
     if failures.is_empty() {
-        return Err("cannot dial the node: it has no registered address".to_owned());
+        return Err("cannot dial the control node: it has no registered address".to_owned());
     }
     // The set is sorted, so that the same failures always produce the same message.
     Err(failures.into_iter().collect::<Vec<_>>().join("; "))
@@ -268,7 +268,10 @@ async fn authenticate(peers: &Peers, dialed: DialAttempt, expected: Option<NodeI
         if expected.is_some_and(|expected| expected != node) && peers.session(node).is_some() {
             peers.reject(
                 authenticated,
-                Failure::new(Code::Conflict, "another control node was expected at this address"),
+                Failure::new(
+                    Code::Conflict,
+                    "node id mismatch: the dialer expected a different control node at this address",
+                ),
             );
         } else {
             peers.adopt(authenticated);

@@ -30,6 +30,7 @@ impl Presence {
 #[derive(Debug, Default)]
 pub(super) struct PresenceTable(HashMap<NodeId, Entry>);
 
+/// The connection status of one control node.
 #[derive(Debug)]
 struct Entry {
     /// When the node's last session closed; `None` while it has one.
@@ -78,6 +79,7 @@ impl PresenceTable {
         }
     }
 
+    /// Returns the node's entry. A missing entry is created as disconnected since `now`.
     fn entry(&mut self, node: NodeId, now: Instant) -> &mut Entry {
         self.0.entry(node).or_insert(Entry { disconnected_at: Some(now), leaving_since: None })
     }

@@ -19,6 +19,7 @@ pub(super) struct Revocation {
     until: Instant,
     /// Version of the rejected secret. A different version may be tried immediately.
     version: u64,
+    /// The peer's rejection message, which is reported while dialing is suspended.
     reason: String,
 }
 

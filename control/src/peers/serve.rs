@@ -25,7 +25,8 @@ struct PeerHandler {
 }
 
 impl PeerHandler {
-    /// Returns the handler that another module has registered for this class.
+    /// Returns the handler for a message: the Raft handler if its class starts with `raft.`, otherwise the default
+    /// handler.
     fn handler_for(&self, head: Head<'_>) -> Result<Arc<dyn SessionHandler>, Failure> {
         let is_raft = head.worker.is_none() && head.class.starts_with(class::RAFT_PREFIX);
         let handler = lock(if is_raft { &self.peers.0.raft_handler } else { &self.peers.0.default_handler }).clone();
@@ -82,7 +83,8 @@ pub(super) fn start(peers: &Peers, link: AuthenticatedLink) {
     });
 }
 
-/// Drains and closes the older sessions with the same node, if this side is responsible for that.
+/// Drains and closes the older sessions with the peer of `session`. Of the two control nodes, only the one with the
+/// smaller id does this.
 fn close_older(peers: &Peers, session: &Session, number: u64) {
     let older = peers.0.table.superseded(session.peer().node, number);
     if older.is_empty() {
@@ -114,6 +116,7 @@ fn close_older(peers: &Peers, session: &Session, number: u64) {
     });
 }
 
+/// Waits until none of these sessions has a request in flight.
 async fn wait_until_idle(sessions: &[Session]) {
     while sessions.iter().any(|session| session.pending_calls() + session.inbound_request_count() > 0) {
         sleep(IDLE_POLL_INTERVAL).await;

@@ -8,7 +8,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The live sessions of each node, of which the last is in use. Numbers distinguish sessions with the same node.
+/// The open sessions with each other control node. A node may have several, each with its own number; the last one is
+/// used for new requests.
 #[derive(Debug)]
 pub(super) struct SessionTable {
     me: NodeId,
@@ -17,11 +18,14 @@ pub(super) struct SessionTable {
     changes: watch::Sender<u64>,
 }
 
+/// The contents of the session table, behind its mutex.
 #[derive(Debug, Default)]
 struct Sessions {
+    /// Each node's sessions with their session numbers. The last one is used for new requests.
     by_node: BTreeMap<NodeId, Vec<(u64, Session)>>,
     /// The last session number that was allocated.
     last_number: u64,
+    /// Whether each control node is connected, disconnected or about to stop.
     presence: PresenceTable,
 }
 
@@ -124,11 +128,13 @@ impl SessionTable {
         self.sessions().presence.is_leaving(node, Instant::now())
     }
 
+    /// Returns the highest session number among the sessions with `node`. Panics if there are none.
     #[cfg(test)]
     pub(super) fn newest(&self, node: NodeId) -> u64 {
         self.sessions().by_node[&node].iter().map(|(number, _)| *number).max().unwrap()
     }
 
+    /// The number of sessions with `node`.
     #[cfg(test)]
     pub(super) fn count(&self, node: NodeId) -> usize {
         self.sessions().by_node.get(&node).map_or(0, Vec::len)

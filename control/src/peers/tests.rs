@@ -35,10 +35,12 @@ impl SessionHandler for DelayedHandler {
     }
 }
 
+/// Returns the control secret that all test nodes share.
 fn secret() -> Secret {
     Secret::from_bytes(b"a secret of the control nodes").unwrap()
 }
 
+/// Starts the peer connection manager of a test node with this id.
 fn start_peers(id: u64) -> Peers {
     let node = NodeId::from(id);
     Peers::start(PeersOptions {

@@ -18,11 +18,14 @@ use tokio_util::sync::CancellationToken;
 
 /// A file in the data directory. It holds the queued records and the count of dropped records, as MessagePack.
 const QUEUE_FILE: &str = "audit-queue";
+/// Maximum number of audit records that are committed in one batch.
 const MAX_BATCH_RECORDS: usize = 64;
+/// The delay before a failed commit of an audit record is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The interval between summary records for callers that have exceeded their audit budget.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(5);
-/// The budgets of idle callers are evicted once a minute.
+/// The audit budgets (per-caller limits on audit records) of idle callers are evicted after this many summary
+/// intervals, that is, once a minute.
 const SUMMARIES_PER_EVICTION: usize = 12;
 
 /// Runs until `stop` is cancelled, and then saves the records that are still queued.
@@ -137,6 +140,7 @@ async fn summary_loop(group: &Group) {
     }
 }
 
+/// Queues a summary record for each caller whose writes exceeded its audit record limit.
 fn queue_summaries(group: &Group) {
     for (caller, event) in group.audit().budgets.take_summaries() {
         group.record(&caller, event);

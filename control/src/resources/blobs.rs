@@ -36,10 +36,14 @@ pub(crate) struct Blobs {
     inner: Arc<Inner>,
 }
 
+/// The state that all clones of the archive store share.
 #[derive(Debug)]
 struct Inner {
+    /// The directory of stored archives, each named after its digest.
     dir: PathBuf,
+    /// The directory for uploads that have not been verified yet.
     incoming_dir: PathBuf,
+    /// The size and file count limits that an archive must meet.
     limits: Limits,
     next_upload_id: AtomicU64,
     disk: DiskSpace,
@@ -78,6 +82,7 @@ impl Blobs {
         self.path(digest).exists()
     }
 
+    /// Takes the lock that serializes renaming, touching and removing archive files.
     fn lock_dir(&self) -> MutexGuard<'_, ()> {
         self.inner.dir_lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -143,6 +148,7 @@ impl Blobs {
         touch(&path).map_err(|error| disk_failure(&path, &error))
     }
 
+    /// Whether an archive is old enough to be removed if no app references it.
     fn is_expired(&self, digest: &Digest) -> bool {
         let modified = fs::metadata(self.path(digest)).and_then(|file| file.modified());
         modified.is_ok_and(|time| time.elapsed().is_ok_and(|age| age > UNREFERENCED_TTL))
@@ -166,6 +172,7 @@ impl Blobs {
     }
 }
 
+/// Sets a file's modification time to now.
 fn touch(path: &Path) -> io::Result<()> {
     fs::File::open(path)?.set_modified(SystemTime::now())
 }

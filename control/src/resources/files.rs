@@ -40,6 +40,7 @@ const MAX_DOWNLOADS: usize = 512;
 #[derive(Debug, Clone)]
 pub(crate) struct Files(Arc<Inner>);
 
+/// The state that all clones of the file cache share.
 #[derive(Debug)]
 struct Inner {
     me: NodeId,
@@ -58,7 +59,8 @@ struct Inner {
 pub(crate) struct CachedFile {
     /// Empty until the file has been received.
     file: OnceCell<TempFile>,
-    /// Empty until a worker that accepts xz requests the whole file.
+    /// The xz-compressed copy, created when a worker that accepts xz first requests the whole file. Holds `None` if the
+    /// file is not compressed.
     compressed: OnceCell<Option<CompressedBinary>>,
     last_used: Mutex<Instant>,
 }
@@ -143,7 +145,7 @@ impl Files {
     /// Downloads a file from the control node that holds it, and verifies its digest.
     async fn fetch(&self, content: FileContent) -> Result<TempFile, Failure> {
         if content.holder == self.0.me {
-            let message = "this control node no longer has the file; send it again";
+            let message = "the uploaded file is no longer in this control node's cache; send it again";
             return Err(Failure::new(Code::NotFound, message));
         }
         let request = FileGet { content: FileContent { rate: None, ..content }, offset: 0, xz: false };
@@ -178,7 +180,8 @@ impl Files {
     async fn send(&self, content: FileContent, options: SendOptions, mut stream: Stream) {
         let transfer = async {
             let cached = self.get(content).await?;
-            let missing = || Failure::new(Code::NotFound, "the file is no longer available");
+            let missing =
+                || Failure::new(Code::NotFound, "the uploaded file is no longer available in the control node's cache");
             let path = cached.path().ok_or_else(missing)?;
             // An xz stream cannot be resumed, so the remainder of a binary is sent like any other file.
             let compressed = match options {
@@ -200,6 +203,8 @@ impl Files {
         }
     }
 
+    /// Creates an xz-compressed copy of a cached binary. Returns `None` if the file is not eligible or compression
+    /// fails.
     async fn compress(&self, path: &Path) -> Option<CompressedBinary> {
         CompressedBinary::create(path, &self.0.disk, &self.0.xz_permits).await.unwrap_or_else(|error| {
             tracing::warn!(path = %path.display(), %error, "failed to precompress a binary; downloads will be larger");

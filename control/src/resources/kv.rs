@@ -29,7 +29,8 @@ use tokio::sync::Semaphore;
 
 /// The maximum number of operators' watches on one node.
 const MAX_WATCHES: usize = 4096;
-/// Tasks have a separate limit, so that they cannot starve operators.
+/// The maximum number of key-value watches by tasks on one node. Tasks have a separate limit, so that they cannot
+/// starve operators.
 const MAX_TASK_WATCHES: usize = 32_768;
 
 /// A handle to the key-value store. Cheap to clone.
@@ -41,7 +42,8 @@ pub(crate) struct Kv {
     task_watch_permits: Arc<Semaphore>,
     /// Counts how often a watch fell behind the retained history and missed changes.
     gaps: Counter,
-    /// Set only in the clone that serves an exclusive task. Apply checks the fence for each write.
+    /// The exclusive task that this clone serves and its fencing token, which the state machine checks on each write.
+    /// `None` for all other callers.
     fence: Option<(TaskId, Fence)>,
 }
 
@@ -153,7 +155,7 @@ impl Kv {
             return Err(too_long_failure("the prefix", prefix.len(), MAX_KEY_BYTES));
         }
         let too_many_watches = || {
-            let message = "too many watches on this node; use another node, or try again later";
+            let message = "too many watches on this node's key-value store; use another node, or try again later";
             Failure::new(Code::Busy, message)
         };
         let permit = Arc::clone(&self.watch_permits).try_acquire_owned().map_err(|_| too_many_watches())?;
@@ -199,7 +201,7 @@ impl Kv {
         Ok(self.with_index(strip_key_prefix(&prefix, reply)))
     }
 
-    /// Adds the current log index to a reply. A worker or client needs the index for its next write.
+    /// Adds the current Raft log index to a reply. A worker or client needs the index for its next write.
     pub(crate) fn with_index(&self, reply: KvReply) -> KvResponse {
         KvResponse { index: self.group.committed_index(), reply }
     }
@@ -221,8 +223,12 @@ fn into_kv_reply(reply: Reply) -> Result<KvReply, Failure> {
     }
 }
 
+/// Returns the error for a write whose request id was already used by a different request.
 fn reused_id_failure() -> Failure {
-    Failure::unknown(Code::Conflict, "the request id belongs to another request; each write needs an id of its own")
+    Failure::unknown(
+        Code::Conflict,
+        "the request id was already used for a different request; use a unique id for each write",
+    )
 }
 
 /// Prepends `prefix` to every key in a request.
@@ -280,7 +286,7 @@ fn strip_key_prefix(prefix: &str, mut reply: KvReply) -> KvReply {
     reply
 }
 
-/// Rejects early what apply would reject anyway, so that nothing oversized enters the log.
+/// Validates key, value and list sizes before a request is proposed, so that nothing oversized enters the Raft log.
 fn check_request(request: &KvRequest) -> Result<(), Failure> {
     match request {
         KvRequest::Get { key, .. } | KvRequest::Delete { key, .. } => check_key(key),
@@ -298,7 +304,7 @@ fn check_request(request: &KvRequest) -> Result<(), Failure> {
             if !(1..=MAX_LIST_ENTRIES).contains(limit) {
                 return Err(Failure::new(
                     Code::Invalid,
-                    format!("invalid limit {limit}: it must be between 1 and {MAX_LIST_ENTRIES}"),
+                    format!("invalid limit {limit} for a key listing: it must be between 1 and {MAX_LIST_ENTRIES}"),
                 ));
             }
             Ok(())

@@ -23,7 +23,7 @@ pub(crate) struct MembershipFeed {
     group: Group,
     /// `None` if the reader does not follow: the stream then ends at the last known event.
     changed: Option<watch::Receiver<()>>,
-    /// Set if the reader's token has a selector.
+    /// The nodes that the reader may see, if its token is limited by a label selector; `None` if it may see all nodes.
     site: Option<SiteMembers>,
     _permit: OwnedSemaphorePermit,
 }
@@ -96,7 +96,7 @@ impl MembershipFeed {
         (self.encode_visible([(membership.cursor(), describe::snapshot(&membership, reason))]), membership.cursor())
     }
 
-    /// Updates the nodes of the reader's site, and returns whether they have changed.
+    /// Recomputes which nodes match the selector of the reader's token, and returns whether that set has changed.
     fn refresh_site(&mut self) -> bool {
         self.site.as_mut().is_some_and(|site| site.update(&self.group.state()))
     }
@@ -107,11 +107,12 @@ impl MembershipFeed {
         encode(events.into_iter().filter_map(|(id, event)| Some((id, site.filter(event)?))))
     }
 
+    /// Counts and logs a reader that has fallen behind the event history, and returns the final event that ends its
+    /// stream.
     fn disconnect_slow_reader(&self, after: Cursor) -> Bytes {
         self.group.slow_reader_counter("events").inc();
         tracing::warn!(last = %after, "disconnecting a slow event reader");
-        let detail =
-            "the reader is too slow, and the events after this id have been evicted; reconnect to get a new snapshot";
+        let detail = "the reader is too slow, and the events after its last event id have been evicted; reconnect to get a new snapshot";
         encode([(after, MembershipEvent::CutOff { after: after.to_string(), detail: detail.to_owned() })])
     }
 }
@@ -157,10 +158,10 @@ fn encode(events: impl IntoIterator<Item = (Cursor, MembershipEvent)>) -> Bytes 
 
 const fn snapshot_reason(gap: Gap) -> &'static str {
     match gap {
-        Gap::Evicted => "the events after this id have been evicted",
+        Gap::Evicted => "the events after the requested event id have been evicted",
         Gap::NeverSeen => {
-            "this node does not have the events after this id: it has since restarted or installed a snapshot"
+            "this node does not have the events after the requested event id: it has since restarted or installed a snapshot"
         }
-        Gap::Ahead => "this node has not applied this id yet, or the id is from another cluster",
+        Gap::Ahead => "this node has not reached the requested event id yet, or the id is from another cluster",
     }
 }

@@ -65,7 +65,10 @@ impl Write for ChannelWriter {
         match self.runtime.block_on(async { timeout(SEND_TIMEOUT, send).await }) {
             Ok(Ok(())) => Ok(chunk.len()),
             Ok(Err(_)) => Err(io::Error::other("the client disconnected")),
-            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the client has stopped reading")),
+            Err(_) => Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "snapshot download timed out: the client has stopped reading",
+            )),
         }
     }
 

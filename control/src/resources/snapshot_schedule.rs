@@ -28,8 +28,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone)]
 pub(crate) struct Schedule(Arc<Inner>);
 
+/// The state that all clones of the snapshot schedule share.
 #[derive(Debug)]
 struct Inner {
+    /// The snapshot directory, interval and retention; `None` if scheduled snapshots are disabled.
     config: Option<SnapshotOptions>,
     /// The cluster's name. It prefixes the file names, so that several clusters can share a directory.
     cluster: String,
@@ -41,6 +43,7 @@ struct Inner {
 struct LastResult {
     /// When the newest snapshot was taken, in Unix milliseconds.
     taken_ms: Option<u64>,
+    /// The path of the newest saved snapshot.
     file: Option<PathBuf>,
     /// Why the last attempt failed.
     failure: Option<String>,

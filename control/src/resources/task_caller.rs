@@ -10,6 +10,7 @@ use longshore_wire::{Code, Failure, NodeId, TaskId};
 pub(super) struct TaskCaller<'a> {
     state: &'a State,
     task: &'a Task,
+    /// The fencing token that the worker sent with the request, if the task is exclusive.
     fence: Option<Fence>,
 }
 
@@ -21,7 +22,7 @@ impl<'a> TaskCaller<'a> {
             // The outcome is unknown: this may be a retry of a write that succeeded before the assignment ended.
             None if fence.is_some() => Err(Failure::unknown(
                 Code::Conflict,
-                format!("request rejected: the assignment of task {id} has ended"),
+                format!("request rejected: task {id} is no longer assigned to this worker"),
             )),
             _ => Err(Failure::new(Code::Forbidden, format!("task {id} is not one of this worker's tasks"))),
         }
@@ -32,7 +33,8 @@ impl<'a> TaskCaller<'a> {
         format!("apps/{}/", self.task.app)
     }
 
-    /// The fence that apply checks for each write. `None` unless the task is exclusive.
+    /// The task's id and fencing token, which the state machine checks on each write. `None` unless the task is
+    /// exclusive.
     pub(super) fn fence(&self) -> Option<(TaskId, Fence)> {
         // No assignment has revision 0, so a write without a fence is rejected.
         let fence = self.fence.unwrap_or(Fence { revision: 0, partition: None });
@@ -43,8 +45,8 @@ impl<'a> TaskCaller<'a> {
         self.state.check_topic_access(self.task, topic)
     }
 
-    /// Authorizes the topics of both branches. An offset commit without a consumer group defaults to the task's
-    /// instance.
+    /// Checks that the task may access every topic in both branches of a transaction. An offset commit without a
+    /// consumer group defaults to the task's instance.
     pub(super) fn authorize_txn(&self, txn: &mut Txn) -> Result<(), Failure> {
         for op in txn.then.iter_mut().chain(&mut txn.otherwise) {
             if let TxnOp::Commit(commit) = op

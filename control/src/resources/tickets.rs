@@ -8,7 +8,8 @@ use longshore_wire::{Code, Failure, NodeId, decode, encode};
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// How long an attach or a snapshot waits for the key to be committed, before it continues without one.
+/// How long a worker's attach request or a snapshot waits for the admission ticket key to be committed, before it
+/// continues without the key.
 const KEY_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Creates the ticket key before its first use, if the feature level allows it. A cluster that is restored from a
@@ -22,20 +23,22 @@ pub(crate) async fn ensure_ticket_key(group: &Group) {
         group.propose_one(Command::Admission(AdmissionCommand::CreateKey(TicketKey(rand::random())))).await?;
         group.read_index().await
     };
-    let timed_out = |_| Err(Failure::unknown(Code::Timeout, "timed out committing the ticket key"));
+    let timed_out = |_| Err(Failure::unknown(Code::Timeout, "timed out committing the admission ticket key"));
     if let Err(failure) = timeout(KEY_COMMIT_TIMEOUT, create_key).await.unwrap_or_else(timed_out) {
-        tracing::debug!(%failure, "failed to create the ticket key; will retry on its next use");
+        tracing::debug!(%failure, "failed to create the admission ticket key; will retry on its next use");
     }
 }
 
-/// Returns a sealed ticket for a worker that uses this secret of the credential.
+/// Returns an encrypted admission ticket, with which a worker can rejoin a restored cluster. `secret` is the number of
+/// the credential's secret that the worker uses. Returns `None` if there is no ticket key yet or no ticket can be
+/// issued.
 pub(crate) fn issue(state: &State, node: Option<NodeId>, credential: &str, secret: u32) -> Option<Vec<u8>> {
     let key = SessionKey::new(state.ticket_key()?.0);
     let ticket = state.ticket(node, credential, secret)?;
     Some(key.seal(&encode(&ticket)))
 }
 
-/// Opens a ticket. Returns `None` unless it was sealed with this cluster's key.
+/// Decrypts a worker's admission ticket. Returns `None` unless it was encrypted with this cluster's ticket key.
 pub(crate) fn open(state: &State, sealed: &[u8]) -> Option<Ticket> {
     let key = SessionKey::new(state.ticket_key()?.0);
     decode(&key.open(sealed)?).ok()

@@ -15,11 +15,12 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
-/// A follower gets a response at least this often, even if there are no new records.
+/// A client that follows a topic gets a response at least this often, even if there are no new records.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of operators' long-polling reads on one node.
 const MAX_FOLLOWERS: usize = 4096;
-/// Tasks have a separate limit, so that they cannot starve operators.
+/// The maximum number of long-polling topic reads by tasks on one node. Tasks have a separate limit, so that they
+/// cannot starve operators.
 const MAX_TASK_FOLLOWERS: usize = 32_768;
 
 /// A handle to the cluster's topics. Cheap to clone.
@@ -30,7 +31,8 @@ pub(crate) struct Topics {
     follower_permits: Arc<Semaphore>,
     /// Limits the concurrent long-polling reads of tasks.
     task_follower_permits: Arc<Semaphore>,
-    /// Set only in the clone that serves an exclusive task. Apply checks the fence for each write.
+    /// The exclusive task that this clone serves and its fencing token, which the state machine checks on each write.
+    /// `None` for all other callers.
     fence: Option<(TaskId, Fence)>,
 }
 
@@ -112,7 +114,10 @@ impl Topics {
             return Ok(page);
         }
         let busy = |_| {
-            Failure::new(Code::Busy, "too many followers of topics on this node; use another node, or try again later")
+            Failure::new(
+                Code::Busy,
+                "too many clients are following topics on this node; use another node, or try again later",
+            )
         };
         let _permit = self.follower_permits.try_acquire().map_err(busy)?;
         read.id = Some(page.id);
@@ -167,6 +172,10 @@ impl Topics {
     }
 }
 
+/// Returns the error for a write whose request id was already used by a different request.
 fn reused_id_failure() -> Failure {
-    Failure::unknown(Code::Conflict, "the request id belongs to another request; each write needs an id of its own")
+    Failure::unknown(
+        Code::Conflict,
+        "the request id was already used for a different request; use a unique id for each write",
+    )
 }

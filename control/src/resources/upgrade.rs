@@ -19,6 +19,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct ControlUpgrader {
     pub(crate) me: NodeId,
     pub(crate) group: Group,
+    /// The file cache from which new binaries are read.
     pub(crate) peers: Peers,
     pub(crate) files: Files,
     /// Stages and starts binaries on this node.

@@ -28,12 +28,14 @@ pub(crate) struct Acceptor {
     pub(crate) me: Identity,
     pub(crate) group: Group,
     pub(crate) peers: Peers,
+    /// Handles the requests of client sessions.
     pub(crate) clients: ClientHandler,
+    /// The state that all worker sessions share.
     pub(crate) workers: Arc<WorkerContext>,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) live_sessions: LiveSessions,
     pub(crate) session_options: SessionOptions,
-    /// Throttles wrong secrets across all connections, including tunnels and dialed workers.
+    /// Rate-limits failed authentication attempts across all connections, including tunnels and dialed workers.
     pub(crate) proof_throttle: ProofThrottle,
     /// The verifier of this node's own secret. A node that is still joining has no replicated credentials, but the
     /// other control nodes must be able to connect to it.
@@ -53,6 +55,8 @@ impl Verifiers for Acceptor {
         own_verifier.cloned().map(KnownCredential::from)
     }
 
+    /// Returns the verifiers in the worker's admission ticket that the cluster would accept only after `longshore node
+    /// admit`.
     fn unadmitted_verifiers(&self, hello: &Hello) -> Vec<Verifier> {
         let state = self.group.state();
         admission::find_ticket(&state, hello)
@@ -60,6 +64,7 @@ impl Verifiers for Acceptor {
             .unwrap_or_default()
     }
 
+    /// Adds the worker to the list of nodes that are waiting for `longshore node admit`.
     fn add_to_waiting_list(&self, hello: &Hello, remote: Option<SocketAddr>) {
         if let Some(ticket) = admission::find_ticket(&self.group.state(), hello) {
             self.lifecycle.spawn_task(admission::add_to_waiting_list(self.group.clone(), hello.node, ticket, remote));
@@ -202,9 +207,11 @@ mod tests {
 
     #[test]
     fn futures_of_an_unauthenticated_connection_are_small() {
+        /// Returns the size in bytes of the future that a connection handler returns.
         fn pending_size<F: Future>(_: impl Fn(Arc<Acceptor>, PendingConnection) -> F) -> usize {
             size_of::<F>()
         }
+        /// Returns the size in bytes of the future that a handshake function returns.
         fn handshake_size<'a, F: Future + 'a>(_: impl Fn(&'a Acceptor, Link, Option<NodeId>) -> F) -> usize {
             size_of::<F>()
         }

@@ -10,21 +10,23 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-/// Keeps the ticket of one session up to date.
+/// Sends a worker its admission ticket, with which it can rejoin a restored cluster, and resends it when the ticket key
+/// changes.
 #[derive(Default)]
 pub(super) struct TicketSender {
+    /// Whether admission tickets are sent. False until the worker has been accepted and is known to support them.
     is_enabled: AtomicBool,
-    /// The key that sealed the last ticket that was sent.
+    /// The key that encrypted the last admission ticket that was sent.
     last_key: Mutex<Option<TicketKey>>,
 }
 
 impl TicketSender {
-    /// Enables tickets, once the worker has been accepted and is known to support them.
+    /// Starts sending admission tickets, once the worker has been accepted and is known to support them.
     pub(super) fn enable(&self) {
         self.is_enabled.store(true, Ordering::Relaxed);
     }
 
-    /// Sends a ticket, unless the worker already has one that is sealed with the current key.
+    /// Sends the worker an admission ticket, unless it already has one that is encrypted with the current key.
     pub(super) async fn update(&self, group: &Group, session: &Session) {
         if !self.is_enabled.load(Ordering::Relaxed) {
             return;
@@ -44,7 +46,7 @@ impl TicketSender {
     }
 }
 
-/// Returns the ticket that a worker presents, or else the one that was stored when the worker was removed.
+/// Returns the admission ticket that a worker presents, or else the one that was stored when the worker was removed.
 pub(super) fn find_ticket(state: &State, hello: &Hello) -> Option<Ticket> {
     let stored_ticket = || {
         let ticket = &state.admission(hello.node)?.ticket;
@@ -56,8 +58,8 @@ pub(super) fn find_ticket(state: &State, hello: &Hello) -> Option<Ticket> {
     (hello.role == Role::Worker && ticket.secret.verifier.credential == hello.credential).then_some(ticket)
 }
 
-/// Adds a worker that has proven the ticket's secret to the waiting list. If that fails, the worker's next connection
-/// attempt retries it.
+/// Adds a worker to the list of nodes that wait for `longshore node admit`, after it has authenticated with the secret
+/// in its admission ticket. If that fails, the worker's next connection attempt retries it.
 pub(super) async fn add_to_waiting_list(group: Group, node: NodeId, ticket: Ticket, remote: Option<SocketAddr>) {
     if group.state().is_waiting(node, &ticket) {
         return;
@@ -66,7 +68,7 @@ pub(super) async fn add_to_waiting_list(group: Group, node: NodeId, ticket: Tick
     let address = remote.map(|remote| remote.to_string());
     let command = AdmissionCommand::Wait { node, ticket: Box::new(ticket), address };
     match group.propose_one(Command::Admission(command)).await {
-        Ok(_) => tracing::warn!(%node, name, "a worker is waiting for `longshore node admit`"),
-        Err(failure) => tracing::debug!(%node, %failure, "failed to add a worker to the waiting list"),
+        Ok(_) => tracing::warn!(%node, name, "a worker is waiting for admission; admit it with `longshore node admit`"),
+        Err(failure) => tracing::debug!(%node, %failure, "failed to add a worker to the admission waiting list"),
     }
 }

@@ -26,6 +26,7 @@ pub(crate) struct ControlHandler {
     pub(crate) secret_keys: SecretKeys,
     pub(crate) upgrader: ControlUpgrader,
     pub(crate) acceptor: Arc<Acceptor>,
+    /// Reports which credentials are in use on this node.
     pub(crate) credentials: CredentialUsage,
 }
 
@@ -35,10 +36,13 @@ enum StreamRequest {
     Worker(NodeId, &'static str, Bytes),
     /// A worker's tunneled connection.
     Tunnel(Tunnel),
+    /// Stores the archive with this digest on this node.
     PutBlob(Digest),
     /// Postpones the removal of an archive that is being deployed.
     KeepBlob(Digest),
+    /// Downloads the archive with this digest from this node.
     GetBlob(Digest),
+    /// Downloads a cached file from this node.
     GetFile(FileGet),
 }
 

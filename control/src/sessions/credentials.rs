@@ -82,7 +82,7 @@ pub(crate) async fn bind(group: &Group, peer: &Peer) -> Result<(), Failure> {
     }
     let command = Command::BindCredential { credential: peer.credential.clone(), node: peer.node };
     let timed_out =
-        |_| Err(Failure::unknown(Code::Timeout, "the credential could not be bound to this node in time; try again"));
+        |_| Err(Failure::unknown(Code::Timeout, "timed out binding the credential to this node; try again"));
     // Boxed, because this is rarely reached, and would otherwise enlarge the future of every handshake.
     Box::pin(tokio::time::timeout(BIND_TIMEOUT, group.propose_one(command))).await.unwrap_or_else(timed_out)?;
     tracing::info!(credential = peer.credential, node = %peer.node, "credential bound to node");

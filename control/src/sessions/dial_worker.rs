@@ -20,8 +20,9 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// A worker is dialed only after this time, in which it would reconnect if it can dial out.
 const RECONNECT_GRACE: Duration = Duration::from_secs(3);
 const MAX_CONCURRENT_DIALS: usize = 32;
-/// The bounds of the backoff between attempts to dial one worker.
+/// The initial backoff between attempts to dial one worker.
 const DIAL_BACKOFF_BASE: Duration = Duration::from_secs(1);
+/// The maximum backoff between attempts to dial one worker.
 const DIAL_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// Dials workers. Cheap to clone.
@@ -44,6 +45,7 @@ struct DialState {
     is_dialing: bool,
     backoff: Backoff,
     next_attempt_at: Instant,
+    /// The last dial error, so that a repeated error is logged only at debug level.
     last_failure: String,
 }
 

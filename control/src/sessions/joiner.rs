@@ -30,8 +30,8 @@ impl SessionHandler for JoinerHandler {
     }
 }
 
-/// Proposes the join; apply checks whether the token still allows it. Returns the new secret's ticket, which may be
-/// empty.
+/// Commits a machine's request to join with a token; the state machine checks whether the token still allows it.
+/// Returns the admission ticket for the machine's new secret, which may be empty.
 async fn join(group: &Group, peer: &Peer, body: &[u8]) -> Result<Bytes, Failure> {
     let decode_failure = |error: longshore_wire::DecodeError| Failure::new(Code::Unsupported, error.to_string());
     let JoinWorker { name, verifier } = decode(body).map_err(decode_failure)?;

@@ -26,9 +26,12 @@ pub(crate) struct LiveSessions {
     limit: usize,
 }
 
+/// The open worker and client sessions, and when each secret was last used.
 #[derive(Debug, Default)]
 struct SessionTable {
+    /// The last session id that was allocated.
     last_id: u64,
+    /// The open sessions by id.
     live: HashMap<u64, Session>,
     /// The last use of each secret since this node started, in Unix milliseconds. Bounded by the number of secrets.
     last_used_ms: HashMap<(String, u32), u64>,
@@ -59,6 +62,7 @@ fn lock(table: &Mutex<SessionTable>) -> MutexGuard<'_, SessionTable> {
 }
 
 impl SessionTable {
+    /// Records the current time as the last use of the secret with which `peer` authenticated.
     fn record_use(&mut self, peer: &Peer) {
         if peer.secret_number != 0 {
             self.last_used_ms.insert((peer.credential.clone(), peer.secret_number), now_ms());
@@ -156,6 +160,7 @@ impl LiveSessions {
     }
 }
 
+/// Whether `node` should be added to a secret's list of nodes: it is not listed yet, and the list is not full.
 fn should_list(listed: &[NodeId], node: NodeId) -> bool {
     listed.len() < MAX_LISTED_NODES && !listed.contains(&node)
 }

@@ -63,14 +63,14 @@ impl WorkerStreams {
             class::FORWARD => decode::<Forward>(body).map(|forward| {
                 let description = format!("port {}", forward.port);
                 if self.audited_ports.lock().unwrap_or_else(PoisonError::into_inner).insert(forward.port) {
-                    let event = NewEvent::action("forward", format!("asked to connect to {description}"));
+                    let event = NewEvent::action("forward", format!("requested a connection to {description}"));
                     self.group.record_request(&caller, &event.with("port", forward.port), &[self.worker]);
                 }
                 (class::FORWARD, encode(&Forward { caller, ..forward }), description)
             }),
             class::FILE_READ => decode::<FileRead>(body).map(|file_read| {
                 let description = shorten(format!("file {}", file_read.path), MAX_LOGGED_PATH_BYTES);
-                let event = NewEvent::action("file.fetch", format!("asked to read {description}"));
+                let event = NewEvent::action("file.fetch", format!("requested a download of {description}"));
                 let event = event.with("path", shorten(file_read.path.clone(), PATH_MAX));
                 self.group.record_request(&caller, &event, &[self.worker]);
                 (class::FILE_READ, encode(&FileRead { caller, ..file_read }), description)

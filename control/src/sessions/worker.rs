@@ -52,8 +52,10 @@ const FIRST_ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
 const UNUSED_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for a worker whose owner has changed to close the session itself.
 const MOVED_SESSION_TIMEOUT: Duration = Duration::from_secs(20);
+/// How often a worker's session is checked for being unused.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Further downloads of a worker wait, so that one slow worker cannot take the download permits of all others.
+/// The maximum number of concurrent downloads by one worker. Further downloads wait, so that one slow worker cannot
+/// take the download permits of all others.
 const MAX_DOWNLOADS_PER_WORKER: usize = 16;
 
 /// The state that all worker sessions share.
@@ -96,6 +98,7 @@ impl WorkerContext {
 struct WorkerSession {
     context: Arc<WorkerContext>,
     peer: Peer,
+    /// Distinguishes this session from other sessions of the same worker.
     id: u64,
     /// The connection state that is shared with the worker's proxy. `None` until the worker has attached.
     connection: Mutex<Option<Arc<WorkerConnection>>>,
@@ -107,6 +110,7 @@ struct WorkerSession {
     leases: Mutex<Leases>,
     /// The worker's predicted next owner, as last sent in a heartbeat reply.
     successor: Mutex<Option<ShortId>>,
+    /// Limits this worker's concurrent downloads.
     download_permits: Semaphore,
 }
 
@@ -422,6 +426,7 @@ mod tests {
 
     #[test]
     fn idle_session_uses_little_memory() {
+        /// Returns the size in bytes of the future that a two-argument async function returns.
         fn future_size<A, B, F: Future>(_: impl Fn(A, B) -> F) -> usize {
             size_of::<F>()
         }

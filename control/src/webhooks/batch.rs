@@ -24,7 +24,9 @@ pub(crate) struct Batch {
 /// A range of ids (exclusive at both ends) in which some events are no longer in the history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(crate) struct Gap {
+    /// The event id just before the gap.
     after: u64,
+    /// The event id just after the gap.
     before: u64,
 }
 
@@ -91,7 +93,7 @@ impl Batch {
         self.events.is_empty() && self.gap.is_none()
     }
 
-    /// Returns the subject of each event, and 0 for the gap. Events with equal subjects are repeats.
+    /// Returns a hash of what each event is about, and 0 for the gap. Events with equal hashes count as repeats.
     pub(crate) fn subjects(&self) -> impl Iterator<Item = u64> {
         self.events.iter().map(text::subject).chain(self.gap.map(|_| 0))
     }
@@ -122,7 +124,7 @@ impl Message {
 }
 
 fn encode(value: &impl Serialize) -> Bytes {
-    serde_json::to_vec(value).expect("all keys are strings").into()
+    serde_json::to_vec(value).expect("JSON encoding cannot fail, because all map keys are strings").into()
 }
 
 #[cfg(test)]

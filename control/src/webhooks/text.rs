@@ -102,6 +102,7 @@ mod tests {
     use super::super::batch::tests::event;
     use super::*;
 
+    /// Returns the lines of the webhook summary for these events, without timestamps.
     fn lines(events: impl IntoIterator<Item = Event>) -> Vec<String> {
         let mut batch = Batch::new(0, MAX_BATCH_BYTES);
         batch.fill(&[], events.into_iter(), 0);

@@ -20,11 +20,11 @@ const HOLD_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a reply is held while the owner is disconnected. Its slots move after 2 s, or later if an election competes
 /// for CPU with thousands of handshakes. An earlier reply would make each of these workers connect once more.
 const FAILOVER_HOLD_TIMEOUT: Duration = Duration::from_secs(6);
-/// A held reply is sent this long before the worker's own deadline.
+/// A delayed attach reply is sent this long before the worker's own deadline.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(500);
 /// The delay after which a worker retries if no node can accept it now.
 const RETRY_AFTER_MS: u64 = 300;
-/// While a reply is held, the freshness of this node's state is polled at this interval.
+/// While an attach reply is delayed, this node checks at this interval whether its replicated state is up to date.
 const FRESHNESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Accepts, redirects or defers the attach requests of workers.
@@ -99,14 +99,20 @@ impl Attacher {
     fn look_up_owner(&self, state: &State, worker: NodeId, min_epoch: Epoch) -> OwnerLookup {
         if !self.group.is_fresh() {
             return match self.group.last_read_started_at(self.me) {
-                Some(_) => {
-                    OwnerLookup::Reply(retry_later(format!("control node '{}' is cut off from the others", self.name)))
-                }
-                None => OwnerLookup::MayChange(retry_later(format!("control node '{}' has just started", self.name))),
+                Some(_) => OwnerLookup::Reply(retry_later(format!(
+                    "control node '{}' is cut off from the other control nodes",
+                    self.name
+                ))),
+                None => OwnerLookup::MayChange(retry_later(format!(
+                    "control node '{}' has just started and cannot accept workers yet",
+                    self.name
+                ))),
             };
         }
         if state.owner_of(worker).is_some_and(|(_, epoch)| epoch < min_epoch) {
-            return OwnerLookup::MayChange(retry_later("no newer owner of this worker is known yet".to_owned()));
+            return OwnerLookup::MayChange(retry_later(
+                "this control node has not yet applied the latest change of the worker's owner".to_owned(),
+            ));
         }
         match ownership::owner(state, self.me, worker) {
             Owner::ThisNode => OwnerLookup::ThisNode,
@@ -179,6 +185,7 @@ impl Attacher {
     }
 }
 
+/// Whether the worker's node record already matches its attach request and credential.
 fn is_registered(state: &State, peer: &Peer, attach: &Attach) -> bool {
     state.node(peer.node).is_some_and(|node| {
         node.boot(Role::Worker) == Some(attach.boot)
@@ -193,6 +200,7 @@ fn is_registered(state: &State, peer: &Peer, attach: &Attach) -> bool {
     })
 }
 
+/// Returns the reply that tells a worker to attach again after a short delay.
 fn retry_later(reason: String) -> AttachReply {
     AttachReply::Wait { retry_after_ms: RETRY_AFTER_MS, reason }
 }

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// The maximum time that a stopping node spends handing over its workers.
 const MAX_DRAIN_DURATION: Duration = Duration::from_secs(5);
+/// How often a stopping node checks whether its workers have moved.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Time for the requests to arrive that other nodes sent here before they saw the ring change.
 const LATE_REQUEST_GRACE: Duration = Duration::from_millis(250);

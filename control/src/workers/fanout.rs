@@ -31,6 +31,7 @@ use tokio::sync::Semaphore;
 const MEMORY_BUDGET_BYTES: usize = 48 * 1024 * 1024;
 /// The memory limit of one fan-out. It allows 4,000 concurrent workers if the request body is small.
 const MAX_BYTES_PER_FANOUT: usize = 16 * 1024 * 1024;
+/// The maximum size of one part of a worker's response.
 const MAX_PART_BYTES: usize = 64 * 1024;
 /// The size limit of a response that is collected into one buffer.
 const MAX_COLLECTED_BYTES: usize = 1024 * 1024;
@@ -79,6 +80,7 @@ pub(crate) struct FanOut {
     group: Group,
     requests: WorkerRequests,
     lifecycle: Lifecycle,
+    /// The memory budget that all fan-outs on this node share.
     memory: Budget,
     /// The id under which the workers store the result, if `with_id` has set one.
     id: Option<RequestId>,
@@ -157,7 +159,8 @@ impl FanOut {
         let disconnect_timeout = if is_exec { EXEC_DISCONNECT_TIMEOUT } else { disconnect_timeout.unwrap_or_default() };
         let [timeout_ms, away_ms] =
             [timeout, disconnect_timeout].map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-        let part_bytes = u32::try_from(part_bytes).expect("a part has at most 64 KiB");
+        let part_bytes =
+            u32::try_from(part_bytes).expect("the response part size is at most 64 KiB, so it fits in a u32");
         let job_request = JobRequest {
             id: self.id,
             service: handler.to_owned(),

@@ -57,7 +57,7 @@ pub(crate) struct LogSelection {
     pub(crate) worker: Option<NodeId>,
     /// Only the tasks on these workers.
     pub(crate) selector: Option<Selector>,
-    /// The selector of the caller's token.
+    /// The label selector of the caller's token. Only the logs of matching workers may be read.
     pub(crate) site: Option<Selector>,
     /// Only the last lines of each task.
     pub(crate) tail: Option<u64>,
@@ -102,14 +102,17 @@ pub(crate) struct Logs {
     memory: Budget,
 }
 
+/// A worker's id, and its response to a request for one page of log lines.
 type PageReply = (NodeId, Result<LogPage, Failure>);
 
 /// One caller's position in the merged output.
 pub(crate) struct LogReader {
     group: Group,
     requests: WorkerRequests,
+    /// This reader's share of the memory budget.
     memory: Account,
     selection: LogSelection,
+    /// The read state of each worker's log.
     sources: BTreeMap<NodeId, LogSource>,
     /// Requests to workers that were unreachable. They run in the background, so they never delay a step.
     retries: JoinSet<PageReply>,

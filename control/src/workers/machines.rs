@@ -17,7 +17,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The name, help text and value of a per-worker metric.
 type WorkerMetric = (&'static str, &'static str, fn(&NodeSummary) -> f64);
 
-/// Keep this list short: each metric has one series per worker.
+/// The metrics that are exported for each worker. Keep this list short: each metric has one series per worker.
 const WORKER_METRICS: [WorkerMetric; 3] = [
     ("longshore_worker_load", "One-minute load average per CPU.", |machine| {
         machine.load / f64::from(machine.cpus.max(1))

@@ -14,7 +14,8 @@ use tokio::time::sleep;
 const COALESCE_WINDOW: Duration = Duration::from_millis(20);
 /// With fewer proxies, waking them twice takes less time than the window.
 const COALESCE_MIN_PROXIES: usize = 100;
-/// Freshness must be polled, because nothing wakes the loop when the state becomes stale.
+/// How often this node checks whether its replicated state is still up to date. Polling is needed because nothing wakes
+/// the loop when the state becomes stale.
 const FRESHNESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The owner of a worker.

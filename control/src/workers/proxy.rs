@@ -47,6 +47,7 @@ use tokio::sync::Semaphore;
 /// its permit for hours.
 const MAX_TRANSFERS: usize = 512;
 
+/// The connection state of each worker that has a proxy on this node.
 type Connections = HashMap<NodeId, Arc<WorkerConnection>>;
 
 /// A handle to all proxies of this node. Cheap to clone.
@@ -100,10 +101,12 @@ impl Proxies {
         Self { options: Arc::new(options), transfer_permits: transfers, connections: Arc::default() }
     }
 
+    /// Locks the map of worker connections for reading.
     fn read(&self) -> RwLockReadGuard<'_, Connections> {
         self.connections.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Locks the map of worker connections for writing.
     fn write(&self) -> RwLockWriteGuard<'_, Connections> {
         self.connections.write().unwrap_or_else(PoisonError::into_inner)
     }

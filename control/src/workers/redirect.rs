@@ -75,6 +75,7 @@ mod tests {
         state.apply(index, &[proposal])[0].as_ref().unwrap();
     }
 
+    /// Returns the state of a cluster with three registered control nodes.
     fn cluster() -> State {
         let mut state = State::default();
         let name = "test".to_owned();

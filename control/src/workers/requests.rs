@@ -29,6 +29,7 @@ pub(crate) struct WorkerRequest {
     pub(crate) worker: NodeId,
     /// Identifies the request, for classes in which the worker must recognize a retry.
     pub(crate) id: RequestId,
+    /// The message class, which selects the worker's handler.
     pub(crate) class: String,
     pub(crate) body: Bytes,
     /// Whether the request may be forwarded to another control node.
@@ -133,6 +134,7 @@ impl WorkerRequest {
         Self { worker, id: request.id, class, body, hop, deadline: request.deadline - DEADLINE_MARGIN }
     }
 
+    /// Returns the message header with which this request is sent.
     fn head(&self) -> Head<'_> {
         Head { class: &self.class, worker: Some(self.worker), id: self.id }
     }

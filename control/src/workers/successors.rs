@@ -7,7 +7,8 @@ use longshore_state::{Node, Ring, State};
 use longshore_wire::NodeId;
 use std::sync::{Mutex, PoisonError};
 
-/// Caches the last seen ring and the same ring without this node, because every heartbeat needs them.
+/// Predicts which control node would take over each worker if this node failed. Caches the last seen hash ring and the
+/// same ring without this node, because every heartbeat needs them.
 #[derive(Debug, Default)]
 pub(crate) struct Successors(Mutex<(Ring, Ring)>);
 

@@ -40,6 +40,7 @@ async fn check_keys(node: &TestNode) {
     assert_eq!((absent.status, absent.header("content-type")), (404, Some("application/problem+json")));
 }
 
+/// Checks listing keys through the HTTP API.
 async fn check_listings(node: &TestNode) {
     for key in ["l/1", "l/2", "l/3"] {
         assert_eq!(node.request(&format!("PUT /v1/kv/{key}"), "", key.as_bytes()).await.status, 200);

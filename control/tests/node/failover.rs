@@ -40,6 +40,7 @@ async fn start_three_voters() -> (Vec<TestNode>, NodeId) {
     (nodes, leader["leader"].as_str().unwrap().parse().unwrap())
 }
 
+/// Counts the Raft voters in a cluster status response.
 fn voter_count(status: &Value) -> usize {
     let voters = status["members"].as_array().unwrap().iter().filter(|member| member["role"] == "voter");
     voters.count()

@@ -61,6 +61,7 @@ pub(crate) async fn start_with_limit(
     TestNode { control, uri, dir }
 }
 
+/// Starts a control node with its files in `dir`. `auth` is its credential name and secret.
 async fn start_in(
     dir: &Path,
     name: &str,
@@ -106,6 +107,7 @@ async fn start_in(
     ControlNode::start(options).await.unwrap()
 }
 
+/// An HTTP response from a test node's API.
 pub(crate) struct Response {
     pub(crate) status: u16,
     /// The status line and the headers.

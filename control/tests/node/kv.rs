@@ -145,6 +145,7 @@ async fn check_gaps(node: &TestNode) {
     }
 }
 
+/// Checks conditional key-value requests.
 async fn check_conditions(node: &TestNode) {
     let revision = put(node, "c", b"x").await;
     let stale = node.request("DELETE /v1/kv/c", &format!("if-match: {}\r\n", revision - 1), b"").await;
@@ -216,6 +217,7 @@ async fn check_leases(node: &TestNode) {
 }
 
 async fn check_idempotent_retries(node: &TestNode) {
+    /// An HTTP header line with a fixed request id, which makes repeated requests count as retries.
     const ID: &str = "x-longshore-request-id: 7ZZZZZZZZZ0000000000000001\r\n";
     let since = async || {
         let index = node.request("GET /livez", "", b"").await;

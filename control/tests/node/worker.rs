@@ -39,11 +39,13 @@ struct WorkerState {
     archives: Vec<Digest>,
     /// How many start commands the worker has received.
     starts: usize,
+    /// The node state that the owner has last commanded: ready, standby or drained.
     desired: DesiredNodeState,
 }
 
 /// A control node's response to an attach request.
 pub(crate) enum AttachOutcome {
+    /// The control node owns the worker and has accepted it.
     Accepted(Box<Accepted>),
     /// The worker must attach to this other control node, which is its owner.
     Elsewhere(NodeId),
@@ -53,6 +55,7 @@ pub(crate) enum AttachOutcome {
 
 /// A worker's accepted attachment to its owner.
 pub(crate) struct Attachment {
+    /// The owner's response to the attach request.
     pub(crate) accepted: Box<Accepted>,
     pub(crate) session: Session,
     /// The session that carries the tunnel, if the owner is reached through one.
@@ -110,6 +113,7 @@ impl TestWorker {
         self.state.lock().unwrap().starts
     }
 
+    /// Returns the report of the worker's current state, tasks and archives.
     pub(crate) fn report(&self) -> Report {
         let current = self.state.lock().unwrap();
         let state = match current.desired {

@@ -25,6 +25,7 @@ pub(crate) struct Replication {
     blobs: Blobs,
     group: Group,
     peers: Peers,
+    /// Wakes the loop that fetches missing archives from other control nodes.
     fetch_requested: Notify,
 }
 
@@ -99,7 +100,7 @@ impl Replication {
             return stream.reset(failure);
         }
         if let Err(error) = stream.shutdown().await {
-            tracing::debug!(%digest, %error, "sender disconnected before the archive was confirmed");
+            tracing::debug!(%digest, %error, "failed to acknowledge a replicated archive: the sending control node disconnected");
         }
     }
 
@@ -120,6 +121,7 @@ impl Replication {
         tokio::join!(self.fetch_loop(), self.gc_loop());
     }
 
+    /// Repeatedly fetches the archives that apps reference and this node lacks.
     async fn fetch_loop(&self) {
         loop {
             let _ = timeout(CHECK_INTERVAL, self.fetch_requested.notified()).await;

@@ -34,7 +34,9 @@ pub(crate) async fn push_file(path: &Path, mut stream: Stream) -> Result<(), Fai
     match timeout(CONFIRM_TIMEOUT, stream.read_u8()).await {
         Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
         Ok(Err(error)) => Err(transfer_failure(&error)),
-        Ok(Ok(_)) => Err(Failure::unknown(Code::Internal, "the receiver sent an unexpected response")),
+        Ok(Ok(_)) => {
+            Err(Failure::unknown(Code::Internal, "archive transfer failed: the receiver sent an unexpected response"))
+        }
         Err(_) => Err(Failure::unknown(Code::Timeout, "timed out waiting for the receiver to store the archive")),
     }
 }
@@ -99,13 +101,13 @@ async fn compress(block: BytesMut) -> io::Result<Bytes> {
 async fn with_write_timeout(write: impl Future<Output = io::Result<()>>) -> Result<(), Failure> {
     match timeout(WRITE_TIMEOUT, write).await {
         Ok(result) => result.map_err(|error| transfer_failure(&error)),
-        Err(_) => Err(Failure::new(Code::Timeout, "timed out: the receiver has stopped reading")),
+        Err(_) => Err(Failure::new(Code::Timeout, "file transfer timed out: the receiver has stopped reading")),
     }
 }
 
 fn transfer_failure(error: &io::Error) -> Failure {
     match stream_failure(error) {
         Some(failure) => failure.clone(),
-        None => Failure::unknown(Code::Unavailable, format!("the transfer was interrupted: {error}")),
+        None => Failure::unknown(Code::Unavailable, format!("the file transfer was interrupted: {error}")),
     }
 }

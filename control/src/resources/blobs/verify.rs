@@ -22,6 +22,7 @@ type FileStamp = (u64, u64, i64, i64);
 /// The archives that recently passed verification.
 #[derive(Debug, Default)]
 pub(super) struct VerifyCache {
+    /// Each archive's file metadata at its last successful verification, and the time of that verification.
     stamps: Mutex<HashMap<Digest, (FileStamp, Instant)>>,
     /// Serializes hashing, because a thousand workers may request the same archive at once.
     hash_lock: tokio::sync::Mutex<()>,

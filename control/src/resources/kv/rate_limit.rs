@@ -29,7 +29,7 @@ impl WriteRateLimit {
             return Ok(());
         }
         let message = format!(
-            "an operator has limited writes to {limit} per second for the whole cluster; try again later, or see `longshore cluster write-limit`"
+            "write rate limit exceeded: the cluster allows {limit} key-value writes per second; try again later, or see `longshore cluster write-limit`"
         );
         Err(Failure::new(Code::Busy, message))
     }

@@ -30,6 +30,7 @@ pub(crate) enum WatchUpdate {
 #[derive(Debug)]
 pub(crate) struct Watch {
     group: Group,
+    /// Notifies the watch when the replicated state may have new changes.
     changed: watch::Receiver<u64>,
     prefix: String,
     /// The last revision that was reported to the reader.
@@ -144,6 +145,8 @@ mod tests {
     use longshore_wire::kv::KvRequest;
     use longshore_wire::{ClusterId, RequestId};
 
+    /// Returns a state with `changes` key writes of `value_bytes` each, alternating between the prefixes `odd/` and
+    /// `even/`.
     fn state_with_changes(changes: u64, value_bytes: usize) -> State {
         let mut state = State::default();
         let init_cluster =

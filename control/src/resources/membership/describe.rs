@@ -50,6 +50,7 @@ pub(super) fn change(kind: &EventKind) -> MembershipEvent {
     }
 }
 
+/// Returns the API's full description of a node, or only its id if `view` is `None`.
 fn member_ref(id: NodeId, view: Option<&NodeView>) -> MemberRef {
     view.map_or_else(|| MemberRef::Id { id: id.to_string() }, |view| MemberRef::Known(to_api_member(view)))
 }

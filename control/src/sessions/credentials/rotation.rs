@@ -18,6 +18,7 @@ const OLD_SESSION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) struct RetiredSecret {
     /// The number of the retired secret within its credential.
     pub(crate) secret: u32,
+    /// The nodes that still used the secret when it was retired.
     pub(crate) nodes: Vec<NodeId>,
     /// The number of sessions that are closed as a result.
     pub(crate) sessions: u64,
@@ -51,7 +52,7 @@ impl CredentialUsage {
             let old_names =
                 if old_nodes.is_empty() { "none".to_owned() } else { format_node_names(&state, &old_nodes) };
             let message = format!(
-                "credential '{name}' is being rotated already. Nodes that have proven the new secret: {new_count}. Still using the old one: {old_count} ({old_names}). Retire the old one with `longshore credential rotate {name} --finish`"
+                "credential '{name}' is being rotated already. Nodes that have authenticated with the new secret: {new_count}. Still using the old one: {old_count} ({old_names}). Retire the old one with `longshore credential rotate {name} --finish`"
             );
             return Err(Failure::new(Code::Conflict, message));
         }
@@ -81,7 +82,7 @@ impl CredentialUsage {
             .count();
         if policy == InUsePolicy::Reject && waiting > 0 {
             let message = format!(
-                "nothing was changed: workers of credential '{name}' wait for `longshore node admit` ({waiting}), and could be locked out. Admit them first, or use --force (force=true)"
+                "nothing was changed: {waiting} worker(s) of credential '{name}' are waiting for `longshore node admit` and could be locked out. Admit them first, or use --force (force=true)"
             );
             return Err(Failure::new(Code::Conflict, message));
         }

@@ -71,7 +71,7 @@ impl CredentialUsage {
             match result {
                 Ok(node_report) => report.add(node, node_report),
                 Err(failure) => {
-                    tracing::debug!(%node, %failure, "a control node did not report its credentials")
+                    tracing::debug!(%node, %failure, "failed to get credential usage from a control node")
                 }
             }
         }
@@ -134,6 +134,7 @@ impl UsageReport {
         }
     }
 
+    /// Returns the usage of the credential's secret with this number, if any control node has reported it.
     fn get(&self, credential: &str, secret: u32) -> Option<&CredentialUse> {
         self.uses.get(&(credential.to_owned(), secret))
     }

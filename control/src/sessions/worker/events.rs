@@ -29,7 +29,9 @@ const MAX_KIND_BYTES: usize = 64;
 /// The limits shared by all tasks that read the membership.
 #[derive(Debug)]
 pub(super) struct MemberReaders {
+    /// Limits the number of tasks that concurrently read the membership.
     reader_permits: Arc<Semaphore>,
+    /// Limits the total bytes of membership pages in flight, with one permit per byte.
     byte_permits: Semaphore,
 }
 

@@ -60,8 +60,12 @@ impl WorkerSession {
 
     /// Applies a delta to an earlier report, and passes the result to the proxy.
     fn report_changes(&self, changes: ReportChanges) -> Result<Bytes, Failure> {
-        let unknown_base =
-            || Failure::new(Code::Conflict, "these changes are not based on the last report; send a full report");
+        let unknown_base = || {
+            Failure::new(
+                Code::Conflict,
+                "the incremental report is not based on the worker's last report; send a full report",
+            )
+        };
         let base = self.attached_connection()?.base_report(&changes).ok_or_else(unknown_base)?;
         self.report(changes.apply(base))
     }
@@ -113,6 +117,7 @@ impl WorkerSession {
         (last.number != known_number).then(|| last.clone())
     }
 
+    /// Returns the short ids of other workers that have the same name as this one.
     fn workers_with_same_name(&self) -> Vec<ShortId> {
         let state = self.context.attacher.group.state();
         let same_name = state.node(self.peer.node).into_iter().flat_map(|node| state.workers_with_same_name(node));

@@ -20,10 +20,12 @@ const MAX_TEXT_BYTES: usize = 16 * 1024;
 pub(super) struct OutcomeRecorder {
     group: Group,
     caller: String,
+    /// The kind of the request's audit event, such as `exec`.
     kind: String,
     /// Links the record of the outcomes to the record of the request.
     action_id: String,
     worker_count: usize,
+    /// The number of workers that have not responded yet.
     pending_count: usize,
     /// The workers that have not confirmed success. A worker's outcome is `Unknown` until it responds.
     not_done: BTreeMap<NodeId, Outcome>,
@@ -49,7 +51,7 @@ pub(super) fn record_start(group: &Group, request: &FanOutRequest) -> Option<Out
             DataRequest::Remove(filter) => data_event("remove", filter),
             DataRequest::Restore { filter, .. } => data_event("restore", filter),
         },
-        other => NewEvent::action("request", format!("called the service {other}")),
+        other => NewEvent::action("request", format!("sent a request to the worker handler {other}")),
     };
     let kind = event.kind().to_owned();
     let action_id = Ulid::generate().to_string();
@@ -87,10 +89,11 @@ fn exec_event(ExecRequest { mut command, input }: ExecRequest) -> NewEvent {
     event.with("command", command).with("truncated", truncated.then_some(true)).with("input", input.map(|_| true))
 }
 
-/// Returns `None` for a request without content, which only checks the path.
+/// Builds the audit event for writing a file to workers. Returns `None` for a request without content, which only
+/// checks the path.
 fn file_event(FileWrite { path, name, size, mode, owner, content, .. }: FileWrite) -> Option<NewEvent> {
     let [path, name] = [path, name].map(|text| shorten(text, MAX_TEXT_BYTES));
-    let event = NewEvent::action("file.send", format!("asked to write {name} to {path}"));
+    let event = NewEvent::action("file.send", format!("requested an upload of {name} to {path}"));
     let event = event.with("path", path).with("name", name).with("size", size).with("sha256", content?.digest);
     Some(event.with("mode", format!("{mode:o}")).with("owner", owner.map(|owner| shorten(owner, MAX_TEXT_BYTES))))
 }
@@ -98,7 +101,7 @@ fn file_event(FileWrite { path, name, size, mode, owner, content, .. }: FileWrit
 fn data_event(verb: &str, DataFilter { instance, app, copy }: DataFilter) -> NewEvent {
     let instance = shorten(instance, MAX_TEXT_BYTES);
     let app = app.map(|app| shorten(app, MAX_TEXT_BYTES));
-    let event = NewEvent::action(&format!("data.{verb}"), format!("asked to {verb} the data of {instance}"));
+    let event = NewEvent::action(&format!("data.{verb}"), format!("sent a request to {verb} the data of {instance}"));
     event.with("instance", instance).with("app", app).with("copy", copy)
 }
 
@@ -115,6 +118,7 @@ impl OutcomeRecorder {
         self.pending_count = self.pending_count.saturating_sub(1);
     }
 
+    /// Writes the audit event that summarizes the workers' outcomes.
     fn record(&self) {
         let state = self.group.state();
         let [not_done, unknown] = [Outcome::NotDone, Outcome::Unknown].map(|selected| {

@@ -20,6 +20,7 @@ use ulid::Ulid;
 
 /// The worker enforces the timeout itself. Its response gets this much additional time.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(2);
+/// The delay before a request that was rejected as busy is sent again.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The delay between polls while a worker is disconnected during a long job.
 const DISCONNECTED_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -37,6 +38,7 @@ pub(super) struct FanOutContext {
     pub(super) timeout: Duration,
     /// How long a worker may be disconnected after its job has started.
     pub(super) disconnect_timeout: Duration,
+    /// The fan-out's share of the memory budget, which is released on drop.
     pub(super) _memory: Account,
 }
 
@@ -140,7 +142,7 @@ impl JobPoller {
             // The request may have arrived, with only its response lost.
             match self.poll_part(0, boot).await {
                 Ok(ResponsePart::NeverReceived) => {
-                    tracing::debug!(worker = %self.worker, "a request was lost; sending it again")
+                    tracing::debug!(worker = %self.worker, "a request to a worker was lost in transit; retrying")
                 }
                 Ok(ResponsePart::Forgotten) | Err(_) => return Err(failure),
                 part => return part,
@@ -207,7 +209,7 @@ fn map_unknown_handler(failure: Failure) -> Failure {
     if legacy::is_unknown_service(&failure) {
         return Failure::new(
             Code::Unsupported,
-            "upgrade this worker: it runs an older release that lacks this feature",
+            "upgrade this worker: it runs an older release that does not support this request",
         );
     }
     failure

@@ -166,6 +166,7 @@ impl LogSource {
         taken
     }
 
+    /// Wraps `content` in a log item that names this source's task and worker.
     fn item(&self, content: LogContent) -> LogItem {
         LogItem { origin: Arc::clone(&self.origin), content }
     }

@@ -52,20 +52,22 @@ enum Job {
     ReportTasks,
     /// Proposes the reason why a task cannot be started on the worker.
     ReportProblem,
-    /// Notifies the worker whether this node is cut off.
+    /// Notifies the worker whether this control node has lost contact with the Raft leader.
     NotifyCutOff,
     /// Sends the worker the labels that operators have set on it.
     SendLabels,
 }
 
-/// The state of the last attempt to run a job.
+/// The retry state of one of the proxy's background jobs.
 #[derive(Debug)]
 struct Attempt {
     is_running: bool,
     /// The earliest time for the next attempt.
     next_at: Instant,
+    /// The number of failed attempts, which determines the backoff.
     failures: u32,
-    /// The number of archive transfers that were wasted. See [`archive::is_costly`].
+    /// The number of archive transfers that were wasted because the worker rejected the archive. See
+    /// `archive::is_costly_to_retry`.
     resends: u32,
     last_error: Option<String>,
 }
@@ -305,6 +307,7 @@ impl Actor {
         }
     }
 
+    /// Returns the retry state of the job that executes this reconciliation step, if it has been attempted.
     fn attempt(&self, step: StepKey) -> Option<&Attempt> {
         self.attempts.get(&Job::Step(step))
     }
@@ -382,7 +385,7 @@ impl Actor {
             }
             Ok(()) => drop(self.attempts.remove(&job)),
             Err(failure) => {
-                tracing::info!(%worker, ?job, code = %failure.code, %failure, "a job for a worker failed; will retry");
+                tracing::info!(%worker, ?job, code = %failure.code, %failure, "a reconciliation job for a worker failed; will retry");
                 let is_costly = matches!(job, Job::Step(StepKey::Push(_))) && archive::is_costly_to_retry(&failure);
                 let (base_delay, max_delay) = if is_costly { RESEND_BACKOFF } else { RETRY_BACKOFF };
                 let exponent = if is_costly { attempt.resends } else { attempt.failures };
@@ -418,6 +421,7 @@ struct StepRunner {
     proxies: Proxies,
     connection: Arc<WorkerConnection>,
     session: Session,
+    /// The epoch of this node's ownership of the worker, which is sent with each command.
     epoch: Epoch,
 }
 

@@ -37,12 +37,16 @@ pub(crate) struct AttachedSession {
 pub(crate) struct WorkerConnection {
     worker: NodeId,
     state: Mutex<ConnectionState>,
+    /// Wakes the worker's proxy so that it reconciles again.
     changed: Notify,
 }
 
+/// The mutable part of a worker's connection state: its current session, last report and timestamps.
 #[derive(Debug)]
 struct ConnectionState {
+    /// The worker's current session; `None` while it is disconnected.
     attached: Option<AttachedSession>,
+    /// The worker's last report of its state, tasks and archives.
     report: Option<Report>,
     /// Whether `report` is newer than the attach and the last start command.
     has_reported: bool,
@@ -56,9 +60,10 @@ struct ConnectionState {
     last_received_at: Instant,
     /// Whether the worker has ever attached to this connection.
     was_attached: bool,
-    /// The clone alarm, and when the clone last tried to attach.
+    /// Set when a second process (a clone) uses this worker's node id: the alarm, and when the clone last tried to
+    /// attach.
     clone: Option<(CloneAlarm, Instant)>,
-    /// When a clone replaced the connected process.
+    /// When a second process with the same node id (a clone) replaced the connected one.
     clone_attached_at: Option<Instant>,
     /// The worker's last summary of its machine.
     summary: Option<Arc<NodeSummary>>,
@@ -69,7 +74,9 @@ struct ConnectionState {
 /// A snapshot of a [`WorkerConnection`], for its proxy.
 #[derive(Debug, Clone)]
 pub(crate) struct ConnectionView {
+    /// The worker's current session; `None` while it is disconnected.
     pub(crate) attached: Option<AttachedSession>,
+    /// The worker's last report of its state, tasks and archives.
     pub(crate) report: Option<Report>,
     /// Whether the report is newer than the attach and the last start command. If not, it may omit a running task.
     pub(crate) has_reported: bool,
@@ -124,6 +131,7 @@ impl WorkerConnection {
         self.state().attached.clone().filter(|attached| !attached.session.is_closed())
     }
 
+    /// Returns a snapshot of the connection state.
     pub(crate) fn view(&self) -> ConnectionView {
         let mut state = self.state();
         state.clone.take_if(|(_, last_seen)| last_seen.elapsed() >= ALARM_TTL);
@@ -138,7 +146,8 @@ impl WorkerConnection {
         }
     }
 
-    /// Records that a clone has tried to attach. Returns whether the clone is new.
+    /// Records that a second process with this worker's node id (a clone) has tried to attach. Returns whether that
+    /// clone is new.
     pub(crate) fn raise_alarm(&self, alarm: CloneAlarm) -> bool {
         let previous = self.state().clone.replace((alarm.clone(), Instant::now()));
         self.wake_proxy();

@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 /// A lease request may overtake the report of a new task, or the commit that reopens a reconnected worker. It is held
 /// for up to this long to wait for them.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a delayed lease request checks whether the leases can be granted.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Proxies {

@@ -11,6 +11,7 @@ use std::collections::HashSet;
 /// What a worker should be doing, according to the replicated state.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct DesiredState {
+    /// Whether the worker should be ready, on standby or drained.
     pub(crate) state: DesiredNodeState,
     /// How long tasks may take to stop, in milliseconds. `None` means the default.
     pub(crate) grace_ms: Option<u64>,
@@ -55,8 +56,10 @@ pub(crate) enum Step {
 /// Identifies a step while it is in progress, so that it is not started twice.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum StepKey {
+    /// Delivers the archive with this digest to the worker.
     Push(Digest),
-    /// Includes the revision and update numbers, so that a newer start does not wait for an older one.
+    /// Starts a task. The pair is the specification's revision and update number, so that a newer start does not wait
+    /// for an older one.
     Start(TaskId, (u64, u64)),
     Stop(TaskId),
     SetState(DesiredNodeState),
@@ -73,6 +76,7 @@ impl Step {
         }
     }
 
+    /// Returns the identity under which this step is tracked while it is in progress.
     pub(crate) fn key(&self) -> StepKey {
         match self {
             Self::Push(digest) => StepKey::Push(*digest),
@@ -139,10 +143,12 @@ mod tests {
     use super::*;
     use longshore_wire::task::{NodeState, TaskState, TaskStatus};
 
+    /// Returns a task specification whose archive digest consists of the byte `digest`.
     fn spec(task: &str, revision: u64, digest: u8) -> TaskSpec {
         TaskSpec { revision, ..TaskSpec::empty(TaskId(task.to_owned()), Digest([digest; 32])) }
     }
 
+    /// Returns a worker report with these running tasks (id and revision) and archives (digest bytes).
     fn report(tasks: &[(&str, u64)], archives: &[u8]) -> Report {
         let status = |(task, revision): &(&str, u64)| TaskStatus {
             task: TaskId((*task).to_owned()),

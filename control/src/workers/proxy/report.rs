@@ -72,6 +72,7 @@ mod tests {
     use super::*;
     use longshore_wire::{Generation, NodeId, ShortId};
 
+    /// Returns a worker's node record with this state.
     fn record(state: NodeState) -> Node {
         Node {
             id: NodeId::default(),
@@ -103,6 +104,8 @@ mod tests {
         }
     }
 
+    /// Returns the view of a worker without a session. `report` is the state that it last reported, or `None` if it
+    /// never attached.
     fn disconnected(report: Option<NodeState>) -> ConnectionView {
         let report = report.map(|state| Report { state, tasks: vec![], archives: vec![] });
         let was_attached = report.is_some();

@@ -9,7 +9,8 @@ use longshore_wire::{Code, Failure, encode};
 /// The secrets that accompany a start command.
 #[derive(Default)]
 pub(super) struct SealedSecrets {
-    /// For [`OwnerCommand::secrets`](longshore_wire::worker::OwnerCommand::secrets).
+    /// The secret values, encrypted for the worker's session, as sent in
+    /// [`OwnerCommand::secrets`](longshore_wire::worker::OwnerCommand::secrets).
     pub(super) sealed: Vec<u8>,
     /// The name of a secret whose key is missing. The command is sent anyway, because the worker may have a cached
     /// copy.
