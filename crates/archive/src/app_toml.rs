@@ -22,6 +22,7 @@ use toml::Spanned;
 
 pub(crate) const APP_TOML: &str = "app.toml";
 
+/// Advice that is appended to errors about a missing or empty `entry`.
 const ENTRY_HINT: &str = "for example, use entry = [\"./run.sh\"]";
 
 /// The validated content of `app.toml`.
@@ -34,6 +35,7 @@ pub(crate) struct AppToml {
     /// The files and directories to pack; empty for all.
     pub(crate) include: Vec<String>,
     pub(crate) flows: BTreeMap<String, Flow>,
+    /// The named requests that the app handles, from the `[requests.NAME]` tables.
     pub(crate) requests: BTreeMap<String, RequestEntry>,
 }
 
@@ -68,15 +70,20 @@ struct RawRequest {
 struct RawFlow {
     entry: Option<Spanned<Vec<String>>>,
     image: Option<Spanned<String>>,
+    /// The names of the secrets that the flow's tasks receive.
     #[serde(default)]
     secrets: Vec<Spanned<String>>,
+    /// The name of the secret that holds the container registry's login.
     registry_login: Option<Spanned<String>>,
+    /// The user that the flow's tasks run as.
     user: Option<Spanned<String>>,
+    /// When a started task counts as ready: `"socket"`, or a duration.
     ready: Option<Spanned<String>>,
     health: Option<supervision::RawHealth>,
     schedule: Option<supervision::RawSchedule>,
     #[serde(default)]
     args: toml::Table,
+    /// The arguments that have no default and must be given.
     #[serde(default)]
     required: RawRequired,
     #[serde(default)]
@@ -87,10 +94,13 @@ struct RawFlow {
     stop: RawStop,
     #[serde(default)]
     env: templates::RawTable,
+    /// The template path of each file to render, by file name.
     #[serde(default)]
     files: templates::RawTable,
+    /// The policy for the task's data directory.
     #[serde(default)]
     data: DataPolicy,
+    /// The topics that the flow's tasks may access.
     #[serde(default)]
     topics: Vec<Spanned<String>>,
 }
@@ -215,7 +225,7 @@ impl Source<'_> {
         let name = raw.get_ref();
         match [EXEC, DOCKER, TROY].into_iter().find(|known| strsim::osa_distance(name, known) == 1) {
             Some(suggestion) => {
-                Err(self.error_at(raw.span().start, format!("unknown value '{name}'; did you mean '{suggestion}'?")))
+                Err(self.error_at(raw.span().start, format!("unknown runtime '{name}'; did you mean '{suggestion}'?")))
             }
             None => Ok(raw.into_inner()),
         }
@@ -225,7 +235,7 @@ impl Source<'_> {
     fn entry(&self, raw: Option<Spanned<Vec<String>>>) -> Result<Vec<String>, ArchiveError> {
         match raw {
             Some(entry) if entry.get_ref().is_empty() => {
-                Err(self.error_at(entry.span().start, format!("must not be empty; {ENTRY_HINT}")))
+                Err(self.error_at(entry.span().start, format!("the command must not be empty; {ENTRY_HINT}")))
             }
             entry => Ok(entry.map(Spanned::into_inner).unwrap_or_default()),
         }
@@ -273,7 +283,7 @@ impl Source<'_> {
                 return Err(self.error_at(offset, reason.to_owned()));
             }
             (EXEC, Some(image), _) => {
-                return Err(self.error_at(image.span().start, "an image needs runtime = \"docker\"".to_owned()));
+                return Err(self.error_at(image.span().start, "`image` needs runtime = \"docker\"".to_owned()));
             }
             (EXEC, None, None) => return Err(self.error_at(offset, format!("entry is missing; {ENTRY_HINT}"))),
             _ => {}
@@ -336,9 +346,9 @@ pub fn toml_to_json(value: toml::Value) -> Result<Value, String> {
     Ok(match value {
         toml::Value::String(text) => Value::String(text),
         toml::Value::Integer(number) => Value::from(number),
-        toml::Value::Float(number) => {
-            serde_json::Number::from_f64(number).map(Value::Number).ok_or("JSON cannot represent this number")?
-        }
+        toml::Value::Float(number) => serde_json::Number::from_f64(number)
+            .map(Value::Number)
+            .ok_or("NaN and infinity cannot be represented in JSON")?,
         toml::Value::Boolean(flag) => Value::Bool(flag),
         toml::Value::Datetime(time) => Value::String(time.to_string()),
         toml::Value::Array(items) => Value::Array(items.into_iter().map(toml_to_json).collect::<Result<_, _>>()?),

@@ -27,6 +27,7 @@ impl<T> Hashing<T> {
         (Digest(self.hash.finalize().into()), self.count)
     }
 
+    /// Adds `bytes` to the hash and the byte count.
     fn update(&mut self, bytes: &[u8]) {
         self.hash.update(bytes);
         self.count += bytes.len() as u64;

@@ -16,11 +16,11 @@ pub enum ArchiveError {
     },
     /// The file is of another type, which the string describes.
     #[error(
-        "the file is not an archive of an app: it is {0}; pass the app's directory, or a file from `longshore app pack`"
+        "the file is not an archive created by Longshore: it is {0}; pass the app's directory, or a file from `longshore app pack`"
     )]
     NotAnArchive(&'static str),
     /// A file of an unpacked archive differs from the manifest.
-    #[error("'{0}' is corrupt or missing")]
+    #[error("file '{0}' is corrupt or missing in the unpacked archive")]
     CorruptFile(String),
     /// The bytes are not a tar archive.
     #[error("the file is not a tar archive, or is corrupt: {0}")]

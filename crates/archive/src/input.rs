@@ -12,6 +12,7 @@ const BLOCK_BYTES: usize = 512;
 
 /// A reader that hashes an archive, enforces its size limit, and treats EOF as truncation.
 pub(crate) struct CheckedReader<R> {
+    /// The archive stream, which is hashed as it is read.
     reader: Hashing<BufReader<R>>,
     /// The maximum archive size in bytes.
     limit: u64,

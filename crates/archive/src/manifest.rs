@@ -58,7 +58,7 @@ pub(crate) fn parse(json: &[u8], limits: &Limits) -> Result<Manifest, ArchiveErr
     }
     check(&manifest, limits)?;
     if manifest.sha256 != index_digest(&manifest.files) {
-        return Err(invalid("sha256 does not match the file list".to_owned()));
+        return Err(invalid("the manifest's sha256 does not match its file list".to_owned()));
     }
     Ok(manifest)
 }

@@ -13,6 +13,7 @@ use tar::{Archive, Entry, EntryType, Header};
 pub struct Limits {
     /// Maximum size of the whole archive.
     pub max_bytes: u64,
+    /// Maximum number of files in the archive.
     pub max_files: u64,
     /// Maximum size of a single file.
     pub max_file_bytes: u64,
@@ -149,6 +150,7 @@ impl LongNames {
     }
 }
 
+/// Parses and validates the `app.json` entry. Returns the manifest and its raw bytes.
 fn read_manifest(mut entry: Entry<'_, impl Read>, limits: &Limits) -> Result<(Manifest, Vec<u8>), ArchiveError> {
     let (path, size) = check_regular_file(entry.header(), &entry.header().path_bytes())?;
     if path != MANIFEST_NAME {

@@ -51,6 +51,7 @@ pub struct Templates<'a> {
 /// The values available to templates. Does not implement `Debug`, because it contains secrets.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Inputs {
+    /// The worker that runs the task.
     pub node: Node,
     /// The worker's labels.
     pub labels: Labels,
@@ -67,6 +68,7 @@ pub struct Inputs {
 pub struct Node {
     pub name: String,
     pub id: String,
+    /// The worker's short numeric id within the cluster.
     pub short_id: u32,
     /// The actual CPU architecture, which labels cannot override.
     pub arch: String,
@@ -107,9 +109,13 @@ pub struct TemplateError(String);
 /// A single template and where it is used.
 #[derive(Debug, Clone, Copy)]
 enum Template<'a> {
+    /// The first word of the flow's `entry`.
     Executable(&'a str),
+    /// A template in the flow's health check.
     Probe(&'a str),
+    /// An environment variable and the template text of its value.
     Variable { name: &'a str, source: &'a str },
+    /// A file to render and the path of its template in the app.
     File { name: &'a str, path: &'a str },
 }
 
@@ -173,6 +179,7 @@ impl<'a> Templates<'a> {
         Ok(rendered)
     }
 
+    /// Iterates over all templates of the flow: executable, health check, environment variables and files.
     fn iter(&self) -> impl Iterator<Item = Template<'a>> {
         let executable = self.executable.filter(|source| is_template(source) && !self.dir.join(source).is_file());
         let env = self.env.iter().map(|(name, source)| Template::Variable { name, source });

@@ -13,6 +13,7 @@ use std::process::{Command, Stdio};
 /// The name of the runtime that runs Troy flows.
 pub(crate) const TROY: &str = "troy";
 pub(crate) const MAIN_TROY: &str = "main.troy";
+/// The name of the executable that parses and runs Troy flows.
 const FLOW_BINARY: &str = "longshore-flow";
 
 /// Source text by archive path: modules from outside the app's directory, and the app's own sources with BOM and CRLF
@@ -37,7 +38,7 @@ pub(crate) fn add_flows(dir: &Path, app: &mut AppToml) -> Result<Libraries, Arch
     let Description { flows, libraries, mut topics } = describe(&file).map_err(failed)?;
     for (name, flow) in &app.flows {
         if !flows.contains_key(name) {
-            return Err(failed(format!("the file has no flow '{name}', but {APP_TOML} configures one")));
+            return Err(failed(format!("flow '{name}' is configured in {APP_TOML}, but not defined in the Troy file")));
         }
         if !flow.settings.entry.is_empty()
             || !flow.args.is_empty()

@@ -79,6 +79,7 @@ struct StagingDir(PathBuf);
 impl StagingDir {
     fn create(parent: &Path, name: &str) -> Result<Self, ArchiveError> {
         // Makes the name unique among concurrent calls in this process.
+        /// A counter that makes the names of this process's staging directories unique.
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         let number = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let path = parent.join(format!(".{name}.{}-{number}", std::process::id()));

@@ -11,7 +11,9 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use tar::{EntryType, Header};
 
+/// The content of the executable in the test archives.
 const SCRIPT: &[u8] = b"#!/bin/sh\necho hello\n";
+/// The content of the data file in the test archives.
 const DATA: &[u8] = b"some data";
 
 fn digest(bytes: &[u8]) -> Digest {
@@ -430,6 +432,7 @@ fn rejects_missing_or_non_executable_entry() {
 
 #[test]
 fn read_error_leaves_no_files() {
+    /// A reader that returns an I/O error when the inner reader reaches EOF.
     struct FailAtEof<R>(R);
     impl<R: Read> Read for FailAtEof<R> {
         fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {

@@ -34,6 +34,7 @@ fn pack_to_vec(dir: &Path) -> Result<(PackReport, Vec<u8>), ArchiveError> {
     pack(dir, &PackOptions::default(), &mut bytes).map(|report| (report, bytes))
 }
 
+/// Returns a file's permission bits.
 fn mode(path: &Path) -> u32 {
     path.metadata().unwrap().permissions().mode() & 0o7777
 }

@@ -74,6 +74,7 @@ pub(crate) fn suggestion(unknown: &str, known: &[&str]) -> String {
 mod tests {
     use super::*;
 
+    /// A sample TOML schema that produces serde error messages for the test.
     #[derive(Debug, serde::Deserialize)]
     #[serde(deny_unknown_fields)]
     #[expect(dead_code, reason = "only parse errors are tested")]
@@ -82,6 +83,7 @@ mod tests {
         policy: Option<Policy>,
     }
 
+    /// A sample enum that produces serde's error for an unknown variant.
     #[derive(Debug, serde::Deserialize)]
     #[serde(rename_all = "snake_case")]
     enum Policy {

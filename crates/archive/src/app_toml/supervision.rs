@@ -10,17 +10,21 @@ use toml::Spanned;
 
 const DEFAULT_HEALTH_INTERVAL_MS: u64 = 10_000;
 const DEFAULT_HEALTH_TIMEOUT_MS: u64 = 2000;
+/// The default number of consecutive failed health checks after which a task is unhealthy.
 const DEFAULT_FAILURE_THRESHOLD: u32 = 3;
 
 /// A flow's `health` table, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(super) struct RawHealth {
+    /// The URL of an HTTP check.
     http: Option<Spanned<String>>,
+    /// The `HOST:PORT` of a TCP check.
     tcp: Option<Spanned<String>>,
     command: Option<Spanned<Vec<String>>>,
     interval: Option<Spanned<String>>,
     timeout: Option<Spanned<String>>,
+    /// The number of consecutive failed checks after which the task is unhealthy.
     failures: Option<Spanned<i64>>,
     start_timeout: Option<Spanned<String>>,
 }
@@ -102,6 +106,7 @@ mod tests {
     use super::*;
     use longshore_wire::app::Flow;
 
+    /// Parses an `app.toml` whose `[flows.main]` table has these extra lines, and returns that flow.
     fn flow(lines: &str) -> Result<Flow, String> {
         let app = crate::app_toml::parse("app.toml".as_ref(), &format!("[flows.main]\nentry = ['x']\n{lines}\n"));
         app.map(|app| app.flows["main"].clone()).map_err(|error| error.to_string())

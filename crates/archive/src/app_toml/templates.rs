@@ -8,6 +8,7 @@ use toml::{Spanned, Value};
 
 /// A flow's `env` or `files` table, before validation.
 pub(super) type RawTable = BTreeMap<Spanned<String>, Value>;
+/// A flow's validated `env` or `files` table.
 type Table = BTreeMap<String, String>;
 
 impl Source<'_> {
@@ -17,7 +18,7 @@ impl Source<'_> {
             Value::String(text) => Ok(text),
             Value::Integer(number) => Ok(number.to_string()),
             Value::Boolean(flag) => Ok(flag.to_string()),
-            _ => Err("expected a quoted string"),
+            _ => Err("invalid environment variable value: expected a quoted string"),
         })
     }
 

@@ -15,6 +15,7 @@ use std::path::{Component, Path};
 const MAX_WARNINGS_PER_KIND: usize = 10;
 /// The number of bytes of a `#!` line that Linux reads.
 const MAX_SHEBANG_BYTES: u64 = 256;
+/// File names that commonly hold credentials. Packing such a file produces a warning.
 const SECRET_FILE_NAMES: [&str; 6] = [".envrc", ".netrc", ".pgpass", "id_rsa", "id_ecdsa", "id_ed25519"];
 /// File name suffixes that mark a `.env` file as a sample without real secrets.
 const TEMPLATE_SUFFIXES: [&str; 4] = [".example", ".sample", ".template", ".dist"];
@@ -61,7 +62,10 @@ fn excluded_file_warnings(selection: &Selection) -> Vec<String> {
     let outside =
         selection.include.iter().filter(|path| !path.components().all(|part| matches!(part, Component::Normal(_))));
     let outside = outside.map(|path| {
-        format!("'{}' is not packed: `include` takes relative paths below the app's directory", path.display())
+        format!(
+            "'{}' is not packed: paths in `include` must be relative and inside the app's directory",
+            path.display()
+        )
     });
     reserved.chain(outside).collect()
 }

@@ -8,7 +8,7 @@ use minijinja::Value;
 use minijinja::value::Serde;
 use std::collections::BTreeMap;
 
-/// Maximum number of variables of a flow, and likewise of files.
+/// Maximum number of entries in a flow's `env` table, and likewise in its `files` table.
 const MAX_ENTRIES: usize = 256;
 /// The values of `arch` on Linux.
 const ARCHITECTURES: [&str; 10] =
@@ -18,11 +18,13 @@ pub(crate) fn check_variable_name(name: &str) -> Result<(), String> {
     let is_word = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
     if !is_word || !name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_') || name.len() > 128 {
         return Err(
-            "a variable's name must be up to 128 characters A-Z a-z 0-9 _ . - and start with a letter or _".into()
+            "invalid name in `env`: a variable's name must be up to 128 characters A-Z a-z 0-9 _ . - and start with a letter or _".into()
         );
     }
     if name.starts_with("LONGSHORE_") {
-        return Err("variables that begin with LONGSHORE_ are reserved for the worker; choose another name".into());
+        return Err(
+            "environment variables that begin with LONGSHORE_ are reserved for the worker; choose another name".into(),
+        );
     }
     Ok(())
 }
@@ -30,16 +32,21 @@ pub(crate) fn check_variable_name(name: &str) -> Result<(), String> {
 pub(crate) fn check_file_name(name: &str) -> Result<(), String> {
     path::check(name.as_bytes())
         .map(drop)
-        .map_err(|_| format!("{name:?} is not a relative path without . or .. components"))
+        .map_err(|_| format!("in `files`, {name:?} is not a relative path without . or .. components"))
 }
 
 /// Validates the `env` and `files` tables of a manifest or a start command, which need not originate from `app.toml`.
 pub(crate) fn check_names(env: &BTreeMap<String, String>, files: &BTreeMap<String, String>) -> Result<(), String> {
     if env.len().max(files.len()) > MAX_ENTRIES {
-        return Err(format!("a flow can have at most {MAX_ENTRIES} variables and {MAX_ENTRIES} files"));
+        return Err(format!(
+            "a flow can have at most {MAX_ENTRIES} variables in `env` and {MAX_ENTRIES} files in `files`"
+        ));
     }
     if env.values().map(String::len).sum::<usize>() > MAX_ENV_BYTES {
-        return Err(format!("the variables exceed {} KiB; use `files` for large values", MAX_ENV_BYTES >> 10));
+        return Err(format!(
+            "the total size of the environment variables in `env` exceeds {} KiB; use `files` for large values",
+            MAX_ENV_BYTES >> 10
+        ));
     }
     env.keys().try_for_each(|name| check_variable_name(name))?;
     files.keys().chain(files.values()).try_for_each(|name| check_file_name(name))?;

@@ -104,6 +104,7 @@ fn to_render_error(error: &Error) -> RenderError {
     RenderError { line: error.line(), reason }
 }
 
+/// Shortens a text to the maximum length that an error message may quote.
 fn truncate(text: &str) -> String {
     text.char_indices().nth(MAX_QUOTED_CHARS).map_or_else(|| text.to_owned(), |(end, _)| format!("{}…", &text[..end]))
 }
