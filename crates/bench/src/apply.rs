@@ -11,6 +11,7 @@ use std::fs;
 use std::time::Instant;
 
 const INSTANCES_PER_APP: u32 = 10;
+/// The number of instances in a `--quick` smoke test.
 const QUICK_INSTANCES: u32 = 3;
 /// The flow exits at once, so that idle processes do not load the machine.
 const MANIFEST: &str = "[flows.main]\nentry = [\"./run.sh\"]\nargs.site = \"\"\n";

@@ -29,6 +29,7 @@ use tokio::process::{Child, Command};
 /// The size of each benchmark request and response.
 pub(crate) const MESSAGE_BYTES: usize = 64;
 const BUFFER_BYTES: usize = 64 * 1024;
+/// How long to wait for a remote-end process to start listening.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the endpoint of a listener on this machine.
@@ -95,7 +96,7 @@ impl BareConnection {
         self.io.flush().await?;
         let mut reader = BufReader::with_capacity(4 * BUFFER_BYTES, &mut self.io).take(size);
         let received = tokio::io::copy_buf(&mut reader, &mut tokio::io::sink()).await?;
-        anyhow::ensure!(received == size, "the sender closed the connection");
+        anyhow::ensure!(received == size, "download incomplete: the sender closed the connection");
         Ok(start.elapsed())
     }
 }
@@ -106,7 +107,7 @@ async fn spawn_remote_end(
     transport: Transport,
     to: Option<SocketAddr>,
 ) -> anyhow::Result<(Child, SocketAddr)> {
-    let kind = kind.to_possible_value().context("the role has no command-line name")?;
+    let kind = kind.to_possible_value().context("the remote end's role has no command-line name")?;
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["other-end", kind.get_name(), transport.name()]).args(to.map(|to| to.to_string()));
     let mut process = command.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
@@ -135,7 +136,8 @@ pub(crate) async fn run_remote_end(args: &RemoteEnd) -> anyhow::Result<()> {
             forward(from, to).await
         }
         RemoteRole::Relay => {
-            let echo = connect(args.transport, args.to.context("a relay needs an address")?).await?;
+            let echo =
+                connect(args.transport, args.to.context("the relay role requires an address to forward to")?).await?;
             let ((from_client, to_client), (from_echo, to_echo)) = (tokio::io::split(io), tokio::io::split(echo));
             tokio::select! {
                 result = forward(from_client, to_echo) => result,

@@ -43,6 +43,7 @@ pub(crate) struct ListenAddresses {
     /// The network namespace to run in, if not the current one.
     pub(crate) namespace: Option<String>,
     pub(crate) api: SocketAddr,
+    /// The transport and address of each session listener.
     pub(crate) sessions: Vec<(Transport, SocketAddr)>,
 }
 
@@ -95,6 +96,7 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// Configures and starts a control node. The first one bootstraps the cluster.
     fn add_control(&mut self, addresses: ListenAddresses) -> anyhow::Result<()> {
         let name = control_name(self.control.len());
         let bootstraps = self.control.is_empty();
@@ -143,7 +145,7 @@ impl Cluster {
         self.workers.push(node);
         let ready = |node: &nodes::Node| node.name == name && is_ready_worker(node);
         let nodes = self.wait(nodes::LIST, |nodes| nodes.iter().any(ready)).await?;
-        Ok(nodes.into_iter().find(ready).context("the worker is not in the node list")?.id.parse()?)
+        Ok(nodes.into_iter().find(ready).context("the started worker is missing from the node list")?.id.parse()?)
     }
 
     /// Starts `count` workers at once, and waits until all are ready. They allow any `exec` command and accept files.
@@ -251,9 +253,9 @@ impl Cluster {
 
     /// Returns the index of the leader.
     pub(crate) async fn leader(&self) -> anyhow::Result<usize> {
-        let leader = self.api(0)?.call(cluster::STATUS, []).await?.leader_name.context("there is no leader")?;
+        let leader = self.api(0)?.call(cluster::STATUS, []).await?.leader_name.context("the cluster has no leader")?;
         let index = (0..self.control.len()).find(|index| leader == control_name(*index));
-        index.context("the leader has an unknown name")
+        index.context("the reported leader is not one of the benchmark's control nodes")
     }
 
     /// Polls a route until its response satisfies the predicate.

@@ -23,6 +23,7 @@ use std::time::Duration;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
+/// The number of simulated workers that share one `site` label.
 const WORKERS_PER_SITE: u32 = 20;
 /// The timeout of one WebDriver command.
 const BROWSER_TIMEOUT: Duration = Duration::from_secs(120);
@@ -101,7 +102,9 @@ async fn populate(cluster: &mut Cluster, count: u32) -> anyhow::Result<Fleet> {
 
 /// Chromium controlled by ChromeDriver. Both are killed on drop.
 struct Browser {
+    /// The ChromeDriver process.
     driver: Child,
+    /// The address at which ChromeDriver listens.
     address: SocketAddr,
     /// The URL path prefix of the WebDriver session.
     session_path: String,

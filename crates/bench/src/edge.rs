@@ -127,10 +127,13 @@ struct Run<'a> {
     net: &'a Net,
     /// The directory in which each task creates a marker file when it starts.
     marker_dir: &'a Path,
+    /// The number and duration of benchmark rounds.
     timing: Timing,
 }
 
 impl Run<'_> {
+    /// Runs all measurements on one scheduler. Memory and traffic are measured with tasks on `busy_workers`. Failover
+    /// is measured once for each of `leases`, in milliseconds (`None` for the default lease).
     async fn measure(
         &self,
         cluster: &mut impl Scheduler,

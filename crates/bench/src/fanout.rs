@@ -68,6 +68,7 @@ pub(crate) async fn fanout(args: &Fanout, timing: Timing, builds: &[Build]) -> a
     Ok(cases)
 }
 
+/// Benchmarks one build with `count` workers. Returns each round's values in the order of `CASES`.
 async fn measure(args: &Fanout, timing: Timing, build: &Build, count: u32) -> anyhow::Result<Vec<[f64; 8]>> {
     let mut cluster = Cluster::start(build, None, CONTROL_NODES, &[args.transport]).await?;
     let addresses =
@@ -93,6 +94,7 @@ async fn measure(args: &Fanout, timing: Timing, build: &Build, count: u32) -> an
     Ok(rounds)
 }
 
+/// Runs one round against `count` workers, and returns its values in the order of `CASES`.
 async fn run_round(cluster: &mut Cluster, fleet: &Fleet, count: u32) -> anyhow::Result<[f64; 8]> {
     let start = Instant::now();
     let output = cluster.command(0, &["node", "list"]).output().await?;
@@ -185,8 +187,11 @@ fn stderr_text(output: &Output) -> String {
 /// Counts of the outcomes reported for one fan-out request.
 #[derive(Debug, Default)]
 struct OutcomeCounts {
+    /// The number of workers reported as having executed the request.
     done: u32,
+    /// The number of workers reported as not having executed the request.
     not_done: u32,
+    /// The number of workers for which it is unknown whether they executed the request.
     unknown: u32,
     /// Outcomes that are missing, or that contradict what the worker actually did.
     wrong: u32,

@@ -49,10 +49,13 @@ fn rounded(number: f64) -> f64 {
 /// The metric that a case's ratio compares.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(crate) enum PrimaryMetric {
+    /// The sample's main value, usually operations per second.
     #[serde(rename = "rate")]
     Rate,
+    /// The median latency.
     #[serde(rename = "p50_us")]
     P50,
+    /// The 99th percentile latency.
     #[serde(rename = "p99_us")]
     P99,
 }
@@ -80,7 +83,9 @@ pub(crate) enum Comparison {
 pub(crate) struct Case {
     name: String,
     unit: &'static str,
+    /// The metric by which rounds are ranked and ratios are computed.
     metric: PrimaryMetric,
+    /// The baselines and other systems that the primary build is compared with.
     comparisons: Vec<Comparison>,
     /// Each round has the primary build's result first, then one result for each comparison.
     rounds: Vec<Vec<Sample>>,
@@ -98,11 +103,17 @@ impl Case {
 
     /// Adds a round: the primary build's result, then one result for each comparison.
     pub(crate) fn add_round(&mut self, round: Vec<Sample>) {
-        assert_eq!(round.len(), 1 + self.comparisons.len(), "{}: expected one result for each side", self.name);
+        assert_eq!(
+            round.len(),
+            1 + self.comparisons.len(),
+            "{}: expected one result for the primary build and one for each comparison",
+            self.name
+        );
         self.rounds.push(round);
     }
 
-    /// Returns the median round of one side, ranked by the primary metric.
+    /// Returns the median round of one system, ranked by the primary metric. `side` is 0 for the primary build, and
+    /// counts the comparisons from 1.
     fn median(&self, side: usize) -> Option<Sample> {
         let mut samples: Vec<Sample> = self.rounds.iter().map(|round| round[side]).collect();
         samples.sort_by(|a, b| self.metric.value_of(*a).total_cmp(&self.metric.value_of(*b)));
@@ -182,6 +193,7 @@ fn row(report: &Value) -> [String; 11] {
 mod tests {
     use super::*;
 
+    /// Returns a sample of this many operations in one second, with latencies from 1 to `operations` microseconds.
     fn round(operations: u64) -> Sample {
         Sample::from_latencies((1..=operations).map(Duration::from_micros).collect(), Duration::from_secs(1))
     }

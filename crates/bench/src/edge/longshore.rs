@@ -10,6 +10,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+/// The worker that runs with `worker.metered`, which reduces its idle traffic.
 const METERED_WORKER: &str = WORKERS[1];
 
 /// Starts a control node and two workers in the namespaces, and deploys an idle app.

@@ -13,7 +13,8 @@ use std::process::Command;
 pub(super) const SERVER: &str = "server";
 const HOSTS: [&str; 3] = [SERVER, WORKERS[0], WORKERS[1]];
 
-/// The network of hosts. On drop, their processes are killed and the namespaces are removed.
+/// The benchmark's simulated hosts: one network namespace each, joined by a bridge. The string is the prefix of the
+/// namespace names. On drop, the hosts' processes are killed and the namespaces are removed.
 pub(super) struct Net(String);
 
 impl Net {
@@ -39,13 +40,14 @@ impl Net {
         Ok(net)
     }
 
+    /// Returns the name of a host's network namespace.
     pub(super) fn namespace(&self, host: &str) -> String {
         format!("{}-{host}", self.0)
     }
 
     pub(super) fn address(host: &str) -> Ipv4Addr {
         let number = (1..).zip(HOSTS).find_map(|(number, candidate)| (candidate == host).then_some(number));
-        Ipv4Addr::new(10, 215, 0, number.expect("the host is listed in HOSTS"))
+        Ipv4Addr::new(10, 215, 0, number.expect("the host must be listed in HOSTS"))
     }
 
     /// Connects a worker to the bridge, or disconnects it so that its packets are silently dropped.
@@ -62,7 +64,10 @@ impl Net {
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
             TcpStream::connect(SocketAddr::from((Self::address(SERVER), port)))
         });
-        Ok(connecting.join().ok().context("the connecting thread panicked")??)
+        Ok(connecting
+            .join()
+            .ok()
+            .context("the thread that connects inside the server's network namespace panicked")??)
     }
 
     /// Returns the bytes of IP packets that a host has sent and received. ARP is excluded, as it stays on the local

@@ -21,7 +21,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A Nomad cluster of one server and two clients.
 pub(super) struct Nomad<'a> {
     net: &'a Net,
+    /// The Nomad agent processes: the server and the clients.
     nodes: Vec<Node>,
+    /// The directory in which each task creates a marker file when it starts.
     marker_dir: PathBuf,
     _dir: TempDir,
 }
@@ -55,6 +57,7 @@ impl<'a> Nomad<'a> {
         Ok(Self { net, nodes, marker_dir: marker_dir.to_owned(), _dir: dir })
     }
 
+    /// Sends a request to Nomad's HTTP API, and returns the JSON response.
     async fn call(&self, method: Method, path: &str, body: &Value) -> anyhow::Result<Value> {
         let stream = self.net.connect(API_PORT)?;
         stream.set_nonblocking(true)?;

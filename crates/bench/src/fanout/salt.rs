@@ -23,6 +23,7 @@ use tokio::process::Command;
 use tokio::time::sleep;
 
 const DEFAULT_WORKERS: u32 = 50;
+/// The size of the file that is sent to all workers and minions.
 const FILE_BYTES: u64 = 10 * 1024 * 1024;
 /// How long to wait for all minions to start.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(600);
@@ -60,17 +61,20 @@ pub(super) async fn compare_with_salt(args: &Fanout, timing: Timing, builds: &[B
     Ok(cases)
 }
 
+/// Runs one round on Longshore, and returns its values in the order of `CASES`.
 async fn measure_longshore(cluster: &Cluster, file: &Path) -> anyhow::Result<[f64; 4]> {
     let exec_seconds = run_timed(&mut cluster.command(0, &["exec", "--all", "--", "/bin/true"])).await?.0;
-    let file = file.to_str().context("the path is not valid UTF-8")?;
+    let file = file.to_str().context("the path of the file to send is not valid UTF-8")?;
     let send_seconds = run_timed(&mut cluster.command(0, &["file", "send", file, "--all"])).await?.0;
     Ok([exec_seconds, send_seconds, memory_mib(cluster.workers())?, memory_mib(&cluster.control)?])
 }
 
+/// Runs one round on Salt, and returns its values in the order of `CASES`.
 async fn measure_salt(salt: &Salt, file: &Path) -> anyhow::Result<[f64; 4]> {
     let (exec_seconds, codes) = salt.run_on_all(&["cmd.retcode", "/bin/true"]).await?;
     anyhow::ensure!(codes.values().all(|code| code == 0), "the command failed on some minions: {codes:?}");
-    let name = file.file_name().and_then(|name| name.to_str()).context("the path has no file name")?;
+    let name =
+        file.file_name().and_then(|name| name.to_str()).context("the path of the file to send has no file name")?;
     let (send_seconds, paths) = salt.run_on_all(&["cp.cache_file", &format!("salt://{name}")]).await?;
     for path in paths.values() {
         let path = path.as_str().with_context(|| format!("a minion did not receive the file: {path}"))?;

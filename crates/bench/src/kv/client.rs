@@ -17,6 +17,7 @@ use tokio::time::timeout;
 pub(super) enum Request {
     Put,
     Get,
+    /// A read from the node's local state, which may be stale.
     GetLocal,
     /// A liveness probe, used as the baseline for reads. Supported only over HTTP.
     Livez,
@@ -27,6 +28,7 @@ pub(super) enum Request {
 pub(super) enum Protocol {
     /// The HTTP API, with this bearer token.
     Http(Arc<str>),
+    /// Longshore's session protocol, authenticated with this keyring.
     Session(Arc<Keyring>),
     Etcd,
 }
@@ -38,12 +40,14 @@ pub(super) struct Target {
     pub(super) address: SocketAddr,
 }
 
+/// A benchmark client with its own connection and key.
 pub(super) struct Client {
     /// The client's number, which determines its key.
     pub(super) number: u32,
     connection: Connection,
 }
 
+/// A client's connection to a key-value store, in one of the supported protocols.
 enum Connection {
     Http(api::Client),
     Session(Session),
@@ -80,7 +84,7 @@ impl Client {
         let length = response.await??;
         anyhow::ensure!(
             matches!(request, Request::Put | Request::Livez) || length >= VALUE_BYTES,
-            "the read returned no value, or a truncated one"
+            "the key-value read returned a missing or truncated value"
         );
         Ok(())
     }
@@ -113,6 +117,6 @@ async fn request_over_session(session: &Session, request: Request, key: String) 
     match response.reply {
         KvReply::Written { .. } => Ok(0),
         KvReply::Entry(entry) => Ok(entry.map_or(0, |entry| entry.value.len())),
-        _ => anyhow::bail!("unexpected response from the store"),
+        _ => anyhow::bail!("unexpected response from the key-value store"),
     }
 }
