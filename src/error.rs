@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 /// The directories that were searched for a local control node. Set only if no address was given and none was found.
 pub(crate) static SEARCHED_DIRS: OnceLock<String> = OnceLock::new();
 
-/// The name of the context in use.
+/// The name of the saved CLI context (API addresses and token) that this command uses, for error messages.
 pub(crate) static ACTIVE_CONTEXT: OnceLock<String> = OnceLock::new();
 
 /// The exit codes of a failed command.
@@ -133,8 +133,8 @@ impl std::error::Error for CliError {}
 impl From<Failure> for CliError {
     fn from(failure: Failure) -> Self {
         let outcome_note = match failure.outcome {
-            Outcome::Unknown => " (it may have been carried out)",
-            Outcome::Done => " (it was carried out)",
+            Outcome::Unknown => " (the request may have been carried out)",
+            Outcome::Done => " (the request was carried out)",
             Outcome::NotDone => "",
         };
         let error = Self::new(failure.code.into(), format!("{}{outcome_note}", failure.message));

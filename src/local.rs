@@ -36,12 +36,15 @@ use std::path::Path;
 #[derive(Serialize)]
 struct Version {
     release: &'static str,
+    /// The build identifier of this binary.
     build: &'static str,
+    /// The version of the wire protocol between nodes.
     protocol: u16,
+    /// The highest cluster feature level that this binary supports.
     feature_level: u32,
 }
 
-/// `longshore version`
+/// Runs `longshore version`: prints the release, build, protocol version and feature level.
 pub(crate) fn version(format: Format) -> anyhow::Result<()> {
     let release = env!("CARGO_PKG_VERSION");
     let build = env!("LONGSHORE_BUILD");
@@ -54,14 +57,14 @@ pub(crate) fn version(format: Format) -> anyhow::Result<()> {
     }
 }
 
-/// `longshore completions`
+/// Runs `longshore completions`: prints the completion script for `shell`.
 pub(crate) fn completions(shell: clap_complete::Shell) -> anyhow::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Args::command(), "longshore", &mut script);
     output::raw(&script)
 }
 
-/// `longshore man`
+/// Runs `longshore man`: writes the man pages of all commands to `dir`.
 pub(crate) fn man(dir: &Path) -> anyhow::Result<()> {
     let mut root = Args::command().disable_help_subcommand(true);
     root.build();

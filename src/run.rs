@@ -52,7 +52,7 @@ pub(crate) async fn run(args: &Run) -> anyhow::Result<()> {
     let upgrades = if config.node.upgrade {
         Upgrader::new(binaries.clone())
     } else {
-        Upgrader::disabled("its configuration disables upgrades (node.upgrade = false)")
+        Upgrader::disabled("the configuration disables upgrades (node.upgrade = false)")
     };
     // Workers keep the limit, because their tasks would inherit it and some programs still use select(2).
     if config.has_role(Role::Control) {

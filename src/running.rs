@@ -19,17 +19,18 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
 
-/// The registry for nodes that can write to it: those that run as root, and services with `RuntimeDirectory=longshore`.
+/// The directory in which nodes register their sockets if they can write to it: nodes that run as root, and services
+/// with `RuntimeDirectory=longshore`.
 const SYSTEM_RUNTIME_DIR: &str = "/run/longshore";
-/// The registry for all other nodes, in the user's home directory. `XDG_RUNTIME_DIR` is not used, because it is unset
-/// in containers, in cron jobs and after `su`.
+/// The directory under the user's home in which nodes register their sockets if `/run/longshore` is not writable.
+/// `XDG_RUNTIME_DIR` is not used, because it is unset in containers, in cron jobs and after `su`.
 const USER_DIR_NAME: &str = ".longshore";
 
-/// The subdirectory of each registry that contains the symlinks of workers.
+/// The subdirectory of `/run/longshore` or `~/.longshore` that contains the symlinks to the sockets of workers.
 const WORKERS_SUBDIR: &str = "workers";
 
-/// The subdirectory of the user's registry in which `longshore dev` creates a second symlink. That symlink takes
-/// precedence over the user's current context.
+/// The subdirectory of `~/.longshore` in which `longshore dev` creates a second symlink to its API socket. That symlink
+/// takes precedence over the user's current context.
 const DEV_SUBDIR: &str = "dev";
 
 /// Returns `~/.longshore`, or `None` if `HOME` is not set.
@@ -37,7 +38,7 @@ pub(crate) fn user_dir() -> Option<PathBuf> {
     std::env::var_os("HOME").filter(|home| !home.is_empty()).map(|home| Path::new(&home).join(USER_DIR_NAME))
 }
 
-/// Returns the registry directories, in the order in which a node tries them.
+/// Returns the directories in which nodes create symlinks to their sockets, in the order in which a node tries them.
 pub(crate) fn registry_dirs() -> Vec<PathBuf> {
     [PathBuf::from(SYSTEM_RUNTIME_DIR)].into_iter().chain(user_dir()).collect()
 }

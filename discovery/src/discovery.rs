@@ -28,7 +28,7 @@ pub enum DiscoveryError {
         steps: Vec<Step>,
     },
     /// DNS is not responding, and no earlier resolution is cached.
-    #[error("{uri}: DNS does not answer ({reason}), and no earlier answer is known; check the name servers")]
+    #[error("{uri}: DNS does not answer ({reason}), and no earlier result is cached; check the name servers")]
     Unreachable {
         uri: ClusterUri,
         /// The first query that failed, and why.
@@ -37,7 +37,7 @@ pub enum DiscoveryError {
         steps: Vec<Step>,
     },
     /// The list of URIs is empty.
-    #[error("there is no URI to resolve; set cluster.discovery")]
+    #[error("no cluster URI is configured; set cluster.discovery")]
     NoUris,
     /// Every one of several URIs failed.
     #[error("none of the cluster's URIs resolves to an address: {0}")]
@@ -85,13 +85,14 @@ impl Discovery {
     pub async fn resolve(&self, uri: &ClusterUri) -> Result<Resolution, DiscoveryError> {
         match self.resolve_via_dns(uri).await {
             Err(error) if self.proxy_resolves && uri.ip().is_none() => {
-                debug!(%uri, %error, "the proxy will resolve the name");
+                debug!(%uri, %error, "DNS resolution failed; deferring to the outbound proxy");
                 Ok(Resolution::deferred_to_proxy(uri, error.to_string()))
             }
             result => result,
         }
     }
 
+    /// Resolves `uri` through DNS or the cache, without deferring to the outbound proxy.
     async fn resolve_via_dns(&self, uri: &ClusterUri) -> Result<Resolution, DiscoveryError> {
         let has_cached = self.lock().contains_key(uri);
         let (resolution, failure) = walk(&*self.resolver, uri, has_cached).await;
@@ -187,6 +188,7 @@ impl Discovery {
         Ok(partial)
     }
 
+    /// Locks the cache of last successful resolutions.
     fn lock(&self) -> MutexGuard<'_, HashMap<ClusterUri, CacheEntry>> {
         // The cache is consistent even if the lock is poisoned, because nothing panics in the middle of an update.
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)

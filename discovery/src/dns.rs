@@ -103,6 +103,7 @@ fn server_config(address: SocketAddr) -> NameServerConfig {
     config
 }
 
+/// Returns the socket address of a name server.
 fn address(server: &NameServerConfig) -> SocketAddr {
     SocketAddr::new(server.ip, server.connections.first().map_or(53, |connection| connection.port))
 }
@@ -125,6 +126,7 @@ async fn query_server(server: NameServerConfig, mut name: Name, kind: RecordType
     Ok(answer)
 }
 
+/// Looks up the records of type `kind` for `name`, and converts the response to an `Answer`.
 async fn lookup(resolver: &TokioResolver, name: &Name, kind: RecordType) -> Result<Answer, NetError> {
     let seconds = |ttl: u32| Duration::from_secs(ttl.into());
     let response = match resolver.lookup(name.clone(), kind).await {

@@ -39,13 +39,13 @@ pub(crate) fn next_lookup(record: &NAPTR) -> Result<NextLookup, &'static str> {
         return Err("skipped: rewriting rules are not supported");
     }
     if record.replacement.is_root() {
-        return Err("skipped: the record has no target");
+        return Err("skipped: the NAPTR record's replacement field is empty");
     }
     match (record.flags.to_ascii_lowercase().as_slice(), transport) {
         (b"", _) => Ok(NextLookup::Naptr),
         (b"s", Some(transport)) => Ok(NextLookup::Srv(transport)),
         (b"a", Some(transport)) => Ok(NextLookup::Addresses(transport)),
-        (b"s" | b"a", None) => Err("skipped: the record has no service"),
+        (b"s" | b"a", None) => Err("skipped: the NAPTR record's service field is empty"),
         _ => Err("skipped: only the flags s and a, or none, are supported"),
     }
 }
@@ -63,7 +63,7 @@ pub(crate) fn sort_srv(records: &mut [SRV], rng: &mut impl Rng) {
 /// Returns the reason for skipping an SRV record, if there is one.
 pub(crate) fn srv_skip_reason(record: &SRV) -> Option<&'static str> {
     if record.target.is_root() {
-        Some("skipped: target . means that the service is not available")
+        Some("skipped: the SRV target '.' means that the service is not available")
     } else if record.port == 0 {
         Some("skipped: port 0")
     } else {
@@ -98,16 +98,18 @@ mod tests {
     use rand::rngs::StdRng;
     use std::collections::{BTreeMap, BTreeSet};
 
+    /// Parses a DNS name.
     fn name(text: &str) -> Name {
         Name::from_ascii(text).unwrap()
     }
 
+    /// Builds a NAPTR record for a test.
     fn rule(order: u16, preference: u16, flags: &str, services: &str) -> NAPTR {
         let bytes = |text: &str| text.as_bytes().to_vec().into_boxed_slice();
         NAPTR::new(order, preference, bytes(flags), bytes(services), bytes(""), name("r.test."))
     }
 
-    /// Counts how often each target sorts first in 6,000 draws.
+    /// Counts how often each target sorts first in 6,000 draws. `zone` lists SRV records as (priority, weight, target).
     fn count_first_places(zone: &[(u16, u16, &str)]) -> BTreeMap<String, u32> {
         let mut firsts = BTreeMap::new();
         let mut rng = StdRng::seed_from_u64(7);

@@ -66,6 +66,7 @@ impl Resolution {
 pub struct Step {
     /// The query, for example `SRV _longshore._tls.cluster.test`.
     pub query: String,
+    /// The records that the query returned, or the reason why it returned none.
     pub outcome: Outcome,
     /// The aliases (CNAME) of the name, in order.
     pub aliases: Vec<String>,

@@ -60,6 +60,7 @@ struct Target {
 
 /// A NAPTR record to follow.
 struct Rule {
+    /// The kind of DNS lookup that the NAPTR record calls for.
     next: NextLookup,
     /// The DNS name to query next.
     name: String,
@@ -68,6 +69,7 @@ struct Rule {
 }
 
 impl Walk<'_> {
+    /// Performs the DNS lookups for the URI, and collects the endpoints in `self.resolution`.
     async fn run(&mut self) {
         let host = self.uri.host.trim_end_matches('.').to_owned();
         let transport = self.uri.transport.unwrap_or(Transport::Tls);
@@ -120,7 +122,7 @@ impl Walk<'_> {
                 }
             }
         }
-        self.record_skipped("the other NAPTR records".to_owned(), "not followed: there are too many");
+        self.record_skipped("the other NAPTR records".to_owned(), "not followed: there are too many NAPTR records");
         has_rules
     }
 
@@ -134,7 +136,7 @@ impl Walk<'_> {
         let mut annotated = Vec::new();
         for record in records {
             let next = match order::next_lookup(&record) {
-                Ok(_) if rules.len() >= MAX_RECORDS_PER_ANSWER => Err("skipped: too many records"),
+                Ok(_) if rules.len() >= MAX_RECORDS_PER_ANSWER => Err("skipped: too many NAPTR records in the answer"),
                 result => result,
             };
             annotated.push(annotate(&record, next.map(describe_lookup)));
@@ -162,7 +164,7 @@ impl Walk<'_> {
         for record in &records {
             let mut skip_reason = order::srv_skip_reason(record);
             if skip_reason.is_none() && targets.len() == MAX_RECORDS_PER_ANSWER {
-                skip_reason = Some("skipped: too many records");
+                skip_reason = Some("skipped: too many SRV records in the answer");
             }
             annotated.push(annotate(record, skip_reason.map_or(Ok(String::new()), Err)));
             if skip_reason.is_none() {
@@ -242,6 +244,7 @@ impl Walk<'_> {
         }
     }
 
+    /// Sends one DNS query, records it as a step, and returns its records, which are empty on failure.
     async fn query(&mut self, name: &str, kind: RecordType) -> Vec<RData> {
         let answer = self.resolver.lookup(name, kind).await;
         self.record_step(name, kind, answer)
@@ -305,7 +308,9 @@ fn extend_trail(trail: &[String], record: String) -> Vec<String> {
 fn describe_lookup(next: NextLookup) -> String {
     match next {
         NextLookup::Srv(transport) => format!("{transport}, by SRV"),
-        NextLookup::Addresses(transport) => format!("{transport} on port {}, by address", transport.default_port()),
+        NextLookup::Addresses(transport) => {
+            format!("{transport} on port {}, via A/AAAA records", transport.default_port())
+        }
         NextLookup::Naptr => "further NAPTR records".to_owned(),
     }
 }

@@ -5,7 +5,7 @@ use super::flow::RolloutOptions;
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 
-/// `longshore app`
+/// The subcommands of `longshore app`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum App {
     /// Create a new app from a template
@@ -48,7 +48,7 @@ pub(crate) enum App {
     },
 }
 
-/// `longshore app new`
+/// The command-line arguments of `longshore app new`.
 #[derive(Debug, Args)]
 pub(crate) struct New {
     /// A new or empty directory; the app is named after it
@@ -71,7 +71,7 @@ pub(crate) enum Template {
     Troy,
 }
 
-/// `longshore app pack`
+/// The command-line arguments of `longshore app pack`.
 #[derive(Debug, Args)]
 pub(crate) struct Pack {
     /// Directory that contains app.toml or main.troy
@@ -85,7 +85,7 @@ pub(crate) struct Pack {
     pub(crate) name: Option<String>,
 }
 
-/// `longshore app deploy`
+/// The command-line arguments of `longshore app deploy`.
 #[derive(Debug, Args)]
 pub(crate) struct Deploy {
     /// App directory or archive to deploy
@@ -95,7 +95,7 @@ pub(crate) struct Deploy {
     pub(crate) name: Option<String>,
 }
 
-/// The positional app name.
+/// The positional command-line argument that names an app.
 #[derive(Debug, Args)]
 pub(crate) struct AppName {
     /// Name of the app

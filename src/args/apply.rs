@@ -4,7 +4,7 @@ use super::flow::RolloutOptions;
 use clap::Args;
 use std::path::PathBuf;
 
-/// `longshore apply`
+/// The command-line arguments of `longshore apply`.
 #[derive(Debug, Default, Args)]
 pub(crate) struct Apply {
     /// File to apply, or the directory that contains it

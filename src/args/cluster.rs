@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 
-/// `longshore cluster`
+/// The subcommands of `longshore cluster`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Cluster {
     /// Show the leader and all control nodes
@@ -41,7 +41,7 @@ pub(crate) enum Cluster {
     },
 }
 
-/// `longshore cluster level`
+/// The command-line arguments of `longshore cluster level`.
 #[derive(Debug, Args)]
 pub(crate) struct Level {
     /// Hold the feature level at its current value. Run this before upgrading the last control node
@@ -52,7 +52,7 @@ pub(crate) struct Level {
     pub(crate) release: bool,
 }
 
-/// `longshore cluster events`
+/// The command-line arguments of `longshore cluster events`.
 #[derive(Debug, Args)]
 pub(crate) struct Events {
     /// Resume after the event with this id

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
-/// `longshore context`
+/// The subcommands of `longshore context`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Context {
     /// Save a context in ~/.longshore/contexts

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand, ValueEnum};
 use longshore_wire::credential::{DEFAULT_ITERATIONS, MAX_ITERATIONS, MIN_ITERATIONS};
 
-/// `longshore credential`
+/// The subcommands of `longshore credential`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Credential {
     /// Create a credential and print its secret once
@@ -20,7 +20,7 @@ pub(crate) enum Credential {
     Rekey,
 }
 
-/// `longshore credential create`
+/// The command-line arguments of `longshore credential create`.
 #[derive(Debug, Args)]
 pub(crate) struct Create {
     /// Role of the nodes that will use the credential
@@ -37,7 +37,7 @@ pub(crate) struct Create {
     pub(crate) iterations: u32,
 }
 
-/// `longshore credential rotate`
+/// The command-line arguments of `longshore credential rotate`.
 #[derive(Debug, Args)]
 pub(crate) struct Rotate {
     #[command(flatten)]
@@ -50,7 +50,7 @@ pub(crate) struct Rotate {
     pub(crate) force: bool,
 }
 
-/// The positional credential name.
+/// The positional command-line argument that names a credential.
 #[derive(Debug, Args)]
 pub(crate) struct CredentialName {
     /// Name of the credential

@@ -3,7 +3,7 @@
 use super::fleet::WorkerSelection;
 use clap::{Args, Subcommand};
 
-/// `longshore data`
+/// The subcommands of `longshore data`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Data {
     /// List data directories on workers, with their size, last use and whether a task is using them
@@ -18,7 +18,7 @@ pub(crate) enum Data {
     Restore(DataTarget),
 }
 
-/// `longshore data remove` and `longshore data restore`
+/// The command-line arguments of `longshore data remove` and `longshore data restore`.
 #[derive(Debug, Args)]
 pub(crate) struct DataTarget {
     /// Name of the instance, as shown by `longshore data list`

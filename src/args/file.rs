@@ -5,7 +5,7 @@ use super::fleet::WorkerSelection;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
-/// `longshore file`
+/// The subcommands of `longshore file`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum File {
     /// Upload a file to workers
@@ -45,7 +45,7 @@ pub(crate) struct SendFile {
     pub(crate) limit_total: Option<u64>,
 }
 
-/// `longshore file fetch`
+/// The command-line arguments of `longshore file fetch`.
 #[derive(Debug, Args)]
 pub(crate) struct FetchFile {
     /// Name, node id or short id of the worker

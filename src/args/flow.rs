@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use longshore_wire::lease::LeaseLength;
 use std::time::Duration;
 
-/// `longshore flow`
+/// The subcommands of `longshore flow`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Flow {
     /// Start a flow of an app on workers
@@ -51,7 +51,7 @@ pub(crate) enum Flow {
     },
 }
 
-/// `longshore flow start`
+/// The command-line arguments of `longshore flow start`.
 #[derive(Debug, Default, Args)]
 pub(crate) struct Start {
     /// Name of the app, and of the flow if it is not `main`
@@ -100,7 +100,7 @@ pub(crate) fn parse_lease(text: &str) -> Result<LeaseLength, String> {
     LeaseLength::try_from(u64::try_from(millis).unwrap_or(u64::MAX)).map_err(|error| error + "; for example, use 6s")
 }
 
-/// `longshore flow run`
+/// The command-line arguments of `longshore flow run`.
 #[derive(Debug, Args)]
 pub(crate) struct Run {
     #[command(flatten)]
@@ -113,7 +113,7 @@ pub(crate) struct Run {
     pub(crate) wait: bool,
 }
 
-/// `longshore flow update`
+/// The command-line arguments of `longshore flow update`.
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
 pub(crate) struct Update {
@@ -168,7 +168,7 @@ pub(crate) struct RolloutOptions {
     pub(crate) detach: bool,
 }
 
-/// `longshore flow stop`, `pause`, `resume` and `release`
+/// The command-line arguments of `longshore flow stop`, `pause`, `resume` and `release`.
 #[derive(Debug, Args)]
 pub(crate) struct StateChange {
     #[command(flatten)]
@@ -178,7 +178,7 @@ pub(crate) struct StateChange {
     pub(crate) wait: bool,
 }
 
-/// The positional instance name.
+/// The positional command-line argument that names an instance (a started flow).
 #[derive(Debug, Args)]
 pub(crate) struct InstanceArg {
     /// Name of the instance

@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// `longshore kv`
+/// The subcommands of `longshore kv`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Kv {
     /// Print the value of a key; exit with code 3 if the key does not exist
@@ -36,7 +36,7 @@ pub(crate) enum Kv {
     Lease(Lease),
 }
 
-/// `longshore kv delete`
+/// The command-line arguments of `longshore kv delete`.
 #[derive(Debug, Args)]
 pub(crate) struct Delete {
     /// Key to delete
@@ -46,7 +46,7 @@ pub(crate) struct Delete {
     pub(crate) revision: Option<u64>,
 }
 
-/// `longshore kv watch`
+/// The command-line arguments of `longshore kv watch`.
 #[derive(Debug, Args)]
 pub(crate) struct Watch {
     /// Watch only keys with this prefix [default: all keys]
@@ -60,7 +60,7 @@ pub(crate) struct Watch {
     pub(crate) count: Option<u64>,
 }
 
-/// `longshore kv lease`
+/// The subcommands of `longshore kv lease`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Lease {
     /// Create a lease and print its id
@@ -88,7 +88,7 @@ pub(crate) enum Lease {
     },
 }
 
-/// `longshore kv put`
+/// The command-line arguments of `longshore kv put`.
 #[derive(Debug, Args)]
 pub(crate) struct Put {
     /// Key to set
@@ -101,7 +101,7 @@ pub(crate) struct Put {
     pub(crate) lease: Option<String>,
 }
 
-/// `longshore kv cas`
+/// The command-line arguments of `longshore kv cas`.
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("condition").args(["revision", "expect"]).required(true))]
 pub(crate) struct Cas {
@@ -118,7 +118,7 @@ pub(crate) struct Cas {
     pub(crate) expect: Option<String>,
 }
 
-/// `longshore kv list`
+/// The command-line arguments of `longshore kv list`.
 #[derive(Debug, Args)]
 pub(crate) struct List {
     /// List only keys with this prefix [default: all keys]

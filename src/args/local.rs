@@ -6,7 +6,7 @@ use longshore_wire::Transport;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// `longshore dev`
+/// The command-line arguments of `longshore dev`.
 #[derive(Debug, Args)]
 pub(crate) struct Dev {
     /// App directory to run on all workers, or an `apply` file or its directory. Task output is printed
@@ -40,7 +40,7 @@ pub(crate) struct Dev {
     pub(crate) once: bool,
 }
 
-/// `longshore init`
+/// The command-line arguments of `longshore init`.
 #[derive(Debug, Args)]
 pub(crate) struct Init {
     /// Output directory; created if it does not exist
@@ -54,7 +54,7 @@ pub(crate) struct Init {
     pub(crate) iterations: u32,
 }
 
-/// The PBKDF2 iteration counts that both sides of a handshake accept.
+/// The PBKDF2 iteration counts that both sides of an authentication handshake accept.
 const ITERATIONS_RANGE: std::ops::RangeInclusive<i64> =
     longshore_wire::credential::MIN_ITERATIONS as i64..=longshore_wire::credential::MAX_ITERATIONS as i64;
 
@@ -66,7 +66,7 @@ pub(crate) struct ConfigFile {
     pub(crate) file: PathBuf,
 }
 
-/// `longshore run`
+/// The command-line arguments of `longshore run`.
 #[derive(Debug, Args)]
 pub(crate) struct Run {
     #[command(flatten)]
@@ -89,7 +89,8 @@ pub(crate) struct Run {
 pub(crate) enum UpgradePhase {
     /// Start the new binary as a child process and supervise its trial.
     Try,
-    /// Like `Try`, with a deadline short enough for the old binary to renew the leases of exclusive tasks.
+    /// Like `Try`, but with a trial short enough for the old binary to renew the leases of exclusive tasks after a
+    /// failure.
     TryBriefly,
     /// Run as the new binary on trial, and report once connected.
     Prove,
@@ -107,7 +108,7 @@ pub(crate) enum BootstrapMode {
     Force,
 }
 
-/// `longshore config`
+/// The subcommands of `longshore config`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Config {
     /// Validate a configuration file
@@ -116,7 +117,7 @@ pub(crate) enum Config {
     Show(ConfigFile),
 }
 
-/// `longshore discover`
+/// The command-line arguments of `longshore discover`.
 #[derive(Debug, Args)]
 pub(crate) struct Discover {
     #[arg(help = "longshore://HOST[:PORT][;transport=tcp|tls|ws|wss|quic]")]
@@ -126,14 +127,14 @@ pub(crate) struct Discover {
     pub(crate) dns: Option<SocketAddr>,
 }
 
-/// `longshore completions`
+/// The command-line arguments of `longshore completions`.
 #[derive(Debug, Args)]
 pub(crate) struct Completions {
     /// Shell to generate the script for
     pub(crate) shell: clap_complete::Shell,
 }
 
-/// `longshore man`
+/// The command-line arguments of `longshore man`.
 #[derive(Debug, Args)]
 pub(crate) struct Man {
     /// Output directory, for example /usr/local/share/man/man1; created if it does not exist
@@ -142,6 +143,7 @@ pub(crate) struct Man {
 
 /// Parses the address of a DNS server. The port is optional.
 fn parse_nameserver(text: &str) -> Result<SocketAddr, String> {
+    /// The default port of a DNS server.
     const DNS_PORT: u16 = 53;
     if let Ok(address) = text.parse() {
         return Ok(address);

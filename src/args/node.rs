@@ -8,7 +8,7 @@ use longshore_wire::ClusterUri;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// `longshore node`
+/// The subcommands of `longshore node`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Node {
     /// List nodes
@@ -64,7 +64,7 @@ pub(crate) enum Node {
     },
 }
 
-/// The positional node name.
+/// The positional command-line argument that identifies one node.
 #[derive(Debug, Args)]
 pub(crate) struct NodeName {
     /// Name, node id or short id of the node
@@ -82,7 +82,7 @@ pub(crate) struct Targets {
     pub(crate) selector: Option<String>,
 }
 
-/// `longshore node admit`
+/// The command-line arguments of `longshore node admit`.
 #[derive(Debug, Args)]
 pub(crate) struct Admit {
     /// Names or node ids
@@ -93,7 +93,7 @@ pub(crate) struct Admit {
     pub(crate) all: bool,
 }
 
-/// `longshore node info`
+/// The command-line arguments of `longshore node info`.
 #[derive(Debug, Args)]
 pub(crate) struct Info {
     /// Names, node ids or short ids of workers
@@ -141,7 +141,7 @@ impl Upgrade {
     }
 }
 
-/// `longshore node drain`
+/// The command-line arguments of `longshore node drain`.
 #[derive(Debug, Args)]
 pub(crate) struct Drain {
     #[command(flatten)]
@@ -163,7 +163,7 @@ pub(crate) struct Label {
     pub(crate) selector: Option<String>,
 }
 
-/// `longshore drain`
+/// The command-line arguments of `longshore drain`.
 #[derive(Debug, Args)]
 pub(crate) struct DrainLocal {
     /// How long to wait for tasks to exit before killing them [default: each task's stop timeout]

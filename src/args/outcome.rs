@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-/// `longshore outcome`
+/// The command-line arguments of `longshore outcome`.
 #[derive(Debug, Args)]
 pub(crate) struct Outcome {
     /// Name, node id or short id of the worker

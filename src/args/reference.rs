@@ -79,10 +79,12 @@ fn write_section(command: &Command, depth: usize, page: &mut String) {
     }
 }
 
+/// Renders command-line arguments as a Markdown table.
 fn render_table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
     format!("\n| argument | |\n|---|---|\n{}", arguments.map(render_row).collect::<String>())
 }
 
+/// Renders one command-line argument as a Markdown table row.
 fn render_row(argument: &Arg) -> String {
     let mut parts =
         vec![to_markdown(argument.get_long_help().or(argument.get_help())).trim_end_matches('.').to_owned()];

@@ -4,7 +4,7 @@ use super::ReadOptions;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
-/// `longshore secret`
+/// The subcommands of `longshore secret`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Secret {
     /// Set a secret from standard input and roll it out to the tasks that declare it
@@ -29,7 +29,7 @@ pub(crate) enum Secret {
     Key(Key),
 }
 
-/// Identifies one value of a secret.
+/// The command-line arguments that identify one value of a secret: its name and an optional worker selector.
 #[derive(Debug, Args)]
 pub(crate) struct Target {
     /// Name of the app, and of the secret as its flows declare it
@@ -41,7 +41,7 @@ pub(crate) struct Target {
     pub(crate) selector: Option<String>,
 }
 
-/// `longshore secret key`
+/// The subcommands of `longshore secret key`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Key {
     /// Write the key to a file; store it separately from your snapshots

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
-/// `longshore snapshot`
+/// The subcommands of `longshore snapshot`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Snapshot {
     /// Save the cluster state to FILE and the app archives to FILE.archives
@@ -23,7 +23,7 @@ pub(crate) enum Snapshot {
     Restore(Restore),
 }
 
-/// `longshore snapshot restore`
+/// The command-line arguments of `longshore snapshot restore`.
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
     /// Path of the snapshot file
@@ -33,7 +33,7 @@ pub(crate) struct Restore {
     pub(crate) data: PathBuf,
 }
 
-/// `longshore recover`
+/// The command-line arguments of `longshore recover`.
 #[derive(Debug, Args)]
 pub(crate) struct Recover {
     /// Data directory of the stopped control node (`node.data_dir`; on a node with both roles, its subdirectory

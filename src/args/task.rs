@@ -3,7 +3,7 @@
 use super::ReadOptions;
 use clap::{Args, Subcommand};
 
-/// `longshore task`
+/// The subcommands of `longshore task`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Task {
     /// List tasks
@@ -38,7 +38,7 @@ pub(crate) enum Task {
     Logs(Logs),
 }
 
-/// `longshore task logs`
+/// The command-line arguments of `longshore task logs`.
 #[derive(Debug, Args)]
 pub(crate) struct Logs {
     /// Name of a task (counter-2) or an instance (counter), which need not be running

@@ -5,7 +5,7 @@ use longshore_wire::{ClusterUri, Labels};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// `longshore token`
+/// The subcommands of `longshore token`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Token {
     /// Create a token and print it once
@@ -19,7 +19,7 @@ pub(crate) enum Token {
     },
 }
 
-/// `longshore token create`
+/// The command-line arguments of `longshore token create`.
 #[derive(Debug, Args)]
 pub(crate) struct Create {
     /// Name of the token, shown in lists and logs
@@ -57,7 +57,7 @@ pub(crate) enum Scope {
     Join,
 }
 
-/// `longshore join`
+/// The command-line arguments of `longshore join`.
 #[derive(Debug, Args)]
 pub(crate) struct Join {
     #[arg(required = true, value_name = "URI")]

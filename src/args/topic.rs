@@ -4,7 +4,7 @@ use super::ReadOptions;
 use clap::{Args, Subcommand};
 use std::ffi::OsString;
 
-/// `longshore topic`
+/// The subcommands of `longshore topic`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Topic {
     /// Create a topic; succeeds if it already exists with the same settings
@@ -69,7 +69,7 @@ pub(crate) enum Topic {
     },
 }
 
-/// `longshore topic append`
+/// The command-line arguments of `longshore topic append`.
 #[derive(Debug, Args)]
 pub(crate) struct Append {
     /// Name of the topic
@@ -83,7 +83,7 @@ pub(crate) struct Append {
     pub(crate) key: Option<String>,
 }
 
-/// `longshore topic read`
+/// The command-line arguments of `longshore topic read`.
 #[derive(Debug, Args)]
 pub(crate) struct Read {
     /// Name of the topic
@@ -108,7 +108,7 @@ pub(crate) struct Read {
     pub(crate) read_options: ReadOptions,
 }
 
-/// `longshore topic commit`
+/// The command-line arguments of `longshore topic commit`.
 #[derive(Debug, Args)]
 pub(crate) struct Commit {
     /// Name of the topic

@@ -3,7 +3,7 @@
 use super::ReadOptions;
 use clap::Subcommand;
 
-/// `longshore webhook`
+/// The subcommands of `longshore webhook`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Webhook {
     /// Add a webhook that posts future events to a URL, and print its signing key once

@@ -15,6 +15,7 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
+/// The name of the file that stores the name of the current context.
 const CURRENT_CONTEXT_FILE: &str = "current";
 
 /// The addresses and credentials for one cluster.
@@ -22,6 +23,7 @@ const CURRENT_CONTEXT_FILE: &str = "current";
 pub(crate) struct Context {
     /// The API addresses of the cluster's control nodes.
     pub(crate) api: Vec<String>,
+    /// The API access token.
     pub(crate) token: String,
     /// PEM certificates that replace the system's trust store.
     pub(crate) ca: Option<String>,
@@ -72,6 +74,7 @@ pub(crate) fn names() -> anyhow::Result<Vec<String>> {
     Ok(names)
 }
 
+/// Reads the saved context (API addresses, token and certificates) with this name.
 pub(crate) fn load(name: &str) -> anyhow::Result<Context> {
     let path = context_path(name)?;
     let text = ignore_not_found(longshore_input::read_text(&path))
@@ -87,10 +90,12 @@ pub(crate) fn load(name: &str) -> anyhow::Result<Context> {
     })
 }
 
+/// Writes a context to its file in `~/.longshore/contexts`, replacing any with the same name.
 pub(crate) fn save(name: &str, context: &Context) -> anyhow::Result<()> {
     write_private_file(&context_path(name)?, &toml::to_string_pretty(context)?)
 }
 
+/// Deletes the saved context with this name.
 pub(crate) fn remove(name: &str) -> anyhow::Result<()> {
     let path = context_path(name)?;
     let removed =

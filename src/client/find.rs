@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a control node that is still starting may take to respond.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a node that has responded may take to create the link to its socket.
+/// How long a node that has responded may take to create the symlink through which the CLI finds its Unix socket.
 const SOCKET_LINK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the address of a local control node, or `None` if this user has access to none.
@@ -26,7 +26,7 @@ pub(super) async fn local_node() -> anyhow::Result<Option<String>> {
     select_node(running::control_sockets()).await
 }
 
-/// Like [`local_node`], but waits for a node that is starting. A node binds its API port before its socket is linked.
+/// Like [`local_node`], but waits for a node that is starting. A node binds its API port before it creates the symlink to its Unix socket.
 pub(super) async fn wait_for_starting_node(api: &Client, timeout: Duration) -> anyhow::Result<Option<String>> {
     let is_live = api.call(health::LIVE, []).timeout(timeout.min(STARTUP_TIMEOUT)).send().await.is_ok();
     let deadline = Instant::now() + SOCKET_LINK_TIMEOUT;

@@ -81,7 +81,10 @@ fn pack(args: Pack) -> anyhow::Result<()> {
             tempfile::tempfile_in(".").context("cannot create a temporary file in the current directory")?;
         let report = pack_into(&args.dir, args.name, &mut packed)?;
         let mut out = OutputFile::create(format!("{}.tar", report.manifest.name).as_ref())?;
-        packed.rewind().and_then(|()| std::io::copy(&mut packed, out.file())).context("cannot write the archive")?;
+        packed
+            .rewind()
+            .and_then(|()| std::io::copy(&mut packed, out.file()))
+            .context("cannot write the app archive to the output file")?;
         (report, out)
     };
     let default_name = format!("{}.tar", report.manifest.name);
@@ -108,7 +111,7 @@ fn pack(args: Pack) -> anyhow::Result<()> {
 pub(super) fn pack_into(dir: &Path, name: Option<String>, out: &mut File) -> anyhow::Result<PackReport> {
     let mut out = BufWriter::new(out);
     let report = longshore_archive::pack(dir, &PackOptions { name }, &mut out)?;
-    out.flush().context("cannot write the archive")?;
+    out.flush().context("cannot write the app archive")?;
     for warning in &report.warnings {
         output::message(&format!("warning: {}", output::sanitize(warning)));
     }
@@ -123,6 +126,7 @@ struct InspectOutput {
     manifest: Manifest,
 }
 
+/// Runs `longshore app inspect`: verifies an app archive, and prints its manifest, digest and size.
 fn inspect(path: &Path, format: Format) -> anyhow::Result<()> {
     let file = File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
     let archive = longshore_archive::inspect(std::io::BufReader::new(file), &Limits::default())

@@ -32,12 +32,13 @@ use std::time::{Duration, Instant};
 /// How long to wait for a new cluster to raise its feature level.
 const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Runs `longshore apply`: loads the apply file, and makes the cluster match it.
 pub(crate) async fn run(globals: &Globals, args: Apply) -> anyhow::Result<()> {
     if let Some(Err(reason)) = args.waves.batch.as_deref().map(str::parse::<Batch>) {
         return Err(CliError::usage(format!("--batch: {reason}")).into());
     }
     if args.waves.deadline.is_some_and(|deadline| deadline < Duration::from_secs(1)) {
-        return Err(CliError::usage("the deadline must be at least 1 s").into());
+        return Err(CliError::usage("--deadline must be at least 1 s").into());
     }
     let (file, apps) = load(args.file.clone()).await?;
     apply(&Remote::new(globals).await?, &file, apps, &args).await

@@ -50,7 +50,7 @@ async fn voters(remote: &Remote, new_value: Option<u32>) -> anyhow::Result<()> {
         Some(voters) => remote.api.call(cluster::SET_VOTERS, []).body(&SetVoters { voters }).await?,
     };
     remote.print(&voters, |voters| {
-        output::line(&format!("voters: {} of {} wanted", voters.now.len(), cell(&voters.voters)))
+        output::line(&format!("voters: {} of {} desired", voters.now.len(), cell(&voters.voters)))
     })
 }
 
@@ -109,7 +109,7 @@ fn print_summary(status: &ClusterStatus) -> anyhow::Result<()> {
         (
             "log",
             format!(
-                "term {}, committed up to {}, applied here up to {}",
+                "term {}, commit index {}, applied index {} on this node",
                 cell(&status.term),
                 cell(&status.committed),
                 cell(&status.applied)

@@ -44,6 +44,7 @@ pub(crate) async fn credential(remote: &Remote, args: Credential) -> anyhow::Res
     }
 }
 
+/// Runs `longshore credential create`: creates a node credential, and prints its secret once.
 async fn create(remote: &Remote, args: Create) -> anyhow::Result<()> {
     let role = match args.role {
         RoleName::Control => Role::Control,
@@ -126,9 +127,12 @@ async fn finish_rotation(remote: &Remote, name: &str, force: bool) -> anyhow::Re
     remote.print(&response, |response| {
         let retired = cell(&response.retired);
         let usage = if response.nodes_cut.is_empty() {
-            "no node was using it".to_owned()
+            "no node was using the old secret".to_owned()
         } else {
-            format!("these nodes still used it and were disconnected: {}", sanitize(&cell(&response.nodes_cut)))
+            format!(
+                "these nodes still used the old secret and were disconnected: {}",
+                sanitize(&cell(&response.nodes_cut))
+            )
         };
         output::message(&format!("retired secret {retired} of credential '{name}'; {usage}"));
         Ok(())
@@ -147,6 +151,7 @@ async fn revoke(remote: &Remote, name: &str) -> anyhow::Result<()> {
     })
 }
 
+/// Prints the credentials as a table.
 fn list(remote: &Remote, all: &[credentials::Credential]) -> anyhow::Result<()> {
     let names = ["CREDENTIAL", "ROLE", "NODE", "SECRETS", "SESSIONS", "LAST USED", "CREATED", "REVOKED"];
     let mut table = Table::new(&names, remote.wide());

@@ -8,6 +8,7 @@ use crate::output::{self, Format};
 use longshore_api::Code;
 use longshore_api::events::{HISTORY, HistoryEvent, HistoryQuery};
 
+/// Runs `longshore events`: prints the cluster's event log, and with `--follow` streams new events.
 pub(crate) async fn run(remote: &Remote, args: &Events) -> anyhow::Result<()> {
     let mut query = HistoryQuery {
         since: args.since.clone(),

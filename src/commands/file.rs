@@ -125,7 +125,7 @@ impl Download<'_> {
             if count == 0 {
                 break;
             }
-            self.file.write_all(&buffer[..count]).context("cannot write the file")?;
+            self.file.write_all(&buffer[..count]).context("cannot write the downloaded file to disk")?;
             progress.set(self.file.count());
         }
         let mut digest = [0; DIGEST_BYTES];

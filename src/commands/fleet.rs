@@ -43,11 +43,12 @@ const RESPONSE_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 /// The timeout for looking up the names of the workers that have not responded.
 const STRAGGLER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The fields that all fan-out requests share.
+/// The target workers, batch size and timeout that every request to several workers (a fan-out) carries.
 #[derive(Clone, Default)]
 struct Targets {
     selector: Option<String>,
     nodes: Vec<String>,
+    /// How many workers handle the request at a time; `None` if `--batch` was not given.
     batch: Option<Batch>,
     timeout: Option<Timeout>,
 }
@@ -130,6 +131,7 @@ struct TransferProgress {
     /// The file size in bytes.
     size: u64,
     bytes_by_node: HashMap<String, u64>,
+    /// The sum of the bytes that all nodes have received.
     total_bytes: u64,
 }
 

@@ -83,6 +83,7 @@ pub(super) fn warn(warning: Option<&str>) {
     }
 }
 
+/// Runs `longshore flow stop`: stops an instance, and with `--wait` waits until its tasks have exited.
 async fn stop(remote: &Remote, args: StateChange) -> anyhow::Result<()> {
     let mut stopped = remote.api.call(instances::STOP, [&args.instance.instance]).body(&Empty {}).await?;
     warn(stopped.data_warning.as_deref());
@@ -186,6 +187,7 @@ fn parse_when_lost(text: &str) -> WhenLost {
     if text == "wait" { WhenLost::Wait } else { WhenLost::Replace }
 }
 
+/// Prints the instances as a table.
 fn list(remote: &Remote, instances: &[Instance]) -> anyhow::Result<()> {
     let names = ["INSTANCE", "APP", "VERSION", "FLOW", "ON", "WHERE", "WANTED", "TASKS"];
     let mut table = Table::new(&names, remote.wide());

@@ -127,6 +127,6 @@ pub(super) fn stream_error(session: &Session, failure: &Failure) -> CliError {
 pub(super) fn stream_read_error(session: &Session, error: &io::Error) -> CliError {
     match stream_failure(error) {
         Some(failure) => stream_error(session, failure),
-        None => CliError::new(Exit::Unreachable, format!("the connection was lost: {error}")),
+        None => CliError::new(Exit::Unreachable, format!("the connection was lost while reading the stream: {error}")),
     }
 }

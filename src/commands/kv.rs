@@ -51,7 +51,7 @@ async fn delete(remote: &Remote, Delete { key, revision }: Delete) -> anyhow::Re
         if deleted.existed {
             output::message(&format!("deleted '{key}' (revision {})", deleted.revision));
         } else {
-            output::message(&format!("there was no key '{key}'; nothing was changed"));
+            output::message(&format!("no key '{key}' exists; nothing was changed"));
         }
         Ok(())
     })

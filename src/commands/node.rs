@@ -74,6 +74,7 @@ pub(crate) async fn node(remote: &Remote, args: args::Node) -> anyhow::Result<()
     }
 }
 
+/// Prints the nodes as a table.
 fn list(remote: &Remote, nodes: &[Node]) -> anyhow::Result<()> {
     let names = ["NAME", "SHORT ID", "ROLES", "STATE", "LAST SEEN", "OWNER", "TRANSPORT", "TASKS", "LABELS"];
     let wide = ["(SYSTEM)", "(CPUS)", "(LOAD)", "(MEMORY)", "(DISK)", "(ADDRESS)", "(RTT MS)", "(VERSION)"];

@@ -6,7 +6,7 @@ use crate::error::CliError;
 use crate::output::{self, Format};
 use longshore_api::{Consistency, ReadQuery};
 
-/// An API client and the output format for its responses.
+/// An API client for a control node, with the output format in which commands print its responses.
 pub(crate) struct Remote {
     pub(crate) api: longshore_api::Client,
     pub(crate) format: Format,

@@ -59,7 +59,7 @@ pub(crate) async fn secret(remote: &Remote, args: Args) -> anyhow::Result<()> {
                     0 => "loaded the secret key".to_owned(),
                     count => {
                         format!(
-                            "loaded the secret key; {count} values need a different key, see `longshore secret list`"
+                            "loaded the secret key; {count} secret values were encrypted with a different key, see `longshore secret list`"
                         )
                     }
                 })
@@ -169,6 +169,7 @@ fn format_label(app: &str, name: &str, selector: Option<&str>) -> String {
     sanitize(&format!("{app}/{name}{}", selector.map(|selector| format!(" for {selector}")).unwrap_or_default()))
 }
 
+/// Prints the secrets as a table, without their values.
 fn list(remote: &Remote, all: &[Secret]) -> anyhow::Result<()> {
     let mut table = Table::new(&["SECRET", "WHERE", "UPDATED", "STATE", "(VERSION)"], remote.wide());
     for secret in all {
@@ -193,7 +194,7 @@ fn list(remote: &Remote, all: &[Secret]) -> anyhow::Result<()> {
 async fn save_key(remote: &Remote, file: &Path) -> anyhow::Result<()> {
     let mut out = OutputFile::create(file)?;
     let mut response = remote.api.call(secrets::SAVE_KEY, []).send().await?;
-    let timeout_message = "the download was interrupted: no data within --timeout";
+    let timeout_message = "the download of the secret key stalled: no data received within --timeout";
     while let Some(chunk) =
         tokio::time::timeout(remote.api.timeout(), response.chunk()).await.context(timeout_message)??
     {

@@ -55,6 +55,7 @@ struct CreateOutput {
     command: Option<String>,
 }
 
+/// Runs `longshore token create`: creates an API or join token, and prints it once.
 async fn create(remote: &Remote, args: &Create) -> anyhow::Result<()> {
     let scope = match args.scope {
         Scope::Metrics => tokens::Scope::Metrics,

@@ -64,7 +64,7 @@ async fn update(remote: &Remote, topic: String, keep: String) -> anyhow::Result<
         // The leader applies age-based retention asynchronously, so the count is not known yet.
         Ok(after) if humantime::parse_duration(&after.summary.keep).is_ok() => {
             format!(
-                "of the topic's {} records, those older than {} are being dropped",
+                "the topic has {} records; those older than {} are being dropped",
                 before.summary.records, after.summary.keep
             )
         }
@@ -115,6 +115,7 @@ fn print_topic(remote: &Remote, topic: &topics::Topic) -> anyhow::Result<()> {
     groups.print()
 }
 
+/// Runs `longshore topic read`: prints a topic's records, and with `--follow` streams new ones.
 async fn read(remote: &Remote, args: Read) -> anyhow::Result<()> {
     let Read { topic, partition, from, group, limit, follow, read_options: reading } = args;
     if let Some(group) = &group {

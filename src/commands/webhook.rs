@@ -58,6 +58,7 @@ fn read_url() -> io::Result<String> {
     longshore_input::decode(&bytes)
 }
 
+/// Prints the webhooks and their delivery status as a table.
 fn list(remote: &Remote, all: &[Webhook]) -> anyhow::Result<()> {
     let gap = if all.iter().any(|webhook| webhook.last_gap.is_some()) { "LAST GAP" } else { "(LAST GAP)" };
     let mut table = Table::new(&["NAME", "KINDS", "STATE", "PENDING", "LAST DELIVERED", gap, "ERROR"], remote.wide());

@@ -14,7 +14,9 @@ use serde_json::json;
 #[derive(Serialize)]
 struct ContextInfo {
     name: String,
+    /// Whether this is the context that commands use by default.
     current: bool,
+    /// The API addresses of the cluster's control nodes.
     api: Vec<String>,
     /// Whether the context has its own CA certificates.
     ca: bool,
@@ -51,6 +53,7 @@ pub(crate) fn context(args: Args, format: Format) -> anyhow::Result<()> {
     if format == Format::Json { output::json(&value) } else { output::line(&text) }
 }
 
+/// Runs `longshore context add`: saves the API addresses, token and certificates under a name.
 fn add(args: &Add) -> anyhow::Result<()> {
     if !args.replace && contexts::names()?.contains(&args.name) {
         let message = format!("context '{}' already exists; use --replace to overwrite it", args.name);

@@ -14,8 +14,10 @@ use std::net::SocketAddr;
 struct Report<'a> {
     endpoints: Vec<EndpointJson<'a>>,
     steps: Vec<explain::StepJson<'a>>,
+    /// How long the DNS result stays valid, and whether it may be incomplete.
     #[serde(flatten)]
     freshness: Option<Freshness>,
+    /// A summary with the suggested next step.
     advice: String,
 }
 
@@ -28,11 +30,14 @@ struct Freshness {
     stale: bool,
 }
 
+/// One resolved endpoint in the JSON output of `longshore discover`.
 #[derive(Serialize)]
 struct EndpointJson<'a> {
     transport: Transport,
     address: SocketAddr,
+    /// The host name that TLS verifies.
     host: &'a str,
+    /// The URL path for WebSocket transports.
     path: &'a str,
     /// The DNS records that led to this endpoint.
     records: &'a [String],

@@ -66,7 +66,7 @@ pub(crate) async fn doctor(args: &ConfigFile, format: Format) -> anyhow::Result<
         Ok(server_tls) => super::config::warn_if_ca_certificate(server_tls.as_ref()),
         Err(error) => {
             output::message(&format!(
-                "certificates: {error}; a running node keeps using its old certificates, but would fail to restart"
+                "cannot load the TLS certificates: {error}; a running node keeps using its old certificates, but would fail to restart"
             ));
         }
     }
@@ -113,7 +113,7 @@ fn print(reports: &[UriReport], format: Format, advice: &str) -> anyhow::Result<
 /// Describes a discovery error without the DNS lookups, which are printed separately.
 fn summarize_error(error: &DiscoveryError) -> String {
     match error {
-        DiscoveryError::NotFound { .. } => "DNS has no address".to_owned(),
+        DiscoveryError::NotFound { .. } => "DNS has no address for this URI".to_owned(),
         DiscoveryError::Unreachable { reason, .. } => format!("DNS is not responding ({reason})"),
         other => other.to_string(),
     }
@@ -134,6 +134,7 @@ impl EndpointReport {
         self.result.as_ref().err().map(ProbeError::message)
     }
 
+    /// Formats the connection stages of this endpoint as a table.
     fn table(&self, format: Format) -> Table {
         let mut table = Table::new(&["", "", "", ""], format == Format::Wide);
         for stage in &self.stages {
@@ -156,7 +157,7 @@ fn probe_role(config: &Config) -> Role {
     if config.has_role(Role::Control) { Role::Control } else { Role::Worker }
 }
 
-/// Dials and authenticates in the same way as the configured node.
+/// The connection check of `longshore doctor`, which dials and authenticates in the same way as the configured node.
 #[derive(Clone)]
 struct Probe {
     identity: Identity,

@@ -47,6 +47,7 @@ pub(super) struct StepJson<'a> {
     /// Set if the lookup returned no records.
     #[serde(rename = "nothing")]
     no_records: Option<NoRecords<'a>>,
+    /// How long the DNS answer is valid, in seconds.
     ttl_s: Option<u64>,
     /// The rule by which records are selected from the response.
     rule: Option<&'a str>,

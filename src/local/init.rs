@@ -80,6 +80,7 @@ fn write_new_file(dir: &Path, file: &NewFile) -> anyhow::Result<()> {
     result.with_context(|| format!("cannot write {}", path.display()))
 }
 
+/// Returns the text of a control node's initial configuration file. `data` is the node's data directory.
 fn control_toml(cluster: &str, data: &str) -> String {
     format!(
         r#"# Control node configuration. Paths are relative to this file's directory.
@@ -111,6 +112,7 @@ listen = "127.0.0.1:8138"           # for API clients with a token (longshore to
     )
 }
 
+/// Returns the text of a worker's initial configuration file. `data` is the node's data directory.
 fn worker_toml(cluster: &str, data: &str) -> String {
     format!(
         r#"# Worker configuration. A worker needs no open port. Paths are relative to this file's directory.

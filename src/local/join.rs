@@ -50,7 +50,9 @@ const MAX_TOKEN_BYTES: u64 = 4096;
 
 /// The result of configuring this machine as a worker.
 struct JoinOutcome {
+    /// The name of this machine in the cluster.
     name: String,
+    /// The name of the credential with which the worker authenticates.
     credential: String,
     /// Whether the configuration changed, so that a running worker must be restarted.
     config_changed: bool,
@@ -61,7 +63,9 @@ struct JoinOutcome {
 struct Report<'a> {
     name: String,
     cluster: String,
+    /// The name of the credential with which the worker authenticates.
     credential: String,
+    /// The path of the worker's configuration file.
     config: &'a Path,
     /// Whether the worker's systemd service was started and has connected.
     ready: bool,
@@ -128,7 +132,7 @@ async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
     if !ticket.is_empty() {
         create_traversable_dir(data)?;
         let stored = Tickets::open(data).put(Keyring::new(secret, credential.clone()).fingerprint(), &ticket);
-        stored.with_context(|| format!("cannot write to {}", data.display()))?;
+        stored.with_context(|| format!("cannot store the admission ticket in {}", data.display()))?;
     }
     let has_unrelated_secret = existing.is_none() && args.dir.join(SECRET_FILE).is_file();
     let preserve_shared_secret =
@@ -216,6 +220,7 @@ fn data_dir(dir: &Path) -> &'static str {
     if dir == Path::new(SYSTEM_CONFIG_DIR) { "/var/lib/longshore/worker" } else { "data" }
 }
 
+/// Returns the text of the configuration file for a newly joined worker.
 fn config_text(args: &Join, name: &str, token: &JoinToken, credential: &str) -> String {
     format!(
         r#"# Written by `longshore join`.
@@ -340,6 +345,7 @@ mod tests {
         assert!(toml_line(&escaped, "name = ").contains("\\\"\\n[node]"), "{escaped}");
     }
 
+    /// Returns the line of `text` that starts with `prefix`.
     fn toml_line<'a>(text: &'a str, prefix: &str) -> &'a str {
         text.lines().find(|line| line.starts_with(prefix)).unwrap()
     }

@@ -17,12 +17,15 @@ struct NodeStateJson {
     node: NodeId,
     last_term: u64,
     last_index: u64,
+    /// The last Raft log index that the node knows to be committed; `None` if it is unknown.
     committed: Option<u64>,
     voters: Vec<Voter>,
     kv_revision: u64,
+    /// The number of nodes, apps, keys and other objects in the cluster state.
     counts: Counts,
 }
 
+/// A voting member of the Raft group, in the JSON output of `longshore recover`.
 #[derive(Serialize)]
 struct Voter {
     id: NodeId,
@@ -38,6 +41,7 @@ struct RecoveryReport {
     /// The recovered node, which is now the only member of the cluster.
     #[serde(rename = "founded")]
     recovered: RecoveredNodeJson,
+    /// What the operator must check after the recovery, such as credentials that are valid again.
     review: RestoreReview,
 }
 
@@ -85,10 +89,13 @@ pub(crate) async fn recover(args: &Recover, format: Format) -> anyhow::Result<()
 fn print(summary: &NodeDataSummary) -> anyhow::Result<()> {
     let committed_summary = match summary.committed {
         Some(committed) if committed < summary.last_index => {
-            format!("up to {committed}; the last {} may be committed too, and are kept", summary.last_index - committed)
+            format!(
+                "up to {committed}; the last {} log entries may also be committed, and are retained",
+                summary.last_index - committed
+            )
         }
         Some(_) => "everything".to_owned(),
-        None => "unknown; everything is kept".to_owned(),
+        None => "unknown; all log entries are retained".to_owned(),
     };
     let voter = |(id, name): &(NodeId, Option<String>)| match name {
         Some(name) => format!("{name} ({id})"),

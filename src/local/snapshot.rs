@@ -32,12 +32,16 @@ struct Backup {
 struct BackupJson {
     cluster: String,
     cluster_id: ClusterId,
+    /// The index of the last Raft log entry that the snapshot includes.
     index: u64,
+    /// The Raft term of the last log entry that the snapshot includes.
     term: u64,
     kv_revision: u64,
     /// When the snapshot was taken, in Unix milliseconds.
     taken_ms: Option<u64>,
+    /// The size of the snapshot file in bytes.
     size: u64,
+    /// The number of nodes, apps, keys and other objects in the snapshot.
     counts: Counts,
     missing_archives: Vec<Digest>,
     archives: Vec<Archive>,
@@ -54,8 +58,11 @@ struct Archive {
 #[derive(Serialize)]
 struct RestoreReport<'a> {
     snapshot: BackupJson,
+    /// The id of the control node that the restore has created.
     node: NodeId,
+    /// The data directory that the snapshot was restored into.
     data: &'a Path,
+    /// What the operator must check after the restore, such as credentials that are valid again.
     review: RestoreReview,
 }
 
@@ -93,6 +100,7 @@ async fn save(remote: &Remote, file: &Path, no_archives: bool) -> anyhow::Result
     result
 }
 
+/// Sends `call`, and writes the response body to `out`.
 async fn download(client: &Client, call: Call<(), (), Raw>, out: &mut File) -> anyhow::Result<()> {
     let mut response = call.send().await?;
     let timeout_message = "the download stalled: no data received within --timeout";
@@ -102,6 +110,7 @@ async fn download(client: &Client, call: Call<(), (), Raw>, out: &mut File) -> a
     Ok(())
 }
 
+/// Runs `longshore snapshot verify`: checks that a snapshot file and its app archives are intact.
 fn verify(file: &Path, format: Format) -> anyhow::Result<()> {
     let copy = longshore_migrate::converted_snapshot(file)?;
     let summary = saved_snapshot::verify(copy.as_ref().map_or(file, |copy| copy.path()))?;
@@ -117,6 +126,7 @@ fn verify(file: &Path, format: Format) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Runs `longshore snapshot restore`: creates a control node's data directory from a snapshot.
 async fn restore(args: &Restore, format: Format) -> anyhow::Result<()> {
     let copy = longshore_migrate::converted_snapshot(&args.file)?;
     let (summary, group) =
@@ -163,7 +173,7 @@ fn print(backup: &Backup, file: &Path, format: Format, status: &str) -> anyhow::
     };
     let taken = match summary.taken_ms {
         Some(taken) => format!("{}, {} ago", output::format_timestamp(taken), output::format_age(taken)),
-        None => "unknown (this file is from a data directory)".to_owned(),
+        None => "unknown (this snapshot was copied from a data directory)".to_owned(),
     };
     let rows = [
         ("cluster", format!("{} ({})", summary.cluster, summary.cluster_id)),

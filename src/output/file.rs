@@ -18,9 +18,10 @@ const MAX_SYMLINKS: usize = 40;
 
 /// An output file. Dropped without [`OutputFile::commit`], it leaves the destination untouched.
 pub(crate) struct OutputFile {
-    /// The destination path as the user gave it.
+    /// The destination path as the user gave it, used in error messages.
     name: PathBuf,
     destination: Destination,
+    /// The temporary file that holds the content until it is committed.
     temporary: NamedTempFile,
 }
 
@@ -142,6 +143,7 @@ mod tests {
     use rustix::fs::{CWD, Mode, mkfifoat};
     use std::os::unix::fs::{FileTypeExt as _, symlink};
 
+    /// Creates an `OutputFile` for `path` and writes `text` to it, without committing.
     fn write_uncommitted(path: &Path, text: &str) -> OutputFile {
         let mut output = OutputFile::create(path).unwrap();
         output.file().write_all(text.as_bytes()).unwrap();

@@ -8,6 +8,7 @@ const MAX_BUFFERED_BYTES: usize = 64 * 1024 * 1024;
 /// Buffers the incomplete line of each source.
 #[derive(Default)]
 pub(crate) struct PartialLines<K> {
+    /// The bytes of the incomplete line, by source.
     lines: BTreeMap<K, Vec<u8>>,
     /// The total size of all buffered lines.
     bytes: usize,

@@ -12,6 +12,7 @@ const BAR_WIDTH: usize = 20;
 
 /// A progress bar for a transfer. Dropping it clears the line.
 pub(crate) struct Progress {
+    /// The text printed next to the bar.
     label: String,
     /// The size of the transfer in bytes.
     total: u64,

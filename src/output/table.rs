@@ -38,6 +38,7 @@ pub(crate) struct Table {
     wide: bool,
 }
 
+/// One column of a `Table`.
 struct Column {
     name: &'static str,
     /// Whether the column is shown only with `-o wide`.

@@ -21,6 +21,7 @@ enum WatchedTls {
 }
 
 impl WatchedTls {
+    /// Returns the name of these certificates in log messages.
     const fn description(&self) -> &'static str {
         match self {
             Self::Server(_) => "listener certificate",
@@ -78,7 +79,7 @@ impl Certificates {
                 }
             };
             if let Err(error) = tokio::task::spawn_blocking(check).await {
-                return format!("the certificate check failed: {error}");
+                return format!("the task that reloads the certificate files failed: {error}");
             }
         }
     }

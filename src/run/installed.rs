@@ -15,9 +15,11 @@ use std::path::{Path, PathBuf};
 
 /// The file that stores the path of the installed binary. It is outside `program/`, where 0.1.0 deletes unknown files.
 const INSTALLED_PATH_FILE: &str = "installed-binary";
+/// The file name of the binary that runs Troy flows.
 const RUNTIME_BINARY: &str = "longshore-flow";
 
-/// Creates a symlink to the runtime next to this binary, which is the first location that the worker searches.
+/// Creates a symlink to the `longshore-flow` runtime next to this binary, which is the first location that the worker
+/// searches.
 pub(super) fn link_runtime(data_dir: &Path, phase: Option<UpgradePhase>) {
     if let Err(error) = create_runtime_link(data_dir, phase)
         && !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::AlreadyExists)

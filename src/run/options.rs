@@ -68,8 +68,7 @@ fn role_data_dir(config: &Config, role: Role) -> anyhow::Result<PathBuf> {
     let data = &config.node.data_dir;
     let dir = if config.node.roles.len() > 1 {
         if data.join("node-id").exists() {
-            let message =
-                "belongs to a node with one role; move its contents into a subdirectory `control` or `worker`";
+            let message = "contains the data of a single-role node, but two roles are configured; move its contents into a subdirectory `control` or `worker`";
             return Err(CliError::usage(format!("node.data_dir {} {message}", data.display())).into());
         }
         data.join(role.name())

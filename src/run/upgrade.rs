@@ -237,9 +237,9 @@ impl Trial {
         let mut stdout = BufReader::new(stdout).take(MAX_LOG_TAIL_BYTES as u64);
         let reason = match timeout(grace, stdout.read_line(&mut line)).await {
             Ok(_) if line.trim_end() == CONNECTED_LINE => return Ok(()),
-            Err(_) => format!("it was not connected after {}", output::format_duration(grace)),
+            Err(_) => format!("the new binary was not connected after {}", output::format_duration(grace)),
             Ok(_) => match timeout(FAILED_TRIAL_EXIT_TIMEOUT, self.child.wait()).await {
-                Ok(Ok(status)) => format!("it exited with {status}"),
+                Ok(Ok(status)) => format!("the new binary exited with {status}"),
                 _ => "the new binary closed its standard output".to_owned(),
             },
         };
@@ -267,6 +267,7 @@ impl Trial {
         }
     }
 
+    /// Sends `signal` to the child process.
     fn signal(&self, signal: Signal) {
         if let Some(pid) = self.pid() {
             // The child may have exited in the meantime.

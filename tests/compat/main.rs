@@ -6,6 +6,7 @@ use longshore_testkit::skip;
 use std::path::Path;
 use std::process::Command;
 
+/// The path of the `longshore` binary under test.
 const BINARY: &str = env!("CARGO_BIN_EXE_longshore");
 
 /// Runs the Python test `test_{test}` of the class `test_fixtures.Fixtures`.
@@ -60,6 +61,7 @@ fn the_openapi_document_is_compatible_with_each_release() {
     run("openapi");
 }
 
+/// Tests the compatibility checks themselves: they must accept additions, and reject removals and changes.
 #[test]
 fn the_comparisons_allow_only_additions() {
     run("comparison");

@@ -39,6 +39,7 @@ fn the_api_matches_its_declaration_and_applies_retries_once() {
     request_ids::check(&mut cluster, &runtime, &nodes);
 }
 
+/// Returns an API client for the Unix socket at this path.
 fn client(socket: &Path) -> Client {
     Client::unix(socket).with_timeout(WAIT_TIMEOUT)
 }

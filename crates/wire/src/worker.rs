@@ -6,7 +6,7 @@ use crate::topic::{TopicReply, TopicRequest};
 use crate::{ClusterUri, Digest, Epoch, Generation, Labels, NodeId, RequestId, ShortId, Slot, TaskId};
 use serde::{Deserialize, Serialize};
 
-/// A worker's request to attach to its owner.
+/// A worker's request to attach to its owner, the control node that manages the worker.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Attach {
     /// The worker's display name.
@@ -22,7 +22,7 @@ pub struct Attach {
     /// The highest feature level that the worker's binary supports.
     #[serde(default = "crate::level::unreported")]
     pub level: u32,
-    /// The runtimes that the worker offers.
+    /// The names of the task runtimes that the worker can run.
     pub runtimes: Vec<String>,
     /// The lowest owner epoch that the worker accepts: the highest it has obeyed, plus one while its owner is
     /// partitioned.
@@ -36,7 +36,7 @@ pub struct Attach {
     pub report: Report,
 }
 
-/// The reply to [`Attach`].
+/// A control node's reply to a worker's [`Attach`] request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AttachReply {
@@ -62,14 +62,15 @@ pub enum AttachReply {
 pub struct Accepted {
     /// The owner's epoch. A worker that has seen a higher one closes the session.
     pub epoch: Epoch,
-    /// The slot to which the worker's id hashes.
+    /// The slot (shard of the worker id space) to which the worker's id hashes. Each slot has one owning control node.
     pub slot: Slot,
-    /// The worker's short id.
+    /// The short numeric id that the cluster has assigned to the worker.
     pub short_id: ShortId,
-    /// The worker's generation.
+    /// The worker's generation, which increases each time the worker's process starts.
     pub generation: Generation,
     /// The id of the control node that accepted the worker.
     pub owner: NodeId,
+    /// The name of the control node that accepted the worker.
     pub owner_name: String,
     /// The highest feature level that the owner's binary supports.
     #[serde(default = "crate::level::unreported")]
@@ -88,7 +89,7 @@ pub struct Report {
     pub archives: Vec<Digest>,
 }
 
-/// The reply to a [`Report`].
+/// The owning control node's reply to a worker's status [`Report`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportReply {
     /// A committed log index, for [`WriteId::since`] of the next write.
@@ -143,6 +144,7 @@ pub struct TaskKv {
     pub fence: Option<Fence>,
     /// The idempotency key of a write; `None` for a read.
     pub write: Option<WriteId>,
+    /// The key-value operation to perform.
     pub request: KvRequest,
 }
 
@@ -154,6 +156,7 @@ pub struct TaskTopic {
     pub fence: Option<Fence>,
     /// The idempotency key of a write; `None` for a read.
     pub write: Option<WriteId>,
+    /// The topic operation to perform.
     pub request: TopicRequest,
 }
 
@@ -168,7 +171,7 @@ pub struct TopicResponse {
 /// A command with the owner's epoch. Rejected with [`crate::Code::StaleEpoch`] if the worker has obeyed a newer owner.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct OwnerCommand {
-    /// The owner's epoch.
+    /// The epoch of the sending control node, which lets the worker reject commands from a former owner.
     pub epoch: Epoch,
     #[serde(rename = "order")]
     pub command: WorkerCommand,
@@ -178,7 +181,7 @@ pub struct OwnerCommand {
     pub secrets: Vec<u8>,
 }
 
-/// A command from an owner to its worker.
+/// A command to a worker from its owner, the control node that manages the worker.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WorkerCommand {
@@ -203,18 +206,18 @@ pub enum WorkerCommand {
 /// Notifies a worker of its new owner. The worker keeps this session open until it has attached to the new owner.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Moved {
-    /// The new owner.
+    /// The id of the control node that now owns the worker.
     pub owner: NodeId,
-    /// The new owner's name.
+    /// The name of the control node that now owns the worker.
     pub name: String,
-    /// The new owner's addresses.
+    /// The addresses at which the worker can dial its new owner.
     pub addresses: Vec<ClusterUri>,
 }
 
 /// Identifies an archive that the owner sends to a worker, or instructs it to download.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveHead {
-    /// The owner's epoch.
+    /// The epoch of the sending control node, which lets the worker reject archives from a former owner.
     pub epoch: Epoch,
     /// SHA-256 of the archive.
     pub digest: Digest,

@@ -31,6 +31,7 @@ use longshore_wire::{
 use serde::Serialize;
 use std::collections::BTreeSet;
 
+/// The text of the protocol specification, which these tests compare with the message types.
 const DOCUMENT: &str = include_str!("../../../docs/protocol.md");
 
 /// Returns the tables between a heading and the next one, including header rows. Backticks around cells are stripped.
@@ -70,6 +71,7 @@ fn variant_fields(message: &impl Serialize) -> (String, BTreeSet<String>) {
     (name.clone(), fields(content))
 }
 
+/// Asserts that the protocol document lists the serialized fields of `message` under `heading`.
 fn assert_fields_documented(heading: &str, message: &impl Serialize) {
     assert_eq!(first_column(heading, "field"), fields(message), "{heading}");
 }
@@ -79,14 +81,17 @@ fn id<T: From<u64>>() -> T {
     T::from(7)
 }
 
+/// Returns a sample worker status report.
 fn report() -> Report {
     Report { state: NodeState::Ready, tasks: Vec::new(), archives: Vec::new() }
 }
 
+/// Returns a sample idempotency key for a write.
 fn write_id() -> WriteId {
     WriteId { id: RequestId::from_u128(1), since: 2 }
 }
 
+/// Returns a sample cluster URI.
 fn uri() -> ClusterUri {
     "longshore://c1".parse().unwrap()
 }
@@ -312,7 +317,7 @@ fn command_and_stream_fields_are_documented() {
     assert_fields_documented("### Clients", &ClientKv { write: Some(write_id()), request });
 }
 
-/// Returns the message classes listed in the table under a heading.
+/// Returns the message classes (request type names) listed in the table under a heading.
 fn classes(heading: &str, column: usize) -> BTreeSet<String> {
     let table = tables(heading).into_iter().next().unwrap();
     let names = |row: &Vec<String>| row[column].split('`').map(str::to_owned).collect::<Vec<_>>();

@@ -14,6 +14,7 @@ const TLS: &str = "_longshore._tls.c.test";
 /// The SRV name of the test cluster's secure WebSocket transport.
 const WSS: &str = "_longshore._wss.c.test";
 
+/// A DNS query: the record type and the name.
 type Query = (RecordType, String);
 
 /// A resolver that serves a zone file for `test.`, and records the queries.
@@ -21,10 +22,12 @@ type Query = (RecordType, String);
 struct Zone {
     /// The records, or the simulated failure, for each query.
     answers: Mutex<HashMap<Query, Result<Vec<RData>, String>>>,
+    /// The queries received so far, in order.
     queries: Mutex<Vec<Query>>,
 }
 
 impl Zone {
+    /// Creates a resolver that serves `records`, given in zone file syntax.
     fn new(records: &str) -> Arc<Self> {
         let zone = Arc::new(Self::default());
         zone.put(records);
@@ -61,6 +64,7 @@ impl Resolve for Zone {
     }
 }
 
+/// Resolves the cluster URI `uri` against the in-memory `zone`.
 async fn resolve(zone: &Arc<Zone>, uri: &str) -> Result<Resolution, DiscoveryError> {
     Discovery::with_resolver(zone.clone()).resolve(&uri.parse().unwrap()).await
 }

@@ -11,7 +11,7 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 fn main() -> Result<()> {
     let node = env::var("LONGSHORE_NODE")?;
     let args: Value = serde_json::from_str(&env::var("LONGSHORE_ARGS")?)?;
-    let greeting = args["greeting"].as_str().ok_or("the argument greeting must be a text")?;
+    let greeting = args["greeting"].as_str().ok_or("the argument 'greeting' must be a string")?;
     while let Err(error) = serve(&node, greeting) {
         // A task keeps running while its worker restarts or is disconnected from the cluster.
         eprintln!("trying again: {error}");
@@ -43,7 +43,7 @@ fn call(method: &str, path: &str, body: &str) -> Result<String> {
     socket.write_all(request.as_bytes())?;
     let mut response = String::new();
     socket.read_to_string(&mut response)?;
-    let (head, body) = response.split_once("\r\n\r\n").ok_or("the worker did not answer")?;
+    let (head, body) = response.split_once("\r\n\r\n").ok_or("incomplete HTTP response from the worker")?;
     match head.split(' ').nth(1) {
         Some("200" | "204") => Ok(body.to_owned()),
         _ => Err(format!("{method} {path}: {body}").into()),

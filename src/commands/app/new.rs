@@ -14,6 +14,7 @@ use std::path::Path;
 
 /// An app from the `examples` directory, embedded in the binary.
 struct Example {
+    /// The name of the example app.
     name: &'static str,
     /// The relative path and content of each file.
     files: &'static [(&'static str, &'static str)],

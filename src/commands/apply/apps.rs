@@ -22,7 +22,7 @@ pub(crate) struct Apps {
     /// Temporary storage for the archives that were packed from directories.
     dir: TempDir,
     pub(super) archives: Vec<Archive>,
-    /// Keyed by instance name.
+    /// The resolved flow settings of each instance, keyed by instance name.
     pub(super) resolved: BTreeMap<String, ResolvedFlow>,
 }
 
@@ -44,6 +44,7 @@ pub(super) struct ResolvedFlow {
     pub(super) archive: usize,
     /// The flow's declaration in the app's manifest.
     pub(super) declared: app::Flow,
+    /// The flow's arguments as JSON, keyed by name.
     pub(super) args: BTreeMap<String, Value>,
     /// What happens to a task when its worker is lost, with the default applied.
     pub(super) when_lost: WhenLost,
@@ -79,6 +80,7 @@ impl Apps {
         Ok(apps)
     }
 
+    /// Returns the app name of the archive with this index in `archives`.
     pub(super) fn app_name(&self, archive: usize) -> String {
         self.archives[archive].manifest.name.clone()
     }
@@ -120,8 +122,11 @@ impl Archive {
     /// Reads the manifest of an archive file, or packs a directory into `temp_path`.
     fn read(source: &Path, temp_path: PathBuf) -> anyhow::Result<Self> {
         let (path, manifest, digest) = if source.is_dir() {
-            let report =
-                pack_into(source, None, &mut fs::File::create(&temp_path).context("cannot write the archive")?)?;
+            let report = pack_into(
+                source,
+                None,
+                &mut fs::File::create(&temp_path).context("cannot create the temporary app archive")?,
+            )?;
             (temp_path, report.manifest, report.digest)
         } else {
             let archive = longshore_archive::inspect(BufReader::new(fs::File::open(source)?), &Limits::default())
@@ -137,6 +142,7 @@ fn join_keys<T>(map: &BTreeMap<String, T>) -> String {
     if map.is_empty() { "none".to_owned() } else { map.keys().map(String::as_str).collect::<Vec<_>>().join(", ") }
 }
 
+/// Returns the manifest's declaration of the flow that an instance of the apply file runs.
 fn find_declared_flow<'a>(file: &ApplyFile, flow: &Flow, manifest: &'a Manifest) -> Result<&'a app::Flow, CliError> {
     let app = &manifest.name;
     let name = flow.flow.get_ref();
@@ -158,7 +164,8 @@ fn resolve_args(file: &ApplyFile, flow: &Flow, declared: &app::Flow) -> Result<B
     let mut args = BTreeMap::new();
     for (name, raw_value) in &flow.args {
         let invalid = |message: String| file.error_at(raw_value.span().start, &message);
-        let unknown = || invalid(format!("the flow has no such argument; it takes {}", join_keys(&declared.args)));
+        let unknown =
+            || invalid(format!("unknown flow argument; the declared arguments are: {}", join_keys(&declared.args)));
         let value = match (declared.args.get(name).ok_or_else(unknown)?, raw_value.get_ref()) {
             // Use the source text, as `--arg` does, so that 1.10 does not become 1.1.
             (Value::String(_), toml::Value::Integer(_) | toml::Value::Float(_) | toml::Value::Boolean(_)) => {

@@ -22,14 +22,16 @@ const DEFAULT_FILE_NAME: &str = "apply.toml";
 #[derive(Debug)]
 pub(crate) struct ApplyFile {
     path: PathBuf,
+    /// The file's TOML source text.
     text: String,
     /// The file's top-level `name`, which marks the instances that it manages.
     pub(crate) name: Option<String>,
+    /// The declared instances, keyed by instance name.
     pub(crate) flows: BTreeMap<String, Flow>,
     pub(crate) topics: BTreeMap<String, Topic>,
 }
 
-/// A `[flows.INSTANCE]` table.
+/// A validated `[flows.INSTANCE]` table of an apply file, which declares one instance.
 #[derive(Debug)]
 pub(crate) struct Flow {
     /// The byte offset of the table's name in the file.
@@ -40,13 +42,16 @@ pub(crate) struct Flow {
     pub(super) flow: Spanned<String>,
     /// The placement: how many workers run the flow, or how it is partitioned.
     pub(super) on: Spanned<PlacementSpec>,
+    /// The `where` selector, which restricts the workers that run the flow.
     pub(crate) selector: Spanned<String>,
+    /// What happens to a task when its worker is lost; `None` for the default.
     pub(super) when_lost: Option<Spanned<WhenLost>>,
+    /// How long an exclusive task keeps running without contact to the control nodes; `None` for the default.
     pub(super) lease: Option<Spanned<LeaseLength>>,
     pub(super) args: BTreeMap<String, Spanned<Value>>,
 }
 
-/// A `[topics.NAME]` table.
+/// A validated `[topics.NAME]` table of an apply file, which declares one topic.
 #[derive(Debug)]
 pub(crate) struct Topic {
     pub(super) partitions: Option<Spanned<u32>>,
@@ -71,6 +76,7 @@ struct RawFile {
 struct RawFlow {
     app: Option<Spanned<String>>,
     flow: Option<Spanned<String>>,
+    /// The placement: `all`, `one`, a number of workers, or a partitioning.
     on: Option<Spanned<Value>>,
     #[serde(rename = "where")]
     selector: Option<Spanned<String>>,
@@ -85,6 +91,7 @@ struct RawFlow {
 #[serde(deny_unknown_fields, expecting = "a table")]
 struct RawTopic {
     partitions: Option<Spanned<i64>>,
+    /// The retention: an age, a size, a number of records, `consumed` or `all`.
     keep: Option<Spanned<Value>>,
 }
 
@@ -138,7 +145,7 @@ impl ApplyFile {
         }
         for (name, topic) in raw.topics {
             let name = file.parse_value(name, |name| match name.as_str() {
-                EVENTS => Err("this topic is built in".to_owned()),
+                EVENTS => Err("this topic is built in and cannot be declared".to_owned()),
                 _ => topic::check_name(&name).map(|()| name),
             })?;
             let topic = file.parse_topic(topic)?;
@@ -214,7 +221,7 @@ impl ApplyFile {
         };
         let keep = |value| match parse_retention(&text_or_number(value)?) {
             Ok(Retention::Records(0) | Retention::Bytes(0) | Retention::AgeMs(0)) => {
-                Err("0 would drop every record; use \"all\" for no limit".to_owned())
+                Err("0 would drop every record of the topic; use \"all\" for no limit".to_owned())
             }
             Ok(keep) => Ok(format_retention("", keep)),
             Err(_) => {
@@ -260,6 +267,7 @@ fn parse_selector(text: &str) -> Result<String, String> {
 mod tests {
     use super::*;
 
+    /// Parses `text` as an apply file, and returns any error as its message.
     fn parse(text: &str) -> Result<ApplyFile, String> {
         ApplyFile::parse("fleet/apply.toml".into(), text).map_err(|failed| failed.to_string())
     }

@@ -34,14 +34,25 @@ pub(super) struct Plan {
 /// A planned change to a topic. The first field is the topic name.
 pub(super) enum TopicStep {
     Create(String, NewTopic),
+    /// Changes the retention of a topic: the topic name and the new retention.
     SetRetention(String, String),
 }
 
 /// The action for one instance. A request without a version gets the newest version of its archive.
 pub(super) enum FlowStep {
     Unchanged(Box<Instance>),
-    Start { archive: usize, flow: String, request: StartFlow },
-    Update { archive: usize, name: String, request: UpdateInstance },
+    /// Starts a new instance of `flow` from the archive with the index `archive`.
+    Start {
+        archive: usize,
+        flow: String,
+        request: StartFlow,
+    },
+    /// Updates the instance `name`, whose app is the archive with the index `archive`.
+    Update {
+        archive: usize,
+        name: String,
+        request: UpdateInstance,
+    },
 }
 
 /// The plan as it is printed.
@@ -81,6 +92,7 @@ struct FlowEntry<'a> {
 }
 
 impl Plan {
+    /// Compares the apply file with the cluster's state, and returns the changes needed to match the file.
     pub(super) async fn build(client: &Client, file: &ApplyFile, apps: &Apps, args: &Apply) -> anyhow::Result<Self> {
         let report = Report { name: file.name.clone(), dry_run: args.dry_run, ..Report::default() };
         let mut plan = Self { report, ..Self::default() };
@@ -139,7 +151,10 @@ impl Plan {
                 continue;
             };
             if let Some(count) = partitions.filter(|count| *count.get_ref() != current.partitions) {
-                let message = format!("the topic has {} partitions, and that number cannot change", current.partitions);
+                let message = format!(
+                    "the topic has {} partitions, and the partition count cannot be changed",
+                    current.partitions
+                );
                 return Err(conflict_error(file, count.span().start, &message));
             }
             match keep.filter(|keep| *keep != current.keep) {
@@ -223,7 +238,7 @@ impl Plan {
     ) -> anyhow::Result<()> {
         let FlowEntry { file, apps, name, flow, resolved } = *entry;
         entry.check_updatable(&instance)?;
-        let too_old = || CliError::new(Exit::Failed, "this control node is too old for apply; upgrade it");
+        let too_old = || CliError::new(Exit::Failed, "this control node is too old for `longshore apply`; upgrade it");
         let base = instance.base_specification().ok_or_else(too_old)?;
         let (on, selector) = entry.resolve_placement(client, base).await?;
         let versions = &apps.archives[resolved.archive].versions;

@@ -43,7 +43,9 @@ pub(super) async fn events(remote: &Remote, args: &Args) -> anyhow::Result<()> {
 /// One membership event in the `-o json` output.
 #[derive(Serialize)]
 struct JsonLine {
+    /// The kind of the event.
     event: String,
+    /// The event id, which `--after` accepts to resume the stream.
     id: String,
     #[serde(flatten)]
     data: MembershipEvent,
@@ -82,12 +84,17 @@ impl NodeNames {
                 )
             }
             MembershipEvent::Leader { node, term, before } => {
-                format!("{} leads in term {term} (was {})", self.describe_ref(node), self.name(before.as_ref()))
+                format!(
+                    "{} is the leader in term {term} (previous leader: {})",
+                    self.describe_ref(node),
+                    self.name(before.as_ref())
+                )
             }
             MembershipEvent::CutOff { .. } | MembershipEvent::Unknown {} => "-".to_owned(),
         }]
     }
 
+    /// Formats the node that a membership event refers to.
     fn describe_ref(&mut self, node: &MemberRef) -> String {
         match node {
             MemberRef::Known(node) => self.describe_node(node, None),

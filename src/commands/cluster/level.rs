@@ -10,7 +10,8 @@ use serde::Serialize;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The value of the hold key. It explains the key to an operator who finds it in a listing.
+/// The value of the KV key that pins the cluster's feature level. It explains the key to an operator who finds it in a
+/// listing.
 const HOLD_VALUE: &str = "set by `longshore cluster level --hold`";
 /// How long `--release` waits for the feature level to rise, so that the next command can use the new features.
 const LEVEL_RAISE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -19,6 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The JSON output of `longshore cluster level`.
 #[derive(Serialize)]
 struct LevelReport<'a> {
+    /// The cluster's current feature level.
     level: u32,
     /// Whether an operator has prevented the feature level from rising.
     held: bool,

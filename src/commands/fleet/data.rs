@@ -30,6 +30,7 @@ struct Row {
     node: NodeResult,
 }
 
+/// Runs `longshore data list`: prints the app data directories on the workers that match `selector`.
 async fn list(remote: &Remote, selector: Option<String>) -> anyhow::Result<()> {
     let targets = Targets { selector: Some(selector.clone().unwrap_or_default()), ..Targets::default() };
     let query = DataQuery { selector, timeout: Some(format!("{}ms", remote.api.timeout().as_millis())) };
@@ -133,6 +134,7 @@ pub(crate) fn warn_of_expiry(nodes: &[Node]) {
     warn(expiry_warning(nodes.iter().map(|node| (&*node.name, &*node.version))).as_deref());
 }
 
+/// Prints the warning to standard error, if there is one.
 fn warn(warning: Option<&str>) {
     if let Some(warning) = warning {
         output::message(&format!("warning: {}", output::sanitize(warning)));

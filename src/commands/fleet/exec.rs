@@ -101,6 +101,7 @@ async fn print_json(responses: ResponseStream<'_, ExecLine>, targets: &Targets) 
 struct ExecOutput {
     #[serde(flatten)]
     line: ExecLine,
+    /// Whether the captured output was cut off at the size limit.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     truncated: bool,
 }

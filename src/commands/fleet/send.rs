@@ -51,6 +51,7 @@ pub(crate) async fn send(remote: &Remote, args: &SendFile) -> anyhow::Result<()>
     deliver(remote, &request, &targets, format!("sending {display_path}")).await
 }
 
+/// Sends the file transfer request, and returns the stream of per-worker responses.
 async fn send_request<'a>(
     remote: &'a Remote,
     request: &files::SendFile,

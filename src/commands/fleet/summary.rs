@@ -143,6 +143,7 @@ mod tests {
     use longshore_api::Code;
     use longshore_api::requests::NodeError;
 
+    /// Builds the result of the node `name` for a test.
     fn result(name: &str, outcome: Outcome, error: Option<(Code, &str)>) -> NodeResult {
         let error = error.map(|(code, detail)| NodeError { code, detail: detail.into(), outcome: None });
         NodeResult { node: format!("id-{name}"), node_name: Some(name.into()), outcome: Some(outcome), error }

@@ -53,7 +53,7 @@ struct Target {
     upload_index: usize,
 }
 
-/// The state of the upgrade.
+/// The state of a `longshore node upgrade` run, which replaces the binary on several nodes.
 struct Rollout<'a> {
     remote: &'a Remote,
     /// The uploaded binaries. A file that no node needs is not uploaded.
@@ -117,7 +117,9 @@ async fn resolve_targets(
     for node in names {
         let found = match remote.api.call(nodes::SHOW, [node]).await {
             Err(error) if Path::new(node).is_file() => {
-                return Err(CliError::from(error).with_advice(&format!("for the file, write ./{node}")).into());
+                return Err(CliError::from(error)
+                    .with_advice(&format!("if this is a file, specify it as ./{node}"))
+                    .into());
             }
             found => found?,
         };
@@ -279,8 +281,10 @@ impl<'a> Rollout<'a> {
             sleep(POLL_INTERVAL).await;
         }
         for node in nodes {
-            let detail =
-                format!("the node did not come back within {} minutes; check its log", RESTART_TIMEOUT.as_secs() / 60);
+            let detail = format!(
+                "the node did not reconnect after the restart within {} minutes; check its log",
+                RESTART_TIMEOUT.as_secs() / 60
+            );
             let _ = self.record_result(&failure_line(node, Outcome::Unknown, Code::Timeout, detail), false);
         }
     }

@@ -14,6 +14,7 @@ use longshore_api::requests::Batch;
 use longshore_api::tasks::TaskState;
 use std::time::Instant;
 
+/// Whether a rollout upgrades an instance to another app version, or rolls back its last change.
 pub(super) enum RolloutKind {
     /// Upgrade to the given version, or to the newest.
     Upgrade(Option<u32>),
@@ -194,7 +195,7 @@ pub(in crate::commands) async fn follow(
             }
             .into());
         }
-        let detach_note = format!("the upgrade continues without this command; see `longshore flow show {name}`");
+        let detach_note = format!("the upgrade continues in the background; see `longshore flow show {name}`");
         instance = wait::poll(client, &instance).await.inspect_err(|_| output::message(&detach_note))?;
         if instance.upgrade.as_ref().map(|rollout| rollout.id) != id
             && reverted_rollout(&instance).map(|failed| failed.id) != id
@@ -257,7 +258,7 @@ fn describe_spec(instance: &Instance, version: u32, specification: Option<u32>) 
 /// Describes the failure that triggered an automatic rollback.
 pub(super) fn describe_failure(instance: &Instance, failed: &FailedRollout) -> String {
     let target = describe_spec(instance, failed.to, Some(failed.specification));
-    format!("{target} stopped in wave {} ({})", failed.wave, display_text(&failed.reason))
+    format!("the rollout of {target} stopped in wave {} ({})", failed.wave, display_text(&failed.reason))
 }
 
 /// Describes the progress of a rollout in one line.

@@ -3,6 +3,7 @@
 use crate::output::{Table, cell};
 use longshore_api::instances::{Instance, RolloutState};
 
+/// Prints a table of the instance's specifications (numbered revisions of its settings).
 pub(super) fn print_table(instance: &Instance) -> anyhow::Result<()> {
     let mut table = Table::new(&["SPEC", "STATE", "TASKS", "VERSION", "ON", "WHERE", "SECRETS", "ARGS"], false);
     for spec in &instance.specifications {

@@ -47,7 +47,7 @@ pub(super) async fn lease(remote: &Remote, args: Lease) -> anyhow::Result<()> {
             let details = remote.api.call(leases::SHOW, [&lease.to_string()]).await?;
             remote.print(&details, |details| {
                 output::message(&format!(
-                    "lease {lease}: {}, renewed {} times",
+                    "lease {lease}: TTL {}, renewed {} times",
                     format_ttl(details.ttl_ms),
                     cell(&details.renewals)
                 ));

@@ -22,11 +22,14 @@ struct WatchState {
 /// One watch event in the `-o json` output.
 #[derive(Serialize)]
 struct JsonLine<'a> {
+    /// The payload of the watch event.
     #[serde(flatten)]
     data: &'a WatchEvent,
+    /// The kind of the watch event.
     event: &'a str,
 }
 
+/// Runs `longshore kv watch`: prints changes to keys, and reconnects if the stream is lost.
 pub(super) async fn watch(remote: &Remote, args: &Watch) -> anyhow::Result<()> {
     let mut state = WatchState::default();
     while let Err(error) = follow(remote, args, &mut state).await {

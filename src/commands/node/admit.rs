@@ -43,10 +43,13 @@ pub(super) async fn admit(remote: &Remote, args: &Admit) -> anyhow::Result<()> {
     let rejected = &result.refused;
     remote.print(&result, |_| {
         if admitted.is_empty() && rejected.is_empty() {
-            output::message("no worker is waiting");
+            output::message("no worker is waiting for admission");
         }
         for worker in admitted {
-            output::message(&format!("admitted {}; it connects at its next attempt", sanitize(&worker.name)));
+            output::message(&format!(
+                "admitted {}; the worker will join on its next connection attempt",
+                sanitize(&worker.name)
+            ));
         }
         Ok(())
     })?;

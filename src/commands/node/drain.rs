@@ -47,7 +47,9 @@ pub(super) async fn drain(remote: &Remote, args: &Drain) -> anyhow::Result<()> {
             return progress.check_complete(ids.len());
         }
         if Instant::now() > give_up_at {
-            let message = format!("{progress}; `longshore task list` shows the tasks");
+            let message = format!(
+                "{progress}; timed out waiting for the drain; see `longshore task list` for the remaining tasks"
+            );
             return Err(CliError::new(Exit::TimedOut, message).into());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -60,7 +62,7 @@ fn drain_timeout(deadline: Option<Duration>, stop_timeout_ms: Option<u64>) -> Du
         + DRAIN_TIMEOUT_MARGIN
 }
 
-/// Warns about each instance that has too few workers once these are drained.
+/// Warns about each instance that has too few eligible workers left once the target workers are drained.
 fn warn_of_stranded<'a>(stranded: impl Iterator<Item = &'a Stranded>) {
     let warning = |stranded: &Stranded| {
         let instance = sanitize(&stranded.instance);
@@ -102,7 +104,9 @@ async fn fetch_draining_nodes(
 /// The progress of draining a set of workers.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct DrainSummary {
+    /// The number of workers that have finished draining.
     drained: usize,
+    /// The number of connected workers that are still draining.
     draining: usize,
     /// The number of tasks that have not stopped yet.
     tasks: usize,
@@ -136,7 +140,7 @@ impl DrainSummary {
             return Err(CliError::new(Exit::Unreachable, message).into());
         }
         if self.drained < expected {
-            let message = "some workers were made ready again, or removed, before they were drained";
+            let message = "the drain is incomplete: some workers were set to ready or removed before it finished";
             return Err(CliError::new(Exit::Conflict, message).into());
         }
         Ok(())
@@ -166,7 +170,7 @@ pub(crate) async fn drain_local(globals: &Globals, args: &DrainLocal) -> anyhow:
         if Instant::now() > give_up_at {
             let message = match remaining {
                 0 => {
-                    "no task runs here, but the cluster has not confirmed the drain; check the worker's log".to_owned()
+                    "all tasks on this worker have stopped, but the cluster has not confirmed the drain; check the worker's log".to_owned()
                 }
                 _ => format!("{remaining} tasks did not stop in time; check the worker's log"),
             };

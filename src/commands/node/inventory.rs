@@ -14,6 +14,7 @@ const RESERVED_NAMES: [&str; 4] = ["all", "ungrouped", "localhost", "_meta"];
 /// The top level of an Ansible inventory.
 #[derive(Serialize)]
 pub(super) struct Inventory {
+    /// Ansible's `all` group, which contains every host.
     all: Root,
 }
 
@@ -21,6 +22,7 @@ pub(super) struct Inventory {
 #[derive(Serialize)]
 struct Root {
     hosts: OrderedMap<Host>,
+    /// One group per label, keyed by group name.
     children: OrderedMap<Group>,
     vars: Variables,
 }
@@ -89,6 +91,7 @@ pub(super) fn inventory(selected: &[Node], all: &[Node]) -> Inventory {
     Inventory { all: Root { hosts: OrderedMap(hosts), children: OrderedMap(groups), vars } }
 }
 
+/// Returns the node's labels, each as `key=value` or `key`.
 fn labels(node: &Node) -> impl Iterator<Item = &str> {
     node.labels.split(", ").filter(|label| !label.is_empty())
 }
@@ -150,6 +153,7 @@ mod tests {
     use longshore_api::nodes::{Node, Role};
     use serde_json::{Value, json};
 
+    /// Builds the Ansible inventory of the `selected` workers, and returns it as JSON.
     fn inventory(selected: &[Node], all: &[Node]) -> Value {
         json!(super::inventory(selected, all))
     }

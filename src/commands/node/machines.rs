@@ -21,6 +21,7 @@ pub(super) fn rows(nodes: &[Node]) -> Vec<(Option<&Node>, &Node)> {
 pub(super) struct FlattenedNode {
     #[serde(flatten)]
     node: Node,
+    /// The fields of the node that runs the machine's other role, with names such as `control_id`.
     #[serde(flatten)]
     other: BTreeMap<String, String>,
 }

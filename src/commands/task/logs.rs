@@ -90,7 +90,11 @@ pub(crate) async fn print(mut response: Response<Lines<LogEntry>>, layout: Layou
     printer.print(joiner.take_all())?;
     result?;
     if printer.lines == 0 && printer.unreachable > 0 {
-        return Err(CliError::new(Exit::Unreachable, "no output was read; see `longshore node list`").into());
+        return Err(CliError::new(
+            Exit::Unreachable,
+            "cannot read the logs: the workers are unreachable; see `longshore node list`",
+        )
+        .into());
     }
     Ok(printer.lines)
 }
@@ -156,7 +160,7 @@ impl Printer {
                 (Some("reachable"), _) => output::message(&format!("{name} is reachable again")),
                 (Some("missed"), _) => {
                     output::message(&format!(
-                        "{name}: {} of output were removed before they were read",
+                        "{name}: {} of log output were deleted before they could be read",
                         output::format_size(item.bytes.unwrap_or_default())
                     ));
                 }

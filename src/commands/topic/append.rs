@@ -25,6 +25,7 @@ const MAX_RANGES: usize = 4096;
 /// A line of standard input without its line ending, or the error that ended the input.
 type Line = anyhow::Result<Vec<u8>>;
 
+/// Runs `longshore topic append`: appends one record, or one record per line of standard input.
 pub(super) async fn append(remote: &Remote, Append { topic, text, key }: Append) -> anyhow::Result<()> {
     let query = AppendQuery { key, partition: None };
     let mut total = Appended { topic, ..Appended::default() };

@@ -51,7 +51,10 @@ async fn watch_tasks(client: &Client, instance: &str, layout: Layout, args: &Dev
             && !reported_unplaced
         {
             reported_unplaced = true;
-            output::message(&format!("{instance} lacks workers: {}; see --workers", output::sanitize(reason)));
+            output::message(&format!(
+                "{instance} has too few eligible workers: {}; start more with --workers",
+                output::sanitize(reason)
+            ));
         }
         for task in &tasks {
             let message = match task.state {

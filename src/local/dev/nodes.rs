@@ -52,7 +52,9 @@ impl DevCluster {
         let temp_dir = if args.data.is_none() { Some(create_temp_dir(args)?) } else { None };
         let directory = match (&args.data, &temp_dir) {
             (Some(dir), _) => std::path::absolute(dir)?,
-            (None, dir) => dir.as_ref().expect("created above if --data is not set").path().to_owned(),
+            (None, dir) => {
+                dir.as_ref().expect("a temporary directory must exist when --data is not set").path().to_owned()
+            }
         };
         // This also creates the parent directory, with a mode that lets apps traverse it to the workers' directories.
         create_private_dir(&directory.join("control-1"))?;
@@ -150,9 +152,12 @@ fn cluster_uri(transport: Transport, address: SocketAddr) -> ClusterUri {
 
 /// The settings that all dev nodes share.
 struct DevConfig {
+    /// The directory that contains the data directories of all dev nodes.
     dir: PathBuf,
     transport: Transport,
+    /// The secret with which control nodes authenticate.
     control_secret: Secret,
+    /// The secret with which workers authenticate.
     worker_secret: Secret,
     /// Whether a previous run has already created the cluster in `dir`.
     bootstrapped: bool,
@@ -175,6 +180,7 @@ impl DevConfig {
         std::fs::write(&path, "").with_context(|| format!("cannot write {}", path.display()))
     }
 
+    /// Returns the path of the API socket of the control node with this number.
     fn api_socket(&self, number: u8) -> PathBuf {
         self.dir.join(format!("api-{number}.sock"))
     }
@@ -253,7 +259,7 @@ impl DevConfig {
 }
 
 /// Upgrades are disabled, because all nodes share one foreground process.
-const UPGRADES_DISABLED: Upgrader = Upgrader::disabled("it is part of `longshore dev`");
+const UPGRADES_DISABLED: Upgrader = Upgrader::disabled("upgrades are disabled in `longshore dev` clusters");
 
 /// Name of the empty marker file that shows that the cluster in this directory has been bootstrapped.
 const BOOTSTRAP_MARKER_FILE: &str = "founded";

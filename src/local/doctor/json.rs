@@ -18,7 +18,9 @@ pub(super) struct Report<'a> {
 struct Uri<'a> {
     uri: &'a ClusterUri,
     steps: Vec<StepJson<'a>>,
+    /// The reason why the URI could not be resolved, if any.
     error: Option<String>,
+    /// The probe result for each endpoint that the URI resolved to.
     candidates: Vec<Candidate>,
 }
 
@@ -37,6 +39,7 @@ struct Candidate {
 /// The result of one connection stage, such as the TLS handshake.
 #[derive(Serialize)]
 struct Stage {
+    /// The name of the connection stage.
     stage: &'static str,
     ok: bool,
     /// The duration of the stage in milliseconds.
@@ -44,6 +47,7 @@ struct Stage {
     detail: String,
 }
 
+/// Converts the probe results and the advice to the JSON output of `longshore doctor`.
 pub(super) fn report<'a>(reports: &'a [UriReport], advice: &'a str) -> Report<'a> {
     let uris = reports.iter().map(|report| Uri {
         uri: &report.uri,

@@ -41,7 +41,7 @@ pub(super) async fn is_member(config: &Config) -> anyhow::Result<bool> {
     Ok(false)
 }
 
-/// Requests a credential from the cluster and returns its ticket, which is empty below feature level 4. Retries on
+/// Requests a credential from the cluster and returns its admission ticket, which is empty below feature level 4. Retries on
 /// other control nodes request the same credential, so they consume only one use of the token.
 pub(super) async fn enroll(config: &Config, token: &JoinToken, verifier: &Verifier) -> anyhow::Result<Bytes> {
     let keyring = Keyring::new(Secret::from_bytes(token.secret.as_bytes())?, token.credential());
@@ -67,6 +67,7 @@ fn is_permanent_rejection(failure: &Failure) -> bool {
 
 /// Dials the control nodes and authenticates to them one at a time.
 struct ControlConnector {
+    /// The concurrent dial attempts to the control nodes' endpoints.
     race: DialRace,
     options: DialOptions,
     identity: Identity,

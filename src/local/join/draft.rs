@@ -59,7 +59,8 @@ impl Draft {
         let value = Value::try_from(value)?;
         if value.as_str() != Some("") && value.as_array().is_none_or(|items| !items.is_empty()) {
             let keys = self.table.entry(section).or_insert_with(|| Table::new().into()).as_table_mut();
-            keys.with_context(|| format!("`{section}` is not a section"))?.insert(key.to_owned(), value);
+            keys.with_context(|| format!("`{section}` in the configuration file is not a TOML table"))?
+                .insert(key.to_owned(), value);
         }
         Ok(())
     }

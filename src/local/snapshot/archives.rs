@@ -29,6 +29,7 @@ pub(super) async fn save(client: &Client, dir: &ArchiveDir, needed: &[Digest]) -
     (failed, result)
 }
 
+/// Downloads the app archive with this digest into `dir`.
 async fn fetch(client: &Client, dir: &ArchiveDir, digest: Digest) -> anyhow::Result<()> {
     let mut file = dir.create_partial().with_context(|| format!("cannot write to {}", dir.0.display()))?;
     download(client, client.call(snapshots::ARCHIVE, [&digest.to_string()]), &mut file).await?;
@@ -45,9 +46,9 @@ pub(super) fn restore(dir: &ArchiveDir, needed: &[Digest], data: &Path) -> anyho
     let store = ArchiveDir(data.join("blobs"));
     let missing = find_missing(dir, needed);
     for digest in needed.iter().filter(|digest| !missing.contains(digest)) {
-        store
-            .copy(&dir.path(*digest), *digest)
-            .with_context(|| format!("cannot copy the archives; empty {} and restore again", data.display()))?;
+        store.copy(&dir.path(*digest), *digest).with_context(|| {
+            format!("cannot copy the app archives; clear the directory {} and run the restore again", data.display())
+        })?;
     }
     Ok(missing)
 }

@@ -33,7 +33,7 @@ pub(in crate::local) fn print_next_steps(group: &NewGroup, data: &Path, cluster:
     )?;
     if !review.protects_exclusive_tasks {
         return line(&format!(
-            "\nWarning: at the held feature level, the cluster cannot prevent exclusive tasks from running twice. Before step 2,\n\
+            "\nWarning: at the feature level that `cluster level --hold` has pinned, the cluster cannot prevent exclusive tasks from running twice. Before step 2,\n\
              wait {seconds} s, and stop any task with `--when-lost wait` that has moved since."
         ));
     }

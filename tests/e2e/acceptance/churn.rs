@@ -22,6 +22,7 @@ const MAX_LIVE_NODES: usize = 6;
 struct Sampler {
     /// The API sockets of the nodes to poll.
     live: Arc<Mutex<Vec<PathBuf>>>,
+    /// Set to stop the polling thread.
     stop: Arc<AtomicBool>,
     /// The polling thread, which returns the number of samples and a description of each duplicate.
     thread: Option<JoinHandle<(usize, Vec<String>)>>,
@@ -123,6 +124,7 @@ fn wait_settled(group: &ControlGroup, live: &[usize]) -> usize {
     })
 }
 
+/// Acceptance test A4: while control nodes join and leave, no two nodes ever have the same short id.
 #[test]
 fn a4_no_short_id_is_used_twice() {
     let mut group = ControlGroup::start(5, "[control]\non_stop = \"leave\"\n");

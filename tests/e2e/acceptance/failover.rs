@@ -15,9 +15,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// The number of writer threads in A11, A12 and A16.
+/// The number of concurrent writer threads in the failover and restart tests.
 const WRITERS: usize = 4;
-/// Large enough that a partially written value would be detected.
+/// The size of each written value, large enough that a partially written value would be detected.
 const VALUE_BYTES: usize = 1000;
 
 /// Returns the leader and the members, as (name, id, short id, generation, role, alive), according to node `index`.
@@ -74,13 +74,16 @@ fn fail_over(group: &mut ControlGroup, round: usize) {
 
 /// Threads that write a sequence of keys through random nodes, each key once.
 struct Writers {
+    /// Set to stop the writer threads.
     stop: Arc<AtomicBool>,
     /// The number of successful writes across all threads.
     acknowledged: Arc<AtomicUsize>,
+    /// The writer threads. Each returns its keys, and whether each write was acknowledged.
     threads: Vec<JoinHandle<BTreeMap<String, bool>>>,
 }
 
 impl Writers {
+    /// Starts the writer threads, which write through the API sockets in `apis`.
     fn start(apis: &[PathBuf]) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(AtomicUsize::new(0));

@@ -22,7 +22,8 @@ const REQUESTS: [(&str, &str, &str); 10] = [
     ("GET", "same/a", ""),
 ];
 
-/// Shell functions with which a task sends the same requests. Each response is printed as one line.
+/// Shell functions with which a task sends the test's KV requests over its app socket. Each response is printed as one
+/// line.
 const SCRIPT_PRELUDE: &str = r#"#!/bin/sh
 send() { curl -s -m 20 --unix-socket "$LONGSHORE_SOCKET" -X "$1" --data-binary "$3" -w ' %{http_code}\n' "http://app/v1/kv/$2"; }
 read_key() { curl -s -m 20 --unix-socket "$LONGSHORE_SOCKET" -w ' %{http_code}\n' "http://app/v1/kv/$1"; }

@@ -38,7 +38,7 @@ fn a1_only_the_bootstrap_flag_creates_a_cluster() {
     group.wait_joined(0, 0, seconds(5));
 }
 
-/// The node lost its disk, but its service file still has `--bootstrap`.
+/// A node that lost its disk, but whose service file still has `--bootstrap`, must not create a second cluster.
 #[test]
 fn bootstrap_with_an_empty_disk_creates_no_second_cluster() {
     let mut group = ControlGroup::new("");

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use std::process::Command;
 
 const KEYS_PER_TXN: usize = 100;
+/// The size of each value that the test writes.
 const VALUE_BYTES: usize = 100;
 
 /// Returns the value of the metric `name` on control node `index`.

@@ -127,10 +127,12 @@ fn a9_a_stalled_event_reader_does_not_delay_others() {
 /// A running `kv watch` whose output is streamed line by line, so its size does not matter.
 struct Watcher {
     child: Child,
+    /// The watch events that the child has printed, one JSON value per line.
     lines: Receiver<Value>,
 }
 
 impl Watcher {
+    /// Starts `longshore kv watch` against control node `index`.
     fn start(group: &ControlGroup, index: usize) -> Self {
         let mut child = Command::new(BINARY)
             .args(["kv", "watch", "w/", "-o", "json", "--timeout", "2m", "--api"])

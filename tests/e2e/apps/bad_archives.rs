@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// Uploads arbitrary bytes with `Content-Length: announced`, and returns the raw HTTP response.
+/// Uploads arbitrary bytes as an app archive with `Content-Length: announced`, and returns the raw HTTP response.
 fn upload(node: &SingleNode, bytes: &[u8], announced: usize) -> String {
     let mut stream = UnixStream::connect(node.socket()).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();

@@ -21,7 +21,7 @@ struct Engine {
 }
 
 impl Engine {
-    /// Skips the test if no engine can run on this machine.
+    /// Starts a private Docker engine. Returns `None`, so that the test is skipped, if none can run on this machine.
     fn start() -> Option<Self> {
         if !has_root() || !has_executables(&["docker", "dockerd", "unshare"]) {
             return None;
@@ -79,6 +79,7 @@ impl Engine {
         self.wait_output("docker ps -a --format '{{.State}}'", expected);
     }
 
+    /// Sends `signal` to the `dockerd` process.
     fn signal(&self, signal: Signal) {
         let _ = kill_process(Pid::from_child(&self.process), signal);
     }

@@ -24,7 +24,8 @@ fn setup() -> (SingleNode, Process, PathBuf) {
     (single, worker.with_env("LONGSHORE_NODE__DATA_DIR", data.to_str().unwrap()), data)
 }
 
-/// Deploys an app that runs only if its symlink and its empty directory were unpacked. Returns its digest.
+/// Deploys an app with a data file of `bytes` bytes, which runs only if its symlink and its empty directory were
+/// unpacked. Returns the archive's digest.
 fn deploy(single: &SingleNode, bytes: usize) -> String {
     let dir = single.dir.path().join("big");
     if !dir.exists() {

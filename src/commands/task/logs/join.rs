@@ -11,6 +11,7 @@ const FULL_CHUNK_BYTES: usize = 16_000;
 /// Buffers chunks until their line is complete.
 #[derive(Default)]
 pub(super) struct LineAssembler {
+    /// The buffered bytes of each incomplete line, by task and stream.
     lines: PartialLines<(String, Option<String>)>,
     /// The latest chunk of each incomplete line, by task and stream.
     latest: BTreeMap<(String, Option<String>), LogEntry>,

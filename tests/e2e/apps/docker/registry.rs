@@ -7,10 +7,11 @@ use crate::harness::secrets::{assert_nowhere, put, wait_task};
 use longshore_testkit::has_executables;
 use std::fs;
 
-/// Encodes differently in standard and URL-safe base64.
+/// The registry login as `USER:PASSWORD`, chosen so that it encodes differently in standard and URL-safe base64.
 const LOGIN: &str = "puller:a:b???>>>~~~";
 /// [`LOGIN`] as hashed by `htpasswd -B`.
 const HTPASSWD: &str = "puller:$2y$04$cuwTcET0QNp/yamDsNHLmu9bmVCEdCnEOVFTT5YNf7mIltLSwX5Aq";
+/// The image reference in the test's private registry.
 const IMAGE: &str = "127.0.0.1:5000/private:1";
 
 #[test]
