@@ -4,9 +4,10 @@
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
-/// Must match the version in Cargo.toml.
+/// The directory name of the `tremor-script` crate in Cargo's registry. Its version must match the one in Cargo.toml.
 const TREMOR_SCRIPT_CRATE: &str = "tremor-script-0.13.0-rc.33";
-/// Overrides the library directory, for builds with vendored sources.
+/// The environment variable that overrides the directory of Tremor's standard library, for builds with vendored
+/// sources.
 const LIBRARY_DIR_ENV: &str = "TREMOR_SCRIPT_LIB";
 
 fn main() -> io::Result<()> {

@@ -48,6 +48,7 @@ pub enum TlsError {
 }
 
 impl TlsError {
+    /// Creates the error for a certificate, key or password file that cannot be used.
     fn file(path: &Path, reason: impl std::fmt::Display) -> Self {
         Self::File { path: path.to_owned(), message: reason.to_string() }
     }

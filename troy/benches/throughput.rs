@@ -12,7 +12,8 @@ use tremor_script::prelude::*;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Many short rounds, because the speed of a shared CPU varies within seconds.
+/// The number of events in one benchmark round. Rounds are many and short, because the speed of a shared CPU varies
+/// within seconds.
 const EVENTS_PER_ROUND: u32 = 400_000;
 const ROUNDS: usize = 21;
 const BUFFER_BYTES: usize = 64 << 10;
@@ -31,6 +32,7 @@ fn main() -> Result<()> {
     }
 }
 
+/// Runs the baseline: processes the benchmark's events with the script directly, without the flow engine.
 fn run_bare_loop() -> Result<()> {
     let script = tremor_script::Script::parse(SCRIPT, &tremor_script::registry())?;
     let mut input = BufReader::with_capacity(BUFFER_BYTES, stdin());
@@ -117,7 +119,7 @@ fn write_fixtures(dir: &Path) -> Result<()> {
 /// User and system time of all exited children: fields 16 and 17 in proc_pid_stat(5), which count 1/100 s.
 fn children_cpu_seconds() -> Result<f64> {
     let stat = fs::read_to_string("/proc/self/stat")?;
-    let fields = stat.rsplit_once(") ").context("/proc/self/stat has no name")?.1.split(' ');
+    let fields = stat.rsplit_once(") ").context("cannot parse /proc/self/stat")?.1.split(' ');
     Ok(fields.skip(13).take(2).map(str::parse::<f64>).sum::<Result<f64, _>>()? / 100.0)
 }
 

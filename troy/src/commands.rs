@@ -87,7 +87,7 @@ fn build_local_engine(file: &Path, flow: Option<&str>, cli_args: &[(String, Stri
         let default = defaults.get(name).unwrap_or(&serde_json::Value::Null);
         let value =
             longshore_input::parse_argument(text, default).map_err(|reason| anyhow!("--arg {name}: {reason}"))?;
-        ensure!(args.insert(name.clone(), value).is_none(), "--arg: the same name is given twice");
+        ensure!(args.insert(name.clone(), value).is_none(), "--arg {name} is given more than once");
     }
     Engine::build(&[program.instantiate(flow, &args)?])
 }
@@ -95,7 +95,7 @@ fn build_local_engine(file: &Path, flow: Option<&str>, cli_args: &[(String, Stri
 /// Runs the flow that the worker specified in the `LONGSHORE_*` environment variables.
 async fn run_task() -> Result<()> {
     crate::log::set_running_archive();
-    let require_env = |name| env::var(name).with_context(|| format!("{name} is not set; without a worker, use `run`"));
+    let require_env = |name| env::var(name).with_context(|| format!("{name} is not set; outside a task, use `run`"));
     let args = serde_json::from_str(&require_env("LONGSHORE_ARGS")?).context("LONGSHORE_ARGS")?;
     let program = Program::parse(&Source::open(Path::new(MAIN_FILE), ModuleSearch::Archive)?)?;
     let flow = require_env("LONGSHORE_FLOW")?;

@@ -54,6 +54,7 @@ trait Connector: Sized + 'static {
     async fn run(self, context: Context<'_>) -> Result<()>;
 }
 
+/// Each connector type's name in Troy, with its constructor.
 const CONNECTOR_KINDS: &[(&str, PrepareFn)] = &[
     ("cluster_kv", prepare::<cluster_kv::ClusterKv>),
     ("cluster_topic", prepare::<cluster_topic::ClusterTopic>),
@@ -82,6 +83,7 @@ const CONNECTOR_KINDS: &[(&str, PrepareFn)] = &[
 type InputPorts = &'static [&'static [&'static str]];
 /// Validates a connector's settings and constructs the connector.
 type PrepareFn = fn(&ConnectorSettings) -> Result<PreparedConnector>;
+/// Runs a prepared connector until it finishes or fails.
 type RunFn = Box<dyn for<'a> FnOnce(Context<'a>) -> LocalBoxFuture<'a, Result<()>>>;
 
 /// A type-erased connector that is ready to run.
@@ -103,7 +105,7 @@ fn prepare<C: Connector>(settings: &ConnectorSettings) -> Result<PreparedConnect
         ("reconnect", matches!(settings.reconnect, Some(Reconnect::Retry(_))), C::SUPPORTS_RECONNECT),
     ] {
         if is_set && !is_used {
-            reject_unused_setting(format!("`{name}` on this kind of connector"))?;
+            reject_unused_setting(format!("`{name}` on this connector type"))?;
         }
     }
     let inputs = connector.inputs();

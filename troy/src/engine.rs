@@ -23,7 +23,7 @@ use tremor_common::time::nanotime;
 
 /// How often windows and batches check for timeouts. Tremor uses the same interval.
 pub(crate) const TICK_INTERVAL: Duration = Duration::from_millis(100);
-/// The minimum time between two loss reports, each of which is a write to the cluster.
+/// The minimum time between two reports of lost events to the worker. Each report causes a write to the cluster.
 const LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// The timeout for the final loss report to the worker. If it expires, the exit code and the log still show the losses.
 const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,8 +33,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Flows that are built and validated. No file or port is opened before [`Engine::run`].
 #[derive(Default)]
 pub(crate) struct Engine {
+    /// Routes events between the connectors and pipelines.
     hub: Hub,
-    /// In the order of the hub's connectors.
+    /// The connectors to run, in the same order as `Hub::connectors`.
     connectors: Vec<PreparedConnector>,
 }
 
@@ -107,7 +108,7 @@ async fn handle_signals(hub: &Hub, shutdown: &Shutdown<'_>, worker: Option<&AppS
             _ = interrupt.recv() => match hub.phase() {
                 Phase::Paused | Phase::Running => (Phase::Draining, None),
                 _ => {
-                    shutdown.abort("the stop was interrupted".to_owned());
+                    shutdown.abort("SIGINT interrupted the graceful stop".to_owned());
                     continue;
                 }
             },

@@ -16,8 +16,9 @@ pub(crate) struct Event {
     pub(crate) id: EventId,
     /// The value and its metadata, `$`.
     pub(crate) data: EventPayload,
-    pub(crate) ingest_ns: u64,
     /// When the source received the event, in nanoseconds since the Unix epoch.
+    pub(crate) ingest_ns: u64,
+    /// The URI of the file, connection or other source that the event came from.
     pub(crate) origin: Option<Rc<EventOriginUri>>,
     /// For a batch, the watchers of each element. A batch's value is a list of `{"data": {"value", "meta", …}}`.
     pub(crate) batch: Option<Rc<Vec<Watchers>>>,
@@ -92,9 +93,11 @@ fn size_of_fields(fields: &tremor_value::Object) -> usize {
 pub(crate) struct StreamId {
     /// The index of the connector in the hub.
     pub(crate) source: usize,
+    /// Distinguishes the streams of one connector.
     pub(crate) number: u64,
 }
 
+/// Identifies an event by its source stream and its position in that stream.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct EventId {
     pub(crate) stream: StreamId,

@@ -75,6 +75,7 @@ impl NamedConfig {
 /// A connector's codec and processors. Each stream gets its own decoder and encoder.
 pub(crate) struct Format {
     codec: Box<dyn Codec>,
+    /// The nesting and size check that runs on each message before the codec decodes it.
     limits: Rc<Limits>,
     preprocessors: Vec<NamedConfig>,
     postprocessors: Vec<NamedConfig>,
@@ -146,7 +147,9 @@ impl Format {
 /// Whether an earlier or later preprocessor splits the stream into messages.
 #[derive(Clone, Copy)]
 struct FramingContext {
+    /// Whether an earlier preprocessor splits the stream into messages.
     split_before: bool,
+    /// Whether a later preprocessor splits the stream into messages.
     split_after: bool,
 }
 
@@ -185,8 +188,10 @@ fn build_postprocessor(named_config: &NamedConfig) -> Result<Box<dyn Postprocess
 pub(crate) struct Decoder {
     /// The fast path that replaces `codec` for JSON.
     json: Option<json::Reader>,
+    /// Input that has not yet been passed to the first preprocessor.
     unread: Option<Vec<u8>>,
     is_eof: bool,
+    /// The preprocessors, in the order in which they run.
     steps: Vec<Box<dyn Preprocessor>>,
     limits: Rc<Limits>,
     codec: Box<dyn Codec>,
@@ -238,7 +243,9 @@ impl Decoder {
 
 /// Converts events into the bytes of one stream: runs the codec, then the postprocessors.
 pub(crate) struct Encoder {
+    /// The postprocessors, in the order in which they run.
     steps: Vec<Box<dyn Postprocessor>>,
+    /// The fast path that replaces `codec` for JSON.
     json: Option<json::Writer>,
     codec: Box<dyn Codec>,
 }

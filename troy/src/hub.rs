@@ -58,10 +58,13 @@ pub(crate) struct Hub {
     pub(crate) pipelines: Vec<WiredPipeline>,
     pub(crate) connectors: Vec<WiredConnector>,
     phase: watch::Sender<Phase>,
+    /// The in-flight work, which busy guards and deliveries update.
     activity: Rc<Activity>,
+    /// The number of connectors that have opened their files and ports.
     ready_connectors: Cell<usize>,
     /// The number of events that are written to output pipes but not yet read. Each holds one [`BusyGuard`].
     unread_events: Cell<usize>,
+    /// The window clock of each open vnode (the pipeline copies of one topic partition).
     vnodes: RefCell<BTreeMap<VnodeId, Rc<Cell<Clock>>>>,
     /// Whether a source resumes where an earlier run stopped. The source sets this before it is ready.
     pub(crate) is_resuming: Cell<bool>,
@@ -73,18 +76,19 @@ pub(crate) struct Hub {
 pub(crate) struct WiredPipeline {
     pub(crate) pipeline: RefCell<Pipeline>,
     pub(crate) query: Query<'static>,
-    /// Each vnode's private copy of the pipeline.
+    /// The private copy of the pipeline for each topic partition (vnode).
     pub(crate) vnode_copies: RefCell<BTreeMap<VnodeId, Pipeline>>,
     /// The targets of each output. Links between pipelines never form a cycle.
     pub(crate) links: Vec<Vec<Link>>,
     pub(crate) metrics_interval_s: Option<u64>,
-    /// An empty buffer, retained to reuse its allocation.
+    /// An empty buffer for the pipeline's output events, retained to reuse its allocation.
     pub(crate) results: Cell<PipelineOutputs>,
 }
 
 /// The hub's state for one connector: its input queues, output links and counters.
 #[derive(Default)]
 pub(crate) struct WiredConnector {
+    /// The name of the flow that the connector belongs to.
     pub(crate) flow: String,
     /// The connector's name within its flow.
     pub(crate) alias: String,
@@ -110,9 +114,11 @@ pub(crate) struct WiredConnector {
     pub(crate) next_stream_number: Cell<u64>,
 }
 
+/// A connector's `out` or `err` port, with the destinations of its events.
 #[derive(Default)]
 pub(crate) struct OutputPort {
     pub(crate) links: Vec<Link>,
+    /// The number of events that were emitted through the port.
     events: Cell<u64>,
 }
 
@@ -172,6 +178,7 @@ impl Drop for BusyGuard {
 }
 
 impl WiredConnector {
+    /// Returns the connector's name for logs and metrics, which includes its flow.
     pub(crate) fn name(&self) -> String {
         format!("{}::{}", self.flow, self.alias)
     }

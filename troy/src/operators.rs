@@ -101,7 +101,7 @@ pub(crate) fn create(
     };
     let settings = definition.params.generate_config(helper)?;
     if kind == "generic::counter" && settings.as_object().is_some_and(|settings| !settings.is_empty()) {
-        reject_unused_setting("a setting of generic::counter").map_err(|error| error_at(definition, error))?;
+        reject_unused_setting("any setting of `generic::counter`").map_err(|error| error_at(definition, error))?;
     }
     factory(&settings).map_err(|error| error_at(definition, format!("{kind}: {error}")))
 }

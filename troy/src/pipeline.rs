@@ -49,6 +49,7 @@ pub(crate) struct PortCounter {
     pub(crate) events: u64,
 }
 
+/// An operator in a pipeline's graph, with the targets of each of its output ports.
 struct Node {
     operator: Box<dyn Operator>,
     routes: Vec<(Port, Vec<Target>)>,
@@ -56,9 +57,12 @@ struct Node {
     rank: usize,
 }
 
+/// The destination of an event within a pipeline.
 #[derive(Clone)]
 enum Target {
+    /// An input port of the node with this index.
     Node(usize, Port),
+    /// The pipeline output with this index.
     Output(usize),
 }
 

@@ -27,14 +27,16 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 /// A client for the API that the worker serves to this task over a Unix socket.
 pub(crate) struct AppSocket {
     client: Client,
-    /// The log index in the last response.
+    /// The Raft log index in the worker's last response.
     index: Cell<Option<u64>>,
 }
 
-/// Makes all attempts of a write take effect at most once. Create it right after a read, so that `since` is recent.
+/// An idempotency id, which makes all attempts of a write take effect at most once. Create it right after a read, so
+/// that `since` is recent.
 #[derive(Clone, Copy)]
 pub(crate) struct WriteId {
     id: u64,
+    /// The last Raft log index seen before the write's first attempt, or `None` if no response has carried one.
     since: Option<u64>,
 }
 

@@ -35,7 +35,7 @@ impl Drop for LoopExitGuard {
         if !self.background.stop.is_cancelled() {
             tracing::error!(
                 name = self.name,
-                "background loop exited unexpectedly; stopping the worker, tasks keep running"
+                "background loop exited unexpectedly; stopping the worker (its tasks keep running)"
             );
             self.background.stop.cancel();
         }

@@ -92,7 +92,7 @@ impl DataDir {
         self.tasks_dir().join(id.as_str())
     }
 
-    /// Holds task data that was set aside instead of being deleted.
+    /// The directory for task data that was preserved for an operator instead of being deleted.
     pub(crate) fn aside_dir(&self) -> PathBuf {
         self.root.join("aside")
     }

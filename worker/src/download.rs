@@ -58,7 +58,7 @@ impl DownloadSource {
     }
 }
 
-/// Downloads from the current owner. Cheap to clone.
+/// Downloads files and archives from the control node that manages this worker. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Downloader {
     /// The directory of partial downloads.
@@ -125,7 +125,7 @@ impl Downloader {
         }
     }
 
-    /// Like [`Downloader::download_remaining`], but reads from a stream on which an owner of 0.1.0 pushes the whole
+    /// Like [`Downloader::download_remaining`], but reads from a stream on which a 0.1.0 control node pushes the whole
     /// content.
     pub(crate) async fn receive_pushed(
         &self,
@@ -199,7 +199,7 @@ async fn copy_to_file(
             if offset > max_bytes || (count == 0 && size.is_some_and(|size| offset < size)) {
                 return Err(Failure::new(
                     Code::Corrupt,
-                    "the download does not have the announced size; send it again",
+                    "the download's size differs from the announced size; send the file again",
                 ));
             }
             if count == 0 {

@@ -28,7 +28,8 @@ use tokio::task::coop::poll_proceed;
 use tokio_util::sync::PollSemaphore;
 
 impl Shared {
-    /// See [`Session::open`](super::Session::open).
+    /// Opens a stream to the peer, with `head` and `body` in its opening frame. Implements
+    /// [`Session::open`](super::Session::open).
     pub(super) async fn open(self: &Arc<Self>, head: Head<'_>, body: Bytes) -> Result<Stream, Failure> {
         check_size(&head, &body)?;
         self.with_queue_capacity(body.len(), |state| {
@@ -68,10 +69,12 @@ impl Shared {
 /// After a cancelled write, for example on a timeout, write again soon or drop the stream. It keeps its position in the
 /// queue for permits, and the session's other streams wait behind it.
 pub struct Stream {
+    /// The state of the session that carries this stream.
     shared: Arc<Shared>,
     id: u32,
     /// The remainder of a partly read chunk.
     unread_chunk: Bytes,
+    /// Permits for the session's outgoing data queue, which limit the bytes that all its streams can queue.
     permits: PollSemaphore,
     /// The number of bytes for which a permit request is pending.
     requested_bytes: Option<u32>,

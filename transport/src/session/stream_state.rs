@@ -50,12 +50,15 @@ pub(super) struct StreamState {
 /// The shutdown progress of the sending direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SendState {
+    /// The stream may still send data.
     Open,
+    /// The finish frame is waiting in the session's outgoing queue.
     FinishQueued,
+    /// The writer task has dequeued the finish frame.
     FinishSent,
 }
 
-/// Returns the credit that a data frame of `length` bytes consumes.
+/// Returns the flow control credit, in bytes, that a data frame of `length` bytes consumes.
 pub(super) fn credit_cost(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX).max(MIN_FRAME_COST_BYTES)
 }
@@ -101,13 +104,14 @@ impl StreamState {
 
 /// Handlers for incoming stream frames. An error means that the peer violated the protocol.
 impl State {
+    /// Buffers a data frame for stream `id`, and deducts it from the stream's receive window.
     pub(super) fn on_data(&mut self, id: u32, bytes: Bytes) -> Result<(), String> {
         let Some(stream) = self.streams.get_mut(&id) else { return self.check_id_was_used(id) };
         if stream.peer_finished || bytes.is_empty() {
-            return Err(format!("empty data frame, or data after the end of stream {id}"));
+            return Err(format!("received an empty data frame, or data after the end of stream {id}"));
         }
         let window = stream.recv_window.checked_sub(credit_cost(bytes.len()));
-        stream.recv_window = window.ok_or_else(|| format!("more data than stream {id} had credit for"))?;
+        stream.recv_window = window.ok_or_else(|| format!("received more data than stream {id} had credit for"))?;
         if stream.abandoned {
             self.remove_stream(id);
             let reason = Failure::new(Code::Unavailable, "the stream is no longer read");
@@ -125,6 +129,7 @@ impl State {
         Ok(())
     }
 
+    /// Adds `bytes` of flow control credit from the peer to the send window of stream `id`.
     pub(super) fn on_credit(&mut self, id: u32, bytes: u32) -> Result<(), String> {
         let Some(stream) = self.streams.get_mut(&id) else { return self.check_id_was_used(id) };
         let window = stream.send_window.checked_add(bytes);
@@ -133,6 +138,7 @@ impl State {
         Ok(())
     }
 
+    /// Records that the peer has finished sending on stream `id`.
     pub(super) fn on_finish(&mut self, id: u32) -> Result<(), String> {
         let Some(stream) = self.streams.get_mut(&id) else { return self.check_id_was_used(id) };
         if stream.peer_finished {

@@ -12,7 +12,9 @@ pub struct Traffic {
 /// The counters for one direction. `bulk` is stream data, and `control` is everything else, including frame headers.
 #[derive(Debug, Default)]
 struct Counters {
+    /// Bytes of frame headers and of all frames other than stream data.
     control: AtomicU64,
+    /// Bytes of stream data.
     bulk: AtomicU64,
 }
 
@@ -26,10 +28,12 @@ impl Counters {
 }
 
 impl Traffic {
+    /// Adds received bytes to the counters: `bulk` bytes of stream data, and `control` bytes of everything else.
     pub(super) fn record_received(&self, control: usize, bulk: usize) {
         self.received.add(control, bulk);
     }
 
+    /// Adds sent bytes to the counters: `bulk` bytes of stream data, and `control` bytes of everything else.
     pub(super) fn record_sent(&self, control: usize, bulk: usize) {
         self.sent.add(control, bulk);
     }

@@ -41,6 +41,7 @@ async fn write_loop(shared: &Shared, mut io: WriteHalf<Box<dyn Io>>) -> io::Resu
     }
 }
 
+/// Writes the encoded control frames in `control`, followed by the stream data in `data`.
 async fn write_batch(shared: &Shared, io: &mut WriteHalf<Box<dyn Io>>, control: &[u8], data: Bytes) -> io::Result<()> {
     shared.options.traffic.record_sent(control.len(), data.len());
     let mut bytes = control.chain(data);

@@ -31,6 +31,7 @@ pub struct ClientTlsOptions {
 #[derive(Clone)]
 pub struct ClientTls(Arc<Shared>);
 
+/// The settings and rustls configurations that all clones of a `ClientTls` share.
 struct Shared {
     options: ClientTlsOptions,
     watcher: FileWatcher,
@@ -41,7 +42,9 @@ struct Shared {
 struct ModeConfigs {
     /// The configuration that accepts any certificate and relies on channel binding.
     binding: Arc<ClientConfig>,
+    /// The configuration that verifies against `ca_file`, or `None` if that file is not set.
     ca: Option<Arc<ClientConfig>>,
+    /// The configuration that accepts only the certificates in `pin_file`, or `None` if that file is not set.
     pin: Option<Arc<ClientConfig>>,
     /// Loaded on first use, because the system trust store has more than a hundred certificates.
     system: OnceLock<Result<Arc<ClientConfig>, String>>,

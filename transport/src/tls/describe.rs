@@ -13,7 +13,7 @@ pub(crate) fn describe(connection: &CommonState, verify: TlsVerify) -> String {
         _ => "TLS",
     };
     let verified = match verify {
-        TlsVerify::Binding => "not verified: the proof is bound to the connection (tls_verify=binding)",
+        TlsVerify::Binding => "not verified: authentication relies on TLS channel binding (tls_verify=binding)",
         TlsVerify::System => "verified with the system's roots (tls_verify=system)",
         TlsVerify::Ca => "verified with tls.ca_file (tls_verify=ca)",
         TlsVerify::Pin => "matches tls.pin_file (tls_verify=pin)",

@@ -73,7 +73,7 @@ impl Verification {
             }
             Error::AlertReceived(AlertDescription::UnrecognisedName) => Some(TlsHandshakeError::new(
                 format!("the server does not recognize the name '{}'", self.host),
-                "dial a name that it serves, or add this name to the software that terminates TLS there",
+                "dial a name that the server accepts, or add this name to the server's TLS configuration",
             )),
             Error::InvalidMessage(InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion) => {
                 Some(TlsHandshakeError::new("the server's response is not TLS", "check the port and the transport"))
@@ -105,20 +105,20 @@ impl Verification {
             }
             CertificateError::UnknownIssuer | CertificateError::BadSignature => TlsHandshakeError::new(
                 "the server's certificate is not signed by any CA in the system's trust store",
-                "install the CA there, or set tls.ca_file and tls.verify = \"ca\"",
+                "install the CA in the system's trust store, or set tls.ca_file and tls.verify = \"ca\"",
             )
             .unknown_issuer(),
             CertificateError::ApplicationVerificationFailure => TlsHandshakeError::new(
                 format!("the server's certificate does not match any in tls.pin_file {file}"),
-                "if it was renewed, add the new one to the file; otherwise this is a man-in-the-middle attack",
+                "if the certificate was renewed, add it to tls.pin_file; otherwise suspect a man-in-the-middle attack",
             ),
             CertificateError::Other(other) if is_ca_used_as_end_entity(other) => TlsHandshakeError::new(
                 "the server's certificate is a CA certificate",
-                "issue one with basicConstraints CA:FALSE, or use tls.verify = \"pin\" or \"binding\"",
+                "issue a certificate with basicConstraints CA:FALSE, or use tls.verify = \"pin\" or \"binding\"",
             ),
             other => TlsHandshakeError::new(
                 format!("the server's certificate is invalid ({other})"),
-                "issue a new one, or use tls.verify = \"pin\" or \"binding\"",
+                "issue a new certificate, or use tls.verify = \"pin\" or \"binding\"",
             ),
         }
     }
@@ -143,7 +143,7 @@ fn format_names(presented: &[String]) -> String {
     if presented.len() > MAX_LISTED_NAMES {
         listed.push("others");
     }
-    if listed.is_empty() { "no name at all".to_owned() } else { listed.join(", ") }
+    if listed.is_empty() { "no host name".to_owned() } else { listed.join(", ") }
 }
 
 /// Extracts the name from rustls's notation `DnsName("a.example")`.

@@ -34,6 +34,7 @@ pub struct ServerTls {
 struct CertFiles {
     cert: PathBuf,
     key: PathBuf,
+    /// The file with the password of an encrypted key.
     password: Option<PathBuf>,
     watcher: FileWatcher,
 }

@@ -15,11 +15,13 @@ pub(crate) fn framed(message: &Message) -> Vec<u8> {
     [&u32::try_from(body.len()).unwrap().to_be_bytes(), body.as_slice()].concat()
 }
 
+/// Writes one length-prefixed handshake message to the link.
 pub(crate) async fn send(link: &mut Link, message: &Message) {
     link.io.write_all(&framed(message)).await.unwrap();
     link.io.flush().await.unwrap();
 }
 
+/// Reads one handshake message from the link.
 pub(crate) async fn receive(link: &mut Link) -> Message {
     let mut body = vec![0; link.io.read_u32().await.unwrap() as usize];
     link.io.read_exact(&mut body).await.unwrap();

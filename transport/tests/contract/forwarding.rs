@@ -46,11 +46,13 @@ impl SessionHandler for Forwarder {
 
 /// A caller that is connected to a worker through a relay node.
 struct Relay {
+    /// The caller's session with the relay.
     caller: Session,
     /// The relay's session with the caller.
     caller_side: Session,
     /// The relay's session with the worker.
     worker_side: Session,
+    /// The worker's session with the relay.
     worker: Session,
     /// The requests that reach the worker.
     inbox: Inbox,

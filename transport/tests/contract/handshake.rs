@@ -138,7 +138,8 @@ async fn authenticate(store: &dyn Verifiers, secret: &Secret) -> Result<u32, (Re
     }
 }
 
-/// A store that knows a verifier only from a ticket, as after a restore, and counts additions to the waiting list.
+/// A credential store that knows a verifier only from a worker's admission ticket, as after a restore. The second field
+/// counts additions to the waiting list.
 struct TicketOnlyStore(Verifier, AtomicUsize);
 
 impl Verifiers for TicketOnlyStore {
@@ -164,7 +165,7 @@ async fn a_ticket_grants_no_session_and_requires_its_secret() {
     assert_eq!(store.1.into_inner(), 1);
 }
 
-/// The only blocking thread is occupied until the server has timed out.
+/// Occupies the only blocking thread until the server has timed out, so that the first key derivation is too slow.
 #[test]
 fn a_retry_after_a_slow_key_derivation_uses_the_cached_keys() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build().unwrap();

@@ -63,7 +63,9 @@ pub(crate) async fn link_pair(carrier: Carrier) -> (Link, Link) {
 
 /// The secrets and verifiers of a test cluster named `prod`.
 pub(crate) struct Cluster {
+    /// The secret with which workers authenticate.
     pub(crate) worker: Secret,
+    /// The secret with which control nodes authenticate.
     pub(crate) control: Secret,
     pub(crate) verifiers: Vec<Verifier>,
 }
@@ -109,6 +111,7 @@ pub(crate) type HandshakeResult = Result<AuthenticatedLink, HandshakeError>;
 
 /// The client side of a handshake.
 pub(crate) struct Client {
+    /// The identity that the client presents in the handshake.
     pub(crate) me: Identity,
     pub(crate) keyring: Keyring,
 }

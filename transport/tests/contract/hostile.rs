@@ -27,6 +27,7 @@ fn raw_session() -> (RawPeer, Session, Inbox) {
     (raw, session, inbox)
 }
 
+/// Encodes a session frame with its header.
 fn frame(kind: Kind, id: u32, payload: &[u8]) -> Vec<u8> {
     let mut bytes = Header { kind, id, length: payload.len() as u32 }.encode().to_vec();
     bytes.extend_from_slice(payload);
@@ -245,6 +246,7 @@ async fn a_cancelled_request_counts_until_the_handler_drops_it() {
 
 #[tokio::test]
 async fn requests_for_a_peer_that_does_not_read_are_busy() {
+    /// A session handler that forwards every request to the wrapped session.
     struct Forwarder(Session);
     impl SessionHandler for Forwarder {
         fn request(&self, _: &Session, request: Request) {
@@ -316,6 +318,7 @@ async fn a_stalled_large_request_is_evicted_from_the_budget() {
 
 #[tokio::test]
 async fn a_peer_that_sends_requests_and_never_reads_is_disconnected() {
+    /// A session handler that responds to every request with a large reply.
     struct LargeReplies;
     impl SessionHandler for LargeReplies {
         fn request(&self, _: &Session, request: Request) {

@@ -16,6 +16,7 @@ on_every_carrier!(
     both_ends_report_matching_link_info,
 );
 
+/// The number of bytes that the bulk transfer tests send.
 const BULK_BYTES: usize = 8 * 1024 * 1024;
 
 /// Returns a byte pattern that reveals lost, duplicated or reordered data, except in whole megabytes.

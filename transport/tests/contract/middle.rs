@@ -66,7 +66,9 @@ type Tamper = fn(&mut Message);
 
 /// A worker connects over `outer` to the man in the middle, which connects over `inner` to the control node.
 struct MitmSetup {
+    /// The transport between the worker and the man in the middle.
     outer: Transport,
+    /// The transport between the man in the middle and the control node.
     inner: Transport,
     /// The TLS identity that the man in the middle presents to the worker.
     middle: ServerTls,

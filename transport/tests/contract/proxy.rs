@@ -147,7 +147,7 @@ async fn every_transport_works_through_every_proxy_type() {
     }
 }
 
-/// Unwraps the result of a dial that was joined with its accept.
+/// Unwraps the result of a dial, in a pair with the result of the listener's concurrent accept.
 trait IntoOk<T, U> {
     fn into_ok(self) -> (T, U);
 }
@@ -289,6 +289,7 @@ async fn every_http_proxy_error_has_a_specific_message() {
 async fn every_socks_proxy_error_has_a_specific_message() {
     let reply = |code: u8| Behavior::Respond(vec![5, code, 0, 1, 0, 0, 0, 0, 0, 0]);
     let first = |response: &[u8]| vec![(3, response.to_vec())];
+    /// The fake proxy's exchanges: the number of bytes to read, and the response to send.
     type Script = Vec<(usize, Vec<u8>)>;
     let cases: [(Script, Behavior, &str, &str); 8] = [
         (first(&[5, 255]), reply(0), "", "requires a username and password"),

@@ -40,7 +40,7 @@ async fn quic_through_a_proxy_fails_with_advice() {
     assert!(matches!(error, DialError::NoUdpProxy { .. }) && error.to_string().contains("wss"), "{error}");
 }
 
-/// An address may have only as many connections as there is free capacity, which is four out of eight.
+/// One IP address may hold only as many connections as the listener has free capacity: here, four of eight.
 #[tokio::test]
 async fn connections_over_the_limit_are_refused_immediately() {
     let limits = AdmissionLimits { max_pending: 8, max_active: 8, max_active_per_address: 8 };

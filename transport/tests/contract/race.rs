@@ -30,7 +30,7 @@ fn options() -> DialOptions {
     DialOptions { connect_timeout: Duration::from_secs(600), ..DialOptions::new(client_tls()) }
 }
 
-/// Asserts that the attempt connected, and returns its endpoint.
+/// Asserts that the dial attempt connected, and returns its endpoint.
 fn winner(dialed: Option<DialAttempt>) -> Endpoint {
     let dialed = dialed.expect("the race has an endpoint left");
     assert!(dialed.result.is_ok(), "{:?}", dialed.result);

@@ -95,6 +95,7 @@ async fn every_certificate_error_includes_advice() {
     let renamed: fn(&mut Endpoint) = |endpoint| endpoint.host = "other.example".to_owned();
     let ca = with_ca(&good.file("ca.pem"));
     let pin = with_pin(&Ca::new().file("cert.pem"));
+    /// A modification that a test case applies to the endpoint before dialing it.
     type Change = fn(&mut Endpoint);
     let cases: [(&Ca, ClientTls, Change, &[&str]); 5] = [
         (&expired, with_ca(&expired.file("ca.pem")), unchanged, &["has expired", "renew it, or", "clock"]),

@@ -23,8 +23,10 @@ struct QueryRunner {
     /// The step of the simulated clock in nanoseconds per event, or `None` for the wall clock.
     clock: Option<u64>,
     decoder: Decoder,
+    /// The origin URI that is attached to each input event.
     origin: Rc<EventOriginUri>,
     line_number: u64,
+    /// The events that the pipeline has emitted and that are not printed yet.
     results: PipelineOutputs,
     out: BufWriter<StdoutLock<'static>>,
 }

@@ -40,6 +40,7 @@ impl fmt::Display for CasMismatchError {
 
 impl std::error::Error for CasMismatchError {}
 
+/// The `cluster_kv` connector, which runs commands from its input events against the cluster's key-value store.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ClusterKv {
@@ -47,11 +48,14 @@ pub(super) struct ClusterKv {
     prefix: Option<String>,
 }
 
+/// The operation that a `$kv` command performs on the key-value store.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Operation {
     Get,
     Put,
+    /// Writes a value, and replies with the previous one.
     Swap,
+    /// Compare-and-swap: writes only if the current value equals the expected one.
     Cas,
     Delete,
     Scan,
@@ -59,6 +63,7 @@ enum Operation {
 
 /// A key-value command, parsed from an event's `$kv` metadata.
 struct Command<'a> {
+    /// The operation's name in `$kv`, such as `get`.
     name: &'static str,
     operation: Operation,
     key: &'a str,
@@ -145,7 +150,7 @@ struct Store<'a> {
 }
 
 impl Store<'_> {
-    /// Executes the command in one event, emits the replies, and resolves the event's ticket.
+    /// Executes the key-value command in one event, emits the replies, and acknowledges or fails the event.
     async fn deliver(&self, Delivery { event, ticket, .. }: Delivery, outlet: &mut Outlet<'_>) -> Result<()> {
         let (value, meta) = event.data.parts();
         let mut replier = Replier { outlet, correlation: meta.get("correlation"), stale_seconds: None };
@@ -254,7 +259,7 @@ impl Store<'_> {
                 let Some(key) = entry.key.strip_prefix(&self.prefix).filter(|key| is_in_range(key)) else {
                     return Ok(());
                 };
-                let value = entry.encoding.decode(entry.value).context("the worker sent malformed base64")?;
+                let value = entry.encoding.decode(entry.value).context("a scanned value is malformed base64")?;
                 replier.send_ok(command, key, Some(decode(&value))).await;
                 after = entry.key;
             }

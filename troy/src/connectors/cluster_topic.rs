@@ -11,6 +11,7 @@ use crate::socket::AppSocket;
 use anyhow::{Context as _, Result, ensure};
 use serde::Deserialize;
 
+/// The `cluster_topic` connector, which reads records from a topic of the cluster or appends records to it.
 pub(super) struct ClusterTopic {
     topic: String,
     group: GroupScope,
@@ -31,7 +32,8 @@ struct Config {
 #[derive(Default, PartialEq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum GroupScope {
-    /// One group per instance, so the offsets follow the work from task to task.
+    /// One consumer group for the whole flow instance, so committed offsets carry over when a partition moves to
+    /// another task.
     #[default]
     Instance,
     /// One group per task. Each task receives every record, regardless of the other tasks' progress.

@@ -15,7 +15,6 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tremor_common::time::nanotime;
 
-/// Sleeps are short because the system clock may be changed during one.
 /// The maximum duration of one sleep. It is short because the system clock may be changed during a sleep.
 const MAX_SLEEP: Duration = Duration::from_secs(1);
 
@@ -33,6 +32,7 @@ struct Config {
 struct Entry {
     /// The name that identifies the entry in the emitted events.
     name: String,
+    /// The cron expression.
     expr: String,
     payload: Option<serde_json::Value>,
 }

@@ -23,7 +23,7 @@ use std::time::Duration;
 /// The default number of concurrent requests. This and the default timeout match Tremor's.
 const DEFAULT_CONCURRENCY: usize = 4;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
-/// These statuses are not caused by the event: the server, or its upstream, currently accepts none of our requests.
+/// HTTP statuses that mean that the server or its upstream currently accepts no requests, so the event is not at fault.
 const UNAVAILABLE_STATUSES: [u16; 8] = [401, 407, 408, 429, 502, 503, 504, 507];
 
 pub(super) struct HttpClient {
@@ -75,7 +75,7 @@ impl Connector for HttpClient {
         let url = config.url.as_deref().map(|url| config.parse_url(url)).transpose()?;
         let domain = config.tls.as_ref().and_then(|tls| tls.settings()?.domain);
         if domain.is_some() && domain.as_deref() != url.as_ref().and_then(Url::host_str) {
-            reject_unused_setting("for HTTP, a `tls.domain` that differs from the URL's host")?;
+            reject_unused_setting("a `tls.domain` that differs from the host of the HTTP URL")?;
         }
         Ok(Self {
             url,
@@ -145,7 +145,7 @@ impl HttpClient {
         let is_other_origin = self.url.as_ref().is_none_or(|url| url.origin() != origin);
         loop {
             let error = match client
-                .execute(request.try_clone().context("cannot send the request: the body is a stream")?)
+                .execute(request.try_clone().context("cannot clone an HTTP request with a streaming body")?)
                 .await
             {
                 Ok(response) if context.has_output() || !UNAVAILABLE_STATUSES.contains(&response.status().as_u16()) => {

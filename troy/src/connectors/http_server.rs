@@ -27,7 +27,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// Covers reading the request body and waiting for the flow's response. Proxies commonly use the same timeout.
+/// The timeout for reading a request body and waiting for the flow's response. Proxies commonly use the same timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for the last responses to be sent when the flow closes.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -37,6 +37,7 @@ type Response = hyper::Response<Full<Bytes>>;
 pub(super) struct HttpServer {
     config: Config,
     formats: MimeFormats,
+    /// The channel for the response to each open HTTP request, keyed by the request's stream id.
     pending_requests: RefCell<HashMap<StreamId, oneshot::Sender<Response>>>,
 }
 
@@ -133,7 +134,7 @@ impl HttpServer {
                 // Another source may still produce the response.
                 Ok(true) if context.has_input() => None,
                 Ok(true) => Some(text_response(StatusCode::ACCEPTED, "accepted")),
-                _ => Some(text_response(StatusCode::INTERNAL_SERVER_ERROR, "the event failed; see the flow's log")),
+                _ => Some(text_response(StatusCode::INTERNAL_SERVER_ERROR, "processing failed; see the flow's log")),
             }
         };
         Ok(tokio::select! {
@@ -172,7 +173,7 @@ impl HttpServer {
             let Some(response_tx) = self.pending_requests.borrow_mut().remove(&stream) else { continue };
             is_delivered |= response_tx.send(self.build_response(&elements).await?).is_ok();
         }
-        ensure!(is_delivered, "dropped an event: no request is waiting for it");
+        ensure!(is_delivered, "dropped an event: no HTTP request is waiting for it as a response");
         Ok(())
     }
 

@@ -9,6 +9,7 @@ use anyhow::Result;
 use serde::Deserialize;
 use std::time::Duration;
 
+/// The `metrics` connector, which emits the flow's counters as events.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Metrics {}

@@ -12,6 +12,7 @@ use std::time::Duration;
 use tokio::time::{MissedTickBehavior, interval};
 use tremor_common::time::nanotime;
 
+/// The `metronome` connector, which emits an event at a fixed interval.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Metronome {

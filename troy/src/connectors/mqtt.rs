@@ -74,7 +74,7 @@ impl Connector for Mqtt {
         let source = self.options(id)?;
         let sink = self.options(sink_id)?;
         if context.has_output() {
-            ensure!(!self.config.topics.is_empty(), "a source requires `topic` or `topics`");
+            ensure!(!self.config.topics.is_empty(), "an MQTT source requires `topic` or `topics`");
             context.hub.is_resuming.set(true);
         }
         context.mark_ready();

@@ -51,7 +51,7 @@ impl Connector for Nats {
         ensure!(config.consumer.is_none() || config.stream.is_some(), "`consumer` requires `stream`");
         ensure!(
             config.queue.is_none() || config.stream.is_none(),
-            "with a `stream`, use `consumer` instead of `queue`"
+            "`queue` cannot be used with `stream`; set `consumer` instead"
         );
         ensure!(
             config.username.is_some() == config.password.is_some(),
@@ -71,7 +71,7 @@ impl Connector for Nats {
     async fn run(self, context: Context<'_>) -> Result<()> {
         let Config { subject, stream, .. } = &self.config;
         if context.has_output() {
-            ensure!(subject.is_some() || stream.is_some(), "a source requires `subject` or `stream`");
+            ensure!(subject.is_some() || stream.is_some(), "a NATS source requires `subject` or `stream`");
             context.hub.is_resuming.update(|is_resuming| is_resuming || stream.is_some());
         }
         // Fail at startup if a certificate is missing.
@@ -95,10 +95,12 @@ struct Connection {
     errors: watch::Receiver<ConnectionErrors>,
 }
 
+/// The errors that the NATS client has reported for one connection.
 #[derive(Default)]
 struct ConnectionErrors {
     /// The first error that made the connection unusable.
     fatal: Option<String>,
+    /// The number of publishes that the server denied for lack of permission.
     denied_publishes: u64,
 }
 

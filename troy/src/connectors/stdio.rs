@@ -16,6 +16,7 @@ const STDIN_READ_BYTES: usize = 4 * READ_BUFFER_BYTES;
 
 static STDIN_IN_USE: AtomicBool = AtomicBool::new(false);
 
+/// The `stdio` connector, which reads standard input and writes standard output in the given format.
 pub(super) struct Stdio(Format);
 
 impl Connector for Stdio {

@@ -22,6 +22,7 @@ const MAX_DATAGRAM_BYTES: usize = 65_535;
 const RECEIVE_BUFFER_BYTES: usize = 8 << 20;
 /// The minimum space that a datagram occupies in the receive buffer.
 const DATAGRAM_OVERHEAD_BYTES: usize = 256;
+/// How often the kernel's count of dropped datagrams is read.
 const DROP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A UDP client cannot detect that the server has moved, so it resolves the host name again periodically.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -49,6 +50,7 @@ fn bind(address: SocketAddr, options: SocketOptions) -> Result<UdpSocket> {
     Ok(UdpSocket::from_std(socket.into())?)
 }
 
+/// The `udp_server` connector, which emits the datagrams that it receives as events.
 pub(super) struct Server {
     config: ServerConfig,
     format: Format,
@@ -134,6 +136,7 @@ impl Server {
 /// The kernel's drop counter of one socket.
 struct DropCounter<'a> {
     context: Context<'a>,
+    /// The socket's inode number, which identifies its row in `/proc/net`.
     inode: String,
     /// The number of dropped datagrams that have already been reported.
     reported_drops: u64,
@@ -157,13 +160,14 @@ impl DropCounter<'_> {
             socket_row.split_whitespace().last()?.parse::<u64>().ok()
         });
         if let Some(total) = total.filter(|total| *total > self.reported_drops) {
-            let error = anyhow!("the receive buffer has overflowed; add a `wal`, or raise net.core.rmem_max");
+            let error = anyhow!("the UDP receive buffer overflowed; add a `wal`, or raise net.core.rmem_max");
             self.context.count_dropped(total - self.reported_drops, &error);
             self.reported_drops = total;
         }
     }
 }
 
+/// The `udp_client` connector, which sends events as datagrams.
 pub(super) struct Client {
     config: ClientConfig,
     format: Format,
@@ -206,6 +210,7 @@ impl Connector for Client {
 }
 
 impl Client {
+    /// Sends one datagram. `connection` caches the connected socket, with the time when the host name was resolved.
     async fn send(&self, connection: &mut Option<(UdpSocket, Instant)>, datagram: &[u8]) -> Result<()> {
         let (socket, resolved_at) =
             match connection.take().filter(|(_, resolved_at)| resolved_at.elapsed() < RESOLVE_INTERVAL) {

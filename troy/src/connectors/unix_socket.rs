@@ -22,8 +22,10 @@ use tokio::net::{UnixListener, UnixSocket, UnixStream};
 
 const BACKLOG: u32 = 128;
 
+/// The `unix_socket_server` connector, which accepts connections on a Unix socket.
 pub(super) struct Server {
     config: ServerConfig,
+    /// The permission bits of the socket file, parsed from `permissions`.
     mode: Option<u32>,
     format: Format,
 }
@@ -120,6 +122,7 @@ fn parse_mode(text: &str) -> Option<u32> {
     })
 }
 
+/// The `unix_socket_client` connector, which connects to a Unix socket.
 pub(super) struct Client {
     path: String,
     client: StreamClient,

@@ -23,6 +23,7 @@ use tokio::sync::watch;
 /// Queued events are batched into one fsync, up to this size.
 const MAX_BATCH_BYTES: u64 = 256 << 10;
 
+/// The `wal` connector: a write-ahead log that buffers events on disk until they are delivered.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Wal {
@@ -50,7 +51,7 @@ impl Connector for Wal {
         };
         let store = context.open_with_retry(open).await?;
         if store.torn_bytes > 0 {
-            context.log_error(&anyhow!("removed {} bytes of an incomplete final write", store.torn_bytes));
+            context.log_error(&anyhow!("truncated {} bytes of a torn write from the WAL", store.torn_bytes));
         }
         let first = store.acknowledged;
         if first > 0 {
@@ -81,6 +82,7 @@ struct Buffer<'a> {
     config: &'a Wal,
     context: Context<'a>,
     store: Blocking<Store>,
+    /// Tracks which record numbers are acknowledged downstream.
     ledger: Ledger<'a, u64>,
     /// One past the number of the last synced record.
     end: watch::Sender<u64>,

@@ -122,7 +122,7 @@ impl<'a> Shutdown<'a> {
             if start.elapsed() + close_time + close_time / 2 >= limit {
                 self.abort(format!("the stop timeout of {limit:.1?} was reached"));
             } else if last_progress_at.elapsed() >= stall_timeout {
-                self.abort(format!("the stop made no progress for {} s", stall_timeout.as_secs()));
+                self.abort(format!("the graceful stop made no progress for {} s", stall_timeout.as_secs()));
             }
         }
         sleep(close_time).await;

@@ -127,7 +127,7 @@ impl Engine {
                 if self.leads_to(link, index) {
                     return Err(error_at(
                         connect,
-                        "this creates a cycle of pipelines; a cycle must pass through a connector",
+                        "this `connect` creates a cycle of pipelines; a cycle must pass through a connector",
                     ));
                 }
                 let wired = &mut self.hub.pipelines[index];

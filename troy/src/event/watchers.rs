@@ -14,6 +14,7 @@ use tokio::sync::oneshot;
 pub(crate) enum Outcome {
     /// A sink delivered the event, with this latency.
     Ack(Duration),
+    /// A sink could not deliver the event.
     Fail,
     /// The flow or vnode stopped first. The source must read the event again.
     Unfinished,
@@ -22,10 +23,11 @@ pub(crate) enum Outcome {
 /// The position of an event in a source that can replay it.
 #[derive(Clone, Copy)]
 pub(crate) struct Position {
-    /// Identifies the ledger, and thereby its connector.
+    /// Identifies the source's ledger (its tracker of acknowledged positions), and thereby its connector.
     pub(crate) ledger: StreamId,
     /// The sequence number of the ledger mark that covers the event.
     pub(crate) sequence: u64,
+    /// The per-partition pipeline copy that the event runs through, if any.
     pub(crate) vnode: Option<VnodeId>,
     /// Whether the default maximum age limits how long a window or batch may hold this position.
     pub(crate) expires: bool,
@@ -130,7 +132,7 @@ impl Watchers {
             && self.list.iter().any(|watcher| watcher.position().is_some() || watcher.notifies_sender())
     }
 
-    /// Returns a copy that has only the watchers of sources.
+    /// Returns a copy that has only the watchers of sources, without those that operators added.
     pub(crate) fn without_operators(&self) -> Self {
         let list = self.list.iter().filter(|watcher| watcher.stream().is_some() || watcher.position().is_some());
         Self { list: list.cloned().collect(), ..*self }
@@ -142,6 +144,7 @@ impl Watchers {
 pub(crate) struct Receipt {
     stream: StreamId,
     all_acked: Cell<bool>,
+    /// Receives the final value of `all_acked` when the receipt is dropped.
     done: Option<oneshot::Sender<bool>>,
     /// Whether the result is returned to the sender as its response.
     pub(crate) is_response: bool,

@@ -42,7 +42,9 @@ impl Config {
 pub(super) struct Decompress {
     algorithm: Option<Algorithm>,
     framing: FramingContext,
+    /// Input that has not been decompressed yet.
     unread: BytesMut,
+    /// Whether the input has been detected as compressed.
     content: Content,
     /// `Some` while a frame is being decompressed.
     decompressor: Option<Decompressor>,
@@ -101,7 +103,7 @@ impl Decompress {
             } else if before == (self.unread.len(), out.len()) {
                 break;
             }
-            ensure!(out.len() <= MAX_DECOMPRESSED_BYTES, "the output exceeds {MAX_DECOMPRESSED_BYTES} bytes");
+            ensure!(out.len() <= MAX_DECOMPRESSED_BYTES, "decompressed data exceeds {MAX_DECOMPRESSED_BYTES} bytes");
         }
         // Events retain this buffer, so release its spare capacity.
         out.shrink_to_fit();

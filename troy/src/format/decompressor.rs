@@ -133,6 +133,7 @@ impl Lz4 {
     const CONTENT_CHECKSUM: u8 = 1 << 2;
     const CONTENT_SIZE: u8 = 1 << 3;
     const BLOCK_CHECKSUM: u8 = 1 << 4;
+    /// The bit of a block's size field that marks the block as uncompressed.
     const UNCOMPRESSED: usize = 1 << 31;
 
     fn step(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<bool> {
@@ -145,7 +146,7 @@ impl Lz4 {
             (_, 0) => 4 + optional(Self::CONTENT_CHECKSUM, 4),
             _ => 4 + (word & !Self::UNCOMPRESSED) + optional(Self::BLOCK_CHECKSUM, 4),
         };
-        ensure!(length <= MAX_LZ4_BLOCK_BYTES + 8, "an lz4 block is too large");
+        ensure!(length <= MAX_LZ4_BLOCK_BYTES + 8, "an lz4 block exceeds {MAX_LZ4_BLOCK_BYTES} bytes");
         if input.len() < length {
             return Ok(false);
         }

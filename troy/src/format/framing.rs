@@ -16,8 +16,10 @@ pub(super) struct Separate {
     max_length: usize,
     /// If false, the end of each read also terminates a message.
     pub(super) buffered: bool,
+    /// Input that has not been searched for a separator yet.
     #[serde(skip)]
     unread: Bytes,
+    /// The start of a message whose separator has not arrived yet.
     #[serde(skip)]
     partial: Vec<u8>,
     /// Whether the current message is too long and is being discarded.
@@ -66,7 +68,7 @@ impl Preprocessor for Separate {
                 if self.partial.len() + length > limit {
                     self.partial = Vec::new();
                     self.is_skipping = true;
-                    return Some(Err(anyhow!("skipped a message longer than {limit} bytes; see max_length")));
+                    return Some(Err(anyhow!("skipped a message longer than {limit} bytes; see `max_length`")));
                 }
                 self.partial.extend_from_slice(&self.unread[..length]);
             }
@@ -139,8 +141,8 @@ pub(super) struct TextualLength {
     unread: BytesMut,
     /// The number of bytes of the previous message that remain to be discarded.
     skip: usize,
-    /// After an invalid prefix, the next line is the best guess for the next message.
-    /// Whether input is being discarded up to the next newline, to recover from an invalid prefix.
+    /// Whether input is being discarded up to the next newline, which is the best guess for the next message after an
+    /// invalid prefix.
     is_skipping_line: bool,
 }
 
@@ -206,6 +208,7 @@ impl Postprocessor for Base64 {
     }
 }
 
+/// The `remove-empty` preprocessor, which drops empty messages.
 pub(super) struct RemoveEmpty;
 
 impl Preprocessor for RemoveEmpty {

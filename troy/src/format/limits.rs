@@ -16,7 +16,9 @@ use serde::de::IgnoredAny;
 pub(super) enum Limits {
     /// A check that needs no schema.
     Plain(fn(&[u8]) -> Result<()>),
+    /// Checks Avro containers, given the configured schema.
     Avro(Box<apache_avro::Schema>),
+    /// Checks Avro messages against the schemas that are fetched from a schema registry.
     Registry(registry::Registry),
 }
 

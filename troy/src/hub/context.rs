@@ -10,6 +10,7 @@ pub(crate) struct Context<'a> {
     pub(crate) hub: &'a Hub,
     /// The index of the connector in the hub.
     index: usize,
+    /// The per-partition pipeline copy that emitted events run through, or `None` for the original pipelines.
     pub(super) vnode: Option<VnodeId>,
 }
 
@@ -80,7 +81,7 @@ impl<'a> Context<'a> {
         StreamId { source: self.index, number }
     }
 
-    /// Counts and logs dropped events that have no ticket.
+    /// Counts and logs dropped events that have no `Ticket` through which their failure could be reported.
     pub(crate) fn count_dropped(self, events: u64, error: &anyhow::Error) {
         self.connector().dropped.update(|dropped| dropped + events);
         self.log_error(&anyhow::anyhow!("{events} events dropped: {error:#}"));

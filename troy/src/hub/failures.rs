@@ -26,6 +26,7 @@ const OUTAGE_RETRY_DELAY: Duration = Duration::from_secs(3);
 /// Sources wait while a sink has this many bytes scheduled for a retry.
 pub(super) const MAX_RETRY_BYTES: usize = 1 << 20;
 
+/// A failed delivery of an event to a sink, which the hub has yet to handle.
 pub(super) struct DeliveryFailure {
     pub(super) attempt: Attempt,
     pub(super) error: Option<String>,
@@ -33,7 +34,7 @@ pub(super) struct DeliveryFailure {
     pub(super) is_permanent: bool,
 }
 
-/// The due time, the sink and queue indexes, and the delivery.
+/// A delivery that waits to be retried: its due time, the indexes of its sink and queue, and the delivery itself.
 type ScheduledRetry = (Instant, (usize, usize), Delivery);
 
 /// The failed deliveries that are waiting to be handled, retried or emitted as dead letters.

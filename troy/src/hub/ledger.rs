@@ -10,7 +10,8 @@ use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 use tokio::sync::Notify;
 
-/// Above this count, finished marks behind a pending one are compacted. It exceeds what a broker keeps in flight.
+/// Above this many recorded positions (marks), finished ones behind a pending one are compacted. The limit exceeds what
+/// a broker keeps in flight.
 const MAX_MARKS: usize = 1 << 16;
 
 /// Tracks which of a source's positions (of type `P`) are acknowledged, so that it can resume without losing events.
@@ -25,13 +26,16 @@ pub(crate) struct Ledger<'a, P> {
 /// A source position that is acknowledged once all events before it are delivered.
 struct Mark<P> {
     sequence: u64,
+    /// Stays alive while an event that was emitted since the previous mark is undelivered.
     hold: Weak<Hold>,
     position: P,
 }
 
-/// The part of a ledger that its outlets use.
+/// The part of a `Ledger` that is shared with the source's outlets, which use it to attach positions to emitted events.
 pub(super) struct Tracker {
+    /// The position of the events that are emitted before the next mark.
     next: Cell<Position>,
+    /// The watcher that all events since the last mark share.
     current: RefCell<Weak<Hold>>,
     /// The lowest sequence number with an unfinished event.
     first_unfinished: Cell<u64>,
@@ -141,6 +145,7 @@ mod tests {
     use crate::event::Watchers;
     use crate::hub::Hub;
 
+    /// Simulates one event that precedes `position`, and returns its watchers.
     fn emit(ledger: &Ledger<usize>, position: usize) -> Watchers {
         let mut watchers = Watchers::default();
         watchers.add(ledger.tracker.hold());

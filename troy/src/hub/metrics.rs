@@ -8,6 +8,7 @@ use serde_json::{Map, json};
 use tremor_common::time::nanotime;
 
 impl WiredConnector {
+    /// Returns the number of events at each port: `in`, `out` and `err`.
     fn counts(&self) -> [(&'static str, u64); 3] {
         [("in", self.received_events.get()), ("out", self.out.events.get()), ("err", self.err.events.get())]
     }

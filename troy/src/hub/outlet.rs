@@ -32,6 +32,7 @@ pub(crate) struct Outlet<'a> {
     watchers: Watchers,
     /// The number of messages and bytes since the last yield.
     since_yield: (usize, usize),
+    /// Attaches source positions to the emitted events. `None` if the source cannot replay them.
     tracker: Option<Rc<Tracker>>,
     /// Overrides the current time as the ingest time of the following events.
     pub(crate) ingest_ns: Option<u64>,
@@ -164,7 +165,7 @@ impl<'a> Outlet<'a> {
             }
         }
         if bytes >= MAX_DRAIN_BYTES {
-            context.log_error(&anyhow!("a peer kept sending during the stop; discarding the rest of its data"));
+            context.log_error(&anyhow!("peer is still sending during shutdown; discarding its remaining data"));
         }
         Ok(())
     }

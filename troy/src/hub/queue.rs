@@ -22,6 +22,7 @@ const WRITE_BATCH_BYTES: usize = 128 << 10;
 #[derive(Default)]
 pub(crate) struct Queue {
     deliveries: RefCell<VecDeque<Delivery>>,
+    /// The approximate memory usage of the queued events.
     bytes: Cell<usize>,
     /// Whether no more events are accepted.
     is_closed: Cell<bool>,
@@ -32,7 +33,7 @@ pub(crate) struct Queue {
 
 impl Queue {
     pub(crate) fn push(&self, delivery: Delivery) -> Result<()> {
-        ensure!(!self.is_closed.get(), "dropped an event: the output is closed");
+        ensure!(!self.is_closed.get(), "dropped an event: the sink's queue is closed");
         ensure!(self.bytes.get() < MAX_BYTES, "dropped an event: the queue has reached its limit of {MAX_BYTES} bytes");
         if self.bytes.replace(self.bytes.get() + delivery.size) == 0 {
             self.notify.notify_one();

@@ -15,10 +15,12 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Reconnect {
+    /// The connector fails on the first connection error.
     None,
     Retry(Backoff),
 }
 
+/// The exponential backoff between a connector's attempts to reconnect.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Backoff {

@@ -23,16 +23,19 @@ pub(crate) struct Ticket(Option<Attempt>);
 /// The state of one event's delivery to one sink, which persists across retries.
 #[derive(Clone)]
 pub(super) struct Attempt {
+    /// The index of the sink connector in the hub.
     pub(super) sink: usize,
+    /// The index of the sink's input queue.
     pub(super) queue: usize,
     pub(super) watchers: Watchers,
-    /// Retained for retries, if the event's source is tracked.
+    /// The event, retained for retries if its source can replay it.
     pub(super) event: Option<Rc<Event>>,
     /// The number of events, which is greater than one for a batch.
     pub(super) event_count: u64,
     pub(super) retries: u32,
     /// When the sink dequeued the event. Recorded only if the event has a watcher.
     dequeued_at: Option<Instant>,
+    /// Keeps the flow running until the delivery has finished.
     busy: BusyGuard,
 }
 

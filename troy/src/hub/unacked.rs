@@ -29,6 +29,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The events that were written to a byte stream, and whose bytes the peer has not yet acknowledged.
 pub(crate) struct UnackedEvents<'a> {
     hub: &'a Hub,
+    /// Measures the bytes that have not reached the peer. Without it, events are acknowledged when they are written.
     gauge: Option<SendQueueGauge>,
     /// How long the peer may go without acknowledging any bytes.
     pub(super) stall_timeout: Duration,
@@ -36,17 +37,23 @@ pub(crate) struct UnackedEvents<'a> {
     outlives_process: bool,
     /// Each batch with its end offset in the stream, its number of events, and their memory usage.
     batches: RefCell<VecDeque<(TicketBatch, u64, usize, usize)>>,
+    /// The total number of bytes written to the stream.
     written: Cell<u64>,
+    /// The stream offset up to which the peer has acknowledged the bytes.
     acknowledged: Cell<u64>,
-    /// The gauge's last reading, and when it last decreased.
+    /// The number of undelivered bytes at the gauge's last reading.
     outstanding: Cell<u64>,
+    /// When `outstanding` last decreased.
     last_progress_at: Cell<Instant>,
+    /// The number of unacknowledged events.
     events: Cell<usize>,
+    /// The memory usage of the unacknowledged events in bytes.
     memory: Cell<usize>,
     changed: Notify,
 }
 
-/// The tickets of one write. A clone retains the unacknowledged ones for the next connection.
+/// The acknowledgement handles of the events in one write, and those events' memory usage in bytes. A clone retains the
+/// unacknowledged ones for the next connection.
 #[derive(Clone, Default)]
 pub(crate) struct TicketBatch(Rc<RefCell<(Vec<Ticket>, usize)>>);
 
@@ -187,6 +194,7 @@ impl<'a> UnackedEvents<'a> {
         }
     }
 
+    /// Applies the given functions to the totals of unacknowledged events and of their memory usage.
     fn update_totals(&self, events: impl Fn(usize) -> usize, memory: impl Fn(usize) -> usize) {
         self.events.update(&events);
         self.memory.update(memory);

@@ -20,6 +20,7 @@ const DEFAULT_SLOTS: u64 = 100;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Buckets {
+    /// The buckets, keyed by the event's `$class` and then by its `$dimensions`.
     #[serde(skip)]
     classes: HashMap<String, LruCache<String, Bucket>>,
 }
@@ -50,6 +51,7 @@ impl Buckets {
 struct Bucket {
     /// How many more events may pass now.
     remaining: u64,
+    /// The number of time slots in the sliding window.
     slots: u64,
     slot_ns: u64,
     /// Slot numbers, each with the number of events that passed in that slot.

@@ -30,7 +30,9 @@ impl Operator for Counter {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct History {
+    /// The label that is recorded with each event's id.
     op: String,
+    /// The metadata field that holds the history list.
     name: String,
 }
 

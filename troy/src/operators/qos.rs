@@ -26,6 +26,7 @@ fn is_timely_ack(outcome: Outcome, timeout: u64) -> bool {
 #[serde(deny_unknown_fields)]
 pub(super) struct RoundRobin {
     outputs: Vec<String>,
+    /// The output ports whose sinks are disconnected.
     #[serde(skip)]
     down: Vec<Port>,
     #[serde(skip)]
@@ -61,6 +62,7 @@ impl Operator for RoundRobin {
 #[derive(Deserialize)]
 pub(super) struct Backpressure(Rc<Backoff>);
 
+/// The settings and the current delay of `qos::backpressure`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Backoff {
@@ -140,7 +142,9 @@ pub(super) struct Percentile(Rc<ShedState>);
 struct ShedState {
     /// A delivery that takes longer than this many nanoseconds counts as slow.
     timeout: u64,
+    /// The increase of the shed ratio after a failed or slow delivery.
     step_down: Option<f64>,
+    /// The decrease of the shed ratio after a timely delivery.
     step_up: Option<f64>,
     #[serde(skip)]
     shed_ratio: Cell<f64>,

@@ -12,8 +12,10 @@ use tremor_script::ast::walkers::QueryWalker;
 use tremor_script::ast::{Helper, ScriptDefinition};
 use tremor_script::highlighter::Dumb;
 
+/// The operator that runs a Troy script on each event.
 pub(crate) struct Script {
     definition: ScriptDefinition<'static>,
+    /// The script's `state` value, which persists across events.
     state: Value<'static>,
 }
 

@@ -92,6 +92,7 @@ struct GroupedSelect {
     age_checked_ns: u64,
 }
 
+/// The state of one `group by` group: its key values, and one frame for each window.
 struct Group {
     /// The value of `group`: the `group by` values, followed by all of them serialized as JSON.
     value: Value<'static>,
@@ -106,6 +107,7 @@ struct Frame {
     last_event: Option<EventId>,
     /// The ingest time of the frame's first event.
     opened_ns: u64,
+    /// The number of events in the frame.
     events: u64,
     watchers: Watchers,
 }
@@ -198,7 +200,7 @@ impl Operator for GroupedSelect {
         if mode == DrainMode::Discard && events > 0 {
             warn(
                 &self.statement.ast,
-                &format!("the flow is exiting with {events} events in open windows, which emit no result"),
+                &format!("the flow is exiting with {events} events in open windows, which are discarded"),
             );
         }
         Ok(())
@@ -310,6 +312,7 @@ impl GroupStep<'_> {
 }
 
 impl Frame {
+    /// Resets the frame's aggregates and event count, and returns the watchers of its events.
     fn clear(&mut self) -> Watchers {
         for aggregate in &mut self.aggregates {
             aggregate.invocable.init();
@@ -345,6 +348,7 @@ struct Statement {
 type EventParts<'a, 'event> = (&'a Value<'event>, &'a Value<'event>);
 
 impl Statement {
+    /// Whether a timer tick, without an event, can close one of the select's windows.
     fn closes_on_tick(&self) -> bool {
         self.windows.first().is_some_and(Window::closes_on_tick)
     }

@@ -25,10 +25,13 @@ pub(super) struct Window {
 pub(super) enum Progress {
     Count {
         size: u64,
+        /// The number of events in the window so far.
         seen: u64,
     },
     Time {
+        /// The window's length in nanoseconds.
         interval: u64,
+        /// When the window closes, in nanoseconds since the Unix epoch. `None` until the window has started.
         end: Option<u64>,
     },
     /// The state of a window whose script decides when it closes.
@@ -38,6 +41,7 @@ pub(super) enum Progress {
 /// Whether an event closes the window, and on which side of the boundary it falls.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum CloseDecision {
+    /// The window stays open.
     No,
     /// The event is the first of the next window.
     Before,
@@ -70,7 +74,7 @@ impl Window {
         };
         for name in ["size", "interval", "max_groups", "max_age"] {
             if settings.get(name).is_some_and(|value| value.as_u64().is_none()) {
-                reject_unused_setting(format!("a `{name}` that is not a non-negative integer"))
+                reject_unused_setting(format!("a negative or non-integer `{name}`"))
                     .map_err(|error| error_at(&definition, error))?;
             }
         }

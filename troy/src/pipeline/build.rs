@@ -49,6 +49,7 @@ struct Graph {
     nodes: Vec<Node>,
 }
 
+/// A stream, port or operator in the graph that is being built, with its outgoing edges.
 struct Vertex {
     state: VertexState,
     edges: Vec<Edge>,
@@ -57,6 +58,7 @@ struct Vertex {
 enum VertexState {
     /// Not resolved yet. A vertex without an operator is a stream.
     Unresolved(Option<Box<dyn Operator>>),
+    /// Resolution is in progress, so reaching this vertex again means that there is a cycle.
     Resolving,
     /// Resolved to the node with this index.
     Node(usize),
@@ -66,7 +68,9 @@ enum VertexState {
 
 struct Edge {
     from: Port,
+    /// The index of the destination vertex, and its input port.
     to: (usize, Port),
+    /// The source location of the select that created the edge.
     statement: Span,
 }
 

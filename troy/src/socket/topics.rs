@@ -10,6 +10,7 @@ use longshore_api::{Events, Lines, Response, socket};
 use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
 
+/// A read position in one partition of a topic.
 #[derive(Clone, Copy)]
 pub(crate) struct Offset {
     pub(crate) partition: u32,
@@ -81,12 +82,12 @@ impl RecordStream {
         loop {
             while let Some(end) = memchr::memchr(b'\n', &self.buffer) {
                 let line = self.buffer.split_to(end + 1);
-                if let Some(line) = parse_line(&line).context("the worker sent a malformed line")? {
+                if let Some(line) = parse_line(&line).context("malformed line in the worker's record stream")? {
                     return Ok(line);
                 }
             }
             let chunk = self.response.chunk().await.map_err(SocketError)?;
-            self.buffer.extend_from_slice(&chunk.context("the worker closed the stream")?);
+            self.buffer.extend_from_slice(&chunk.context("the worker closed the topic's record stream")?);
         }
     }
 }

@@ -18,9 +18,9 @@ use tremor_script::ast::{
 use tremor_script::registry::{FResult, mfa, to_runtime_error};
 use tremor_script::{Result, TremorFn};
 
-/// An AST visitor that inserts the checks.
+/// An AST visitor that inserts size and time limit checks before each use of a `json` or `grok` extractor.
 pub(crate) struct ExtractorLimiter {
-    /// A template to clone, because only the parser can construct a call.
+    /// A call of the check function, cloned for each insertion because only the parser can construct a call.
     call: Invoke<'static>,
 }
 
@@ -47,13 +47,13 @@ fn parse_call_template() -> Invoke<'static> {
     let source = "core::extractor::limit(event)";
     let mut registry = Registry::default();
     let parsed = tremor_script::Script::parse(source, registry.insert(CheckFunction::default().into_function()));
-    let call = match parsed.expect("the script is valid").script.exprs.pop() {
+    let call = match parsed.expect("the built-in call template parses").script.exprs.pop() {
         Some(Expr::Emit(emit)) => Some(emit.expr),
         Some(Expr::Imut(call)) => Some(call),
         _ => None,
     };
     let Some(ImutExpr::Invoke1(call) | ImutExpr::Invoke(call)) = call else {
-        unreachable!("the script ends in a call")
+        unreachable!("the built-in call template ends in a call")
     };
     call
 }
@@ -201,10 +201,11 @@ fn extractor_checks(test: &TestExpr) -> Vec<Check> {
     }
 }
 
-/// The inserted function. It returns its argument if all checks pass.
+/// The function that is inserted around a `match` target. It returns its argument if all extractor limit checks pass.
 #[derive(Clone, Default)]
 struct CheckFunction {
     checks: Vec<Check>,
+    /// The source line of the `match`, for error messages.
     line: usize,
 }
 
@@ -219,7 +220,7 @@ impl TremorFn for CheckFunction {
         let mut time_budget = grok::MAX_MATCH_TIME;
         let checked = self.checks.iter().try_for_each(|check| check.run(args[0], &mut time_budget));
         checked.map(|()| args[0].clone()).map_err(|error| {
-            to_runtime_error(mfa("extractor", "limit", 1), format!("match in line {}: {error}", self.line))
+            to_runtime_error(mfa("extractor", "limit", 1), format!("`match` on line {}: {error}", self.line))
         })
     }
 

@@ -21,6 +21,7 @@ pub(crate) struct Program(Deploy);
 /// A flow with its arguments bound.
 pub(crate) struct Flow {
     pub(crate) name: String,
+    /// The flow's `create` statements for connectors and pipelines.
     pub(crate) creates: Vec<CreateStmt<'static>>,
     pub(crate) connections: Vec<ConnectStmt>,
 }

@@ -28,6 +28,7 @@ const SYSTEM_PATTERNS_FILE: &str = "/etc/tremor/grok.patterns";
 
 /// Enforces the input size and CPU time limits for one `grok` pattern.
 pub(super) struct GrokLimiter {
+    /// The `grok` pattern as it is written in the script.
     rule: String,
     /// Searches the whole input in a single match attempt, because the backtracking limit applies per attempt.
     bounded_regex: Option<Regex>,

@@ -9,10 +9,12 @@ use tremor_script::TremorFn;
 use tremor_script::ast::warning::Class;
 use tremor_script::registry::{FResult, mfa, to_runtime_error};
 
+/// The standard library modules whose functions are wrapped with argument limits.
 const GUARDED_MODULES: &[&str] = &["json", "random", "range"];
 /// Limits the elements of a range and the characters of a random string, because events can supply these lengths.
 const MAX_GENERATED_LEN: u32 = 4 << 20;
 
+/// Whether `std::random` is seeded with each event's ingest time.
 static IS_DETERMINISTIC: AtomicBool = AtomicBool::new(false);
 
 /// Seeds `std::random` with each event's ingest time, as Tremor does.

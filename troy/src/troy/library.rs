@@ -22,7 +22,7 @@ static LOADED_PATHS: OnceLock<(PathBuf, Vec<PathBuf>)> = OnceLock::new();
 /// Where `use` searches for modules.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ModuleSearch {
-    /// Only the file's directory.
+    /// Searches only the file's directory, as for a packed app archive.
     Archive,
     /// The file's directory, then `TREMOR_PATH`, then the standard library embedded in this binary.
     Machine,
@@ -35,6 +35,7 @@ pub(crate) struct Source {
     main_dir: PathBuf,
     /// The main file's name, if normalization changed its content.
     normalized_main: Option<PathBuf>,
+    /// Keeps the temporary directories alive: the normalized module copies, and the unpacked standard library.
     _temp_dirs: [Option<TempDir>; 2],
 }
 

@@ -16,6 +16,7 @@ pub(super) struct SourceText {
     pub(super) was_changed: bool,
 }
 
+/// Whether the path has the extension of a Troy or Tremor source file.
 pub(super) fn is_source(path: &Path) -> bool {
     path.extension().is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known))
 }

@@ -17,7 +17,7 @@ mod yaml;
 
 use step::{Message, Postprocessor, Preprocessor};
 
-/// Far below the real limit, so that short inputs reach it.
+/// The message size limit for fuzzing. It is far below the real limit, so that short inputs reach it.
 const MAX_MESSAGE_BYTES: usize = 4096;
 
 mod decompressor {

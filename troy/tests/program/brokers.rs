@@ -23,6 +23,7 @@ struct Server {
 }
 
 impl Server {
+    /// Starts the broker `executable` in a temporary directory, with `config` as the content of its configuration file.
     fn start(executable: &str, config: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new(executable);

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// After a crash, roughly this interval's worth of records is read again.
+/// How often acknowledged offsets are committed. After a crash, roughly this interval's worth of records is read again.
 pub(super) const COMMIT_INTERVAL: Duration = Duration::from_millis(250);
 /// How long to wait for the events of a revoked partition to be acknowledged. The worker waits 30 s.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,24 +23,30 @@ pub(super) struct Partitions<'a> {
     pub(super) socket: &'a AppSocket,
     pub(super) topic: &'a str,
     pub(super) group: String,
-    /// `None` if the instance is not placed by this topic. The task then reads all partitions, without vnodes.
+    /// The partitions that the cluster has assigned to this task. `None` if the instance is not placed by this topic;
+    /// the task then reads all partitions, without per-partition pipeline copies (vnodes).
     pub(super) assignment: watch::Sender<Option<Assignment>>,
-    /// Records arrive in append order, so one clock serves all vnodes.
+    /// The clock for the windows of all per-partition pipeline copies (vnodes). One is enough, because records arrive
+    /// in append order.
     pub(super) clock: Rc<Cell<Clock>>,
+    /// The partitions that this source is reading or handing over, keyed by partition number.
     pub(super) held: RefCell<BTreeMap<u32, Rc<Partition<'a>>>>,
 }
 
 /// The read and commit progress of one held partition.
 pub(super) struct Partition<'a> {
     pub(super) context: Context<'a>,
+    /// Tracks which of the partition's offsets are acknowledged.
     pub(super) ledger: Ledger<'a, u64>,
     /// The next offset to read.
     pub(super) next_offset: Cell<u64>,
     /// The offset that is acknowledged but not yet committed.
     uncommitted: Cell<Option<u64>>,
+    /// The partition's private copies of the pipelines. `None` if the task reads all partitions.
     vnode: Option<Vnode<'a>>,
     /// The fencing number of the assignment. `None` if the task reads all partitions.
     fence: Option<u64>,
+    /// When the partition's assignment was revoked, or `None` while it is still assigned.
     revoked_at: Cell<Option<Instant>>,
 }
 
@@ -103,9 +109,9 @@ impl<'a> Partitions<'a> {
         };
         self.context.run_until(Phase::Closing, commit_loop).await;
         if let Err(error) =
-            timeout(FINAL_COMMIT_TIMEOUT, self.commit()).await.context("the final commit timed out").flatten()
+            timeout(FINAL_COMMIT_TIMEOUT, self.commit()).await.context("the final offset commit timed out").flatten()
         {
-            self.context.log_error(&error.context("some records will be read again"));
+            self.context.log_error(&error.context("offset commit failed; some records will be read again"));
         }
     }
 

@@ -27,7 +27,7 @@ const MAX_KEY_BYTES: usize = 1024;
 #[derive(Default)]
 struct Batch {
     lines: Vec<u8>,
-    /// The length of each line, with its ticket.
+    /// For each record, the length of its line in bytes, and the handle that acknowledges its event.
     records: Vec<(usize, Ticket)>,
 }
 

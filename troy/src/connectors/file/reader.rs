@@ -24,8 +24,9 @@ pub(super) struct Position {
     /// CRC-32 of all bytes before `offset`.
     crc: u32,
     inode: u64,
-    /// The file's length and modification time at the last read.
+    /// The file's length in bytes at the last read.
     length: u64,
+    /// The file's modification time at the last read.
     modified: SystemTime,
     /// Whether the end of the file was processed, which emits a final message that has no separator.
     pub(super) has_ended: bool,
@@ -41,7 +42,7 @@ impl Position {
     }
 }
 
-/// The result of one call to `Reader::step`.
+/// The result of one call to `Reader::read_next`.
 pub(super) enum ReadStep {
     /// A chunk of the file, and the position of its first byte.
     Data(Vec<u8>, Position),

@@ -19,7 +19,8 @@ use tokio::time::sleep;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the position is stored. After a crash, up to this interval's worth of events is replayed.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
-/// The distance between two ledger marks. A stop has to deliver up to this many additional bytes.
+/// The number of bytes read between two positions that can be checkpointed. A stop has to deliver up to this many
+/// additional bytes.
 const BYTES_PER_MARK: usize = 4 << 10;
 
 impl File {
@@ -30,7 +31,7 @@ impl File {
         let mut outlet = Outlet::new(context, local_origin("tremor-file", Some(path.clone())));
         outlet.meta = literal!({"file": {"path": path.clone()}});
         if fs::metadata(path).await.is_ok_and(|file| !file.is_file()) {
-            ensure!(!is_following, "cannot follow this path: only a regular file can be followed");
+            ensure!(!is_following, "cannot follow {path}: not a regular file");
             let pipe = context.open_with_retry(async || Ok(fs::File::open(path).await?)).await?;
             context.mark_ready();
             return outlet.read(pipe, &self.format, read_size(self.config.chunk_size)).await;

@@ -15,7 +15,7 @@ const MAX_IN_FLIGHT: usize = 100;
 /// An MQTT 3.1.1 broker can reject a message only by disconnecting. After this many consecutive disconnects, the
 /// oldest event fails.
 const MAX_REJECTIONS: u32 = 5;
-/// A disconnect later than this is a timeout caused by the network, and does not count as a rejection.
+/// Only a disconnect within this time counts as the broker rejecting a message. A later one is a network timeout.
 const REJECTION_WINDOW: Duration = Duration::from_secs(10);
 
 impl Mqtt {
@@ -90,7 +90,7 @@ impl Mqtt {
             is_valid_mqtt_string(topic) && rumqttc::valid_topic(topic),
             "cannot publish to invalid topic {topic:?}"
         );
-        ensure!(payload.len() <= MAX_MESSAGE_BYTES, "the message exceeds {MAX_MESSAGE_BYTES} bytes");
+        ensure!(payload.len() <= MAX_MESSAGE_BYTES, "the MQTT message exceeds {MAX_MESSAGE_BYTES} bytes");
         Ok((
             topic.to_owned(),
             meta_field(event, "mqtt", "retain").and_then(Value::as_bool).unwrap_or(self.config.retain),

@@ -72,7 +72,7 @@ impl Source<'_> {
                 Event::Incoming(Packet::SubAck(ack)) => {
                     ensure!(
                         !ack.return_codes.contains(&SubscribeReasonCode::Failure),
-                        "the broker rejected a subscription"
+                        "the MQTT broker rejected a subscription"
                     );
                     self.has_subscribed.set(true);
                     retry.reset();

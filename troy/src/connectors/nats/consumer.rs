@@ -19,13 +19,15 @@ const ACK_WAIT: Duration = Duration::from_secs(15);
 /// The maximum number of unacknowledged messages that the server delivers to the consumer.
 const MAX_ACK_PENDING: i64 = 10_000;
 const PULL_BATCH_MESSAGES: usize = 256;
-/// A stop waits for the last pull to expire, so that no message is left to time out.
+/// How long one JetStream pull request stays open. A stop waits for the last one to expire, so that no message is left
+/// to time out.
 const PULL_EXPIRY: Duration = Duration::from_secs(1);
 
 struct Source<'a> {
     nats: &'a Nats,
     context: Context<'a>,
-    /// Positions are the messages' acknowledgement subjects, which stay valid across connections.
+    /// Tracks which messages are delivered. Its positions are the messages' acknowledgement subjects, which stay valid
+    /// across connections.
     ledger: Ledger<'a, Subject>,
     /// The subjects of all unacknowledged messages.
     unacked: RefCell<VecDeque<Subject>>,

@@ -44,7 +44,7 @@ impl Nats {
         while let Ok(total) =
             errors.wait_for(|state| state.denied_publishes > counted).await.map(|state| state.denied_publishes)
         {
-            let error = anyhow!("the user has no permission to publish to the subject");
+            let error = anyhow!("the NATS user has no permission to publish to the subject");
             if self.config.stream.is_some() {
                 return error;
             }
@@ -113,7 +113,7 @@ impl Nats {
         let mut headers = HeaderMap::new();
         for (name, values) in meta_field(event, "nats", "headers").and_then(Value::as_object).into_iter().flatten() {
             for value in values.as_array().map_or(std::slice::from_ref(values), Vec::as_slice) {
-                let value: HeaderValue = value.as_str().context("a header must be a string")?.parse()?;
+                let value: HeaderValue = value.as_str().context("a NATS header must be a string")?.parse()?;
                 headers.append(name.parse::<HeaderName>()?, value);
             }
         }

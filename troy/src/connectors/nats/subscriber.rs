@@ -45,7 +45,7 @@ impl Nats {
             if dropped > 0 {
                 context.count_dropped(
                     dropped,
-                    &anyhow!("the flow is too slow for the subscription; use JetStream or a `wal`"),
+                    &anyhow!("the NATS subscription's buffer overflowed; use JetStream or a `wal`"),
                 );
             }
             if exit_result.is_some() {

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 
 /// The address and TLS settings of a message broker.
 pub(crate) struct Broker {
-    /// An IPv6 address includes its brackets.
+    /// The broker's host name or IP address. An IPv6 address includes its brackets.
     pub(crate) host: String,
     pub(crate) port: u16,
     pub(crate) tls: Option<ClientTls>,

@@ -35,9 +35,10 @@ const MIN_STABLE_UPTIME: Duration = Duration::from_secs(5);
 /// A reconnecting client for a byte stream, shared by the TCP and Unix socket connectors.
 pub(crate) struct StreamClient {
     format: Format,
-    /// `format`, split into two stages. Messages are buffered between them, because a compressor restarts with each
+    /// The codec stage of `format`. Messages are buffered before `framing`, because a compressor restarts with each
     /// connection.
     codec: Format,
+    /// The postprocessor stage of `format`, which frames or compresses the encoded messages.
     framing: Format,
     read_size: usize,
 }
@@ -46,6 +47,7 @@ pub(crate) struct StreamClient {
 struct ResendBuffer<'a> {
     context: Context<'a>,
     chunks: VecDeque<Chunk>,
+    /// The approximate total size of `chunks` on the wire.
     bytes: usize,
     /// Keeps the flow running while messages are waiting to be resent.
     busy: Option<BusyGuard>,
@@ -56,7 +58,7 @@ struct Chunk {
     bytes: Vec<u8>,
     /// The end offset of each message in `bytes`.
     message_ends: Vec<usize>,
-    /// Empty once the peer has acknowledged the chunk.
+    /// The handles that acknowledge the chunk's events. Empty once the peer has acknowledged the chunk.
     tickets: TicketBatch,
     written_at: Instant,
 }
@@ -287,7 +289,7 @@ impl ResendBuffer<'_> {
         };
         let messages: usize = self.chunks.iter().map(|chunk| chunk.message_ends.len()).sum();
         self.busy = if messages > 0 { Some(self.context.hub.busy_guard()) } else { None };
-        if messages > 0 { anyhow!("{error:#}; the last {messages} events are unconfirmed") } else { error }
+        if messages > 0 { anyhow!("{error:#}; the last {messages} events may not have arrived") } else { error }
     }
 }
 
@@ -298,7 +300,7 @@ impl Drop for ResendBuffer<'_> {
         if messages > 0 && self.busy.is_some() {
             self.context.count_dropped(
                 messages as u64,
-                &anyhow!("the connection broke, and the peer may not have read the events"),
+                &anyhow!("connection lost; the peer may not have received the last events"),
             );
         }
     }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use tokio::net::{TcpStream, lookup_host};
 use tokio_rustls::TlsConnector;
 
+/// Opens TCP connections, with or without TLS, to one configured address.
 pub(crate) struct Dialer<'c> {
     address: &'c Address,
     options: SocketOptions,

@@ -82,7 +82,9 @@ pub(crate) async fn run_with_reconnect<'a>(
 /// The events sent on one connection that the peer has not yet acknowledged, oldest first. Dropping this requeues them.
 pub(crate) struct InFlight<'a> {
     queue: &'a Queue,
+    /// Each unacknowledged event, with the size of its encoded message in bytes.
     sent: RefCell<VecDeque<(Delivery, usize)>>,
+    /// The total size of the messages in `sent`.
     bytes: Cell<usize>,
     changed: Notify,
 }

@@ -20,7 +20,8 @@ use tokio_rustls::TlsAcceptor;
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A peer that blocks a write for this long is disconnected.
 pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The limit per server, below the usual 1,024 open files. Further connections wait in the listen backlog.
+/// The maximum number of connections per server, below the usual limit of 1,024 open files. Further connections wait in
+/// the listen backlog.
 const MAX_CONNECTIONS: usize = 900;
 const DEFAULT_BACKLOG: u32 = 128;
 /// The delay after `accept` fails, which usually means that file descriptors have run out.
@@ -28,7 +29,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A connection with or without TLS.
 pub(crate) type Stream = Box<dyn Io>;
-/// A stream and the gauge of its socket.
+/// A stream, and the gauge that measures how many of its written bytes have not reached the peer.
 pub(crate) type GaugedStream = (Stream, SendQueueGauge);
 pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Io for T {}
@@ -102,6 +103,7 @@ pub(super) fn origin_scheme(kind: &str) -> String {
     format!("tremor-{}", kind.replace('_', "-"))
 }
 
+/// The address, TLS and socket settings of a TCP listener.
 pub(crate) struct ListenOptions<'a> {
     pub(crate) address: &'a Address,
     pub(crate) tls: Option<&'a ServerTls>,

@@ -23,9 +23,11 @@ const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The open connections of a server, each with its output queue. `K` identifies a peer in event metadata.
 pub(crate) struct Peers<K> {
     queues: RefCell<HashMap<StreamId, Rc<Queue>>>,
+    /// The stream id of each peer's connection.
     streams: RefCell<HashMap<K, StreamId>>,
 }
 
+/// One open connection of a server connector, registered in `Peers` so that events can be routed to it.
 pub(crate) struct Connection<'a, K> {
     pub(crate) queue: Rc<Queue>,
     peers: &'a Peers<K>,
@@ -69,7 +71,7 @@ impl<K: Copy + Eq + Hash> Peers<K> {
         };
         let queues = self.queues.borrow();
         let mut targets = streams.iter().filter_map(|stream| queues.get(stream));
-        let first = targets.next().context("dropped an event: it belongs to no open connection")?;
+        let first = targets.next().context("dropped an event: no open connection matches its destination")?;
         let others = targets.map(|queue| queue.push(delivery.clone())).fold(Ok(()), Result::and);
         first.push(delivery).and(others)
     }

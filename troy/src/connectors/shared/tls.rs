@@ -23,6 +23,7 @@ impl ServerTls {
     }
 }
 
+/// A client's `tls` setting: a boolean, or a record of custom settings.
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "tls must be true, false, or a record with any of `cafile`, `domain`, `cert`, `key`")]
 pub(crate) enum TlsSetting {
@@ -89,5 +90,5 @@ fn load_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>> {
 
 fn load_private_key(file: &Path) -> Result<PrivateKeyDer<'static>> {
     PrivateKeyDer::from_pem_slice(&read_pem(file)?)
-        .with_context(|| format!("cannot read a key from {}", file.display()))
+        .with_context(|| format!("cannot read a private key from {}", file.display()))
 }

@@ -35,7 +35,7 @@ pub(crate) async fn next_frame(queue: &Queue, format: &Format) -> Option<(Delive
     loop {
         let (delivery, bytes) = next_message(queue, format).await?;
         if bytes.len() > MAX_MESSAGE_BYTES {
-            delivery.ticket.reject(&anyhow!("the message exceeds {MAX_MESSAGE_BYTES} bytes"));
+            delivery.ticket.reject(&anyhow!("the WebSocket message exceeds {MAX_MESSAGE_BYTES} bytes"));
             continue;
         }
         let message = match delivery.event.data.parts().1.get_bool("binary") {

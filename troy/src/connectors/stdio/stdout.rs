@@ -16,7 +16,7 @@ static STDOUT_LOCK: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semapho
 pub(super) struct Stdout {
     file: File,
     lock: PollSemaphore,
-    /// Held from a write until its flush.
+    /// The permit of the standard output lock, held from a write until its flush.
     permit: Option<OwnedSemaphorePermit>,
 }
 

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-/// Invalid UTF-8, so that text in an event cannot be mistaken for the start of a record.
+/// The bytes that start each record. They are invalid UTF-8, so that text in an event cannot be mistaken for them.
 const MAGIC: &[u8] = b"\xc1LW1";
 pub(super) const HEADER_BYTES: usize = 20;
 /// The limit for one record. It fits a maximum-size message and its metadata, even after a script has enlarged it.
@@ -18,6 +18,7 @@ pub(super) const MAX_PAYLOAD_BYTES: usize = 64 << 20;
 const READ_WINDOW_BYTES: usize = 64 << 10;
 
 pub(super) struct Record {
+    /// The record's sequence number in the log.
     pub(super) number: u64,
     pub(super) payload: Bytes,
     /// The file offset just past this record.

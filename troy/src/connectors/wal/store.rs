@@ -172,6 +172,7 @@ fn read_checkpoint(file: &File) -> Option<u64> {
 mod tests {
     use super::*;
 
+    /// Reads all remaining records, and returns their sequence numbers.
     fn numbers(store: &mut Store) -> Vec<u64> {
         let batches = std::iter::from_fn(|| Some(store.read().unwrap()).filter(|records| !records.is_empty()));
         batches.flatten().map(|record| record.number).collect()

@@ -77,6 +77,7 @@ struct SizeChecker<'a> {
     names: &'a HashMap<Name, &'a Schema>,
     /// The factor by which a union multiplies the cost of its content.
     union_factor: usize,
+    /// The estimated decoded size so far, in bytes.
     size: usize,
 }
 
@@ -137,7 +138,7 @@ fn for_each_item<'a>(input: &mut &'a [u8], mut visit: impl FnMut(&mut &'a [u8]) 
 
 /// Reads the index of an enum symbol or union variant, and returns that element of `choices`.
 fn read_choice<'a, T>(input: &mut &[u8], choices: &'a [T]) -> Result<&'a T> {
-    choices.get(usize::try_from(read_long(input)?)?).context("an Avro index is out of range")
+    choices.get(usize::try_from(read_long(input)?)?).context("an Avro enum or union index is out of range")
 }
 
 fn read_bytes<'a>(input: &mut &'a [u8]) -> Result<&'a [u8]> {
@@ -155,5 +156,5 @@ fn read_long(input: &mut &[u8]) -> Result<i64> {
             return Ok((number >> 1).cast_signed() ^ -(number & 1).cast_signed());
         }
     }
-    bail!("an Avro number is too long")
+    bail!("an Avro varint exceeds 64 bits")
 }

@@ -34,7 +34,7 @@ pub(super) fn check(message: &[u8]) -> Result<()> {
                 anchors.insert(anchor, text.len());
             }
             Event::Alias(anchor) => {
-                let anchor_size = anchors.get(&anchor).context("a YAML value contains itself")?;
+                let anchor_size = anchors.get(&anchor).context("a YAML alias is recursive")?;
                 size += anchor_size;
                 copied += anchor_size;
             }

@@ -96,6 +96,7 @@ impl DiagQuery {
     }
 }
 
+/// Encodes an IP address for the 16-byte address field of a sock_diag request.
 fn octets(address: SocketAddr) -> [u8; 16] {
     match address.ip() {
         IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),

@@ -33,16 +33,19 @@ pub(crate) struct SendQueueGauge {
 /// A stream with a [`SendQueueGauge`]. It is closed when both are dropped.
 pub(crate) struct Gauged<S>(Rc<Shared<S>>);
 
+/// The stream and its reset flag, shared by a `Gauged` stream and its gauge.
 struct Shared<S: ?Sized> {
     /// Whether the connection was reset. The kernel reports a reset only once, perhaps to the reader.
     was_reset: Cell<bool>,
     stream: RefCell<S>,
 }
 
+/// The type of a measured file descriptor, which determines how its undelivered bytes are read.
 enum Kind {
     Tcp(DiagQuery),
     Unix(DiagQuery),
     Pipe,
+    /// A socket whose connection was already lost when its gauge was created.
     Disconnected,
     Other,
 }
@@ -117,7 +120,7 @@ fn fallback_reading(error: Errno) -> Reading {
     }
     WARNING.call_once(|| {
         log_line(format_args!(
-            "warning: no socket diagnostics ({error}); events count as delivered when they are written"
+            "warning: cannot query sock_diag ({error}); events count as delivered when they are written"
         ));
     });
     (Some(0), None)
@@ -169,7 +172,8 @@ mod tests {
         }
     }
 
-    /// `writer` must be non-blocking.
+    /// Asserts that the gauge reports written bytes as outstanding until `peer` has read them. `writer` must be
+    /// non-blocking.
     fn check_gauge(mut writer: impl AsFd + Write, mut peer: impl Read) {
         let gauge = attach_gauge(writer.as_fd().try_clone_to_owned().unwrap()).1;
         let mut fill = || std::iter::from_fn(|| writer.write(&[0; 4096]).ok()).sum();
