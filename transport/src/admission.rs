@@ -20,7 +20,8 @@ use tokio::time::Instant;
 /// Limits on the number of unauthenticated connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AdmissionLimits {
-    /// Maximum total, including waiting connections. Each uses a file descriptor.
+    /// Maximum number of unauthenticated connections, including those that wait for a handshake. Each uses a file
+    /// descriptor.
     pub max_pending: usize,
     /// Maximum number of concurrent handshakes.
     pub max_active: usize,
@@ -45,18 +46,21 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone)]
 pub struct Admission(Arc<Shared>);
 
+/// The limits and connection counts that all clones of an `Admission` share.
 #[derive(Debug)]
 struct Shared {
     limits: AdmissionLimits,
     state: Mutex<State>,
 }
 
+/// The counts and queues of unauthenticated connections.
 #[derive(Debug, Default)]
 struct State {
+    /// The unauthenticated connections of each source address.
     addresses: HashMap<IpAddr, AddressState>,
     /// The addresses that have a waiting connection eligible to become active. Each appears once, lowest key first.
     ready_queue: BTreeMap<i64, IpAddr>,
-    /// The number of unauthenticated connections, whether waiting, active or parked.
+    /// The number of unauthenticated connections: waiting, in a handshake, or waiting for a delayed rejection.
     pending: usize,
     /// The number of connections whose handshake is in progress.
     active: usize,
@@ -64,6 +68,7 @@ struct State {
     sequence: i64,
     /// The total number of connections rejected so far.
     rejected: u64,
+    /// When a rejected connection was last logged, for rate limiting.
     last_logged_at: Option<Instant>,
 }
 
@@ -81,6 +86,7 @@ struct AddressState {
 }
 
 impl AddressState {
+    /// Returns the number of unauthenticated connections from this address, in any state.
     fn total(&self) -> usize {
         self.active + self.parked + self.waiting.len()
     }
@@ -205,6 +211,7 @@ impl State {
         self.activate_waiting(limits);
     }
 
+    /// Counts a rejected connection, and logs a rate-limited warning.
     fn record_rejection(&mut self, address: IpAddr) {
         self.rejected += 1;
         if self.last_logged_at.is_none_or(|last_logged_at| last_logged_at.elapsed() >= LOG_INTERVAL) {
@@ -231,7 +238,7 @@ pub(crate) struct AdmissionPermit {
 }
 
 impl AdmissionPermit {
-    /// Waits until the connection is active. Cancel safe.
+    /// Waits until the admission limits allow this connection to start its handshake. Cancel safe.
     pub(crate) async fn wait_until_active(&mut self) {
         if let Some(receiver) = &mut self.activation {
             // The sender is never dropped without sending.
@@ -240,7 +247,8 @@ impl AdmissionPermit {
         }
     }
 
-    /// Lets another connection become active while this one waits for its rejection. It still counts as pending.
+    /// Frees this connection's handshake capacity for another one while it waits for its delayed rejection. It still
+    /// counts as unauthenticated.
     pub(crate) fn park(&mut self) {
         if !self.is_parked {
             self.is_parked = true;

@@ -15,6 +15,7 @@ pub const DEFAULT_MAX_DELAY: Duration = Duration::from_secs(10);
 pub struct Backoff {
     base: Duration,
     cap: Duration,
+    /// The number of delays since the last reset, which determines the current ceiling.
     attempt: u32,
 }
 

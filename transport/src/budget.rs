@@ -23,19 +23,25 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone)]
 pub struct Budget(Arc<Shared>);
 
+/// The limit and the accounts that all clones of a `Budget` share.
 #[derive(Debug)]
 struct Shared {
     /// Names the budget in log messages.
     name: &'static str,
+    /// The size of the budget, in bytes.
     limit: usize,
     state: Mutex<State>,
 }
 
+/// The accounts of a memory budget and their total usage.
 #[derive(Debug, Default)]
 struct State {
+    /// The number of bytes charged to all accounts.
     used: usize,
+    /// The most recently assigned account id.
     last_id: u64,
     accounts: HashMap<u64, Entry>,
+    /// When the exhaustion of the budget was last logged, for rate limiting.
     last_logged_at: Option<Instant>,
 }
 
@@ -171,12 +177,14 @@ impl Drop for Account {
 }
 
 impl State {
+    /// Applies `change` to the account with this id, if it still exists.
     fn update(&mut self, id: u64, change: impl FnOnce(&mut Entry)) {
         if let Some(entry) = self.accounts.get_mut(&id) {
             change(entry);
         }
     }
 
+    /// Returns the number of bytes charged to all accounts of `consumer`.
     fn used_by(&self, consumer: &str) -> usize {
         self.accounts.values().filter(|entry| *entry.consumer == *consumer).map(|entry| entry.bytes_held).sum()
     }
@@ -220,6 +228,8 @@ impl State {
         true
     }
 
+    /// Logs a rate-limited warning that the budget is exhausted. `evicted` is whether idle connections were closed for
+    /// it.
     fn log_exhausted(&mut self, consumer: &str, evicted: bool, budget: &Shared) {
         if self.last_logged_at.is_some_and(|last_logged_at| last_logged_at.elapsed() < LOG_INTERVAL) {
             return;

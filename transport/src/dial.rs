@@ -95,6 +95,7 @@ impl Dial<'_> {
         }
     }
 
+    /// Records that the dial has entered `stage`, for the timeout error and the trace.
     fn start_stage(&mut self, stage: &'static str) {
         self.stage = stage;
         trace::start_stage(stage);
@@ -113,6 +114,7 @@ impl Dial<'_> {
         })
     }
 
+    /// Returns the TLS connector for the endpoint.
     fn connector(&self) -> Result<Connector, TlsError> {
         self.tls.connector(self.endpoint)
     }

@@ -5,6 +5,7 @@ use crate::proxy::Proxy;
 use crate::ws;
 use longshore_wire::Endpoint;
 
+/// Wraps `io` in a WebSocket-carrier link without a remote address or TLS.
 fn link(io: impl Io) -> Link {
     Link::new(io, LinkInfo { carrier: Carrier::Ws, remote: None, exporter: None, cert_verified: false })
 }

@@ -56,7 +56,8 @@ pub struct Identity {
     membership: Arc<Mutex<Membership>>,
     /// The release version of this binary. Informational only.
     pub release: String,
-    /// For workers, the admission ticket that belongs to the secret used in the handshake.
+    /// For workers, the admission ticket of the secret used in the handshake. It lets a control node that does not know
+    /// the secret put the worker on the waiting list for `node admit`.
     pub ticket: Option<Vec<u8>>,
 }
 
@@ -108,6 +109,7 @@ pub struct Peer {
     pub cluster_id: Option<ClusterId>,
     /// The release version of the peer's binary. Informational only.
     pub release: String,
+    /// The transport that the link uses.
     pub carrier: Carrier,
     /// The remote address of the link, if it has a socket.
     pub remote: Option<SocketAddr>,

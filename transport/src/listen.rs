@@ -68,9 +68,11 @@ pub enum UpgradeError {
         after: Duration,
     },
     /// The connection was not admitted in time, because too many others from its address were ahead of it.
-    #[error("{remote} was not admitted within {after:?}: too many unauthenticated connections from its address")]
+    #[error(
+        "{remote} was not admitted within {after:?} to start its handshake: too many unauthenticated connections from its address"
+    )]
     Busy { remote: SocketAddr, after: Duration },
-    #[error("{remote} closed the connection while waiting for admission")]
+    #[error("{remote} closed the connection while queued for its handshake")]
     ClientClosed { remote: SocketAddr },
     #[error("TLS handshake with {remote} failed: {source}")]
     Tls { remote: SocketAddr, source: io::Error },
@@ -219,7 +221,7 @@ impl Listener {
             && let Some(max_descriptor) = self.descriptor_limit
             && descriptor >= max_descriptor
         {
-            tracing::warn!(%remote, "connection closed: too few file descriptors are left; raise the limit of this process (ulimit -n, LimitNOFILE)");
+            tracing::warn!(%remote, "rejecting a connection: too few file descriptors are left; raise the open file limit of this process (ulimit -n, LimitNOFILE)");
             return None;
         }
         let Some(permit) = self.admission.try_admit(remote.ip()) else {

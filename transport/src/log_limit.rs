@@ -37,7 +37,7 @@ impl LogLimit {
         drop(period);
         if lines == MAX_LINES_PER_PERIOD {
             tracing::warn!(
-                "more than {MAX_LINES_PER_PERIOD} {} within one minute; suppressing further messages",
+                "more than {MAX_LINES_PER_PERIOD} {} within one minute; suppressing further log messages of this kind",
                 self.subject
             );
         }

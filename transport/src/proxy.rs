@@ -24,6 +24,7 @@ use tokio_rustls::client::TlsStream;
 #[derive(Clone)]
 pub struct Proxy(Arc<Inner>);
 
+/// The address, credentials and `no_proxy` rules of a proxy.
 struct Inner {
     scheme: Scheme,
     /// The host name or IP address. An IPv6 address has no brackets.
@@ -35,6 +36,7 @@ struct Inner {
     rules: Matcher,
 }
 
+/// The protocol of a proxy, from its URL scheme.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scheme {
     /// HTTP CONNECT (RFC 9110 §9.3.6). The proxy resolves names.
@@ -131,6 +133,7 @@ impl fmt::Debug for Proxy {
 
 /// The destination requested from the proxy.
 enum Target {
+    /// A host name that the proxy resolves, and a port.
     Name(String, u16),
     Address(SocketAddr),
 }

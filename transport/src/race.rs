@@ -32,7 +32,9 @@ pub struct DialRace {
     waiting: VecDeque<(usize, Endpoint)>,
     /// The endpoints being dialed, each with its index in the order of preference.
     running: Vec<(usize, Endpoint)>,
+    /// The running dial tasks. Each returns its endpoint's index in the order of preference, and its result.
     dials: JoinSet<(usize, DialAttempt)>,
+    /// When the next waiting endpoint is dialed, unless a running dial fails earlier.
     next_attempt_at: Instant,
 }
 
@@ -74,6 +76,7 @@ impl DialRace {
         }
     }
 
+    /// Starts dialing the most preferred endpoint that is still waiting.
     fn start_next(&mut self) {
         let Some((index, endpoint)) = self.waiting.pop_front() else { return };
         self.running.push((index, endpoint.clone()));

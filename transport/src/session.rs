@@ -102,7 +102,7 @@ pub trait SessionHandler: Send + Sync + 'static {
 
     /// Handles a notification, which has no reply.
     fn notify(&self, session: &Session, head: Head<'_>, _body: Bytes) {
-        tracing::debug!(peer = %session.peer().node, class = head.class, "ignoring an unknown notification");
+        tracing::debug!(peer = %session.peer().node, class = head.class, "ignoring a notification of an unknown message class");
     }
 
     /// Handles a stream that the peer opened. To reject the stream, reset it.
@@ -204,7 +204,7 @@ impl Session {
 
     /// Closes the connection immediately, without a goodbye.
     pub fn abort(&self) {
-        let reason = Failure::new(Code::Unavailable, "the session was aborted on this side");
+        let reason = Failure::new(Code::Unavailable, "the session was aborted by this node");
         self.0.close(reason.into(), CloseMode::Abort);
     }
 

@@ -4,6 +4,7 @@ use super::*;
 use std::collections::VecDeque;
 use std::net::Ipv4Addr;
 
+/// Creates an admission controller with these limits on unauthenticated connections and concurrent handshakes.
 fn admission_with(pending: usize, active: usize, active_per_address: usize) -> Admission {
     Admission::new(AdmissionLimits {
         max_pending: pending,

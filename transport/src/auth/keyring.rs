@@ -24,6 +24,7 @@ const COOLDOWN_FACTOR: u32 = 9;
 #[derive(Clone)]
 pub struct Keyring(Arc<Shared>);
 
+/// The secret and the key cache that all clones of a `Keyring` share.
 struct Shared {
     credential: String,
     secret: RwLock<Secret>,
@@ -34,7 +35,9 @@ struct Shared {
     /// The keys for the last server that dialed this node. A slow CPU finishes the derivation only after that server
     /// has timed out, so the keys are retained for its next attempt.
     last_inbound_keys: Mutex<Option<Arc<DerivedKeys>>>,
+    /// Serializes the key derivations for servers that this node dialed.
     outbound_lock: DerivationLock,
+    /// Serializes and rate-limits the key derivations for servers that dialed this node.
     inbound_lock: DerivationLock,
 }
 
@@ -55,7 +58,9 @@ pub(crate) enum Direction {
 pub(crate) struct DerivedKeys {
     /// The generation of the secret that was used.
     generation: u64,
+    /// The PBKDF2 salt.
     salt: Vec<u8>,
+    /// The PBKDF2 iteration count.
     iterations: u32,
     pub(crate) keys: Keys,
 }

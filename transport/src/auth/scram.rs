@@ -84,8 +84,11 @@ pub(crate) fn session_key(server_key: &[u8], transcript: &Transcript<'_>) -> Ses
 /// The purpose for which the transcript is signed. Distinct labels prevent a proof from being reflected to its sender.
 #[derive(Clone, Copy)]
 enum Label {
+    /// The transcript is signed for the client's proof.
     Client,
+    /// The transcript is signed for the server's proof.
     Server,
+    /// The transcript is signed to derive the session key.
     SessionKey,
 }
 

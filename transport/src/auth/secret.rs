@@ -99,7 +99,7 @@ fn read_file(path: &Path) -> std::io::Result<Zeroizing<Vec<u8>>> {
     let file = File::open(path)?;
     // Only a warning, because container platforms often mount secrets readable by every user in the container.
     if file.metadata()?.permissions().mode() & 0o077 != 0 {
-        tracing::warn!(path = %path.display(), "other users can read the secret file; run `chmod 600` on the file");
+        tracing::warn!(path = %path.display(), "the secret file is readable by other users; restrict it with `chmod 600`");
     }
     // Preallocated, because a reallocation would leave a copy of the secret in memory.
     let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_FILE_BYTES + 4));

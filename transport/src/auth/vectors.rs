@@ -6,6 +6,7 @@ use longshore_wire::handshake::{Binding, Challenge, Hello, Membership, Message, 
 use longshore_wire::{ClusterId, NodeId, Role};
 use std::fmt::Write as _;
 
+/// The protocol specification, which contains the handshake test vectors.
 const DOCUMENT: &str = include_str!("../../../docs/protocol.md");
 /// Hexadecimal digits per line in the document.
 const LINE_WIDTH: usize = 96;
@@ -16,6 +17,7 @@ fn ascending_bytes(first: u8) -> [u8; 32] {
     std::array::from_fn(|index| first + u8::try_from(index).unwrap())
 }
 
+/// Returns the encoded hello message of the test vectors.
 fn hello() -> Vec<u8> {
     longshore_wire::encode(&Message::Hello(Hello {
         version: VERSION,
@@ -31,6 +33,7 @@ fn hello() -> Vec<u8> {
     }))
 }
 
+/// Returns the encoded challenge message of the test vectors.
 fn challenge(salt: &[u8]) -> Vec<u8> {
     longshore_wire::encode(&Message::Challenge(Challenge {
         node: NodeId::from_u128(0x0192_3c1a_5a5a_0000_0000_0000_0000_0001),
@@ -59,6 +62,7 @@ fn write_hex_field(out: &mut String, name: &str, bytes: &[u8]) {
     }
 }
 
+/// Computes the handshake test vectors, formatted as in the protocol specification.
 fn render_vectors() -> String {
     let salt: Vec<u8> = (0..16).collect();
     let keys = Keys::derive(SECRET.as_bytes(), &salt, 4096);
@@ -82,8 +86,9 @@ fn render_vectors() -> String {
 
 #[test]
 fn documented_test_vectors_match_the_implementation() {
-    let start = DOCUMENT.find("```vectors\n").expect("the document has a vectors block") + "```vectors\n".len();
-    let length = DOCUMENT[start..].find("```").expect("the vectors block is closed");
+    let start = DOCUMENT.find("```vectors\n").expect("docs/protocol.md should contain a `vectors` code block")
+        + "```vectors\n".len();
+    let length = DOCUMENT[start..].find("```").expect("the `vectors` code block in docs/protocol.md should be closed");
     let documented = &DOCUMENT[start..start + length];
     let computed = render_vectors();
     assert_eq!(documented, computed, "docs/protocol.md should contain:\n{computed}");

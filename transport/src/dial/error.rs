@@ -70,6 +70,7 @@ impl DialError {
         }
     }
 
+    /// Returns the underlying TLS handshake error, if the dial failed with one.
     fn handshake_error(&self) -> Option<&crate::tls::TlsHandshakeError> {
         let Self::Tls { source, .. } = self else { return None };
         source.get_ref()?.downcast_ref()
@@ -89,7 +90,7 @@ impl DialError {
             Self::TlsSettings { source, .. } => source.to_string(),
             Self::Status { status, .. } => format!("HTTP {status} instead of a WebSocket"),
             Self::WebSocket { message, .. } => message.clone(),
-            Self::NoUdpProxy { .. } => "QUIC cannot use the proxy".to_owned(),
+            Self::NoUdpProxy { .. } => "QUIC cannot use the proxy, which carries only TCP".to_owned(),
         }
     }
 }

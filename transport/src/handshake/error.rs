@@ -9,13 +9,14 @@ use std::time::Duration;
 pub enum HandshakeError {
     #[error("handshake timed out after {after:?} (waiting for {waiting_for})")]
     Timeout {
+        /// The handshake step that did not complete in time.
         waiting_for: &'static str,
         /// The timeout for the whole handshake.
         after: Duration,
     },
     /// The server timed out while this side derived its keys. They are cached now, so the caller should redial at once.
     #[error(
-        "key derivation took {0:.1?} on this CPU, longer than the peer's timeout; the next attempt reuses the keys"
+        "key derivation took {0:.1?} on this CPU, longer than the peer's handshake timeout; the next attempt reuses the derived keys"
     )]
     SlowDerivation(Duration),
     #[error("connection failed during the handshake (waiting for {waiting_for}): {source}")]
@@ -26,7 +27,7 @@ pub enum HandshakeError {
     )]
     Closed { waiting_for: &'static str },
     #[error(
-        "handshake message of {length} bytes exceeds the limit of {MAX_MESSAGE_BYTES} bytes: the peer uses another protocol, or a name is too long"
+        "handshake message of {length} bytes exceeds the limit of {MAX_MESSAGE_BYTES} bytes: the peer uses another protocol, or a cluster or credential name is too long"
     )]
     TooLong { length: usize },
     /// The received bytes are not a handshake message.
@@ -48,7 +49,9 @@ pub enum HandshakeError {
     /// Both sides started the handshake as clients.
     #[error("the peer is not a control node; check the address")]
     PeerIsNotServer,
-    #[error("the peer belongs to cluster '{theirs}', but this node to '{ours}'; check the address and cluster.name")]
+    #[error(
+        "the peer belongs to cluster '{theirs}', but this node belongs to '{ours}'; check the address and cluster.name"
+    )]
     ClusterNameMismatch {
         /// The name of this node's cluster.
         ours: String,
@@ -67,7 +70,7 @@ pub enum HandshakeError {
     /// The server does not have the credential's verifier.
     #[error("the peer could not prove that it knows credential '{0}'; this may be an attack")]
     InvalidServerProof(String),
-    #[error("this process is shutting down")]
+    #[error("handshake aborted: this process is shutting down")]
     ShuttingDown,
 }
 

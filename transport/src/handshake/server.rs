@@ -117,6 +117,7 @@ async fn authenticate(
     })
 }
 
+/// Returns the key under which this client's wrong proofs are throttled.
 fn throttle_key(hello: &Hello, info: &LinkInfo, verifiers: &dyn Verifiers) -> ThrottleKey {
     let node = verifiers.is_known_node(hello.node).then_some(hello.node);
     ThrottleKey::new(&hello.credential, info.remote.map(|remote| remote.ip()), node)
@@ -158,7 +159,7 @@ fn validate_hello(identity: &Identity, hello: &Hello, info: &LinkInfo) -> Result
         return rejected(RejectCode::Cluster, message);
     }
     if hello.binding == Binding::TlsExporter && info.exporter.is_none() {
-        let message = "the proof is bound to TLS, but TLS is terminated before this control node, perhaps by a load balancer; set tls_verify=system, ca or pin on the client";
+        let message = "the client's authentication proof is bound to TLS, but TLS is terminated before this control node, perhaps by a load balancer; set tls_verify=system, ca or pin on the client";
         return rejected(RejectCode::Binding, message.to_owned());
     }
     Ok(())

@@ -71,6 +71,7 @@ fn parse_status(head: &[u8]) -> Option<u16> {
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
+/// Maps an unsuccessful HTTP status in the proxy's CONNECT response to an error.
 fn status_error(status: u16, head: &[u8], target: &Target, sent_credentials: bool) -> ProxyError {
     match status {
         // 401 is meant for origin servers, but tinyproxy returns it for a wrong password.

@@ -99,6 +99,7 @@ fn build_request(target: &Target) -> Result<Vec<u8>, ProxyError> {
     Ok(message)
 }
 
+/// Maps an unsuccessful SOCKS reply code to an error.
 fn reply_error(reply: u8, target: &Target) -> ProxyError {
     let unreachable = |description: &str| ProxyError::Unreachable {
         target: target.to_string(),

@@ -80,7 +80,10 @@ impl IncomingConnection {
         let mut preamble = [0];
         recv.read_exact(&mut preamble).await.map_err(io::Error::other)?;
         if preamble != [STREAM_PREAMBLE] {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected first byte on the QUIC stream"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "unexpected first byte on the QUIC stream: expected the Longshore preamble",
+            ));
         }
         let remote_addr = Some(connection.remote_address());
         let info =

@@ -22,13 +22,14 @@ type ReplyCallback = Box<dyn FnOnce(Result<Bytes, Failure>) + Send>;
 /// An outbound request that is waiting for its reply.
 pub(super) struct Call {
     pub(super) deadline: Instant,
-    /// The number of the write batch with the request's frame. It shows whether the request may have been sent.
+    /// The number of the write batch that contains the request's frame, which shows whether the request may have been
+    /// sent.
     pub(super) batch: u64,
     pub(super) callback: ReplyCallback,
 }
 
 impl Shared {
-    /// See [`Session::request`](super::Session::request).
+    /// Sends a request and waits for the reply. Implements [`Session::request`](super::Session::request).
     pub(super) async fn request(
         self: &Arc<Self>,
         head: Head<'_>,
@@ -102,7 +103,7 @@ impl Shared {
         id
     }
 
-    /// Removes a call and asks the peer to cancel it.
+    /// Removes an outbound request from the table and sends the peer a cancellation for it.
     pub(super) fn cancel(&self, call: u32) {
         let cancelled = self.with_state(|state| {
             let cancelled = state.calls.remove(&call);
@@ -133,7 +134,7 @@ impl Shared {
         Failure { code: Code::Timeout, message: format!("timed out waiting for a reply from {self}"), outcome }
     }
 
-    /// See [`Session::notify`](super::Session::notify).
+    /// Queues a one-way message. Implements [`Session::notify`](super::Session::notify).
     pub(super) async fn notify(&self, head: Head<'_>, body: Bytes) -> Result<(), Failure> {
         check_size(&head, &body)?;
         self.with_queue_capacity(body.len(), |state| {
@@ -162,6 +163,7 @@ impl Shared {
 /// Cancels the call when the caller's future is dropped.
 struct CancelOnDrop<'a> {
     shared: &'a Shared,
+    /// The id of the outbound request to cancel, or `None` if there is nothing to cancel.
     call: Option<u32>,
 }
 
@@ -176,12 +178,12 @@ impl Drop for CancelOnDrop<'_> {
 /// Rejects a message that does not fit in a frame.
 pub(super) fn check_size(head: &Head<'_>, body: &[u8]) -> Result<(), Failure> {
     if head.class.is_empty() || head.class.len() > usize::from(u8::MAX) {
-        return Err(Failure::new(Code::Invalid, "a message class must be 1 to 255 bytes long"));
+        return Err(Failure::new(Code::Invalid, "the class name of a message must be 1 to 255 bytes long"));
     }
     // Allow 4 bytes for the timeout of a request.
     let length = 4 + head.length() + body.len();
     if length > MAX_MESSAGE_BYTES {
-        let message = format!("a message of {length} bytes cannot be sent; the limit is {MAX_MESSAGE_BYTES} bytes");
+        let message = format!("cannot send a message of {length} bytes: the limit is {MAX_MESSAGE_BYTES} bytes");
         return Err(Failure::new(Code::TooLarge, message));
     }
     Ok(())

@@ -89,9 +89,12 @@ impl SessionDriver {
                 Failure::new(Code::Unavailable, format!("the connection to {peer} failed: {error}"))
             }
             Ok(TaskExit::Reader(_)) => {
-                Failure::new(Code::Unavailable, format!("{peer} closed the connection without a goodbye"))
+                Failure::new(Code::Unavailable, format!("{peer} closed the connection without a goodbye frame"))
             }
-            Err(error) => Failure::new(Code::Internal, format!("a task of the session with {peer} failed: {error}")),
+            Err(error) => Failure::new(
+                Code::Internal,
+                format!("the reader or writer task of the session with {peer} failed: {error}"),
+            ),
         };
         self.shared.close(reason.into(), CloseMode::Abort);
     }
@@ -133,7 +136,7 @@ impl SessionDriver {
             } else if write_timed_out {
                 format!("nothing could be written to {peer} for {liveness_timeout:?}")
             } else {
-                format!("the connection to {peer} failed while writing")
+                format!("failed to write to the connection to {peer}")
             };
             self.shared.close(Failure::new(Code::Unavailable, message).into(), CloseMode::Abort);
             return now;
@@ -190,14 +193,17 @@ mod tests {
 
     #[test]
     fn an_idle_session_uses_little_memory() {
+        /// Returns the size in bytes of the reader task's future.
         fn reader_size<F: Future>(
             _: impl Fn(Arc<Shared>, ReadHalf<Box<dyn Io>>, Arc<dyn SessionHandler>) -> F,
         ) -> usize {
             size_of::<F>()
         }
+        /// Returns the size in bytes of the writer task's future.
         fn writer_size<F: Future>(_: impl Fn(Arc<Shared>, WriteHalf<Box<dyn Io>>) -> F) -> usize {
             size_of::<F>()
         }
+        /// Returns the size in bytes of the driver task's future.
         fn driver_size<F: Future>(_: impl Fn(SessionDriver, JoinSet<TaskExit>) -> F) -> usize {
             size_of::<F>()
         }

@@ -13,6 +13,7 @@ pub(super) const ACCOUNTING_STEP_BYTES: usize = 64 * 1024;
 /// The session's charge against the shared budget.
 #[derive(Default)]
 pub(super) struct MemoryCharge {
+    /// The session's account in the memory budget, or `None` while the session is not charged.
     account: Option<Box<Account>>,
     charged_bytes: usize,
     /// Whether the last update exceeded the budget. While it is set, the peer may not add more data.

@@ -204,7 +204,7 @@ fn dispatch_frame(
 ) -> Result<(), String> {
     match kind {
         Kind::Request => {
-            let timeout = payload.try_get_u32().map_err(|_| "request frame without a timeout")?;
+            let timeout = payload.try_get_u32().map_err(|_| "received a request frame without a timeout")?;
             let head = Head::decode(&payload).map_err(|error| error.to_string())?;
             let head_length = head.length();
             let class = head.class.to_owned();
@@ -231,7 +231,8 @@ fn dispatch_frame(
         }
         Kind::Data => shared.with_state(|state| state.on_data(id, payload))?,
         Kind::Credit => {
-            let bytes = payload.try_get_u32().map_err(|_| "credit frame without a byte count")?;
+            let bytes =
+                payload.try_get_u32().map_err(|_| "received a flow control credit frame without a byte count")?;
             shared.with_state(|state| state.on_credit(id, bytes))?;
         }
         Kind::Finish => shared.with_state(|state| state.on_finish(id))?,
@@ -242,7 +243,7 @@ fn dispatch_frame(
         Kind::Ping => shared.with_state(|state| state.push(Kind::Pong, 0, &payload)),
         Kind::Pong => shared.on_pong(&payload, now),
         Kind::Goodbye => {
-            let last = payload.try_get_u32().map_err(|_| "goodbye frame without the last request id")?;
+            let last = payload.try_get_u32().map_err(|_| "received a goodbye frame without the last request id")?;
             let goodbye: Goodbye = decode_payload(&payload)?;
             shared.close(goodbye.into(), CloseMode::ByPeer(last));
         }

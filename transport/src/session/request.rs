@@ -77,12 +77,12 @@ impl Shared {
             }
             state.register_peer_id(id)?;
             let reason = if state.is_busy() {
-                "too many replies are queued for sending; try again later".to_owned()
+                "request rejected: too many replies are queued for sending; try again later".to_owned()
             } else if state.inbound_requests.len() >= limit {
-                format!("{limit} requests are already in progress; try again later")
+                format!("{limit} requests are already in progress on this session; try again later")
             } else if state.inbound_body_bytes >= limit * AVERAGE_BODY_BYTES {
                 format!(
-                    "requests totalling {} bytes are already in progress; try again later",
+                    "requests totalling {} bytes are already in progress on this session; try again later",
                     state.inbound_body_bytes
                 )
             } else if !state.update_memory_charge(&self.options.memory, self.peer.node, body_len) {
@@ -150,7 +150,9 @@ pub struct Request {
 /// Ensures that a request gets exactly one reply.
 pub(super) struct Responder {
     shared: Arc<Shared>,
+    /// The frame id of the request.
     id: u32,
+    /// Distinguishes this request from an earlier one that had the same id.
     sequence: u64,
     /// How many times the request has been forwarded or spawned.
     attempt: u32,
@@ -201,8 +203,11 @@ impl Responder {
 /// One attempt to execute a request, by forwarding it or by spawning a task.
 struct Attempt {
     shared: Arc<Shared>,
+    /// The frame id of the request.
     id: u32,
+    /// Distinguishes this request from an earlier one that had the same id.
     sequence: u64,
+    /// The number of this attempt among those of the request.
     attempt: u32,
 }
 

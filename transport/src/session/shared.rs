@@ -55,7 +55,8 @@ impl fmt::Display for Shared {
 pub(super) enum CloseMode {
     /// Flush the queued messages and send a goodbye before closing the link.
     Graceful,
-    /// The peer sent a goodbye, with the id of the last request that it accepted.
+    /// The peer closed the session with a goodbye frame. The field is the id of the last request that the peer
+    /// accepted.
     ByPeer(u32),
     /// The link failed, or is closed immediately.
     Abort,
@@ -189,7 +190,7 @@ impl Shared {
 
     /// Marks the session as fully closed. Called once the link is released and all tasks have stopped.
     pub(super) fn finalize(&self) {
-        let message = format!("the tasks of the session with {self} have stopped");
+        let message = format!("the background tasks of the session with {self} stopped unexpectedly");
         self.close(Failure::new(Code::Internal, message).into(), CloseMode::Abort);
         self.with_state(|state| {
             state.is_finalized = true;

@@ -35,6 +35,7 @@ pub async fn splice_local(
     }
 }
 
+/// Returns the stream failure inside `error`, or else an `unavailable` failure whose message starts with `context`.
 fn to_failure(error: &io::Error, context: &str) -> Failure {
     let fallback = || Failure::unknown(Code::Unavailable, format!("{context}: {error}"));
     stream_failure(error).cloned().unwrap_or_else(fallback)

@@ -33,10 +33,12 @@ pub(super) struct State {
     pub(super) control: Vec<u8>,
     /// Large replies that are deferred while the control queue is long. Other messages may overtake them.
     deferred_replies: VecDeque<(u32, Bytes)>,
+    /// Total size of the deferred replies.
     deferred_bytes: usize,
     /// Bytes that the writer has dequeued and is writing.
     pub(super) writing_bytes: usize,
-    /// How many times the writer has taken the control queue. Comparing with it shows whether a call is still queued.
+    /// The number of times that the writer has taken the control queue. A request whose batch number equals it is still
+    /// queued.
     pub(super) write_batch_number: u64,
     /// The queue of outgoing stream data.
     pub(super) data: VecDeque<DataFrame>,
@@ -52,6 +54,7 @@ pub(super) struct State {
     pub(super) inbound_body_bytes: usize,
     /// The number of inbound requests accepted so far.
     pub(super) next_request_sequence: u64,
+    /// The open streams, by id.
     pub(super) streams: BTreeMap<u32, StreamState>,
     /// Bytes received on all streams and not read yet.
     pub(super) unread_bytes: usize,
@@ -63,6 +66,7 @@ pub(super) struct State {
     pub(super) last_peer_id: u32,
     /// When the driver task next wakes up. A call with an earlier deadline must notify it.
     pub(super) driver_wakes_at: Instant,
+    /// When data was last received from the peer.
     pub(super) last_received: Instant,
     /// When the writer last made progress. `None` while there is nothing to write.
     pub(super) last_write_progress: Option<Instant>,
@@ -72,9 +76,11 @@ pub(super) struct State {
     pub(super) heartbeat: Option<Duration>,
     /// Send time of the outstanding ping, in nanoseconds since the session started.
     pub(super) ping_sent: Option<u64>,
+    /// The smoothed round-trip time of pings, or `None` before the first pong.
     pub(super) rtt: Option<Duration>,
     /// Why the session is closing or closed. `None` while it is open.
     pub(super) close_info: Option<CloseInfo>,
+    /// The session's charge against the shared memory budget.
     pub(super) memory: MemoryCharge,
     /// Whether the link must be closed immediately.
     pub(super) is_aborted: bool,
@@ -84,8 +90,9 @@ pub(super) struct State {
 
 /// A queued chunk of stream data.
 pub(super) struct DataFrame {
+    /// The id of the stream that the data belongs to.
     pub(super) stream: u32,
-    /// `None` marks the end of the stream.
+    /// The payload, or `None` to mark the end of the stream.
     pub(super) bytes: Option<Bytes>,
     /// The frame's share of the queue capacity, released on drop.
     pub(super) _permit: Option<OwnedSemaphorePermit>,
@@ -309,12 +316,14 @@ impl State {
     /// Fails if the id does not increase, is still in use, or has the wrong parity.
     pub(super) fn register_peer_id(&mut self, id: u32) -> Result<(), String> {
         if id == 0 || !self.is_peer_id(id) {
-            return Err(format!("id {id} is not valid for the peer"));
+            return Err(format!(
+                "request or stream id {id} is not valid for the peer: it is 0 or has the wrong parity"
+            ));
         }
         // A peer that skips many ids soon wraps around to ids that are still in use.
         if !is_after(id, self.last_peer_id) || self.inbound_requests.contains_key(&id) || self.streams.contains_key(&id)
         {
-            return Err(format!("id {id} was reused"));
+            return Err(format!("request or stream id {id} was reused"));
         }
         self.last_peer_id = id;
         Ok(())
@@ -326,7 +335,11 @@ impl State {
     /// Fails if no request or stream ever had this id.
     pub(super) fn check_id_was_used(&self, id: u32) -> Result<(), String> {
         let last = if self.is_peer_id(id) { self.last_peer_id } else { self.last_local_id };
-        if id == 0 || is_after(id, last) { Err(format!("no request or stream ever had the id {id}")) } else { Ok(()) }
+        if id == 0 || is_after(id, last) {
+            Err(format!("received a frame for an unknown id: no request or stream ever had the id {id}"))
+        } else {
+            Ok(())
+        }
     }
 }
 
