@@ -36,10 +36,11 @@ pub enum Reply {
     Kv(KvReply),
     /// The reply to `Txn`.
     Txn(TxnReply),
-    /// The reply to `Append`.
+    /// The reply to a topic `Append`: the offsets that the records got in each partition.
     Appended(Vec<OffsetRange>),
     /// The reply to `GrantLease` and `RenewLease`.
     Lease {
+        /// The id of the lease.
         lease: u64,
         /// The time to live without a renewal, in milliseconds.
         ttl_ms: u64,

@@ -58,6 +58,7 @@ struct InstanceTracker {
 #[derive(Debug)]
 struct Requirements {
     selector: Selector,
+    /// The runtime that the worker must offer, such as `exec` or `docker`.
     runtime: String,
     /// The feature level that a worker needs. Under `--on all`, a worker below it gets a task that stays pending.
     /// Otherwise the worker is skipped.
@@ -89,7 +90,8 @@ impl Requirements {
         node.runtimes.contains(&self.runtime) && !node.is_draining() && self.selector.matches(node, node.state)
     }
 
-    /// Whether a task stays until a wave removes it, even though its worker does not meet the requirements.
+    /// Whether a task stays until a rollout wave (a batch of task updates) removes it, even though its worker does not
+    /// meet the requirements.
     fn is_left_to_rollout(&self, task: &Task, node: &Node) -> bool {
         !node.is_draining()
             && self.other_selectors.get(&task.spec()).is_some_and(|selector| selector.matches(node, node.state))
@@ -316,10 +318,12 @@ mod tests {
     use crate::snapshot::tests::{instance, populated_state};
     use longshore_wire::task::NodeState;
 
+    /// Returns the commands that a new placer plans for this state.
     fn plan(state: &State) -> Vec<Command> {
         Placer::default().plan(state)
     }
 
+    /// Builds a state with `workers` ready workers and two unplaced instances, `a` and `b`, with the distribution `on`.
     fn state(workers: u32, on: Distribution) -> State {
         let mut state = State::default();
         state.apps.clone_from(&populated_state().apps);
@@ -337,6 +341,7 @@ mod tests {
         state
     }
 
+    /// The number of task moves in each of these `Assign` commands.
     fn move_counts(commands: &[Command]) -> Vec<usize> {
         let move_counts = |command: &Command| match command {
             Command::Assign(assignment) => assignment.moves.len(),

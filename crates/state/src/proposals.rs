@@ -14,6 +14,7 @@ const ARRAY32: u8 = 0xdd;
 #[derive(Debug, thiserror::Error)]
 #[error("log entry {index} cannot be applied: {reason}")]
 pub struct EntryError {
+    /// The index of the log entry that cannot be applied.
     pub index: u64,
     /// What is wrong with the entry, and which release can read it.
     pub reason: String,
@@ -66,6 +67,6 @@ pub fn decode_proposals(bytes: &[u8]) -> Result<Vec<Proposal>, String> {
     match bytes {
         [FORMAT, body @ ..] => longshore_wire::decode(body).map_err(|error| error.to_string()),
         [format, ..] => Err(format!("it has format {format}, but this release reads format {FORMAT}")),
-        [] => Err("the entry is empty".to_owned()),
+        [] => Err("the log entry is empty".to_owned()),
     }
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 /// Limit on the total size of all entries: about 20,000 typical responses.
 const MAX_BYTES: usize = 16 * 1024 * 1024;
-/// The size that an entry counts as in addition to its response.
+/// The fixed number of bytes that each stored response counts toward the size limit, in addition to its body.
 const OVERHEAD_BYTES: usize = 256;
 
 /// One step of an API write with a request id. `key` is a hash of the id.

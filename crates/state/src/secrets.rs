@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 /// Limit on the total size of all versions, which every control node holds in memory.
 const QUOTA_BYTES: usize = 64 << 20;
-/// The size that a version counts as in addition to its value and selector.
+/// The fixed number of bytes that each secret version counts toward the quota, in addition to its value and selector.
 const OVERHEAD_BYTES: usize = 256;
 /// Maximum number of a secret's selectors other than `label=value`. Each one is evaluated for every task.
 const MAX_EXPRESSIONS: usize = 256;
@@ -38,15 +38,16 @@ pub struct SecretName {
     pub selector: String,
 }
 
-/// One version of an entry.
+/// One version of a secret's value for one app and selector.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretVersion {
+    /// The app, name and selector of the secret that this version belongs to.
     pub secret: SecretName,
     /// The revision of the put or removal, which is unique in the cluster.
     pub version: u64,
     /// Creation time in Unix milliseconds.
     pub created_ms: u64,
-    /// `None` records a removal.
+    /// The encrypted value; `None` if this version records the secret's removal.
     pub value: Option<Sealed>,
 }
 
@@ -73,6 +74,7 @@ pub enum SecretCommand {
 pub struct Secrets {
     /// The id of every key that was ever in use, with the current one last.
     pub(crate) keys: Vec<u64>,
+    /// The version history of each secret, keyed by app, secret name and scope.
     entries: OrdMap<Key, Arc<Entry>>,
     /// The entries that have more than one version.
     with_history: OrdSet<Key>,
@@ -130,8 +132,9 @@ impl Secrets {
         from.take_while(|(key, _)| key.0 == app && key.1 == name).any(|(_, entry)| entry.value_at(u64::MAX).is_some())
     }
 
-    /// Resolves a secret for a worker at a pin: the newest value whose selector matches, or else the app-wide value. If
-    /// there is none at the pin, returns the first later value, so that a task waiting for it needs no rollout.
+    /// Resolves a secret for a worker as of the revision `pin`: the newest value whose selector matches, or else the
+    /// app-wide value. If there is none at that revision, returns the first later value, so that a task waiting for it
+    /// needs no rollout.
     pub(crate) fn resolve(&self, app: &str, name: &str, node: &Node, pin: u64) -> Option<&SecretVersion> {
         let entry = |scope| self.entries.get(&(app.to_owned(), name.to_owned(), scope)).map(Arc::as_ref);
         let labels = &node.set_labels;
@@ -182,7 +185,8 @@ impl Secrets {
         Ok(())
     }
 
-    /// Removes old versions that no pin resolves to. `pins` returns the pins that refer to an app's secret.
+    /// Removes old versions that are no longer in use. `pins` returns the revisions at which an app's secret is still
+    /// resolved.
     pub(crate) fn prune(&mut self, mut pins: impl FnMut(&str, &str) -> Vec<u64>) {
         for key in &self.with_history.clone() {
             let (app, name, _) = key;
@@ -279,8 +283,8 @@ impl Entry {
             .map(Arc::as_ref)
     }
 
-    /// The first value after both the pin and the last removal. A task that starts after a removal must not get the
-    /// removed value.
+    /// The first value after both the revision `pin` and the last removal. A task that starts after a removal must not
+    /// get the removed value.
     fn first_after(&self, pin: u64) -> Option<&SecretVersion> {
         let later = self.versions.iter().rev().take_while(|secret| secret.version > pin && secret.value.is_some());
         later.last().map(Arc::as_ref)
@@ -293,6 +297,7 @@ impl Entry {
 }
 
 impl SecretVersion {
+    /// The number of bytes that this version counts toward the secrets quota.
     fn size(&self) -> usize {
         OVERHEAD_BYTES + self.secret.selector.len() + self.value.as_ref().map_or(0, |value| value.bytes.len())
     }

@@ -47,6 +47,7 @@ pub enum SnapshotError {
     #[error(
         "the snapshot has format {found}, but this release reads format {FORMAT}; use the release of longshore that wrote it"
     )]
+    /// The snapshot has the format version `found`, which this release cannot read.
     Format { found: u32 },
     /// A block does not match its checksum, or has an invalid length.
     #[error("the snapshot is corrupt in block {block}; use another copy")]
@@ -58,6 +59,7 @@ pub enum SnapshotError {
     #[error(
         "the snapshot holds a record in block {block} that this release cannot read: {reason}; use the release of longshore that wrote it"
     )]
+    /// A record in an intact block cannot be decoded.
     Record {
         block: u64,
         /// The decoder's error message.

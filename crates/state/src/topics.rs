@@ -33,9 +33,9 @@ use std::sync::Arc;
 
 /// The default limit on the total size of all topics. Every control node holds them in memory.
 pub const DEFAULT_TOPIC_QUOTA_BYTES: u64 = 1024 * 1024 * 1024;
-/// Limits on the number of topics and of all their partitions. Even empty ones use memory that the quota does not
-/// count.
+/// Maximum number of topics. Even an empty topic uses memory that the quota does not count.
 const MAX_TOPICS: usize = 1024;
+/// Maximum number of partitions across all topics. Even an empty partition uses memory that the quota does not count.
 const MAX_TOTAL_PARTITIONS: u32 = 65_536;
 
 /// A Raft command for any topic change other than an append.
@@ -266,7 +266,7 @@ pub fn check_append(append: &Append) -> Result<usize, Failure> {
         }
     }
     match append.records.len() {
-        0 => Err(invalid("the batch has no records".to_owned())),
+        0 => Err(invalid("cannot append to the topic: the batch has no records".to_owned())),
         count if count > MAX_BATCH_RECORDS => {
             too_large(format!("the batch has {count} records; the limit is {MAX_BATCH_RECORDS}"))
         }

@@ -32,9 +32,10 @@ pub struct Webhook {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum StoredTarget {
-    /// Added below feature level 6. The leader seals it once the level has risen.
+    /// The unencrypted target of a webhook that was added below feature level 6. The leader encrypts it once the level
+    /// has risen.
     Plain(WebhookTarget),
-    /// Encoded, and sealed with the same key as secrets.
+    /// The target, encrypted with the same key as secrets.
     Sealed(Sealed),
 }
 
@@ -175,8 +176,10 @@ impl fmt::Debug for WebhookTarget {
 mod tests {
     use super::*;
 
+    /// The log index and time at which the tests apply their commands.
     const CONTEXT: ApplyContext = ApplyContext { index: 1, now_ms: 1, reply_budget: 0 };
 
+    /// Builds the command that adds a webhook with this name and id, and an unencrypted target.
     fn add(name: &str, id: u64) -> WebhookCommand {
         let target = StoredTarget::Plain(WebhookTarget { url: "http://localhost/hidden".to_owned(), key: [7; 32] });
         let name = name.to_owned();

@@ -9,6 +9,7 @@ use longshore_wire::kv::{Compare, Condition, KvRequest, Txn, TxnOp};
 use longshore_wire::level::TOPICS;
 use longshore_wire::{ClusterId, NodeId, RequestId};
 
+/// The id of the test cluster's only control node.
 const CONTROL: NodeId = NodeId::from_u128(1);
 
 /// Applies a command with request id `id`, so that repeating the id simulates a retry.
@@ -18,6 +19,7 @@ fn apply_as(state: &mut State, id: u64, command: Command) -> Outcome {
     state.apply(since + 1, &[proposal]).remove(0)
 }
 
+/// Applies a command under a new request id.
 fn apply(state: &mut State, command: Command) -> Outcome {
     apply_as(state, state.applied() + 1, command)
 }

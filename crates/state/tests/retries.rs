@@ -8,8 +8,10 @@ use longshore_wire::{ClusterId, Outcome, RequestId};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+/// How many request outcomes the test cluster caches for deduplicating retries.
 const DEDUP_CAPACITY: u32 = 8;
 
+/// Builds a proposal with the request id `request`. `since` is a log index from before its first attempt.
 fn proposal(request: u64, since: u64, command: Command) -> Proposal {
     Proposal { request_id: RequestId::from_u128(request.into()), since, now_ms: 0, command }
 }

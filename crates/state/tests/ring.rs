@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 const CONTROL_NODE_COUNT: u128 = 7;
 
+/// Applies a command as the next log entry.
 fn propose(state: &mut State, command: Command) -> Outcome {
     let index = state.applied() + 1;
     state
@@ -16,6 +17,7 @@ fn propose(state: &mut State, command: Command) -> Outcome {
         .remove(0)
 }
 
+/// The node id of the control node with this number.
 fn control(number: u128) -> NodeId {
     NodeId::from_u128(1_000_000 + number)
 }
@@ -54,10 +56,12 @@ fn set_ring(state: &mut State, owners: impl IntoIterator<Item = u128>) -> u32 {
     }
 }
 
+/// The number of slots that each control node in the ring owns.
 fn slot_counts(ring: &Ring) -> Vec<u32> {
     ring.owners().iter().map(|owner| u32::try_from(ring.slots_of(*owner).count()).unwrap()).collect()
 }
 
+/// The number of workers that each control node in the ring manages.
 fn worker_counts(ring: &Ring) -> Vec<u32> {
     ring.owners().iter().map(|owner| ring.workers_of(*owner)).collect()
 }
@@ -67,6 +71,7 @@ fn imbalance(counts: &[u32]) -> u32 {
     counts.iter().max().unwrap() - counts.iter().min().unwrap()
 }
 
+/// The owning control node and the epoch of every slot.
 fn slot_owners(ring: &Ring) -> Vec<Option<(NodeId, Epoch)>> {
     (0..SLOTS).map(|number| ring.owner(Slot(number))).collect()
 }
@@ -80,6 +85,7 @@ fn max_workers_per_slot(state: &State) -> u32 {
     counts.values().copied().max().unwrap_or(0)
 }
 
+/// A membership change that the property test applies to the cluster.
 #[derive(Debug, Clone)]
 enum Step {
     /// Registers the worker with this number.
@@ -90,6 +96,7 @@ enum Step {
     Ring(Vec<u128>),
 }
 
+/// Generates random sequences of membership changes.
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let owners = proptest::sample::subsequence((0..CONTROL_NODE_COUNT).collect::<Vec<_>>(), 1..=7);
     let step = prop_oneof![

@@ -51,116 +51,139 @@ fn check(name: &str) {
     assert_eq!(replay(&text), actual, "the same commands must always produce the same output");
 }
 
+/// Runs the script that tests node registration.
 #[test]
 fn registry() {
     check("registry");
 }
 
+/// Runs the script that tests flows with a cron schedule.
 #[test]
 fn schedules() {
     check("schedules");
 }
 
+/// Runs the script that tests storing secrets and resolving them for tasks.
 #[test]
 fn secrets() {
     check("secrets");
 }
 
+/// Runs the script that tests nodes' labels and desired states.
 #[test]
 fn node_settings() {
     check("node_settings");
 }
 
+/// Runs the script that tests how the cluster's feature level rises.
 #[test]
 fn levels() {
     check("levels");
 }
 
+/// Runs the script that tests task leases that are shorter than the default.
 #[test]
 fn short_leases() {
     check("short_leases");
 }
 
+/// Runs the script that tests the limits on node registrations.
 #[test]
 fn limits() {
     check("limits");
 }
 
+/// Runs the script that tests node credentials.
 #[test]
 fn credentials() {
     check("credentials");
 }
 
+/// Runs the script that tests how workers join with a join token.
 #[test]
 fn joining() {
     check("joining");
 }
 
+/// Runs the script that tests the key-value store.
 #[test]
 fn kv() {
     check("kv");
 }
 
+/// Runs the script that tests key-value transactions.
 #[test]
 fn txn() {
     check("txn");
 }
 
+/// Runs the script that tests key-value leases.
 #[test]
 fn leases() {
     check("leases");
 }
 
+/// Runs the script that tests installing apps and starting their instances.
 #[test]
 fn apps() {
     check("apps");
 }
 
+/// Runs the script that tests the placement of tasks on workers.
 #[test]
 fn placement() {
     check("placement");
 }
 
+/// Runs the script that tests exclusive tasks, which must never run on two workers at once.
 #[test]
 fn exclusive() {
     check("exclusive");
 }
 
+/// Runs the script that tests the assignment of partitions to tasks.
 #[test]
 fn partitions() {
     check("partitions");
 }
 
+/// Runs the script that tests rollouts.
 #[test]
 fn rollouts() {
     check("rollouts");
 }
 
+/// Runs the script that tests updates of running instances.
 #[test]
 fn updates() {
     check("updates");
 }
 
+/// Runs the script that tests rollouts that fail.
 #[test]
 fn rollout_failures() {
     check("rollout_failures");
 }
 
+/// Runs the script that tests that an upgrade of a long-running flow fails if its new tasks exit immediately.
 #[test]
 fn long_running() {
     check("long_running");
 }
 
+/// Runs the script that tests which workers an instance skips, and which instances lack workers.
 #[test]
 fn coverage() {
     check("coverage");
 }
 
+/// Runs the script that tests restoring a cluster from a snapshot.
 #[test]
 fn restore() {
     check("restore");
 }
 
+/// Runs the script that tests the limits on instance updates.
 #[test]
 fn update_limits() {
     check("update_limits");

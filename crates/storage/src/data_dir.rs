@@ -34,6 +34,7 @@ pub enum DataDirError {
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
+    /// The id of the node that this directory belongs to.
     node: NodeId,
     _lock: FileLock,
 }

@@ -21,6 +21,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+/// How often the free disk space is measured.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How many bytes of in-flight entries from the leader are still accepted after the level drops to `Full`.
 const GRACE_BYTES: u64 = 4 * 1024 * 1024;
@@ -34,6 +35,7 @@ pub enum SpaceLevel {
     Full,
     /// The node rejects new writes and must not lead.
     Low,
+    /// There is enough free space for normal operation.
     Sufficient,
 }
 
@@ -41,6 +43,7 @@ pub enum SpaceLevel {
 #[derive(Debug, Clone)]
 pub struct DiskSpace(Arc<Inner>);
 
+/// The state that all clones of a `DiskSpace` monitor share.
 #[derive(Debug)]
 struct Inner {
     dir: PathBuf,
@@ -50,6 +53,7 @@ struct Inner {
     level: watch::Sender<SpaceLevel>,
     /// How many more bytes of the leader's entries are accepted while the level is `Full`.
     grace_bytes: AtomicU64,
+    /// Cancelled when the node stops, which ends polling and retries.
     stop: CancellationToken,
 }
 

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
     pub term: u64,
+    /// The leader that created the entry.
     pub leader: NodeId,
     /// The log index, starting at 0.
     pub index: u64,
@@ -55,6 +56,7 @@ pub struct Entry {
 impl Entry {
     /// The approximate size in bytes, in memory and on the wire.
     pub fn size(&self) -> usize {
+        /// The estimated size of an entry apart from its payload.
         const OVERHEAD_BYTES: usize = 128;
         OVERHEAD_BYTES
             + match &self.payload {

@@ -157,7 +157,7 @@ pub(crate) fn install_staged(dir: &Path) -> Result<Option<PathBuf>, NewGroupErro
         durable::sync(dir)?;
         Ok(backup_dir.exists().then_some(backup_dir))
     };
-    move_files().map_err(error_context(&staged_dir, "moving the new group's files into place"))
+    move_files().map_err(error_context(&staged_dir, "moving the new Raft group's files into place"))
 }
 
 #[cfg(test)]

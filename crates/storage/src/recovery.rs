@@ -183,6 +183,7 @@ mod tests {
     use longshore_wire::kv::KvRequest;
     use longshore_wire::{RequestId, encode};
 
+    /// Builds the log entry at `index` that holds one command with the request id `request`.
     fn entry(index: u64, request: u128, command: Command) -> Entry {
         let proposal = encode(&Proposal { request_id: RequestId::from_u128(request), since: 0, now_ms: 0, command });
         let packed = pack_proposals(1, std::iter::once(&*proposal), proposal.len());
@@ -190,6 +191,7 @@ mod tests {
         Entry { position, payload: Payload::Proposals(Bytes::from(packed)) }
     }
 
+    /// Builds the command that sets the key `x` to `value`.
     fn put(value: &str) -> Command {
         Command::Kv(KvRequest::put("x", value))
     }

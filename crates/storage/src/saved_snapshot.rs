@@ -45,8 +45,11 @@ pub enum SavedSnapshotError {
 /// The metadata of a saved snapshot. It extends [`SnapshotMetadata`], whose decoder ignores the extra fields.
 #[derive(Debug, Serialize, Deserialize)]
 struct SavedMetadata {
+    /// The position of the last log entry that the snapshot includes.
     applied: Option<Position>,
+    /// The Raft membership at the time of the snapshot.
     members: Members,
+    /// The position of the log entry that established `members`.
     members_at: Option<Position>,
     /// When the snapshot was taken, in Unix milliseconds.
     #[serde(default)]
@@ -59,10 +62,13 @@ struct SavedMetadata {
 /// A description of the state, stored in a saved snapshot's metadata. The fields are those of `Summary`.
 #[derive(Debug, Serialize, Deserialize)]
 struct Contents {
+    /// The cluster name.
     cluster: String,
     cluster_id: ClusterId,
+    /// The number of records of each kind.
     counts: Counts,
     kv_revision: u64,
+    /// The digest and size in bytes of each archive that the installed apps need.
     archives: Vec<(Digest, u64)>,
 }
 

@@ -10,8 +10,9 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::{fmt, fs};
 
+/// The file in the data directory that holds the keys that encrypt secrets, one per line.
 const KEY_FILE: &str = "secret.key";
-/// Lets secret scanners recognize a leaked key.
+/// The prefix of a key's text form, which lets secret scanners recognize a leaked key.
 const KEY_PREFIX: &str = "lsk_";
 
 /// A key that encrypts secrets. `Debug` prints only its id.

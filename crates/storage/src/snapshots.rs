@@ -81,7 +81,9 @@ impl SnapshotFile {
     pub(crate) fn verify(mut self) -> Result<Self, SnapshotFileError> {
         let (state, meta) = self.load()?;
         if meta.applied != self.meta.applied {
-            let reason = "the last applied entry differs from the one that the sender announced".to_owned();
+            let reason =
+                "the received snapshot's last applied entry differs from the one that the sending node announced"
+                    .to_owned();
             return Err(SnapshotFileError::InvalidMetadata { path: self.path, reason });
         }
         self.state = Some(state);

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::process::Command;
 
-/// All variants of `Command` in a29bf41.
+/// The stored names of all `Command` variants in the release built from commit a29bf41.
 const COMMANDS: &str = "init_cluster register_control register_worker set_connected set_alive set_ring set_voters
     remove_node set_wanted set_labels forget_workers set_worker_limit set_level kv txn grant_lease keep_lease
     revoke_lease set_quota set_write_limit set_remembered install_app remove_app drop_versions start_instance

@@ -40,7 +40,7 @@ pub fn write_buffered(
     mode: u32,
     fill: impl FnOnce(&mut io::BufWriter<File>) -> io::Result<()>,
 ) -> io::Result<()> {
-    /// Large enough that a snapshot of many megabytes takes few system calls.
+    /// The write buffer's size, large enough that a snapshot of many megabytes takes few system calls.
     const BUFFER_BYTES: usize = 256 * 1024;
     let mut writer = io::BufWriter::with_capacity(BUFFER_BYTES, create(path, mode)?);
     fill(&mut writer)?;

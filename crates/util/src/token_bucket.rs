@@ -48,6 +48,7 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
+    /// The rate limit that the tests use: 2 tokens per second, with a burst of 10.
     const LIMIT: Limit = Limit { tokens_per_second: 2.0, burst: 10.0 };
     const SECOND: Duration = Duration::from_secs(1);
 

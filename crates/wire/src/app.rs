@@ -99,7 +99,7 @@ pub struct RequestEntry {
     pub timeout_ms: Option<u64>,
 }
 
-/// One file of an archive.
+/// The entry for one file of an archive in the manifest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FileEntry {

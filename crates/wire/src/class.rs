@@ -17,7 +17,8 @@
 //!
 //! Requests are documented below as payload → reply.
 
-/// A worker attaches to its owner. [`Attach`](crate::worker::Attach) → [`AttachReply`](crate::worker::AttachReply).
+/// The message class with which a worker attaches to its owner, the control node that manages it.
+/// [`Attach`](crate::worker::Attach) → [`AttachReply`](crate::worker::AttachReply).
 pub const ATTACH: &str = "attach";
 /// A worker reports its state and tasks. [`Report`](crate::worker::Report) →
 /// [`ReportReply`](crate::worker::ReportReply).
@@ -28,11 +29,12 @@ pub const CHANGES: &str = "changes";
 /// A worker signals liveness and renews its leases. [`Heartbeat`](crate::heartbeat::Heartbeat) →
 /// [`HeartbeatReply`](crate::heartbeat::HeartbeatReply).
 pub const HEARTBEAT: &str = "heartbeat";
-/// A worker announces its new heartbeat interval, in milliseconds.
+/// The message class with which a worker announces its new heartbeat interval, in milliseconds.
 pub const PACE: &str = "pace";
 /// A worker without heartbeats requests leases for its exclusive tasks. Empty → [`Lease`](crate::worker::Lease).
 pub const LEASE: &str = "lease";
-/// A worker claims a tick for a leased task. [`TickClaim`](crate::schedule::TickClaim) → empty.
+/// The message class with which a worker claims one scheduled run (a cron tick) of an exclusive task.
+/// [`TickClaim`](crate::schedule::TickClaim) → empty.
 pub const CLAIM_TICK: &str = "claim_tick";
 /// A worker queries which apps' files it may delete. App names → the removed apps whose data is no longer retained.
 pub const REMOVED_APPS: &str = "removed_apps";
@@ -65,9 +67,10 @@ pub const OWN_SECRET: &str = "own_secret";
 /// empty.
 pub const JOIN: &str = "join";
 
-/// A command from the owner. [`OwnerCommand`](crate::worker::OwnerCommand) → empty.
+/// The message class of a command to a worker from the control node that manages it.
+/// [`OwnerCommand`](crate::worker::OwnerCommand) → empty.
 pub const ORDER: &str = "order";
-/// The worker has a new owner. [`Moved`](crate::worker::Moved).
+/// The message class that tells a worker that another control node now manages it. [`Moved`](crate::worker::Moved).
 pub const MOVED: &str = "moved";
 /// The owner is partitioned from the other control nodes. The worker looks for another owner at these addresses (`Vec`
 /// of [`ClusterUri`](crate::ClusterUri)), and keeps this session open meanwhile. An empty list means that the owner has
@@ -113,7 +116,8 @@ pub fn requires_control_role(class: &str) -> bool {
 /// Between control nodes, the payload identifies the worker whose connection is relayed.
 pub const TUNNEL: &str = "tunnel";
 
-/// The sender is shutting down, so its workers need another owner. Empty → empty.
+/// The message class with which a control node announces its shutdown, so that other control nodes take over its
+/// workers. Empty → empty.
 pub const LEAVING: &str = "leaving";
 /// A newer session between the same two nodes has replaced this one, which the sender will close. Empty → empty.
 pub const SUPERSEDED: &str = "superseded";

@@ -46,7 +46,7 @@ pub struct Removal {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RemovalAction {
-    /// Set the data aside, so that it can still be restored.
+    /// Move the data out of use, but retain it so that it can still be restored.
     SetAside,
     /// Delete the data that this removal set aside.
     Expire,

@@ -53,7 +53,7 @@ pub enum Code {
     Corrupt,
     /// The disks of the control nodes are full.
     NoSpace,
-    /// The outcome or response of this request is no longer retained.
+    /// The outcome or response of this request was evicted from the cluster's records, and can no longer be retrieved.
     Forgotten,
     /// An internal error in Longshore or on its host; the message has the details.
     Internal,

@@ -10,6 +10,7 @@
 use crate::{ClusterUri, Failure, NodeId, RequestId};
 use serde::{Deserialize, Serialize};
 
+/// The size of a frame header: kind, id and payload length.
 pub const HEADER_BYTES: usize = 9;
 /// Maximum payload of a message. It fits a KV value of 1 MiB with its envelope.
 pub const MAX_MESSAGE_BYTES: usize = 2 * 1024 * 1024;
@@ -86,7 +87,7 @@ impl Kind {
 /// An error from decoding a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    #[error("frame of unknown kind {0}")]
+    #[error("received a frame of unknown kind {0}")]
     UnknownKind(u8),
     /// The payload length in the header exceeds the limit for this kind.
     #[error("{kind:?} frame of {length} bytes is too large; the limit is {}", kind.max_payload())]

@@ -21,6 +21,7 @@ pub const VERSION: u16 = 1;
 pub const MAX_MESSAGE_BYTES: usize = 4096;
 /// Maximum size of the admission ticket in a `Hello`.
 pub const MAX_TICKET_BYTES: usize = 2048;
+/// The size of the random nonce that each side sends in the handshake.
 pub const NONCE_BYTES: usize = 32;
 
 /// A handshake message.

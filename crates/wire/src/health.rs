@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HealthCheck {
+    /// The test that each check performs: an HTTP request, a TCP connection or a command.
     pub probe: Probe,
     /// Milliseconds from the end of one check to the next.
     pub interval_ms: u64,

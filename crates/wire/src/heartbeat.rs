@@ -50,6 +50,7 @@ pub struct HeartbeatReply {
 pub struct Leases {
     /// Identifies this list within the session.
     pub number: u64,
+    /// The granted leases, each as task, assignment revision and lease length.
     pub tasks: Vec<LeaseGrant>,
 }
 
@@ -99,6 +100,8 @@ mod tests {
     use crate::{decode, encode};
     use serde_json::json;
 
+    /// Builds a ready worker's report. Each task is given as its number and restart count, and each archive as the byte
+    /// that fills its digest.
     fn report(tasks: impl IntoIterator<Item = (u32, u32)>, archives: &[u8]) -> Report {
         let status = |(number, restarts)| {
             let task = format!("t-{number:03}");

@@ -128,7 +128,9 @@ impl NodeId {
     ///
     /// The hash must be uniform but need not be cryptographic: anyone who can enroll a worker can already control it.
     pub fn slot(self) -> Slot {
+        /// The 64-bit FNV-1a offset basis.
         const OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
+        /// The 64-bit FNV-1a prime.
         const PRIME: u64 = 0x0000_0100_0000_01b3;
         let hash = self.0.to_be_bytes().iter().fold(OFFSET, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(PRIME));
         let folded = hash ^ (hash >> 32);

@@ -17,7 +17,7 @@ pub const MIN_PART_BYTES: usize = 4 * 1024;
 
 /// The names of a worker's request handlers, each documented as request → response.
 pub mod handler {
-    /// Responds with the request body.
+    /// The name of the worker's handler that responds with the request body.
     pub const ECHO: &str = "echo";
     /// Describes the machine: empty → [`NodeInfo`](crate::info::NodeInfo) as JSON.
     pub const NODE: &str = "node";
@@ -117,6 +117,7 @@ pub struct AppRequest {
     /// Size of the archive in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<u64>,
+    /// The app's runtime, such as `exec`.
     pub runtime: String,
     /// The name of the request.
     pub name: String,
@@ -131,6 +132,7 @@ pub struct AppRequest {
     pub app_removed: u64,
     /// The task that must handle the request; `None` for any task of the app.
     pub task: Option<TaskId>,
+    /// The request body, which is passed to the app unchanged.
     #[serde(with = "serde_bytes")]
     pub body: Vec<u8>,
 }

@@ -9,6 +9,7 @@ use std::collections::HashMap;
 /// A JSON document that serializes, compact or pretty, with its numbers exactly as they were written.
 #[derive(Debug)]
 pub struct ExactJson<'a> {
+    /// The document's source text, which preserves the spelling of its numbers.
     text: &'a RawValue,
     value: Value,
 }

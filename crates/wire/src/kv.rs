@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum length of a key, as UTF-8.
 pub const MAX_KEY_BYTES: usize = 1024;
+/// Maximum size of one value in the key-value store.
 pub const MAX_VALUE_BYTES: usize = 1024 * 1024;
 /// Maximum number of entries in one list reply.
 pub const MAX_LIST_ENTRIES: u32 = 1000;

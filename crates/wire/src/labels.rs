@@ -35,7 +35,7 @@ impl Labels {
         self.0.is_empty()
     }
 
-    /// The names of all items.
+    /// The names of all labels, without their values and `;key` parts.
     pub fn items(&self) -> impl Iterator<Item = &str> {
         self.0
             .split(", ")
@@ -136,10 +136,12 @@ impl FromStr for Labels {
     }
 }
 
-/// The value and the keys of an item.
+/// One parsed label, `name=value;key=value`, without its name.
 #[derive(Default)]
 struct Item<'a> {
+    /// The label's own value; `None` if the label is a flag.
     value: Option<&'a str>,
+    /// The label's `;key=value` parts, by key. A key without a value maps to `None`.
     keys: BTreeMap<&'a str, Option<&'a str>>,
 }
 

@@ -19,12 +19,12 @@ impl LeaseLength {
     /// the leader assumes this length.
     pub const DEFAULT: Self = Self(LEASE_TERM_MS);
 
-    /// Milliseconds from the lease request to SIGTERM.
+    /// Milliseconds from the lease request until the task gets SIGTERM, unless the lease is renewed.
     pub const fn term_ms(self) -> u64 {
         self.0
     }
 
-    /// Milliseconds from the lease request to SIGKILL.
+    /// Milliseconds from the lease request until the task gets SIGKILL, unless the lease is renewed.
     pub const fn kill_ms(self) -> u64 {
         self.scale_ms(LEASE_KILL_MS)
     }
@@ -39,6 +39,7 @@ impl LeaseLength {
         Duration::from_millis(self.scale_ms(u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))
     }
 
+    /// Scales a number of milliseconds that was chosen for the default lease length to this length.
     const fn scale_ms(self, millis: u64) -> u64 {
         millis.saturating_mul(self.0) / LEASE_TERM_MS
     }

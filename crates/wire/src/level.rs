@@ -3,7 +3,7 @@
 //!
 //! A released level never changes. CONTRIBUTING.md says when a change needs a new one.
 
-/// The initial level of a new cluster.
+/// The initial feature level of a new cluster.
 pub const FIRST: u32 = 1;
 /// The feature level of release 0.1.0. It is assumed for a node that reports none.
 pub const FLEET: u32 = 2;
@@ -24,7 +24,8 @@ pub const SITE_TOKENS: u32 = 8;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = SITE_TOKENS;
 
-/// The cluster's level does not rise while this key exists. It is an ordinary key so that every release can store it.
+/// The key with which an operator pins the cluster's feature level: the level does not rise while the key exists. It is
+/// an ordinary key so that every release can store it.
 pub const HOLD_KEY: &str = "longshore/level-hold";
 
 /// The highest level among the features in use, or [`FIRST`]. Each feature is given as `(is_used, level)`.
@@ -32,7 +33,7 @@ pub(crate) fn required(features: impl IntoIterator<Item = (bool, u32)>) -> u32 {
     features.into_iter().filter(|(is_used, _)| *is_used).map(|(_, level)| level).fold(FIRST, u32::max)
 }
 
-/// The serde default for peers that report no level.
+/// The feature level that is assumed for a peer that reports none. Used as a serde default.
 pub(crate) const fn unreported() -> u32 {
     FLEET
 }

@@ -55,7 +55,7 @@ use std::str::FromStr;
 pub enum Role {
     /// A member of the Raft group.
     Control,
-    /// A node that runs tasks, managed by a proxy on its owner.
+    /// A node that runs tasks, and is managed by one control node (its owner).
     Worker,
     /// An operator's tool that uses the session protocol.
     Client,

@@ -45,6 +45,7 @@ pub struct LogLine<'a> {
     pub stream: &'a str,
     /// Whether the task wrote no newline after this text (`P` in the log).
     pub is_partial: bool,
+    /// The line's content, without the metadata prefix.
     pub text: &'a [u8],
 }
 

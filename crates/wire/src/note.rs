@@ -10,7 +10,7 @@ use std::fmt;
 pub struct StatusMessage(Box<str>);
 
 impl StatusMessage {
-    /// The limit is small because control nodes store one message for every task.
+    /// Maximum size of a status message. It is small because control nodes store one message for every task.
     pub const MAX_BYTES: usize = 256;
 }
 

@@ -91,7 +91,7 @@ pub struct Join {
     /// The id of the joining control node.
     pub node: NodeId,
     pub name: String,
-    /// A random id generated at each process start.
+    /// The boot id: a random id that the node generates at each process start.
     pub boot: RequestId,
     /// The addresses at which other nodes can dial this node.
     pub addresses: Vec<ClusterUri>,

@@ -45,8 +45,8 @@ pub fn check_name(name: &str) -> Result<(), &'static str> {
 pub fn check_value(value: &[u8]) -> Result<(), &'static str> {
     match str::from_utf8(value) {
         _ if value.len() > MAX_SECRET_BYTES => Err("the secret value is too long; the limit is 64 KiB"),
-        Ok("") => Err("the value is empty"),
+        Ok("") => Err("the secret value is empty"),
         Ok(text) if !text.contains('\0') => Ok(()),
-        _ => Err("the value is not UTF-8 text; encode binary data with base64"),
+        _ => Err("the secret value is not UTF-8 text or contains a NUL byte; encode binary data with base64"),
     }
 }

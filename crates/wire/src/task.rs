@@ -227,7 +227,7 @@ pub enum Ready {
 }
 
 impl Default for Ready {
-    /// One second is long enough to detect a process that exits immediately.
+    /// Ready after one second, which is long enough to detect a process that exits immediately.
     fn default() -> Self {
         Self::After(1000)
     }

@@ -96,7 +96,7 @@ pub enum Start {
     Offset(u64),
     /// At a group's offsets, or at the oldest record where it has none.
     Group(String),
-    /// In exactly these partitions, each at its offset.
+    /// In exactly these partitions, each given as partition number and starting offset.
     Position(Vec<(u32, u64)>),
 }
 
@@ -128,7 +128,7 @@ pub struct Page {
     pub appended: u64,
     /// The records and gaps, in append order.
     pub items: Vec<Item>,
-    /// The position of the next read.
+    /// The position of the next read, as partition number and offset.
     pub next: Vec<(u32, u64)>,
     /// Whether the reader has reached the end of the topic.
     pub caught_up: bool,
@@ -203,13 +203,13 @@ pub struct GroupInfo {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TopicRequest {
-    /// Appends records. Reply: [`TopicAppends records. Reply::Appended`].
+    /// Appends records. Reply: [`TopicReply::Appended`].
     Append(Append),
-    /// Commits a consumer group's offsets. Reply: [`TopicCommits a consumer group's offsets. Reply::Committed`].
+    /// Commits a consumer group's offsets. Reply: [`TopicReply::Committed`].
     Commit(Commit),
-    /// Reads one page of records. Reply: [`TopicReads one page of records. Reply::Page`].
+    /// Reads one page of records. Reply: [`TopicReply::Page`].
     Read(Read),
-    /// Describes a topic. Reply: [`TopicDescribes a topic. Reply::Info`].
+    /// Describes a topic. Reply: [`TopicReply::Info`].
     Show { topic: String, consistency: Consistency },
 }
 

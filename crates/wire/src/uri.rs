@@ -125,6 +125,7 @@ impl FromStr for TlsVerify {
 pub struct UriError {
     /// The invalid input, truncated to 120 characters.
     text: String,
+    /// Why the URI is invalid.
     reason: &'static str,
 }
 
@@ -139,10 +140,13 @@ impl UriError {
 pub struct ClusterUri {
     /// A DNS name, or an IP address without brackets.
     pub host: String,
+    /// The port; `None` if the URI specifies none.
     pub port: Option<u16>,
+    /// The transport from the `;transport=` option; `None` if the URI specifies none.
     pub transport: Option<Transport>,
     /// The WebSocket path, which starts with `/`.
     pub path: Option<String>,
+    /// How the TLS peer is authenticated; `None` to use the node's configuration.
     pub tls_verify: Option<TlsVerify>,
 }
 
@@ -188,10 +192,12 @@ fn parse_authority(text: &str) -> Result<(String, Option<u16>), &'static str> {
                 "an IPv6 address with a zone (%eth0) is valid on one machine only; use a global or unique local address, or a name",
             );
         }
-        host.parse::<std::net::Ipv6Addr>().map_err(|_| "the text in [ ] is not an IPv6 address")?;
+        host.parse::<std::net::Ipv6Addr>().map_err(|_| "the host in square brackets is not a valid IPv6 address")?;
         match tail {
             "" => (host, None),
-            tail => (host, Some(tail.strip_prefix(':').ok_or("only :port may follow the IPv6 address")?)),
+            tail => {
+                (host, Some(tail.strip_prefix(':').ok_or("unexpected text after the IPv6 address; expected :PORT")?))
+            }
         }
     } else {
         if text.parse::<std::net::Ipv6Addr>().is_ok() {

@@ -10,11 +10,13 @@ use longshore_wire::{Epoch, NodeId, SLOTS, Slot};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Maps each slot to its owner and epoch.
+/// The hash ring that distributes workers over control nodes. Maps each slot (a hash bucket of workers) to the control
+/// node that owns it, and to its ownership epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ring {
     /// The control nodes that share the ring, in id order.
     owners: Arc<Vec<NodeId>>,
+    /// The state of every hash slot, indexed by slot number.
     slots: Arc<Vec<SlotState>>,
 }
 
@@ -23,7 +25,7 @@ pub struct Ring {
 pub(crate) struct SlotState {
     /// The control node that manages the slot's workers.
     pub(crate) owner: Option<NodeId>,
-    /// Increases with every change of owner.
+    /// The slot's ownership epoch, which increases with every change of owner.
     pub(crate) epoch: Epoch,
     /// The number of registered workers that hash to the slot. Derived from the nodes, so not stored in snapshots.
     #[serde(skip)]
@@ -81,6 +83,7 @@ impl Ring {
         (0..SLOTS).zip(slots).filter_map(move |(number, slots)| moved(slots).then_some(Slot(number)))
     }
 
+    /// The owner, epoch and worker count of every slot, indexed by slot number.
     pub(crate) fn slots(&self) -> &[SlotState] {
         &self.slots
     }

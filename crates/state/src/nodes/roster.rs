@@ -12,10 +12,12 @@ use longshore_wire::{Epoch, NodeId, Slot};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Nodes and owners at one point in time. Cloning is cheap, and retains no other part of the state.
+/// A point-in-time view of the cluster's nodes and of the control node that owns each worker. Cloning is cheap, and
+/// retains no other part of the state.
 #[derive(Debug, Clone, Default)]
 pub struct Roster {
     nodes: OrdMap<NodeId, Arc<Node>>,
+    /// The assignment of workers' hash slots to control nodes.
     ring: Ring,
 }
 
@@ -25,7 +27,8 @@ pub struct NodeView {
     pub node: Arc<Node>,
     /// The node's displayed state.
     pub state: NodeState,
-    /// The node's owner and its epoch (workers).
+    /// The control node that manages this worker, and its ownership epoch. `None` for a control node, or while the slot
+    /// has no owner.
     pub owner: Option<(NodeId, Epoch)>,
 }
 
@@ -41,7 +44,7 @@ pub enum LeaveReason {
 /// A membership change of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// A generation ended. Holds the node's last view.
+    /// The node was removed or its process restarted. Holds the last view of the node before it left.
     Left(NodeView, LeaveReason),
     /// A new node, or a new generation of a node.
     Joined(NodeView),
@@ -52,7 +55,7 @@ pub enum Change {
 }
 
 impl Nodes {
-    /// Captures the current nodes and owners.
+    /// Returns a point-in-time view of all nodes and of the control node that owns each worker.
     pub fn roster(&self) -> Roster {
         Roster { nodes: self.nodes.clone(), ring: self.ring.clone() }
     }
@@ -148,6 +151,7 @@ mod tests {
         state.roster().changes_since(&before)
     }
 
+    /// Returns the state of a newly bootstrapped cluster.
     fn bootstrapped() -> State {
         let mut state = State::default();
         let init = Command::InitCluster { cluster_id: ClusterId::default(), name: "c".into(), verifiers: vec![] };
@@ -155,6 +159,7 @@ mod tests {
         state
     }
 
+    /// Builds the command that registers a control node with this node id and boot id.
     fn control(node: u128, boot: u128) -> Command {
         Command::RegisterControl(ControlNode {
             node: NodeId::from_u128(node),
@@ -166,6 +171,7 @@ mod tests {
         })
     }
 
+    /// Builds the command that registers a worker with this node id and boot id.
     fn worker(node: u128, boot: u128) -> Command {
         Command::RegisterWorker(WorkerNode {
             node: NodeId::from_u128(node),

@@ -39,11 +39,12 @@ use std::fmt;
 /// Length limit of a selector's text.
 pub const MAX_SELECTOR_BYTES: usize = 4096;
 
-/// A parsed selector.
+/// A parsed node selector: a boolean expression over labels and fields, such as `dc=eu && !gpu`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Selector {
+    /// The selector's text, as it is displayed and stored.
     text: Box<str>,
-    /// `None` matches every node.
+    /// The parsed expression; `None` for the empty selector, which matches every node.
     expr: Option<Expr>,
 }
 
@@ -64,6 +65,7 @@ enum Expr {
 /// The left-hand side of a comparison.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Subject {
+    /// The value of the node's label with this name.
     Label(String),
     Field(Field),
 }
@@ -75,8 +77,10 @@ enum Field {
     Id,
     ShortId,
     Role,
+    /// The node's displayed state, such as `ready`.
     State,
     DesiredState,
+    /// The Longshore release that the node runs.
     Version,
 }
 
@@ -87,7 +91,8 @@ enum Pattern {
     Equal(String),
     /// Matches this glob pattern.
     Like(String),
-    /// Matches a number whose ordering relative to this one is among the listed ones.
+    /// A numeric comparison such as `>= 16`: matches a value whose ordering relative to the number is one of those
+    /// listed.
     Order(&'static [Ordering], Number),
 }
 
@@ -281,6 +286,7 @@ mod tests {
     use super::*;
     use crate::nodes::registry::tests::worker;
 
+    /// Whether `selector` matches a ready worker named `edge-7` that has these labels.
     fn selects(selector: &str, labels: &str) -> bool {
         let node = worker("edge-7", labels);
         Selector::parse(selector).unwrap().matches(&node, NodeState::Ready)

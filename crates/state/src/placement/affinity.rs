@@ -16,10 +16,11 @@ const RECONNECT_GRACE_MS: u64 = 20_000;
 /// row.
 const READY_GRACE_MS: u64 = 3000;
 
-/// The inputs for choosing the workers of one instance.
+/// The inputs for choosing an instance's workers, with a preference for those that already store its data.
 pub(super) struct Affinity<'a> {
     pub(super) state: &'a State,
     pub(super) instance: &'a Instance,
+    /// The selector, runtime and feature level that the instance requires of a worker.
     pub(super) requirements: &'a Requirements,
     /// Whether each worker can accept a task of the instance, indexed by short id.
     pub(super) free: &'a [bool],

@@ -18,12 +18,15 @@ use std::collections::BTreeMap;
 pub enum SkipReason {
     /// The worker does not offer the app's runtime.
     NoRuntime,
+    /// An operator has drained the worker.
     Drained,
+    /// The worker is on standby: it runs its existing tasks, but accepts no new ones.
     Standby,
     NotConnected,
 }
 
-/// The instances that lack workers. Computed once for any number of drained workers.
+/// The instances that lack workers, each with the selector and runtime that it requires. Computed once for any number
+/// of drained workers.
 #[derive(Debug)]
 pub struct Shortages(Vec<(Selector, String, StrandedInstance)>);
 
@@ -93,7 +96,7 @@ impl State {
             Some(unplaced) if unplaced.cause == super::UnplacedCause::Placing => return None,
             Some(unplaced) => unplaced.reason,
             None if remaining == 0 && self.placed_tasks(instance).any(|(task, _)| !task.is_done()) => {
-                "its other tasks have failed, or their workers are not connected".to_owned()
+                "the instance's other tasks have failed, or their workers are not connected".to_owned()
             }
             None => return None,
         };

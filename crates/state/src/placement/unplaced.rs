@@ -9,7 +9,7 @@ use crate::machine::State;
 use crate::nodes::record::Node;
 use longshore_wire::legacy;
 
-/// Work that is waiting for a task.
+/// The tasks or partitions of an instance that are not assigned to any worker yet, and the reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unplaced {
     /// How many tasks are missing; under `partitions:N`, how many partitions have none.
@@ -41,7 +41,7 @@ impl Unplaced {
         debug_assert_eq!(
             legacy::is_no_worker_reason(&reason),
             cause == UnplacedCause::NoWorker,
-            "released CLIs would misread this reason: {reason}"
+            "the reason text contradicts its cause code, so older CLI releases would misclassify it: {reason}"
         );
         Self { count, cause, reason }
     }

@@ -33,7 +33,9 @@ use std::sync::Arc;
 pub(super) enum Record<'a> {
     /// The first record, with the counters and the cluster record.
     Head {
+        /// The index of the last applied log entry.
         applied: u64,
+        /// The last number that was issued as a revision or lease id.
         #[serde(rename = "stamp")]
         last_revision: u64,
         kv_revision: u64,
@@ -45,6 +47,7 @@ pub(super) enum Record<'a> {
         #[serde(rename = "forgotten")]
         evicted_index: u64,
     },
+    /// The hash ring: the control nodes that share it, and the owner and epoch of each slot.
     Ring {
         owners: Cow<'a, [NodeId]>,
         slots: Cow<'a, [SlotState]>,
@@ -55,6 +58,7 @@ pub(super) enum Record<'a> {
     /// The id of a key that seals secrets. The last such record is the current key.
     SecretKey(u64),
     Secret(Cow<'a, SecretVersion>),
+    /// The key for admission tickets, with which a restored cluster recognizes workers' secrets.
     TicketKey(TicketKey),
     Admission(Cow<'a, Admission>),
     Node(Cow<'a, Node>),
@@ -68,11 +72,13 @@ pub(super) enum Record<'a> {
     Kv(KvEntry),
     /// A topic's metadata, a chunk of its records, or the topic quota.
     Topics(TopicRecord),
+    /// A stored response to an API write with a request id, or the eviction index of those responses.
     Responses(ResponseRecord),
     /// One version of an app. A manifest lists every file, so all versions together might not fit into one record.
     AppVersion(Cow<'a, AppVersion>),
     Instance(Cow<'a, Instance>),
     Task(Cow<'a, Task>),
+    /// The record of which worker stores an instance's data.
     DataLocation(Cow<'a, Location>),
     /// A group of cached outcomes. Groups are stored oldest first.
     Outcomes {

@@ -15,6 +15,7 @@ fn propose(state: &mut State, command: Command) {
     state.apply(id, &[proposal]).remove(0).unwrap();
 }
 
+/// Builds the manifest of the app `greeter`, which has the single flow `main`.
 pub(crate) fn manifest() -> Manifest {
     let args = BTreeMap::from([("greeting".to_owned(), "hello".into())]);
     let settings = TaskSettings { entry: vec!["./run".into()], ..TaskSettings::default() };
@@ -94,7 +95,7 @@ pub(crate) fn populated_state() -> State {
     state
 }
 
-/// Encodes the state as a snapshot whose metadata is `meta`.
+/// Encodes the state as a snapshot, with the literal bytes `meta` as its metadata.
 fn bytes_of(state: &State) -> Vec<u8> {
     let mut bytes = Vec::new();
     write(state, b"meta", &mut bytes).unwrap();

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 /// The size of a record's fixed fields.
 pub(super) const HEADER_BYTES: usize = 22;
-/// A chunk ends with the record that reaches either limit. The limits bound the cost of a read, which scans its first
-/// chunk from the start.
+/// The size at which a chunk is full; the chunk ends with the record that reaches it. Together with `MAX_RECORDS`, this
+/// bounds the cost of a read, which scans its first chunk from the start.
 const MAX_BYTES: usize = 32 * 1024;
 /// Maximum number of records per chunk.
 const MAX_RECORDS: u32 = 256;
@@ -66,6 +66,7 @@ pub(super) struct Chunk {
     pub(super) count: u32,
     /// The range of `data` that belongs to this chunk.
     span: Range<usize>,
+    /// The buffer of encoded records, which several chunks may share.
     data: Arc<[u8]>,
 }
 

@@ -6,7 +6,7 @@ use longshore_wire::topic::{
 };
 use longshore_wire::{Code, Failure};
 
-/// Per-topic limits on groups, and on groups times partitions. A topic's description must fit into one message.
+/// Maximum number of consumer groups per topic. A topic's description must fit into one message.
 const MAX_GROUPS: usize = 1024;
 /// Maximum number of committed offsets per topic, counted as groups times partitions.
 const MAX_OFFSETS: usize = 65_536;

@@ -90,7 +90,7 @@ impl Topic {
         };
         position.sort_unstable();
         match position.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-            Some(pair) => Err(invalid(format!("partition {} is listed twice", pair[0].0))),
+            Some(pair) => Err(invalid(format!("partition {} is listed twice in the read request", pair[0].0))),
             None => Ok(position),
         }
     }

@@ -69,7 +69,8 @@ impl Topic {
         self.appended
     }
 
-    /// Changes whenever records are appended or the topic is recreated, so readers can poll it.
+    /// Returns the topic's id and its number of appended records. The pair changes whenever records are appended or the
+    /// topic is recreated, so readers can poll it.
     pub const fn version(&self) -> (u64, u64) {
         (self.id, self.appended)
     }

@@ -140,6 +140,7 @@ fn after_outage_placer_briefly_waits_for_workers_with_data() {
     assert_eq!(fixture.tasks()[2], "c@w2 started with older data; newer data is on 'w0'");
 }
 
+/// Checks that an instance stays pinned to the worker that has its data until an operator releases the pin.
 #[test]
 fn only_explicit_command_releases_pin() {
     let delete = Command::SetDataLocation { instance: "db".into(), app: "app".into(), node: id(1), present: false };

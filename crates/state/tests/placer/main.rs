@@ -12,7 +12,7 @@ use longshore_wire::task::NodeState;
 use longshore_wire::{ClusterId, Digest, Epoch, NodeId, RequestId};
 use serde_json::json;
 
-/// There is one control node, so the epoch never changes.
+/// The ownership epoch of every worker's slot. There is one control node, so the epoch never changes.
 const EPOCH: Epoch = Epoch(1);
 
 /// The node id of a worker, numbered from 0. Id 1 belongs to the control node.
@@ -50,6 +50,7 @@ fn cluster(workers: usize) -> State {
     state
 }
 
+/// Builds the command that registers worker `w<worker>` in one of 100 racks.
 fn register(worker: usize) -> Command {
     Command::RegisterWorker(WorkerNode {
         node: id(worker),

@@ -19,14 +19,19 @@ const FLOWS: [(&str, &str); 3] = [("one", "one"), ("two", "2"), ("parts", "parti
 
 /// A task's process on a worker. It runs until its lease expires, at the latest time that the rules allow.
 struct Process {
+    /// The status that the worker reports for this task.
     status: TaskStatus,
+    /// The simulated time at which the lease expires and the process is killed, in milliseconds.
     lease_expiry_ms: u64,
 }
 
+/// A simulated cluster that runs random sequences of commands and faults, to check that exclusive tasks never run
+/// twice.
 #[derive(Default)]
 struct Simulation {
     state: State,
     placer: Placer,
+    /// The leader's timers, which produce commands when they are due.
     deadlines: Deadlines,
     now_ms: u64,
     /// The processes on each worker.
@@ -208,6 +213,7 @@ impl Simulation {
         }
     }
 
+    /// The status of each task process on this worker.
     fn statuses(&self, worker: usize) -> Vec<TaskStatus> {
         self.workers[worker].iter().map(|process| process.status.clone()).collect()
     }
@@ -226,6 +232,7 @@ impl Simulation {
         self.propose(changes, random);
     }
 
+    /// Extends the lease of each of the worker's processes that the cluster grants one.
     fn renew_leases(&mut self, worker: usize) {
         let grants = self.state.lease_grants(id(worker), &self.statuses(worker));
         for process in &mut self.workers[worker] {

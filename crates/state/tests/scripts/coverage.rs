@@ -3,6 +3,8 @@
 use super::Runner;
 
 impl Runner {
+    /// Prints the app versions that have a warning, the workers that each instance skips, and the instances that
+    /// drained workers leave without a replacement.
     pub(super) fn show_coverage(&mut self) {
         let state = self.state.clone();
         let versions = state.apps().flat_map(|app| app.versions.values());

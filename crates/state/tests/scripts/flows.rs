@@ -110,7 +110,7 @@ impl Runner {
         }
     }
 
-    /// Restores the state into a new control group.
+    /// Restores the state into a new Raft group.
     pub(super) fn recover(&mut self) {
         let new_node = self.id("c2");
         self.state.restore(self.index, None, new_node, 1);

@@ -72,6 +72,7 @@ fn op(word: &str) -> TxnOp {
     TxnOp::Put { key: key.to_owned(), value: value.into(), lease }
 }
 
+/// Formats a key-value reply as script output.
 pub(super) fn show_reply(reply: &KvReply) -> String {
     match reply {
         KvReply::Written { revision, created } => {
@@ -85,6 +86,7 @@ pub(super) fn show_reply(reply: &KvReply) -> String {
     }
 }
 
+/// Formats a transaction's reply as script output.
 pub(super) fn show_txn(reply: &TxnReply) -> String {
     let unmet = reply.unmet.as_ref().map(|reason| format!(" but {reason}")).unwrap_or_default();
     let results: String = reply.results.iter().map(|result| format!("\n  {}", show_reply(result))).collect();

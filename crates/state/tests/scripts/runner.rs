@@ -43,8 +43,10 @@ pub(crate) struct Runner {
     ids: BTreeMap<String, NodeId>,
     /// The most recent proposal, which `retry` repeats.
     last: Option<Proposal>,
+    /// The text that the script has printed since the last `take_output`.
     output: String,
     placer: placement::Placer,
+    /// The leader's timers, which produce commands when they are due.
     deadlines: Deadlines,
     /// The leader's clock.
     clock_ms: u64,
@@ -52,7 +54,9 @@ pub(crate) struct Runner {
 
 /// A parsed command line: its positional words and its options.
 struct Line {
+    /// The positional words, starting with the command name.
     words: Vec<String>,
+    /// The values of the `key=value` options, by key.
     options: BTreeMap<String, String>,
 }
 
@@ -81,6 +85,7 @@ impl Line {
         self.options.get(key).map_or("", String::as_str)
     }
 
+    /// The numeric value of the option `key`, or `default` if it is not given.
     fn number(&self, key: &str, default: u64) -> u64 {
         self.options.get(key).map_or(default, |text| text.parse().unwrap())
     }
@@ -114,6 +119,7 @@ impl Runner {
         std::mem::take(&mut self.output)
     }
 
+    /// Executes one line of a script.
     pub(crate) fn run(&mut self, text: &str) {
         let line = Line::parse(text);
         match line.word(0) {
@@ -157,6 +163,7 @@ impl Runner {
         self.propose(Proposal { request_id, since: self.index, now_ms: 1_000 * self.index, command });
     }
 
+    /// Applies a proposal as the next log entry, prints its outcome, and saves it for `retry`.
     fn propose(&mut self, proposal: Proposal) {
         self.index += 1;
         let outcome = self.state.apply(self.index, std::slice::from_ref(&proposal)).remove(0);
@@ -174,10 +181,12 @@ impl Runner {
         *self.ids.entry(name.to_owned()).or_insert(next)
     }
 
+    /// The ids of the nodes with these names.
     fn nodes(&mut self, names: &[String]) -> Vec<NodeId> {
         names.iter().map(|name| self.id(name)).collect()
     }
 
+    /// The name by which the script refers to this node.
     fn name(&self, id: NodeId) -> String {
         self.ids.iter().find(|(_, other)| **other == id).map_or_else(|| id.to_string(), |(name, _)| name.clone())
     }
@@ -350,6 +359,7 @@ impl Runner {
         self.print(&text);
     }
 
+    /// Prints a key's entry in the key-value store, or `absent`.
     fn get(&mut self, key: &str) {
         let text = self.state.kv_get(key).as_ref().map_or_else(|| "absent".to_owned(), show_entry);
         self.print(&text);
@@ -451,20 +461,24 @@ fn join_token(name: String, line: &Line) -> Token {
     }
 }
 
+/// Parses a node state as written in a script.
 fn node_state(text: &str) -> NodeState {
     serde_json::from_value(text.into()).unwrap()
 }
 
+/// Parses a task state as written in a script.
 fn task_state(text: &str) -> TaskState {
     serde_json::from_value(text.into()).unwrap()
 }
 
+/// Formats a key-value entry as script output.
 fn show_entry(entry: &KvEntry) -> String {
     let value = String::from_utf8_lossy(&entry.value);
     let lease = entry.lease.map(|lease| format!(" lease {lease}")).unwrap_or_default();
     format!("{} = '{value}' revision {} created {}{lease}", entry.key, entry.revision, entry.created_revision)
 }
 
+/// Formats a command's reply or rejection as script output.
 fn show_outcome(outcome: &Outcome) -> String {
     match outcome {
         Err(failure) => format!("{}: {failure}", failure.code),

@@ -16,6 +16,7 @@ struct Fixture {
 }
 
 impl Fixture {
+    /// Creates a state with the topic `t`, which has this number of partitions and the retention policy `keep`.
     fn new(partitions: u32, keep: Retention) -> Self {
         let mut fixture = Self { state: State::default(), now_ms: 0 };
         let node = NodeId::from_u128(1);
@@ -65,6 +66,7 @@ impl Fixture {
         self.run(Command::Append(batch(count)))
     }
 
+    /// Describes the offsets and consumer groups of the topic `t`.
     fn info(&self) -> TopicInfo {
         self.state.topics().find("t").unwrap().info()
     }
@@ -88,6 +90,7 @@ impl Fixture {
         }
     }
 
+    /// Encodes the state as a snapshot.
     fn snapshot(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         snapshot::write(&self.state, b"", &mut bytes).unwrap();

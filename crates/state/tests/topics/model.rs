@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 /// An operation that the property test applies to both the topic and the model.
 #[derive(Debug, Clone)]
 enum Step {
-    /// The number of commands, the records per command, and the bytes per value.
+    /// Appends records. The values are the number of commands, the records per command, and the bytes per value.
     Append(usize, usize, usize),
     /// Reloads the first replica from its own snapshot.
     Restart,
@@ -17,6 +17,7 @@ enum Step {
     Restore,
 }
 
+/// Generates a random operation for the property test.
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         2 => (1..100_usize, 0..50_usize).prop_map(|(commands, size)| Step::Append(commands, 1, size)),

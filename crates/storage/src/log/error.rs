@@ -33,7 +33,7 @@ pub enum LogError {
         supported: u32,
     },
     /// An appended entry does not directly follow the last one.
-    #[error("{}: entry {appended} cannot follow entry {last}; this is a bug in Longshore", path.display())]
+    #[error("{}: cannot append entry {appended} to the Raft log, whose last entry is {last}; this is a bug in Longshore", path.display())]
     Gap {
         path: PathBuf,
         /// The index of the last entry in the log.

@@ -93,7 +93,7 @@ pub(super) fn parse(segment: &[u8], offset: usize, salt: u64, expected_number: O
     if let Some(expected) = expected_number
         && expected != number
     {
-        return ParseOutcome::Corrupt(format!("expected frame {expected}, found frame {number}"));
+        return ParseOutcome::Corrupt(format!("expected frame {expected}, found frame {number} in the log segment"));
     }
     let size = size(length);
     let Some(frame) = rest.get(..size) else {
@@ -127,7 +127,10 @@ fn classify_invalid_header(segment: &[u8], offset: usize, salt: u64) -> ParseOut
         return if is_zeroed(header) { ParseOutcome::EndOfData } else { ParseOutcome::Torn };
     };
     if let Some(later) = (0..rest.len()).step_by(HEADER_BYTES).find_map(|start| parse_header(&rest[start..], salt)) {
-        return ParseOutcome::Corrupt(format!("frame {} follows bytes that are not a valid frame", later.number));
+        return ParseOutcome::Corrupt(format!(
+            "frame {} follows bytes that are not a valid frame header",
+            later.number
+        ));
     }
     let same_sector = offset / SECTOR_BYTES == (offset + HEADER_BYTES + first_nonzero) / SECTOR_BYTES;
     if is_zeroed(header) && !same_sector {

@@ -10,7 +10,7 @@ const MAX_TAIL_BYTES: usize = 2 * 1024 * 1024;
 /// The in-memory state of the log.
 #[derive(Debug, Default)]
 pub(super) struct Index {
-    /// The last purged entry.
+    /// The position of the last entry that was purged (removed by log compaction); `None` if none was.
     pub(super) purged: Option<Position>,
     /// The last entry, or `purged` if the log is empty.
     pub(super) last: Option<Position>,

@@ -12,8 +12,11 @@ const KIND_BLANK: u8 = 1;
 const KIND_PROPOSALS: u8 = 2;
 /// The item kind of a membership entry.
 const KIND_MEMBERS: u8 = 3;
+/// The item kind that records the node's Raft vote.
 const KIND_VOTE: u8 = 4;
+/// The item kind that removes the entries from an index on.
 const KIND_TRUNCATE: u8 = 5;
+/// The item kind that removes the entries up to and including an index.
 const KIND_PURGE: u8 = 6;
 /// The item kind that records the last committed entry.
 const KIND_COMMITTED: u8 = 7;
@@ -24,7 +27,9 @@ const KIND_STATE: u8 = 8;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct LogState {
     pub(super) vote: Option<Vote>,
+    /// The position of the last entry that was removed by log compaction.
     pub(super) purged: Option<Position>,
+    /// The position of the last entry known to be committed.
     pub(super) committed: Option<Position>,
     /// The last entry, or `purged` if the log is empty.
     pub(super) last: Option<Position>,
@@ -37,8 +42,11 @@ pub(super) enum Item {
     Vote(Vote),
     /// Removes the entries from this index on. The position is that of the new last entry.
     Truncate(u64, Option<Position>),
+    /// Removes the entries up to and including this position.
     Purge(Position),
+    /// Records the position of the last committed entry.
     Committed(Position),
+    /// The vote and log positions with which each segment starts.
     State(LogState),
 }
 
@@ -51,18 +59,21 @@ fn put_item(buffer: &mut Vec<u8>, kind: u8, put_body: impl FnOnce(&mut Vec<u8>))
     buffer[start - 4..start].copy_from_slice(&length.to_le_bytes());
 }
 
+/// Appends the encoding of a log position to `buffer`.
 fn put_position(buffer: &mut Vec<u8>, position: &Position) {
     buffer.extend_from_slice(&position.term.to_le_bytes());
     buffer.extend_from_slice(&position.leader.as_u128().to_le_bytes());
     buffer.extend_from_slice(&position.index.to_le_bytes());
 }
 
+/// Appends the fields of a vote to `buffer`, without an item header.
 fn put_vote_fields(buffer: &mut Vec<u8>, vote: &Vote) {
     buffer.extend_from_slice(&vote.term.to_le_bytes());
     buffer.extend_from_slice(&vote.node.as_u128().to_le_bytes());
     buffer.push(u8::from(vote.committed));
 }
 
+/// Appends a presence flag to `buffer`, followed by the value if there is one.
 fn put_option<T>(buffer: &mut Vec<u8>, value: Option<&T>, put_value: fn(&mut Vec<u8>, &T)) {
     buffer.push(u8::from(value.is_some()));
     if let Some(value) = value {
@@ -70,6 +81,7 @@ fn put_option<T>(buffer: &mut Vec<u8>, value: Option<&T>, put_value: fn(&mut Vec
     }
 }
 
+/// Appends an item that holds a log entry.
 pub(super) fn put_entry(buffer: &mut Vec<u8>, entry: &Entry) {
     let kind = match &entry.payload {
         Payload::Blank => KIND_BLANK,
@@ -86,10 +98,12 @@ pub(super) fn put_entry(buffer: &mut Vec<u8>, entry: &Entry) {
     });
 }
 
+/// Appends an item that records the node's Raft vote.
 pub(super) fn put_vote(buffer: &mut Vec<u8>, vote: &Vote) {
     put_item(buffer, KIND_VOTE, |buffer| put_vote_fields(buffer, vote));
 }
 
+/// Appends an item that removes the entries from index `from` on. `new_last` is the entry before them.
 pub(super) fn put_truncate(buffer: &mut Vec<u8>, from: u64, new_last: Option<Position>) {
     put_item(buffer, KIND_TRUNCATE, |buffer| {
         buffer.extend_from_slice(&from.to_le_bytes());
@@ -107,6 +121,7 @@ pub(super) fn put_committed(buffer: &mut Vec<u8>, committed: &Position) {
     put_item(buffer, KIND_COMMITTED, |buffer| put_position(buffer, committed));
 }
 
+/// Appends the item with which each segment starts.
 pub(super) fn put_state(buffer: &mut Vec<u8>, state: &LogState) {
     put_item(buffer, KIND_STATE, |buffer| {
         put_option(buffer, state.vote.as_ref(), put_vote_fields);
@@ -135,6 +150,7 @@ pub(super) fn decode_items(body: &[u8]) -> impl Iterator<Item = Result<Item, Str
 struct Reader<'a>(&'a [u8]);
 
 impl Reader<'_> {
+    /// Consumes the next `N` bytes; `None` if fewer remain.
     fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (bytes, rest) = self.0.split_first_chunk::<N>()?;
         self.0 = rest;

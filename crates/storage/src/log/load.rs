@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 /// The contents of the log directory.
 pub(super) struct LoadedLog {
+    /// The in-memory index of the entries, the vote and the commit position.
     pub(super) index: Index,
     /// The segments that contain frames, plus the current one.
     pub(super) segments: BTreeMap<u64, Arc<Segment>>,
@@ -29,6 +30,7 @@ pub(super) struct LoadedLog {
 /// The end of the valid frames in a segment.
 struct FramesEnd {
     segment: Arc<Segment>,
+    /// The byte offset after the last valid frame.
     offset: usize,
     /// The end offset of the torn frame that starts at `offset`, if there is one.
     torn_until: Option<usize>,
@@ -41,7 +43,9 @@ struct FramesEnd {
 pub(super) fn load(disk: &dyn Disk, dir: &Path) -> Result<LoadedLog, LogError> {
     let corrupt = |reason: String| LogError::Corrupt { path: dir.to_owned(), part: "the Raft log".to_owned(), reason };
     let numbers = segment::list(disk, dir)?;
-    let Some(first) = numbers.first().copied() else { return Err(corrupt("no segment files found".to_owned())) };
+    let Some(first) = numbers.first().copied() else {
+        return Err(corrupt("no segment files found in the Raft log directory".to_owned()));
+    };
     let mut loader = Loader::default();
     let mut used = Vec::new();
     let mut empty = Vec::new();
@@ -56,7 +60,9 @@ pub(super) fn load(disk: &dyn Disk, dir: &Path) -> Result<LoadedLog, LogError> {
         if let Some(torn) = &torn
             && bytes[FIRST_FRAME_OFFSET..].iter().any(|byte| *byte != 0)
         {
-            return Err(torn.segment.corruption_error(torn.offset, "a frame is torn, but a later segment is in use"));
+            return Err(torn
+                .segment
+                .corruption_error(torn.offset, "a frame is only partially written, but a later segment is in use"));
         }
         let previous_next_frame = loader.next_frame;
         let end = loader.replay_segment(&segment, &bytes)?;
@@ -121,6 +127,7 @@ struct Loader {
     next_frame: Option<u64>,
     /// The last entry that was stored in removed segments. All entries up to it must have been purged.
     missing_up_to: Option<u64>,
+    /// The location of the last frame that was replayed.
     last_frame: Option<Location>,
 }
 
@@ -153,7 +160,9 @@ impl Loader {
         for item in decode_items(body) {
             match item? {
                 Item::State(state) if is_first_item => self.set_initial_state(state),
-                _ if is_first_item => return Err("the oldest segment does not start with the log state".to_owned()),
+                _ if is_first_item => {
+                    return Err("the oldest log segment does not start with a state record".to_owned());
+                }
                 // The state at the start of a later segment only repeats what has been replayed.
                 Item::State(_) => (),
                 Item::Entry(entry) => {
@@ -161,7 +170,9 @@ impl Loader {
                     if let Some(expected) = self.index.next_index()
                         && expected != index
                     {
-                        return Err(format!("expected entry {expected}, found entry {index}"));
+                        return Err(format!(
+                            "log entries are out of sequence: expected entry {expected}, found entry {index}"
+                        ));
                     }
                     self.index.push(entry);
                     self.index.locations.add(index, index, location);

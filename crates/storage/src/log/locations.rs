@@ -17,6 +17,7 @@ pub(super) struct Location {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Extent {
     pub(super) location: Location,
+    /// The log index of the last entry in the range.
     pub(super) last: u64,
 }
 
@@ -94,10 +95,12 @@ impl Locations {
 mod tests {
     use super::*;
 
+    /// Builds the location of a 10-byte frame at `offset`, with 100 offsets per segment.
     fn location(offset: u64) -> Location {
         Location { segment: offset / 100, offset, size: 10 }
     }
 
+    /// The extents that overlap `from..to`, as first index, last index and frame offset.
     fn extents(locations: &Locations, from: u64, to: u64) -> Vec<(u64, u64, u64)> {
         locations.overlapping(from, to).map(|(first, extent)| (first, extent.last, extent.location.offset)).collect()
     }

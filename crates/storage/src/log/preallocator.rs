@@ -33,6 +33,7 @@ pub(super) struct Preallocator {
     sizes: SegmentSizes,
     /// The channel to the preallocation thread. `None` only during drop.
     requests: Option<SyncSender<Request>>,
+    /// Receives each preallocated segment, or the error, from the preallocation thread.
     results: Receiver<Result<Arc<Segment>, LogError>>,
     /// A segment that was preallocated before the log was opened.
     existing: Option<Arc<Segment>>,

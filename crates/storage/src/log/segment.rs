@@ -25,7 +25,9 @@ const MAGIC: [u8; 8] = *b"lshr-log";
 pub(super) const FIRST_FRAME_OFFSET: usize = 4096;
 /// Preallocation writes and syncs zeros in chunks of this size, so that a commit never waits for a whole segment.
 const ZERO_CHUNK_BYTES: usize = 512 * 1024;
+/// The file name suffix of a log segment.
 const SUFFIX: &str = ".seg";
+/// The file name suffix of a segment that is still being preallocated.
 const TEMP_SUFFIX: &str = ".tmp";
 
 /// Segment sizes in bytes. Each segment is twice as large as the previous one, up to `max`.
@@ -47,6 +49,7 @@ impl SegmentSizes {
 /// An open segment.
 #[derive(Debug)]
 pub(super) struct Segment {
+    /// The segment's sequence number, which is also its file name.
     pub(super) number: u64,
     /// A random value that every frame header repeats, so that client data cannot be mistaken for a frame.
     pub(super) salt: u64,
@@ -165,13 +168,13 @@ pub(super) fn open(disk: &dyn Disk, dir: &Path, number: u64) -> Result<Segment, 
     let file_size = file.size().map_err(open_error)?;
     let mut header = [0; HEADER_BYTES];
     if file_size < FIRST_FRAME_OFFSET as u64 {
-        return Err(corrupt(format!("the file has only {file_size} bytes")));
+        return Err(corrupt(format!("the segment file is truncated: it has only {file_size} bytes")));
     }
     file.read_at(0, &mut header).map_err(|error| io_error(&path, "reading", &error))?;
     let u64_at = |offset: usize| u64::from_le_bytes(*header[offset..].first_chunk().expect("offset is in the header"));
     let u32_at = |offset: usize| u32::from_le_bytes(*header[offset..].first_chunk().expect("offset is in the header"));
     if header[..8] != MAGIC || u32_at(40) != crc32fast::hash(&header[..40]) {
-        return Err(corrupt("wrong magic number or checksum".to_owned()));
+        return Err(corrupt("wrong magic number or checksum in the segment file".to_owned()));
     }
     if u32_at(8) != FORMAT_VERSION {
         return Err(LogError::Format { path: path.clone(), found: u32_at(8), supported: FORMAT_VERSION });

@@ -31,8 +31,10 @@ const QUEUE_CAPACITY: usize = 1024;
 #[derive(Clone)]
 pub struct Log(Arc<Inner>);
 
+/// The state that all clones of a `Log` share.
 struct Inner {
     shared: Arc<Shared>,
+    /// The writer thread; `None` once the log is closed.
     thread: Mutex<Option<WriterThread>>,
 }
 
@@ -355,7 +357,9 @@ fn read_extent(segment: &Segment, from: u64, extent: &Extent, to: u64) -> Result
     let mut bytes = vec![0; location.size];
     segment.file.read_at(location.offset, &mut bytes).map_err(|error| segment.io_error("reading", &error))?;
     let ParseOutcome::Frame { body, .. } = frame::parse(&bytes, 0, segment.salt, None) else {
-        return Err(segment.corruption_error(offset, "the frame is no longer valid"));
+        return Err(
+            segment.corruption_error(offset, "a previously written frame failed validation when it was read back")
+        );
     };
     let mut entries = Vec::new();
     for item in decode_items(body) {
@@ -374,7 +378,7 @@ fn read_extent(segment: &Segment, from: u64, extent: &Extent, to: u64) -> Result
     entries.retain(|entry| (from..to.min(extent.last + 1)).contains(&entry.position.index));
     let expected_count = (extent.last + 1).min(to) - from;
     if entries.len() as u64 != expected_count {
-        return Err(segment.corruption_error(offset, "entries are missing from the frame"));
+        return Err(segment.corruption_error(offset, "the frame lacks entries that the log index lists for it"));
     }
     Ok(entries)
 }

@@ -31,10 +31,12 @@ fn position(term: u64, index: u64) -> Position {
     Position { term, leader: NodeId::from(7), index }
 }
 
+/// Builds a log entry with a 100-byte payload for each of these indexes.
 fn entries(term: u64, indexes: std::ops::Range<u64>) -> Vec<Entry> {
     indexes.map(|index| entry(term, index, 100)).collect()
 }
 
+/// Appends entries and waits until they are synced. Panics on an error.
 async fn append(log: &Log, entries: Vec<Entry>) {
     try_append(log, entries).await.unwrap();
 }

@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 
 /// A batch stops growing at this size, because every change in it waits for the whole frame.
 const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
+/// Maximum number of queued changes that are written as one frame.
 const MAX_BATCH_JOBS: usize = 1024;
 /// Delay between retries while the disk is full.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -44,6 +45,7 @@ pub(super) struct Job {
 pub(super) struct Writer {
     pub(super) shared: Arc<Shared>,
     pub(super) preallocator: Preallocator,
+    /// The segment that receives the next frame.
     pub(super) current: Arc<Segment>,
     /// The offset of the next frame in `current`.
     pub(super) write_offset: usize,
@@ -51,6 +53,7 @@ pub(super) struct Writer {
     pub(super) next_frame: u64,
     /// The log state as of the last synced frame.
     pub(super) state: LogState,
+    /// The reusable buffer in which each frame is encoded.
     pub(super) buffer: Vec<u8>,
 }
 

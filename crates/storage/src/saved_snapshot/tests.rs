@@ -48,10 +48,14 @@ fn a_snapshot_of_a_newer_level_verifies_but_does_not_load() {
     #[derive(Default, Serialize)]
     struct Head {
         cluster: Option<longshore_state::Cluster>,
+        /// The index of the last applied log entry.
         applied: u64,
+        /// The last issued revision, under its stored field name.
         stamp: u64,
         kv_revision: u64,
+        /// The capacity of the deduplication cache, under its stored field name.
         remembered: u32,
+        /// The log index of the newest outcome evicted from the deduplication cache, under its stored field name.
         forgotten: u64,
     }
     let mut state = state();

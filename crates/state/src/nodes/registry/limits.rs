@@ -14,6 +14,7 @@ const MAX_RUNTIMES: usize = 16;
 /// Maximum number of addresses per worker. Kept small because the owner of a disconnected worker repeatedly resolves
 /// each of its addresses.
 const MAX_WORKER_ADDRESSES: usize = 4;
+/// Maximum number of addresses that a control node may register.
 const MAX_CONTROL_ADDRESSES: usize = 16;
 /// Size limit of a node's runtime list, and of its address list.
 const MAX_LIST_BYTES: usize = 1024;
@@ -83,6 +84,7 @@ fn check_name_and_release(name: &str, release: &str) -> Result<(), Failure> {
     Ok(())
 }
 
+/// The length of an address in its text form, which counts toward `MAX_LIST_BYTES`.
 fn address_bytes(address: &ClusterUri) -> usize {
     address.to_string().len()
 }

@@ -8,12 +8,13 @@ use longshore_wire::NodeId;
 
 /// One owner's load while a distribution is being computed.
 struct Load {
+    /// The control node whose load this is.
     owner: NodeId,
     /// The number of workers in the owner's slots.
     workers: u32,
     /// The indexes of the owner's slots that have workers.
     busy: Vec<usize>,
-    /// The indexes of the owner's slots that have none.
+    /// The indexes of the owner's slots that have no workers.
     empty: Vec<usize>,
 }
 
@@ -92,7 +93,8 @@ fn next_busy_move(slots: &[SlotState], loads: &[Load]) -> Option<(usize, usize, 
     })
 }
 
-/// Among the slots with fewer workers than `gap`, the one whose move leaves the two owners most balanced.
+/// The position in `busy` of the slot whose move best balances two owners whose worker counts differ by `gap`. Only
+/// slots with fewer workers than `gap` qualify.
 fn best_to_move(slots: &[SlotState], busy: &[usize], gap: u32) -> Option<usize> {
     if gap < 2 {
         return None;

@@ -13,7 +13,7 @@ const ERROR_EXCERPT_CHARS: usize = 20;
 /// The variants of the selector syntax. Apply parses with all of them, so changing one needs a new feature level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Grammar {
-    /// `<` and `>` are ordinary characters of a word.
+    /// The first released syntax, which has no numeric comparisons: `<` and `>` are ordinary characters of a word.
     Original,
     /// Adds [`EXTENDED_OPERATORS`].
     Extended,
@@ -39,7 +39,9 @@ enum Token<'a> {
     NotLike,
     /// `<`, `<=`, `>` or `>=`, with the orderings that satisfy it.
     Order(&'static [Ordering]),
+    /// An unquoted label name, field name or value.
     Word(&'a str),
+    /// The text between a pair of quotes.
     Quoted(&'a str),
 }
 
@@ -224,12 +226,12 @@ impl<'a> Parser<'a> {
                 Some((_, field)) => self.parse_field(name, *field),
                 None if self.grammar == Grammar::Strict && name.contains(['*', '?']) => Err((
                     offset,
-                    "a label's name cannot be a pattern; to match node names, write name~edge-*".to_owned(),
+                    "a label name cannot be a glob pattern; to match node names, write name~edge-*".to_owned(),
                 )),
                 None => self.parse_label(offset, name),
             },
             Some(Token::Quoted(name)) => self.parse_label(offset, name),
-            _ => Err((offset, "a condition is missing, for example dc=eu".to_owned())),
+            _ => Err((offset, "expected a condition, such as dc=eu".to_owned())),
         }
     }
 
@@ -290,7 +292,7 @@ impl<'a> Parser<'a> {
         let pattern = match operator {
             Token::Like | Token::NotLike => Pattern::Like(value.to_owned()),
             Token::Order(accepted) => {
-                let message = "< and > compare plain numbers, such as 16 or 0.5; quote any text that contains them";
+                let message = "< and > compare plain numbers, such as 16 or 0.5; to match text that contains < or >, put it in quotes";
                 Pattern::Order(accepted, Number::parse(value).ok_or_else(|| (offset, message.to_owned()))?)
             }
             _ => Pattern::Equal(value.to_owned()),
@@ -329,7 +331,7 @@ impl Field {
         if values.is_empty() || values.iter().any(|allowed| allowed == value) {
             return Ok(());
         }
-        Err(format!("`{value}` is not one of {}", values.join(", ")))
+        Err(format!("invalid field value `{value}`; expected one of {}", values.join(", ")))
     }
 
     /// An example value of the field, for error messages.

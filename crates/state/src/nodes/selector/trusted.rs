@@ -17,7 +17,7 @@ impl Selector {
                 "it uses a field such as `name` or `id`, which a worker can choose. Set a label with `longshore node label NODE site=a` and select by that"
             }
             Some(expr) if !expr.matches_labels(&Labels::default()) => return Ok(selector),
-            _ => "it matches every new worker. Require a label too, as in `site && !canary`",
+            _ => "it matches every new worker, even one without labels. Require a label too, as in `site && !canary`",
         };
         Err(Failure::new(Code::Invalid, format!("the selector `{selector}` cannot grant access: {reason}")))
     }
@@ -82,6 +82,8 @@ mod tests {
     use crate::nodes::registry::tests::worker;
     use std::sync::Arc;
 
+    /// Whether `selector` grants access to a worker that declares the labels `claimed` itself, and to which the cluster
+    /// assigned the labels `set`.
     fn matches(selector: &str, claimed: &str, set: &str) -> bool {
         let node = Node { set_labels: Arc::new(set.parse().unwrap()), ..worker("edge-7", claimed) };
         node.matches_trusted(&Selector::parse(selector).unwrap())

@@ -6,12 +6,13 @@ use super::*;
 /// What the log must contain after a crash, given the changes that it acknowledged.
 #[derive(Debug, Default)]
 struct Acknowledged {
-    /// The entries in `first..next` must exist.
+    /// The index after the last acknowledged entry. The entries in `first..next` must exist.
     next: u64,
     /// The lowest index that no attempted purge covers.
     first: u64,
     /// Once the truncation is acknowledged, all entries from this index on must have term 2.
     rewritten_from: Option<u64>,
+    /// The last vote whose save was acknowledged.
     vote: Option<Vote>,
     /// Entries below this index were purged and must not reappear.
     purged_below: u64,

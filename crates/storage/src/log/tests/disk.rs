@@ -26,13 +26,16 @@ struct DiskState {
     broken: bool,
     /// Whether writes that extend a file fail.
     full: bool,
+    /// The state of the pseudo-random generator that decides which unsynced data survives.
     rng_state: u64,
 }
 
 /// A file's contents in the page cache and on stable storage.
 #[derive(Debug, Clone, Default)]
 struct FileData {
+    /// The contents that reads return, including unsynced writes.
     cache: Vec<u8>,
+    /// The contents as of the last sync, which survive a power failure.
     durable: Vec<u8>,
 }
 
