@@ -59,7 +59,7 @@ fn faults_lose_no_data_strand_no_worker_and_misreport_no_outcome() {
     }
 }
 
-/// An `exec` command that creates a marker file when it runs.
+/// A running `longshore exec` whose remote command creates a marker file, so that its reported outcome can be verified.
 struct Probe {
     command: Child,
     /// The file whose existence proves that the command ran.

@@ -34,7 +34,7 @@ fn deploy(cluster: &Cluster, dir_name: &str, greeting: &str) {
     cluster.cli(0).text(&["app", "deploy", app_dir.to_str().unwrap()]);
 }
 
-/// Creates a sign-in link over the Unix socket.
+/// Creates a dashboard sign-in link over the control node's Unix socket, and returns its URL.
 fn link(cluster: &Cluster) -> String {
     cluster.cli(0).text(&["dashboard"]).trim().to_owned()
 }

@@ -37,7 +37,8 @@ def repeat(step):
     os._exit(0)
 "#;
 
-/// Exits with code 0 as soon as its worker starts draining. That exit must not mark the task as complete.
+/// A task script that exits with code 0 as soon as its worker starts draining. That exit must not mark the task as
+/// complete.
 const EXIT_ON_DRAIN_SCRIPT: &str = r#"trap 'exit 0' USR1
 curl -sN --unix-socket "$LONGSHORE_SOCKET" http://app/v1/status | { grep -q stopping; kill -USR1 $$; } &
 wait"#;
@@ -61,6 +62,7 @@ fn run(cli: &Cli, line: &str, code: i32) -> String {
     text
 }
 
+/// Returns the `tasks` array from an instance's JSON.
 fn tasks(instance: &Value) -> &[Value] {
     instance["tasks"].as_array().unwrap()
 }

@@ -17,6 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::task::JoinSet;
 
+/// How long each overload scenario keeps its connections open.
 const ATTACK_DURATION: Duration = Duration::from_secs(4);
 /// The limit on the peak memory of a control node under attack.
 const MAX_MEMORY_MIB: u64 = 400;
@@ -97,7 +98,7 @@ impl Target {
         Self::on(SingleNode::start())
     }
 
-    /// Wraps a running node and creates the shared token.
+    /// Wraps a running control node and creates the shared token.
     fn on(single: SingleNode) -> Self {
         let api = SocketAddr::new(single.subnet.host(1), 8138);
         let token = single.cli().text(&["token", "create", "app", "--scope", "operate"]).trim().to_owned();
@@ -216,6 +217,7 @@ fn silent_clients_do_not_delay_https() {
     assert!(response.status.success(), "{}", String::from_utf8_lossy(&response.stderr));
 }
 
+/// Returns the directory of the example app `greeter`.
 fn greeter_dir() -> String {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/greeter").display().to_string()
 }

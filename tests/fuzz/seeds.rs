@@ -8,6 +8,7 @@ use longshore_wire::task::NodeState;
 use longshore_wire::worker::{Attach, AttachReply, OwnerCommand, Report, TaskKv, WorkerCommand};
 use longshore_wire::{Code, Epoch, Failure, Labels, NodeId, RequestId, Role, TaskId, encode};
 
+/// Returns a sample hello handshake message for the seed corpus.
 fn hello() -> Message {
     Message::Hello(Hello {
         version: VERSION,
@@ -23,6 +24,7 @@ fn hello() -> Message {
     })
 }
 
+/// Returns a sample challenge handshake message for the seed corpus.
 fn challenge() -> Message {
     Message::Challenge(Challenge {
         node: NodeId::from_u128(1),
@@ -36,6 +38,7 @@ fn challenge() -> Message {
     })
 }
 
+/// Returns a sample rejection handshake message for the seed corpus.
 fn reject() -> Message {
     let message = "come back later".to_owned();
     Message::Reject(Reject { code: RejectCode::Busy, message, retry_after_ms: Some(5000) })
@@ -46,6 +49,7 @@ fn framed(body: &[u8]) -> Vec<u8> {
     [&u32::try_from(body.len()).unwrap().to_be_bytes(), body].concat()
 }
 
+/// Encodes a session frame: its header, followed by `payload`.
 fn frame(kind: Kind, id: u32, payload: &[u8]) -> Vec<u8> {
     let header = Header { kind, id, length: u32::try_from(payload.len()).unwrap() };
     [&header.encode()[..], payload].concat()
@@ -58,6 +62,7 @@ fn message(body: &[u8]) -> Vec<u8> {
     [&bytes, body].concat()
 }
 
+/// Encodes a request frame with a timeout of 1 s.
 fn request(id: u32, body: &[u8]) -> Vec<u8> {
     frame(Kind::Request, id, &[&1000_u32.to_be_bytes(), &message(body)[..]].concat())
 }

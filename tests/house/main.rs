@@ -109,7 +109,7 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
         "lib worker link handlers tasks download socket status users fence data_dir reserve log_index background options error",
     ),
 ];
-/// (source directory, top-level module, the only module that may import it).
+/// Modules that only one other module may import, as (source directory, top-level module, permitted importer).
 const IMPORTED_ONLY_BY: &[(&str, &str, &str)] = &[("control/src", "leader", "node")];
 
 /// Maximum length of a source file. A longer file usually hides a concept that deserves its own module.

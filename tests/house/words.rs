@@ -118,6 +118,7 @@ fn is_exempt(path: &str) -> bool {
     path == "tests/house/words.rs" || module_path.iter().any(|name| name == "vendor" || name == "legacy")
 }
 
+/// Removes the code spans and string literals that consist of one of `STORED_NAMES`, so that they are not reported.
 fn without_stored_names(line: &str) -> String {
     let mut line = line.to_owned();
     for name in STORED_NAMES {

@@ -25,9 +25,11 @@ wait
 /// One run of a task, with the times of its first and last tick in seconds of system uptime.
 #[derive(Debug, Clone)]
 struct Run {
+    /// The name of the worker on which the task ran.
     node: String,
     /// The fencing number that the task received in `LONGSHORE_LEASE`.
     lease: u64,
+    /// The process id of the guard that supervises the task.
     guard_pid: i32,
     pid: i32,
     first_tick: f64,
@@ -89,6 +91,7 @@ fn wait_states(cli: &Cli, instance: &str, states: &[&str]) {
     });
 }
 
+/// Sends SIGKILL to the process.
 fn kill(pid: i32) {
     kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
 }
@@ -121,7 +124,7 @@ fn change_leader_and_owner(cluster: &mut Cluster, worker: &str) -> Cli {
 /// The workers of the exclusive task test, each named after the fault that it suffers.
 const WORKER_NAMES: [&str; 7] = ["cut", "removed", "halted", "halted-no-guard", "killed", "killed-no-guard", "healthy"];
 
-/// Starts the workers, the first two behind `proxy`, and their exclusive instances.
+/// Starts the workers, the first two behind `proxy`, and an exclusive instance on each.
 fn start_exclusive_instances(cluster: &mut Cluster, proxy: &str) {
     let cli = cluster.cli(0);
     for name in WORKER_NAMES {

@@ -10,7 +10,7 @@ use std::env::consts::ARCH;
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, symlink};
 
-/// Starts a worker with the configured label `kind=shop`, and deploys the app `probe` with this `run.sh` and flows.
+/// Starts a worker with the configured label `kind=shop`, and deploys the app `probe` with `script` as its `run.sh`.
 fn setup(script: &str, flows: &str) -> (SingleNode, Process) {
     let single = SingleNode::start();
     let mut worker = worker(&single, "w1", &single.wss_uri(), "").with_env("LONGSHORE_NODE__LABELS", "kind=shop");

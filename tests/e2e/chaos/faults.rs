@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 /// A failure or a disruptive operator action that the chaos test injects.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Fault {
+    /// Drains a worker with a deadline of 2 s.
     Drain,
     StopFlow,
     UpgradeApp,
@@ -27,7 +28,9 @@ pub(super) enum Fault {
     KillWorker,
     /// Stops a worker with SIGTERM and restarts it.
     StopWorker,
+    /// Kills the control node and restarts it.
     KillControl,
+    /// Fills a worker's data disk completely.
     FillDisk,
     /// Starts a rotation of the worker credential.
     Rotate,
@@ -65,6 +68,7 @@ done"#;
 
 /// The cluster under test: one control node, and three workers that run the apps in `APPS`.
 pub(super) struct ChaosCluster {
+    /// The workers, each with its own relay and disk.
     pub(super) sites: Vec<Site>,
     pub(super) cli: Cli,
     control: SingleNode,
@@ -204,7 +208,8 @@ impl ChaosCluster {
         self.backups.push(backup);
     }
 
-    /// Starts an app's flow if it is stopped or missing. Returns the output of `flow show`.
+    /// Starts an app's flow with the placement `on` if the flow is stopped or missing. Returns the output of `flow
+    /// show`.
     fn ensure_running(&self, app: &str, on: &str) -> Result<String, String> {
         if !self.cli.try_json(&["flow", "show", app]).is_ok_and(|flow| flow["wanted"] == "running") {
             self.cli.try_json(&["app", "deploy", &self.path(app)])?;

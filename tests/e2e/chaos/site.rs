@@ -16,10 +16,12 @@ pub(super) struct Site {
     link: Arc<Mutex<Option<Vec<TcpStream>>>>,
     /// The worker's data disk, or `None` if this machine cannot mount one.
     disk: Option<SmallDisk>,
+    /// Whether the test has filled the worker's disk.
     is_full: bool,
 }
 
 impl Site {
+    /// Starts the worker `w{number}` with its relay to `control` and its small disk.
     pub(super) fn start(control: &SingleNode, number: u8) -> Self {
         let name = format!("w{number}");
         let dir = control.dir.path();

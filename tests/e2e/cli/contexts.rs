@@ -8,10 +8,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
-/// Runs commands with a clean environment, using this path as both home and working directory.
+/// A simulated CLI user. Commands run with a clean environment, and with this path as home and working directory.
 struct User<'a>(&'a Path);
 
 impl User<'_> {
+    /// Builds a `longshore` command whose arguments are the space-separated words of `line`.
     fn command(&self, line: &str) -> Command {
         let mut command = Command::new(BINARY);
         command.args(line.split(' ')).current_dir(self.0).env_clear().env("HOME", self.0).stdin(Stdio::null());

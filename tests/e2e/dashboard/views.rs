@@ -28,6 +28,7 @@ const VIEWS: [(&str, Option<&str>); 12] = [
     ("#/control", None),
 ];
 
+/// Starts a cluster whose labels, keys, task output and events contain `MARKUP`.
 fn start_cluster_with_markup() -> Cluster {
     let cluster = super::start_cluster(MARKUP);
     let cli = cluster.cli(0);
@@ -98,7 +99,7 @@ fn markup_is_escaped_and_the_page_reflects_the_tokens_scope() {
     page.wait_texts("#contact", &["No quorum"]);
 }
 
-/// An edit is saved only if the key has not changed since the operator loaded it.
+/// Edits a key in the dashboard, and checks that the edit is saved only if the key has not changed since it was loaded.
 fn edit_a_key<'a>(browser: &'a Browser, cluster: &Cluster) -> Page<'a> {
     let page = browser.open(&link_with_scope(cluster, "operate"));
     page.wait_texts("#who", &["operate · operate"]);

@@ -27,7 +27,7 @@ fn events(cli: &Cli, filter: &[&str]) -> Vec<Value> {
     wait_for("the history", || try_events(cli, filter))
 }
 
-/// Waits for an event with these fields.
+/// Waits for a history event of `kind` that contains all the given `fields`, and returns it.
 fn wait_event(cli: &Cli, kind: &str, fields: &Value) -> Value {
     wait_for(&format!("{kind} with {fields}"), || {
         let all = try_events(cli, &["--kind", kind])?;
@@ -36,6 +36,7 @@ fn wait_event(cli: &Cli, kind: &str, fields: &Value) -> Value {
     })
 }
 
+/// Deploys an app whose only executable is the shell script `script`.
 fn deploy(cli: &Cli, app: &str, script: &str) {
     let dir = tempfile::tempdir().unwrap();
     let directory = dir.path().join(app);
@@ -64,6 +65,7 @@ fn the_history_records_each_event_with_its_actor() {
     }
 }
 
+/// Checks that the history records operator actions together with the nodes that they targeted.
 fn actions_record_their_targets(cli: &Cli) {
     cli.text(&["node", "label", "w1", "site=berlin"]);
     wait_event(cli, "node.labelled", &json!({"who": "socket", "labels": "site=berlin", "nodes": ["w1"]}));

@@ -24,6 +24,7 @@ struct Receiver {
 }
 
 impl Receiver {
+    /// Starts the receiver, with HTTPS if a `certificate` is given.
     fn start(certificate: Option<&Path>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new("python3");

@@ -5,7 +5,7 @@ use crate::harness::single::SingleNode;
 use crate::harness::workers::{wait_responsive, worker};
 use std::fs;
 
-/// Takes longer to stop than the default stop timeout of 10 s.
+/// A task script that takes longer to stop than the default stop timeout of 10 s.
 const SLOW_STOP_SCRIPT: &str = r#"#!/bin/sh
 finish() { sleep 11; curl -s --unix-socket "$LONGSHORE_SOCKET" -X PUT "http://app/v1/kv/$LONGSHORE_TASK" -d finished; exit; }
 trap finish TERM

@@ -12,7 +12,8 @@ use std::process::{Child, Command, Output, Stdio};
 
 /// The environment variable and value that let a worker run any `exec` command.
 const ALLOW_EXEC: (&str, &str) = ("LONGSHORE_WORKER__EXEC", "any");
-/// A shell prefix that runs its arguments with stdout and stderr on a pseudo-terminal, and prints what it shows.
+/// A shell prefix that runs its arguments with stdout and stderr on a pseudo-terminal, and prints the terminal's
+/// output.
 const ON_TERMINAL: &str = r#"python3 -c 'import os, pty, subprocess, sys
 screen, terminal = pty.openpty()
 subprocess.run(sys.argv[1:], stdout=terminal, stderr=terminal)
@@ -107,6 +108,7 @@ fn start(single: &SingleNode, timeout: &str, script: &str) -> Child {
     child
 }
 
+/// Waits until the file exists.
 fn wait_file(path: &Path) {
     wait_for("the command to create a file", || {
         fs::metadata(path).map_err(|error| format!("{}: {error}", path.display()))

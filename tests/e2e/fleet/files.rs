@@ -36,6 +36,7 @@ fn wait_partial_file(dir: &Path, bytes: u64) {
     });
 }
 
+/// Waits until the directory is empty.
 fn wait_empty(dir: &Path) {
     wait_for("an empty directory", || match list_dir(dir) {
         found if found.is_empty() => Ok(()),

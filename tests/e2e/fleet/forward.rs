@@ -107,8 +107,9 @@ fn assert_reset(connection: &mut TcpStream) {
 /// An SSH server on a loopback port, and the client options to connect to it.
 struct Ssh {
     _server: ChildGuard,
-    /// The `-o` arguments that make an SSH client connect through `longshore forward`.
+    /// The loopback port on which the SSH server listens.
     port: u16,
+    /// The `-o` arguments that make an SSH client connect through `longshore forward`.
     options: Vec<String>,
 }
 

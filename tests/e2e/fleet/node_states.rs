@@ -9,7 +9,7 @@ use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
-/// Prints its worker's status changes, and exits on SIGTERM.
+/// A task script that prints its worker's status changes, and exits on SIGTERM.
 const WATCHER_SCRIPT: &str = r#"#!/bin/sh
 exec 2>/dev/null
 trap 'echo "got SIGTERM"; exit 0' TERM

@@ -10,7 +10,7 @@ use std::fs::{self, File};
 use std::process::Command;
 
 const RULES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/prometheus");
-/// Fails on its first start only.
+/// A task script that fails on its first start only.
 const CRASH_ONCE_SCRIPT: &str = "#!/bin/sh\nmkdir \"$LONGSHORE_DATA/ran\" && exit 1\nexec sleep 600\n";
 
 /// Returns the body of `GET /metrics`.

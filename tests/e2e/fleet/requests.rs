@@ -12,7 +12,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-/// Allows `exec` on a worker.
+/// The environment variable and value that let a worker run any `exec` command.
 const ALLOW_EXEC: (&str, &str) = ("LONGSHORE_WORKER__EXEC", "any");
 
 fn stdout(output: &Output) -> String {

@@ -9,9 +9,9 @@ use serde_json::Value;
 use std::fs;
 
 const HOUR_MS: u64 = 3_600_000;
-/// Appends an `x` to its file on each start.
+/// A task script that appends an `x` to a file in its data directory on each start.
 const COUNTER_SCRIPT: &str = "#!/bin/sh\nprintf x >>\"$LONGSHORE_DATA/file\"\nexec sleep 600\n";
-/// Fills every disk block that becomes free.
+/// A task script that keeps filling its worker's disk whenever space becomes free.
 const DISK_HOG_SCRIPT: &str =
     "#!/bin/sh\ncd \"$LONGSHORE_DATA\"\nwhile [ -e \"$PWD\" ]; do cat /dev/zero >>big 2>&-; sleep 0.05; done\n";
 

@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tempfile::NamedTempFile;
 
-/// Ignores SIGTERM, and appends its instance, fencing number and worker to the ledger ten times a second.
+/// A task script that ignores SIGTERM, and appends its instance, fencing number and worker to the ledger file ten times
+/// a second.
 const HOLDER_SCRIPT: &str = r#"
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 ledger = os.open(LEDGER, os.O_WRONLY | os.O_APPEND)
@@ -22,12 +23,13 @@ def work():
 repeat(work)
 "#;
 
-/// Workers 1 to 3 suffer the faults, and worker 4 takes over. The link of worker 1 can be cut.
+/// A cluster for lease tests. Faults are injected into workers 1 to 3, and worker 4 takes over their tasks. The link of
+/// worker 1 can be cut.
 struct Fixture {
     cluster: Cluster,
     /// While set, the proxy of worker 1 drops all traffic.
     cut: Arc<AtomicBool>,
-    /// The file to which running tasks append, which shows who ran in which order.
+    /// The file to which running tasks append lines, which shows the order in which the lease holders ran.
     ledger: NamedTempFile,
 }
 

@@ -16,8 +16,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Instant;
 
-/// Logs the partitions that it holds. It misbehaves on purpose: it ignores SIGTERM, and keeps writing keys for
-/// partitions that it has released.
+/// A task script that logs the partitions that it holds. It misbehaves on purpose: it ignores SIGTERM, and keeps
+/// writing keys for partitions that it has released.
 const HOLDER_SCRIPT: &str = r#"
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 ledger, lock, held, ever = os.open(LEDGER, os.O_WRONLY | os.O_APPEND), threading.Lock(), {}, set()

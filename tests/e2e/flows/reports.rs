@@ -53,6 +53,7 @@ fn a_machine_with_both_roles_has_one_name(cli: &Cli) {
     }
 }
 
+/// Checks that the arguments of a flow reach its task as the operator typed them.
 fn arguments_arrive_as_typed(single: &SingleNode) {
     let cli = single.cli();
     let dir = single.dir.path().join("till");
@@ -90,6 +91,7 @@ fn a_version_that_exits_is_not_rolled_out(single: &SingleNode) {
     cli.text(&["flow", "rollback", "till", "--detach"]);
 }
 
+/// Checks that both drain commands warn about a flow that is left without a worker to run on.
 fn drains_name_the_stranded_flow(single: &SingleNode) {
     let cli = single.cli();
     let socket = single.dir.path().join("beside/s/worker.sock");
@@ -104,6 +106,8 @@ fn drains_name_the_stranded_flow(single: &SingleNode) {
     cli.text(&["flow", "stop", "till", "--wait"]);
 }
 
+/// Checks that `flow start` reports the workers that are offline, and an invalid app version.
+/// Checks that `flow start` and `flow show` report a disconnected worker and an app version that was rolled back.
 fn a_start_names_offline_workers_and_a_bad_version(cli: &Cli, edge: &mut Process) {
     edge.kill();
     wait_nodes(cli, "state=not_connected", 1);
@@ -122,6 +126,7 @@ fn run_expecting(cli: &Cli, arguments: &[&str], code: i32) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &stderr(&output)
 }
 
+/// Returns the names of the nodes that match `selector`.
 fn node_names(cli: &Cli, selector: &str) -> Vec<Value> {
     let nodes = cli.json(&["node", "list", "--where", selector]);
     nodes.as_array().unwrap().iter().map(|node| node["name"].clone()).collect()

@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
-/// Responds with its version. Version 3 never becomes ready.
+/// A task script that responds to requests with its app version. Version 3 never becomes ready.
 const SERVER_SCRIPT: &str = r#"
 print("started", VERSION, flush=True)
 if VERSION == 3: raise SystemExit(7)

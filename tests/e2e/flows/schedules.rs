@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 
-/// Logs each run to the file `runs`, and exits with the code in the file `code`.
+/// A task script that logs each run to the file `runs`, and exits with the code in the file `code`.
 const JOB_SCRIPT: &str = "#!/bin/sh\ncode=$(cat $DIR/code)\necho \"$LONGSHORE_NODE $code\" >>$DIR/runs\nexit $code\n";
 /// A schedule that is due so rarely that a test sees only the runs it requests.
 const LEAP_DAY_SCHEDULE: &str = "schedule = { cron = '0 3 29 2 *', time_zone = 'Europe/Berlin' }";

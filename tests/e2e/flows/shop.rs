@@ -106,7 +106,8 @@ fn edit(file: &Path, from: &str, to: &str) {
     fs::write(file, text.replace(from, to)).unwrap();
 }
 
-/// The first wave fails and is rolled back. The other sites never get the version.
+/// Rolls out a version that never listens on its port. Checks that the first wave is rolled back and that the other
+/// sites never get the version.
 fn roll_out_a_version_that_never_listens(cli: &Cli, app: &Path) {
     let changes = [
         (app.join("web.py"), "host, port = ", "__import__('time').sleep(1000)\nhost, port = "),

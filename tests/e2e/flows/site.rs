@@ -60,6 +60,7 @@ impl SiteFixture {
         wait_for(what, || check_instance(&self.cli, "site", passes))["tasks"][0].clone()
     }
 
+    /// Returns the history events of this kind, as JSON.
     pub(super) fn events(&self, kind: &str) -> Vec<Value> {
         let lines = self.cli.text(&["events", "--kind", kind, "-o", "json"]);
         lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect()

@@ -5,7 +5,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-/// A script body that behaves like the binary under test.
+/// A shell script body that executes the binary under test, for use with `fake_release`.
 pub(crate) const EXEC_REAL_BINARY: &str = "exec PROGRAM \"$@\"";
 
 /// Writes a script that identifies as Longshore 9.0.0 and returns its path. For any command but `version` the script

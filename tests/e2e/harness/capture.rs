@@ -7,7 +7,9 @@ use std::sync::{Arc, Mutex};
 /// The bytes sent over one connection.
 #[derive(Default, Clone)]
 pub(crate) struct Recording {
+    /// The bytes sent by the side that opened the connection.
     pub(crate) from_dialer: Vec<u8>,
+    /// The bytes sent by the side that accepted the connection.
     pub(crate) from_acceptor: Vec<u8>,
 }
 

@@ -34,6 +34,7 @@ impl Subnet {
 }
 
 // Control nodes are hosts 1 to 3. All other hosts have higher numbers.
+/// The host number of the DNS server that the control nodes use.
 const DNS_HOST: u8 = 53;
 /// The host number of the DNS server that the workers use.
 const EDGE_DNS_HOST: u8 = 54;
@@ -51,6 +52,7 @@ pub(crate) enum Reachability {
 
 /// Three control nodes and some workers.
 pub(crate) struct Cluster {
+    /// The control node processes.
     pub(crate) controls: Vec<Process>,
     pub(crate) workers: Vec<Process>,
     pub(crate) subnet: Subnet,

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 /// The port of every node's plain TCP listener.
 const PORT: u16 = 8140;
 
-/// A group of control nodes. Node `index` has the address `subnet.host(index + 1)`.
+/// A test cluster of control nodes without workers. Node `index` has the address `subnet.host(index + 1)`.
 pub(crate) struct ControlGroup {
     // Declared before `dir` so that the nodes are dropped first: they print their logs from `dir` if the test fails.
     pub(crate) nodes: Vec<Process>,

@@ -15,6 +15,7 @@ pub(crate) struct EventFollower {
 }
 
 impl EventFollower {
+    /// Spawns `longshore cluster events -o json` with `extra_args`, and collects its events in the background.
     pub(crate) fn start(cli: &Cli, extra_args: &[&str]) -> Self {
         let mut child = cli.spawn(&[&["cluster", "events", "-o", "json"], extra_args].concat());
         let stdout = child.stdout.take().unwrap();
@@ -28,6 +29,7 @@ impl EventFollower {
         Self { child, events, reader: Some(reader) }
     }
 
+    /// Returns the events received so far.
     pub(crate) fn events(&self) -> Vec<Value> {
         self.events.lock().unwrap().clone()
     }

@@ -16,7 +16,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
 
+/// The size of the outer file system, which holds the image of the inner one.
 const OUTER_SIZE: &str = "256M";
+/// The size of the inner file system, which holds the data under test.
 const INNER_SIZE: &str = "128M";
 
 /// A mounted disk that is unmounted and deleted when dropped.
@@ -121,6 +123,7 @@ impl Drop for FreezeGuard<'_> {
     }
 }
 
+/// Runs `executable` with `options` followed by `paths`, and returns an error if it fails.
 fn run(executable: &str, options: &[&str], paths: &[&Path]) -> Result<(), String> {
     let mut command = Command::new(executable);
     command.args(options).args(paths);

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 /// The prefix of every namespace name. It is followed by the test's process id and a counter.
 const NAMESPACE_PREFIX: &str = "lsnet";
 
-/// A set of hosts and their router. The namespaces are deleted when this is dropped.
+/// A simulated network: hosts and their router, each in a network namespace. The namespaces are deleted on drop.
 pub(crate) struct Net {
     /// The common prefix of this network's namespace names.
     name: String,

@@ -20,8 +20,11 @@ pub(crate) struct NetnsCluster {
 /// The size and configuration of a [`NetnsCluster`].
 #[derive(Clone, Copy)]
 pub(crate) struct ClusterPlan<'a> {
+    /// The number of control nodes.
     pub(crate) controls: u8,
+    /// The number of workers.
     pub(crate) workers: u8,
+    /// The value of the `transport` parameter in the nodes' URIs, such as `tcp` or `wss`.
     pub(crate) transport: &'a str,
     /// Configuration sections for all nodes.
     pub(crate) common_config: &'a str,
@@ -32,7 +35,7 @@ pub(crate) struct ClusterPlan<'a> {
 }
 
 impl<'a> ClusterPlan<'a> {
-    /// One control node and one worker.
+    /// Returns a plan with one control node and one worker.
     pub(crate) fn pair(transport: &'a str) -> Self {
         Self { controls: 1, workers: 1, transport, common_config: "", uri: "", worker_config: "" }
     }
@@ -199,6 +202,7 @@ impl NetnsCluster {
 
     /// Returns the source port of the only established TCP connection on the workers' host.
     pub(crate) fn local_port(&self) -> u16 {
+        /// The code of the TCP state ESTABLISHED in /proc/net/tcp.
         const ESTABLISHED: &str = "01";
         wait_for("the worker's connection", || {
             let table = self.read_proc_net("tcp")?;

@@ -34,6 +34,7 @@ impl Drop for DnsProcess {
     }
 }
 
+/// Not a real test: the entry point of the child process that `DnsProcess` starts in a network namespace.
 #[test]
 fn dns_server_process() {
     let Ok(config) = std::env::var(DNS_CONFIG_VAR) else { return };

@@ -33,6 +33,7 @@ pub(crate) struct Process {
     pub(crate) name: String,
     config: PathBuf,
     log: PathBuf,
+    /// The running process, or `None` while the node is stopped.
     child: Option<Child>,
     /// The network namespace to run in.
     namespace: Option<String>,
@@ -283,6 +284,7 @@ pub(crate) fn listening_addresses(pid: u32) -> Vec<String> {
         .filter_map(|target| target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']').map(str::to_owned))
         .collect();
     let mut addresses = Vec::new();
+    /// The code of the TCP state LISTEN in /proc/net/tcp.
     const LISTEN: &str = "0A";
     for table in ["tcp", "tcp6"] {
         let text = std::fs::read_to_string(Path::new("/proc/net").join(table)).unwrap_or_default();

@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// One transport without TLS and one with it.
+/// The transports that raw client tests cover: one without TLS and one with it.
 pub(crate) const TRANSPORTS: [Transport; 2] = [Transport::Tcp, Transport::Wss];
 
 /// Runs a future to completion, and panics if it times out.

@@ -22,10 +22,12 @@ pub(crate) struct SingleNode {
 /// The identity that a peer claims, and its secret file.
 #[derive(Clone, Copy)]
 pub(crate) struct PeerIdentity<'a> {
+    /// The node role to claim, such as `worker`.
     pub(crate) role: &'a str,
     pub(crate) credential: &'a str,
     /// The path of the file that holds the secret.
     pub(crate) secret: &'a Path,
+    /// The name of the cluster that the peer claims to belong to.
     pub(crate) cluster: &'a str,
 }
 
@@ -52,6 +54,8 @@ impl SingleNode {
         Self::start_in(tempfile::tempdir().unwrap(), data_dir, |_, _| String::new())
     }
 
+    /// Starts the control node with the test directory `dir`, the data directory `data_dir` and additional
+    /// configuration.
     fn start_in(dir: TempDir, data_dir: &Path, extra_config: impl FnOnce(&Path, IpAddr) -> String) -> Self {
         let subnet = Subnet::allocate();
         let init = Command::new(BINARY)

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Prints the path of its app socket and sleeps, so that the test can use the socket in its place.
+/// A task script that prints the path of its app socket and sleeps, so that the test can call the socket as the task.
 const IDLE_SCRIPT: &str = "#!/bin/sh\necho \"socket $LONGSHORE_SOCKET\"\nexec sleep 600\n";
 
 /// Starts a worker named `site` that uses `data` as its data directory.

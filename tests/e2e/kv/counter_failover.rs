@@ -90,6 +90,7 @@ fn member_status(cluster: &Cluster, index: usize) -> Value {
     find_member(&cluster.cli(index).json(&["cluster", "status"]), &cluster.controls[index].name)
 }
 
+/// Returns the entry of the member `name` in the JSON output of `cluster status`.
 fn find_member(status: &Value, name: &str) -> Value {
     let members = status["members"].as_array().expect("members");
     members.iter().find(|member| member["name"] == name).expect("the member should be listed").clone()

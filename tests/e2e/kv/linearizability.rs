@@ -37,10 +37,11 @@ pub(crate) fn runtime() -> Runtime {
     Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
 }
 
-/// How many write outcomes the cluster caches. So few that earlier outcomes are evicted during every fault.
+/// The number of write outcomes that the cluster caches. It is small so that earlier outcomes are evicted during every
+/// fault.
 const CACHED_OUTCOMES: usize = 50;
 
-/// Eight clients that work on four keys at a time.
+/// The test's client load: eight clients that work on four keys at a time.
 const LOAD_PLAN: LoadPlan = LoadPlan {
     clients: 8,
     keys: 4,

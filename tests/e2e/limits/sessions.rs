@@ -16,11 +16,12 @@ use std::time::{Duration, Instant};
 use tokio::io::AsyncWriteExt as _;
 use tokio::task::JoinSet;
 
+/// The number of sessions that try to overload the control node.
 const ATTACKER_SESSIONS: u128 = 12;
 
 static PAYLOAD: [u8; MIB] = [0; MIB];
 
-/// Opens a session with the first control node.
+/// Opens a session in `role` with the first control node. `number` distinguishes the node id.
 async fn open_session(cluster: &Cluster, role: Role, number: u128) -> Session {
     let address = SocketAddr::new(cluster.subnet.host(1), WSS_PORT);
     let host = address.ip().to_string();

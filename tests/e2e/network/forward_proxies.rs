@@ -14,6 +14,7 @@ const ENCODED_PASSWORD: &str = "s3cr%2Dt";
 const PLAIN_PASSWORD: &str = "s3cr-t";
 const PROXY_PORT: u16 = 3128;
 
+/// Returns the socket address of host number `host` in the test's subnet.
 fn address_of(single: &SingleNode, host: u8, port: u16) -> SocketAddr {
     SocketAddr::new(single.subnet.host(host), port)
 }

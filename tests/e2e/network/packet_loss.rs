@@ -7,10 +7,11 @@ use crate::harness::netns_dns::DnsProcess;
 use crate::harness::process::wait_for;
 use std::time::{Duration, Instant};
 
-/// Host numbers in a cluster of one control node and one worker.
+/// The host number of the control node in the simulated network.
 const CONTROL_HOST: u8 = 1;
+/// The host number of the worker in the simulated network.
 const WORKER_HOST: u8 = 2;
-/// Three default ping intervals, plus slack for a busy machine.
+/// The time allowed to detect packet loss: three default ping intervals, plus slack for a busy machine.
 const MAX_DETECTION_TIME: Duration = Duration::from_secs(18);
 
 /// Silently drops packets in both directions, then in each direction alone. Both sides must detect the loss within

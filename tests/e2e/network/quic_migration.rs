@@ -7,6 +7,7 @@ use crate::harness::rng::SeededRng;
 use std::path::Path;
 use std::time::Instant;
 
+/// The host number of the worker in the simulated network.
 const WORKER_HOST: u8 = 2;
 /// The bandwidth of the link to the worker. The archive takes about four seconds to transfer.
 const LINK_RATE: &str = "20mbit";

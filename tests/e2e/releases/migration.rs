@@ -76,6 +76,7 @@ impl Fixture {
         assert_eq!(keys["entries"], self.expected["answers"]["kv list fixed/"]["entries"]);
     }
 
+    /// Waits until the task logs of `instance` contain `text`.
     fn wait_for_output(&self, instance: &str, text: &str) {
         wait_for(&format!("'{text}' from {instance}"), || {
             let output = self.cli("control-1").run(&["task", "logs", instance]);
@@ -123,6 +124,7 @@ fn cluster_killed_during_writes_migrates_with_its_keys_workers_and_data() {
     assert!(workers.map(|mut worker| worker.terminate()).iter().all(|status| status.success()));
 }
 
+/// Asserts that the tasks of the old cluster have their expected states after the migration, and kept their data.
 fn assert_tasks_resume(old: &Fixture) {
     let mut tasks = Vec::new();
     for task in old.expected["answers"]["task list"].as_array().unwrap() {
@@ -145,6 +147,7 @@ fn assert_tasks_resume(old: &Fixture) {
     assert!(!old.cli("control-1").text(&["task", "logs", "job"]).contains("start 2"));
 }
 
+/// Asserts that each query that was recorded with the old build still returns all of its old fields.
 fn assert_responses_keep_their_fields(old: &Fixture) {
     for (line, old_response) in old.expected["answers"].as_object().unwrap() {
         let same = |new: &Value, old: &Value| match EXACT_QUERY_PREFIXES.iter().any(|start| line.starts_with(start)) {
@@ -170,6 +173,7 @@ fn assert_responses_keep_their_fields(old: &Fixture) {
     assert_eq!(names.filter(|name| !metrics.concat().contains(name)).collect::<Vec<_>>(), [""; 0]);
 }
 
+/// Asserts that commands and API requests in the old build's format are still accepted.
 fn assert_old_requests_work(old: &Fixture) {
     const REQUEST_ID: &str = "01K00000000000000000000002";
     assert_eq!(old.json("cluster brake")["brake"], 90_000);

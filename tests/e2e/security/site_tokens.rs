@@ -84,6 +84,7 @@ impl Fixture {
         Self { _workers: workers, single, port }
     }
 
+    /// Creates an API token named `name` with `token create`, and returns the token.
     fn create_token(&self, name: &str, extra_args: &[&str]) -> String {
         self.single.cli().text(&[&["token", "create", name], extra_args].concat()).trim().to_owned()
     }

@@ -22,7 +22,9 @@ struct LossyProxy(Arc<Inner>);
 /// The state that the threads of a `LossyProxy` share.
 #[derive(Default)]
 struct Inner {
+    /// While set, bytes from the control node to the worker are dropped.
     drop_requests: AtomicBool,
+    /// While set, bytes from the worker to the control node are dropped.
     drop_replies: AtomicBool,
     dropped_bytes: Mutex<Vec<u8>>,
     /// Both sockets of each proxied connection, kept so that `reset` can close them.

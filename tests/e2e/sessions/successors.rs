@@ -4,7 +4,8 @@ use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::http;
 use crate::harness::process::{Process, wait_for};
 
-/// Without the successor hint, each worker of the killed node would need a second handshake half of the time.
+/// The number of workers. It is large enough to expose a missing hint about the next owner, without which each worker
+/// of the killed node would need a second handshake half of the time.
 const WORKER_COUNT: usize = 15;
 
 /// Returns the sum of the metrics whose line starts with `name`.

@@ -38,6 +38,7 @@ fn nothing_is_lost_when_all_processes_are_killed() {
     stop_greeter(&cluster);
 }
 
+/// Stops the flow `greeter` and waits until all its tasks have stopped.
 fn stop_greeter(cluster: &Cluster) {
     cluster.cli(2).text(&["flow", "stop", "greeter"]);
     wait_for("the tasks to be stopped", || {

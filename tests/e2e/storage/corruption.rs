@@ -6,7 +6,7 @@ use crate::harness::process::{stderr, wait_for};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-/// Together, the values exceed the part of the log that a node caches in memory.
+/// The number of values to write. Together, they exceed the part of the Raft log that a node caches in memory.
 const VALUE_COUNT: usize = 12;
 const VALUE_BYTES: usize = 600_000;
 

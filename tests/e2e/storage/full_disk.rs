@@ -37,14 +37,17 @@ impl SmallDiskCluster {
         Some(Self { cluster, disks })
     }
 
+    /// Sends `GET path` to the API of control node `index`.
     fn get(&self, index: usize, path: &str) -> Result<HttpResponse, String> {
         call(self.cluster.socket(index), "GET", path, &[])
     }
 
+    /// Writes a fixed value to `key` through control node `index`.
     fn put(&self, index: usize, key: &str) -> Result<HttpResponse, String> {
         call(self.cluster.socket(index), "PUT", &format!("/v1/kv/{key}"), b"value")
     }
 
+    /// Returns an error with the response body unless `/readyz` on control node `index` responds with 200.
     fn check_ready(&self, index: usize) -> Result<(), String> {
         let response = self.get(index, "/readyz?verbose")?;
         if response.status == 200 { Ok(()) } else { Err(body_text(&response)) }
@@ -172,7 +175,7 @@ struct Writer {
     /// The number of acknowledged writes, which is also the number of the next key.
     count: Arc<AtomicUsize>,
     stop: Arc<AtomicBool>,
-    /// Returns the longest gap between two acknowledgements.
+    /// The writer thread, whose result is the longest gap between two acknowledgements.
     thread: JoinHandle<Duration>,
 }
 

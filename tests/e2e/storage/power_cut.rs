@@ -111,6 +111,7 @@ fn count_intact_records(file: &Path) -> usize {
 
 /// Threads that each write their next key as soon as the previous one is acknowledged.
 struct Load {
+    /// The number of acknowledged keys of each writer.
     counts: Arc<[AtomicUsize; WRITERS]>,
     writers: Vec<JoinHandle<()>>,
 }
@@ -160,6 +161,7 @@ fn write(api: &Path, round: usize, writer: usize, count: &AtomicUsize) {
     }
 }
 
+/// Returns the key and value of write `number` by `writer` in the power cut round `round`.
 fn key_and_value(round: usize, writer: usize, number: usize) -> (String, Vec<u8>) {
     let key = format!("cut/{round}/{writer}/{number}");
     let value = format!("value of {key} ").repeat(8).into_bytes();

@@ -26,6 +26,7 @@ fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
+/// Returns the node ids of all workers, sorted.
 fn worker_ids(cluster: &Cluster) -> Vec<String> {
     let records = wait_for("the workers' records", || cluster.worker_records(0));
     let mut ids: Vec<String> = records.iter().map(|node| node["id"].as_str().unwrap().to_owned()).collect();

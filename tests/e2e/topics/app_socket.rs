@@ -26,6 +26,7 @@ impl Task {
         reply.json().unwrap()
     }
 
+    /// Asserts that requests for topics that the app does not declare are rejected with 403.
     fn uses_only_declared_topics(&self) {
         for (request, body) in [
             ("GET /v1/topics/private", Value::Null),
@@ -47,6 +48,8 @@ impl Task {
         self.request_expecting(405, "DELETE /v1/topics/out", &[], &Value::Null);
     }
 
+    /// Asserts that the task can commit offsets only for a partition that it holds, and that a commit applies only
+    /// once.
     fn commits_only_its_partition_and_only_once(&self) {
         let own = self.request_expecting(200, "GET /v1/self", &[], &Value::Null);
         assert_eq!(own["topic"], "in");
@@ -71,6 +74,7 @@ impl Task {
     }
 }
 
+/// Runs the CLI command `line`, and asserts that it fails with an error that contains `reason`.
 fn assert_rejected(cli: &Cli, line: &str, reason: &str) {
     let output = cli.run(&Vec::from_iter(line.split(' ')));
     assert!(!output.status.success() && stderr(&output).contains(reason), "{line}: {output:?}");

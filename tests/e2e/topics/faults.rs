@@ -21,6 +21,7 @@ const PRODUCERS: u64 = 4;
 const BATCH_RECORDS: u64 = 25;
 const PARTITIONS: usize = 10;
 
+/// A failure that the topic test injects while records are produced and consumed.
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     KillLeader,
@@ -71,6 +72,7 @@ impl Fixture {
         fixture
     }
 
+    /// Runs the CLI command `line` against the first control node, and returns its stdout.
     fn run(&self, line: &str) -> String {
         self.cluster.cli(0).text(&line.split(' ').chain(["--timeout", "90s"]).collect::<Vec<_>>())
     }
@@ -104,6 +106,7 @@ impl Fixture {
         })
     }
 
+    /// Injects the fault. `victim` is the index of the control node to target, if the fault affects one.
     fn inject(&mut self, fault: Fault, victim: usize) {
         match fault {
             Fault::KillLeader | Fault::KillOwner => self.cluster.controls[victim].kill(),

@@ -68,6 +68,7 @@ fn lines_are_read_in_order(node: &SingleNode) {
     assert_eq!(append_from_stdin(node, "log", b"").status.code(), Some(3));
 }
 
+/// Checks that reading from an offset that retention has deleted reports a gap.
 fn retention_leaves_a_gap(node: &SingleNode) {
     let cli = &node.cli();
     cli.text(&["topic", "create", "short", "--keep", "2"]);
@@ -82,6 +83,7 @@ fn retention_leaves_a_gap(node: &SingleNode) {
     });
 }
 
+/// Checks that a batch or transaction that is retried with the same request id is applied only once.
 fn batches_and_transactions_apply_once(node: &SingleNode) {
     let mut api = Connection::open(node.socket()).unwrap();
     api.call("PUT", "/v1/topics/t", &[], br#"{"keep": "consumed"}"#).unwrap().success_json().unwrap();

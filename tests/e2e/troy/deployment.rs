@@ -12,7 +12,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// Each task connects to the test, reads `[command, value]` pairs, and sends back the replies of `cluster_kv`.
+/// The Troy source of the test app. Each task connects to the test, reads `[command, value]` pairs, and sends back the
+/// replies of `cluster_kv`.
 const APP: &str = r#"
 define flow main
 args url, label = "none"
@@ -77,6 +78,7 @@ impl Task {
         Self(BufReader::new(wait_for("a task to connect", || listener.accept().map_err(|error| error.to_string())).0))
     }
 
+    /// Sends a `cluster_kv` command to the task without waiting for the reply.
     fn send(&mut self, command: Value, value: Value) {
         self.0.get_mut().write_all(format!("[{command},{value}]\n").as_bytes()).unwrap();
     }
@@ -87,6 +89,7 @@ impl Task {
         serde_json::from_str(&(&mut self.0).lines().next()?.ok()?).ok()
     }
 
+    /// Sends a `cluster_kv` command to the task and returns the reply.
     fn call(&mut self, command: Value, value: Value) -> Value {
         self.send(command, value);
         self.read_reply(WAIT_TIMEOUT).expect("the task should reply")

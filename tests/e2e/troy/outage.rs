@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+/// A Troy pipeline statement that forwards every event unchanged.
 const PASS_THROUGH: &str = "select event from in into out;";
 const EVENTS_PER_REQUEST: u64 = 100;
 /// The size of the padding that gives each event a minimum size.
@@ -94,7 +95,7 @@ fn acknowledged_events_survive_an_outage_a_kill_a_power_cut_and_an_upgrade() {
     drop((site, tasks));
 }
 
-/// Sends numbered events, up to the number in `allowed`.
+/// An HTTP client thread that posts numbered events to the flow's source, up to the number in `allowed`.
 #[derive(Default)]
 struct Client {
     /// The number of events that the test permits the client to send so far.

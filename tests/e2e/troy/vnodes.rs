@@ -14,9 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// Each request of a source carries the next event for each of its keys.
+/// The number of keys per source. Each request of a source carries the next event for each of its keys.
 const KEYS_PER_SOURCE: u64 = 100;
-/// The state remembers the first partition that this copy of the pipeline has seen.
+/// A Troy script whose state records the first partition that this copy of the pipeline has seen.
 const PROCESS_SCRIPT: &str = r#"
   use tremor::cluster;
   let state = match state of case null => $cluster_topic.partition case _ => state end;
@@ -87,7 +87,7 @@ fn every_accepted_event_is_processed_in_order_while_vnodes_move() {
 struct Source {
     /// The number of acknowledged requests, each of `KEYS_PER_SOURCE` events.
     accepted: Arc<AtomicU64>,
-    /// Returns the final value of `accepted`.
+    /// The posting thread, whose result is the final value of `accepted`.
     thread: std::thread::JoinHandle<u64>,
 }
 
@@ -111,6 +111,7 @@ impl Source {
         Self { accepted, thread }
     }
 
+    /// Waits until several more of this source's requests are acknowledged.
     fn wait_progress(&self) {
         let goal = self.accepted.load(Relaxed) + scaled(2, 20);
         wait_for("a source to make progress", || {
@@ -171,6 +172,8 @@ fn throttle_example_limits_each_key(cluster: &Cluster) {
     cli.text(&["flow", "stop", "traffic"]);
 }
 
+/// Checks that a task that takes over a partition rebuilds its open aggregation windows by replaying uncommitted
+/// records.
 fn open_windows_are_rebuilt_by_replay(cli: &Cli) {
     cli.text(&["topic", "create", "numbers"]);
     cli.text(&["topic", "create", "triples", "--partitions=2"]);

@@ -17,6 +17,7 @@ pub(crate) mod websocket;
 /// A target's name, which is also the name of its corpus, and its entry point.
 pub(crate) type Target = (&'static str, fn(&[u8]));
 
+/// All fuzz targets.
 pub(crate) const ALL: &[Target] = &[
     ("client", client::run),
     ("dns", dns::run),

@@ -75,7 +75,7 @@ impl Resolve for Zone {
     }
 }
 
-/// The first byte chooses the URI.
+/// Fuzzes discovery with DNS responses generated from `data`. The first byte chooses the URI.
 pub(crate) fn run(data: &[u8]) {
     let Some((choice, bytes)) = data.split_first() else { return };
     let uris =

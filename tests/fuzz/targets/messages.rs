@@ -15,7 +15,7 @@ fn assert_round_trip<T: DeserializeOwned + Serialize + PartialEq + std::fmt::Deb
     }
 }
 
-/// The first byte chooses the type.
+/// Fuzzes message decoding. The first byte of `data` chooses the message type.
 pub(crate) fn run(data: &[u8]) {
     let Some((kind, bytes)) = data.split_first() else { return };
     match kind % 11 {

@@ -11,7 +11,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// The modifications to one direction of the stream, as pairs of offset and XOR mask.
 type Edits = Vec<(usize, u8)>;
 
-/// The handshake must succeed if and only if no message has changed its meaning.
+/// Fuzzes a handshake whose bytes a man in the middle modifies. It must succeed if and only if no message has changed
+/// its meaning.
 pub(crate) fn run(data: &[u8]) {
     let mut edits: [Edits; 2] = Default::default();
     for edit in data.chunks_exact(3).take(16) {

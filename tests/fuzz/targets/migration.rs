@@ -2,7 +2,8 @@
 
 use longshore_state::snapshot;
 
-/// Any state that converts must be writable as a snapshot with valid blocks.
+/// Fuzzes the conversion of old snapshot blocks. Any state that converts must be writable as a snapshot with valid
+/// blocks.
 pub(crate) fn run(data: &[u8]) {
     let Ok(state) = longshore_migrate::convert_snapshot_block(data) else { return };
     let mut bytes = Vec::new();

@@ -7,7 +7,8 @@ use longshore_wire::{Endpoint, Transport};
 use std::pin::pin;
 use tokio::io::AsyncReadExt as _;
 
-/// The first byte chooses the kind of proxy and whether to log in. Bytes after the proxy's response belong to the peer.
+/// Fuzzes the parsing of proxy responses. The first byte chooses the kind of proxy and whether to authenticate. Bytes
+/// after the proxy's response belong to the peer.
 pub(crate) fn run(data: &[u8]) {
     let Some((choice, bytes)) = data.split_first() else { return };
     let scheme = ["http", "socks5", "socks5h"][usize::from(*choice) % 3];

@@ -2,7 +2,7 @@
 
 use longshore_state::Selector;
 
-/// The stored form of a selector must mean the same as the typed one.
+/// Fuzzes selector parsing. The stored form of a selector must mean the same as the text that it was parsed from.
 pub(crate) fn run(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     // An older release may have stored any text.

@@ -3,6 +3,7 @@
 use super::common::{link_with_input, poll_bounded, with_cluster};
 use std::pin::pin;
 
+/// Fuzzes the server side of the handshake, with `data` as the bytes from the client.
 pub(crate) fn run(data: &[u8]) {
     with_cluster(|cluster| {
         let (link, _other) = link_with_input(cluster, data);

@@ -32,7 +32,8 @@ impl SessionHandler for EchoService {
     }
 }
 
-/// The first byte chooses which side was the handshake's client. The session must close cleanly on any input.
+/// Fuzzes a session's reader. The first byte chooses which side was the handshake's client. The session must close
+/// cleanly on any input.
 pub(crate) fn run(data: &[u8]) {
     let Some((client, bytes)) = data.split_first() else { return };
     with_cluster(|cluster| {

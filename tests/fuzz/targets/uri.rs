@@ -2,7 +2,7 @@
 
 use longshore_wire::ClusterUri;
 
-/// A URI that parses must be unchanged by printing and parsing it again.
+/// Fuzzes cluster URI parsing. A URI that parses must be unchanged by printing and parsing it again.
 pub(crate) fn run(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let Ok(uri) = text.parse::<ClusterUri>() else { return };

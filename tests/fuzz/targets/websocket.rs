@@ -6,7 +6,8 @@ use longshore_wire::{Endpoint, Transport};
 use std::pin::pin;
 use tokio::io::AsyncReadExt as _;
 
-/// The first byte chooses the side. A connection that opens is read to its end.
+/// Fuzzes the WebSocket handshake and frames. The first byte chooses the accepting or the dialing side. A connection
+/// that opens is read to its end.
 pub(crate) fn run(data: &[u8]) {
     let Some((side, bytes)) = data.split_first() else { return };
     with_cluster(|cluster| {

@@ -29,7 +29,7 @@ pub(crate) struct Reply {
     pub(crate) status: u16,
     /// The revision that was read or written, from `x-longshore-revision`.
     pub(crate) revision: Option<u64>,
-    /// A committed log index.
+    /// The committed Raft log index from `x-longshore-index`, or `None` if the header is absent.
     pub(crate) index: Option<u64>,
     pub(crate) body: Bytes,
     /// Whether the response is marked as a local, possibly stale read.
@@ -43,6 +43,7 @@ impl Reply {
     }
 }
 
+/// HTTP request headers, as pairs of name and value.
 pub(crate) type Headers<'a> = &'a [(&'a str, String)];
 
 /// An HTTP client that reuses its connection to one node.

@@ -9,6 +9,7 @@ use std::fmt;
 /// Changes by revision: the key and its new value, or `None` for a deletion.
 type Changes = BTreeMap<u64, (String, Option<String>)>;
 
+/// Per-observer statistics from a successful check of the watches against the history.
 #[derive(Debug)]
 pub(crate) struct AuditSummary {
     /// The number of individual changes that each observer received.
@@ -108,6 +109,7 @@ fn replay(observed: &Observations, end: u64) -> BTreeMap<String, (u64, String)> 
     state.keys
 }
 
+/// Asserts that no value appears in more than one change, which would mean that a write was applied twice.
 fn assert_values_are_written_once(changes: &Changes) {
     let mut written = BTreeMap::new();
     for (revision, (_, value)) in changes {

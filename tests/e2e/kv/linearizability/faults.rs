@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 /// After this long without hearing from its peers, a node resends its pending requests.
 const RESEND_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// A failure that the linearizability test injects into the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// Kills the leader with SIGKILL, then restarts it.
@@ -55,7 +56,7 @@ impl Fault {
     }
 }
 
-/// Injects faults, one at a time.
+/// The fault injector of the linearizability test. It injects one fault at a time.
 pub(crate) struct Nemesis<'a> {
     pub(crate) cluster: &'a mut TestCluster,
     pub(crate) recorder: &'a Arc<Recorder>,

@@ -10,6 +10,7 @@ use todc_utils::{Action, History, Specification, WGLChecker};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Operation {
     Get,
+    /// Writes this value.
     Put(u64),
     /// Compare-and-set: writes if the key has the expected value. `None` expects the key to be absent.
     Cas(Option<u64>, u64),
@@ -48,6 +49,7 @@ pub(crate) enum Outcome {
 /// One operation in the history. `invoked` and `returned` are logical timestamps from a clock that all clients share.
 #[derive(Debug, Clone)]
 pub(crate) struct Record {
+    /// The number of the client that ran the operation.
     pub(crate) client: usize,
     /// The node that received the last attempt.
     pub(crate) node: usize,
@@ -56,7 +58,9 @@ pub(crate) struct Record {
     pub(crate) outcome: Outcome,
     /// The revision of the entry that was read or written.
     pub(crate) revision: Option<u64>,
+    /// The logical timestamp at which the client started the operation.
     pub(crate) invoked: u64,
+    /// The logical timestamp at which the operation returned.
     pub(crate) returned: u64,
     /// The time of the invocation, relative to the start of the run.
     pub(crate) at: Duration,
@@ -97,6 +101,7 @@ impl Specification for Register {
 /// Statistics of a successful check.
 #[derive(Debug)]
 pub(crate) struct CheckSummary {
+    /// The number of keys whose history was checked.
     pub(crate) keys: usize,
     /// The number of operations that were checked.
     pub(crate) checked: usize,

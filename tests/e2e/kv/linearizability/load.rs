@@ -25,6 +25,7 @@ const NO_RETRY_ONE_IN: u64 = 4;
 /// The parameters of the client load.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LoadPlan {
+    /// The number of concurrent clients.
     pub(crate) clients: usize,
     /// The number of keys in use at a time.
     pub(crate) keys: usize,
@@ -41,7 +42,9 @@ pub(crate) struct LoadPlan {
 #[derive(Debug, Clone, Copy, Default)]
 struct KeySlot {
     key: u32,
+    /// The number of operations on this key so far.
     operations: usize,
+    /// The number of operations on this key whose outcome is unknown.
     unknown: usize,
 }
 
@@ -51,7 +54,9 @@ pub(crate) struct Recorder {
     start: Instant,
     /// The logical clock that orders all invocations and returns.
     clock: AtomicU64,
+    /// The counter from which unique values for writes are taken.
     next_value: AtomicU64,
+    /// The keys that are currently in use.
     slots: Mutex<Vec<KeySlot>>,
     next_key: AtomicU64,
     records: Mutex<Vec<Record>>,
@@ -77,6 +82,7 @@ impl Recorder {
         })
     }
 
+    /// Advances the shared logical clock and returns a unique timestamp.
     pub(crate) fn next_timestamp(&self) -> u64 {
         self.clock.fetch_add(1, Ordering::SeqCst)
     }
@@ -97,6 +103,7 @@ impl Recorder {
         (slot, self.slots.lock().unwrap()[slot].key)
     }
 
+    /// Appends an operation to the history, and counts it as completed unless its outcome is `NotDone` or `Unknown`.
     pub(crate) fn record(&self, record: Record) {
         // Only successful responses and conflicts count as progress.
         if !matches!(record.outcome, Outcome::NotDone | Outcome::Unknown) {
@@ -178,7 +185,9 @@ impl Load {
 /// A sequential client, with at most one operation in flight.
 pub(crate) struct Client {
     recorder: Arc<Recorder>,
+    /// The client's number, which identifies it in the history.
     number: usize,
+    /// One API client for each control node.
     connections: Vec<ApiClient>,
     rng: SeededRng,
     /// The value and revision that the client last observed for each key.

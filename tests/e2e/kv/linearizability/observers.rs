@@ -15,8 +15,10 @@ use tokio::time::timeout;
 
 /// A watch sends a progress event every 10 s, so a node that is silent for longer is suspended.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
+/// The timeout for establishing a watch.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// An event that an observer received from a key-value watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum WatchEvent {
     Put {

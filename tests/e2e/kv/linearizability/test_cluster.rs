@@ -7,10 +7,11 @@ use crate::harness::process::{Cli, Process, wait_for};
 use serde_json::Value;
 use std::path::PathBuf;
 
+/// The control nodes of the linearizability test, with or without network namespaces.
 pub(crate) enum TestCluster {
     /// The nodes run in network namespaces, so they can be partitioned.
     Namespaced(NetnsCluster),
-    /// On loopback addresses.
+    /// The nodes run on loopback addresses, so they cannot be partitioned.
     Loopback(ControlGroup),
 }
 
@@ -56,6 +57,7 @@ impl TestCluster {
         }
     }
 
+    /// Returns the number of control nodes.
     pub(crate) fn len(&self) -> usize {
         self.processes().len()
     }

@@ -14,6 +14,7 @@ pub(super) type Message = (u64, String);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Server(pub(super) SocketAddr);
 
+/// Extracts the sequence number and text from a chat message's JSON.
 fn message(value: &Value) -> Message {
     (value["seq"].as_u64().unwrap(), value["text"].as_str().unwrap().to_owned())
 }
@@ -27,6 +28,7 @@ impl Server {
         self.call("GET", path, b"")?.success_json()
     }
 
+    /// Posts `text` to a channel, and returns the message with its assigned sequence number.
     pub(super) fn send(self, channel: &str, text: &str) -> Result<Message, String> {
         let body = json!({"text": text}).to_string();
         let sent = self.call("POST", &format!("/messages?channel={channel}"), body.as_bytes())?.success_json()?;
