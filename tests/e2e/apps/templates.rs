@@ -10,7 +10,8 @@ use std::env::consts::ARCH;
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, symlink};
 
-/// Starts a worker with the configured label `kind=shop`, and deploys the app `probe` with `script` as its `run.sh`.
+/// Starts a worker with the configured label `kind=shop`, and deploys the app `probe` with `script` as its `run.sh`
+/// and the flow definitions `flows`.
 fn setup(script: &str, flows: &str) -> (SingleNode, Process) {
     let single = SingleNode::start();
     let mut worker = worker(&single, "w1", &single.wss_uri(), "").with_env("LONGSHORE_NODE__LABELS", "kind=shop");

@@ -106,7 +106,6 @@ fn drains_name_the_stranded_flow(single: &SingleNode) {
     cli.text(&["flow", "stop", "till", "--wait"]);
 }
 
-/// Checks that `flow start` reports the workers that are offline, and an invalid app version.
 /// Checks that `flow start` and `flow show` report a disconnected worker and an app version that was rolled back.
 fn a_start_names_offline_workers_and_a_bad_version(cli: &Cli, edge: &mut Process) {
     edge.kill();
