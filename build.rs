@@ -18,6 +18,7 @@ fn main() {
     println!("cargo::rustc-env=LONGSHORE_BUILD={build}");
 }
 
+/// Returns the abbreviated hash of `HEAD`, or `None` outside a Git repository.
 fn git_commit() -> Option<String> {
     // The reflog changes with every commit and checkout. Watching a missing file would rebuild the crate every time.
     let reflog = git(&["rev-parse", "--git-path", "logs/HEAD"])?;
@@ -27,6 +28,7 @@ fn git_commit() -> Option<String> {
     git(&["rev-parse", "--short=9", "HEAD"])
 }
 
+/// Runs `git` with these arguments and returns its output, or `None` if it fails.
 fn git(args: &[&str]) -> Option<String> {
     // Pin the git directory, so that sources unpacked inside another repository do not get that repository's commit.
     let output = Command::new("git").arg("--git-dir=.git").args(args).output().ok()?;

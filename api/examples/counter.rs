@@ -10,6 +10,7 @@
 use longshore_api::{Client, Code, kv};
 use std::error::Error;
 
+/// The key in the key-value store that holds the counter.
 const KEY: &str = "examples/counter";
 
 #[tokio::main]
@@ -22,12 +23,16 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
+/// Adds 1 to the counter with a compare-and-swap on its revision, and returns the new value.
 pub(crate) async fn increment(client: &Client) -> Result<u64, Box<dyn Error>> {
     loop {
         let put = client.call(kv::PUT, [KEY]);
         let (put, count) = match client.call(kv::GET, [KEY]).send().await {
             Ok(response) => {
-                let put = put.header("if-match", response.header(kv::REVISION).ok_or("the key has no revision")?);
+                let put = put.header(
+                    "if-match",
+                    response.header(kv::REVISION).ok_or("the response has no revision header for the counter key")?,
+                );
                 (put, str::from_utf8(&response.bytes().await?)?.parse::<u64>()? + 1)
             }
             Err(error) if error.code() == Code::NotFound => (put.header("if-none-match", "*"), 1),

@@ -28,10 +28,10 @@ use tokio::time::{Instant, sleep};
 
 /// The default timeout of a call. It is long enough for a leader election and a retry.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The delay between attempts of a write.
+/// The delay before a failed write is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// How long a cached log index is used for new request ids. At its highest write rate, a cluster retains the outcomes
-/// of writes for about 5 s.
+/// How long a cached Raft log index may be used for new request ids. At its highest write rate, a cluster retains the
+/// outcomes of writes for only about 5 s.
 const MAX_INDEX_AGE: Duration = Duration::from_secs(1);
 
 /// A client for the API or an app socket. Clones share a connection pool. Requires a Tokio runtime.
@@ -151,6 +151,8 @@ impl Client {
         self.new_request_id(Instant::now()).await
     }
 
+    /// Generates a request id with a recent log index, which is fetched if none is cached. The timeout counts from
+    /// `start`.
     async fn new_request_id(&self, start: Instant) -> Result<RequestId, Error> {
         let recent = lock(&self.recent_index).filter(|(_, received_at)| received_at.elapsed() < MAX_INDEX_AGE);
         let since = match recent {

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 /// HTTP header names.
 pub mod header {
-    /// A committed log index. Present in every response.
+    /// The response header that carries a committed Raft log index. Present in every response.
     pub const INDEX: &str = "x-longshore-index";
-    /// The request id of a write, a ULID.
+    /// The request header that carries the request id of a write, a ULID.
     pub const REQUEST_ID: &str = "x-longshore-request-id";
-    /// A log index from before the first attempt of a write.
+    /// The request header that carries a log index from before the first attempt of a write, for deduplication.
     pub const SINCE: &str = "x-longshore-since";
-    /// The `after` parameter for the next page of a list.
+    /// The response header that carries the `after` parameter for the next page of a list.
     pub const NEXT: &str = "x-longshore-next";
 }
 

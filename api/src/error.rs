@@ -129,12 +129,14 @@ pub struct Error {
     pub(crate) outcome: Outcome,
     message: String,
     reason: Option<ProblemReason>,
+    /// Details of the failure, such as the HTTP status or the error for each address.
     cause: Cause,
 }
 
 /// Details of an [`Error`] beyond its kind.
 #[derive(Debug, Clone)]
 pub(crate) enum Cause {
+    /// No further details are available.
     Unspecified,
     /// No address accepted a connection.
     Connect(Vec<ConnectError>),
@@ -235,7 +237,7 @@ impl Error {
 
     /// Creates an error for a response that does not conform to this API.
     pub(crate) fn protocol(message: impl fmt::Display) -> Self {
-        Self::new(ErrorKind::Protocol, format!("{message}; is it a Longshore control node?"))
+        Self::new(ErrorKind::Protocol, format!("{message}; check that the address belongs to a Longshore control node"))
     }
 
     pub(crate) fn timeout(timeout: Duration) -> Self {

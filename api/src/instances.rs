@@ -301,7 +301,7 @@ responses! {
 
 /// How many workers an instance runs on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(untagged, expecting = "on: an instance runs on `all`, `one`, a number of workers, or `partitions:N`")]
+#[serde(untagged, expecting = "invalid `on`: expected `all`, `one`, a number of workers, or `partitions:N`")]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum Placement {
     /// A fixed number of workers.

@@ -9,23 +9,25 @@ use crate::{Consistency, Empty, ReadQuery};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::{Deserialize, Serialize};
 
-/// Header: the revision of the key, or of the store after a write or list.
+/// The response header with the revision of the key, or of the whole store after a write or list.
 pub const REVISION: &str = "x-longshore-revision";
-/// Header: the revision that created the key.
+/// The response header with the store revision at which the key was created.
 pub const CREATED_REVISION: &str = "x-longshore-created-revision";
-/// Header: the key's lease.
+/// The response header with the id of the lease that the key is attached to.
 pub const LEASE: &str = "x-longshore-lease";
 /// Header: present if the response comes from the worker's cache. The value is the number of seconds since the cluster
 /// last confirmed it.
 pub const STALE: &str = "x-longshore-stale";
 
 /// The name and OpenAPI description of the header that fences a write by partition.
-const PARTITION_HEADER: (&str, &str) =
-    (crate::socket::PARTITION, "App socket: write only while the task holds this partition, `P` or `P:FENCE`.");
+const PARTITION_HEADER: (&str, &str) = (
+    crate::socket::PARTITION,
+    "App socket only: write only if the task holds partition `P`. Format: `P` or `P:FENCE`.",
+);
 /// The request headers that make a write conditional, with their OpenAPI descriptions.
 const CONDITION_HEADERS: Headers = &[
-    ("if-match", "Only if the key has this revision."),
-    ("if-none-match", "`*`: only if the key is absent."),
+    ("if-match", "Apply the request only if the key has this revision."),
+    ("if-none-match", "With `*`, apply the request only if the key does not exist."),
     PARTITION_HEADER,
 ];
 /// The response headers that carry a key's metadata, with their OpenAPI descriptions.

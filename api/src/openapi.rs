@@ -24,6 +24,7 @@ const DESCRIPTION: &str = "Tags show where an operation is served: on a control 
 
 /// Returns the OpenAPI document as JSON.
 pub fn document() -> &'static str {
+    /// The OpenAPI document, built on first use.
     static JSON: LazyLock<String> = LazyLock::new(|| build(&mut Schemas::new()));
     &JSON
 }
@@ -55,6 +56,7 @@ fn build(schemas: &mut Schemas) -> String {
     document.to_pretty_json().expect("all keys are strings").replace(r#""oneOf":"#, r#""anyOf":"#) + "\n"
 }
 
+/// Builds the OpenAPI operation of a route.
 fn operation(spec: &Spec, schemas: &mut Schemas) -> Operation {
     let doc = spec.doc.trim().replace("\n ", "\n");
     let (summary, description) = doc.split_once('\n').map_or((&*doc, None), |(first, rest)| (first, Some(rest.trim())));
@@ -88,6 +90,7 @@ fn operation(spec: &Spec, schemas: &mut Schemas) -> Operation {
     operation.build()
 }
 
+/// Builds the OpenAPI path, query and header parameters of a route.
 fn parameters(spec: &Spec, schemas: &mut Schemas) -> Vec<Parameter> {
     let parameter = |name: &str, location, is_required, schema: RefOr<Schema>| {
         let required = if is_required { Required::True } else { Required::False };
@@ -116,7 +119,7 @@ fn parameters(spec: &Spec, schemas: &mut Schemas) -> Vec<Parameter> {
         parameters.push(header(
             header::SINCE,
             Some("^[0-9]+$"),
-            "Sent with the request id: an X-Longshore-Index value from before the first attempt.",
+            "An X-Longshore-Index value received before the first attempt. Send it with the request id.",
         ));
     }
     parameters.into_iter().map(ParameterBuilder::build).collect()
@@ -137,6 +140,7 @@ fn without_null(mut schema: RefOr<Schema>) -> RefOr<Schema> {
     schema
 }
 
+/// Builds the OpenAPI description of a route's successful response.
 fn response(spec: &Spec, status: u16, schemas: &mut Schemas) -> Response {
     let reason = http::StatusCode::from_u16(status).ok().and_then(|status| status.canonical_reason());
     let mut response = ResponseBuilder::new().description(reason.unwrap_or_default());

@@ -13,7 +13,7 @@ macro_rules! routes {
         $name:ident: $method:ident $path:literal, $access:ident, ($query:ty, $body:ty) -> $response:ty
         $(, $option:ident($($argument:expr),*))*;
     )*) => {
-        #[allow(unused_imports, reason = "a module uses only some of the formats")]
+        #[allow(unused_imports, reason = "each route module uses only some of the body formats")]
         use $crate::route::format::*;
         $(
             $(#[doc = $doc])+
@@ -143,7 +143,9 @@ pub struct Spec {
     pub(crate) doc: &'static str,
     /// Produces the schema of the query parameters.
     pub(crate) query: SchemaFn,
+    /// The media type and schema of the request body, if the route has one.
     pub(crate) body: Content,
+    /// The media type and schema of the response body, if the route has one.
     pub(crate) response: Content,
     /// A second HTTP status that a successful response may have.
     pub(crate) also_status: Option<u16>,
@@ -194,6 +196,7 @@ impl Spec {
         }
     }
 
+    /// Sets the HTTP status of a successful response.
     pub(crate) const fn status(self, status: u16) -> Self {
         Self { status, ..self }
     }
@@ -213,10 +216,12 @@ impl Spec {
         Self { accepts: Some(media), ..self }
     }
 
+    /// Sets the request headers that the OpenAPI document lists for the route.
     pub(crate) const fn headers(self, headers: Headers) -> Self {
         Self { headers, ..self }
     }
 
+    /// Sets the response headers that the OpenAPI document lists for the route.
     pub(crate) const fn reply_headers(self, reply_headers: Headers) -> Self {
         Self { reply_headers, ..self }
     }
@@ -226,7 +231,8 @@ impl Spec {
         Self { app_socket: true, ..self }
     }
 
-    /// Accepts site tokens. The handler must read and change only what the caller's `Site` covers.
+    /// Marks the route as accepting tokens that are restricted by a selector. The handler must read and change only
+    /// what the caller's `Site` covers.
     pub(crate) const fn site(self) -> Self {
         Self { site: true, ..self }
     }
@@ -238,12 +244,16 @@ impl Spec {
 
     /// Documents the pagination header in the route's response.
     pub(crate) const fn paged(self) -> Self {
-        self.reply_headers(&[(crate::header::NEXT, "The `after` of the next page. Absent on the last page.")])
+        self.reply_headers(&[(
+            crate::header::NEXT,
+            "The `after` parameter for the next page. Absent on the last page.",
+        )])
     }
 }
 
 /// A body format, which determines the media type and schema in the OpenAPI document.
 pub(crate) trait Format {
+    /// The media type and schema of this format, or `None` for an empty body.
     const CONTENT: Content;
 }
 
@@ -301,6 +311,7 @@ fn register(type_name: &str, schema: RefOr<Schema>, schemas: &mut Schemas) -> Re
     Ref::from_schema_name(name).into()
 }
 
+/// Whether the schema is that of JSON `null`.
 pub(crate) fn is_null(schema: &RefOr<Schema>) -> bool {
     matches!(schema, RefOr::T(Schema::Object(object)) if object.schema_type == utoipa::openapi::Type::Null.into())
 }

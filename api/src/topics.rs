@@ -199,6 +199,7 @@ responses! {
     }
 }
 
+/// A JSON value that may be written as a string or as an integer.
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "keep: expected a string or a whole number")]
 enum TextOrNumber {
@@ -220,6 +221,7 @@ fn text_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<S
     Ok(Option::<TextOrNumber>::deserialize(deserializer)?.map(String::from))
 }
 
+/// Deserializes a string or an integer as a string.
 fn required_text_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     TextOrNumber::deserialize(deserializer).map(String::from)
 }

@@ -5,7 +5,8 @@ use longshore_wire::Role;
 use longshore_wire::uri::TlsVerify;
 use std::path::Path;
 
-/// Additional voters only make each write wait for more disks. etcd and Consul recommend a similar limit.
+/// The maximum for `control.voters`. Additional voters only make each write wait for more disks; etcd and Consul
+/// recommend a similar limit.
 const MAX_VOTERS: u32 = 9;
 
 /// Fills in derived defaults and validates the configuration. `path` is the main configuration file.
@@ -66,6 +67,7 @@ impl Validator<'_> {
         ConfigError::Missing { path: self.path.to_owned(), key, reason, example }
     }
 
+    /// Builds the error for a key whose value is out of range or conflicts with another key.
     fn conflict_error(&self, key: &'static str, message: impl Into<String>) -> ConfigError {
         ConfigError::Conflict { path: self.path.to_owned(), key, message: message.into() }
     }
@@ -78,6 +80,7 @@ impl Validator<'_> {
         }
     }
 
+    /// Checks that all keys that the node's roles require are set.
     fn check_required(&self, config: &Config) -> Result<(), ConfigError> {
         let Config { node, cluster, auth, .. } = config;
         let rules = [
@@ -130,7 +133,8 @@ impl Validator<'_> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         for (key, name) in names.into_iter().chain(runtimes) {
             if !(1..=64).contains(&name.len()) || !name.bytes().all(is_allowed) || name.starts_with('-') {
-                let message = format!("'{name}' must be 1 to 64 letters, digits, - _ or ., and must not start with -");
+                let message =
+                    format!("'{name}' must be 1 to 64 letters, digits, '-', '_' or '.', and must not start with '-'");
                 return Err(self.conflict_error(key, message));
             }
         }
@@ -150,7 +154,7 @@ impl Validator<'_> {
             (None, None) if tls.key_password_file.is_some() => {
                 return Err(self.missing_key_error(
                     "tls.key_file",
-                    "key_password_file requires a key to decrypt",
+                    "key_password_file requires an encrypted private key in key_file",
                     "key_file = \"tls.key\"",
                 ));
             }

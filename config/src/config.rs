@@ -16,18 +16,27 @@ use std::time::Duration;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
+    /// The `[node]` section: the node's name, roles and data directory.
     pub node: Node,
     pub cluster: Cluster,
+    /// The `[auth]` section: the node's credentials.
     pub auth: Auth,
     pub tls: Tls,
+    /// The `[proxy]` section: the HTTP or SOCKS proxy for outgoing connections.
     pub proxy: Proxy,
     pub api: Api,
     pub dns: Dns,
+    /// The `[control]` section: settings of the control role.
     pub control: Control,
+    /// The `[worker]` section: settings of the worker role.
     pub worker: Worker,
+    /// The `[limits]` section: limits on a control node's connections and disk use.
     pub limits: Limits,
+    /// The `[snapshots]` section: the schedule for saving snapshots.
     pub snapshots: Snapshots,
+    /// The `[timers]` section: intervals and timeouts.
     pub timers: Timers,
+    /// The `[[listen]]` entries: the addresses on which the node accepts connections from other nodes.
     #[serde(deserialize_with = "list")]
     pub listen: Vec<Listen>,
 }

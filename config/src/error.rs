@@ -6,6 +6,7 @@ use std::path::PathBuf;
 /// An error loading the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
+    /// A configuration file or directory cannot be read.
     #[error("cannot read {path}: {source}")]
     Read { path: PathBuf, source: io::Error },
     /// A file has invalid TOML, an unknown key or an invalid value.
@@ -19,7 +20,7 @@ pub enum ConfigError {
     /// An environment variable has an invalid value.
     #[error("environment variables (LONGSHORE_SECTION__KEY): {0}")]
     Environment(::config::ConfigError),
-    /// A worker's `HTTPS_PROXY` is invalid.
+    /// A worker's `HTTPS_PROXY` environment variable is invalid. Holds the error message.
     #[error("environment variable HTTPS_PROXY: {0}")]
     ProxyVariable(&'static str),
     /// A required key is missing.

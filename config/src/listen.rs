@@ -35,7 +35,7 @@ impl TryFrom<RawListen> for Listen {
     fn try_from(entry: RawListen) -> Result<Self, String> {
         let uri: ClusterUri = entry.uri.parse().map_err(|error| format!("listen.uri: {error}"))?;
         let ip = uri.ip().ok_or_else(|| {
-            format!("listen.uri: '{}' is not an IP address; write 0.0.0.0, [::] or an address of this machine, and a name only in advertise", uri.host)
+            format!("listen.uri: '{}' is not an IP address; use 0.0.0.0, [::] or a local address (host names are allowed only in listen.advertise)", uri.host)
         })?;
         if uri.tls_verify.is_some() {
             return Err("listen.uri: tls_verify applies only to URIs that are dialed, not to a listener".to_owned());

@@ -159,7 +159,7 @@ fn overrides(environment: &HashMap<String, String>) -> Vec<(String, &String)> {
         } else if let Some(suggestion) = known.keys().find(|known| known.replace("__", "_") == *name) {
             tracing::warn!("environment variable {name} is ignored; did you mean {suggestion}?");
         } else if name.contains("__") {
-            tracing::warn!("environment variable {name} is ignored: there is no such key");
+            tracing::warn!("environment variable {name} is ignored: it matches no configuration key");
         }
     }
     values

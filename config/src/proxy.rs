@@ -33,7 +33,7 @@ impl FromStr for ProxyUrl {
 
     /// The error never quotes the input, which may contain the password.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const FORMAT_HINT: &str = "invalid proxy URL; write a proxy as http://user:password@host:port; other schemes are https, socks5 and socks5h";
+        const FORMAT_HINT: &str = "invalid proxy URL: expected SCHEME://user:password@host:port, where SCHEME is http, https, socks5 or socks5h";
         let uri: Uri = text.parse().map_err(|_| FORMAT_HINT)?;
         let is_supported = matches!(uri.scheme_str(), Some("http" | "https" | "socks5" | "socks5h"));
         if is_supported && uri.path() == "/" && uri.query().is_none() { Ok(Self(uri)) } else { Err(FORMAT_HINT) }

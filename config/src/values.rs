@@ -13,10 +13,12 @@ pub(crate) mod duration {
     use serde::Serializer;
     use std::time::Duration;
 
+    /// Serializes a duration as text with a unit, such as `5s`.
     pub(crate) fn serialize<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(&humantime::format_duration(*duration))
     }
 
+    /// Deserializes a duration such as `5s`, which must be greater than 0 and at most 24 hours.
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
         deserializer.deserialize_any(DurationVisitor)
     }
@@ -31,8 +33,11 @@ pub(crate) mod duration {
         }
 
         fn visit_str<E: Error>(self, text: &str) -> Result<Duration, E> {
-            let parse_error =
-                |_| E::custom(format!("'{text}' is not a duration with its unit, such as \"5s\" or \"250ms\""));
+            let parse_error = |_| {
+                E::custom(format!(
+                    "'{text}' is not a duration: expected a number and a unit, such as \"5s\" or \"250ms\""
+                ))
+            };
             // Existing configurations must stay valid, so the stricter `longshore_input` parser is used only to
             // explain a rejection.
             let duration = humantime::parse_duration(text).map_err(parse_error)?;
@@ -78,13 +83,18 @@ impl<'de, T: DeserializeOwned> Visitor<'de> for ListVisitor<T> {
 pub(crate) fn name_servers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<SocketAddr>, D::Error> {
     let parse_server = |text: String| {
         let address = text.parse().or_else(|_| text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, 53)));
-        address.map_err(|_| D::Error::custom(format!("'{text}' is not a DNS server such as 127.0.0.1:53")))
+        address.map_err(|_| {
+            D::Error::custom(format!(
+                "'{text}' is not a DNS server address; expected IP or IP:PORT, such as 127.0.0.1:53"
+            ))
+        })
     };
     list::<String, D>(deserializer)?.into_iter().map(parse_server).collect()
 }
 
 /// Deserializes TCP ports from numbers, or from strings as in an environment variable.
 pub(crate) fn ports<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u16>, D::Error> {
+    /// A TCP port as written in the configuration, before its range is checked.
     #[derive(serde::Deserialize)]
     #[serde(untagged)]
     enum Port {
@@ -98,7 +108,7 @@ pub(crate) fn ports<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u1
         };
         match text.parse::<u16>() {
             Ok(port) if port > 0 => Ok(port),
-            _ => Err(D::Error::custom(format!("'{text}' is not a port such as 22"))),
+            _ => Err(D::Error::custom(format!("'{text}' is not a port number, such as 22"))),
         }
     };
     list::<Port, D>(deserializer)?.into_iter().map(parse_port).collect()
@@ -106,6 +116,7 @@ pub(crate) fn ports<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u1
 
 /// Deserializes a rate in bytes per second, from a number or a size with a unit.
 pub(crate) fn rate<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    /// A rate in bytes per second as written in the configuration: a number, or a size such as `512KiB`.
     #[derive(serde::Deserialize)]
     #[serde(untagged, expecting = "expected a size such as \"512KiB\"")]
     enum Rate {
@@ -119,5 +130,9 @@ pub(crate) fn rate<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<
         }
     };
     // A lower rate probably lacks its unit, and would prevent the worker from ever being upgraded.
-    if bytes < 1000 { Err(D::Error::custom("the rate must be at least \"1kB\"")) } else { Ok(Some(bytes)) }
+    if bytes < 1000 {
+        Err(D::Error::custom("the download rate must be at least \"1kB\" per second"))
+    } else {
+        Ok(Some(bytes))
+    }
 }

@@ -48,6 +48,7 @@ fn load_in(dir: &Path, variables: &[(&str, &str)]) -> Result<Config, ConfigError
     load(&dir.join("node.toml"), variables.into_iter())
 }
 
+/// Loads a configuration whose `node.toml` has this content, with an empty environment.
 fn load_text(text: &str) -> Result<Config, ConfigError> {
     load_in(config_dir(text).path(), &[])
 }

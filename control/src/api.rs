@@ -83,7 +83,9 @@ pub(crate) struct Context {
     pub(crate) fan_out: FanOut,
     /// Reads task logs from workers.
     pub(crate) logs: Logs,
+    /// Serves reads and writes of the key-value store.
     pub(crate) kv: Kv,
+    /// Serves appends to topics and reads of their records.
     pub(crate) topics: Topics,
     /// The app archives stored on this node.
     pub(crate) blobs: Blobs,
@@ -91,6 +93,7 @@ pub(crate) struct Context {
     pub(crate) replication: Arc<Replication>,
     /// Uploaded files that are cached on this node for workers to download.
     pub(crate) files: Files,
+    /// The encryption keys for app secrets that this node holds.
     pub(crate) secret_keys: SecretKeys,
     /// Upgrades the binaries of control nodes.
     pub(crate) control_upgrader: ControlUpgrader,
@@ -98,18 +101,24 @@ pub(crate) struct Context {
     pub(crate) dialer: WorkerDialer,
     /// Reports which credentials are in use, and rotates and revokes them.
     pub(crate) credential_usage: CredentialUsage,
+    /// The dashboard's base URL and unused sign-in links.
     pub(crate) dashboard: Dashboard,
     pub(crate) request_metrics: RequestMetrics,
+    /// Limits the number of concurrent event streams.
     pub(crate) event_readers: EventReaders,
+    /// Shares the encoding of the latest large key change among watches.
     pub(crate) large_event_cache: LargeEventCache,
     /// The registry that holds the metrics of all modules.
     pub(crate) metrics: Registry,
+    /// The schedule on which this node saves snapshots.
     pub(crate) snapshot_schedule: Schedule,
+    /// Spawns background tasks and signals the node's shutdown.
     pub(crate) lifecycle: Lifecycle,
 }
 
 /// The axum extractor through which a handler receives the shared `Context`.
 type Api = axum::extract::State<Arc<Context>>;
+/// The API's route table, whose handlers share a `Context`.
 type Routes = longshore_http::Routes<Arc<Context>>;
 
 /// Builds the router for a listener whose requests are authorized as `auth_mode` specifies.

@@ -108,7 +108,7 @@ impl LeaderContext {
             let since = Instant::now();
             match self.group.read_index().await {
                 Ok(()) => self.tenure = Some(Tenure { term: leadership.term, since }),
-                Err(failure) => tracing::debug!(%failure, "new leader has not caught up yet"),
+                Err(failure) => tracing::debug!(%failure, "the new leader has not applied all committed entries yet"),
             }
         }
         self.last_checked_at = Instant::now();

@@ -48,8 +48,11 @@ pub(crate) type LeaveRequest = oneshot::Sender<Result<(), Failure>>;
 /// Spawns and supervises background tasks. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Lifecycle {
+    /// Sends requests to leave the cluster to the task that handles them.
     leave_tx: mpsc::Sender<LeaveRequest>,
+    /// Tracks the spawned tasks, so that shutdown can wait for them.
     tracker: TaskTracker,
+    /// Cancelled when the node shuts down.
     stop: CancellationToken,
     stop_reason: Arc<watch::Sender<Option<StopReason>>>,
 }
@@ -152,6 +155,7 @@ impl Lifecycle {
 
 /// Fails the node if the task that holds it panics, or exits before shutdown.
 struct ExitGuard {
+    /// The name of the supervised task, for the failure report.
     name: &'static str,
     lifecycle: Lifecycle,
 }
@@ -159,9 +163,9 @@ struct ExitGuard {
 impl Drop for ExitGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.lifecycle.fail(self.name, "the task panicked; see standard error for the message");
+            self.lifecycle.fail(self.name, "the background task panicked; see standard error for the message");
         } else if !self.lifecycle.stop.is_cancelled() {
-            self.lifecycle.fail(self.name, "the task exited unexpectedly");
+            self.lifecycle.fail(self.name, "the background task exited unexpectedly");
         }
     }
 }

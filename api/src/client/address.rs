@@ -13,6 +13,7 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 /// The default port of `api.listen`.
 const DEFAULT_PORT: u16 = 8138;
 
+/// A shared rustls client configuration.
 pub(super) type Tls = Arc<ClientConfig>;
 
 /// A byte stream to the API: a Unix socket, TCP or TLS.
@@ -92,11 +93,13 @@ impl fmt::Display for Address {
     }
 }
 
+/// Builds a TLS configuration that trusts only the certificates in `pem`.
 pub(super) fn tls_config_from_pem(pem: &[u8]) -> io::Result<Tls> {
     let pem = pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(pem);
     tls_config(CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().map_err(io::Error::other)?)
 }
 
+/// Builds a TLS configuration that trusts only these root certificates.
 fn tls_config(certificates: Vec<CertificateDer<'static>>) -> io::Result<Tls> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates);

@@ -24,6 +24,7 @@ const MIN_UPLOAD_BYTES_PER_SECOND: u64 = 32 * 1024;
 const UPLOAD_CHUNK_BYTES: usize = 64 * 1024;
 /// The characters that are percent-encoded in a path segment (RFC 3986 §2.3).
 const SEGMENT_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+/// The characters that are percent-encoded in a multi-segment path parameter, where `/` is preserved.
 const PATH_ENCODE_SET: &AsciiSet = &SEGMENT_ENCODE_SET.remove(b'/');
 
 pub(super) type Body = UnsyncBoxBody<Bytes, io::Error>;
@@ -34,6 +35,7 @@ pub(super) type Body = UnsyncBoxBody<Bytes, io::Error>;
 pub struct Call<Q, B, R> {
     client: Client,
     request: Result<Request, Error>,
+    /// Marks the route's query, request body and response types.
     types: PhantomData<fn(Q, B) -> R>,
 }
 
@@ -43,9 +45,7 @@ impl<Q, B, R> Call<Q, B, R> {
             Request { dedup: spec.dedup, ..Request::new(spec.method.clone(), expand_path(spec.path, parameters)) };
         let is_leave = spec.path == crate::cluster::LEAVE.spec().path;
         let request = if is_leave && client.pool.addresses.len() > 1 {
-            Err(Error::usage(
-                "this request removes the control node that receives it, so it needs exactly one API address",
-            ))
+            Err(Error::usage("`cluster leave` requires exactly one API address: that of the control node to remove"))
         } else {
             Ok(request)
         };
@@ -167,6 +167,7 @@ impl Request {
         Self { method, path, ..Self::default() }
     }
 
+    /// Sets the headers that carry the request id and its log index.
     pub(super) fn set_id(&mut self, id: &RequestId) -> Result<(), Error> {
         self.set_header(header::REQUEST_ID, &id.id)?;
         self.set_header(header::SINCE, &id.since.to_string())
@@ -210,12 +211,15 @@ fn without_nulls(json: String) -> serde_json::Result<String> {
     serde_json::to_string(&fields)
 }
 
+/// Builds a streaming request body from `reader`. The body fails unless the reader yields exactly `size` bytes.
 fn upload_body(reader: Pin<Box<dyn AsyncRead + Send>>, size: u64) -> Body {
     let frames = futures_util::stream::try_unfold((reader, size), |(mut reader, remaining)| async move {
         let mut chunk = BytesMut::with_capacity(UPLOAD_CHUNK_BYTES);
         match reader.read_buf(&mut chunk).await? as u64 {
             0 if remaining == 0 => Ok(None),
-            read if read == 0 || read > remaining => Err(io::Error::other("the file changed while it was being read")),
+            read if read == 0 || read > remaining => {
+                Err(io::Error::other("upload failed: the file changed size while it was being read"))
+            }
             read => Ok(Some((Frame::data(chunk.freeze()), (reader, remaining - read)))),
         }
     });

@@ -115,6 +115,7 @@ mod tests {
 
     /// A Unix time at which both certificates are valid. They are self-signed, for the name `a.test`.
     const VALID_AT: u64 = 1_800_000_000;
+    /// A self-signed CA certificate for `a.test`, in PEM.
     const CA: &str = "\
 -----BEGIN CERTIFICATE-----
 MIIBgTCCASigAwIBAgIUAzHQXwiTBD7wcJXOmO3xI/YmVukwCgYIKoZIzj0EAwIw
@@ -128,6 +129,7 @@ LgQofh3qode8qhSr2SS1is66vAIgXdeqtGial8Du+Gnz1N5YO8LCs0W7MtkFQEl7
 Q/acU50=
 -----END CERTIFICATE-----
 ";
+    /// A self-signed server certificate for `a.test`, in PEM.
     const LEAF: &str = "\
 -----BEGIN CERTIFICATE-----
 MIIBgzCCASmgAwIBAgIUEvsljV0xlUMFox1zddAZ5Yr2VLUwCgYIKoZIzj0EAwIw
@@ -142,6 +144,7 @@ II30/vHJaA==
 -----END CERTIFICATE-----
 ";
 
+    /// Verifies the `presented` certificate against the `trusted` one, and returns the kind of the resulting error.
     fn verify(trusted: &str, presented: &str, host: &str, unix_time: u64) -> ConnectErrorKind {
         let parse = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
         let mut roots = rustls::RootCertStore::empty();

@@ -29,6 +29,7 @@ pub(super) struct Pool {
     /// The index of the address that is tried first.
     pub(super) preferred: AtomicUsize,
     tls: OnceLock<Tls>,
+    /// The idle connections, each with the time at which it became idle.
     idle: Mutex<Vec<(Connection, Instant)>>,
 }
 
@@ -38,7 +39,9 @@ pub(super) struct Connection {
     pub(super) sender: SendRequest<Body>,
     /// The index of the peer in `Pool::addresses`.
     pub(super) index: usize,
+    /// Whether the connection came from the pool, in which case the server may already have closed it.
     is_reused: bool,
+    /// The background task that performs the connection's I/O. Dropping it closes the connection.
     _driver: JoinSet<()>,
 }
 
@@ -132,6 +135,7 @@ pub(super) async fn send_once(client: &Client, request: &mut Request, start: Ins
     response
 }
 
+/// Converts the HTTP error of a request that received no response to a transport error.
 fn no_response_error(error: &hyper::Error) -> Error {
     let message = match std::error::Error::source(error) {
         Some(cause) if error.is_user() => format!("cannot send the request: {cause}"),

@@ -18,7 +18,7 @@ pub struct Event<T> {
 #[derive(Debug, Default)]
 pub(super) struct Buffer {
     pub(super) bytes: BytesMut,
-    /// No delimiter starts before this offset.
+    /// The offset at which the next search for a delimiter resumes; the earlier bytes contain none.
     searched: usize,
 }
 

@@ -116,7 +116,7 @@ pub(super) struct Incoming {
     /// The response's connection, which is returned to the pool at the end of the body.
     connection: Option<Connection>,
     client: Client,
-    /// The outcome of the request if the response cannot be read.
+    /// The outcome to report (done, not done or unknown) if the response body cannot be read.
     outcome_if_lost: Outcome,
 }
 
@@ -172,6 +172,7 @@ impl Incoming {
         self.read_all(MAX_BODY_BYTES).await
     }
 
+    /// Reads the rest of the body into the buffer. Fails if the body exceeds `limit` bytes.
     async fn read_all(&mut self, limit: usize) -> Result<(), Error> {
         let timeout = self.client.timeout;
         let outcome_if_lost = self.outcome_if_lost;

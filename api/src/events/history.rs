@@ -5,7 +5,8 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The kind of a placeholder for missing events. Its id is that of the last missing event.
+/// The event kind of the placeholder that stands for missing events. The placeholder has the id of the last missing
+/// event.
 pub const GAP: &str = "gap";
 
 requests! {
@@ -84,12 +85,14 @@ pub fn parse_since(text: &str) -> Result<String, String> {
         Ok(age) => SystemTime::now().checked_sub(age).or(Some(UNIX_EPOCH)),
         Err(_) => parse_time(text),
     };
-    let time =
-        time.ok_or_else(|| format!("'{text}' is not an age such as 1d, or a time such as 2030-01-31T08:00:00Z"))?;
+    let time = time.ok_or_else(|| {
+        format!("invalid time '{text}': expected an age such as 1d, or a time such as 2030-01-31T08:00:00Z")
+    })?;
     let end_of_9999 = UNIX_EPOCH + Duration::from_secs(253_402_300_799);
     Ok(humantime::format_rfc3339_millis(time.clamp(UNIX_EPOCH, end_of_9999)).to_string())
 }
 
+/// Parses a date or a timestamp. Returns `None` if `text` is neither.
 fn parse_time(text: &str) -> Option<SystemTime> {
     let (date, clock) = text.split_once(['T', ' ']).unwrap_or((text, "00:00"));
     let parse = |date: &str, clock: &str| {

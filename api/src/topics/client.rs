@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 /// How long a read may be silent before it counts as broken. The server reports progress at least every 10 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
+/// The delay before a topic read reconnects after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl Client {
@@ -74,6 +75,8 @@ impl Reader {
         &self.query
     }
 
+    /// Reads the stream up to the next progress line and returns that page. Sends the request first if no stream is
+    /// open.
     async fn receive(&mut self) -> Result<Option<Vec<RecordLine>>, Error> {
         let response = match &mut self.response {
             Some(response) => response,
@@ -101,7 +104,10 @@ impl Reader {
             }
         }
         if self.query.follow || !self.page.is_empty() {
-            return Err(Error::new(ErrorKind::Transport, "the API closed the stream prematurely"));
+            return Err(Error::new(
+                ErrorKind::Transport,
+                "the API server closed the topic stream before the read was complete",
+            ));
         }
         Ok(None)
     }

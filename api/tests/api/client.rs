@@ -97,6 +97,7 @@ async fn call_to_an_unresponsive_server_times_out() {
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Timeout, Outcome::NotDone));
 }
 
+/// Builds a client that fails over between the addresses of these clients.
 fn failover_client(servers: &[&Client]) -> Client {
     Client::with_failover(servers.iter().flat_map(|server| server.addresses())).unwrap().with_token("t").unwrap()
 }

@@ -64,6 +64,7 @@ const ANONYMOUS_CALLER: &str = "probe";
 const TOKEN_ADVICE: &str = "get a token from an admin (`longshore token create`) and pass it to the CLI with \
     --token-file or LONGSHORE_TOKEN_FILE; on the node's own machine, the user that runs the node needs no token";
 
+/// Rate-limits the log lines about rejected API requests.
 static REJECTION_LOG_LIMIT: LogLimit = LogLimit::new("rejected API requests");
 
 /// The caller's name for logs: the name of a token, or `socket`. Added to every request as an extension.
@@ -80,6 +81,7 @@ pub(super) struct CallerToken {
 }
 
 impl CallerToken {
+    /// The value for a caller without a token or dashboard session.
     const NONE: Self = Self { digest: None, session: None };
 
     /// Whether the caller used a token or a dashboard session, either of which can be revoked during a request.

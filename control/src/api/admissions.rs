@@ -42,7 +42,8 @@ async fn admit(api: Api, input: Input<0, (), Admit>) -> Result<AdmitResult, Prob
     Ok(AdmitResult { admitted, refused })
 }
 
-/// Replaces the key that protects admission tickets, which invalidates all existing tickets.
+/// Replaces the key that protects admission tickets, with which known workers prove their identity. All existing
+/// tickets become invalid.
 async fn rekey(api: Api, _: Input<0>) -> Result<KeyReplaced, Problem> {
     api.group.propose_one(Command::Admission(AdmissionCommand::ReplaceKey(TicketKey(rand::random())))).await?;
     Ok(KeyReplaced { replaced: true })

@@ -80,6 +80,7 @@ async fn remove(api: Api, input: Input<1, RemoveAppQuery>) -> Result<AppRemoved,
     Ok(response)
 }
 
+/// Builds the error for an app that does not exist.
 fn not_found(app: &str) -> Failure {
     Failure::new(Code::NotFound, format!("there is no app '{app}'; see `longshore app list`"))
 }

@@ -12,6 +12,7 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, header};
 use std::net::IpAddr;
 
+/// The `Sec-Fetch-Site` header, in which a browser reports whether a request is cross-origin.
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 /// Maximum number of characters of a header value that an error message quotes.
 const MAX_QUOTED_CHARS: usize = 100;

@@ -1,4 +1,4 @@
-//! `/v1/cluster`: the control group as this node sees it, its voters, and cluster limits. Reads work without a quorum.
+//! `/v1/cluster`: the Raft group as this node sees it, its voters, and cluster limits. Reads work without a quorum.
 
 use super::{Api, Context, Routes};
 use crate::consensus::GroupStatus;
@@ -66,6 +66,7 @@ async fn set_voters(api: Api, input: Input<0, (), SetVoters>) -> Result<Voters, 
     Ok(describe_voters(&api))
 }
 
+/// Returns the desired number of Raft voters and the current voters, as the API's type.
 fn describe_voters(api: &Context) -> Voters {
     let current = api.group.status().voters.iter().map(ToString::to_string).collect();
     Voters { voters: api.group.state().cluster().map(|cluster| cluster.desired_voters), now: current }
@@ -156,6 +157,7 @@ fn describe_members(
     registered.chain(unregistered).collect()
 }
 
+/// Converts a control node's health report to the API's type.
 fn member_health(health: &NodeHealth) -> MemberHealth {
     let NodeHealth { applied, log_bytes, snapshot, snapshot_age_ms, disk_free, disk_total, disk_short, .. } = *health;
     MemberHealth { applied, log_bytes, snapshot, snapshot_age_ms, disk_free, disk_total, disk_short }

@@ -36,8 +36,9 @@ const MAX_SIGN_IN_BYTES: usize = 256;
 pub(crate) struct Dashboard {
     /// The URL at which a browser reaches this node, such as `http://127.0.0.1:8138`. `None` without a TCP listener.
     base_url: Option<String>,
+    /// The one-time sign-in links that this node has issued.
     links: SignInLinks,
-    /// Used to seal sessions while the cluster has no ticket key.
+    /// The key that encrypts dashboard session tokens until the cluster has created its admission ticket key.
     fallback_key: [u8; 32],
 }
 
@@ -72,7 +73,7 @@ async fn create_link(api: Api, input: Input<0, (), NewLink>) -> Result<Link, Pro
     let CallerName(caller) = input.extension();
     let token = input.extension::<CallerToken>();
     if token.session.is_some() {
-        let reason = "a dashboard session cannot renew itself; run `longshore dashboard`";
+        let reason = "a dashboard session cannot create a sign-in link; run `longshore dashboard`";
         return Err(Failure::new(Code::Forbidden, reason).into());
     }
     // Write no audit record: a `read` token must not be able to push operators' actions out of the event history.

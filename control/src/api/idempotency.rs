@@ -32,6 +32,7 @@ const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_RESPONSE_DELAY: Duration = Duration::from_secs(3);
 /// How long a node without a quorum retries storing a response or releasing a claim.
 const PERSIST_TIMEOUT: Duration = Duration::from_secs(600);
+/// The delay before an idempotent write retries a failed step.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Limits concurrent idempotent writes. They outlive their connections, so the connection limit does not bound them.
@@ -81,6 +82,7 @@ async fn serve_idempotent(
 /// One attempt to execute a request with a request id.
 struct Attempt {
     context: Arc<Context>,
+    /// The key under which the response is stored, and the cipher that encrypts it.
     identity: RequestIdentity,
     /// A log index that was committed before the client's first attempt.
     since: u64,
@@ -193,6 +195,7 @@ impl Attempt {
         Command::Response(ResponseCommand::Claim { key: self.identity.key, since: self.since })
     }
 
+    /// Generates a unique id for one Raft proposal of this attempt.
     fn new_proposal_id(&self) -> WriteId {
         WriteId { id: ulid::Ulid::generate().into(), since: self.context.group.committed_index() }
     }

@@ -87,6 +87,7 @@ fn parse_when_lost(policy: instances::WhenLost) -> Result<WhenLost, Problem> {
     }
 }
 
+/// Returns the `on` field as text, such as `all` or `3`.
 fn placement_text(on: Placement) -> String {
     match on {
         Placement::Count(count) => count.to_string(),
@@ -184,6 +185,7 @@ async fn run(
     commit_and_describe(&api, &name, Command::RunNow { instance: name.clone(), node }).await
 }
 
+/// Commits the desired state of an instance, and returns the updated instance.
 async fn set_desired_state(api: &Context, instance: &str, desired: DesiredInstanceState) -> Result<Instance, Problem> {
     commit_and_describe(api, instance, Command::SetInstance { instance: instance.to_owned(), desired }).await
 }

@@ -24,6 +24,7 @@ async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<Lease>, Proble
         .collect())
 }
 
+/// Creates a lease with the requested time to live.
 async fn grant(api: Api, input: Input<0, (), NewLease>) -> Result<LeaseTtl, Problem> {
     let NewLease { ttl_ms } = input.body;
     Ok(LeaseTtl { lease: api.kv.grant(write_id(&input.parts.headers)?, ttl_ms).await?, ttl_ms })

@@ -111,13 +111,17 @@ impl Collector for ApiMetrics {
             self.tls.as_ref().and_then(ServerTls::not_after).and_then(|end| u64::try_from(end).ok());
         let api_memory = self.api_memory.iter().map(|memory| memory.used() as u64).sum();
         let gauges = [
-            ("longshore_api_memory_bytes", "Memory held for API clients, in bytes.", Some(api_memory)),
+            ("longshore_api_memory_bytes", "Memory in use for API clients, in bytes.", Some(api_memory)),
             (
                 "longshore_session_memory_bytes",
-                "Memory held for sessions with workers and clients, in bytes.",
+                "Memory in use for sessions with workers and clients, in bytes.",
                 Some(self.session_memory.used() as u64),
             ),
-            ("longshore_event_readers", "Event streams open on this node.", Some(self.readers.count() as u64)),
+            (
+                "longshore_event_readers",
+                "Number of open event streams on this node.",
+                Some(self.readers.count() as u64),
+            ),
             (
                 "longshore_tls_certificate_not_after_seconds",
                 "Expiry time of this node's TLS certificate (Unix time).",

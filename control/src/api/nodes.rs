@@ -47,7 +47,7 @@ async fn list(api: Api, input: Input<0, NodeQuery>) -> Result<Reply<Json<Vec<nod
         (stranded, None) => stranded,
         // The original reason may name workers of other sites.
         (stranded, Some(_)) => {
-            nodes::Stranded { reason: "no other worker can take over its task".to_owned(), ..stranded }
+            nodes::Stranded { reason: "no other worker can take over the task".to_owned(), ..stranded }
         }
     };
     let describe = |node: &Node| nodes::Node {
@@ -125,7 +125,7 @@ async fn remove(
             && let Some(instance) = state.instances_pinned_to(node.id).first()
         {
             let message = format!(
-                "the instance '{instance}' is pinned to its data on '{}'; --force (force=true) releases the pin, and \
+                "the instance '{instance}' is pinned to worker '{}', which has its data; --force (force=true) releases the pin, and \
                  the instance starts without that data",
                 node.name
             );
@@ -136,6 +136,7 @@ async fn remove(
     Ok(response)
 }
 
+/// Builds the response for a removed node, with its tasks that may still be running.
 fn removal_response(id: NodeId, name: &str, tasks: &[&TaskId]) -> RemovedNode {
     let may_still_run = tasks.iter().map(ToString::to_string).collect();
     RemovedNode { id: id.to_string(), name: name.to_owned(), removed: true, may_still_run }
@@ -144,7 +145,8 @@ fn removal_response(id: NodeId, name: &str, tasks: &[&TaskId]) -> RemovedNode {
 /// Checks that a node may be removed, and returns its tasks that may still run.
 fn check_removal<'a>(state: &'a State, node: &Node, query: &RemoveNodeQuery) -> Result<Vec<&'a TaskId>, Problem> {
     if (node.is_control() && node.alive) || (node.is_worker() && !node.is_disconnected()) {
-        let mut message = format!("node '{}' is connected and would register again at once; stop it first", node.name);
+        let mut message =
+            format!("cannot remove node '{}': it is connected and would register again; stop it first", node.name);
         if let Some(other) = state.other_role(node).filter(|other| state.node_state(other) == NodeState::NotConnected) {
             message += &format!(", or remove only its disconnected role by the short id {}", other.short_id);
         }

@@ -108,6 +108,7 @@ async fn send(api: Api, input: Input<0, (), FleetRequest>) -> LinesResponse<Requ
     Ok(stream_lines(&api, count, lines))
 }
 
+/// Converts a worker's reply or failure to the API's result. `class` names the handler, as `APP` or `APP/NAME`.
 fn request_result(
     (node, name): (NodeId, Option<&String>),
     class: &str,
@@ -168,7 +169,7 @@ impl WorkerCall<'_> {
                     format!("no app '{app}' has a task on the nodes that match `{site}`; see `longshore flow list`")
                 }
                 None => format!(
-                    "there is no app '{app}', and no such built-in request (echo, node); see `longshore app list`"
+                    "there is no app '{app}', nor a built-in handler (echo, node) of that name; see `longshore app list`"
                 ),
             };
             Failure::new(Code::NotFound, message)

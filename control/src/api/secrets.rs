@@ -72,7 +72,7 @@ async fn save_key(api: Api, input: Input<0>) -> Result<Reply<Raw>, Problem> {
     keys.fetch_missing().await;
     let state = api.group.state();
     if state.secrets().key().and_then(|id| keys.get(id)).is_none() {
-        let reason = "no reachable control node has the secret key; keep your backup, and load it with \
+        let reason = "no reachable control node has the secret key; restore it from your backup with \
                    `longshore secret key load FILE`";
         return Err(Failure::new(Code::NotFound, reason).into());
     }
@@ -91,7 +91,7 @@ async fn load_key(api: Api, Input { body, .. }: Input<0, (), Bytes>) -> Result<S
     let state = api.read(Consistency::Linearizable).await?;
     keys.retain(|key| state.secrets().keys().contains(&key.id()));
     if keys.is_empty() {
-        let reason = "cannot load the key, because nothing in this cluster is sealed with it: it is corrupt, \
+        let reason = "cannot load the key, because nothing in this cluster is encrypted with it: the key is corrupt, \
                    belongs to another cluster, or is newer than the restored snapshot";
         return Err(Failure::new(Code::Conflict, reason).into());
     }

@@ -40,7 +40,8 @@ pub(crate) struct ApiListener {
     socket: Socket,
     address: ApiListen,
     auth_mode: AuthMode,
-    /// Each listener has its own budget, so that network clients cannot starve the Unix socket.
+    /// The memory budget for this listener's clients. Each listener has its own, so that network clients cannot starve
+    /// the Unix socket.
     memory: Budget,
 }
 

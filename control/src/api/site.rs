@@ -12,6 +12,7 @@ use std::sync::Arc;
 pub(super) struct Site(Option<Arc<Selector>>);
 
 impl Site {
+    /// Returns the set of nodes that a token is restricted to.
     pub(super) fn from_token(token: &Token) -> Self {
         // If the selector does not parse, fall back to the default, which grants access to no node.
         Self(token.selector.as_ref().map(|text| Arc::new(Selector::parse_trusted(text).unwrap_or_default())))

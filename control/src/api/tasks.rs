@@ -86,7 +86,7 @@ fn filter_by_status<'a>(
     let selector = selector.map(|text| super::read::parse_selector(&text, state)).transpose()?;
     let parse = |name: &str| match serde_json::from_value(name.trim().into()) {
         Ok(tasks::TaskState::Other) | Err(_) => {
-            Err(Problem::invalid(format!("state: '{name:.80}' is not a task state")))
+            Err(Problem::invalid(format!("state: '{name:.80}' is not a valid task state")))
         }
         Ok(state) => Ok(state),
     };
@@ -191,6 +191,7 @@ pub(super) fn health(task: &Task, state: TaskState) -> Option<TaskHealth> {
     })
 }
 
+/// Describes the runs of a scheduled task. Returns `None` if the task has no schedule.
 fn describe_schedule(state: &State, task: &Task) -> Option<TaskSchedule> {
     let schedule = state.schedule_of(task)?;
     let status = task.schedule_status().cloned().unwrap_or_default();

@@ -68,6 +68,7 @@ async fn set_quota(api: Api, Input { body, .. }: Input<0, (), TopicQuota>) -> Re
     Ok(TopicUsage { bytes: api.group.state().topics().usage().0, quota: body.bytes })
 }
 
+/// Commits a topic command through Raft.
 async fn commit(api: &Api, command: TopicCommand) -> Result<(), Problem> {
     api.group.propose_one(Command::Topic(command)).await?;
     Ok(())

@@ -22,6 +22,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 pub(crate) struct LargeEventCache(Mutex<(u64, Bytes)>);
 
 impl LargeEventCache {
+    /// Returns the encoded event for a key change, from the cache if that holds the same revision.
     async fn get_or_encode(&self, change: &KvRecord) -> Bytes {
         let mut cached = self.0.lock().await;
         if cached.0 != change.revision() {

@@ -56,7 +56,9 @@ pub(crate) fn mark_audited() {
 /// The audit state of this node.
 #[derive(Debug, Default)]
 pub(crate) struct Audit {
+    /// The audit records that wait to be saved and committed.
     pub(crate) queue: AuditQueue,
+    /// Rate-limits the audit records of each caller.
     pub(crate) budgets: AuditBudgets,
     /// The binary that each node was last requested to start, to avoid recording the same request twice.
     last_requested_binary: Mutex<HashMap<NodeId, Digest>>,

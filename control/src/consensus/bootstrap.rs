@@ -93,7 +93,7 @@ impl Group {
         if !options.force && !self.should_bootstrap(&own).await? {
             engine.peers.me().set_membership(Membership::Empty);
             if !members.is_empty() {
-                let message = "cannot bootstrap: a cluster already exists, and this data directory holds an unfinished bootstrap: delete the directory, then start again";
+                let message = "cannot bootstrap: a cluster already exists, and this data directory holds an unfinished bootstrap; delete the directory and restart the node";
                 return Err(GroupError::Bootstrap(Failure::new(Code::Conflict, message)));
             }
             self.spawn_loop(join::join_cluster(self.clone(), me.clone()));
@@ -112,7 +112,7 @@ impl Group {
             let waited = started.elapsed();
             match decide(engine.node, &engine.peers.probe_all(own).await) {
                 BootstrapDecision::Join(node) => {
-                    tracing::info!(other = %node, "--bootstrap is ignored: another control node belongs to a cluster, or is creating one; joining it");
+                    tracing::info!(other = %node, "--bootstrap is ignored: another control node belongs to a cluster, or is creating one; joining that cluster");
                     return Ok(false);
                 }
                 BootstrapDecision::Bootstrap => return Ok(true),
@@ -152,6 +152,7 @@ impl Group {
 mod tests {
     use super::*;
 
+    /// Returns the node id with this number.
     fn node(id: u64) -> NodeId {
         NodeId::from(id)
     }

@@ -5,7 +5,7 @@ use super::engine::{CompactionLimits, Engine};
 use std::sync::Arc;
 use tokio::time::sleep;
 
-/// Periodically compacts the log until the group stops.
+/// Periodically compacts the Raft log until the Raft group stops.
 pub(super) async fn run(engine: Arc<Engine>) {
     let compaction_loop = async {
         loop {

@@ -38,6 +38,7 @@ pub(super) struct AdvertisedCommit(Arc<AdvertisedState>);
 /// The shared state behind `AdvertisedCommit`.
 #[derive(Debug, Default)]
 struct AdvertisedState {
+    /// The highest commit index that was sent to a follower.
     index: AtomicU64,
     /// Notified when the commit index must be sent without delay.
     flush: Notify,
@@ -59,6 +60,7 @@ impl AdvertisedCommit {
         self.0.flush.notified().await;
     }
 
+    /// Returns the last commit index that was sent to followers.
     fn index(&self) -> u64 {
         self.0.index.load(Ordering::SeqCst)
     }
@@ -138,6 +140,7 @@ fn is_majority(voters: &[BTreeSet<NodeId>], confirmed_by: &ResponsiveVoters) -> 
 mod tests {
     use super::*;
 
+    /// Returns the set of node ids with these numbers.
     fn nodes(numbers: &[u64]) -> BTreeSet<NodeId> {
         numbers.iter().copied().map(NodeId::from).collect()
     }

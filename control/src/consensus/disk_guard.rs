@@ -92,6 +92,7 @@ async fn query_disks(group: &Group, nodes: &BTreeSet<NodeId>) -> Vec<(NodeId, bo
     requests.join_all().await.into_iter().flatten().collect()
 }
 
+/// Builds the `NoSpace` error that names the control nodes whose disks are nearly full.
 fn no_space_failure(group: &Group, low_on_space: &BTreeSet<NodeId>) -> Failure {
     let state = group.state();
     let name = |node: &NodeId| state.node_name(*node);

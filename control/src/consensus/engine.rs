@@ -18,13 +18,16 @@ use tokio_util::sync::CancellationToken;
 
 /// The local member of the Raft group.
 pub(super) struct Engine {
+    /// The id of this control node.
     pub(super) node: NodeId,
     pub(super) raft: Raft,
     pub(super) log: Log,
     /// Read access to the applied state.
     pub(super) view: StateView,
     pub(super) snapshots: Snapshots,
+    /// The sessions with the other control nodes.
     pub(super) peers: Peers,
+    /// Publishes the current leader and term.
     pub(super) leadership: watch::Sender<Leadership>,
     /// When the last message from the leader arrived.
     pub(super) last_leader_contact: Mutex<Instant>,
@@ -32,6 +35,7 @@ pub(super) struct Engine {
     pub(super) leader_contact_restored: Notify,
     /// Why the group failed on this node; `None` while it is running.
     pub(super) fatal_error: watch::Sender<Option<String>>,
+    /// Cancelled when this Raft member stops.
     pub(super) stop: CancellationToken,
     /// Receives snapshots, one at a time.
     pub(super) snapshot_receiver: SnapshotReceiver,
@@ -42,7 +46,9 @@ pub(super) struct Engine {
     /// When each control node last confirmed that its applied state is up to date.
     pub(super) freshness: Freshness,
     pub(super) metrics: GroupMetrics,
+    /// The thresholds for snapshots and log compaction.
     pub(super) limits: CompactionLimits,
+    /// Monitors the free space on the disk that holds the log and snapshots.
     pub(super) disk: DiskSpace,
     /// Rejects proposals on the leader while disk space is low.
     pub(super) write_gate: WriteGate,
@@ -114,7 +120,7 @@ impl Engine {
 pub(super) fn no_quorum_failure() -> Failure {
     Failure::new(
         Code::NoQuorum,
-        "the control group has no leader now: a majority of its voters must be up and reach each other; see `longshore cluster status`",
+        "the Raft group has no leader: a majority of its voters must be running and connected; see `longshore cluster status`",
     )
 }
 
@@ -138,7 +144,8 @@ pub(crate) struct CompactionLimits {
     pub(crate) purge_threshold_bytes: usize,
     /// How much of the log a purge by size retains for slightly lagging followers.
     pub(crate) trailing_bytes: usize,
-    /// Maximum size of the log that is retained for a node that is receiving a snapshot.
+    /// Maximum size of the log that is retained so that a follower can catch up after the snapshot that it is
+    /// receiving.
     pub(crate) max_held_bytes: usize,
 }
 
@@ -177,7 +184,7 @@ impl WriteGate {
             match &rejection {
                 Some(failure) if failure.code == Code::NoSpace => tracing::error!(%failure, "rejecting writes"),
                 Some(_) => tracing::warn!("this node's disk is nearly full; transferring leadership to another node"),
-                None => tracing::info!("writes are accepted again"),
+                None => tracing::info!("this control node accepts writes again"),
             }
         }
         *current = rejection;

@@ -68,8 +68,9 @@ async fn wait_for_leader_change(engine: &Engine, initial: Leadership) {
         leadership.wait_for(|current| current.leader != initial.leader || current.is_leader != initial.is_leader).await;
 }
 
+/// Builds the error, with an unknown outcome, for a request during which the leader changed.
 fn leader_changed_failure() -> Failure {
-    Failure::unknown(Code::NoQuorum, "the control group's leader was replaced while it was processing the request")
+    Failure::unknown(Code::NoQuorum, "the Raft leader changed while the request was in progress")
 }
 
 fn is_retryable(failure: &Failure) -> bool {
@@ -101,7 +102,7 @@ pub(super) async fn commit_as_leader(
         Ok(Err(failure)) => Err(failure),
         Err(_) => Err(Failure::unknown(
             Code::NoQuorum,
-            "timed out waiting for a majority of the control group's voters to confirm the write; see `longshore cluster status`",
+            "timed out waiting for a majority of the Raft voters to confirm the write; see `longshore cluster status`",
         )),
     }
 }
@@ -162,5 +163,5 @@ async fn request_read_index(engine: &Engine, leader: NodeId) -> Result<Option<u6
 }
 
 pub(super) fn not_leader_failure() -> Failure {
-    Failure::new(Code::Unavailable, "this control node is not the leader now")
+    Failure::new(Code::Unavailable, "this control node is not the leader")
 }

@@ -21,7 +21,8 @@ pub(crate) const MAX_STATE_AGE: Duration = Duration::from_secs(5);
 /// Delay between reads. It is short enough that one lost read does not matter.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The start time of the latest read that each node has applied, as far as this node knows.
+/// Tracks how up to date each control node's state is: the start time of its latest linearizable read, as far as this
+/// node knows.
 #[derive(Debug, Default)]
 pub(super) struct Freshness(Mutex<HashMap<NodeId, Instant>>);
 
@@ -38,19 +39,20 @@ impl Freshness {
         self.reads().get(&node).copied()
     }
 
+    /// Locks the map from each node to the start time of its latest linearizable read.
     fn reads(&self) -> MutexGuard<'_, HashMap<NodeId, Instant>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Engine {
-    /// Milliseconds since the start of the latest read that this node has applied.
+    /// Milliseconds since this node started its latest completed linearizable read. `None` before the first one.
     pub(super) fn read_age_ms(&self) -> Option<u64> {
         let started = self.freshness.get(self.node)?;
         Some(u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// Records the read age that another node reported.
+    /// Records how many milliseconds ago another node started its latest completed linearizable read.
     pub(super) fn record_read_age(&self, node: NodeId, age_ms: Option<u64>) {
         if let Some(started) = age_ms.and_then(|age| Instant::now().checked_sub(Duration::from_millis(age))) {
             self.freshness.record(node, started);

@@ -33,13 +33,18 @@ const PROPOSAL_BUFFER_BYTES: usize = 512;
 #[derive(Clone)]
 pub(crate) struct Group(Arc<Inner>);
 
+/// The state that all clones of a `Group` share.
 struct Inner {
     engine: Arc<Engine>,
+    /// The queue of proposals that wait to be batched and committed.
     proposals: mpsc::Sender<Submission>,
+    /// The queue of reads that wait for a read index.
     reads: mpsc::Sender<PendingRead>,
     /// One permit per byte of queued large submissions. See [`proposals::MAX_QUEUED_LARGE_BYTES`].
     large_submission_budget: Semaphore,
+    /// Tracks the background tasks that `Group::stop` waits for.
     tracker: TaskTracker,
+    /// The queue and the rate limits for audit records.
     audit: Audit,
 }
 
@@ -217,6 +222,7 @@ impl Group {
         result
     }
 
+    /// Queues `count` encoded proposals, and waits for their outcomes until the request timeout.
     async fn wait_for_outcomes(&self, count: u32, proposals: Bytes) -> Result<Vec<Outcome>, Failure> {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         // Nothing is queued without a leader, so a failure here is definitely "not done".
@@ -309,7 +315,7 @@ impl Group {
     pub(crate) async fn failed(&self) -> String {
         let mut error = self.engine().fatal_error.subscribe();
         let reason = error.wait_for(Option::is_some).await.map(|reason| reason.clone());
-        reason.ok().flatten().unwrap_or_else(|| "the control group has stopped".to_owned())
+        reason.ok().flatten().unwrap_or_else(|| "the Raft group has stopped".to_owned())
     }
 
     /// Stops the local member, waiting at most `grace_period`. In-flight proposals fail with an unknown outcome.
@@ -337,7 +343,7 @@ struct PanicGuard(Arc<Engine>);
 impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.0.fail("a background loop of the control group panicked; see standard error for the message");
+            self.0.fail("a background loop of the Raft group panicked; see standard error for the message");
         }
     }
 }
@@ -363,6 +369,7 @@ fn encode_proposals(commands: impl IntoIterator<Item = (WriteId, Command)>) -> B
     bytes.into()
 }
 
+/// Returns the outcome of a submission with one command, or an internal error if there is none.
 fn single_outcome(mut outcomes: Vec<Outcome>) -> Outcome {
     outcomes.pop().unwrap_or_else(|| Err(Failure::unknown(Code::Internal, "the leader returned no outcome")))
 }
@@ -381,9 +388,10 @@ fn check_submission_size(count: u32, proposals: &Bytes) -> Result<(), Failure> {
 }
 
 fn queue_full_failure() -> Failure {
-    Failure::new(Code::Busy, "too many requests are waiting for the control group; try again later")
+    Failure::new(Code::Busy, "too many requests are waiting for the Raft group; try again later")
 }
 
+/// Adds an item to a queue without waiting. Fails if the queue is full or closed.
 fn enqueue<T>(queue: &mpsc::Sender<T>, item: T) -> Result<(), Failure> {
     queue.try_send(item).map_err(|error| match error {
         mpsc::error::TrySendError::Full(_) => queue_full_failure(),

@@ -67,7 +67,10 @@ impl Group {
         let lag_error = (lag > MAX_LAG_ENTRIES)
             .then(|| format!("{lag} committed log entries are not applied yet; this node is catching up"));
         [
-            ("member", require(is_member, Code::Unavailable, "the leader has not added this node to the group yet")),
+            (
+                "member",
+                require(is_member, Code::Unavailable, "the leader has not added this node to the Raft group yet"),
+            ),
             ("leader", require(has_leader, Code::NoQuorum, "no leader is known; see `longshore cluster status`")),
             ("applied", fail_on(lag_error)),
             ("log", fail_on(self.storage_status().log_error())),

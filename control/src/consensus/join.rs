@@ -1,4 +1,4 @@
-//! Joins this node to the control group, and keeps its registration current.
+//! Joins this node to the Raft group, and keeps its registration current.
 //!
 //! ```text
 //! no group yet           ─▶ discover peers and send each a join request; the leader adds this node to the group
@@ -45,7 +45,7 @@ pub(super) async fn handle_join_request(group: &Group, from: NodeId, joiner: Joi
     if group.engine().peers.me().membership() == Membership::Empty {
         return Err(Failure::new(
             Code::Unavailable,
-            "the reachable control nodes belong to no cluster either; start one of them with --bootstrap",
+            "none of the reachable control nodes belongs to a cluster; start one of them with --bootstrap",
         ));
     }
     let mut changed = group.changed();
@@ -73,11 +73,12 @@ pub(super) async fn join_cluster(group: Group, me: Join) {
     tokio::select! {
         biased;
         () = engine.stop.cancelled() => (),
-        () = member => tracing::info!("this control node is a member of the cluster now"),
+        () = member => tracing::info!("this control node is now a member of the cluster"),
         () = join_loop(&group, &me) => (),
     }
 }
 
+/// Discovers other control nodes and sends them join requests, repeating until the future is dropped.
 async fn join_loop(group: &Group, me: &Join) {
     let peers = &group.engine().peers;
     let uris = peers.uris().iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
@@ -85,14 +86,14 @@ async fn join_loop(group: &Group, me: &Join) {
     tracing::info!(
         cluster,
         uris,
-        "this control node is in no cluster yet; sending join requests to the control nodes in cluster.discovery"
+        "this control node has not joined a cluster yet; sending join requests to the control nodes in cluster.discovery"
     );
     let mut last_reason = String::new();
     loop {
         let discovery_summary = peers.discover().await;
         let (reason, hint) = match request_join(group, me).await {
             Some(Ok(())) => {
-                tracing::info!(cluster, "registered; waiting for the leader's log");
+                tracing::info!(cluster, "control node registered; waiting for the leader to replicate the log");
                 sleep(REPLICATION_START_TIMEOUT).await;
                 continue;
             }
@@ -175,11 +176,13 @@ async fn rejoin_loop(group: &Group, me: &Join) {
     }
 }
 
+/// Whether this node is a voter or learner of the Raft group.
 fn is_member(group: &Group, me: &Join) -> bool {
     let status = group.status();
     status.voters.contains(&me.node) || status.learners.contains(&me.node)
 }
 
+/// Whether this node's record in the state matches its current boot id, name, addresses, release and feature level.
 fn is_registration_current(state: &State, me: &Join) -> bool {
     state.node(me.node).is_some_and(|node| {
         node.boot(Role::Control) == Some(me.boot)

@@ -25,7 +25,9 @@ use std::path::Path;
 pub(crate) struct StateMachine {
     snapshots: Snapshots,
     state: State,
+    /// The last applied entry and the members of the Raft group.
     meta: SnapshotMetadata,
+    /// The handle through which the state is published to readers.
     view: StateView,
     /// The membership after the last applied entry. Events are derived by comparing it with the next one.
     membership: MembershipView,

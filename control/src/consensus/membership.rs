@@ -17,6 +17,7 @@ use tokio::time::timeout;
 /// Timeout for one membership change, which commits one or two entries.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// openraft's result of a membership change.
 type ChangeResult = Result<ClientWriteResponse<Types>, RaftError<Types, ClientWriteError<Types>>>;
 
 impl Group {
@@ -48,7 +49,7 @@ impl Group {
             if rest.is_empty() {
                 return Err(Failure::new(
                     Code::Conflict,
-                    format!("cannot remove {node}: it is the last voter of the control group"),
+                    format!("cannot remove {node}: it is the last voter of the Raft group"),
                 ));
             }
             self.set_voters(term, rest).await?;
@@ -76,7 +77,7 @@ impl Group {
         timeout(CHANGE_TIMEOUT, committed).await.unwrap_or_else(|_| {
             Err(Failure::unknown(
                 Code::NoQuorum,
-                "timed out waiting for a majority to confirm the control group's membership change",
+                "timed out waiting for a majority to confirm the Raft group's membership change",
             ))
         })
     }
@@ -98,10 +99,7 @@ fn map_change_result(result: ChangeResult) -> Result<(), Failure> {
         Ok(_) => Ok(()),
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => Err(not_leader_failure()),
         Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_) | ClientWriteError::PreconditionFailed(_))) => {
-            Err(Failure::unknown(
-                Code::NoQuorum,
-                "the leader was replaced while it was changing the group's membership",
-            ))
+            Err(Failure::unknown(Code::NoQuorum, "the leader changed while a Raft membership change was in progress"))
         }
         Err(RaftError::APIError(error @ ClientWriteError::ChangeMembershipError(_))) => {
             Err(Failure::new(Code::Conflict, error.to_string()))

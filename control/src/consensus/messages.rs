@@ -106,7 +106,7 @@ pub(super) fn unpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
         _ => Err(Failure::new(
             Code::Unsupported,
             format!(
-                "received a Raft message whose format is not {FORMAT_VERSION}; run the same release on all control nodes"
+                "received a Raft message whose format version is not {FORMAT_VERSION}; run the same release on all control nodes"
             ),
         )),
     }

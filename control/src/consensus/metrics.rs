@@ -21,6 +21,7 @@ pub(super) struct GroupMetrics {
     leader_changes: Counter,
     /// Number of proposals that are waiting for their outcome.
     pending: Gauge,
+    /// Number of finished proposals, by outcome: `committed` or `failed`.
     proposals: Family<Label, Counter>,
     /// How often a slow reader lost unread data, by stream.
     readers_cut_off: Family<Label, Counter>,
@@ -30,7 +31,9 @@ pub(super) struct GroupMetrics {
 /// Tracks proposals that are waiting for their outcome. They count as failed if this is dropped unfinished.
 pub(super) struct PendingProposals<'a> {
     metrics: &'a GroupMetrics,
+    /// Number of proposals that this guard tracks.
     count: u32,
+    /// The `outcome` label under which the proposals are counted on drop: `committed` or `failed`.
     outcome: &'static str,
 }
 
@@ -50,6 +53,7 @@ impl GroupMetrics {
         PendingProposals { metrics: self, count, outcome: "failed" }
     }
 
+    /// Returns the counter of proposals with this outcome: `committed` or `failed`.
     fn outcome_counter(&self, outcome: &'static str) -> Counter {
         self.proposals.get_or_create_owned(&[("outcome", outcome)])
     }
@@ -96,7 +100,11 @@ impl Group {
                 "Snapshot bytes received from other control nodes",
                 &engine.snapshot_receiver.received,
             ),
-            ("longshore_owner_moves", "Worker owner changes seen by this node", &self.events().owner_moves),
+            (
+                "longshore_owner_moves",
+                "Number of times a worker moved to another control node",
+                &self.events().owner_moves,
+            ),
         ] {
             registry.register(name, help, counter.clone());
         }
@@ -128,7 +136,11 @@ impl Collector for Group {
         let has_leader = self.leadership().borrow().leader.is_some();
         let gauges = [
             ("longshore_raft_term", "Current Raft term.", Some(status.term)),
-            ("longshore_raft_has_leader", "Whether this node knows a leader with a majority.", Some(has_leader.into())),
+            (
+                "longshore_raft_has_leader",
+                "Whether this node knows of a leader with a quorum.",
+                Some(has_leader.into()),
+            ),
             ("longshore_raft_is_leader", "Whether this node is the leader.", Some(status.is_leader.into())),
             ("longshore_raft_voters", "Number of voting control nodes.", Some(status.voters.len() as u64)),
             ("longshore_raft_committed_index", "Last log index committed.", Some(status.committed.unwrap_or(0))),
@@ -142,7 +154,7 @@ impl Collector for Group {
             ),
             (
                 "longshore_raft_snapshot_age_seconds",
-                "Age of the newest snapshot.",
+                "Age of the newest snapshot in seconds.",
                 health.snapshot_age_ms.map(|age| age / 1000),
             ),
             ("longshore_disk_free_bytes", "Free bytes on the data directory's file system.", health.disk_free),

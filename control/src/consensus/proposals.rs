@@ -37,7 +37,7 @@ pub(super) const MAX_QUEUED_LARGE_BYTES: usize = 4 * 1024 * 1024;
 /// How long a batch waits for the clients of the previous batch, most of which send their next write immediately.
 const BATCH_LINGER: Duration = Duration::from_millis(1);
 
-/// Encoded proposals that go into the same entry.
+/// Encoded proposals from one caller, which are committed together in one log entry.
 pub(super) struct Submission {
     /// Number of proposals.
     pub(super) count: u32,
@@ -45,6 +45,7 @@ pub(super) struct Submission {
     pub(super) proposals: Bytes,
     /// When the sender stops waiting.
     pub(super) deadline: Instant,
+    /// Receives the outcomes of the proposals.
     pub(super) reply: oneshot::Sender<SubmissionResult>,
 }
 
@@ -169,6 +170,7 @@ mod tests {
         (sender, Batcher { queue, overflow: None, expected: 0 })
     }
 
+    /// Queues a submission of `count` proposals with a total size of `bytes`.
     fn send(sender: &mpsc::Sender<Submission>, count: u32, bytes: usize) {
         let reply = oneshot::channel().0;
         let proposals = Bytes::from(vec![0; bytes]);
@@ -176,6 +178,7 @@ mod tests {
         sender.try_send(submission).unwrap();
     }
 
+    /// Returns the number of proposals in each submission of a batch.
     fn counts(batch: Option<Vec<Submission>>) -> Vec<u32> {
         batch.unwrap().iter().map(|submission| submission.count).collect()
     }

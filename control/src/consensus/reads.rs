@@ -18,6 +18,7 @@ pub(super) const QUEUE_CAPACITY: usize = 8192;
 pub(super) struct PendingRead {
     /// When the reader stops waiting.
     pub(super) deadline: Instant,
+    /// Receives the read index, or the failure to obtain one.
     pub(super) reply: oneshot::Sender<Result<Option<u64>, Failure>>,
 }
 

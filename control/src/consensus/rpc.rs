@@ -59,6 +59,7 @@ impl SessionHandler for Group {
     }
 }
 
+/// Builds the error for a Raft request of a kind that this release does not know.
 fn unknown_class(class: &str) -> Failure {
     Failure::new(Code::Unsupported, format!("unknown Raft request class '{class}'; the peer may run a newer release"))
 }
@@ -68,6 +69,7 @@ fn internal_failure(error: impl fmt::Display) -> Failure {
 }
 
 impl Group {
+    /// Dispatches a Raft request from another control node by its kind (`class`), and returns the encoded response.
     async fn handle_request(&self, from: NodeId, class: &str, body: &[u8]) -> Result<Vec<u8>, Failure> {
         match class {
             class::RAFT_APPEND => self.handle_append(messages::unpack(body)?).await,

@@ -81,6 +81,7 @@ async fn with_timeout<T>(limit: Duration, work: impl Future<Output = io::Result<
     timeout(limit, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
+/// Returns the chunk's length as a `u64`.
 fn len_u64(chunk: &[u8]) -> u64 {
     u64::try_from(chunk.len()).unwrap_or(u64::MAX)
 }
@@ -90,6 +91,7 @@ fn len_u64(chunk: &[u8]) -> u64 {
 pub(super) struct SnapshotReceiver {
     /// Cancels the transfer in progress.
     cancel_current: Mutex<CancellationToken>,
+    /// Held for the duration of a transfer, so that only one runs at a time.
     transfer_lock: AsyncMutex<()>,
     /// Snapshot bytes received since this node started.
     pub(super) received: Counter,
@@ -97,7 +99,9 @@ pub(super) struct SnapshotReceiver {
 
 /// The exclusive permit to receive a snapshot. The next transfer cancels it.
 pub(super) struct ReceivePermit<'a> {
+    /// The metric that counts received snapshot bytes.
     received: &'a Counter,
+    /// Cancelled when a newer transfer starts.
     cancelled: CancellationToken,
     _guard: MutexGuard<'a, ()>,
 }
@@ -151,7 +155,7 @@ impl ReceivePermit<'_> {
         tokio::select! {
             received = receiving => received,
             () = self.cancelled.cancelled() => {
-                Err(Failure::new(Code::Unavailable, "superseded by a newer snapshot transfer"))
+                Err(Failure::new(Code::Unavailable, "snapshot transfer was superseded by a newer one"))
             }
         }
     }
@@ -177,7 +181,7 @@ impl ReceivePermit<'_> {
             if expected != actual {
                 return Err(corrupt_failure(
                     part,
-                    format!("a chunk's checksum is {actual:08x} instead of {expected:08x}"),
+                    format!("chunk checksum mismatch: got {actual:08x}, expected {expected:08x}"),
                 ));
             }
             self.store_chunk(part, &chunk)?;
@@ -193,6 +197,7 @@ impl ReceivePermit<'_> {
 
 /// A snapshot that another node has offered to send.
 pub(super) struct IncomingSnapshot {
+    /// Identifies the partial file from which an interrupted transfer resumes.
     pub(super) id: PartialSnapshotId,
     pub(super) header: SnapshotHeader,
 }

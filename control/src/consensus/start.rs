@@ -38,7 +38,7 @@ const EMPTY_GROUP_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct GroupOptions {
     /// Directory of the log and snapshots, for the exclusive use of this process.
     pub(crate) dir: PathBuf,
-    /// The record with which this node registers.
+    /// The registration of this node: its id, name, addresses, release and feature level.
     pub(crate) me: Join,
     /// Name of the cluster.
     pub(crate) cluster: String,
@@ -50,6 +50,7 @@ pub(crate) struct GroupOptions {
     pub(crate) election: (Duration, Duration),
     /// Sessions to the other control nodes.
     pub(crate) peers: Peers,
+    /// The thresholds for snapshots and log compaction.
     pub(crate) limits: CompactionLimits,
     /// Monitors the disk that holds the log and snapshots.
     pub(crate) disk: DiskSpace,
@@ -99,11 +100,11 @@ pub enum GroupError {
     NoCluster,
     /// There may be a cluster already.
     #[error(
-        "cannot bootstrap a new cluster, because there may be one already: {0}. Make that address reachable, then start again: if a cluster is there, this node joins it. Only if you are sure that no other control node has data of this cluster, start once with --bootstrap=force"
+        "cannot bootstrap a new cluster, because there may be one already: {0}. Make that address reachable and restart; this node then joins any existing cluster. If you are sure that no other control node has this cluster's data, start once with --bootstrap=force"
     )]
     MayExist(String),
     /// The new cluster could not be created.
-    #[error("the new cluster could not be created: {0}")]
+    #[error("failed to create the new cluster: {0}")]
     Bootstrap(Failure),
 }
 

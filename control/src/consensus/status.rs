@@ -13,6 +13,7 @@ use std::time::Duration;
 pub(crate) struct Leadership {
     /// `None` while there is no leader, or the leader has lost its majority.
     pub(crate) leader: Option<NodeId>,
+    /// The current Raft term.
     pub(crate) term: u64,
     /// Whether this node is the leader.
     pub(crate) is_leader: bool,
@@ -21,7 +22,7 @@ pub(crate) struct Leadership {
 /// The Raft status of the group, as seen by this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct GroupStatus {
-    /// This node.
+    /// The id of this control node.
     pub(crate) node: NodeId,
     /// The leader, if one is known.
     pub(crate) leader: Option<NodeId>,
@@ -51,6 +52,7 @@ pub(crate) struct GroupStatus {
     pub(crate) lag: BTreeMap<NodeId, Option<u64>>,
 }
 
+/// Returns the log index of an optional log id.
 fn index(id: Option<&LogId>) -> Option<u64> {
     id.map(|id| id.index)
 }

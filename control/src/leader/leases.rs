@@ -25,6 +25,7 @@ pub(super) async fn run(mut leader: LeaderContext) {
     }
 }
 
+/// Commits the revocation of the leases that were not renewed in time.
 async fn revoke_expired(LeaderContext { group, .. }: &LeaderContext, tenure: Tenure, timers: &mut LeaseTimers) {
     let state = group.state();
     let mut expired = timers.expired(state.leases().map(|(lease, _)| lease), Instant::now());
@@ -33,7 +34,7 @@ async fn revoke_expired(LeaderContext { group, .. }: &LeaderContext, tenure: Ten
     if expired.is_empty() {
         return;
     }
-    tracing::info!(leases = expired.len(), "leases expired: not renewed in time");
+    tracing::info!(leases = expired.len(), "key leases expired because they were not renewed in time");
     let revoke = |lease: Lease| Command::RevokeLease { lease: lease.id, renewals: Some(lease.renewals) };
     // A rejected command means that the lease was renewed in the meantime, or is already gone.
     if let Err(failure) = tenure.propose(group, expired.into_iter().map(revoke).collect()).await {

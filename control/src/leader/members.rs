@@ -35,18 +35,18 @@ async fn reconcile(LeaderContext { group, peers, timers, .. }: &LeaderContext, t
     let Some(change) = next_change(&state, &group.status(), presence, timers.voter_grace) else { return };
     match &change {
         MembershipChange::AddLearner(node) => {
-            tracing::info!(node = state.node_name(*node), "adding a control node to the group")
+            tracing::info!(node = state.node_name(*node), "adding a control node to the Raft group")
         }
         MembershipChange::SetVoters(voters) => {
             let voters = voters.iter().map(|voter| state.node_name(*voter)).collect::<Vec<_>>().join(", ");
-            tracing::info!(voters, "changing the voters of the group");
+            tracing::info!(voters, "changing the voters of the Raft group");
         }
         MembershipChange::Remove(node) => {
-            tracing::info!(node = state.node_name(*node), "removing a control node from the group")
+            tracing::info!(node = state.node_name(*node), "removing a control node from the Raft group")
         }
     }
     if let Err(failure) = apply_change(group, tenure.term, change).await {
-        tracing::warn!(%failure, "failed to change the control group's membership; retrying");
+        tracing::warn!(%failure, "failed to change the Raft group's membership; retrying");
     }
 }
 
@@ -133,12 +133,15 @@ mod tests {
     use longshore_state::{Command, ControlNode, Proposal};
     use longshore_wire::{ClusterId, RequestId};
 
+    /// How long a voter may be unreachable in these tests before it is replaced.
     const GRACE: Duration = Duration::from_secs(10);
 
+    /// Returns the node id with this number.
     fn id(number: u128) -> NodeId {
         NodeId::from_u128(number)
     }
 
+    /// Builds a cluster state with the registered control nodes 1 to `controls`.
     fn cluster(controls: u128) -> State {
         let register = |number| {
             Command::RegisterControl(ControlNode {
@@ -167,6 +170,7 @@ mod tests {
         state
     }
 
+    /// Builds the status of a Raft group with these voters and learners, led by node 1.
     fn status(voters: &[u128], learners: &[u128]) -> GroupStatus {
         let ids = |numbers: &[u128]| numbers.iter().map(|number| id(*number)).collect::<BTreeSet<_>>();
         GroupStatus {
@@ -187,15 +191,18 @@ mod tests {
         }
     }
 
+    /// Builds the proposal that removes the node with this number.
     fn removal(number: u128) -> Proposal {
         let command = Command::RemoveNode { node: id(number) };
         Proposal { request_id: RequestId::from_u128(1000 + number), since: 0, now_ms: 0, command }
     }
 
+    /// Builds the expected change that makes these nodes the voters.
     fn voters(numbers: &[u128]) -> Option<MembershipChange> {
         Some(MembershipChange::SetVoters(numbers.iter().map(|number| id(*number)).collect()))
     }
 
+    /// Reports every node as connected.
     const fn connected(_: NodeId) -> Presence {
         Presence::Connected
     }

@@ -18,8 +18,10 @@ use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The probation period after the first failure. It doubles with each further failure.
+/// How long a control node must stay healthy after its first failure before it gets workers again. The period doubles
+/// with each further failure.
 const INITIAL_PROBATION: Duration = Duration::from_secs(5);
+/// The longest time that a failed control node must stay healthy before it gets workers again.
 const MAX_PROBATION: Duration = Duration::from_secs(300);
 /// If a node has not failed for this long, its next failure counts as the first.
 const PROBATION_RESET_TIME: Duration = Duration::from_secs(900);
@@ -78,6 +80,7 @@ async fn reconcile(
 /// The connection state and progress of a control node, as observed by the leader.
 #[derive(Debug, Clone, Copy)]
 struct Observation {
+    /// Whether the leader has a session with the node.
     presence: Presence,
     /// Whether the node has announced that it is shutting down.
     is_leaving: bool,
@@ -89,6 +92,7 @@ struct Observation {
 /// The time inputs of one reconciliation pass.
 #[derive(Debug, Clone, Copy)]
 struct Timing {
+    /// When this node's current period of leadership started.
     leader_since: Instant,
     now: Instant,
     /// How long a node may be disconnected before it counts as down.
@@ -98,12 +102,13 @@ struct Timing {
 /// Tracks whether a control node is eligible to own workers.
 #[derive(Debug)]
 struct Eligibility {
+    /// Whether the node may currently own workers.
     is_eligible: bool,
-    /// The start of the current period in which the node has applied reads without a gap.
+    /// The start of the current period in which the node has kept its state up to date without a gap.
     steady_since: Instant,
-    /// The end of that period: the node's latest applied read.
+    /// The end of the period that starts at `steady_since`: the time of the node's latest linearizable read.
     steady_until: Instant,
-    /// The period must be longer than this before the node gets workers.
+    /// How long the node must keep its state up to date without a gap before it gets workers.
     probation: Duration,
     last_failure_at: Option<Instant>,
 }
@@ -178,8 +183,10 @@ mod tests {
     use std::collections::BTreeSet;
 
     const MILLISECOND: Duration = Duration::from_millis(1);
+    /// The step by which the simulated clock advances: one reconciliation pass.
     const TICK: Duration = super::super::RECONCILE_INTERVAL;
 
+    /// Returns the node id with this number.
     fn id(number: u128) -> NodeId {
         NodeId::from_u128(number)
     }
@@ -187,17 +194,19 @@ mod tests {
     /// A leader with its state and a simulated clock.
     struct Simulation {
         state: State,
+        /// The leader's record of whether each control node may own workers.
         nodes: HashMap<NodeId, Eligibility>,
         timing: Timing,
         /// Since when each node has had no session. Such a node applies nothing either.
         disconnected: HashMap<NodeId, Instant>,
         /// Since when each node has applied nothing although it has a session.
         stalled: HashMap<NodeId, Instant>,
+        /// The nodes that have announced that they are shutting down.
         leaving: BTreeSet<NodeId>,
     }
 
     impl Simulation {
-        /// Node 1 leads; nodes 2 and 3 follow.
+        /// Creates a simulation of three control nodes, of which node 1 is the leader.
         fn start() -> Self {
             let started = Instant::now() + Duration::from_secs(3600);
             let mut sim = Self {
@@ -223,6 +232,7 @@ mod tests {
             sim
         }
 
+        /// Applies a command to the simulated state, and panics if it is rejected.
         fn apply(&mut self, command: Command) {
             let index = self.state.applied() + 1;
             let request_id = RequestId::from_u128(u128::from(index));

@@ -69,11 +69,15 @@ pub(super) async fn run(mut leader: LeaderContext, dial: DialOptions, keys: Secr
 /// Delivers to one webhook during one Raft term.
 struct WebhookSender {
     group: Group,
+    /// The period of leadership in which this sender commits its progress.
     tenure: Tenure,
+    /// The options for connecting to the webhook's receiver.
     dial: DialOptions,
+    /// The keys that decrypt the stored webhook.
     keys: SecretKeys,
-    /// A local copy. Its `delivery` is ahead of the replicated state until it is committed.
+    /// A local copy of the webhook, whose `delivery` is ahead of the replicated state until it is committed.
     webhook: Webhook,
+    /// Decides when the next message may be sent.
     pacer: Pacer,
     /// The current batch size limit. It is halved when the receiver rejects a message as too large.
     max_bytes: usize,

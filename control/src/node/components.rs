@@ -52,6 +52,7 @@ pub(super) struct Sockets {
     pub(super) bound_addresses: Vec<(Transport, SocketAddr)>,
     /// The addresses that this node advertises.
     pub(super) advertised_addresses: Vec<ClusterUri>,
+    /// The listeners of the HTTP API.
     pub(super) api: Vec<ApiListener>,
     /// The certificate, if there is one. All TLS listeners share it.
     pub(super) tls: Option<ServerTls>,
@@ -110,9 +111,11 @@ pub(super) struct CoreComponents {
     pub(super) dir: PathBuf,
     /// The record with which this node registers in the cluster.
     pub(super) registration: Join,
+    /// The identity and credentials that this node presents in handshakes.
     pub(super) identity: Identity,
     /// The name of the cluster.
     pub(super) cluster: String,
+    /// The maximum number of worker and client sessions.
     pub(super) max_sessions: usize,
     pub(super) timers: Timers,
     /// The schedule for periodic snapshots.
@@ -121,14 +124,20 @@ pub(super) struct CoreComponents {
     pub(super) upgrades: Upgrader,
     /// The app archives stored on this node.
     pub(super) blobs: Blobs,
+    /// The sessions with other control nodes.
     pub(super) peers: Peers,
+    /// This node's handle to the Raft group.
     pub(super) group: Group,
+    /// Monitors the free space in the data directory.
     pub(super) disk: DiskSpace,
     pub(super) lifecycle: Lifecycle,
     /// The verifier of this node's own secret, which authenticates other control nodes until this node has joined.
     pub(super) own_verifier: Option<Arc<Verifier>>,
+    /// Resolves cluster URIs to the addresses of nodes.
     pub(super) discovery: Discovery,
+    /// The options for outgoing connections.
     pub(super) dial: DialOptions,
+    /// The options for creating a new cluster. `None` without `--bootstrap`.
     pub(super) bootstrap: Option<Bootstrap>,
 }
 
@@ -138,15 +147,23 @@ struct DependentComponents {
     replication: Arc<Replication>,
     /// Uploaded files that are cached on this node for workers to download.
     files: Files,
+    /// The encryption keys for app secrets that this node holds.
     secret_keys: SecretKeys,
+    /// Upgrades the binaries of control nodes.
     control_upgrader: ControlUpgrader,
     /// The proxies that manage the workers that this node owns.
     proxies: Proxies,
+    /// Routes requests and streams to a worker through the control node that owns it.
     router: WorkerRouter,
+    /// Sends requests to workers.
     requests: WorkerRequests,
+    /// Serves reads and writes of the key-value store.
     kv: Kv,
+    /// Serves appends to topics and reads of their records.
     topics: Topics,
+    /// Tracks this node's open sessions and enforces their limit.
     live_sessions: LiveSessions,
+    /// Reports which credentials are in use, and rotates and revokes them.
     credential_usage: CredentialUsage,
 }
 
@@ -350,7 +367,7 @@ impl CoreComponents {
         lifecycle.spawn("archive loop", Arc::clone(&dependents.replication).run());
         lifecycle.spawn("file loop", dependents.files.clone().run());
         lifecycle.spawn("secret key loop", dependents.secret_keys.clone().run());
-        lifecycle.spawn("control group", watch_group(self.group.clone(), lifecycle.clone()));
+        lifecycle.spawn("Raft group", watch_group(self.group.clone(), lifecycle.clone()));
         lifecycle
             .spawn("ownership loop", workers::wake_proxies_on_change(self.group.clone(), dependents.proxies.clone()));
         let registration_loop = consensus::maintain_registration(self.group.clone(), self.registration.clone());
@@ -385,5 +402,5 @@ fn serve_api(lifecycle: &Lifecycle, listeners: Vec<ApiListener>, context: api::C
 /// Fails the node when the Raft group stops unexpectedly.
 async fn watch_group(group: Group, lifecycle: Lifecycle) {
     let cause = group.failed().await;
-    lifecycle.fail("control group", cause);
+    lifecycle.fail("Raft group", cause);
 }

@@ -41,7 +41,7 @@ async fn leave(handover: &WorkerHandover) -> Result<(), Failure> {
         return Ok(());
     }
     if status.voters.len() == 1 && status.voters.contains(me) {
-        let reason = "cannot leave the cluster: this node is the only voter of the control group; stop it instead, or \
+        let reason = "cannot leave the cluster: this node is the only voter of the Raft group; stop it instead, or \
                    first add other voters (`longshore cluster voters 3`)";
         return Err(Failure::new(Code::Conflict, reason));
     }
@@ -52,16 +52,18 @@ async fn leave(handover: &WorkerHandover) -> Result<(), Failure> {
     handover.run(LEAVE_TIMEOUT / 3).await;
     group.transfer_leadership(LEAVE_TIMEOUT / 4).await;
     if group.status().is_leader {
-        let reason = "cannot leave the cluster: this node is the leader of the control group, and no other voter took \
+        let reason = "cannot leave the cluster: this node is the leader of the Raft group, and no other voter took \
                    over; try again when `longshore cluster status` shows a voter without lag";
         return Err(Failure::new(Code::Unavailable, reason));
     }
     match group.propose_one(Command::RemoveNode { node: *me }).await {
         Err(failure) if failure.code != Code::NotFound => return Err(failure),
-        _ => tracing::info!(node = %me, "this node has left the cluster; its short id is free"),
+        _ => tracing::info!(node = %me, "this node has left the cluster; its short id can be reused"),
     }
     if !group.wait_until_not_voter(LEAVE_TIMEOUT).await {
-        tracing::warn!("this node has not been demoted yet; the other nodes will count it as a failed voter");
+        tracing::warn!(
+            "this node is still a Raft voter after leaving; the other nodes will count it as a failed voter"
+        );
     }
     Ok(())
 }

@@ -25,6 +25,7 @@ const FILES: &[(&str, &str)] = embed! {
     "views/topics.js"
 };
 
+/// Builds the router that serves the dashboard's static files.
 pub(in crate::api) fn router() -> Router {
     let redirect_to_index = || get(async || Redirect::temporary("/ui/"));
     let mut router = Router::new().route("/", redirect_to_index()).route("/ui", redirect_to_index());

@@ -25,14 +25,17 @@ pub(super) struct Grant {
 
 /// The sign-in links that this node has issued and that have not been used yet.
 pub(super) struct SignInLinks {
+    /// The end of this node's id, with which every code that it issues starts.
     issuer_prefix: String,
-    /// Oldest first.
+    /// The links that have not been used yet, oldest first.
     unused: Mutex<Vec<UnusedLink>>,
 }
 
+/// A sign-in link that has been issued and not redeemed yet.
 struct UnusedLink {
     /// The hash of the sign-in code.
     digest: Digest,
+    /// When the link expires, in Unix milliseconds.
     expires_ms: u64,
     grant: Grant,
 }
@@ -61,7 +64,7 @@ impl SignInLinks {
     /// Consumes a code and returns its grant.
     pub(super) fn redeem(&self, code: &str, now_ms: u64) -> Result<Grant, Failure> {
         if !code.starts_with(&self.issuer_prefix) {
-            let reason = "this link is from another control node; open it at that node's address";
+            let reason = "this sign-in link was issued by another control node; open it at that node's address";
             return Err(Failure::new(Code::Unavailable, reason));
         }
         let digest = hash_token(code);
@@ -76,6 +79,7 @@ impl SignInLinks {
 mod tests {
     use super::*;
 
+    /// Builds a read-write grant for `caller`, without a parent token.
     fn grant(caller: &str) -> Grant {
         Grant { caller: caller.to_owned(), parent: None, read_only: false }
     }

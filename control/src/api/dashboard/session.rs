@@ -17,6 +17,7 @@ pub(in crate::api) struct Session {
     /// The hash of the token whose permissions the session inherits. `None` if it was created on the Unix socket.
     pub(super) parent: Option<Digest>,
     pub(in crate::api) read_only: bool,
+    /// When the session expires, in Unix milliseconds.
     pub(in crate::api) expires_ms: u64,
 }
 
@@ -47,6 +48,7 @@ impl Session {
     }
 }
 
+/// Builds an `Unauthenticated` error. `reason` completes the message "this dashboard session …".
 fn invalid_session(reason: &str) -> Failure {
     Failure::new(Code::Unauthenticated, format!("this dashboard session {reason}"))
 }

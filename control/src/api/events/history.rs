@@ -68,7 +68,7 @@ pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<R
     Ok(Reply::stream(StreamBuilder::lines(api.lifecycle.stop_token()).keep_alive(" ").follow(feed, after)))
 }
 
-/// A feed over the event history.
+/// The source of a streaming response that reads the cluster's event history.
 struct HistoryFeed {
     group: Group,
     /// Signals each time this node applies log entries.
@@ -78,6 +78,7 @@ struct HistoryFeed {
     complete_after: u64,
     /// The id of the last event to send, or `u64::MAX` to follow new events.
     until: u64,
+    /// Counts this reader against the limit on concurrent event readers.
     _permit: OwnedSemaphorePermit,
 }
 
@@ -87,7 +88,9 @@ struct Filter {
     since: Option<String>,
     /// Patterns for the event kind. An empty list matches all kinds.
     kinds: Vec<String>,
+    /// If set, only events about nodes that match this selector are sent.
     selector: Option<Selector>,
+    /// The nodes that the caller's token is restricted to.
     site: Site,
 }
 

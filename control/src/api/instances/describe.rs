@@ -87,6 +87,7 @@ pub(super) fn redact_for_site(site: &Site, full: api::Instance) -> api::Instance
     }
 }
 
+/// Converts the reason why a task has no worker to the API's type.
 const fn pending_reason(cause: UnplacedCause) -> api::PendingReason {
     match cause {
         UnplacedCause::Placing => api::PendingReason::Placing,

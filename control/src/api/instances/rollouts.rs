@@ -18,7 +18,7 @@ pub(super) async fn upgrade(api: Api, input: Input<1, (), StartRollout>) -> Resu
 /// Starts a rollback. By default it uses the batch size of the last rollout.
 pub(super) async fn rollback(api: Api, input: Input<1, (), StartRollout>) -> Result<Instance, Problem> {
     if input.body.auto_rollback == Some(true) {
-        return Err(Problem::invalid("a rollback cannot be rolled back automatically"));
+        return Err(Problem::invalid("auto_rollback: a rollback cannot be rolled back automatically"));
     }
     start_rollout(&api, &input.path[0], input.body, UpgradeTarget::Previous).await
 }

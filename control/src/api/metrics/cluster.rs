@@ -12,7 +12,7 @@ use std::fmt;
 /// The label for a flow instance. Prometheus reserves `instance` for the scrape target.
 const INSTANCE_LABEL: &str = "flow_instance";
 
-/// Every state gets a series, even if its count is 0.
+/// All task states. Each gets a metric series, even if its count is 0.
 const TASK_STATES: [TaskState; 12] = [
     TaskState::Pending,
     TaskState::Fetching,
@@ -45,6 +45,7 @@ pub(super) fn write(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: 
     write_topics(encoder, state)
 }
 
+/// Writes the metric that shows whether each worker is connected.
 fn write_workers(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result {
     let up = state.workers().map(|worker| {
         let is_up = !worker.is_disconnected() && state.node_state(worker) != NodeState::Connecting;
@@ -66,7 +67,7 @@ fn write_tasks(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) 
     });
     write_family(
         encoder,
-        ("longshore_tasks_unplaced", "Tasks or partitions without a worker."),
+        ("longshore_tasks_unplaced", "Number of tasks or partitions that are not assigned to a worker."),
         [INSTANCE_LABEL],
         unplaced,
     )?;
@@ -76,9 +77,15 @@ fn write_tasks(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) 
         let reports = state.tasks_of_instance(&instance.name).filter_map(|task| task.current_status());
         ([instance.name.clone()], reports.map(|report| u64::from(report.restarts)).sum::<u64>())
     });
-    write_family(encoder, ("longshore_task_restarts", "Restarts of the current tasks."), [INSTANCE_LABEL], restarts)
+    write_family(
+        encoder,
+        ("longshore_task_restarts", "Total restarts of the instance's tasks."),
+        [INSTANCE_LABEL],
+        restarts,
+    )
 }
 
+/// Writes the metrics of the tasks' health checks.
 fn write_health(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
     let mut unhealthy = Vec::new();
     let mut failures = Vec::new();
@@ -91,12 +98,13 @@ fn write_health(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64)
         unhealthy.push(([instance.name.clone()], count as u64));
         failures.push(([instance.name.clone()], sum));
     }
-    let help = "Tasks that fail their health check.";
+    let help = "Number of tasks whose health check is failing.";
     write_family(encoder, ("longshore_tasks_unhealthy", help), [INSTANCE_LABEL], unhealthy.into_iter())?;
     let help = "Number of times that the current tasks have become unhealthy.";
     write_family(encoder, ("longshore_task_health_failures", help), [INSTANCE_LABEL], failures.into_iter())
 }
 
+/// Writes the counts of finished and failed runs of scheduled tasks.
 fn write_schedules(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result {
     let sums = |count: fn(&ScheduleStatus) -> u64| {
         state.instances().filter_map(move |instance| {

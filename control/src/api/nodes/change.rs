@@ -128,6 +128,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
+    /// Parses the `labels` field of a node update. Returns the labels to set, as text, and the names to remove.
     fn labels(labels: Value) -> Result<(String, Vec<String>), String> {
         let change: NodeUpdate = serde_json::from_value(json!({"labels": labels})).unwrap();
         parse_labels(&change).map(|(set, removed)| (set.to_string(), removed)).map_err(|problem| format!("{problem:?}"))

@@ -67,7 +67,7 @@ impl Context {
             roles: roles.into_iter().flatten().collect(),
             state: api_state,
             wanted: node.is_worker().then_some(desired_state(node.desired_state)),
-            reason: is_secret_invalid.then(|| "its secret is no longer valid".to_owned()),
+            reason: is_secret_invalid.then(|| "the node's secret is no longer valid".to_owned()),
             last_seen,
             alive: node.is_control().then_some(node.alive),
             labels: node.labels.merged(&node.set_labels, &[]).to_string(),
@@ -113,6 +113,7 @@ pub(super) fn machine(summary: &NodeSummary) -> MachineSummary {
     }
 }
 
+/// Converts a worker's desired state to the API's type.
 const fn desired_state(state: DesiredNodeState) -> nodes::WantedState {
     match state {
         DesiredNodeState::Ready => nodes::WantedState::Ready,

@@ -29,6 +29,7 @@ const MAX_CONCURRENT_COMMITS: usize = 16;
 /// removals.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Lists the apps' data directories on the selected workers.
 pub(super) async fn list(api: Api, input: Input<0, DataQuery>) -> LinesResponse<DataLine> {
     let CallerName(caller) = input.extension();
     let site = input.extension::<Site>();
@@ -39,10 +40,12 @@ pub(super) async fn list(api: Api, input: Input<0, DataQuery>) -> LinesResponse<
     send_to_workers(&api, targets, fan_out_request(&DataRequest::List, caller, timeout), DataRequest::List)
 }
 
+/// Removes the selected app data directories on workers.
 pub(super) async fn remove(api: Api, input: Input<0, (), DataSelection>) -> LinesResponse<DataLine> {
     send_data_change(api, input, |filter, _| DataRequest::Remove(filter)).await
 }
 
+/// Restores the selected app data directories that were set aside on workers.
 pub(super) async fn restore(api: Api, input: Input<0, (), DataSelection>) -> LinesResponse<DataLine> {
     send_data_change(api, input, |filter, revision| DataRequest::Restore { filter, revision }).await
 }
@@ -118,6 +121,7 @@ fn send_to_workers(
     Ok(stream_lines(api, count, lines.buffer_unordered(MAX_CONCURRENT_COMMITS)))
 }
 
+/// Converts a worker's copy of an app's data to the API's type.
 fn describe(state: &State, copy: DataCopy) -> DataFolder {
     let DataCopy { app, instance, policy, size, last_used, in_use, copy, path, removal } = copy;
     let expires = removal.and_then(|revision| state.data_expiry(&app, revision, now_ms()));
@@ -145,7 +149,7 @@ async fn record_locations(
     for command in commands {
         api.group.propose_one(command).await.map_err(|failure| {
             let reason =
-                format!("the worker changed its data, but recording the change failed: {failure}; repeat the command");
+                format!("the app data was changed on the worker, but committing the change failed: {failure}; repeat the command");
             Failure::unknown(failure.code, reason)
         })?;
     }

@@ -124,6 +124,7 @@ mod tests {
         parts.flat_map(|part| output_lines(&part, Some("w1"), &mut finished)).map(|line| json!(line)).collect()
     }
 
+    /// Encodes exec outputs as a worker would send them.
     fn bytes(outputs: &[ExecOutput]) -> Bytes {
         outputs.iter().flat_map(encode).collect::<Vec<u8>>().into()
     }

@@ -43,6 +43,7 @@ pub(super) fn failed(node: NodeResult, failure: &Failure) -> NodeResult {
     NodeResult { outcome: Some(convert::outcome(failure.outcome)), error: Some(node_error(failure)), ..node }
 }
 
+/// Converts a failure to the API's per-node error.
 pub(super) fn node_error(failure: &Failure) -> NodeError {
     NodeError { code: convert::code(failure.code), detail: failure.message.clone(), outcome: None }
 }

@@ -25,7 +25,9 @@ pub(super) fn parse_timeout(requested: Option<Timeout>) -> Result<Duration, Prob
 
 /// The workers that a request addresses, as the client specified them.
 pub(super) struct Targets<'a> {
+    /// A label selector for the workers. Mutually exclusive with `nodes`.
     pub(super) selector: Option<String>,
+    /// The names or ids of the workers.
     pub(super) nodes: Vec<String>,
     /// If there is neither a selector nor a node list, the request goes to this task's worker.
     pub(super) task: Option<&'a TaskId>,
@@ -66,6 +68,7 @@ impl Targets<'_> {
     }
 }
 
+/// Finds a node by name or id. Fails if it is not a worker.
 pub(in crate::api) fn find_worker<'a>(state: &'a State, node: &str) -> Result<&'a Node, Problem> {
     let worker = state.find_node(node)?;
     if !worker.is_worker() {

@@ -6,11 +6,13 @@ use longshore_wire::NodeId;
 use openraft::EntryPayload;
 use openraft::impls::leader_id_adv::LeaderId;
 
+/// Converts an openraft log id to the stored log position.
 pub(in crate::consensus) fn to_position(id: &LogId) -> Position {
     let leader = id.committed_leader_id();
     Position { term: leader.term, leader: leader.node_id, index: id.index }
 }
 
+/// Converts a stored log position to an openraft log id.
 pub(in crate::consensus) fn to_log_id(position: Position) -> LogId {
     LogId::new(leader_id(position.term, position.leader), position.index)
 }

@@ -15,6 +15,7 @@ use tokio::time::sleep;
 /// How long an append request without entries is delayed in case one with entries follows.
 pub(in crate::consensus) const COMMIT_LINGER: Duration = Duration::from_millis(1);
 
+/// openraft's `AppendEntries` request.
 type Request = AppendEntriesRequest<Types>;
 
 /// Drops empty append requests that the next request supersedes. The next one has a later commit index, and its
@@ -74,10 +75,12 @@ mod tests {
     use longshore_wire::NodeId;
     use tokio::sync::mpsc;
 
+    /// Returns the log position with this index, in term 1.
     fn position(index: u64) -> Position {
         Position { term: 1, leader: NodeId::from(1), index }
     }
 
+    /// Builds an append request with blank entries at these indexes, and with this commit index.
     fn message(entries: &[u64], committed: u64) -> Request {
         let entry = |index: &u64| convert::to_raft_entry(Entry { position: position(*index), payload: Payload::Blank });
         Request {
@@ -88,11 +91,13 @@ mod tests {
         }
     }
 
+    /// Creates a channel of append requests, with its receiver as a stream.
     fn messages() -> (mpsc::Sender<Request>, impl Stream<Item = Request> + Unpin + Send + 'static) {
         let (sender, receiver) = mpsc::channel(8);
         (sender, Box::pin(stream::unfold(receiver, |mut receiver| async { Some((receiver.recv().await?, receiver)) })))
     }
 
+    /// Returns the number of entries and the commit index of an append request.
     fn entry_count_and_commit(request: Option<Request>) -> (usize, u64) {
         let request = request.expect("a message");
         (request.entries.len(), request.leader_commit.expect("a commit").index)

@@ -13,7 +13,7 @@ use std::ops::{Bound, RangeBounds};
 /// alone.
 const MAX_APPEND_BYTES: usize = 1024 * 1024;
 
-/// openraft's view of the log.
+/// Adapts this node's Raft log to openraft's storage traits.
 #[derive(Debug, Clone)]
 pub(in crate::consensus) struct LogStore(pub(in crate::consensus) Log);
 

@@ -23,11 +23,13 @@ pub(crate) struct MachineStore {
     pub(in crate::consensus) machine: StateMachine,
     /// The snapshot that is retained while it is being sent to a follower.
     pub(in crate::consensus) held_snapshot: HeldSnapshot,
+    /// Monitors the free space on the disk that holds the snapshots.
     pub(in crate::consensus) disk: DiskSpace,
 }
 
 /// Writes one snapshot.
 pub(crate) struct SnapshotBuilder {
+    /// The point-in-time copy of the state that the snapshot will contain.
     image: StateImage,
     disk: DiskSpace,
 }

@@ -71,6 +71,7 @@ impl RaftNetworkFactory<Types> for Network {
 }
 
 impl RaftClient {
+    /// Sends a Raft RPC to the target node and decodes the response. `class` names the kind of RPC.
     async fn send<M: Serialize, A: DeserializeOwned>(
         &self,
         class: &str,
@@ -87,6 +88,7 @@ impl RaftClient {
         tokio::task::spawn_blocking(move || snapshots.quarantine_if_corrupt(&file)).await.unwrap_or(false)
     }
 
+    /// Sends a vote or pre-vote request, depending on `class`.
     async fn request_vote(
         &self,
         class: &str,

@@ -21,6 +21,7 @@ pub(in crate::consensus) type RaftEntry = alias::EntryOf<Types>;
 pub(in crate::consensus) type Membership = openraft::Membership<NodeId, EmptyNode>;
 pub(in crate::consensus) type StoredMembership = alias::StoredMembershipOf<Types>;
 pub(in crate::consensus) type SnapshotMeta = alias::SnapshotMetaOf<Types>;
+/// openraft's metrics of the local Raft member.
 pub(in crate::consensus) type Metrics = openraft::RaftMetrics<Types>;
 /// The part of the metrics that does not change with every entry.
 pub(in crate::consensus) type ServerMetrics = openraft::metrics::RaftServerMetrics<Types>;

@@ -9,12 +9,12 @@ use std::time::Instant;
 
 /// Burst of records per caller and event kind. It is more than a person or a setup script writes at once.
 const RECORD_BURST: u32 = 500;
-/// After the burst, a caller gets one record per minute for each kind.
+/// The rate limit for audit records: after the burst, one per minute for each caller and event kind.
 const RECORD_LIMIT: Limit = Limit { tokens_per_second: 1.0 / 60.0, burst: RECORD_BURST as f64 };
 /// Maximum number of distinct objects that a summary lists.
 const MAX_OBJECTS: usize = 100;
 
-/// A token bucket for each caller and kind.
+/// Rate-limits audit records with a token bucket for each caller and event kind.
 #[derive(Debug, Default)]
 pub(crate) struct AuditBudgets(Mutex<ByCaller>);
 
@@ -72,6 +72,7 @@ impl AuditBudgets {
         self.lock().retain(|_, kinds| kinds.values().any(is_active));
     }
 
+    /// Runs `update` on the bucket of this caller and event kind, which is created if it does not exist.
     fn with_bucket<T>(&self, caller: &str, kind: &'static str, update: impl FnOnce(&mut Bucket) -> T) -> T {
         let mut callers = self.lock();
         let kinds = match callers.get_mut(caller) {

@@ -23,6 +23,7 @@ pub(crate) struct QueuedRecord {
     pub(crate) write: WriteId,
     /// The caller's name.
     pub(crate) who: String,
+    /// When the action happened, in Unix milliseconds.
     pub(crate) time_ms: u64,
     pub(crate) event: NewEvent,
 }

@@ -54,6 +54,7 @@ pub(crate) enum EventKind {
 pub(crate) struct MembershipView {
     /// The last entry applied.
     pub(crate) applied: Option<Position>,
+    /// The registered nodes with their states and owners.
     pub(crate) roster: Roster,
     /// The members of the Raft group.
     pub(crate) roles: Arc<BTreeMap<NodeId, RaftRole>>,
@@ -76,16 +77,19 @@ pub(crate) enum Gap {
 #[derive(Debug, Clone)]
 pub(crate) struct MembershipEvents {
     inner: Arc<Mutex<EventHistory>>,
+    /// Notifies subscribers when events are added.
     changed: Arc<watch::Sender<()>>,
     /// Number of times that a worker has changed owner since this node started.
     pub(crate) owner_moves: Counter,
 }
 
+/// The retained membership events and the membership that results from them.
 #[derive(Debug)]
 struct EventHistory {
     events: History<Event>,
     /// The cursor at which this node started recording events.
     first: Cursor,
+    /// The membership after the newest event.
     membership: MembershipView,
 }
 
@@ -154,6 +158,7 @@ impl MembershipView {
         numbered.map(|(position, kind)| Event { id: Cursor { index, position }, kind }).collect()
     }
 
+    /// Returns an event for each control node whose Raft role differs in `next`.
     fn role_changes_until(&self, next: &Self) -> Vec<EventKind> {
         if Arc::ptr_eq(&self.roles, &next.roles) {
             return Vec::new();
@@ -245,6 +250,6 @@ impl FromStr for Cursor {
             let (index, position) = text.split_once('.')?;
             Some(Self { index: index.parse().ok()?, position: position.parse().ok()? })
         };
-        parse().ok_or_else(|| "invalid event id: an event's id is INDEX.POSITION, for example 1204.1".to_owned())
+        parse().ok_or_else(|| "invalid event id: expected INDEX.POSITION, for example 1204.1".to_owned())
     }
 }

@@ -7,6 +7,7 @@ use longshore_wire::kv::KvRequest;
 use longshore_wire::{ClusterId, NodeId, RequestId, encode};
 use std::fs;
 
+/// Builds a log entry at this index, in term 1.
 fn entry(index: u64, payload: Payload) -> Entry {
     Entry { position: Position { term: 1, leader: NodeId::from(1), index }, payload }
 }
@@ -26,6 +27,7 @@ fn proposals(index: u64, commands: Vec<Command>) -> Entry {
     entry(index, Payload::Proposals(packed.into()))
 }
 
+/// Builds the command that creates a cluster named `test`.
 fn init() -> Command {
     Command::InitCluster { cluster_id: ClusterId::from_u128(1), name: "test".to_owned(), verifiers: vec![] }
 }
@@ -34,6 +36,7 @@ fn put(key: &str, value: &str) -> Command {
     Command::Kv(KvRequest::put(key, value))
 }
 
+/// Returns the value of a key in the key-value store.
 fn value(state: &State, key: &str) -> Option<Vec<u8>> {
     state.kv_get(key).map(|entry| entry.value.clone())
 }
@@ -104,6 +107,7 @@ fn readers_see_whole_batches() {
     assert_eq!((value(&after, "a"), value(&after, "b")), (Some(b"2".to_vec()), Some(b"2".to_vec())));
 }
 
+/// Builds the payload of a Raft membership entry with these voters and learners.
 fn members(voters: &[u64], learners: &[u64]) -> Payload {
     let ids = |numbers: &[u64]| numbers.iter().copied().map(NodeId::from).collect::<std::collections::BTreeSet<_>>();
     Payload::Members(Members { voters: vec![ids(voters)], nodes: &ids(voters) | &ids(learners) })

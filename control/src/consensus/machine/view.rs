@@ -9,6 +9,7 @@ use tokio::sync::watch;
 /// The newest applied state. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct StateView {
+    /// The published state and the position of the last entry that it includes.
     state: Arc<RwLock<(Arc<State>, Option<Position>)>>,
     /// The last applied index plus one, so that 0 means none.
     next_index: Arc<watch::Sender<u64>>,
@@ -40,6 +41,7 @@ impl StateView {
         self.events.reset(membership);
     }
 
+    /// Replaces the published state and notifies subscribers.
     fn swap_state(&self, state: &State, members_changed: bool, applied: Option<Position>) {
         let next = (Arc::new(state.without_outcomes()), applied);
         let before = std::mem::replace(&mut *self.state.write().unwrap_or_else(PoisonError::into_inner), next);
@@ -93,6 +95,7 @@ impl StateView {
     }
 }
 
+/// Returns the index that follows the last applied entry, or 0 if none was applied.
 fn index_after(applied: Option<Position>) -> u64 {
     applied.map_or(0, |position| position.index + 1)
 }

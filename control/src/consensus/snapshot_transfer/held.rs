@@ -14,22 +14,24 @@ use tokio::time::Instant;
 /// replicating the log that follows it.
 const HOLD_DURATION: Duration = Duration::from_secs(60);
 
-/// The snapshot that is being sent, if there is one. Cheap to clone.
+/// Retains the snapshot that is being sent to a follower, so that a retry can resume it. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(in crate::consensus) struct HeldSnapshot(Arc<Mutex<HoldState>>);
 
+/// The snapshot that is retained for transfers to followers, and when it is released.
 #[derive(Debug, Default)]
 struct HoldState {
+    /// The retained snapshot, if any.
     file: Option<SnapshotFile>,
     /// Number of transfers in progress.
     active_transfers: usize,
-    /// When the hold expires, provided that no transfer is in progress.
+    /// When the snapshot is released, provided that no transfer is in progress.
     expires_at: Option<Instant>,
     /// The index up to which the log has been purged.
     purged: u64,
 }
 
-/// Keeps the snapshot held for the duration of one transfer.
+/// Retains the snapshot for the duration of one transfer.
 #[derive(Debug)]
 pub(in crate::consensus) struct TransferGuard(HeldSnapshot);
 
@@ -39,7 +41,7 @@ fn last_index(file: &SnapshotFile) -> u64 {
 }
 
 impl HoldState {
-    /// The held snapshot, unless the hold has expired.
+    /// The snapshot that is retained for transfers, unless its retention has expired.
     fn current(&self) -> Option<&SnapshotFile> {
         let now = Instant::now();
         let is_held = self.active_transfers > 0 || self.expires_at.is_some_and(|expiry| now < expiry);

@@ -26,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Upper bound for any wait in these tests.
 pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// The secret that all control nodes in these tests share.
 const SECRET: &[u8] = b"a secret of the control nodes";
 
 /// The verifier of the `control` credential, cached because deriving it is slow.
@@ -45,10 +46,12 @@ pub(super) struct TestNode {
     accepting: JoinSet<()>,
 }
 
+/// Returns the plain TCP cluster URI for an address.
 pub(super) fn uri(address: SocketAddr) -> ClusterUri {
     format!("longshore://{address};transport=tcp").parse().unwrap()
 }
 
+/// Binds a plain TCP listener for sessions between control nodes.
 pub(super) async fn listen(bind: SocketAddr) -> Listener {
     let options = ListenOptions {
         transport: Transport::Tcp,
@@ -183,6 +186,7 @@ impl TestNode {
         self.group.stop(TEST_TIMEOUT).await;
     }
 
+    /// Polls until `condition` holds for this node's Raft group. On timeout, panics with `what` as the message.
     pub(super) async fn wait_until(&self, what: &str, condition: impl Fn(&Group) -> bool) {
         let wait = async {
             while !condition(&self.group) {
@@ -216,6 +220,7 @@ pub(super) fn bootstrap() -> Option<Bootstrap> {
     Some(Bootstrap { verifiers: vec![verifier()], voters: 3, force: false })
 }
 
+/// Returns a loopback address with port 0, so that the OS assigns a free port.
 pub(super) fn any_port() -> SocketAddr {
     "127.0.0.1:0".parse().unwrap()
 }
@@ -273,6 +278,7 @@ async fn any_node_serves_writes_and_reads() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_proposals_are_batched_into_few_entries() {
+    /// The number of concurrent writes that the test proposes.
     const WRITES: usize = 2000;
     let (_dirs, nodes) = start_three_voters().await;
     let follower = &nodes[(leader_index(&nodes) + 1) % 3];

@@ -222,7 +222,7 @@ async fn copy_throttled(mut from: tokio::net::tcp::OwnedReadHalf, mut to: tokio:
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_follower_catches_up_under_continuous_writes() {
-    /// Many times this number of entries are written during the snapshot transfer.
+    /// The number of log entries retained before a snapshot. Many times more are written during the snapshot transfer.
     const TRAILING_ENTRIES: u64 = 50;
     let limits = CompactionLimits {
         check_interval: Duration::from_millis(20),

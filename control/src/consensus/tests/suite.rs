@@ -11,6 +11,7 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
+/// Creates the log store and the state machine store for openraft's test suite.
 struct TestStoreBuilder;
 
 impl StoreBuilder<Types, LogStore, MachineStore, TempDir> for TestStoreBuilder {

@@ -11,9 +11,9 @@ use tokio::time::Instant;
 const GROUP_WAIT: Duration = Duration::from_secs(2);
 /// The interval between messages grows by this much for each recent message.
 const INTERVAL_STEP: Duration = Duration::from_secs(5);
-/// Maximum interval between messages that contain a new subject.
+/// Maximum interval between webhook messages if the batch has an event about a subject that was not reported recently.
 const MAX_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval between messages that contain only repeats.
+/// Interval between webhook messages whose events are all about subjects that were already reported repeatedly.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 /// How long messages and subjects count as recent.
 const RECENT_WINDOW: Duration = Duration::from_secs(900);
@@ -83,6 +83,7 @@ mod tests {
         sent
     }
 
+    /// Simulates a flapping worker: returns an event subject every 10 seconds, alternating between two.
     fn flap(second: u64) -> Option<u64> {
         second.is_multiple_of(10).then_some(second % 20)
     }

@@ -32,7 +32,7 @@ pub(in crate::leader) async fn run(mut leader: LeaderContext, keys: SecretKeys) 
             }
             tracing::warn!(
                 webhook = webhook.name,
-                "a webhook is now encrypted; a restore needs the key from `longshore secret key save`"
+                "a webhook is now encrypted; restoring a snapshot requires the key from `longshore secret key save`"
             );
         }
     }
