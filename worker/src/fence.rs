@@ -15,19 +15,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
 
+/// The version of the on-disk format of `FenceState`.
 const FORMAT_VERSION: u32 = 1;
 
 /// The worker's persistent record of its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FenceState {
+    /// The version of the file format.
     format: u32,
     /// The name of the cluster.
     cluster: String,
-    /// `None` until an owner has sent it.
+    /// The id of the cluster. `None` until the control node that owns this worker has sent it.
     pub(crate) cluster_id: Option<ClusterId>,
-    /// The highest epoch that the worker has accepted.
+    /// The highest ownership epoch that the worker has accepted. Commands with a lower epoch are rejected.
     pub(crate) epoch: Epoch,
-    /// `None` until an owner has assigned it.
+    /// The short numeric id that the cluster has assigned to this worker. `None` before the first attach.
     pub(crate) short_id: Option<ShortId>,
 }
 
@@ -47,7 +49,7 @@ impl FenceState {
     }
 }
 
-/// Rejects commands from an owner that has been replaced.
+/// Persists the highest ownership epoch, and rejects commands from a control node that no longer owns this worker.
 pub(crate) struct Fence {
     path: PathBuf,
     /// Held while the file is written, so that writes stay ordered even if a caller is cancelled.
@@ -120,8 +122,10 @@ impl Fence {
         let write_guard = Arc::clone(&self.write_lock).lock_owned().await;
         let before = self.state();
         if epoch < before.epoch {
-            let message =
-                format!("the owner with epoch {epoch} was replaced: this worker is at epoch {}", before.epoch);
+            let message = format!(
+                "stale epoch: the control node with epoch {epoch} was replaced as owner; this worker is at epoch {}",
+                before.epoch
+            );
             return Err(Failure::new(Code::StaleEpoch, message));
         }
         let mut after = FenceState { epoch, ..before.clone() };

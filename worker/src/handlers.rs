@@ -65,6 +65,7 @@ pub(crate) struct Handlers(Arc<Inner>);
 
 /// The state that all clones of `Handlers` share.
 struct Inner {
+    /// The jobs of this worker: requests in progress whose response the caller polls for.
     jobs: Arc<Jobs>,
     /// The results of recent requests, for retries and `longshore outcome`.
     outcomes: Outcomes,
@@ -72,6 +73,7 @@ struct Inner {
     apps: AppHandler,
     files: FileHandler,
     upgrade: UpgradeHandler,
+    /// Handles the streams of `longshore forward`.
     ports: PortForwarder,
     machine: Arc<MachineMonitor>,
     background: Background,
@@ -169,7 +171,7 @@ impl Handlers {
         tracker.spawn(stop.clone().run_until_cancelled_owned(serving));
     }
 
-    /// Starts a job. Returns the job, and the number and maximum size of the part to respond with, which is the first.
+    /// Starts a job. Returns the job, the number of the first response part, and that part's maximum size in bytes.
     fn start_job(&self, id: RequestId, request: JobRequest) -> Result<(Arc<Job>, u32, u32), Failure> {
         let handlers = self.clone();
         let max_part_bytes = request.max_part_bytes;
@@ -214,6 +216,7 @@ impl Handlers {
     }
 }
 
+/// Converts the error from decoding a request body into a failure for the caller.
 fn decode_failure(error: DecodeError) -> Failure {
     Failure::new(Code::Unsupported, error.to_string())
 }

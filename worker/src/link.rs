@@ -51,12 +51,14 @@ const MIN_STABLE_SESSION_DURATION: Duration = Duration::from_secs(5);
 const SEARCH_BACKOFF_INITIAL: Duration = Duration::from_secs(1);
 const SEARCH_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// The loop that maintains the connection to the owner.
+/// The loop that maintains this worker's connection to its owner, the control node that manages it.
 pub(crate) struct Link {
     pub(crate) connector: Arc<Connector>,
     /// Connections that control nodes have opened.
     pub(crate) inbound: mpsc::Receiver<Connection>,
+    /// The backoff between attempts to connect to the cluster.
     pub(crate) backoff: Backoff,
+    /// Publishes the session with the owner, or the reason why there is none.
     pub(crate) current_session: watch::Sender<CurrentSession>,
     pub(crate) background: Background,
 }
@@ -204,7 +206,7 @@ impl Link {
                     delay = None;
                     match &*directive.borrow_and_update() {
                         OwnerDirective::Search(_) => {
-                            tracing::warn!("this worker's owner is cut off from the other control nodes; looking for a new owner");
+                            tracing::warn!("the control node that owns this worker is cut off from the other control nodes; looking for a new owner");
                             delay = Some(search_backoff.next());
                             continue;
                         }

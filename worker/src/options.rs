@@ -16,7 +16,7 @@ pub struct Options {
     pub cluster: String,
     /// The labels from the configuration.
     pub labels: Labels,
-    /// Whether the cluster removes this worker automatically some time after losing it.
+    /// Whether the cluster removes this worker automatically some time after it has disconnected.
     pub ephemeral: bool,
     /// The URIs through which the control nodes are found.
     pub discovery: Vec<ClusterUri>,

@@ -12,19 +12,22 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use ulid::Ulid;
 
+/// The subdirectory of the data directory that holds the spare files, which reserve space for use when the disk is
+/// full.
 const RESERVE_DIR: &str = "reserve";
-/// The size of a spare file: several times the typical size of a task's largest file.
+/// The size of one spare file in the disk reserve: several times the typical size of a task's largest file.
 const SPARE_FILE_BYTES: usize = 16 * 1024;
-/// The number of spares for an idle worker (1 MiB in total).
+/// The number of spare files in the disk reserve of an idle worker (1 MiB in total).
 const BASE_SPARES: usize = 64;
-/// Additional spares for each task: one for each of its files.
+/// The number of spare files added to the disk reserve for each task: one for each of its files.
 const SPARES_PER_TASK: usize = 5;
-/// The last spares are reserved for the files that the worker needs in order to connect.
+/// The number of spare files that tasks may not use, so that the worker can write the files that it needs to connect.
 const SPARES_RESERVED_FOR_WORKER: usize = 8;
-/// A deleted spare cannot be recreated while the disk is full, so tasks never delete the last of them.
+/// The number of spare files that tasks never delete to free space, because a deleted one cannot be recreated while the
+/// disk is full.
 const SPARES_RESERVED_FOR_RESTARTS: usize = 24;
 
-/// Adds spares to the data directory at `root` until there are enough for `task_count` tasks.
+/// Adds spare files to the disk reserve in the data directory `root` until there are enough for `task_count` tasks.
 pub(crate) fn fill(root: &Path, task_count: usize) -> io::Result<()> {
     let pool = root.join(RESERVE_DIR);
     let temp_path = root.join("reserve.new");
@@ -36,7 +39,8 @@ pub(crate) fn fill(root: &Path, task_count: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// Runs `operation`, which creates something small at `path`. While the disk is full, deletes spares and retries.
+/// Runs `operation`, which creates something small at `path`. While the disk is full, deletes spare files from the disk
+/// reserve and retries.
 pub(crate) fn retry_on_full_disk<T>(path: &Path, mut operation: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
         match operation() {
@@ -94,6 +98,7 @@ pub(crate) fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }
 
+/// Whether the path names a JSON file.
 fn is_json(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "json")
 }
@@ -108,8 +113,8 @@ fn find_reserve_dir(path: &Path) -> Option<PathBuf> {
     Some(path.ancestors().skip(1).find(|dir| dir.join("worker.lock").is_file())?.join(RESERVE_DIR))
 }
 
-/// Calls `claim` on one spare after another until it succeeds. Leaves `min_for_worker` spares untouched if `path` is
-/// one of the worker's own files, and `min_for_tasks` otherwise.
+/// Calls `claim` on one spare file of the disk reserve after another until it succeeds. Leaves `min_for_worker` spare
+/// files untouched if `path` is one of the worker's own files, and `min_for_tasks` otherwise.
 fn claim_spare(
     path: &Path,
     [min_for_worker, min_for_tasks]: [usize; 2],
@@ -120,7 +125,8 @@ fn claim_spare(
     fs::read_dir(pool).into_iter().flatten().flatten().skip(min_spares).any(|spare| claim(&spare.path()).is_ok())
 }
 
-/// Turns a file back into a spare. It may contain secrets, so it is first blanked under a temporary name.
+/// Returns a file to the disk reserve as a spare, and returns whether that succeeded. The file may contain secrets, so
+/// it is first blanked under a temporary name.
 fn recycle(path: &Path) -> bool {
     let Some(pool) = find_reserve_dir(path) else { return false };
     let temp_path = path.with_extension("new");

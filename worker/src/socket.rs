@@ -62,13 +62,16 @@ const LOCAL_SOCKET_MAX_CONNECTIONS: usize = 16;
 #[derive(Clone)]
 pub(crate) struct Sockets {
     socket_dir: SocketDir,
+    /// Sends the tasks' requests to the control node that owns this worker.
     uplink: Uplink,
     status: watch::Receiver<Status>,
     node: NodeId,
+    /// The worker's node name.
     name: String,
     tracker: TaskTracker,
     /// The memory budget that the requests on all app sockets share.
     budget: Budget,
+    /// The queue through which running tasks receive requests for their app.
     mailbox: Mailbox,
     labels: Arc<NodeLabels>,
     /// Limits the number of tasks' requests that watch the cluster membership at the same time.
@@ -94,16 +97,21 @@ pub(crate) struct AppSocket {
 /// The state of the HTTP handlers of one app socket.
 #[derive(Clone)]
 struct AppState {
+    /// Sends the task's requests to the control node that owns this worker.
     uplink: Uplink,
     status: watch::Receiver<Status>,
     /// Cancelled when the socket is closed.
     stop: CancellationToken,
     spec: Arc<TaskSpec>,
     node: NodeId,
+    /// The worker's node name.
     name: String,
+    /// The short numeric id that the cluster has assigned to this worker, if it has one yet.
     short_id: Option<ShortId>,
+    /// The queue through which running tasks receive requests for their app.
     mailbox: Mailbox,
     labels: Arc<NodeLabels>,
+    /// Limits the number of requests on this worker that watch the cluster membership at the same time.
     membership_permits: Arc<Semaphore>,
     /// The state that the current run shares with the supervisor.
     run: Arc<RunState>,
@@ -159,6 +167,7 @@ impl Sockets {
         &self.socket_dir
     }
 
+    /// Returns the client that sends requests to the control node that owns this worker.
     pub(crate) const fn uplink(&self) -> &Uplink {
         &self.uplink
     }
@@ -276,7 +285,7 @@ fn router(app: AppState, key_cache: Arc<KeyCache>) -> Router {
         .merge(longshore_http::kv::routes(store))
         .finish(Endpoint::call)
         .layer(from_fn_with_state(app.clone(), run_state::with_fence))
-        .fallback(async || Problem::from(Failure::new(Code::NotFound, "the app socket has no such path")))
+        .fallback(async || Problem::from(Failure::new(Code::NotFound, "no such path in the app socket's HTTP API")))
         .method_not_allowed_fallback(async || Problem::method_not_allowed())
         .layer(map_response(convert_rejection))
         .layer(map_response_with_state(app, add_index_header))

@@ -22,7 +22,8 @@ pub(crate) struct Status {
 }
 
 impl Status {
-    /// The remainder of the stop notice period, if it is running.
+    /// Returns the rest of the period in which tasks are warned of a stop before it is reported, or `None` outside that
+    /// period.
     pub(crate) fn notice_remaining(&self) -> Option<Duration> {
         let remaining = STOP_NOTICE_PERIOD.saturating_sub(self.since.elapsed());
         (self.state == NodeState::Stopping && !self.is_shutting_down && !remaining.is_zero()).then_some(remaining)

@@ -76,8 +76,10 @@ pub(crate) struct Context {
     pub(crate) archives: Arc<Archives>,
     /// Rejects commands from a former owner of this worker, by their epoch.
     pub(crate) fence: Arc<Fence>,
+    /// Opens the Unix sockets through which tasks call the worker.
     pub(crate) sockets: Sockets,
     pub(crate) status: StatusPublisher,
+    /// Allocates a Unix user to each app.
     pub(crate) users: AppUsers,
     /// The Unix users that a flow may run as (`worker.users`).
     pub(crate) allowed_users: Vec<String>,
@@ -115,10 +117,14 @@ pub(crate) struct Supervisor {
 
 /// A message to the actor.
 enum Message {
+    /// A command from the control node that owns this worker.
     Command {
+        /// The ownership epoch of the control node that sent the command.
         epoch: Epoch,
         command: WorkerCommand,
+        /// The secret values that a start command carries.
         secrets: Vec<SecretValue>,
+        /// Receives the result of the command.
         done: oneshot::Sender<Result<(), Failure>>,
     },
     /// The owner has granted leases for these task revisions. The timestamp is when the worker sent the request.

@@ -236,7 +236,7 @@ fn probe_uid_range() -> Option<Range<u32>> {
         let spawn_error = Command::new("/-").uid(uid_range.start).gid(uid_range.start).status().err();
         match spawn_error {
             Some(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::debug!(%error, id = uid_range.start, "cannot run a process as this user");
+                tracing::debug!(%error, id = uid_range.start, "cannot run a test process with this uid; not using its range for apps");
             }
             _ => return Some(uid_range),
         }

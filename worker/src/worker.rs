@@ -37,11 +37,13 @@ pub struct Worker {
     _stop_on_drop: DropGuard,
     node: NodeId,
     supervisor: Supervisor,
+    /// Sends status reports to the control node that owns this worker.
     reporter: Reporter,
     status: StatusPublisher,
     session: watch::Receiver<CurrentSession>,
     background: Background,
     on_stop: OnStop,
+    /// The worker's own Unix socket, which serves `longshore drain`. `None` if it could not be created.
     socket: Option<OpenSocket>,
 }
 
@@ -203,9 +205,11 @@ impl Worker {
 struct LocalState {
     data_dir: DataDir,
     node: NodeId,
+    /// Holds the highest ownership epoch, so that a former owner of this worker is rejected.
     fence: Arc<Fence>,
     /// The directory of the app sockets.
     sockets: SocketDir,
+    /// Allocates a Unix user to each app.
     users: AppUsers,
     secrets: Arc<Secrets>,
 }

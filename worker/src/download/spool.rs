@@ -18,12 +18,14 @@ const PARTIAL_RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// A partial download that is idle for this long may be evicted by one that needs the space. Without this delay, two
 /// downloads could evict each other forever.
 const MIN_IDLE_BEFORE_EVICTION: Duration = Duration::from_secs(60);
+/// The `fallocate` flags that free the disk blocks of a byte range without changing the file's size.
 const PUNCH_HOLE_FLAGS: FallocateFlags = FallocateFlags::PUNCH_HOLE.union(FallocateFlags::KEEP_SIZE);
 
 /// The directory of partial downloads.
 pub(crate) struct Spool {
     dir: PathBuf,
     locks: DigestLocks,
+    /// When this worker process opened the directory of partial downloads.
     opened_at: Instant,
 }
 
@@ -163,6 +165,7 @@ impl Drop for PartialDownload {
 struct SpoolReader {
     file: File,
     offset: u64,
+    /// Whether to free the disk blocks of the bytes that have been read.
     punch_holes: bool,
 }
 
@@ -177,6 +180,7 @@ impl Read for SpoolReader {
     }
 }
 
+/// Returns the free bytes on the file system that holds `file`.
 fn free_space(file: &File) -> Result<u64, Failure> {
     let stats = fstatvfs(file).map_err(|error| disk_failure(error.into()))?;
     // ramfs and some FUSE file systems report no size at all.
@@ -186,5 +190,8 @@ fn free_space(file: &File) -> Result<u64, Failure> {
 fn no_space_failure(needed: u64, free: u64) -> Failure {
     let needed = needed.div_ceil(1 << 20);
     let free = free >> 20;
-    Failure::new(Code::NoSpace, format!("no space: needs {needed} MiB, but the worker's disk has {free} MiB free"))
+    Failure::new(
+        Code::NoSpace,
+        format!("no space: needs {needed} MiB for the download, but the worker's disk has {free} MiB free"),
+    )
 }

@@ -52,7 +52,7 @@ impl AllowedDirs {
             let Component::Normal(component) = component else {
                 return Err(Failure::new(
                     Code::Invalid,
-                    format!("{}: write the path without '..'", full_path.display()),
+                    format!("invalid path {}: specify the path without '..'", full_path.display()),
                 ));
             };
             resolved_path.push(component);
@@ -68,7 +68,7 @@ impl AllowedDirs {
         if name.is_empty() || name.contains('/') || [".", ".."].contains(&name) {
             return Err(Failure::new(
                 Code::Invalid,
-                format!("{} is a directory; name a file", resolved_path.display()),
+                format!("{} is a directory; specify the path of a file", resolved_path.display()),
             ));
         }
         resolved_path.push(name);
@@ -84,7 +84,7 @@ impl AllowedDirs {
         };
         let description = match kind {
             FileType::RegularFile => return Ok(FileLocation { dir, name: name.to_owned(), path }),
-            FileType::Symlink => "a symbolic link, which is not followed; name the file itself",
+            FileType::Symlink => "a symbolic link, which is not followed; specify the path of its target",
             FileType::Directory => "a directory",
             _ => "neither a file nor a directory",
         };
@@ -102,7 +102,7 @@ impl AllowedDirs {
         let allowed = if dirs.is_empty() { "no directory".to_owned() } else { format!("only {}", dirs.join(", ")) };
         dirs.push(suggested_dir.display().to_string());
         let message = format!(
-            "worker '{}' allows {allowed} for files; in the configuration file on that machine, set `files = {dirs:?}` under [worker], and restart the worker",
+            "worker '{}' allows {allowed} for file transfers; in the configuration file on that machine, set `files = {dirs:?}` under [worker], and restart the worker",
             self.worker_name
         );
         Failure::new(Code::Forbidden, message)

@@ -20,8 +20,10 @@ const STDERR_TAIL_BYTES: usize = 1024;
 
 /// Passes requests to apps.
 pub(super) struct AppHandler {
+    /// The task supervisor, which starts the processes of request handlers.
     pub(super) tasks: Supervisor,
     pub(super) archives: Arc<Archives>,
+    /// The queue through which running tasks receive requests.
     pub(super) mailbox: Mailbox,
 }
 

@@ -40,7 +40,7 @@ impl ExecHandler {
         let ExecRequest { command, input } =
             decode(&request.body).map_err(|error| Failure::new(Code::Unsupported, error.to_string()))?;
         let Some(executable) = command.first() else {
-            return Err(Failure::new(Code::Invalid, "the command is empty"));
+            return Err(Failure::new(Code::Invalid, "cannot execute an empty command"));
         };
         let allowed = self.check_allowed(executable);
         let who = &request.caller;
@@ -81,6 +81,7 @@ impl ExecHandler {
         Ok(file)
     }
 
+    /// Fails unless the `worker.exec` setting allows this executable.
     fn check_allowed(&self, executable: &str) -> Result<(), Failure> {
         if self.allowed.iter().any(|allowed| allowed == ALLOW_ANY || allowed == executable) {
             return Ok(());
@@ -94,6 +95,7 @@ impl ExecHandler {
     }
 }
 
+/// Creates an anonymous in-memory file that contains `bytes`.
 fn create_memfd(bytes: &[u8]) -> io::Result<File> {
     let mut file = File::from(memfd_create("stdin", MemfdFlags::CLOEXEC)?);
     file.write_all(bytes)?;
@@ -172,6 +174,7 @@ mod tests {
         Ok((String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap(), code.unwrap()))
     }
 
+    /// A command timeout that is long enough never to expire in a test.
     const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
     #[tokio::test]

@@ -160,7 +160,7 @@ struct IncomingFile {
     temp_name: String,
     /// The cleanup symlink in the data directory.
     link: PathBuf,
-    /// `None` if another job is writing the same file.
+    /// The resumable download of the file's content. `None` if another job is writing the same file.
     partial: Option<PartialDownload>,
 }
 
@@ -202,6 +202,7 @@ impl IncomingFile {
         Some(file)
     }
 
+    /// Creates the temporary file, without content, next to the destination.
     fn create_empty(&self) -> Result<fs::File, Errno> {
         if let Some(partial) = &self.partial {
             partial.discard();

@@ -23,6 +23,7 @@ pub(super) struct PortForwarder {
     worker_name: String,
     /// The local TCP ports to which streams may be forwarded.
     allowed: Vec<u16>,
+    /// Limits the number of concurrent forwarded connections to `MAX_CONNECTIONS`.
     permits: Semaphore,
 }
 
@@ -49,7 +50,7 @@ impl PortForwarder {
         }
         let Ok(_permit) = self.permits.try_acquire() else {
             let message = format!(
-                "worker '{}' already has {MAX_CONNECTIONS} forwarded connections; close some",
+                "worker '{}' already has {MAX_CONNECTIONS} forwarded connections, which is the limit; close unused connections and try again",
                 self.worker_name
             );
             return stream.reset(Failure::new(Code::Busy, message));
@@ -88,7 +89,10 @@ impl PortForwarder {
                 io::ErrorKind::TimedOut => "timed out; the server on that port is not accepting connections".to_owned(),
                 _ => error.to_string(),
             };
-            Failure::new(Code::Unavailable, format!("port {port} of worker '{}': {reason}", self.worker_name))
+            Failure::new(
+                Code::Unavailable,
+                format!("cannot connect to port {port} on worker '{}': {reason}", self.worker_name),
+            )
         })?;
         // Disable Nagle's algorithm, so that interactive keystrokes are not delayed.
         let _ = connection.set_nodelay(true);

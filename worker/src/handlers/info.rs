@@ -21,14 +21,16 @@ pub(super) const METERED_REPORT_INTERVAL: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// An unresponsive disk must not block callers for longer than this.
 const COLLECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Limits for the number of disks and addresses, and for the length of each string. Control nodes store one report per
-/// worker, so reports must stay small.
+/// The maximum number of disks, and of addresses, in a report. Control nodes store one report per worker, so reports
+/// must stay small.
 const MAX_LIST_LEN: usize = 16;
+/// The maximum length of each string in a report of machine information.
 const MAX_STRING_BYTES: usize = 96;
 
 /// Collects and reports information about this machine.
 pub(crate) struct MachineMonitor {
     data_dir: PathBuf,
+    /// The release version of the running binary.
     release: String,
     /// Held during collection, so that a hung disk blocks at most one thread.
     collect_lock: Arc<Mutex<()>>,

@@ -25,9 +25,10 @@ use tokio_util::sync::CancellationToken;
 
 /// Limit for concurrent jobs. Each buffers at most one part and [`CHUNK_QUEUE_CAPACITY`] chunks.
 const MAX_JOBS: usize = 512;
-/// How many ids of finished jobs are retained, and for how long. No caller polls later than that, because callers give
-/// up on an unreachable worker sooner.
+/// How many ids of finished jobs are retained.
 const MAX_FINISHED_JOBS: usize = 16 * 1024;
+/// How long the id of a finished job is retained. No caller polls later than that, because callers give up on an
+/// unreachable worker sooner.
 const FINISHED_JOB_RETENTION: Duration = Duration::from_secs(600);
 /// Chunks that a handler can write before it blocks.
 const CHUNK_QUEUE_CAPACITY: usize = 16;
@@ -45,7 +46,8 @@ const NEXT_PART_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a job checks whether its caller has abandoned it.
 const ABANDON_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The jobs of this worker process.
+/// The jobs of this worker process. A job is a request in progress whose response the caller polls for in numbered
+/// parts.
 pub(super) struct Jobs {
     /// Identifies this worker process; changes on every restart.
     boot_id: RequestId,
@@ -59,7 +61,9 @@ pub(super) struct Jobs {
 #[derive(Default)]
 struct JobTable {
     jobs: HashMap<RequestId, Arc<Job>>,
+    /// The ids of recently finished jobs, which must not start again.
     finished: HashSet<RequestId>,
+    /// The ids in `finished`, each with the time at which its job finished, oldest first.
     finished_order: VecDeque<(Instant, RequestId)>,
     /// When an id was last evicted from `finished` before its retention had expired.
     evicted_early_at: Option<Instant>,
@@ -73,8 +77,11 @@ pub(crate) struct JobOutput {
 
 /// One item that a handler sends to its job: output, an exec guard that takes over the response, or the result.
 enum Chunk {
+    /// The next bytes of the response.
     Bytes(Vec<u8>),
+    /// The guard process of an `exec` command, which produces the response instead of the handler.
     Guard(ExecGuard),
+    /// The handler has finished with this result.
     End(Result<(), Failure>),
 }
 
@@ -103,7 +110,9 @@ impl JobOutput {
 /// A running handler and its buffered response.
 pub(super) struct Job {
     response: tokio::sync::Mutex<ResponseBuffer>,
+    /// Tracks whether the caller is still polling for the response.
     caller: Mutex<CallerState>,
+    /// Cancelled to stop the job.
     stop: CancellationToken,
 }
 
@@ -120,6 +129,7 @@ struct CallerState {
 }
 
 impl CallerState {
+    /// Whether the caller has no poll in flight and has missed the deadline for the next one.
     fn is_abandoned(&self, now: Instant) -> bool {
         self.active_polls == 0 && self.deadline <= now
     }
@@ -240,6 +250,7 @@ impl JobTable {
         }
     }
 
+    /// Records the id of a finished job, and evicts the ids that exceed the retention time or the count limit.
     fn record_finished(&mut self, id: RequestId) {
         if self.finished.insert(id) {
             self.finished_order.push_back((Instant::now(), id));
@@ -280,6 +291,7 @@ impl Job {
         }
     }
 
+    /// Locks the state that tracks the caller's polls.
     fn caller(&self) -> MutexGuard<'_, CallerState> {
         self.caller.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -344,7 +356,9 @@ impl Job {
 /// Counts a poll as in flight until it is dropped, and then sets the deadline for the next one.
 struct PollGuard<'a> {
     job: &'a Job,
+    /// How long the caller may take to poll again after this poll has ended.
     next_poll_timeout: Duration,
+    /// Whether this poll has returned the last part of the response.
     is_finished: bool,
 }
 
@@ -372,6 +386,7 @@ struct ResponseBuffer {
     buffered: Vec<u8>,
     /// The first chunk of the next part.
     overflow_chunk: Option<Vec<u8>>,
+    /// The handler's result. `None` while the handler is running.
     result: Option<Result<(), Failure>>,
     /// The most recently returned part and its number, retained for retries.
     last_part: Option<(u32, ResponsePart)>,

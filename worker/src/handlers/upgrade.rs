@@ -12,6 +12,7 @@ use longshore_wire::{Code, Failure, decode, encode};
 
 /// Handles upgrade requests.
 pub(super) struct UpgradeHandler {
+    /// Stages and installs new binaries.
     pub(super) upgrades: Upgrader,
     pub(super) downloader: Downloader,
 }

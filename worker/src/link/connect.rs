@@ -33,7 +33,7 @@ const OWNER_DIAL_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for resolving the addresses of the likely owner. A redirect is faster than waiting for an unresponsive name
 /// server.
 const HINT_LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
-/// Limit for one attach attempt. The owner may change during an attempt, but not this often.
+/// The maximum number of redirects in one attach attempt. The owner may change during an attempt, but not this often.
 const MAX_REDIRECTS: u32 = 4;
 /// How long to wait for a closing session to report its close reason.
 const CLOSE_REASON_TIMEOUT: Duration = Duration::from_secs(3);
@@ -44,8 +44,11 @@ pub(crate) struct AttachInfo {
     /// Identifies this worker process; changes on every restart.
     pub(crate) boot_id: RequestId,
     pub(crate) labels: Labels,
+    /// Whether the cluster removes this worker automatically some time after it has disconnected.
     pub(crate) ephemeral: bool,
+    /// The release version of the worker's binary.
     pub(crate) release: String,
+    /// The names of the task runtimes that the worker offers, such as `exec` or `docker`.
     pub(crate) runtimes: tokio::sync::watch::Receiver<Vec<String>>,
     /// The addresses at which control nodes can dial this worker.
     pub(crate) addresses: Vec<ClusterUri>,
@@ -60,7 +63,7 @@ pub(super) enum AttachTarget {
     SuccessorOnly,
 }
 
-/// Finds the owner and attaches to it.
+/// Finds the control node that owns this worker, and attaches to it.
 pub(crate) struct Connector {
     pub(crate) identity: Identity,
     pub(crate) secrets: Arc<Secrets>,
@@ -69,10 +72,13 @@ pub(crate) struct Connector {
     pub(crate) uris: Vec<ClusterUri>,
     pub(crate) dial_options: DialOptions,
     pub(crate) session_options: SessionOptions,
+    /// Persists the highest ownership epoch, so that a former owner of this worker is rejected.
     pub(crate) fence: Arc<Fence>,
     pub(crate) attach_info: AttachInfo,
+    /// Builds the status reports that the worker sends to its owner.
     pub(crate) reporter: Reporter,
     pub(crate) dispatcher: Arc<Dispatcher>,
+    /// The latest Raft log index that the cluster has reported.
     pub(crate) log_index: LogIndex,
 }
 
@@ -98,7 +104,7 @@ impl Connector {
             let is_last_owner = owner_hint.is_some_and(|owner_hint| owner_hint.last_owner == Some(endpoint.address));
             (!is_last_owner, !hinted.iter().flatten().any(|hint| is_same_listener(hint, endpoint)))
         });
-        let no_endpoint = "the cluster URIs resolve to no endpoint";
+        let no_endpoint = "the configured cluster URIs did not resolve to any endpoint";
         self.attach_through(endpoints, &self.dial_options, target)
             .await
             .map_err(|errors| ConnectError::combine(errors, no_endpoint))
@@ -116,7 +122,7 @@ impl Connector {
             Ok(attached) => return Ok(attached),
             Err(attach_errors) => errors.extend(attach_errors),
         }
-        let error = ConnectError::combine(errors, "the redirect has no address that this worker may use");
+        let error = ConnectError::combine(errors, "cannot follow the redirect: it contains no usable address");
         if error.retry_after.is_some() {
             return Err(error);
         }
@@ -169,14 +175,15 @@ impl Connector {
                     connection = self.connect_to_owner(&owner, connection.direct_session()).await?;
                 }
                 AttachReply::Redirect { name, .. } => {
-                    let message =
-                        format!("cannot attach: redirected {redirects} times, last to {name}: the owner is changing");
+                    let message = format!(
+                        "cannot attach: redirected {redirects} times, last to {name}; ownership of this worker is changing"
+                    );
                     return Err(ConnectError::new(message));
                 }
                 AttachReply::Wait { retry_after_ms, reason } => {
                     let retry_after = Duration::from_millis(retry_after_ms);
                     return Err(ConnectError::with_retry_after(
-                        format!("the cluster asked this worker to wait: {reason}"),
+                        format!("the control node cannot accept this worker yet: {reason}"),
                         Some(retry_after),
                     ));
                 }
@@ -203,6 +210,7 @@ impl Connector {
         }
     }
 
+    /// Builds the request with which this worker attaches to its owner.
     fn attach_request(&self, target: AttachTarget) -> Attach {
         let Epoch(highest_epoch) = self.fence.state().epoch;
         let AttachInfo { name, boot_id: boot, labels, ephemeral, release, runtimes, addresses } = &self.attach_info;
@@ -279,7 +287,7 @@ impl Connector {
                 Err(error) => errors.push(error),
             }
         }
-        Err(ConnectError::combine(errors, "the owner has no address that this worker may use"))
+        Err(ConnectError::combine(errors, "the control node that owns this worker has no usable address"))
     }
 
     /// Connects to the owner through a tunnel in the session with another control node.
@@ -287,11 +295,12 @@ impl Connector {
         let stream = outer_session.open(class::TUNNEL, encode(&owner.node)).await.map_err(ConnectError::new)?;
         let connection = self.handshake(Link::tunnel(stream)).await?;
         if connection.session.peer().node != owner.node {
-            return Err(ConnectError::new("the tunnel leads to a different node"));
+            return Err(ConnectError::new("the node at the other end of the tunnel is not this worker's owner"));
         }
         Ok(Connection { tunnel: Some(outer_session.clone()), ..connection })
     }
 
+    /// Authenticates the connection that a dial attempt has opened, and starts a session on it.
     async fn handshake_dialed(&self, dialed: DialAttempt) -> Result<Connection, ConnectError> {
         let link = dialed.result.map_err(ConnectError::new)?;
         self.handshake(link).await.map_err(|error| {

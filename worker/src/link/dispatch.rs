@@ -28,6 +28,7 @@ const FETCH_POLL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The worker components to which incoming traffic is dispatched.
 pub(crate) struct Dispatcher {
+    /// Rejects commands from a former owner of this worker, by their epoch.
     pub(crate) fence: Arc<Fence>,
     pub(crate) tasks: Supervisor,
     pub(crate) archives: Arc<Archives>,
@@ -42,6 +43,7 @@ pub(super) struct ControlSessionHandler {
     pub(super) dispatcher: Arc<Dispatcher>,
     /// Publishes the control node's directives to the connection loop.
     pub(super) directive: watch::Sender<OwnerDirective>,
+    /// Identifies the worker secret that authenticated this session.
     pub(super) secret: SessionSecret,
 }
 
@@ -85,7 +87,7 @@ impl SessionHandler for ControlSessionHandler {
             let fingerprint = self.secret.fingerprint;
             self.dispatcher.background.tracker.spawn_blocking(move || {
                 if let Err(error) = secrets.tickets.put(fingerprint, &body) {
-                    tracing::warn!(%error, "cannot store the ticket that this worker needs after a cluster restore");
+                    tracing::warn!(%error, "cannot store the admission ticket, which this worker needs to rejoin after a cluster restore");
                 }
             });
             return;
@@ -142,7 +144,7 @@ fn unseal_secrets(session: &Session, sealed: &[u8]) -> Result<Vec<SecretValue>, 
     }
     // Discard the decode error, because it might quote a secret value.
     let values = session.peer().key.open(sealed).and_then(|plaintext| decode(&plaintext).ok());
-    values.ok_or_else(|| Failure::new(Code::Invalid, "the task's secrets were not sealed with the key of this session"))
+    values.ok_or_else(|| Failure::new(Code::Invalid, "cannot decrypt the task's secrets with the key of this session"))
 }
 
 impl Dispatcher {

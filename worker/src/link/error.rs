@@ -9,6 +9,7 @@ use std::time::Duration;
 
 /// Upper bound for a retry delay requested by the cluster.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
+/// The maximum number of addresses that are taken from one redirect.
 const MAX_REDIRECT_ADDRESSES: usize = 8;
 /// Maximum number of per-endpoint errors in a combined message.
 const MAX_LISTED_ERRORS: usize = 6;
@@ -19,8 +20,9 @@ pub(super) struct ConnectError {
     pub(super) message: String,
     /// The retry delay that the cluster has requested.
     pub(super) retry_after: Option<Duration>,
+    /// The addresses to try next, if a control node has redirected this worker.
     pub(super) redirect: Option<Redirect>,
-    /// Set after a lost session.
+    /// The endpoints to dial first when reconnecting. Set only after a lost session.
     pub(super) owner_hint: Option<Box<OwnerHint>>,
     /// Whether every control node would reject the worker in the same way, so that trying other endpoints is pointless.
     pub(super) is_final: bool,
@@ -38,7 +40,9 @@ pub(super) struct Redirect {
 /// successor.
 #[derive(Debug)]
 pub(super) struct OwnerHint {
+    /// The address of the control node with which the session was lost, if it is known.
     pub(super) last_owner: Option<SocketAddr>,
+    /// The addresses of the control node that takes over this worker if the last owner has failed.
     pub(super) successor: Redirect,
 }
 

@@ -24,8 +24,9 @@ pub(super) struct HeartbeatSender {
     session: Session,
     /// The outer session, if `session` runs in a tunnel. Heartbeats replace its pings too.
     tunnel: Option<Session>,
-    /// Older owners support only `lease` requests and pings.
+    /// Whether the owner's release supports heartbeat requests. Older ones support only `lease` requests and pings.
     owner_supports_heartbeats: bool,
+    /// Whether the network link is metered, in which case heartbeats are less frequent.
     is_metered: bool,
     tasks: Supervisor,
     reporter: Reporter,
@@ -115,7 +116,7 @@ impl HeartbeatSender {
                 let previous = self.successor.send_replace(reply.successor);
                 // Log only the first successor, because it may change whenever a worker joins the cluster.
                 if previous.is_empty() {
-                    tracing::info!(address = %self.successor.borrow()[0], "the owner has named its successor");
+                    tracing::info!(address = %self.successor.borrow()[0], "the owner has named its successor, the control node that takes over this worker on failure");
                 }
             }
             if let Some(leases) = reply.leases {
@@ -132,6 +133,7 @@ impl HeartbeatSender {
         Ok(())
     }
 
+    /// Sends a request of the given traffic class to the owner, and decodes the response.
     async fn request<T: DeserializeOwned>(&self, class: &str, body: Vec<u8>, timeout: Duration) -> Result<T, Failure> {
         let response = self.session.request(class, body, timeout).await?;
         decode(&response)

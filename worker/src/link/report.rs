@@ -20,6 +20,7 @@ use tokio::time::sleep;
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
 /// Maximum time between reports to an owner without heartbeat support.
 const LEGACY_REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// The delay before a failed report is sent again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -29,9 +30,12 @@ type BaseReport = (u64, Report);
 /// Builds reports and sends them to the owner.
 #[derive(Clone)]
 pub(crate) struct Reporter {
+    /// The worker's lifecycle state.
     status: watch::Receiver<Status>,
     tasks: watch::Receiver<Vec<TaskStatus>>,
+    /// The digests of the archives in the worker's cache.
     archives: watch::Receiver<BTreeSet<Digest>>,
+    /// The latest Raft log index, which each response from the owner updates.
     log_index: LogIndex,
     /// Signaled when the owner requests a report.
     report_requested: watch::Sender<()>,

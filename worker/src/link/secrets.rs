@@ -36,6 +36,7 @@ pub(crate) struct Secrets {
     file: PathBuf,
     /// The secret from the worker's configuration.
     configured: Keyring,
+    /// The admission tickets, with which this worker can rejoin a cluster that was restored from a snapshot.
     pub(super) tickets: Tickets,
     state: Mutex<SecretsState>,
     /// Signaled when the worker should switch to another secret.
@@ -46,7 +47,7 @@ pub(crate) struct Secrets {
 
 /// The generated secrets, and which secret the worker currently authenticates with.
 struct SecretsState {
-    /// Newest first.
+    /// The secrets that this worker has generated, newest first.
     generated: Vec<GeneratedSecret>,
     /// The number of the secret that is in use or being tried.
     current: u32,
@@ -65,6 +66,7 @@ pub(super) struct SessionSecret {
 /// A secret that this worker has generated.
 #[derive(Clone)]
 struct GeneratedSecret {
+    /// The number that the cluster has assigned to this secret, starting at 1.
     number: u32,
     secret: Secret,
     keyring: Keyring,
@@ -231,6 +233,7 @@ pub fn generated_secrets(data_dir: &Path, credential: &str) -> Vec<Secret> {
     read_secrets(&data_dir.join("secrets"), credential).into_iter().map(|(_, secret)| secret).collect()
 }
 
+/// Formats the content of the secrets file: one line per secret, with the credential name and the secret's number.
 fn format_secrets(credential: &str, generated: &[GeneratedSecret]) -> Zeroizing<String> {
     // Allocate the full length up front, because a reallocation would leave copies of the secrets in memory.
     let line_len = |generated: &GeneratedSecret| credential.len() + generated.secret.text().len() + 16;
@@ -276,6 +279,7 @@ fn read_secrets(file: &Path, credential: &str) -> Vec<(u32, Secret)> {
 mod tests {
     use super::*;
 
+    /// Loads the secrets in the data directory `dir`, with a fixed configured secret.
     fn open(dir: &Path) -> Arc<Secrets> {
         let configured = Secret::from_bytes(b"the configured secret").unwrap();
         Arc::new(Secrets::open(&DataDir::open(dir).unwrap(), Keyring::new(configured, "worker".to_owned())))

@@ -52,6 +52,7 @@ async fn wait_for_task_state(control: &FakeControlNode, state: TaskState) {
     .await;
 }
 
+/// Stops the worker, and panics if that takes too long.
 async fn stop(worker: &Worker) {
     tokio::time::timeout(TEST_TIMEOUT * 2, worker.stop(TEST_TIMEOUT))
         .await

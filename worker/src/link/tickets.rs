@@ -15,13 +15,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Enough for the configured secret and the generated ones.
+/// The maximum number of stored admission tickets: enough for the configured secret and the generated ones.
 const MAX_TICKETS: usize = 4;
 
-/// The admission tickets in a worker's data directory, keyed by secret fingerprint. A restored cluster needs them.
+/// The admission tickets in a worker's data directory, by secret fingerprint. A ticket proves that the worker was
+/// admitted, so that it can rejoin a cluster restored from an older snapshot.
 #[derive(Debug)]
 pub struct Tickets {
     file: PathBuf,
+    /// The fingerprint of each secret, with the encoded admission ticket for that secret.
     entries: Mutex<Vec<(Digest, Vec<u8>)>>,
     /// Held while the file is written. It is a separate lock so that handshakes do not wait for the disk.
     write_lock: Mutex<()>,
@@ -39,7 +41,7 @@ impl Tickets {
         Self { file, entries: Mutex::new(entries), write_lock: Mutex::default() }
     }
 
-    /// Returns the ticket for the secret with this fingerprint.
+    /// Returns the admission ticket for the secret with this fingerprint.
     pub fn get(&self, fingerprint: Digest) -> Option<Vec<u8>> {
         // An oversized ticket would push every hello message over its size limit.
         let is_usable = |(key, ticket): &&(Digest, Vec<u8>)| *key == fingerprint && ticket.len() <= MAX_TICKET_BYTES;
@@ -62,6 +64,7 @@ impl Tickets {
         replace_file(&self.file, lines.concat().as_bytes())
     }
 
+    /// Locks the list of secret fingerprints and their admission tickets.
     fn entries(&self) -> MutexGuard<'_, Vec<(Digest, Vec<u8>)>> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }

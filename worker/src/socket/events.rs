@@ -67,6 +67,8 @@ async fn watch_membership(
     Ok(Reply::stream(StreamBuilder::events(&app.stop).first(events).follow(feed, next.unwrap_or_default())))
 }
 
+/// Acquires a permit for a request, or fails as busy. `holder` names the subject of the limit in the error: this task
+/// or this worker.
 fn try_acquire_permit(permits: Arc<Semaphore>, holder: &str) -> Result<OwnedSemaphorePermit, Failure> {
     let busy = |_| Failure::new(Code::Busy, format!("{holder} has too many open requests to /v1/events"));
     permits.try_acquire_owned().map_err(busy)
@@ -75,11 +77,14 @@ fn try_acquire_permit(permits: Arc<Semaphore>, holder: &str) -> Result<OwnedSema
 /// Feeds membership events. Each page is a separate request, so the stream survives a change of owner.
 struct MembershipFeed {
     uplink: Uplink,
+    /// Whether to keep waiting for new events after the existing ones have been sent.
     follow: bool,
+    /// The permits of the per-task and per-worker request limits, held until the stream closes.
     _permits: [OwnedSemaphorePermit; 2],
 }
 
 impl MembershipFeed {
+    /// Fetches one page of membership events from the owner.
     async fn page(&self, request: MembersRequest) -> Result<MembersPage, Failure> {
         let request = &request;
         retry(|deadline| async move { fetch_page(self.uplink.wait_for_session(deadline).await?, request).await }).await

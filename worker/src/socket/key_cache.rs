@@ -45,7 +45,7 @@ pub(super) struct KeyCache {
     disk: Arc<tokio::sync::Mutex<DiskStore>>,
     /// Whether an earlier worker process left a cache on disk, which any write may make stale.
     existed_at_start: bool,
-    /// The reads that are waiting for the cluster, oldest first.
+    /// The reads that are waiting for the cluster, oldest first, each with its key and the time at which it was sent.
     pending_reads: Mutex<BTreeMap<Stamp, (CacheKey, Instant)>>,
     tracker: TaskTracker,
 }

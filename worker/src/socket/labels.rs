@@ -56,7 +56,7 @@ impl NodeLabels {
                 let text = changes.borrow_and_update().to_string();
                 let result = spawn_blocking(move || replace_file(&file, text.as_bytes())).await;
                 let Err(error) = result.unwrap_or_else(|panic| Err(io::Error::other(panic))) else { break };
-                tracing::warn!(%error, "cannot persist this worker's labels for an offline start; retrying");
+                tracing::warn!(%error, "cannot write this worker's labels to disk; retrying");
                 sleep(WRITE_RETRY_DELAY).await;
             }
         }

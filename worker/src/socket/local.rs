@@ -24,6 +24,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct LocalWorker {
     pub(super) node: NodeId,
     pub(super) name: String,
+    /// Sends requests to the control node that owns this worker.
     pub(super) uplink: Uplink,
     pub(super) status: watch::Receiver<Status>,
     pub(super) tasks: watch::Receiver<Vec<TaskStatus>>,
@@ -37,7 +38,7 @@ pub(super) fn router(worker: LocalWorker) -> Router {
         .add(nodes::DRAIN, drain)
         .add(nodes::DRAIN_PROGRESS, |State(worker), _| drain_progress(worker))
         .finish(|endpoint, request| endpoint.call(request))
-        .fallback(async || Problem::from(Failure::new(Code::NotFound, "the worker's socket has no such path")))
+        .fallback(async || Problem::from(Failure::new(Code::NotFound, "no such path in the worker socket's HTTP API")))
         .method_not_allowed_fallback(async || Problem::method_not_allowed())
         .layer(map_response(convert_rejection))
 }
@@ -46,6 +47,7 @@ async fn get_worker(State(worker): State<LocalWorker>, _: Input<0>) -> Result<no
     Ok(worker.describe())
 }
 
+/// Handles a drain request: asks the owner to drain this worker, and returns the progress of the drain.
 async fn drain(State(worker): State<LocalWorker>, input: Input<0, DrainQuery>) -> Result<DrainProgress, Problem> {
     worker.uplink.request_once(class::DRAIN, encode(&Drain { grace_ms: input.query.deadline_ms })).await?;
     drain_progress(worker).await
@@ -74,6 +76,7 @@ async fn drain_progress(worker: LocalWorker) -> Result<DrainProgress, Problem> {
 }
 
 impl LocalWorker {
+    /// Builds the API description of this worker and its tasks.
     fn describe(&self) -> nodes::LocalWorker {
         let tasks: Vec<String> = self.tasks.borrow().iter().map(|task| task.task.to_string()).collect();
         let state = convert::node_state(self.status.borrow().reported_state(!tasks.is_empty()));

@@ -33,9 +33,10 @@ const FIRST_POLL_TIMEOUT: Duration = Duration::from_secs(3);
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// An undelivered request fails this long before its timeout, while its outcome is still certain to be *not done*.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(50);
-/// Limits for one app's queued and in-progress requests, and for the total size of their bodies. This is half of the
-/// worker's job capacity, so that a paused app cannot starve the others.
+/// The maximum number of queued and in-progress requests of one app. This is half of the worker's job capacity, so that
+/// a paused app cannot starve the others.
 const MAX_REQUESTS_PER_APP: usize = 256;
+/// The maximum total size of the bodies of one app's queued and in-progress requests.
 const MAX_BODY_BYTES_PER_APP: usize = 8 * 1024 * 1024;
 const MAX_REPLY_BYTES: usize = 1024 * 1024;
 
@@ -48,6 +49,7 @@ pub(crate) struct Mailbox(Arc<Inner>);
 pub(crate) enum IntakeState {
     /// The task accepts requests, although it is not ready yet.
     Starting,
+    /// The task is ready and accepts requests.
     Ready,
     /// Requests stay queued, because the task is paused or its next run will receive them.
     Deferred,
@@ -58,7 +60,7 @@ pub(crate) enum IntakeState {
 /// The state that all clones of a `Mailbox` share.
 struct Inner {
     state: Mutex<MailboxState>,
-    /// Notified when a request is queued or a task's intake state changes.
+    /// Wakes the tasks' long polls when a request is queued, or when a task starts or stops accepting requests.
     poll_wakeup: Notify,
     /// Notified when a task may have finished draining.
     supervisor_wakeup: Arc<Notify>,
@@ -74,7 +76,9 @@ struct MailboxState {
 /// A task that is registered to receive its app's requests.
 struct Recipient {
     app: String,
+    /// Whether the task currently accepts requests.
     intake: IntakeState,
+    /// When the task's `IntakeState`, which says whether it accepts requests, last changed.
     intake_changed_at: Instant,
     /// Whether any run of the task has polled for a request.
     has_polled: bool,
@@ -84,6 +88,7 @@ struct Recipient {
 struct PendingRequest {
     id: RequestId,
     request: AppRequest,
+    /// The task that is handling the request. `None` while the request is queued.
     delivered_to: Option<TaskId>,
     reply_sender: oneshot::Sender<Result<Bytes, Failure>>,
 }
@@ -193,6 +198,8 @@ impl Mailbox {
         }
     }
 
+    /// Removes and returns the first request that matches `predicate`. Wakes the supervisor if that completes a task's
+    /// drain.
     fn remove(&self, state: &mut MailboxState, predicate: impl Fn(&PendingRequest) -> bool) -> Option<PendingRequest> {
         let pending = state.requests.remove(state.requests.iter().position(predicate)?)?;
         if pending.delivered_to.as_ref().is_some_and(|task| state.is_drained(task)) {
@@ -205,7 +212,7 @@ impl Mailbox {
     fn send_reply(&self, id: RequestId, task: &TaskId, reply: Result<Bytes, Failure>) -> Result<(), Failure> {
         let predicate = |pending: &PendingRequest| pending.id == id && pending.delivered_to.as_ref() == Some(task);
         let Some(pending) = self.remove(&mut self.state(), predicate) else {
-            let message = "this task has no such request; its caller is no longer waiting";
+            let message = "request not found for this task; its caller is no longer waiting for a reply";
             return Err(Failure::new(Code::NotFound, message));
         };
         // The caller may have just disconnected.
@@ -215,6 +222,7 @@ impl Mailbox {
 }
 
 impl PendingRequest {
+    /// Whether this request is addressed to the task, or to any task of the task's app.
     fn is_for(&self, task: &TaskId, recipient: &Recipient) -> bool {
         self.request.app == recipient.app && self.request.task.as_ref().is_none_or(|target| target == task)
     }
@@ -227,6 +235,7 @@ impl MailboxState {
             .is_some_and(|recipient| matches!(recipient.intake, IntakeState::Starting | IntakeState::Ready))
     }
 
+    /// Whether the task is not accepting requests and has replied to all that it received.
     fn is_drained(&self, task: &TaskId) -> bool {
         !self.is_accepting(task) && self.requests.iter().all(|pending| pending.delivered_to.as_ref() != Some(task))
     }
@@ -250,7 +259,7 @@ impl MailboxState {
             let message = match task {
                 Some(task) => format!("task '{task}' of app '{app}' is not running on this worker"),
                 None => format!(
-                    "no task of app '{app}' is running on this worker, and request '{name}' has no command of its own; see `longshore app show {app}` and `longshore task list`"
+                    "no task of app '{app}' is running on this worker, and request '{name}' has no handler command; see `longshore app show {app}` and `longshore task list`"
                 ),
             };
             Failure::new(Code::NotFound, message)
@@ -306,6 +315,7 @@ pub(super) fn routes(routes: Routes<AppState>) -> Routes<AppState> {
     routes.add(socket::NEXT_REQUEST, poll_request).add_limited(socket::REPLY, MAX_REPLY_BYTES, post_reply)
 }
 
+/// Handles a task's long poll for its next request.
 async fn poll_request(
     State(app): State<AppState>,
     _: Input<0>,
@@ -324,6 +334,7 @@ async fn poll_request(
     Ok(Reply::json(&Some(IncomingRequest { id: id.to_string(), name: request.name, body, body_base64 })))
 }
 
+/// Handles a task's reply to a request that it has received.
 async fn post_reply(State(app): State<AppState>, input: Input<1, ReplyQuery, Bytes>) -> Result<Reply<Raw>, Problem> {
     let Input { path: [id], query: ReplyQuery { failed }, body, .. } = input;
     let id = id.parse().map_err(|error| Problem::invalid(format!("invalid request id: {error}")))?;
@@ -342,6 +353,7 @@ mod tests {
     use super::*;
     use longshore_wire::Digest;
 
+    /// Builds a request to app `a`, addressed to the given task, or to any task if `None`.
     fn request(task: Option<&str>) -> AppRequest {
         AppRequest {
             size: None,
@@ -358,6 +370,7 @@ mod tests {
         }
     }
 
+    /// Registers a task that is ready to receive requests.
     fn register_ready(mailbox: &Mailbox, task: &str) -> MailboxRegistration {
         let registration = mailbox.register(&TaskId(task.into()));
         registration.set_intake(&task[..1], IntakeState::Ready);

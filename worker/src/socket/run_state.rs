@@ -17,7 +17,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
-/// Loss reports wake the supervisor at most this often, because each change causes a write to disk and to the cluster.
+/// A task's reports of lost events wake the supervisor at most this often, because each change causes a write to disk
+/// and to the cluster.
 const MIN_LOSS_WAKEUP_INTERVAL: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
@@ -29,19 +30,22 @@ tokio::task_local! {
 /// The partitions that a task holds, with their fencing numbers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Partitions {
+    /// Maps the number of each partition that the task holds to its fencing number.
     pub(crate) held: BTreeMap<u32, u64>,
-    /// The partitions that the task must release.
+    /// Maps the number of each partition that the task must release to its fencing number.
     pub(crate) to_release: BTreeMap<u32, u64>,
 }
 
 /// State shared between a run's socket and the supervisor.
 pub(crate) struct RunState {
+    /// Whether the task has reported that it is ready.
     ready: AtomicBool,
-    /// Each receiver is a connection that is watching the partitions.
+    /// Publishes the task's partitions. Each receiver is a connection that is watching them.
     pub(super) partitions: watch::Sender<Partitions>,
     /// The partitions that the task has released, and that the supervisor has not collected yet.
     released: Mutex<BTreeSet<u32>>,
-    /// The latest loss report, and when the supervisor was last woken for one.
+    /// The task's latest counts of dropped and invalid events, and when the supervisor was last woken for such a
+    /// report.
     losses: Mutex<Option<(Losses, Instant)>>,
     /// When the task will receive SIGKILL, if it has a stop deadline or a lease.
     kill_at: Mutex<Option<Instant>>,
@@ -93,6 +97,7 @@ impl RunState {
         self.partitions.send_if_modified(|current| std::mem::replace(current, new) != *current);
     }
 
+    /// Locks the set of partitions that the task has released and the supervisor has not collected yet.
     fn released(&self) -> MutexGuard<'_, BTreeSet<u32>> {
         self.released.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -124,13 +129,14 @@ pub(super) fn routes(routes: Routes<AppState>) -> Routes<AppState> {
         .add(socket::RELEASE, release_partition)
 }
 
-/// Middleware that sets [`FENCE`] for a request.
+/// Middleware that stores a request's fencing information in the task-local [`FENCE`] while the request is handled.
 pub(super) async fn with_fence(State(app): State<AppState>, request: Request, next: Next) -> Result<Response, Problem> {
     let header = request.headers().get(PARTITION).map(|header| header.to_str().unwrap_or_default());
     let partition = header.map(|header| app.run.parse_partition_header(header)).transpose()?;
     Ok(FENCE.scope(Fence { revision: app.spec.revision, partition }, next.run(request)).await)
 }
 
+/// Handles a task's report that it is ready.
 async fn mark_ready(State(app): State<AppState>, _: Input<0>) -> Result<Reply<Raw>, Problem> {
     if !app.run.ready.swap(true, Ordering::Relaxed) {
         app.run.supervisor_wakeup.notify_one();
@@ -138,6 +144,7 @@ async fn mark_ready(State(app): State<AppState>, _: Input<0>) -> Result<Reply<Ra
     Ok(Reply::stream(()))
 }
 
+/// Handles a task's query for its SIGKILL deadline.
 async fn get_deadline(State(app): State<AppState>, _: Input<0>) -> Result<KillDeadline, Problem> {
     let kill_at = *app.run.kill_at.lock().unwrap_or_else(PoisonError::into_inner);
     Ok(KillDeadline { kill_in_ms: kill_at.map(|at| at.saturating_duration_since(Instant::now()).as_millis() as u64) })

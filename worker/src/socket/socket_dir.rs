@@ -66,6 +66,7 @@ impl SocketDir {
     }
 }
 
+/// Whether the paths of sockets under `dir` fit into the length limit of a Unix socket address.
 fn fits_socket_path(dir: &Path) -> bool {
     dir.as_os_str().len() + "/".len() + HASH_HEX_DIGITS + "/app.sock".len() <= MAX_SOCKET_PATH_BYTES
 }
@@ -75,7 +76,10 @@ fn fits_socket_path(dir: &Path) -> bool {
 fn claim_shared_dir(dir: &Path) -> io::Result<()> {
     let metadata = fs::symlink_metadata(dir)?;
     if !metadata.is_dir() || metadata.uid() != rustix::process::getuid().as_raw() {
-        return Err(io::Error::other(format!("{}: belongs to another user", dir.display())));
+        return Err(io::Error::other(format!(
+            "cannot use socket directory {}: it belongs to another user",
+            dir.display()
+        )));
     }
     create_traversable_dir(dir)
 }

@@ -11,16 +11,18 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Limit for one task's concurrent followers. It is separate from the limit for other requests, which idle followers
-/// would otherwise exhaust.
+/// The maximum number of streams with which one task follows topics. It is separate from the limit for other requests,
+/// which idle streams would otherwise exhaust.
 const MAX_FOLLOWERS: usize = 128;
-/// Prevents a follower from spinning during worker shutdown, when requests fail immediately.
+/// The delay before a failed read of a followed topic is retried. It prevents a busy loop during worker shutdown, when
+/// requests fail immediately.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// One task's access to topics.
 #[derive(Clone)]
 pub(super) struct TaskTopics {
     store: TaskStore,
+    /// Limits the number of streams with which the task follows topics.
     followers: Arc<Semaphore>,
 }
 
@@ -33,7 +35,7 @@ impl TaskTopics {
     async fn follow(&self, call: &TaskTopic) -> Result<TopicReply, Failure> {
         let _permit = self.followers.try_acquire().map_err(|_| {
             let message =
-                format!("this task already has {MAX_FOLLOWERS} followers; read several partitions in one stream");
+                format!("this task has reached its limit of {MAX_FOLLOWERS} topic streams; read several partitions in one stream");
             Failure::new(Code::Busy, message)
         })?;
         loop {

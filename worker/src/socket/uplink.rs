@@ -39,8 +39,10 @@ pub(crate) type CurrentSession = Result<Session, String>;
 /// One task's access to the key-value store.
 #[derive(Clone)]
 pub(super) struct TaskStore {
+    /// Sends requests to the control node that owns this worker.
     pub(super) uplink: Uplink,
     pub(super) task: TaskId,
+    /// Limits the number of the task's concurrent requests.
     permits: Arc<Semaphore>,
     key_cache: Arc<KeyCache>,
     /// The app's namespace in the key cache.
@@ -103,11 +105,12 @@ impl Store for TaskStore {
     }
 }
 
-/// Sends requests to the current owner. Cheap to clone.
+/// Sends requests to the control node that currently owns this worker. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Uplink {
     session: watch::Receiver<CurrentSession>,
     log_index: LogIndex,
+    /// How long a request waits for a session with the owner.
     session_timeout: Duration,
 }
 
@@ -239,6 +242,7 @@ pub(super) async fn retry<T, F: Future<Output = Result<T, Failure>>>(
     }
 }
 
+/// Whether there is a session with the owner, and it is still open.
 fn is_live(session: &CurrentSession) -> bool {
     session.as_ref().is_ok_and(|session| !session.is_closed())
 }

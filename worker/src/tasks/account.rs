@@ -19,6 +19,7 @@ pub(crate) struct Account {
     pub(super) app: String,
     /// Both the uid and the gid.
     pub(super) id: u32,
+    /// The home directory in the user's passwd entry.
     pub(super) home: PathBuf,
 }
 
@@ -33,8 +34,8 @@ impl Account {
         ]
     }
 
-    /// Moves the calling thread to a new mount namespace, and bind-mounts the copies over the originals. The copies are
-    /// created in a tmpfs that is temporarily mounted on `scratch`.
+    /// Moves the calling thread to a new mount namespace, in which `/etc/passwd` and `/etc/group` are replaced by
+    /// copies that contain this account. The copies are created in a tmpfs that is temporarily mounted on `scratch`.
     pub(super) fn mount(&self, scratch: &Path) -> io::Result<()> {
         unshare_mounts()?;
         mount("longshore", scratch, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, c"mode=0700")?;

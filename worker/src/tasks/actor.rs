@@ -156,6 +156,7 @@ impl Actor {
         self.shutdown_waiters.is_some() || self.context.status.subscribe().borrow().state == NodeState::Stopping
     }
 
+    /// Iterates over the state machines of all tasks.
     fn machines(&self) -> impl Iterator<Item = &TaskMachine> {
         self.tasks.values().map(|task| &task.machine)
     }

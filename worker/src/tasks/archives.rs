@@ -30,11 +30,13 @@ pub(crate) struct Archives {
     dir: PathBuf,
     downloader: Downloader,
     background: Background,
+    /// Publishes the digests of the archives in the cache.
     cached: watch::Sender<BTreeSet<Digest>>,
     verification_locks: DigestLocks,
     state: Mutex<CacheState>,
 }
 
+/// The mutable state of the archive cache: usage, verification results and downloads.
 #[derive(Default)]
 struct CacheState {
     /// When each archive was last looked up.

@@ -47,13 +47,14 @@ impl BindMounts {
         self.mount().map_err(|error| {
             let restricted: Vec<_> = self.restricted.iter().map(|dir| dir.display().to_string()).collect();
             io::Error::other(format!(
-                "apps may not enter {}, and the worker cannot bind-mount the paths under it ({error}); run `chmod o+x` \
+                "apps have no permission to enter directory {}, and the worker cannot bind-mount the paths under it ({error}); run `chmod o+x` \
                  on it, or set another node.data_dir",
                 restricted.join(" and ")
             ))
         })
     }
 
+    /// Covers the restricted directories, and bind-mounts the required paths under them.
     fn mount(&self) -> io::Result<()> {
         unshare_mounts()?;
         // Open the paths before the tmpfs mounts hide them.

@@ -42,6 +42,7 @@ pub(super) fn data_key(spec: &TaskSpec) -> DataKey {
 /// Manages all app data directories of a worker.
 pub(crate) struct DataStore {
     data_dir: DataDir,
+    /// Allocates a Unix user to each app.
     users: AppUsers,
     /// The directories whose instance has a task here. The actor adds a key before it calls [`DataStore::prepare`].
     pub(super) in_use: watch::Sender<BTreeSet<DataKey>>,
@@ -86,8 +87,8 @@ impl DataStore {
         Ok(user)
     }
 
-    /// Selects the instance's directory that its task will use. Sets aside the directories of a removed app, and those
-    /// that release 0.1.0 left under other short ids.
+    /// Selects which of an instance's data directories its task will use. Moves to `aside/` the directories of a
+    /// removed app, and those that release 0.1.0 left under other short ids.
     fn select(&self, target: &DataEntry, entries: Vec<DataEntry>, app_removed: u64) -> io::Result<Option<DataEntry>> {
         let mut current = Vec::new();
         let mut fallbacks = Vec::new();
@@ -121,7 +122,7 @@ impl DataStore {
         Ok(self.scan(None)?.into_iter().filter(|entry| !self.is_used(entry)).map(|entry| entry.app).collect())
     }
 
-    /// Sets aside or deletes the data of removed apps. Returns the task directories that contained it.
+    /// Deletes the data of removed apps, or moves it to `aside/`. Returns the task directories that contained it.
     pub(super) fn apply_removals(&self, removals: &[Removal]) -> io::Result<BTreeSet<PathBuf>> {
         let _lock = self.lock();
         let mut emptied = BTreeSet::new();

@@ -31,13 +31,14 @@ use std::time::{Duration, SystemTime};
 
 /// The engine's socket, unless `DOCKER_HOST` is set.
 const DEFAULT_SOCKET: &str = "/var/run/docker.sock";
-/// How long to wait for the engine to start responding to a request.
+/// How long to wait for the Docker engine to start responding to a request.
 const ENGINE_TIMEOUT_SECS: u64 = 120;
 /// The container label that identifies the worker. Several workers may share an engine.
 const WORKER_LABEL: &str = "longshore.worker";
 /// Delay between attempts to remove a container.
 const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// A sweep skips containers that were created or exited more recently. A new container may be about to start.
+/// The cleanup of stopped containers skips those that were created or exited more recently. A new container may be
+/// about to start.
 const SWEEP_MIN_AGE: Duration = Duration::from_secs(2 * ENGINE_TIMEOUT_SECS);
 
 /// A Docker engine on this machine.

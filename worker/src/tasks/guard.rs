@@ -42,11 +42,15 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, ExitCode};
 
-/// The hidden subcommands that [`run_guard`] dispatches.
+/// The hidden subcommand that runs a guard, the process that supervises one run of a task.
 const GUARD_SUBCOMMAND: &str = "guard";
+/// The hidden subcommand that runs a health check command.
 const CHECK_SUBCOMMAND: &str = "guard-check";
+/// The hidden subcommand that supervises a command of `longshore exec`.
 const EXEC_SUBCOMMAND: &str = "guard-exec";
+/// The hidden subcommand that applies a task's limits and user, and then executes the task.
 const LAUNCH_SUBCOMMAND: &str = "guard-launch";
+/// The hidden subcommand that renders a task's templates.
 const RENDER_SUBCOMMAND: &str = "guard-render";
 pub(super) const REMOVE_CONTAINER_SUBCOMMAND: &str = "guard-remove-container";
 /// The file in the task's directory that holds the [`RunPlan`] of the latest run.
@@ -65,14 +69,17 @@ pub(super) struct RunPlan {
     pub(super) run: u32,
     /// The app, flow and version, for the first line of the run's log.
     pub(super) title: String,
+    /// The executable, arguments, environment and user of the task's process.
     pub(super) launch: LaunchSpec,
     /// If set, the launcher runs this container instead of an executable.
     pub(super) container: Option<Container>,
+    /// The task's resource limits, such as memory and CPU.
     pub(super) limits: Limits,
     /// The soft limit on open files from before the worker raised its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) soft_open_files: Option<u64>,
     pub(super) cgroup: Cgroup,
+    /// Which signals pause and resume the task.
     pub(super) pause: PauseMode,
     /// For a container: the idempotent command that removes it, as binary, subcommand, engine socket and container
     /// name.
@@ -80,7 +87,7 @@ pub(super) struct RunPlan {
     /// Sent instead of SIGTERM. It is fixed for the run, so a guard of an earlier release never has to understand it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) stop_signal: StopSignal,
-    /// The fingerprint of the rendered templates.
+    /// The fingerprint of the rendered templates. `None` if the task has none, or once the run has finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) rendered: Option<Digest>,
     /// The initial desired state. It lets the guard enforce the lease even if the worker never sends an update.
@@ -113,15 +120,16 @@ pub(super) struct DesiredState {
     pub(super) ready: bool,
 }
 
-/// A lease that the owner has granted.
+/// A lease that permits an exclusive task to run, granted by the control node that owns this worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Lease {
-    /// When the worker sent the request. The lease counts from this time.
+    /// When the worker requested the lease, in boot-clock milliseconds. The lease counts from this time.
     pub(super) requested_at: u64,
     pub(super) length: LeaseLength,
 }
 
 impl Lease {
+    /// Returns when the task gets SIGTERM and SIGKILL unless the lease is renewed.
     pub(super) const fn deadlines(self) -> Deadlines {
         Deadlines { term: self.requested_at + self.length.term_ms(), kill: self.requested_at + self.length.kill_ms() }
     }
@@ -130,7 +138,9 @@ impl Lease {
 /// The boot-clock times, in milliseconds, at which a task gets SIGTERM and SIGKILL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Deadlines {
+    /// When the task gets SIGTERM, in boot-clock milliseconds.
     pub(super) term: u64,
+    /// When the task gets SIGKILL, in boot-clock milliseconds.
     pub(super) kill: u64,
 }
 
@@ -191,7 +201,9 @@ impl GuardStatus {
 /// The part of a guard's status that the supervisor needs while the run is active.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct GuardUpdate {
+    /// Whether the task's process has started and has not exited.
     pub(super) is_running: bool,
+    /// Why the guard is stopping the task, if it does so without a command from the worker.
     pub(super) cause: Option<StopCause>,
 }
 
@@ -221,6 +233,7 @@ pub(super) enum RunOutcome {
     Exited {
         /// The exit code, which is unknown if the guard did not survive the process.
         code: Option<i32>,
+        /// Why the guard stopped the task, if it did so without a command from the worker.
         cause: Option<StopCause>,
         /// Describes the exit for the task's log and status.
         #[serde(rename = "how")]

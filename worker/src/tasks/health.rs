@@ -24,6 +24,7 @@ const PREPARE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// A handle to the health checks of one run. Dropping it stops the checks.
 pub(super) struct HealthMonitor {
+    /// The latest health state derived from the checks. `None` until there is one.
     verdicts: watch::Receiver<Option<HealthVerdict>>,
     _checks: JoinSet<()>,
 }
@@ -102,6 +103,7 @@ struct HealthTracker {
     check: HealthCheck,
     /// When checking began, in boot-clock milliseconds. The start timeout counts from this time.
     started_at: u64,
+    /// Whether any health check of this run has passed.
     has_passed: bool,
     /// Whether a check could not run, and none has passed since.
     is_unknown: bool,
@@ -112,6 +114,7 @@ struct HealthTracker {
 }
 
 impl HealthTracker {
+    /// Returns the delay until the next health check.
     fn next_delay(&self) -> Duration {
         let configured = self.check.interval_ms;
         let interval = if self.has_passed { configured } else { configured.min(MAX_START_INTERVAL_MS) };

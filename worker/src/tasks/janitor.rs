@@ -18,10 +18,11 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
-/// Items unused for this long are removed. Until then an operator can read a stopped task's log, and a restarted flow
-/// finds its scratch data.
+/// Task directories and archives that are unused for this long are removed. Until then an operator can read a stopped
+/// task's log, and a restarted flow finds its scratch data.
 const MAX_AGE: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Items used within this time are always retained, and do not count against the size budget.
+/// Task directories and archives that were used within this time are always retained, and do not count against the size
+/// budget.
 const MIN_AGE: Duration = Duration::from_secs(3600);
 /// The size budget for archives that have been unused for longer than [`MIN_AGE`].
 const MAX_UNUSED_ARCHIVE_BYTES: u64 = 1 << 30;

@@ -28,6 +28,7 @@ pub(super) fn list_files(dir: &Path) -> Vec<(u64, PathBuf)> {
 /// Writes the lines of one run.
 pub(super) struct LogWriter {
     dir: PathBuf,
+    /// The number of the run whose output is written.
     run: u32,
     /// The newest file, and its size.
     file: Option<(File, u64)>,

@@ -9,7 +9,9 @@ use std::path::Path;
 
 /// One file of the log and its offset range. The file is held open, so it stays readable if it is rotated away.
 struct Segment {
+    /// The log offset of the file's first byte.
     start: u64,
+    /// The log offset just past the file's last byte.
     end: u64,
     file: File,
 }

@@ -53,6 +53,7 @@ pub(super) struct TaskMachine {
     spec: TaskSpec,
     /// Whether the owner has sent a stop command.
     stop_requested: bool,
+    /// The current run of the task. `None` if no process is running.
     run: Option<Run>,
     history: RunHistory,
     /// The schedule state, set once the task has had a schedule.
@@ -61,7 +62,7 @@ pub(super) struct TaskMachine {
     since: Option<(TaskState, u64)>,
     /// The latest lease for this revision. It is not stored, so a restarted worker must request a new one.
     lease: Option<Lease>,
-    /// For an orphan: the revision whose start command may adopt the running process.
+    /// For a task whose `task.json` was lost: the revision whose start command may adopt the running process.
     adoptable_revision: Option<u64>,
 }
 
@@ -70,7 +71,8 @@ pub(super) struct TaskMachine {
 struct RunHistory {
     /// The final state. Once it is set, the task does not start again.
     result: Option<TaskState>,
-    /// For a complete task: the update that assigned its newest partition. The work of later updates was not done.
+    /// For a completed task: the number of the specification update that assigned its newest partition. Partitions
+    /// assigned by later updates were not processed.
     last_update: Option<u64>,
     /// The number of times that this revision has been restarted.
     restarts: u32,
@@ -78,14 +80,16 @@ struct RunHistory {
     is_restart: bool,
     /// The number of consecutive failures, which determines the backoff.
     failures: u32,
+    /// The exit code of the last run, if it is known.
     exit_code: Option<i32>,
+    /// The status message for users, such as the reason for the last exit.
     message: Option<String>,
     health: HealthStatus,
-    /// The total event losses of the finished runs.
+    /// The total numbers of dropped and invalid events in the finished runs.
     losses: EventLosses,
     /// The current restart delay.
     backoff_ms: u64,
-    /// When the restart delay expires.
+    /// When the restart delay expires, in boot-clock milliseconds.
     next_start: u64,
     /// Whether the task cannot start until the owner resends it. See [`TaskMachine::await_resend`].
     awaits_resend: bool,
@@ -109,7 +113,8 @@ impl TaskMachine {
 
     /// Creates a task in the stopped state, for a revision that has already received a stop command.
     pub(super) fn stopped(spec: TaskSpec) -> Self {
-        let message = Some("stopped by an earlier command; start it with `longshore task restart`".to_owned());
+        let message =
+            Some("the task was stopped by an earlier stop command; start it with `longshore task restart`".to_owned());
         Self {
             history: RunHistory { result: Some(TaskState::Stopped), message, ..RunHistory::default() },
             ..Self::new(spec)
@@ -139,6 +144,7 @@ impl TaskMachine {
         self.stop_requested || self.history.result.is_some()
     }
 
+    /// Whether the task is exclusive and has not finished, so that the worker must renew its lease.
     pub(super) fn needs_lease(&self) -> bool {
         self.history.result.is_none() && self.specs().any(|spec| spec.exclusive)
     }
@@ -298,7 +304,13 @@ impl TaskMachine {
         match policy {
             _ if cause == Some(StopCause::Lease) => history.message = Some(description),
             RestartPolicy::Never if is_stopped => {
-                history.finish(TaskState::Stopped, Some("stopped with its worker; its restart policy is never".into()));
+                history.finish(
+                    TaskState::Stopped,
+                    Some(
+                        "stopped because the worker shut down; not restarted because the restart policy is 'never'"
+                            .into(),
+                    ),
+                );
             }
             _ if is_stopped => history.message = Some(description),
             RestartPolicy::OnFailure | RestartPolicy::Never if code == Some(0) && history.losses.dropped == 0 => {

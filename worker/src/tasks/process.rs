@@ -123,6 +123,7 @@ impl Process {
     }
 }
 
+/// Sends a signal to one process.
 pub(super) fn signal_process(pid: i32, signal: Signal) {
     if let Some(pid) = Pid::from_raw(pid) {
         // The process may have exited already.

@@ -21,6 +21,7 @@ const STOP_FILE_NAME: &str = "stopped.json";
 /// The content of `task.json`.
 #[derive(Serialize, Deserialize)]
 struct TaskFile {
+    /// The version of the file format.
     format: u32,
     task: StoredTask,
 }

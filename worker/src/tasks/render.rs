@@ -70,7 +70,9 @@ pub(super) fn config_dir(spec: &TaskSpec, context: &Context) -> PathBuf {
 /// an app cannot redirect a write.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FileOwner {
+    /// The uid of the user that owns the rendered files.
     pub(super) uid: u32,
+    /// The app's Unix group, which is the group of the rendered files.
     pub(super) group: AppUser,
 }
 

@@ -23,7 +23,9 @@ pub(super) const DIR_NAME: &str = "requests";
 /// supervisor kills any leftover processes.
 pub(crate) struct RunningHandler {
     app: String,
+    /// Counts the handler as an active request of its app until it is dropped.
     active_request: Option<ActiveRequestGuard>,
+    /// The channel to the supervisor's event loop, which kills the leftover processes.
     sender: mpsc::Sender<Message>,
 }
 
@@ -57,7 +59,7 @@ impl Supervisor {
                 Ok(user)
             });
             let user =
-                prepared.map_err(|error| start_failure(&format!("cannot create its data directory: {error}")))?;
+                prepared.map_err(|error| start_failure(&format!("cannot create the app's data directory: {error}")))?;
             let child = spawn_request(&workload, &name, &entry, &context, user)
                 .map_err(|error| start_failure(&error.to_string()))?;
             Ok((child, running))

@@ -26,7 +26,8 @@ enum Runtime {
     /// Runs the archive's Troy code with `longshore-flow`, whose path is resolved for each task because an upgrade can
     /// replace it.
     Troy,
-    /// Runs a container in this engine. The path is that of the Longshore binary, which the cleaner needs.
+    /// Runs a container in this Docker engine. The path is that of the Longshore binary, which is run to remove the
+    /// container.
     Docker(Engine, PathBuf),
 }
 
@@ -57,6 +58,7 @@ impl Runtimes {
         runtimes
     }
 
+    /// Returns the names of the runtimes that this worker offers.
     pub(crate) fn names(&self) -> Vec<String> {
         self.offered.borrow().clone()
     }

@@ -80,6 +80,7 @@ fn write(dir: &Path, stored: &[SecretValue], values: &[SecretValue]) -> io::Resu
     Ok(())
 }
 
+/// Returns the name and version that identify a secret.
 fn key(secret: &SecretValue) -> (String, u64) {
     (secret.name.clone(), secret.version)
 }

@@ -34,13 +34,13 @@ const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 /// Why a task or request handler cannot be started.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SpawnError {
-    #[error("this worker has no runtime '{0}'; it offers {1}")]
+    #[error("this worker has no runtime '{0}'; available runtimes: {1}")]
     UnknownRuntime(String, String),
     #[error("the runtime '{0}' is not available on this machine yet")]
     RuntimeUnavailable(String),
     #[error("'{0}' is built for another CPU or system: {1}; this worker is Linux on {arch}", arch = std::env::consts::ARCH)]
     ForeignBinary(String, &'static str),
-    #[error("the flow's entry '{0}' is not a file in the archive")]
+    #[error("the flow's entry point '{0}' is not a file in the archive")]
     InvalidEntry(String),
     #[error("cannot run tasks as user '{0}'; the worker must run as root and list that user in worker.users")]
     UserNotAllowed(String),
@@ -93,7 +93,7 @@ pub(super) fn task_launch_spec(
     let partitions: Vec<_> = spec.partitions.keys().map(ToString::to_string).collect();
     let longshore_vars: [(&str, OsString); 8] = [
         ("SOCKET", context.sockets.socket_dir().app_socket_path(&spec.task).into()),
-        ("ARGS", serde_json::to_string(&spec.args).expect("the arguments were parsed from JSON").into()),
+        ("ARGS", serde_json::to_string(&spec.args).expect("task arguments always serialize to JSON").into()),
         ("FLOW", (&spec.flow).into()),
         ("INSTANCE", (&spec.instance).into()),
         ("TASK", spec.task.as_str().into()),
@@ -165,7 +165,7 @@ pub(super) fn health_check_launch_spec(
     let plan = context
         .guard(&spec.task)
         .read_plan()
-        .ok_or_else(|| io::Error::other("cannot read the plan of the current run"))?;
+        .ok_or_else(|| io::Error::other("cannot read run.json, the launch settings of the task's current run"))?;
     let mut launch = plan.launch;
     let program = if argv.is_empty() { String::new() } else { argv.remove(0) };
     let archive_path =

@@ -23,6 +23,7 @@ struct Fixture {
 }
 
 impl Fixture {
+    /// Starts a supervisor in `dir`, with a cached archive that contains `script`. Starts no task yet.
     async fn start(dir: &Path, script: &str) -> Self {
         let background = Background::default();
         let (data_dir, context, spec) = context(dir, script, &background.tracker).await;
@@ -37,6 +38,7 @@ impl Fixture {
         self.background.tracker.wait().await;
     }
 
+    /// Returns the current status of the test task, if the supervisor has one.
     fn status(&self) -> Option<TaskStatus> {
         self.supervisor.statuses().borrow().iter().find(|status| status.task == self.spec.task).cloned()
     }

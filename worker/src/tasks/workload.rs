@@ -13,8 +13,11 @@ pub(super) struct Workload {
     /// The task's revision; 0 for a request handler.
     pub(super) revision: u64,
     pub(super) app: String,
+    /// The app's version number.
     pub(super) version: u32,
+    /// The digest of the app's archive.
     pub(super) digest: Digest,
+    /// The settings for the data directory.
     pub(super) data: DataSpec,
     /// A Unix user to run as, instead of the app's own.
     pub(super) user: Option<String>,

@@ -22,6 +22,7 @@ const MAX_XATTR_BYTES: usize = 64 * 1024;
 /// The attributes that the caller has requested. Anything unspecified is copied from the file being replaced.
 #[derive(Debug)]
 pub(super) struct Attributes {
+    /// The Unix permission bits to set on the file.
     mode: u32,
     /// Whether a file that is replaced passes its mode and ACL on to the new file, instead of `mode`.
     keep_mode: bool,
@@ -53,6 +54,7 @@ impl Attributes {
         })
     }
 
+    /// Sets the Unix user and group that own `file`, which is about to be renamed to `location`.
     fn set_owner(&self, file: &File, location: &FileLocation) -> Result<(), Failure> {
         let old = stat_existing_file(location);
         let new = file.metadata().map_err(crate::download::disk_failure)?;
@@ -65,7 +67,7 @@ impl Attributes {
             let path = location.path.display();
             let current = format!("{}:{}", new.uid(), new.gid());
             let message = format!(
-                "the worker cannot change the owner of {path} to {uid}:{gid}: {error}; --owner {current} would work"
+                "the worker cannot change the owner of {path} to {uid}:{gid}: {error}; use --owner {current} instead"
             );
             Failure::new(Code::Forbidden, message)
         })
@@ -101,7 +103,8 @@ fn read_xattr(location: &FileLocation, name: &str) -> Option<Vec<u8>> {
     Some(value)
 }
 
-/// Resolves a user or group name, or a number, to an id. Returns `None` for an empty name.
+/// Resolves a user or group name, or a number, to an id. `database` is `passwd` or `group`, and `kind` names it in
+/// errors. Returns `None` for an empty name.
 fn resolve_id(database: &str, kind: &str, name: &str) -> Result<Option<u32>, Failure> {
     if name.is_empty() {
         return Ok(None);
@@ -114,5 +117,6 @@ fn resolve_id(database: &str, kind: &str, name: &str) -> Result<Option<u32>, Fai
     // Use a timeout, because a directory service such as LDAP may hang.
     let remote = || find(Command::new("timeout").args(["5", "getent", "--", database, name]).output().ok()?.stdout);
     let id = name.parse().ok().or_else(local).or_else(remote).filter(|id| *id != u32::MAX);
-    id.map(Some).ok_or_else(|| Failure::new(Code::NotFound, format!("this machine has no {kind} {name:?}")))
+    id.map(Some)
+        .ok_or_else(|| Failure::new(Code::NotFound, format!("{kind} {name:?} does not exist on the worker's machine")))
 }

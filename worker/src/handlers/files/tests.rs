@@ -15,6 +15,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
 
+/// A job time limit that is long enough never to expire in a test.
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Connects an in-memory session pair. Returns the worker's end, and the peer's end, which `control` serves.
@@ -129,6 +130,7 @@ impl Fixture {
     }
 }
 
+/// Creates an empty job table for a test.
 fn new_jobs() -> Arc<Jobs> {
     Arc::new(Jobs::new(RequestId::default(), Background::default()))
 }

@@ -16,7 +16,8 @@ const MAX_RESULTS: usize = 1024;
 const MAX_TOTAL_BYTES: usize = 1024 * 1024;
 /// Larger replies are not retained.
 const MAX_REPLY_BYTES: usize = 64 * 1024;
-/// Rejected ids are never evicted, so beyond this limit the outcome of an unseen id is reported as unknown.
+/// The maximum number of ids that are recorded as never received. They are never evicted, so beyond this limit the
+/// outcome of an unseen id is reported as unknown.
 const MAX_REJECTED_IDS: usize = 4096;
 
 /// The results of recent requests, by request id. It deduplicates retries, and serves `longshore outcome`.
@@ -29,10 +30,11 @@ pub(crate) struct Outcomes {
 /// The stored results of recent requests, and the ids of requests that must not run anymore.
 #[derive(Default)]
 struct OutcomeTable {
-    /// [`ResponsePart::More`] marks a request that is still running.
+    /// The stored response of each request. [`ResponsePart::More`] marks a request that is still running.
     results: HashMap<RequestId, ResponsePart>,
     /// The ids and result sizes of finished requests, oldest first.
     finished: VecDeque<(RequestId, usize)>,
+    /// The total size of the stored results.
     total_bytes: usize,
     /// Whether any result has been evicted. If so, an unknown id may belong to a request that has run.
     has_evicted: bool,
@@ -107,9 +109,12 @@ impl OutcomeTable {
             Some(ResponsePart::Last(reply)) => Ok(Some(reply.clone())),
             Some(ResponsePart::Failed(failure)) => Err(failure.clone()),
             Some(_) => Err(Failure::unknown(Code::Conflict, format!("request {id} is still running"))),
-            None if self.rejected.contains(&id) => {
-                Err(Failure::new(Code::Conflict, format!("request {id} was reported as not done; use a new id")))
-            }
+            None if self.rejected.contains(&id) => Err(Failure::new(
+                Code::Conflict,
+                format!(
+                    "request {id} is rejected because its outcome was already reported as 'not done'; retry with a new request id"
+                ),
+            )),
             None => {
                 self.results.insert(id, ResponsePart::More(Vec::new()));
                 Ok(None)
@@ -119,6 +124,8 @@ impl OutcomeTable {
 }
 
 impl ResultGuard<'_> {
+    /// Sets the result to store for the request. A reply over `MAX_REPLY_BYTES` is replaced by a failure with the
+    /// outcome *done*.
     fn finish(&mut self, result: &Result<(), Failure>, reply: Vec<u8>) {
         self.result = match result {
             Ok(()) if reply.len() <= MAX_REPLY_BYTES => ResponsePart::Last(reply),
@@ -157,12 +164,15 @@ impl Drop for ResultGuard<'_> {
 mod tests {
     use super::*;
 
+    /// The boot id of the worker process under test.
     const BOOT: RequestId = RequestId::from_u128(u128::MAX);
 
+    /// Returns a job output that discards everything written to it.
     fn discarding_output() -> JobOutput {
         JobOutput { job_id: BOOT, chunks: mpsc::channel(1).0 }
     }
 
+    /// Runs a request with this id whose handler replies with `body`.
     async fn echo(outcomes: &Outcomes, id: u128, body: &[u8]) -> Result<(), Failure> {
         let work = |output: JobOutput| async move {
             output.write(body).await;
@@ -171,6 +181,7 @@ mod tests {
         outcomes.run_once(Some(RequestId::from_u128(id)), discarding_output(), work).await
     }
 
+    /// Looks up the stored outcome of the request with this id.
     fn find(outcomes: &Outcomes, id: u128) -> ResponsePart {
         outcomes.find(OutcomeQuery { id: RequestId::from_u128(id), boot: Some(BOOT) })
     }

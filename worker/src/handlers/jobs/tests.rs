@@ -4,7 +4,9 @@ use super::*;
 
 /// The boot id of the worker process under test.
 const BOOT: RequestId = RequestId::from_u128(99);
+/// A job time limit that is long enough never to expire in a test.
 const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The maximum size of a response part that the tests request.
 const PART_BYTES: u32 = 4096;
 
 fn id(number: u128) -> RequestId {
@@ -55,6 +57,7 @@ async fn job_ends_when_stopped_or_abandoned() {
     assert!(dropped.await.is_err(), "the handler must be dropped");
 }
 
+/// A job is reported as never received only if it certainly has not run, and it cannot start afterwards.
 #[tokio::test]
 async fn never_received_is_reported_only_when_certain_and_is_final() {
     let jobs = new_jobs();

@@ -22,11 +22,13 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio_util::task::TaskTracker;
 
+/// The secret with which the test workers authenticate.
 pub(super) const SECRET: &[u8] = b"a secret of the workers";
 
 /// How the fake node reacts to a KV request.
 pub(super) enum KvAction {
     Reply(KvReply),
+    /// Aborts the session instead of replying.
     AbortSession,
 }
 
@@ -43,6 +45,7 @@ pub(super) struct FakeControlNode {
     pub(super) kv_actions: Mutex<VecDeque<KvAction>>,
     pub(super) attach_requests: Mutex<Vec<Attach>>,
     pub(super) reports: Mutex<Vec<Report>>,
+    /// The key-value requests that this node has received, in order.
     pub(super) kv_requests: Mutex<Vec<TaskKv>>,
     pub(super) sessions: Mutex<Vec<Session>>,
     /// The node to which tunnels are connected.
@@ -51,7 +54,8 @@ pub(super) struct FakeControlNode {
 }
 
 impl FakeControlNode {
-    /// Listens on loopback and accepts every worker with `epoch`, until the test scripts other replies.
+    /// Starts a node with the id `number`. It listens on loopback, and accepts every worker with `epoch` until the test
+    /// scripts other replies.
     pub(super) async fn start(number: u128, epoch: u64) -> Arc<Self> {
         let options = ListenOptions {
             transport: Transport::Tcp,

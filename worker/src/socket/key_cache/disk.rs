@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 /// sled reclaims space lazily. The database is rebuilt when its files exceed this size plus [`MAX_SPACE_AMPLIFICATION`]
 /// times the size of the content.
 const REBUILD_SLACK_BYTES: u64 = 16 << 20;
+/// How many times larger than their content the database files may be, beyond `REBUILD_SLACK_BYTES`, before a rebuild.
 const MAX_SPACE_AMPLIFICATION: u64 = 8;
 /// A write is attempted only if the free disk space is at least this much plus twice the size of the write.
 const MIN_FREE_BYTES: u64 = 256 << 10;
@@ -108,7 +109,7 @@ impl DiskStore {
         timeout: Duration,
         work: impl FnOnce(&mut Database) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let hung_error = || io::Error::other("the key cache database (sled) has panicked or is hung");
+        let hung_error = || io::Error::other("the key cache database (sled) has panicked or is not responding");
         if Arc::strong_count(&self.thread_counter) > MAX_HUNG_THREADS {
             return Err(hung_error());
         }

@@ -50,18 +50,23 @@ pub(super) struct CacheTable {
 /// The cached value of a tracked key, and the metadata for ordering updates to it.
 #[derive(Default)]
 struct KeyState {
+    /// The cached value. `None` if the key is tracked but nothing is cached for it.
     record: Option<Record>,
     /// An update with a lower revision is older than the cached value.
     revision: u64,
     /// The key was seen absent at an unknown revision, so an update with a higher revision is not necessarily newer.
     is_revision_unknown: bool,
+    /// The logical time at which the cached value was last updated.
     changed_at: Stamp,
+    /// The logical time at which the key was last read, which determines the eviction order.
     used_at: Stamp,
 }
 
 /// The state of one key according to a reply.
 struct KeyUpdate<'a> {
+    /// The key's value. `None` if the key does not exist.
     entry: Option<&'a KvEntry>,
+    /// The store revision at which the key had this state, if the reply contains it.
     revision: Option<u64>,
     /// When the request was sent. Set only for linearizable requests.
     sent_at: Option<Stamp>,
@@ -69,7 +74,9 @@ struct KeyUpdate<'a> {
 
 /// The changes that have not been written to disk.
 pub(super) struct Changes {
+    /// The changed keys with their new values. `None` removes a key from the disk.
     pub(super) records: Vec<(CacheKey, Option<Record>)>,
+    /// Whether the disk may hold a stale value for one of these keys.
     pub(super) disk_is_stale: bool,
 }
 
@@ -269,6 +276,7 @@ impl CacheTable {
         self.bytes_by_scope.values().sum()
     }
 
+    /// Whether all changes have been written to disk.
     pub(super) fn is_persisted(&self) -> bool {
         self.dirty.is_empty() && !self.is_persisting
     }
@@ -292,6 +300,7 @@ impl CacheTable {
         self.dirty.extend(failed.into_iter().filter(|(_, record)| record.is_some()).map(|(id, _)| id));
     }
 
+    /// Returns all keys that have a cached value, with those values.
     pub(super) fn records(&self) -> Vec<(CacheKey, Option<Record>)> {
         let cached = self.keys.iter().filter(|(_, state)| state.record.is_some());
         cached.map(|(id, state)| (id.clone(), state.record.clone())).collect()

@@ -8,6 +8,7 @@ use std::future::{Ready, pending, ready};
 /// Passed instead of a cluster request, to read as a worker without a session does.
 const OFFLINE: Option<Ready<Result<KvReply, Failure>>> = None;
 
+/// Returns the cache scope of an app that has never been removed.
 fn scope(app: &str) -> Scope {
     (app.to_owned(), 0)
 }
@@ -16,6 +17,7 @@ fn entry(key: &str, value: &str, revision: u64) -> KvEntry {
     KvEntry { key: key.to_owned(), value: value.into(), revision, created_revision: 1, lease: None }
 }
 
+/// Opens the key cache in the data directory `dir`.
 fn open(dir: &Path) -> Arc<KeyCache> {
     KeyCache::new(dir, TaskTracker::new())
 }
@@ -49,6 +51,7 @@ async fn observe_reply(keys: &Arc<KeyCache>, request: KvRequest, reply: KvReply)
     keys.send_and_update(&scope("a"), request, |_| ready(Ok(reply))).await.unwrap();
 }
 
+/// Returns the cluster's reply to a put that has overwritten a key at `revision`.
 const fn written_reply(revision: u64) -> KvReply {
     KvReply::Written { revision, created: false }
 }

@@ -7,18 +7,22 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// Delay between attempts. It is long because even a rejected claim adds an entry to the Raft log.
+/// The delay between attempts to claim a tick of a schedule. It is long because even a rejected claim adds an entry to
+/// the Raft log.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// A claim that is in flight. Dropping it cancels the retries.
+/// An in-flight request for the cluster's permission to run one tick of a task's schedule. Dropping it cancels the
+/// retries.
 pub(super) struct PendingClaim {
     pub(super) claim: TickClaim,
+    /// The result of the latest attempt to claim the tick.
     responses: watch::Receiver<Result<(), Failure>>,
     /// The background task that sends the claim. It is aborted on drop.
     _attempts: JoinSet<()>,
 }
 
 impl PendingClaim {
+    /// Starts sending the claim for a scheduled tick to the cluster in the background, with retries.
     pub(super) fn start(claim: TickClaim, context: &Context) -> Self {
         let (sender, responses) = watch::channel(Ok(()));
         let mut attempts = JoinSet::new();

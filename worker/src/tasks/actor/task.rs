@@ -34,7 +34,9 @@ pub(super) struct Task {
     socket: Option<AppSocket>,
     /// The archive verification that the next start is waiting for.
     archive_check: Option<(Digest, oneshot::Receiver<bool>)>,
+    /// Runs the health checks of the current run, if it has any.
     monitor: Option<HealthMonitor>,
+    /// The in-flight request for the cluster's permission to start a scheduled run.
     pending_claim: Option<PendingClaim>,
     /// The channels to and from the guard of the current run.
     guard: Option<(watch::Sender<DesiredState>, watch::Receiver<GuardUpdate>)>,
@@ -116,7 +118,7 @@ impl Task {
         if let Some(run) = self.machine.run_mut() {
             run.render_error = result
                 .err()
-                .map(|error| format!("running with the previously rendered values, and cannot restart: {error}"));
+                .map(|error| format!("the templates fail to render with the new labels, so the task keeps its old values and cannot restart: {error}"));
         }
     }
 
@@ -286,6 +288,7 @@ impl Task {
         }
     }
 
+    /// Prepares the next run, and spawns the guard process that starts and supervises it.
     async fn start_guard(&mut self, running_tasks: usize) -> Result<Child, SpawnError> {
         let desired = self.machine.start_run(boot_ms()).desired_state();
         let guard = self.context.guard(&self.id());

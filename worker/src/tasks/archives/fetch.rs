@@ -42,7 +42,8 @@ impl Archives {
         };
         let mut outcome = self.state().fetches.entry(digest).or_insert_with(start_fetch).subscribe();
         let result = outcome.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
-        result.unwrap_or_else(|| Err(Failure::new(Code::Unavailable, "the download was paused; try again")))
+        result
+            .unwrap_or_else(|| Err(Failure::new(Code::Unavailable, "the archive download was interrupted; try again")))
     }
 
     /// Receives an archive pushed by an owner that runs release 0.1.0. If it is already cached, the stream is not read.

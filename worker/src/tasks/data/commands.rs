@@ -20,7 +20,7 @@ impl Supervisor {
         let is_required = removals.is_some();
         match janitor::apply_removals(&self.context, &self.sender, removals).await {
             Err(error) if is_required => return Err(io_failure(error)),
-            Err(error) => tracing::warn!(%error, "cannot set aside the data of a removed app"),
+            Err(error) => tracing::warn!(%error, "cannot move the data of a removed app to the aside/ directory"),
             Ok(()) => {}
         }
         let context = Arc::clone(&self.context);
@@ -38,6 +38,7 @@ impl Supervisor {
 }
 
 impl DataStore {
+    /// Lists all copies of app data on this worker.
     pub(super) fn list(&self) -> io::Result<Vec<DataCopy>> {
         self.scan(None)?.iter().filter(|entry| !entry.is_redirect()).map(|entry| self.describe(entry)).collect()
     }

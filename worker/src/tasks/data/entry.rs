@@ -17,6 +17,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Record {
+    /// The flow's retention policy for the data.
     pub(super) policy: DataPolicy,
     /// The revision at which the data was last used. Only later removals of the app apply to it.
     pub(super) revision: u64,
@@ -49,6 +50,7 @@ impl DataEntry {
         self.parent.join("data").join(&self.app)
     }
 
+    /// Returns the name of the flow instance that the data belongs to.
     pub(super) fn instance(&self) -> &str {
         instance_of(file_name(&self.parent))
     }
@@ -97,6 +99,7 @@ impl DataEntry {
         Ok(self.is_empty() || self.read_record()?.policy == DataPolicy::Scratch)
     }
 
+    /// Reads the metadata stored next to the data directory, or returns defaults if there is none.
     pub(super) fn read_record(&self) -> io::Result<Record> {
         // The maximum revision exempts data with a corrupt record from all removals.
         let corrupt = Record { revision: u64::MAX, ..Record::default() };
@@ -173,6 +176,7 @@ impl DataEntry {
         }
     }
 
+    /// Returns the path of the metadata file next to the data directory.
     fn record_path(&self) -> PathBuf {
         self.parent.join(format!("data-{}.json", self.app))
     }
@@ -195,6 +199,7 @@ pub(super) fn list_dir(dir: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
+/// Sets the modification time of an existing file or directory to now.
 pub(super) fn touch(path: &Path) -> io::Result<()> {
     File::open(path)?.set_modified(SystemTime::now())
 }

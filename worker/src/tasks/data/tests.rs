@@ -35,6 +35,7 @@ fn contents(store: &DataStore) -> Vec<String> {
     texts.map(|(copy, text)| if copy.is_some() { format!("({text})") } else { text }).collect()
 }
 
+/// Applies a removal of the test app, made at `revision`, to its data directories.
 fn apply_removal(store: &DataStore, revision: u64, action: RemovalAction) {
     store.apply_removals(&[Removal { app: "app".into(), revision, action, redeployed: false }]).unwrap();
 }
@@ -107,6 +108,7 @@ fn removal_applies_only_to_older_data() {
     assert_eq!(contents(&store), ["c"]);
 }
 
+/// A purge from an earlier removal of the app does not delete data that an earlier release may have written since.
 #[test]
 fn old_purge_skips_data_that_an_earlier_release_may_have_written() {
     for (has_record, expected) in [(false, &["live"][..]), (true, &["(live)", ""])] {

@@ -9,7 +9,8 @@ use std::io::Read as _;
 /// The maximum size of `/etc/passwd` or `/etc/group` that is read from an image.
 const MAX_FILE_BYTES: usize = 1 << 20;
 
-/// Appends the account to both files. Skips a file that the image lacks, since its programs then expect no users.
+/// Appends the account to a container's `/etc/passwd` and `/etc/group`. Skips a file that the image lacks, since its
+/// programs then expect no users.
 pub(super) async fn add(docker: &Docker, container: &str, account: &Account) {
     for (name, line) in account.etc_entries() {
         let text = download(docker, container, name).await;

@@ -21,10 +21,13 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Mount points in the container for the unpacked archive, the rendered files, the data and the app socket.
+/// The mount point of the unpacked archive in the container.
 pub(super) const APP_DIR: &str = "/longshore/app";
+/// The mount point of the task's rendered files in the container.
 const CONFIG_DIR: &str = "/longshore/config";
+/// The mount point of the task's data directory in the container.
 const DATA_DIR: &str = "/longshore/data";
+/// The mount point of the directory with the app socket in the container.
 const SOCKET_DIR: &str = "/longshore/socket";
 /// The CFS period to which the CPU quota applies, in microseconds.
 const CPU_PERIOD_MICROS: i64 = 100_000;
@@ -49,12 +52,13 @@ pub(in crate::tasks) struct Container {
     /// The passwd and group entry to add to the container for the app's user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     account: Option<Account>,
+    /// The container's resource limits, such as memory and CPU.
     limits: Limits,
 }
 
 impl Container {
-    /// Turns a plan into one for a container, which takes over the plan's user and limits. `binary` is the path of the
-    /// Longshore binary, which the cleaner runs to remove the container.
+    /// Converts a run's plan to run in a container, which takes over the plan's user and limits. `binary` is the path
+    /// of the Longshore binary, which the cleanup process runs to remove the container.
     pub(in crate::tasks) fn add_to_plan(engine: &Engine, binary: &Path, spec: &TaskSpec, plan: &mut RunPlan) {
         let name = format!("longshore-{}", plan.id);
         let worker_identity = UnixIdentity { uid: geteuid().as_raw(), gid: getegid().as_raw(), groups: Vec::new() };

@@ -32,7 +32,7 @@ pub(super) async fn ensure_present(
     login: Option<&RegistryLogin>,
 ) -> Result<String, Error> {
     match image.strip_prefix("./") {
-        _ if image.contains("..") => Err(invalid_image("the name contains '..'")),
+        _ if image.contains("..") => Err(invalid_image("the image name must not contain '..'")),
         Some(file) => load(docker, archive, file.trim_start_matches('/')).await,
         None => pull(docker, image, login).await,
     }
@@ -48,7 +48,7 @@ async fn pull(docker: &Docker, name: &str, login: Option<&RegistryLogin>) -> Res
     let name = if has_tag { name.to_owned() } else { format!("{name}:latest") };
     match docker.inspect_image(&name).await.map(|image| image.repo_tags.unwrap_or_default()) {
         Ok(tags) if !tags.is_empty() && tags.iter().all(|tag| tag.starts_with(ARCHIVE_IMAGE_PREFIX)) => {
-            Err(invalid_image("the image belongs to another archive"))
+            Err(invalid_image("the image was loaded from a different app archive and cannot be used"))
         }
         Err(error) if is_not_found(&error) => {
             let options = CreateImageOptions { from_image: Some(name.clone()), ..Default::default() };
@@ -92,7 +92,7 @@ fn retag(saved: impl Read, name: &str, out: impl Write) -> io::Result<()> {
     let mut copy = tar::Builder::new(out);
     let mut images = Vec::<Value>::new();
     for entry in tar::Archive::new(saved).entries()? {
-        let entry = entry.map_err(|_| io::Error::other("not a tar file"))?;
+        let entry = entry.map_err(|_| io::Error::other("the image file is not a tar file"))?;
         let path = entry.path()?.into_owned();
         let kind = entry.header().entry_type();
         let mut header = tar_header(kind, if kind.is_file() { entry.size() } else { 0 });
@@ -108,7 +108,7 @@ fn retag(saved: impl Read, name: &str, out: impl Write) -> io::Result<()> {
         }
     }
     let [image] = images.as_slice() else {
-        return Err(io::Error::other(format!("the file contains {} images, expected one", images.len())));
+        return Err(io::Error::other(format!("the image file contains {} images, expected one", images.len())));
     };
     let manifest = json!([{"Config": image["Config"], "Layers": image["Layers"], "RepoTags": [name]}]).to_string();
     copy.append_data(

@@ -25,7 +25,9 @@ const CURRENT_THREAD_ID: u32 = 0;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Cgroup {
+    /// With cgroup v1: one directory for each controller.
     V1 { freezer: PathBuf, memory: PathBuf, cpu: PathBuf },
+    /// With cgroup v2: the directory in the unified hierarchy.
     V2(PathBuf),
 }
 
@@ -116,7 +118,8 @@ impl Cgroup {
         EnforcedLimits { memory: configured.memory && join(memory), cpu: configured.cpu && join(cpu) }
     }
 
-    /// With cgroup v2, moves a cleaner out of the worker's cgroup, as the task was, so that `systemctl kill` spares it.
+    /// With cgroup v2, moves a run's cleanup process out of the worker's cgroup, as the task was, so that `systemctl
+    /// kill` spares it.
     pub(super) fn move_cleaner(&self, pid: u32) {
         if let Self::V2(path) = self {
             let cleaners = path.with_file_name("cleaners");

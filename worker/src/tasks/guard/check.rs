@@ -21,7 +21,7 @@ use tokio::net::unix::pipe;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
-/// How much longer than the command's timeout the worker waits before it kills the checker.
+/// How much longer than a health check's timeout the worker waits before it kills the process that runs the check.
 const CHECKER_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 /// How much of the end of the output is retained.
 const MAX_TAIL_BYTES: usize = 1024;
@@ -44,6 +44,7 @@ pub(in crate::tasks) struct CheckJob {
 pub(in crate::tasks) struct CheckResult {
     /// The exit code, or `None` if the command was killed at its timeout.
     pub(in crate::tasks) code: Option<i32>,
+    /// The last line of the command's output.
     pub(in crate::tasks) last_line: String,
 }
 
@@ -87,7 +88,7 @@ pub(in crate::tasks) async fn run(job: &CheckJob) -> io::Result<CheckResult> {
     Ok(CheckResult { code: None, last_line: String::new() })
 }
 
-/// The entry point of the checker process.
+/// The entry point of the helper process that runs one health check command.
 pub(super) fn serve() -> io::Result<()> {
     let result = execute_job().map_err(|error| error.to_string());
     send_json(io::stdin(), &result);

@@ -7,7 +7,8 @@ use super::{RUN_ID_VAR, RunPlan};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
-/// Builds the cleaner command for a run with the given process group. The caller sets its stdin.
+/// Builds the command of the cleaner, the process that kills a run's leftover processes when its guard exits. `group`
+/// is the run's process group. The caller sets its stdin.
 pub(super) fn command(plan: &RunPlan, group: Option<i32>) -> Command {
     let mut command = Command::new("/bin/sh");
     // The script is passed in a variable, so that process listings stay readable.

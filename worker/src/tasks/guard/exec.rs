@@ -34,9 +34,11 @@ use tokio_util::sync::CancellationToken;
 /// Prefix of the variables that pass the command line to the guard. If it were passed as arguments, `pgrep -f` would
 /// mistake the guard for the command.
 const ARG_VAR_PREFIX: &str = "_W";
-/// The variables that hold the worker's name, the timeout and the boot-clock deadline, both in milliseconds.
+/// The environment variable that passes the worker's name to the exec guard.
 const WORKER_NAME_VAR: &str = "_NODE";
+/// The environment variable that passes the command's timeout, in milliseconds, to the exec guard.
 const TIMEOUT_VAR: &str = "_TIMEOUT";
+/// The environment variable that passes the command's deadline, in boot-clock milliseconds, to the exec guard.
 const DEADLINE_VAR: &str = "_DEADLINE";
 const LISTEN_BACKLOG: i32 = 64;
 /// Delay before a connect or accept is retried, for example after running out of descriptors or memory.
@@ -53,6 +55,7 @@ pub(crate) struct ExecPlan<'a> {
     pub(crate) command: &'a [String],
     /// The complete environment. Names must not start with `_`.
     pub(crate) env: Vec<(String, OsString)>,
+    /// The file to use as the command's stdin, if it has input.
     pub(crate) input: Option<File>,
     pub(crate) timeout: Duration,
     /// How much of the timeout has already elapsed.
@@ -148,14 +151,17 @@ fn spawn(plan: ExecPlan<'_>) -> io::Result<OwnedFd> {
     Ok(connection)
 }
 
+/// Creates a Unix socket for communication between the worker and an exec guard.
 fn socket() -> io::Result<OwnedFd> {
     Ok(socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?)
 }
 
+/// Returns the abstract socket address at which the exec guard of this job listens.
 fn address(job: RequestId) -> io::Result<SocketAddrUnix> {
     Ok(SocketAddrUnix::new_abstract_name(format!("longshore-exec-{job}").as_bytes())?)
 }
 
+/// Connects to the exec guard of this job.
 fn connect(job: RequestId) -> io::Result<OwnedFd> {
     let socket = socket()?;
     rustix::net::connect(&socket, &address(job)?)?;

@@ -85,7 +85,7 @@ impl GuardHandle {
         while last_status.as_ref().is_none_or(|status| status.end.is_none()) {
             match UnixStream::connect(&self.socket).await {
                 Ok(stream) if timeout(first_status_timeout, stream.readable()).await.is_err() => {
-                    tracing::warn!(dir = %self.dir.display(), "guard is not responding; killing it and its task");
+                    tracing::warn!(dir = %self.dir.display(), "the task's guard process is not responding; killing it and the task");
                     if let Ok(status) = read_json::<GuardStatus>(&self.dir.join(STATUS_FILE)) {
                         status.guard.kill();
                     }
@@ -152,7 +152,7 @@ impl GuardHandle {
             // If the task's process has exited, its pid may have been reused.
             let group = status.and_then(|status| status.task).filter(Process::is_alive).map(|task| task.pid());
             if !cleaner::command(&plan, group).stdin(Stdio::null()).status()?.success() {
-                return Err(io::Error::other("the cleaner was killed"));
+                return Err(io::Error::other("the task's cleanup process was killed"));
             }
             LogWriter::new(&self.dir, plan.run).event(&description);
         }
@@ -201,7 +201,7 @@ async fn exchange_messages(
             Ok(()) = desired_states.changed() => send_json(writer.as_ref(), &*desired_states.borrow_and_update()),
             () = sleep(Duration::from_millis(time_left.unwrap_or(0)).max(RETRY_DELAY)), if time_left.is_some() => {
                 if let Some(guard) = last_status.as_ref().map(|status| &status.guard).filter(|guard| guard.is_alive()) {
-                    tracing::warn!(pid = guard.pid(), "guard did not stop its task in time; killing both");
+                    tracing::warn!(pid = guard.pid(), "the guard process did not stop its task in time; killing the guard and the task");
                     guard.kill();
                 }
             }

@@ -44,6 +44,7 @@ pub(crate) struct LaunchSpec {
     /// Whether the executable is installed on the machine, rather than part of the archive.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_installed: bool,
+    /// The environment variables rendered from templates, which may contain secrets.
     #[serde(skip)]
     pub(crate) variables: RenderedEnv,
 }
@@ -106,7 +107,7 @@ impl LaunchSpec {
     pub(crate) fn describe_exec_error(&self, error: &io::Error) -> String {
         let hint = match error.kind() {
             ErrorKind::NotFound if self.is_installed => "; install it on this machine",
-            ErrorKind::PermissionDenied if self.is_installed => "; it must be executable for all users",
+            ErrorKind::PermissionDenied if self.is_installed => "; the file must be executable for all users",
             ErrorKind::NotFound => {
                 "; its interpreter (the `#!` line) or loader is not on this machine, or the file has Windows line endings"
             }
@@ -157,7 +158,7 @@ fn confine(RunPlan { launch, limits, cgroup, soft_open_files, .. }: &RunPlan) ->
     let (guard_pid, configured): (i32, EnforcedLimits) = serde_json::from_str(&line)?;
     let enforced = cgroup.join(configured);
     if configured.cpu && !enforced.cpu {
-        let _ = writeln!(io::stderr(), "limits.cpu has no effect here: the task cannot join its cgroup");
+        let _ = writeln!(io::stderr(), "limits.cpu is not enforced on this worker: the task cannot join its cgroup");
     }
     launch.mount()?;
     if soft_open_files.is_some() {
@@ -174,7 +175,7 @@ fn confine(RunPlan { launch, limits, cgroup, soft_open_files, .. }: &RunPlan) ->
     set_parent_process_death_signal(Some(Signal::KILL))?;
     match getppid() {
         Some(parent) if parent.as_raw_pid() == guard_pid => Ok(()),
-        _ => Err(io::Error::other("the task's guard has exited")),
+        _ => Err(io::Error::other("the task's guard process has exited")),
     }
 }
 

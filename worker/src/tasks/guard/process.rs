@@ -83,6 +83,7 @@ struct Guard<'a> {
     worker: Option<Lines<BufReader<UnixStream>>>,
     /// The shell process that kills the task's leftover processes when the guard exits.
     cleaner: Option<Child>,
+    /// Which of the task's resource limits its cgroup enforces.
     enforced: EnforcedLimits,
     /// Whether the guard has currently paused the task.
     paused: bool,
@@ -139,12 +140,12 @@ impl Guard<'_> {
         self.start_cleaner(task)?;
         self.enforced = self.plan.cgroup.create(pid, &self.plan.limits);
         if self.plan.limits.cpu.is_some() && !self.enforced.cpu {
-            self.log_event("limits.cpu has no effect here: the worker is not permitted to create a cgroup");
+            self.log_event("limits.cpu is not enforced: the worker is not permitted to create a cgroup");
         }
         self.status.task = Some(Process::find(task)?);
         self.save_status()?;
         if self.is_lease_expired(boot_ms()) {
-            return Err(io::Error::other("its lease has expired"));
+            return Err(io::Error::other("the task's lease has expired"));
         }
         send_json(&launcher, &(getpid().as_raw_pid(), self.enforced));
         Ok((task, launcher))
@@ -162,6 +163,7 @@ impl Guard<'_> {
         Ok(writer)
     }
 
+    /// Spawns the process that kills the task's leftover processes when the guard exits. `task` is the task's pid.
     fn start_cleaner(&mut self, task: i32) -> io::Result<()> {
         let cleaner = cleaner::command(&self.plan, Some(task)).stdin(Stdio::piped()).spawn()?;
         self.plan.cgroup.move_cleaner(cleaner.id());
@@ -314,6 +316,7 @@ impl Guard<'_> {
         detached
     }
 
+    /// Returns the pid of the process that kills the task's leftover processes, if it has been started.
     fn cleaner_pid(&self) -> Option<i32> {
         self.cleaner.as_ref().map(|cleaner| cleaner.id().cast_signed())
     }
@@ -346,7 +349,9 @@ impl Guard<'_> {
             (Some(StopCause::Lease), _) => {
                 format!("stopped because its lease was not renewed for {}; {exit}", self.desired.lease_length)
             }
-            _ if self.sent_signal == Some(Signal::KILL) => format!("killed because it did not stop in time; {exit}"),
+            _ if self.sent_signal == Some(Signal::KILL) => {
+                format!("killed because the task did not stop in time; {exit}")
+            }
             _ if self.sent_signal.is_some() => format!("stopped; {exit}"),
             (_, limit) if self.plan.cgroup.had_oom_kill() => {
                 format!("out of memory ({}); {exit}", limit.as_deref().unwrap_or("the machine's memory is exhausted"))
@@ -360,6 +365,7 @@ impl Guard<'_> {
         RunOutcome::Exited { code: Some(code), cause: self.status.cause, description }
     }
 
+    /// Writes a lifecycle event to the task's log.
     fn log_event(&self, text: &str) {
         self.log.lock().unwrap_or_else(PoisonError::into_inner).event(text);
     }

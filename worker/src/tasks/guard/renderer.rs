@@ -16,9 +16,11 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
-/// The child's CPU time limit. It is more than a slow machine needs to exhaust the template engine's fuel.
+/// The CPU time limit of the process that renders templates. It is more than a slow machine needs to reach the template
+/// engine's instruction limit.
 const CPU_LIMIT_SECS: u64 = 2;
-/// The child's memory limit. It covers the engine's stack, the allocations that its fuel allows, and the binary itself.
+/// The memory limit of the process that renders templates. It covers the engine's stack, the allocations that its
+/// instruction limit allows, and the binary itself.
 const MEMORY_LIMIT_BYTES: u64 = 512 << 20;
 /// The wall-clock limit, for a child that gets no CPU or waits for the disk. The supervisor is blocked in the meantime,
 /// so this is well below the length of a lease.
@@ -29,6 +31,7 @@ const RENDER_TIMEOUT: Duration = Duration::from_secs(10);
 pub(in crate::tasks) struct RenderJob {
     pub(in crate::tasks) dir: PathBuf,
     pub(in crate::tasks) spec: TaskSpec,
+    /// The values that the templates can refer to, such as labels and secrets.
     pub(in crate::tasks) inputs: Inputs,
 }
 
@@ -50,6 +53,7 @@ impl RenderJob {
         result.map_err(|error| error.to_string())
     }
 
+    /// Sends this job to a new renderer process, and returns its serialized response.
     fn run_in_child(&self) -> io::Result<Vec<u8>> {
         let (mut socket, input) = UnixStream::pair()?;
         socket.set_read_timeout(Some(RENDER_TIMEOUT))?;
@@ -76,7 +80,7 @@ impl RenderJob {
     }
 }
 
-/// The entry point of the child process.
+/// The entry point of the child process that renders a task's templates.
 pub(super) fn serve() -> io::Result<()> {
     // A core dump would contain the secrets.
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
@@ -93,6 +97,7 @@ pub(super) fn serve() -> io::Result<()> {
 mod tests {
     use super::*;
 
+    /// Renders `source` as the template of an environment variable, in a child process.
     fn render(source: String) -> Result<String, String> {
         let mut spec = crate::testing::spec("t-1", &["./run.sh"]);
         spec.settings.env.insert("A".to_owned(), source);
@@ -100,6 +105,7 @@ mod tests {
         job.run().map(|rendered| rendered.env["A"].clone())
     }
 
+    /// A template that uses much CPU time without reaching the engine's instruction limit is killed.
     #[test]
     fn expensive_template_that_uses_no_fuel_is_killed() {
         assert_eq!(render("{{ 1 + 1 }}".to_owned()).as_deref(), Ok("2"));

@@ -10,7 +10,8 @@ use std::process::Command;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long the unit may take to start. Tasks wait for it, and exclusive tasks must not miss their lease.
+/// How long the tasks' systemd unit may take to start. Tasks wait for it, and exclusive tasks must not miss their
+/// lease.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often to check whether the unit has started.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -32,10 +33,11 @@ const UNIT_PROPERTIES: [&str; 9] = [
     "Slice=system.slice",
 ];
 
-/// A process has only one cgroup, so all workers in the process share the unit.
+/// The systemd unit that holds the tasks, if there is one. A process has only one cgroup, so all workers in the process
+/// share the unit.
 static UNIT: OnceLock<Option<TasksUnit>> = OnceLock::new();
 
-/// The unit that holds the cgroups of this worker's tasks.
+/// The systemd unit that holds the cgroups of this worker's tasks.
 pub(crate) struct TasksUnit {
     name: String,
     /// The system service that runs the worker. A worker in a login session has none, and systemd then stops the guards
@@ -121,7 +123,7 @@ impl TasksUnit {
             if start.elapsed() > START_TIMEOUT {
                 let stderr = String::from_utf8_lossy(&output.stderr);
                 return Err(io::Error::other(format!(
-                    "the unit is not running after {START_TIMEOUT:?}. {}",
+                    "the tasks' systemd unit is not running after {START_TIMEOUT:?}. {}",
                     stderr.trim()
                 )));
             }

@@ -25,8 +25,11 @@ type ProbeResult<T = ()> = io::Result<Result<T, String>>;
 
 /// A probe whose templates have been rendered.
 pub(super) enum PreparedProbe {
+    /// An HTTP GET request to this URL.
     Http(String),
+    /// A TCP connection to this address.
     Tcp(String),
+    /// A command. `name` identifies it in messages, which omit its output if the task has secrets.
     Command { name: String, job: Box<CheckJob>, include_output: bool },
 }
 

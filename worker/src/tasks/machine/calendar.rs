@@ -21,7 +21,8 @@ const CLOCK_POLL_INTERVAL_MS: u64 = 10_000;
 /// name may change.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Calendar {
-    /// Ticks up to this time have been handled. It is `None` until the clock is first read.
+    /// Scheduled times up to this Unix time, in milliseconds, have been handled. It is `None` until the clock is first
+    /// read.
     cursor: Option<u64>,
     /// The run that is waiting to start or is in progress.
     due: Option<DueRun>,
@@ -33,12 +34,13 @@ pub(super) struct Calendar {
     failures: u64,
     /// The results of the most recent runs, oldest first.
     results: Vec<RunResult>,
+    /// The parsed cron expression of the task's schedule.
     #[serde(skip)]
     timetable: Option<CronSchedule>,
-    /// The first tick after `cursor`.
+    /// The first scheduled time after `cursor`, in Unix milliseconds.
     #[serde(skip)]
     next: Option<u64>,
-    /// The last reading of the wall clock.
+    /// The last reading of the wall clock, in Unix milliseconds.
     #[serde(skip)]
     wall_time: u64,
 }
@@ -46,11 +48,12 @@ pub(super) struct Calendar {
 /// A run that has become due, from its tick until its result is recorded.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 struct DueRun {
-    /// The tick that triggered the run, or `None` for a manual request.
+    /// The scheduled time that triggered the run, in Unix milliseconds, or `None` for a manual request.
     tick: Option<u64>,
     /// The id of the latest manual run request that this run satisfies.
     run_request: u64,
-    /// Set until the cluster has granted the claim for the tick.
+    /// Identifies the request for the cluster's permission to start this run. `None` if none is needed, or once it is
+    /// granted.
     claim_token: Option<u64>,
     /// When the run started, in Unix milliseconds.
     started: u64,
@@ -58,7 +61,7 @@ struct DueRun {
     skipped: u32,
 }
 
-/// Whether the task is running at the time that the clock is read.
+/// Whether a scheduled task has a run in progress when its schedule is evaluated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
     Idle,
@@ -130,11 +133,12 @@ impl Calendar {
         Ok(())
     }
 
+    /// Whether a scheduled or manually requested run is waiting to start or is in progress.
     pub(super) const fn is_due(&self) -> bool {
         self.due.is_some()
     }
 
-    /// Returns the claim that must be granted before the due run starts, if any.
+    /// Returns the request for permission that the cluster must grant before the due run starts, if any.
     pub(super) fn claim(&self, spec: &TaskSpec) -> Option<TickClaim> {
         let DueRun { tick, claim_token, .. } = self.due?;
         Some(TickClaim { task: spec.task.clone(), revision: spec.revision, tick_ms: tick?, token: claim_token? })

@@ -9,6 +9,7 @@ pub(crate) enum HealthVerdict {
     /// No check has passed yet, for the given reason, but the start timeout has not expired.
     Starting(String),
     Healthy,
+    /// The run has failed its health check, for the given reason.
     Unhealthy(String),
     /// The worker cannot run the check, for the given reason.
     Unknown(String),
@@ -44,7 +45,8 @@ impl TaskMachine {
         run.health_check_error = None;
         match verdict {
             HealthVerdict::Unknown(reason) => {
-                run.health_check_error = Some(format!("its health check cannot run: {reason}"))
+                run.health_check_error =
+                    Some(format!("the task is not monitored because its health check cannot run: {reason}"))
             }
             HealthVerdict::Starting(reason) => {
                 run.health_wait_reason = Some(format!("waiting for its health check: {reason}"))

@@ -10,8 +10,8 @@ use longshore_wire::task::{Ready, RestartPolicy, TaskSpec};
 use longshore_wire::{Digest, TaskId};
 
 impl TaskMachine {
-    /// Reconstructs a task from its guard's plan. Without a readable plan, the process is replaced at the owner's next
-    /// start command.
+    /// Reconstructs a task whose `task.json` is unreadable from its guard's plan. Without a readable plan, the process
+    /// is replaced at the owner's next start command.
     pub(in crate::tasks) fn orphan(task: &TaskId, plan: Option<&RunPlan>, now: u64) -> Self {
         let variable = |name: &str| {
             let (_, value) = plan?.launch.env.iter().rfind(|(key, _)| key.strip_prefix("LONGSHORE_") == Some(name))?;
@@ -38,7 +38,8 @@ impl TaskMachine {
         self.spec.revision == 0
     }
 
-    /// Restores an orphan's specification, if `spec` is the revision that its process was started with.
+    /// Replaces the placeholder specification of a task whose `task.json` was lost, if `spec` is the revision that its
+    /// process was started with.
     pub(super) fn adopt(&mut self, spec: &TaskSpec) {
         if self.adoptable_revision.take() == Some(spec.revision)
             && let Some(run) = &mut self.run

@@ -73,6 +73,7 @@ pub(crate) struct Run {
     pub(super) launched_at: u64,
     /// When the guard reported that the task's process is running.
     pub(super) started: Option<u64>,
+    /// Whether the task has reported that it is ready, or its readiness delay has passed.
     pub(super) ready: bool,
     /// Whether this worker process has received a status from the run's guard.
     pub(super) is_confirmed: bool,
@@ -84,16 +85,19 @@ pub(crate) struct Run {
     pub(super) health_check_error: Option<String>,
     /// Why the worker is stopping the run as failed, regardless of its exit code.
     pub(super) failure: Option<String>,
-    /// The partitions that the task was given and has not released, with their fencing numbers.
+    /// Maps each partition that the task was given and has not released to its fencing number.
     pub(super) held: BTreeMap<u32, u64>,
     /// The partitions for which `held` differs from the specification, each with the time since when it differs.
     pub(super) changing: BTreeMap<u32, u64>,
     /// Whether the task has ever watched its partitions.
     pub(super) has_watched: bool,
+    /// The stop that the worker has initiated, if any.
     pub(super) pending_stop: Option<PendingStop>,
     /// Set if the guard is stopping the run on its own initiative.
     pub(super) cause: Option<StopCause>,
+    /// The latest lease that permits this run of an exclusive task.
     pub(super) lease: Option<Lease>,
+    /// The numbers of dropped and invalid events that this run has reported.
     pub(crate) losses: EventLosses,
     /// Why the templates no longer render after a label change.
     pub(crate) render_error: Option<String>,
@@ -283,9 +287,11 @@ impl Run {
     /// Returns the run's state, with a message that explains it to users.
     pub(crate) fn state(&self) -> (TaskState, Option<&str>) {
         match (self.cause, self.stop_reason()) {
-            (Some(StopCause::Lease), _) => (TaskState::Stopping, Some("its lease has expired")),
-            (_, Some(StopReason::Revision)) => (TaskState::Stopping, Some("being replaced by a new revision")),
-            (_, Some(StopReason::Partitions)) => (TaskState::Stopping, Some("restarting with different partitions")),
+            (Some(StopCause::Lease), _) => (TaskState::Stopping, Some("the task's lease has expired")),
+            (_, Some(StopReason::Revision)) => (TaskState::Stopping, Some("stopping to start a new revision")),
+            (_, Some(StopReason::Partitions)) => {
+                (TaskState::Stopping, Some("restarting because the task's partitions changed"))
+            }
             (_, Some(StopReason::Labels)) => {
                 (TaskState::Stopping, Some("restarting because the worker's labels changed"))
             }

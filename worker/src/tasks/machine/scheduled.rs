@@ -31,7 +31,7 @@ impl TaskMachine {
         }
     }
 
-    /// Whether the task has a schedule, and no run is due.
+    /// Whether the task has a schedule and is waiting for the next scheduled time.
     pub(super) fn awaits_tick(&self) -> bool {
         self.spec.settings.schedule.is_some() && self.calendar.as_ref().is_some_and(|calendar| !calendar.is_due())
     }

@@ -20,7 +20,9 @@ pub(in crate::tasks) struct StoredTask {
     stop_requested: bool,
     run: Option<StoredRun>,
     history: StoredHistory,
+    /// The last reported state, and when the task entered it, in Unix milliseconds.
     since: Option<(TaskState, u64)>,
+    /// The state of the task's schedule, if it has had one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     calendar: Option<Calendar>,
 }
@@ -28,15 +30,20 @@ pub(in crate::tasks) struct StoredTask {
 /// The form of `RunHistory` in `task.json`.
 #[derive(Serialize, Deserialize)]
 struct StoredHistory {
+    /// The task's final state. Once it is set, the task does not start again.
     result: Option<TaskState>,
+    /// For a completed task: the number of the specification update that assigned its newest partition.
     last_update: Option<u64>,
     restarts: u32,
+    /// Whether the next start counts as a restart.
     is_restart: bool,
+    /// The number of consecutive failed runs.
     failures: u32,
     exit_code: Option<i32>,
     message: Option<String>,
     #[serde(default, skip_serializing_if = "is_default")]
     health: HealthStatus,
+    /// The total numbers of dropped and invalid events in the finished runs.
     #[serde(default, skip_serializing_if = "is_default")]
     losses: EventLosses,
 }
@@ -45,21 +52,31 @@ struct StoredHistory {
 #[derive(Serialize, Deserialize)]
 struct StoredRun {
     spec: TaskSpec,
+    /// When the worker launched the run's guard process, in boot-clock milliseconds.
     #[serde(rename = "begun")]
     launched_at: u64,
+    /// When the task's process was reported as running, in boot-clock milliseconds.
     started: Option<u64>,
     ready: bool,
+    /// Whether the run has passed a health check.
     #[serde(default, skip_serializing_if = "is_default")]
     passed: bool,
+    /// Why the worker is stopping the run as failed, if it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     failure: Option<String>,
+    /// Maps each partition that the task was given and has not released to its fencing number.
     held: BTreeMap<u32, u64>,
+    /// Maps each partition whose assignment the task has not applied yet to the boot-clock time of the change, in
+    /// milliseconds.
     changing: BTreeMap<u32, u64>,
+    /// Whether the task has ever watched its partitions.
     #[serde(rename = "has_followed")]
     has_watched: bool,
     #[serde(rename = "ending")]
     pending_stop: Option<StoredPendingStop>,
+    /// Why the guard is stopping the run, if it does so without a command from the worker.
     cause: Option<StopCause>,
+    /// The numbers of dropped and invalid events that this run has reported.
     #[serde(default, skip_serializing_if = "is_default")]
     losses: EventLosses,
 }
@@ -69,7 +86,9 @@ struct StoredRun {
 struct StoredPendingStop {
     #[serde(with = "StoredReason")]
     reason: StopReason,
+    /// The latest times at which the task gets SIGTERM and SIGKILL.
     deadlines: Deadlines,
+    /// The milliseconds between SIGTERM and SIGKILL.
     grace: u64,
 }
 
@@ -77,10 +96,15 @@ struct StoredPendingStop {
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "StopReason", rename_all = "snake_case")]
 enum StoredReason {
+    /// The owner sent a stop command, or the worker is shutting down.
     Stop,
+    /// A higher revision replaces the run.
     Revision,
+    /// The task has not applied a change of its partitions in time.
     Partitions,
+    /// The templates render differently after a label change.
     Labels,
+    /// The run is unhealthy or has timed out.
     Failure,
 }
 

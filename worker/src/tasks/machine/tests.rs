@@ -7,6 +7,7 @@ use crate::tasks::guard::Deadlines;
 use crate::testing::with_settings;
 use longshore_wire::task::Ready;
 
+/// Returns the default specification of the test task `t-1`.
 fn spec() -> TaskSpec {
     crate::testing::spec("t-1", &["x"])
 }
@@ -30,6 +31,7 @@ fn started(spec: TaskSpec) -> TaskMachine {
     machine
 }
 
+/// Returns the outcome of a run whose process has exited with `code`.
 fn exited(code: impl Into<Option<i32>>) -> RunOutcome {
     RunOutcome::Exited { code: code.into(), cause: None, description: "ended".into() }
 }
@@ -105,6 +107,7 @@ fn task_is_running_only_once_ready_and_does_not_start_while_paused() {
     }
 }
 
+/// Builds a lease that was requested at the given boot-clock time, in milliseconds.
 fn lease(requested_at: u64, length_ms: u64) -> Lease {
     Lease { requested_at, length: length_ms.try_into().unwrap() }
 }

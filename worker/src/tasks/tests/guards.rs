@@ -21,7 +21,7 @@ fn stat(pid: i32) -> String {
     fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default()
 }
 
-/// Returns the pid of the guard's `task-cleaner` child, if it has one that is sleeping.
+/// Returns the pid of the guard's `task-cleaner` child, which kills leftover processes, if it has one that is sleeping.
 fn cleaner_of(guard: i32) -> Option<i32> {
     let is_cleaner = |pid| fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.ends_with(b"task-cleaner\0"));
     let mut pids = process::descendants(None).into_iter().map(|(pid, _)| pid);

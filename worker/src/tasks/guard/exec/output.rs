@@ -28,11 +28,13 @@ pub(super) struct OutputBuffer {
     pub(super) connections: usize,
     /// The incomplete last line of each stream.
     partial: [Vec<u8>; 2],
+    /// The encoded output chunks that have not been returned in a response part yet.
     chunks: VecDeque<Vec<u8>>,
     /// The total size of the queued chunks.
     bytes: usize,
     /// The number of output bytes that were dropped and have not been reported yet.
     dropped: usize,
+    /// The final result of the response. `None` while the command is running.
     result: Option<Result<(), Failure>>,
     /// The last part and its number, cached in case the reply was lost.
     last_part: Option<(u32, ResponsePart)>,
@@ -100,6 +102,7 @@ impl OutputBuffer {
         part
     }
 
+    /// Returns the number of the next response part.
     fn next_number(&self) -> u32 {
         self.last_part.as_ref().map_or(0, |(last, _)| last + 1)
     }
@@ -113,6 +116,7 @@ impl OutputBuffer {
         }
     }
 
+    /// Queues the incomplete last line of both streams as chunks.
     fn flush(&mut self) {
         for stream in [Stream::Stdout, Stream::Stderr] {
             if let length @ 1.. = self.partial[stream as usize].len() {

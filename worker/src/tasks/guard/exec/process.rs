@@ -61,7 +61,7 @@ pub(in crate::tasks::guard) fn run() -> io::Result<()> {
     })
 }
 
-/// The state that the exec guard's supervising future and its connections share.
+/// The shared state of an exec guard, the process that supervises one `longshore exec` command and buffers its output.
 #[derive(Clone, Default)]
 struct Guard {
     buffer: watch::Sender<OutputBuffer>,
@@ -75,6 +75,7 @@ impl Guard {
         let _ = self.buffer.subscribe().wait_for(condition).await;
     }
 
+    /// Completes the response with the command's exit code or a failure.
     fn finish(&self, result: Result<i32, Failure>) {
         self.buffer.send_modify(|buffer| buffer.finish(result));
     }
@@ -115,7 +116,7 @@ impl Guard {
             () = self.stop.cancelled() => Err(Failure::unknown(Code::Unavailable, "the command was stopped")),
             _ = timer.sleep_until(u64_from_env(DEADLINE_VAR)) => {
                 let seconds = Duration::from_millis(u64_from_env(TIMEOUT_VAR).unwrap_or_default()).as_secs_f32();
-                Err(Failure::unknown(Code::Timeout, format!("timed out after {seconds} s and was stopped")))
+                Err(Failure::unknown(Code::Timeout, format!("the command timed out after {seconds} s and was stopped")))
             }
         };
         let mut stopping = pin!(group::stop(group));
@@ -169,6 +170,7 @@ impl Guard {
         }
     }
 
+    /// Serves one connection from the worker, which requests a response part or stops the command.
     async fn serve(self, stream: UnixStream) -> io::Result<()> {
         let mut stream = BufReader::new(stream);
         let mut line = String::new();

@@ -10,6 +10,7 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 /// The start of each test: a midnight in UTC.
 const START_MS: u64 = 20_000 * DAY_MS;
 
+/// Returns the specification of a task that runs on this cron schedule.
 fn with_cron(cron: &str) -> TaskSpec {
     with_settings(&spec(), |settings| {
         settings.schedule = Some(Schedule { cron: cron.into(), time_zone: "UTC".into(), timeout_ms: None })
@@ -118,6 +119,7 @@ fn manual_request_during_a_run_waits_for_its_exit_and_runs_once() {
     assert!(!runs_at(&mut reload(&machine), START_MS + HOUR_MS + 3));
 }
 
+/// An exclusive task starts a scheduled run only after the cluster has granted its claim for that scheduled time.
 #[test]
 fn exclusive_task_runs_only_granted_ticks() {
     let mut machine = idle_task(TaskSpec { exclusive: true, ..with_cron("0 * * * *") });
