@@ -44,17 +44,18 @@ async fn main() -> anyhow::Result<()> {
     running.spawn(run(Args::parse()));
     // Dropping the task drops the child processes, which kills them.
     tokio::select! {
-        result = running.join_next() => result.context("the benchmark task is missing")??,
+        result = running.join_next() => result.context("the benchmark's async task was never spawned")??,
         _ = terminated.recv() => anyhow::bail!("stopped by SIGTERM"),
         _ = tokio::signal::ctrl_c() => anyhow::bail!("stopped by SIGINT"),
     }
 }
 
+/// Runs the benchmark that the command line selects, and prints its results.
 async fn run(args: Args) -> anyhow::Result<()> {
     if let Command::OtherEnd(end) = &args.command {
         return bare::run_remote_end(end).await;
     }
-    let builds = args.builds().context("no binary to measure")?;
+    let builds = args.builds().context("cannot find the longshore binary to benchmark")?;
     let timing = args.timing();
     let cases = match &args.command {
         Command::Rpc(args) => rpc::rpc(args, timing, &builds).await?,

@@ -22,6 +22,7 @@ pub(crate) struct Node {
     pub(crate) log: PathBuf,
     /// The address on which the node serves clients.
     pub(crate) address: SocketAddr,
+    /// The server process; `None` until it is started, and after it is killed.
     pub(crate) child: Option<Child>,
 }
 
@@ -79,7 +80,7 @@ impl Node {
         let text = self.read_proc_file("stat")?;
         // The process name is in parentheses and may contain any character. User and system time are the 12th and 13th
         // fields after it.
-        let (_, fields) = text.rsplit_once(") ").context("stat has no process name")?;
+        let (_, fields) = text.rsplit_once(") ").context("cannot parse /proc/PID/stat: the process name is missing")?;
         let ticks = fields.split(' ').skip(11).take(2).map(str::parse::<u64>).sum::<Result<u64, _>>()?;
         Ok(Duration::from_secs_f64(ticks as f64 / TICKS_PER_SECOND))
     }
@@ -88,6 +89,7 @@ impl Node {
         self.child.as_ref().and_then(Child::id).context("the node is not running")
     }
 
+    /// Reads `/proc/PID/NAME` of the server process.
     fn read_proc_file(&self, name: &str) -> anyhow::Result<String> {
         let path = format!("/proc/{}/{name}", self.pid()?);
         std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))
@@ -102,9 +104,11 @@ pub(crate) fn parse_kib(text: &str) -> anyhow::Result<f64> {
 /// Returns a free loopback address. The port is below the ephemeral range: otherwise, while a killed node is down, one
 /// of thousands of dialing workers could be assigned its port and connect to itself.
 pub(crate) fn free_address() -> anyhow::Result<SocketAddr> {
+    /// The number of ports, starting at 10,000, in which a free one is searched for.
     const PORT_COUNT: u16 = 20_000;
     /// Makes concurrent benchmark processes start at different ports.
     const PID_STRIDE: u32 = 97;
+    /// The offset of the next port to try, so that successive calls return different ports.
     static NEXT_OFFSET: AtomicU16 = AtomicU16::new(0);
     let first = std::process::id().wrapping_mul(PID_STRIDE) % u32::from(PORT_COUNT);
     for _ in 0..PORT_COUNT {

@@ -38,6 +38,7 @@ pub(crate) async fn run_round(
     Ok(Sample::from_latencies(latencies.concat(), start.elapsed()))
 }
 
+/// Sends `echo` requests to a worker, one at a time, until `end`. Returns the latency of each.
 async fn send_requests_until(session: &Session, worker: NodeId, end: Instant) -> anyhow::Result<Vec<Duration>> {
     let body = Bytes::from_static(&[b'x'; MESSAGE_BYTES]);
     // Each request needs its own id, because a repeated id would return the first request's outcome.

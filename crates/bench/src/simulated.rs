@@ -44,13 +44,17 @@ pub(crate) struct Fleet {
 struct Shared {
     /// The endpoint of each control node, by index.
     endpoints: Vec<Endpoint>,
+    /// The secrets with which the workers authenticate to the control nodes.
     keyring: Keyring,
     /// How many workers are attached to each control node.
     attached: Vec<AtomicU32>,
+    /// The number of sessions that have closed so far.
     lost_sessions: AtomicU32,
+    /// The number of attach attempts that have failed so far.
     failed_attempts: AtomicU32,
     /// The number of connections opened so far.
     connections: AtomicU32,
+    /// The error message of the last failed attach attempt.
     last_error: Mutex<String>,
     /// How many requests each worker has executed.
     executions: Mutex<HashMap<NodeId, u32>>,
@@ -75,12 +79,12 @@ impl Fleet {
         Ok(Self { shared: Arc::new(shared), workers: JoinSet::new() })
     }
 
-    /// Starts one worker.
+    /// Starts one simulated worker. `number` must be unique in the fleet, and determines the worker's source address.
     pub(crate) fn start(&mut self, number: u32) -> anyhow::Result<()> {
         self.start_labelled(number, Labels::default())
     }
 
-    /// Starts one worker with labels.
+    /// Starts one simulated worker with labels. `number` must be unique in the fleet.
     pub(crate) fn start_labelled(&mut self, number: u32, labels: Labels) -> anyhow::Result<()> {
         let source = Ipv4Addr::from(u32::from(FIRST_SOURCE_ADDRESS) + number);
         let node = NodeId::from(Ulid::generate());
@@ -141,6 +145,7 @@ impl Shared {
         self.endpoints.iter().position(matches_port)
     }
 
+    /// Counts a failed attach attempt, and stores its error message.
     fn record_failure(&self, error: &anyhow::Error) {
         self.failed_attempts.fetch_add(1, Relaxed);
         *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = format!("{error:#}");
@@ -150,16 +155,21 @@ impl Shared {
 /// One simulated worker.
 struct Worker {
     shared: Arc<Shared>,
+    /// The worker's index in the fleet. It also selects the control node that the worker tries first.
     number: usize,
     labels: Labels,
+    /// The node identity that the worker presents in the handshake.
     identity: Identity,
     /// A random id that identifies this simulated process start.
     boot: RequestId,
+    /// The options, such as the source address, with which the worker connects to control nodes.
     dial: DialOptions,
+    /// The handler that executes the requests that control nodes send to this worker.
     jobs: Arc<Jobs>,
 }
 
 impl Worker {
+    /// Attaches to the control node that owns this worker, and attaches again whenever the session closes.
     async fn run(self) {
         let mut backoff = Backoff::default();
         let mut last = None;
@@ -189,6 +199,7 @@ impl Worker {
     }
 
     /// Tries the control nodes in turn until an attach succeeds, starting with the last owner and its successor.
+    /// Returns the owner's index and the session. Sets `retry_after` if a control node requests a delay.
     async fn find_owner(
         &self,
         last: Option<usize>,
@@ -219,7 +230,7 @@ impl Worker {
             let reply = session
                 .request(class::ATTACH, encode(&self.attach_request()), REQUEST_TIMEOUT)
                 .await
-                .context("the attach request failed")?;
+                .context("failed to attach the simulated worker to the control node")?;
             match decode(&reply)? {
                 AttachReply::Accepted(_) => return Ok((node, session)),
                 AttachReply::Wait { retry_after_ms, reason } => {
@@ -235,6 +246,7 @@ impl Worker {
         anyhow::bail!("cannot attach after {MAX_REDIRECTS} redirects: the worker's owner keeps changing")
     }
 
+    /// Builds the request with which this worker registers at a control node.
     fn attach_request(&self) -> Attach {
         Attach {
             name: format!("simulated-{}", self.number),

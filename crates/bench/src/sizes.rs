@@ -16,6 +16,7 @@ use std::path::Path;
 /// The number of paused tasks that run alongside the restarted task.
 const PAUSED_TASKS: usize = 100;
 const LOG_BYTES_METRIC: &str = "longshore_raft_log_bytes";
+/// The metric that counts the bytes of bulk transfers, such as files, that a control node has sent.
 const BULK_SENT_METRIC: &str = "longshore_session_bytes_total{direction=\"sent\",kind=\"bulk\"}";
 
 /// Runs the `sizes` benchmark: Raft log bytes per task restart, and download bytes per binary.
@@ -27,6 +28,7 @@ pub(crate) async fn sizes(timing: Timing, builds: &[Build]) -> anyhow::Result<Ve
     Ok(vec![measure_restart(&mut cluster, timing).await?, measure_download(&cluster, binary).await?])
 }
 
+/// Measures how many bytes one `task restart` adds to the Raft log.
 async fn measure_restart(cluster: &mut Cluster, timing: Timing) -> anyhow::Result<Case> {
     let app = cluster.dir().join("idle");
     fs::create_dir(&app)?;
@@ -35,7 +37,13 @@ async fn measure_restart(cluster: &mut Cluster, timing: Timing) -> anyhow::Resul
     fs::set_permissions(app.join("run.sh"), Permissions::from_mode(0o755))?;
     cluster.run(&["app", "deploy", "idle"]).await?;
     cluster.run(&["flow", "start", "idle", "--name", "restarted", "--wait"]).await?;
-    let task = cluster.api(0)?.call(tasks::LIST, []).await?.pop().context("the flow has no task")?.task;
+    let task = cluster
+        .api(0)?
+        .call(tasks::LIST, [])
+        .await?
+        .pop()
+        .context("the benchmark flow was started, but the task list is empty")?
+        .task;
     let alone = restart_bytes(cluster, &task, timing).await?;
     let count = if timing.quick { 2 } else { PAUSED_TASKS };
     for number in 0..count {

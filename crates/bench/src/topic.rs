@@ -18,9 +18,12 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+/// The number of servers in each benchmarked cluster.
 const NODES: usize = 3;
 const TOPIC: &str = "bench";
+/// The payload of every appended record.
 const VALUE: &[u8] = &[b'x'; 256];
+/// The number of records in a batched append or read.
 const BATCH_RECORDS: usize = 100;
 /// Both stores retain only this many records, so that a long run stays within the quota.
 const RETAINED_RECORDS: i64 = 200_000;
@@ -85,7 +88,7 @@ async fn start(args: &Topic, build: &Build, retained: i64) -> anyhow::Result<Clu
     Ok(cluster)
 }
 
-/// Runs all rounds of a case. The sides alternate within each round.
+/// Runs all rounds of a benchmark case. Each round calls `run` once for each of `sides`, the systems being compared.
 async fn measure<S, F>(mut case: Case, timing: Timing, sides: &[S], run: impl Fn(&S) -> F) -> anyhow::Result<Case>
 where
     F: Future<Output = anyhow::Result<Sample>>,

@@ -15,11 +15,13 @@ use tokio::time::timeout;
 
 /// The number of events per round. They fit within the default topic quota even if none is consumed.
 const EVENTS: u32 = 500_000;
+/// The number of events per round in quick mode.
 const QUICK_EVENTS: u32 = 20_000;
 const FLOW_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Reads a file, assigns a key to each event, runs the script of `cargo bench -p longshore-flow`, and writes JSON lines
-/// to `/dev/null`. The first and the last event go to the stopwatch instead.
+/// The Troy source of the benchmarked flow. It reads a file, assigns a key to each event, runs the script of
+/// `cargo bench -p longshore-flow`, and writes JSON lines to `/dev/null`. The first and the last event go to a TCP
+/// socket instead, on which the benchmark times them.
 const FLOW: &str = r#"
   define connector input from file
   with codec = "json", preprocessors = ["separate"], config = {"path": "INPUT", "mode": "read"} end;
@@ -107,7 +109,7 @@ fn event(id: u32) -> String {
     format!(r#"{{"id":{id},"site":"site-{site}","sensor":"hall","celsius":{celsius},"tags":["eu","indoor"]}}"#) + "\n"
 }
 
-/// Returns the time between the first and the last event.
+/// Returns the time between the flow's first and last event, each of which sends one byte to the `stopwatch` socket.
 async fn measure(stopwatch: &TcpListener) -> anyhow::Result<Duration> {
     let marks = async {
         let (mut stream, _) = stopwatch.accept().await?;

@@ -22,12 +22,14 @@ const MAX_CRASHED_STARTS: u64 = 5;
 /// The upgraded binaries in a node's data directory.
 #[derive(Debug, Clone)]
 pub struct BinaryStore {
+    /// The directory, inside the node's data directory, that holds the upgraded binaries.
     dir: PathBuf,
 }
 
 /// The state of the last upgrade. Other releases also read this record, so any new field must be optional.
 #[derive(Debug, Serialize, Deserialize)]
 struct UpgradeRecord {
+    /// The digest of the binary that the node was upgraded to.
     sha256: Digest,
     state: UpgradeState,
 }
@@ -45,7 +47,8 @@ impl BinaryStore {
         self.dir.parent().unwrap_or(&self.dir)
     }
 
-    /// Resolves an interrupted upgrade and removes its leftover files. Must not be called during a trial.
+    /// Resolves an interrupted upgrade and removes its leftover files. Must not be called while a new binary is on
+    /// trial, that is, running but not yet accepted.
     pub fn clean_up_interrupted(&self) {
         if let Some(UpgradeRecord { sha256, state: UpgradeState::Trying(release) }) = self.read_record() {
             let state = if self.staged_path(sha256).exists() {
@@ -114,7 +117,7 @@ impl BinaryStore {
         binary.starts_with(&self.dir)
     }
 
-    /// The binary that is currently on trial, if any.
+    /// The path of the new binary that is on trial (started, but not yet accepted or rolled back), if any.
     pub fn trial_binary(&self) -> Option<PathBuf> {
         match self.read_record()? {
             UpgradeRecord { sha256, state: UpgradeState::Trying(_) } => {
@@ -130,7 +133,7 @@ impl BinaryStore {
     /// If there is no trial, or on an I/O error. `current` then stays in use.
     pub fn accept(&self, current: &Path) -> io::Result<PathBuf> {
         let Some(UpgradeRecord { sha256, state: UpgradeState::Trying(release) }) = self.read_record() else {
-            return Err(io::Error::other("no binary is on trial"));
+            return Err(io::Error::other("cannot accept the upgrade: no new binary is on trial"));
         };
         let dir = self.dir.join(self.installed_key(current)?);
         create_private_dir(&dir)?;
@@ -158,6 +161,7 @@ impl BinaryStore {
         Some(record.state)
     }
 
+    /// Whether a new binary has been started, but has not yet been accepted or rolled back.
     pub(crate) fn is_trial_in_progress(&self) -> bool {
         self.read_record().is_some_and(|record| matches!(record.state, UpgradeState::Trying(_)))
     }
@@ -179,6 +183,7 @@ impl BinaryStore {
         atomic_file::replace(&self.dir.join(RECORD_FILE), &self.dir.join("upgrade.new"), DEFAULT_MODE, &json)
     }
 
+    /// Persists the state of an upgrade, and only logs a warning if that fails.
     fn save_state_or_warn(&self, sha256: Digest, state: UpgradeState) {
         if let Err(error) = self.save_state(sha256, state) {
             let dir = self.dir.display();
@@ -186,6 +191,7 @@ impl BinaryStore {
         }
     }
 
+    /// Reads the state of the last upgrade; `None` if the file is missing or invalid.
     fn read_record(&self) -> Option<UpgradeRecord> {
         serde_json::from_slice(&fs::read(self.dir.join(RECORD_FILE)).ok()?).ok()
     }
@@ -223,9 +229,11 @@ fn warn_if_not_removed(path: &Path, result: io::Result<()>) {
 mod tests {
     use super::*;
 
+    /// The digest of the binary that the tests upgrade to.
     const NEW_DIGEST: Digest = Digest([7; 32]);
 
-    /// Creates an installed binary, and a data directory with a binary on trial.
+    /// Creates an installed binary, and a data directory with a new binary on trial. Returns the temporary directory,
+    /// the store and the installed binary's path.
     fn setup_trial() -> (tempfile::TempDir, BinaryStore, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let store = BinaryStore::new(dir.path());

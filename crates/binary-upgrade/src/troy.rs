@@ -32,6 +32,7 @@ pub(crate) struct TroyStore {
 /// The content of `active.json`. Other releases also read it, so any new field must be optional.
 #[derive(Serialize, Deserialize)]
 struct ActiveRecord {
+    /// The digest of the runtime that new tasks use.
     sha256: Digest,
     /// The size and modification time of the installed runtime, which change when another one is installed.
     replaces: Option<(u64, i64)>,
@@ -97,6 +98,7 @@ impl TroyStore {
         is_current.then_some(record.sha256)
     }
 
+    /// The directory that holds the stored runtime with this digest.
     fn version_dir(&self, sha256: Digest) -> PathBuf {
         self.dir.join(sha256.to_string())
     }

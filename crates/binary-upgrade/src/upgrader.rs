@@ -20,9 +20,11 @@ use ulid::Ulid;
 #[derive(Debug, Clone)]
 pub struct Upgrader(Result<Arc<Inner>, &'static str>);
 
+/// The state that all clones of an enabled `Upgrader` share.
 #[derive(Debug)]
 struct Inner {
     store: BinaryStore,
+    /// The upgraded binaries of the Troy runtime (`longshore-flow`).
     troy: TroyStore,
     /// Notified when the node must restart with a staged binary.
     restart_requested: Notify,
@@ -31,7 +33,7 @@ struct Inner {
 /// Whether a binary still has to be transferred to this node.
 #[derive(Debug)]
 pub enum Transfer {
-    /// The node already has the binary.
+    /// The node already has the binary, whose upgrade is in this state.
     NotNeeded(UpgradeState),
     /// The caller must write the binary to this file, and then call [`Upgrader::stage`].
     Needed(IncomingBinary),
@@ -188,6 +190,7 @@ mod tests {
     use tokio::io::AsyncWriteExt as _;
     use tokio::time::timeout;
 
+    /// Transfers a file with the content `binary` to the upgrader and stages it, unless the upgrader already has it.
     async fn send(upgrader: &Upgrader, sha256: Digest, binary: &str) -> Result<UpgradeState, Failure> {
         match upgrader.prepare_transfer(sha256, 100).await? {
             Transfer::NotNeeded(state) => Ok(state),

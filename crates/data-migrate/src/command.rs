@@ -12,15 +12,17 @@ use std::collections::BTreeMap;
 /// The named fields of a command or record.
 pub(crate) type Fields = Map<String, Value>;
 
-/// A command as an old log entry stores it, with its request id and the proposer's time.
+/// A Raft command as a log entry of build 650837d stores it, with its request id and the proposer's time.
 #[derive(Deserialize)]
 pub(crate) struct Proposal {
     pub(crate) request_id: RequestId,
+    /// The proposer's clock in Unix milliseconds.
     pub(crate) now_ms: u64,
     pub(crate) command: Command,
 }
 
-/// An old command. Some variants are re-encoded as current commands, so their serialized names must match.
+/// A Raft command of build 650837d. Some variants are re-encoded as current commands, so their serialized names must
+/// match.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Command {
@@ -31,9 +33,13 @@ pub(crate) enum Command {
     },
     RegisterControl(Fields),
     RegisterWorker(Fields),
+    /// Records a worker's connection state.
     SetConnected(Fields),
+    /// Records whether a control node is connected to the leader.
     SetAlive(Value),
+    /// Distributes the worker slots over a list of control nodes.
     SetRing(Value),
+    /// Sets the desired number of Raft voters.
     SetVoters(Value),
     RemoveNode {
         node: NodeId,
@@ -41,12 +47,14 @@ pub(crate) enum Command {
     Kv(KvWrite),
     Txn(Txn),
     GrantLease(Value),
+    /// Renews a key-value lease. Now called `RenewLease`.
     KeepLease(Value),
     RevokeLease(Value),
+    /// Sets the size limit of the key-value store.
     SetQuota(Value),
     /// Limits the rate of key writes. Now called `set_write_limit`.
     SetBrake(Value),
-    /// A command that a client retried.
+    /// Wraps a command that a client retried, and that must not run if its first attempt may have been applied.
     Again(Box<Command>),
     InstallApp {
         manifest: Value,
@@ -64,6 +72,7 @@ pub(crate) enum Command {
     ReportTasks(TaskReport),
     CreateCredential {
         verifier: Verifier,
+        /// The only node that may use the credential; `None` if it is shared.
         holder: Option<Holder>,
     },
     AddSecret {
@@ -79,6 +88,7 @@ pub(crate) enum Command {
     RevokeToken(Value),
 }
 
+/// A write to the key-value store in the old log format.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum KvWrite {
@@ -97,6 +107,7 @@ pub(crate) enum KvWrite {
     },
 }
 
+/// The old command that starts an instance of a flow.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct StartInstance {
     pub(crate) instance: String,
@@ -121,9 +132,11 @@ pub(crate) struct Assign {
     pub(crate) drop: Vec<NodeId>,
 }
 
+/// The old command that records the status of all tasks on a worker.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct TaskReport {
     pub(crate) node: NodeId,
+    /// The epoch under which the reporting control node owned the worker.
     pub(crate) epoch: Epoch,
     pub(crate) tasks: Vec<TaskStatus>,
     /// The id and revision of each unassigned task that has exited.

@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 /// The magic number and format version at the start of a segment. Old (2) and current (1) segments have the same
 /// frames.
 const OLD_SEGMENT_PREFIX: &[u8] = b"lshr-log\x02\0\0\0";
+/// The magic number and format version at the start of a Raft log segment in the current format.
 const NEW_SEGMENT_PREFIX: &[u8] = b"lshr-log\x01\0\0\0";
 /// The size of a segment header, without its checksum.
 const HEADER_BYTES: usize = 40;
@@ -58,7 +59,9 @@ fn lock_if_old(dir: &Path) -> io::Result<Option<DataDir>> {
         segments.iter().any(|path| read_old_header(path).is_some())
     };
     if dir.join(PLACEHOLDER_DIR).is_file() && !dir.join(LOG_DIR).exists() {
-        return Err(io::Error::other("the log predates build 650837d; start that build once to upgrade it"));
+        return Err(io::Error::other(
+            "cannot migrate the Raft log: its format predates build 650837d; start that build once to upgrade it",
+        ));
     }
     let is_old = || staging::is_staged(dir) || has_old_log(dir) || has_old_log(&dir.join(STAGED_GROUP_DIR));
     if !is_old() {
@@ -140,7 +143,10 @@ async fn translate(old: &Log, new: &Log, mut replay: Replay, snapshot: &Snapshot
     if let (Some(purged), _) = old.bounds()
         && purged.index >= next
     {
-        return Err(io::Error::other(format!("log entries {next} to {} are missing", purged.index)));
+        return Err(io::Error::other(format!(
+            "cannot migrate the Raft log: log entries {next} to {} are missing",
+            purged.index
+        )));
     }
     // The commit position is persisted with the next write.
     new.set_committed(old.committed().into_iter().chain(snapshot.applied).max_by_key(|position| position.index));

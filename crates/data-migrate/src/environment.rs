@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-/// All configuration keys of that build, by section. Other variables are ignored, because Kubernetes sets some with the
-/// same prefix.
+/// All configuration keys of build 650837d, as pairs of a section and its space-separated keys. Other environment
+/// variables are ignored, because Kubernetes sets some with the same prefix.
 const KEYS: [(&str, &str); 13] = [
     ("NODE", "NAME ROLES DATA_DIR LABELS"),
     ("CLUSTER", "NAME DISCOVERY"),

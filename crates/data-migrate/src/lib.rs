@@ -29,6 +29,7 @@ pub struct MigrateError {
     cause: io::Error,
 }
 
+/// Returns a function for `map_err` that wraps an I/O error with the path being migrated.
 fn error_at(path: &Path) -> impl FnOnce(io::Error) -> MigrateError {
     move |cause| MigrateError { path: path.to_owned(), cause }
 }

@@ -6,10 +6,12 @@ use longshore_wire::task::{TaskState, TaskStatus};
 use longshore_wire::{Labels, level, shorten};
 use serde_json::{Value, json};
 
-/// Limits on a registration at the first feature level. Truncation is temporary, because a node registers again when it
-/// connects.
+/// Maximum length of the release string in a node registration at the first feature level. Truncation to this and the
+/// following limits is temporary, because a node registers again when it connects.
 const MAX_RELEASE_LEN: usize = 64;
+/// Maximum total size of the strings in one list of a node registration.
 const MAX_LIST_BYTES: usize = 1024;
+/// Maximum number of items in one list of a node registration.
 const MAX_LIST_ITEMS: usize = 16;
 const MAX_WORKER_ADDRESSES: usize = 4;
 
@@ -80,10 +82,12 @@ fn convert_registration(old: Value, max_addresses: usize, level: u32) -> Value {
     with_fields(old, new_fields)
 }
 
+/// Converts a control node's registration to the current format.
 pub(crate) fn convert_control(old: Value) -> Value {
     convert_registration(old, MAX_LIST_ITEMS, level::FIRST)
 }
 
+/// Converts a worker's registration to the current format.
 pub(crate) fn convert_worker(old: Value) -> Value {
     convert_registration(old, MAX_WORKER_ADDRESSES, 0)
 }
@@ -96,12 +100,14 @@ pub(crate) fn convert_node(old: Value) -> Value {
     with_fields(if is_control { convert_control(old) } else { convert_worker(old) }, new_fields)
 }
 
-/// Build 650837d had no task leases. A task stayed with its lost worker, which corresponds to `--when-lost wait`.
+/// Converts an instance record to the current format. Build 650837d had no task leases: a task stayed with its lost
+/// worker, which corresponds to `--when-lost wait`.
 pub(crate) fn convert_instance(old: Value) -> Value {
     let selector = selector::translate(str_or_empty(&old["selector"]));
     with_fields(old, json!({"selector": selector, "when_lost": "wait", "completed": 0, "completed_partitions": []}))
 }
 
+/// Converts a task record to the current format, taking the new fields from the task's instance.
 pub(crate) fn convert_task(old: Value, instance: &Instance) -> serde_json::Result<Value> {
     let new_fields = json!({
         "status": serde_json::from_value::<Option<TaskStatus>>(old["status"].clone())?.map(convert_status),
@@ -111,11 +117,13 @@ pub(crate) fn convert_task(old: Value, instance: &Instance) -> serde_json::Resul
     Ok(with_fields(old, new_fields))
 }
 
+/// Converts a task status of build 650837d, in which only the meaning of `state` differs.
 pub(crate) fn convert_status(old: TaskStatus) -> TaskStatus {
     TaskStatus { state: convert_task_state(old.state, old.exit_code, old.message.as_ref()), ..old }
 }
 
-/// Build 650837d reported a successful exit as `stopped`. Only an interrupted task had a message.
+/// Converts a task state to its current meaning. Build 650837d reported a successful exit as `stopped`, and only an
+/// interrupted task had a message.
 pub(crate) fn convert_task_state<T>(old: TaskState, exit_code: Option<i32>, message: Option<&T>) -> TaskState {
     match (old, exit_code, message) {
         (TaskState::Stopped, Some(0), None) => TaskState::Complete,

@@ -19,7 +19,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::io;
 
-/// The first byte of an entry's payload.
+/// The format version in the first byte of a Raft log entry's payload.
 const ENTRY_FORMAT: u8 = 1;
 /// How many bytes the transactions of one entry may read in total.
 const MAX_ENTRY_READ_BYTES: usize = longshore_wire::kv::MAX_TXN_BYTES;
@@ -28,6 +28,7 @@ const MAX_ENTRY_READ_BYTES: usize = longshore_wire::kv::MAX_TXN_BYTES;
 #[derive(Default)]
 pub(crate) struct Replay {
     pub(crate) state: State,
+    /// The old build's cache of request ids, which decides whether a retried command runs.
     pub(crate) dedup: Dedup,
     /// The last revision or lease id that was issued.
     pub(crate) stamp: u64,
@@ -185,7 +186,8 @@ impl Replay {
         self.run(&Command::RemoveNode { node })
     }
 
-    /// The old build also let an already registered worker claim an unbound credential.
+    /// Binds a credential to a node under the old rules, which also let an already registered worker claim an unbound
+    /// credential.
     fn bind_credential(&mut self, name: String, node: NodeId) -> io::Result<Outcome> {
         match self.state.credential(&name).filter(|credential| credential.revoked_ms.is_none()).cloned() {
             Some(mut credential) if matches!(credential.holder, Some(Holder::Awaited(_))) => {

@@ -81,6 +81,7 @@ fn translate_conditions(term: &str) -> Option<Vec<String>> {
     Some(if keys.is_empty() { vec![quote_if_needed(item)] } else { keys })
 }
 
+/// Trims whitespace; `None` if nothing remains.
 fn trim_non_empty(text: &str) -> Option<&str> {
     Some(text.trim()).filter(|text| !text.is_empty())
 }

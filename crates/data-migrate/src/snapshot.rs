@@ -28,6 +28,7 @@ const MAX_BLOCK_BYTES: u32 = 64 * 1024 * 1024;
 enum Record {
     /// The cluster's settings and the state's counters.
     Head(Value),
+    /// The assignment of worker slots to control nodes.
     Ring(Value),
     /// A credential in format 1, which had only one secret.
     Verifier(Verifier),
@@ -36,6 +37,7 @@ enum Record {
     Node(Value),
     /// A short id that is reserved after its node was removed.
     Resting(Value),
+    /// A key-value lease.
     Lease(Value),
     Kv(KvEntry),
     App {

@@ -13,8 +13,11 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
+/// The subdirectory to which converted files are written until the conversion is complete.
 const TEMP_DIR: &str = "migrated.tmp";
+/// The subdirectory that holds a complete conversion until its files are moved into place.
 pub(crate) const STAGED_DIR: &str = "migrated";
+/// The subdirectory in which the original files are preserved after the migration.
 pub(crate) const ORIGINALS_DIR: &str = "before-migration";
 
 #[cfg(test)]

@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
 
-/// Unpacks the given members of the fixture archive, or all of them if the list is empty.
+/// Unpacks these paths from the archive of data directories written by build 650837d, or all paths if the list is
+/// empty.
 fn fixture(members: &[&str]) -> TempDir {
     let dir = TempDir::new().unwrap();
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/650837d.tar.gz");

@@ -28,11 +28,14 @@ const UNKNOWN_APP: &str = "unknown.app";
 /// The old `task.json`.
 #[derive(Deserialize)]
 struct TaskRecord {
+    /// The task specification that the worker had received, as JSON.
     spec: Value,
+    /// Where the task was in its life cycle.
     step: TaskPhase,
     /// How many times the task has been started, including the first time.
     runs: u32,
     exit_code: Option<i32>,
+    /// When the task entered its current phase, in Unix milliseconds.
     since_ms: u64,
     message: Option<String>,
 }

@@ -61,7 +61,7 @@ impl ClientConnection {
         Some(Self(Arc::new(Inner { account, base_bytes, is_authenticated: name.is_some().into() })))
     }
 
-    /// Starts the idle time: this process is now waiting for the client.
+    /// Starts the idle timer, because the server is now waiting for the client.
     pub(crate) fn mark_idle(&self) {
         self.0.account.mark_idle();
     }

@@ -3,7 +3,7 @@
 use longshore_api as api;
 use longshore_wire::{self as wire, kv};
 
-/// Converts a wire error code to the API's.
+/// Converts an error code of the node-to-node protocol to that of the HTTP API.
 pub const fn code(value: wire::Code) -> api::Code {
     match value {
         wire::Code::Invalid => api::Code::Invalid,
@@ -29,7 +29,7 @@ pub const fn code(value: wire::Code) -> api::Code {
     }
 }
 
-/// Converts a wire outcome to the API's.
+/// Converts a request outcome (done, not done or unknown) from the node-to-node protocol to the HTTP API's type.
 pub const fn outcome(value: wire::Outcome) -> api::Outcome {
     match value {
         wire::Outcome::Done => api::Outcome::Done,
@@ -38,7 +38,8 @@ pub const fn outcome(value: wire::Outcome) -> api::Outcome {
     }
 }
 
-/// Converts the API's consistency to the wire's. `Cached` is handled on the worker, and is linearizable in the cluster.
+/// Converts the HTTP API's read consistency to that of the node-to-node protocol. `Cached` is handled on the worker,
+/// and is linearizable in the cluster.
 pub const fn consistency(value: api::Consistency) -> kv::Consistency {
     match value {
         api::Consistency::Linearizable | api::Consistency::Cached => kv::Consistency::Linearizable,
@@ -46,7 +47,7 @@ pub const fn consistency(value: api::Consistency) -> kv::Consistency {
     }
 }
 
-/// Converts a wire node state to the API's.
+/// Converts a node state of the node-to-node protocol to that of the HTTP API.
 pub const fn node_state(state: longshore_wire::task::NodeState) -> longshore_api::nodes::NodeState {
     use longshore_api::nodes::NodeState as Api;
     use longshore_wire::task::NodeState as Wire;

@@ -127,8 +127,8 @@ impl StreamBuilder {
         self.respond(chunks.map(Ok))
     }
 
-    /// Sends the current value as an event without an id, and again after each change. A slow reader skips to the
-    /// latest value.
+    /// Streams a watched value as server-sent events called `name`, without ids: the current value first, then one
+    /// event per change. `describe` converts the value to the event's data. A slow reader skips to the latest value.
     pub fn latest<T, D>(self, name: &'static str, mut value: watch::Receiver<T>, describe: fn(&T) -> D) -> Response
     where
         T: Send + Sync + 'static,
@@ -150,7 +150,7 @@ impl StreamBuilder {
         let rest = stream::try_unfold(sources, move |(mut chunks, mut stopped)| async move {
             let next = tokio::select! {
                 biased;
-                () = &mut stopped => Err(Failure::new(Code::Unavailable, "this node is stopping")),
+                () = &mut stopped => Err(Failure::new(Code::Unavailable, "the stream was closed because this node is stopping")),
                 next = chunks.next() => next.transpose(),
                 () = sleep(interval), if !keep_alive.is_empty() => Ok(Some(keep_alive.into())),
             };

@@ -28,6 +28,7 @@ impl<const N: usize, Q: DeserializeOwned + 'static, B> Input<N, Q, B> {
         self.parts.extensions.get().cloned().expect("the server adds this extension to every request")
     }
 
+    /// Decodes the path parameters, query and body of a request to the route that `spec` declares.
     pub(crate) fn parse<F: FromBody<Value = B>>(spec: &Spec, received: BufferedRequest) -> Result<Self, Problem> {
         let (parts, body) = received.request.into_parts();
         let mut path = [const { String::new() }; N];

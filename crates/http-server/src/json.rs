@@ -21,6 +21,7 @@ pub fn json<T: DeserializeOwned>(body: &Bytes) -> Result<T, Problem> {
 mod tests {
     use super::*;
 
+    /// A sample request body with one known field.
     #[derive(Debug, serde::Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Body {

@@ -50,6 +50,7 @@ pub struct CachedRead {
     pub stale_secs: Option<u64>,
 }
 
+/// The error for `consistency=cached` on a route or socket that has no cache.
 pub(crate) fn cached_read_unsupported() -> Failure {
     Failure::new(Code::Invalid, "consistency: `cached` works only for GET /v1/kv/KEY on a task's socket")
 }
@@ -64,6 +65,7 @@ pub fn routes<S: Store>(store: S) -> Routes<S> {
         .add_limited(kv::TXN, txn::MAX_BODY_BYTES, txn::txn)
 }
 
+/// Handles the request that reads one key.
 async fn read<S: Store>(State(store): State<S>, input: Input<1, ReadQuery>) -> Result<Reply<Raw>, Problem> {
     let [key] = input.path;
     let consistency = convert::consistency(input.query.consistency);
@@ -106,6 +108,7 @@ async fn resolve_lease(
     }
 }
 
+/// Handles the request that writes one key, with its optional precondition and lease.
 async fn write<S: Store>(
     State(store): State<S>,
     Input { path: [key], query, body, parts }: Input<1, PutQuery, Bytes>,
@@ -121,6 +124,7 @@ async fn write<S: Store>(
     }
 }
 
+/// Handles the request that deletes one key.
 async fn delete<S: Store>(State(store): State<S>, input: Input<1, Empty>) -> Result<Reply<Json<KeyDeleted>>, Problem> {
     let [key] = input.path;
     let headers = input.parts.headers;
@@ -133,6 +137,7 @@ async fn delete<S: Store>(State(store): State<S>, input: Input<1, Empty>) -> Res
     }
 }
 
+/// Handles the request that lists keys by prefix.
 async fn list<S: Store>(State(store): State<S>, input: Input<0, KeysQuery>) -> Result<Reply<Json<KeyList>>, Problem> {
     let KeysQuery { prefix, after, limit, consistency } = input.query;
     let limit = limit.unwrap_or(MAX_LIST_ENTRIES);
@@ -151,10 +156,12 @@ fn mark_stale<R>(reply: Reply<R>, consistency: Consistency) -> Reply<R> {
     if consistency == Consistency::Local { reply.header(CONSISTENCY, "local") } else { reply }
 }
 
+/// The internal error for a store reply whose kind does not match the request.
 fn unexpected_reply(reply: &KvReply) -> Problem {
-    Failure::unknown(Code::Internal, format!("unexpected reply from the store: {reply:?}")).into()
+    Failure::unknown(Code::Internal, format!("unexpected reply from the key-value store: {reply:?}")).into()
 }
 
+/// Converts a stored key-value entry to the HTTP API's type.
 fn api_entry(KvEntry { key, value, revision, created_revision, lease }: KvEntry) -> Entry {
     let (value, encoding) = Encoding::encode(value);
     Entry { key, value, encoding, revision, created_revision, lease }

@@ -13,6 +13,7 @@ const MAX_ERROR_TEXT_BYTES: usize = 4096;
 /// An HTTP error response in the `application/problem+json` format (RFC 9457).
 #[derive(Debug)]
 pub struct Problem {
+    /// The error's code, message and outcome.
     failure: Failure,
     status: StatusCode,
     /// A machine-readable reason that is more specific than the error code.

@@ -89,7 +89,7 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         self
     }
 
-    /// Calls `register` to add the routes of one resource.
+    /// Applies `register`, a function that adds a group of routes, so that such calls can be chained.
     pub fn with(self, register: fn(Self) -> Self) -> Self {
         register(self)
     }

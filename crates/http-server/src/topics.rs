@@ -37,6 +37,7 @@ pub fn routes<S: Store>(store: S, stop: CancellationToken) -> Routes<S> {
         .add(api::COMMIT, commit)
 }
 
+/// Handles the request that describes one topic.
 async fn show<S: Store>(State(store): State<S>, input: Input<1, ReadQuery>) -> Result<api::Topic, Problem> {
     let TopicInfo { name, keep, partitions, groups } = fetch_info(&store, &input.path[0], &input.query).await?;
     let summary = TopicSummary {
@@ -53,6 +54,7 @@ async fn show<S: Store>(State(store): State<S>, input: Input<1, ReadQuery>) -> R
     Ok(api::Topic { summary, offsets: offsets.collect(), groups: groups.into_iter().map(describe_group).collect() })
 }
 
+/// Handles the request that describes one consumer group of a topic.
 async fn show_group<S: Store>(State(store): State<S>, input: Input<2, ReadQuery>) -> Result<ConsumerGroup, Problem> {
     let [topic, name] = &input.path;
     let group = fetch_info(&store, topic, &input.query).await?.groups.into_iter().find(|group| group.name == *name);
@@ -70,6 +72,7 @@ async fn commit<S: Store>(State(store): State<S>, input: Input<2, Empty, api::Co
     Ok(GroupName { topic, group })
 }
 
+/// Requests a topic's description from the store, at the consistency that the query specifies.
 async fn fetch_info(store: &impl Store, topic: &str, query: &ReadQuery) -> Result<TopicInfo, Failure> {
     let request = TopicRequest::Show { topic: topic.to_owned(), consistency: convert::consistency(query.consistency) };
     match store.request(None, request).await? {
@@ -78,12 +81,14 @@ async fn fetch_info(store: &impl Store, topic: &str, query: &ReadQuery) -> Resul
     }
 }
 
+/// Converts a consumer group and its offsets to the HTTP API's type.
 fn describe_group(GroupInfo { name, offsets }: GroupInfo) -> ConsumerGroup {
     let lag = offsets.iter().map(|(_, lag)| lag).sum();
     let offsets = (0..).zip(offsets).map(|(partition, (offset, lag))| GroupOffset { partition, offset, lag });
     ConsumerGroup { name, lag, offsets: offsets.collect() }
 }
 
+/// The internal error for a store reply whose kind does not match the request.
 fn unexpected_reply() -> Failure {
-    Failure::unknown(Code::Internal, "unexpected reply from the store")
+    Failure::unknown(Code::Internal, "unexpected reply from the topic store")
 }

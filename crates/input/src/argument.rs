@@ -43,6 +43,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
+    /// An integer that does not fit in 64 bits.
     const HUGE_INTEGER: &str = "89310410106543789301";
 
     #[test]

@@ -12,14 +12,16 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     let text = text.trim();
     let unit = text.trim_start_matches(|character: char| !character.is_alphabetic());
     if matches!(unit, "Kb" | "Mb" | "Gb" | "Tb") || unit.contains("bit") || unit.ends_with("bps") {
-        return Err(format!("`{unit:.20}` usually means bits; write bytes, for example 10MB or 10MiB"));
+        return Err(format!(
+            "the unit `{unit:.20}` usually means bits; specify the size in bytes, for example 10MB or 10MiB"
+        ));
     }
     match text.parse() {
         // The library saturates on overflow.
-        Ok(ByteSize(u64::MAX)) => Err("the size is too large".to_owned()),
+        Ok(ByteSize(u64::MAX)) => Err("the size is too large: it must fit in 64 bits".to_owned()),
         Ok(ByteSize(0)) => Err("the size must be greater than 0".to_owned()),
         Ok(ByteSize(bytes)) if !unit.is_empty() => Ok(bytes),
-        _ => Err("invalid size; write a number with its unit, for example 256MiB or 1.5GB".to_owned()),
+        _ => Err("invalid size; expected a number and a unit, for example 256MiB or 1.5GB".to_owned()),
     }
 }
 
@@ -32,7 +34,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         return Err("the unit `M` is ambiguous; write `m` for minutes, or `months`".to_owned());
     }
     humantime::parse_duration(text.trim())
-        .map_err(|_| "invalid duration; write a number with its unit, for example 30s or 500ms".to_owned())
+        .map_err(|_| "invalid duration; expected a number and a unit, for example 30s or 500ms".to_owned())
 }
 
 #[cfg(test)]
@@ -52,7 +54,7 @@ mod tests {
     #[test]
     fn ambiguous_sizes_are_rejected_with_the_cause() {
         for text in ["", "256", "1.5", "MiB", "-1MiB", "1,5GB", "1,000MB", "1 500MB", "1GB 500MB"] {
-            assert!(parse_size(text).is_err_and(|error| error.contains("with its unit")), "{text}");
+            assert!(parse_size(text).is_err_and(|error| error.contains("a number and a unit")), "{text}");
         }
         for (text, cause) in [("10Mb", "bits"), ("10Mbit", "bits"), ("0B", "than 0"), ("99999999999GiB", "large")] {
             assert!(parse_size(text).is_err_and(|error| error.contains(cause)), "{text}");

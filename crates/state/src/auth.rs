@@ -15,14 +15,17 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-/// The state layer that adds credentials, tokens and admissions to [`Nodes`].
+/// The layer of the replicated state that adds credentials, tokens and worker readmissions to [`Nodes`].
 #[derive(Clone, Default)]
 pub struct Auth {
     /// The next lower state layer.
     pub(crate) inner: Nodes,
+    /// All credentials by name, including revoked ones.
     pub(crate) credentials: OrdMap<String, Arc<Credential>>,
+    /// All API and join tokens by name.
     pub(crate) tokens: OrdMap<String, Arc<Token>>,
-    /// The key that seals the admission tickets of workers; `None` until it is created.
+    /// The key that encrypts admission tickets, with which workers prove their earlier membership; `None` until it is
+    /// created.
     pub(crate) ticket_key: Option<TicketKey>,
     /// The readmission state of workers that were removed, or lost in a restore.
     pub(crate) admissions: OrdMap<NodeId, Arc<Admission>>,

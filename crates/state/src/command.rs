@@ -64,6 +64,7 @@ pub enum Command {
         epoch: Epoch,
         /// The reporting control node.
         owner: NodeId,
+        /// The worker's new connection state.
         state: NodeState,
         /// When the worker entered this state, in Unix milliseconds. For a disconnected worker, when it was last seen.
         since_ms: u64,
@@ -71,19 +72,20 @@ pub enum Command {
         transport: String,
         /// The worker's address as the owner sees it.
         remote: Option<String>,
-        /// Another running process that uses the same node id.
+        /// Set if a second running process uses this worker's node id.
         clone: Option<CloneAlarm>,
     },
     /// Records whether a control node is connected to the leader.
     SetAlive { node: NodeId, alive: bool },
-    /// Distributes the ring's slots over these control nodes. Returns `Reply::Ring`.
+    /// Distributes the slots of the hash ring, and with them the workers, over these control nodes. Returns
+    /// `Reply::Ring`.
     SetRing {
-        /// Order and duplicates are ignored.
+        /// The control nodes that will own slots. Order and duplicates are ignored.
         owners: Vec<NodeId>,
     },
-    /// Sets the desired number of voters.
+    /// Sets the desired number of Raft voters.
     SetVoters {
-        /// Must be odd.
+        /// The number of voters, which must be odd.
         #[serde(rename = "wanted")]
         desired: u32,
     },
@@ -93,7 +95,7 @@ pub enum Command {
     /// Sets the desired state of workers: ready, standby or drained.
     #[serde(rename = "set_wanted")]
     SetDesiredState {
-        /// At most `MAX_NODES_PER_COMMAND` per command.
+        /// The workers to change; at most `MAX_NODES_PER_COMMAND` per command.
         nodes: Vec<NodeId>,
         #[serde(rename = "wanted")]
         desired: DesiredNodeState,
@@ -102,7 +104,7 @@ pub enum Command {
     },
     /// Sets or removes operator-assigned labels on nodes.
     SetLabels {
-        /// At most `MAX_NODES_PER_COMMAND` per command.
+        /// The nodes to change; at most `MAX_NODES_PER_COMMAND` per command.
         nodes: Vec<NodeId>,
         /// The labels to set.
         set: Labels,
@@ -115,7 +117,7 @@ pub enum Command {
     RemoveExpiredWorkers { workers: Vec<NodeId> },
     /// Sets how many workers may register with one credential.
     SetWorkerLimit {
-        /// `None` for `DEFAULT_WORKERS_PER_CREDENTIAL`.
+        /// The maximum number of workers per credential; `None` for `DEFAULT_WORKERS_PER_CREDENTIAL`.
         workers: Option<u32>,
     },
     /// Raises the feature level. Rejected if any control node does not support the new level.
@@ -160,18 +162,18 @@ pub enum Command {
     },
     /// Sets how many bytes of keys and values the key-value store may hold.
     SetQuota {
-        /// `None` for `DEFAULT_KV_QUOTA_BYTES`.
+        /// The new quota; `None` for `DEFAULT_KV_QUOTA_BYTES`.
         bytes: Option<u64>,
     },
     /// Sets the cluster-wide limit of key-value writes per second.
     SetWriteLimit {
-        /// `None` for no limit.
+        /// The maximum number of writes per second; `None` for no limit.
         writes: Option<u32>,
     },
     /// Sets the minimum number of request outcomes that are cached to deduplicate retries.
     #[serde(rename = "set_remembered")]
     SetDedupCapacity {
-        /// A new cluster starts with `DEFAULT_DEDUP_CAPACITY`.
+        /// The number of outcomes to cache. A new cluster starts with `DEFAULT_DEDUP_CAPACITY`.
         outcomes: u32,
     },
     /// Adds an app version whose archive is already stored. Returns `Reply::Installed`.
@@ -220,22 +222,23 @@ pub enum Command {
         /// If set, runs only the task on this worker.
         node: Option<NodeId>,
     },
-    /// Grants a schedule tick to a leased task, unless the tick is already claimed.
+    /// Grants one scheduled run (a tick) to a task that holds a lease, unless that run is already claimed.
     ClaimTick {
         /// The requesting worker.
         node: NodeId,
         claim: longshore_wire::schedule::TickClaim,
     },
-    /// Applies the placer's decisions for one instance.
+    /// Applies the placement decisions for one instance: which workers gain or lose tasks and partitions.
     Assign(Assignment),
     /// Stops granting leases to those of these workers that are still disconnected. `SetConnected` reverts this.
     CloseWorkers(Vec<NodeId>),
-    /// Frees the leased tasks of workers whose leases have expired. Each worker comes with the revision of its closing,
-    /// and is skipped if that closing is no longer current.
+    /// Frees the leased tasks of disconnected workers whose leases have expired. Each worker comes with the revision at
+    /// which `CloseWorkers` stopped its leases, and is skipped if that revision is no longer current.
     ReleaseWorkers(Vec<(NodeId, u64)>),
-    /// Like `ReleaseWorkers`, but only for tasks with short leases. The closing continues for tasks with longer ones.
+    /// Like `ReleaseWorkers`, but frees only tasks with short leases. Tasks with longer leases continue to wait for
+    /// them to expire.
     ReleaseLeases {
-        /// The workers, each with the revision of its closing.
+        /// The workers, each with the revision at which `CloseWorkers` stopped its leases.
         workers: Vec<(NodeId, u64)>,
         /// The longest lease length that has expired.
         up_to: LeaseLength,
@@ -254,6 +257,7 @@ pub enum Command {
         task: TaskId,
         /// The assignment under which the task writes.
         fence: Fence,
+        /// The write to apply if the task's assignment is still current.
         write: Box<Command>,
     },
     /// Records the status of all tasks on a worker. Rejected with [`longshore_wire::Code::StaleEpoch`] unless the epoch
@@ -318,7 +322,7 @@ pub enum Command {
         /// The verifier of the new credential's secret. It includes the credential's name.
         verifier: Verifier,
     },
-    /// Changes which workers may return with a secret that the cluster has lost.
+    /// Changes the readmission state of removed or lost workers, or the key that encrypts their admission tickets.
     Admission(AdmissionCommand),
     /// Runs a command on behalf of a caller, and records an audit event if it succeeds.
     #[serde(rename = "by")]

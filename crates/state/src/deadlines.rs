@@ -33,17 +33,17 @@ pub struct Deadlines {
 /// Identifies a timed condition. The `u64` is a revision, and revisions are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
-    /// Time since a disconnected worker stopped being granted leases.
+    /// Time since a disconnected worker stopped being granted leases, identified by the revision of that change.
     Closing(u64),
     /// Time spent waiting for the leases from before a restore to expire.
     LeaseWait,
-    /// Time since a rollout wave started.
+    /// Time since the rollout wave with this revision started.
     Wave(u64),
-    /// Time that a task has spent in the current rollout wave.
+    /// Time that a task, identified by its revision and worker, has spent in the current rollout wave.
     InWave(u64, NodeId),
-    /// Time for which a task has been continuously ready.
+    /// Time for which a task, identified by its revision and worker, has been continuously ready.
     Ready(u64, NodeId),
-    /// Marks a task that has been ready for at least `MIN_READY_TIME_MS`.
+    /// Marks a task, identified by its revision and worker, that has been ready for at least `MIN_READY_TIME_MS`.
     Stable(u64, NodeId),
 }
 
@@ -62,7 +62,7 @@ impl Deadlines {
         commands
     }
 
-    /// Returns the commands that free the tasks of closing workers, each task once its own lease has expired.
+    /// Returns the commands that free the tasks of disconnected workers, each task once its own lease has expired.
     fn release_expired_leases(&mut self, state: &State) -> Vec<Command> {
         let mut expired = BTreeMap::<LeaseLength, Vec<_>>::new();
         for (worker, revision) in state.nodes().filter_map(|node| Some((node.id, node.closing?.revision))) {

@@ -22,7 +22,8 @@ use std::sync::Arc;
 
 /// The number of outcomes that a new cluster caches: 5 seconds at the highest write rate, in about 12 MiB.
 pub const DEFAULT_DEDUP_CAPACITY: u32 = 300_000;
-/// The number of full groups to retain. More groups slow down lookups, and fewer overshoot the capacity further.
+/// The number of full groups of outcomes that the deduplication cache retains. More groups slow down lookups, and fewer
+/// overshoot the capacity further.
 const GROUP_COUNT: u32 = 8;
 /// Maximum number of outcomes per group. A group is one snapshot record, which is limited to 64 MiB.
 const MAX_GROUP_OUTCOMES: u32 = 40_000;
@@ -49,6 +50,7 @@ pub(crate) struct Dedup {
 /// A completed group of cached request outcomes, sorted by request id and evicted as a unit.
 #[derive(Clone)]
 pub(crate) struct Group {
+    /// The cached replies, sorted by request id.
     outcomes: Arc<[(RequestId, CachedReply)]>,
     /// The log index of the group's newest outcome.
     last_index: u64,
@@ -74,6 +76,7 @@ pub(crate) enum CachedReply {
 }
 
 impl CachedReply {
+    /// Converts an outcome to its compact cached form. `checksum` identifies the content of a write to topics.
     fn new(outcome: &Outcome, checksum: Option<u32>) -> Self {
         if let Ok(Reply::Appended(ranges)) = outcome
             && let [range] = ranges.as_slice()
@@ -275,10 +278,12 @@ impl Dedup {
 mod tests {
     use super::*;
 
+    /// Builds a request id from a number.
     fn request(number: u64) -> RequestId {
         RequestId::from_u128(number.into())
     }
 
+    /// The outcome of a put that created a key at this revision.
     fn written(revision: u64) -> Outcome {
         Ok(Reply::Kv(KvReply::Written { revision, created: true }))
     }

@@ -4,7 +4,7 @@ use longshore_wire::{NodeId, legacy, shorten};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, UNIX_EPOCH};
 
-/// The `who` of events that no caller triggered.
+/// The caller name (`who`) recorded for events that the cluster itself caused.
 pub const CLUSTER_ACTOR: &str = "cluster";
 /// Longer event texts are truncated. The details are always complete.
 const MAX_TEXT_BYTES: usize = 512;
@@ -31,13 +31,14 @@ pub enum Category {
     Summary,
 }
 
-/// An event to record. Apply adds the id, the time and the `who`.
+/// An event that has not been recorded yet. The state machine adds its id, time and caller name when it records it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[must_use]
 pub struct NewEvent {
     pub(crate) category: Category,
     /// The event's kind, such as `node.lost`.
     pub(crate) kind: String,
+    /// A human-readable description.
     pub(crate) text: String,
     /// `,"name":JSON` for each additional field. Stored as text, so that user-supplied numbers keep their precision.
     pub(crate) details: String,
@@ -96,6 +97,7 @@ pub fn list_names(names: &[String]) -> String {
 
 /// Formats a Unix time as RFC 3339 with milliseconds.
 pub fn format_time(unix_ms: u64) -> String {
+    /// The last millisecond of the year 9999 as a Unix time, the latest that RFC 3339 can represent.
     const END_OF_9999: u64 = 253_402_300_799_999;
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(unix_ms.min(END_OF_9999))).to_string()
 }

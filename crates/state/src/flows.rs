@@ -29,7 +29,7 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-/// The state layer that adds apps, instances and tasks to [`Auth`].
+/// The layer of the replicated state that adds apps, instances and tasks to [`Auth`].
 #[derive(Clone, Default)]
 pub struct Flows {
     /// The next lower state layer.

@@ -105,7 +105,7 @@ impl State {
         &self.webhooks
     }
 
-    /// A copy of the state for readers, in which all cached outcomes are evicted.
+    /// A copy of the state for readers, without the cache of request outcomes that deduplicates retries.
     pub fn without_outcomes(&self) -> Self {
         Self { dedup: Arc::new(self.dedup.evicted_up_to(self.applied)), ..self.clone() }
     }
@@ -247,11 +247,13 @@ mod tests {
     use longshore_wire::kv::{Compare, Condition, KvReply, KvRequest, Txn, TxnOp};
     use longshore_wire::{ClusterId, RequestId};
 
+    /// Builds a proposal with request id `id` that writes one byte to `key`.
     fn put(id: u128, key: &str) -> Proposal {
         let command = Command::Kv(KvRequest::put(key, [1]));
         Proposal { request_id: RequestId::from_u128(id), since: 0, now_ms: 0, command }
     }
 
+    /// Returns the state of a newly bootstrapped cluster.
     fn bootstrapped() -> State {
         let mut state = State::default();
         let command = Command::InitCluster { cluster_id: ClusterId::default(), name: "c".into(), verifiers: vec![] };
@@ -279,10 +281,12 @@ mod tests {
         assert!(state.same_except_kv(&before));
     }
 
+    /// Sets the proposal's `since`, the log index that was committed before its first attempt.
     fn with_since(since: u64, proposal: Proposal) -> Proposal {
         Proposal { since, ..proposal }
     }
 
+    /// Whether every outcome is a rejection that leaves open whether the request was applied.
     fn all_rejected_as_unknown(outcomes: &[Outcome]) -> bool {
         let unknown =
             |failure: &Failure| (failure.code, failure.outcome) == (Code::Forgotten, longshore_wire::Outcome::Unknown);

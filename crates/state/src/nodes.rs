@@ -20,7 +20,8 @@ use longshore_wire::{Epoch, NodeId, ShortId};
 use std::fmt;
 use std::sync::Arc;
 
-/// The lowest state layer: nodes, their owners, and the counters that the higher layers share.
+/// The lowest layer of the replicated state: nodes, the control nodes that own the workers, and the counters that the
+/// higher layers share.
 #[derive(Clone, Default)]
 pub struct Nodes {
     /// The index of the last applied log entry; 0 before the first.
@@ -90,6 +91,7 @@ impl Nodes {
         from.take_while(move |(other, _)| *other == name).filter_map(move |(_, id)| self.node(*id))
     }
 
+    /// The hash ring that assigns worker slots to control nodes.
     pub fn ring(&self) -> &Ring {
         &self.ring
     }

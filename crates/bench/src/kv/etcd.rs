@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 /// The length of the prefix of a gRPC message: a compression flag and the message length.
 const GRPC_PREFIX_BYTES: usize = 5;
 
-/// Configures the nodes of one cluster without starting them.
+/// Configures the server processes of an etcd cluster with its data in `dir`, without starting them.
 pub(super) fn nodes(dir: &Path) -> anyhow::Result<Vec<Node>> {
     let mut members = Vec::new();
     for number in 1..=super::NODES {
@@ -56,6 +56,7 @@ pub(super) async fn is_leader(address: SocketAddr) -> anyhow::Result<bool> {
 /// A gRPC client for etcd's KV service.
 pub(super) struct Client {
     address: SocketAddr,
+    /// The HTTP/2 handle on which requests are sent.
     sender: SendRequest<Bytes>,
     /// The task that drives the connection. It is aborted on drop.
     _driver: JoinSet<()>,
@@ -96,6 +97,7 @@ impl Client {
         self.call(method, &message).await
     }
 
+    /// Calls a method of etcd's KV service with an encoded protobuf message, and returns the response message's length.
     async fn call(&mut self, method: &str, message: &[u8]) -> anyhow::Result<usize> {
         let request = hyper::Request::post(format!("http://{}/etcdserverpb.KV/{method}", self.address))
             .header("content-type", "application/grpc")

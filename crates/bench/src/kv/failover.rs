@@ -14,6 +14,7 @@ use tokio::time::{sleep, timeout};
 const OBSERVATION_TIME: Duration = Duration::from_secs(10);
 /// After this time a client abandons its request and reconnects.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long a client waits after a failed write before it tries again.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Measures the write outage of each store after its leader is killed.

@@ -17,10 +17,12 @@ use tokio::time::{sleep, timeout};
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout of each probe while waiting.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The interval between probes while waiting for a store to start or to elect a leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A running store. Its nodes are killed on drop.
 pub(super) struct Store {
+    /// The store's name in the benchmark report.
     pub(super) name: String,
     /// The client address and protocol of each node.
     targets: Vec<Target>,
@@ -31,6 +33,7 @@ pub(super) struct Store {
 enum Nodes {
     Longshore(Box<Cluster>),
     // The nodes come before the directory, so that they are killed before it is removed.
+    /// A store that Longshore is compared with, such as etcd: its kind, its server processes and its data directory.
     Peer(KvPeer, Vec<Node>, #[expect(dead_code, reason = "removed when dropped")] TempDir),
 }
 
@@ -87,7 +90,7 @@ impl Store {
         Ok(targets)
     }
 
-    /// Returns the HTTP API of each Longshore node, or nothing for another store.
+    /// Returns the HTTP API address of each node of a Longshore store; empty for any other store.
     pub(super) fn apis(&self) -> Vec<Target> {
         let Nodes::Longshore(cluster) = &self.nodes else { return Vec::new() };
         (0..NODES).map(|node| cluster_api(cluster, node)).collect()

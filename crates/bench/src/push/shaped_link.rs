@@ -17,8 +17,11 @@ use longshore_api::tasks::{self, TaskState};
 use longshore_wire::{Role, Transport};
 use std::process::Command;
 
+/// The approximate throughput of the 100 Mbit/s link, used to size the archive.
 const LINK_MIB_PER_SECOND: f64 = 12.0;
+/// The Linux network namespace in which the control node runs.
 const CONTROL_NAMESPACE: &str = "longshore-bench-control";
+/// The Linux network namespace in which the worker runs.
 const WORKER_NAMESPACE: &str = "longshore-bench-worker";
 /// Creates the namespaces and the link. A packet waits at most 20 ms in the link's queue.
 const SETUP_SCRIPT: &str = "set -e
@@ -61,12 +64,13 @@ impl Drop for ShapedLink {
     }
 }
 
+/// Measures requests to a worker while an archive is being transferred to it over a rate-limited link.
 pub(super) async fn measure_requests_during_push(
     transport: Transport,
     timing: Timing,
     builds: &[Build],
 ) -> anyhow::Result<Case> {
-    let build = builds.first().context("no build to measure")?;
+    let build = builds.first().context("no longshore binary was given to benchmark")?;
     let _link = ShapedLink::set_up()?;
     let addresses = ListenAddresses {
         namespace: Some(CONTROL_NAMESPACE.to_owned()),
@@ -92,7 +96,7 @@ pub(super) async fn measure_requests_during_push(
     let tasks = cluster.api(0)?.call(tasks::LIST, []).await?;
     anyhow::ensure!(
         tasks.iter().all(|task| task.state != TaskState::Running),
-        "the push finished before the measurement was complete"
+        "the archive transfer finished before all measurement rounds were complete"
     );
     Ok(case)
 }

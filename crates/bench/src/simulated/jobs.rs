@@ -15,10 +15,12 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-/// The requests that one worker has received, and their responses.
+/// The request handler of one simulated worker. It stores each response by request id, so that a retry is not executed
+/// twice.
 pub(super) struct Jobs {
     shared: Arc<Shared>,
     node: NodeId,
+    /// The random id of the simulated worker's process start.
     boot: RequestId,
     /// Each response and the time at which it is ready. `None` marks a request that was reported as never received.
     responses: Mutex<HashMap<RequestId, Option<(Instant, ResponsePart)>>>,
@@ -44,12 +46,15 @@ impl Jobs {
             let millis = std::str::from_utf8(&request.body).ok().and_then(|text| text.parse().ok()).unwrap_or_default();
             Some((Instant::now() + Duration::from_millis(millis), ResponsePart::Last(request.body)))
         });
-        response
-            .clone()
-            .ok_or_else(|| Failure::new(Code::Conflict, "this request was already reported as never received"))
+        response.clone().ok_or_else(|| {
+            Failure::new(
+                Code::Conflict,
+                "cannot execute the request: the worker has already reported it as never received",
+            )
+        })
     }
 
-    /// Looks up the response to an earlier request.
+    /// Looks up the response to an earlier request, and returns it with the time at which it is ready.
     fn find(&self, poll: PartRequest) -> (Instant, ResponsePart) {
         let mut table = self.responses.lock().unwrap_or_else(PoisonError::into_inner);
         match table.get(&poll.job) {

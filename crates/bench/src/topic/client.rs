@@ -6,6 +6,7 @@ use anyhow::Context as _;
 use futures_util::future::BoxFuture;
 use longshore_api::topics::{self, NewRecord, RecordLine, RecordsQuery};
 
+/// A client of one of the two systems that the topic benchmark compares.
 #[derive(Clone)]
 pub(super) enum Client {
     Longshore(longshore_api::Client),
@@ -30,14 +31,14 @@ impl Client {
         Ok(clients)
     }
 
-    /// Returns when all records are acknowledged.
+    /// Appends `batch` records to the benchmark topic, and waits until all are acknowledged.
     pub(super) async fn append(&self, batch: usize) -> anyhow::Result<()> {
         let appended = match self {
             Self::Nats(context) => return nats::append(context, batch).await,
             Self::Longshore(api) if batch == 1 => api.call(topics::APPEND, [TOPIC]).bytes(VALUE).await?,
             Self::Longshore(api) => api.append(TOPIC, &vec![NewRecord::new(VALUE); batch]).await?,
         };
-        anyhow::ensure!(appended.count == batch as u64, "{} of {batch} records were stored", appended.count);
+        anyhow::ensure!(appended.count == batch as u64, "the append stored only {} of {batch} records", appended.count);
         Ok(())
     }
 
@@ -53,7 +54,10 @@ impl Client {
         Ok(Box::pin(async move {
             let mut received = 0;
             while received < records {
-                let page = reader.next_page().await?.context("the stream ended early")?;
+                let page = reader
+                    .next_page()
+                    .await?
+                    .context("the topic stream ended before all expected records were received")?;
                 received += page.iter().filter(|line| matches!(line, RecordLine::Record(_))).count();
             }
             Ok(())

@@ -8,6 +8,7 @@ use crate::figures::{Case, Comparison, PrimaryMetric, Sample};
 use longshore_api::topics::{self, RecordsQuery, TopicQuota};
 use std::time::{Duration, Instant};
 
+/// The number of clients that append concurrently.
 const CLIENTS: usize = 16;
 
 /// Benchmarks appends, reads and memory overhead with `records` stored records and with ten times as many.
@@ -47,6 +48,7 @@ fn mean_rss_bytes(cluster: &Cluster) -> anyhow::Result<f64> {
     Ok(sum * 1024.0 / cluster.control.len() as f64)
 }
 
+/// Repeatedly reads the last `BATCH_RECORDS` records of the topic for `time`, and measures the latency.
 async fn measure_tail_reads(api: longshore_api::Client, time: Duration) -> anyhow::Result<Sample> {
     let end = api.call(topics::SHOW, [TOPIC]).await?.offsets[0].end;
     let query = RecordsQuery { from: Some((end - BATCH_RECORDS as u64).to_string()), ..RecordsQuery::default() };

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// When the servers sync their files.
+/// When the NATS servers sync their files to disk.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Durability {
     /// Sync before each acknowledgement, as Longshore does.
@@ -34,7 +34,8 @@ impl Durability {
 
 /// A running three-node NATS JetStream cluster.
 pub(super) struct Nats {
-    /// The stream's leader is first. Declared before the directory, so that the nodes are killed before it is removed.
+    /// The servers, with the stream's leader first. Declared before the directory, so that they are killed before it is
+    /// removed.
     nodes: Vec<Node>,
     _directory: TempDir,
 }
@@ -76,6 +77,7 @@ impl Nats {
         Ok(Self { nodes, _directory: directory })
     }
 
+    /// Connects `count` JetStream clients to the cluster.
     pub(super) async fn clients(&self, count: usize) -> anyhow::Result<Vec<Client>> {
         let mut clients = Vec::new();
         for node in self.nodes.iter().cycle().take(count) {
@@ -101,7 +103,7 @@ async fn create_stream(node: &Node) -> anyhow::Result<usize> {
     };
     let stream = connect(node).await?.get_or_create_stream(config).await?;
     let leader = stream.cached_info().cluster.as_ref().and_then(|cluster| cluster.leader.as_ref());
-    Ok(leader.context("the stream has no leader")?.parse()?)
+    Ok(leader.context("the NATS JetStream stream has no leader")?.parse()?)
 }
 
 /// Publishes a batch in a pipeline, and then waits for all acknowledgements.
@@ -126,7 +128,7 @@ pub(super) async fn follow(
     let mut messages = context.create_consumer_on_stream(config, TOPIC).await?.messages().await?;
     Ok(Box::pin(async move {
         for _ in 0..records {
-            messages.next().await.context("the consumer ended early")??;
+            messages.next().await.context("the NATS consumer closed before all expected records were received")??;
         }
         Ok(())
     }))

@@ -8,6 +8,7 @@ use std::collections::{HashMap, VecDeque};
 
 /// The maximum total weight. An outcome weighs 1, plus 1 for every [`BYTES_PER_WEIGHT`] bytes that it contains.
 const MAX_WEIGHT: usize = 65_536;
+/// How many bytes of a cached outcome add one unit to its weight, the measure of the cache's size.
 const BYTES_PER_WEIGHT: usize = 256;
 /// The size that the 64-bit build charged for each result of a transaction.
 const RESULT_BYTES: usize = 80;
@@ -36,6 +37,7 @@ impl Dedup {
         timestamp_ms(request) <= self.evicted_ms
     }
 
+    /// Caches a request's outcome, and evicts the oldest requests while the total weight exceeds `MAX_WEIGHT`.
     pub(crate) fn insert(&mut self, request: RequestId, outcome: &Outcome) {
         let read = read_bytes(outcome);
         let bytes = match outcome {
@@ -56,6 +58,7 @@ impl Dedup {
         }
     }
 
+    /// The cached request ids, oldest first, each with its weight toward the cache's size limit.
     #[cfg(test)]
     pub(crate) fn weights(&self) -> &VecDeque<(RequestId, usize)> {
         &self.weights

@@ -27,7 +27,8 @@ fn reject_unknown_app(name: &str) -> io::Result<Outcome> {
 }
 
 impl Replay {
-    /// The manifest needs no validation: it was checked together with its archive before the command was proposed.
+    /// Replays the old command that deploys an app version. The manifest needs no validation: it was checked together
+    /// with its archive before the command was proposed.
     pub(super) fn install_app(&mut self, manifest: &Value, digest: Digest, size: u64) -> io::Result<Outcome> {
         let name = manifest["name"].as_str().unwrap_or_default();
         let version = match self.state.app(name).and_then(App::newest) {
@@ -107,6 +108,7 @@ impl Replay {
         SUCCESS
     }
 
+    /// Replays a placement decision, which adds and drops tasks of one instance.
     pub(super) fn assign(&mut self, assign: Assign) -> io::Result<Outcome> {
         let Assign { instance, revision, add, drop } = assign;
         let unchanged = self
@@ -138,6 +140,7 @@ impl Replay {
         SUCCESS
     }
 
+    /// Replays a worker's report of its task statuses.
     pub(super) fn report_tasks(&mut self, report: &TaskReport) -> io::Result<Outcome> {
         if self.state.owner_of(report.node).is_none_or(|(_, epoch)| epoch != report.epoch) {
             return reject("stale epoch");

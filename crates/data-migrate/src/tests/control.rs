@@ -18,6 +18,7 @@ const FORMAT_1: &[u8] = include_bytes!("../../fixtures/format-1.bin");
 /// An old snapshot from before leases existed.
 const FORMAT_2: &[u8] = include_bytes!("../../fixtures/format-2.bin");
 
+/// Reads all entries of a Raft log.
 fn entries(log: &Log) -> Vec<Entry> {
     log.read(0, u64::MAX, usize::MAX).unwrap()
 }

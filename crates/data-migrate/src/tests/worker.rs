@@ -9,6 +9,7 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+/// Finds the directory of an instance's task in a worker's data directory.
 fn task_dir(worker: &Path, instance: &str) -> PathBuf {
     let mut tasks = list_dir(&worker.canonicalize().unwrap().join("tasks")).unwrap().into_iter();
     tasks.find(|path| path.file_name().unwrap().to_str().unwrap().starts_with(instance)).unwrap()

@@ -7,7 +7,8 @@ use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::path::Path;
 
-/// The limits of the current log format. Older lines that exceed them remain only in the original files.
+/// Maximum length of a line in the current task log format. Old output that exceeds this or the following limits
+/// remains only in the original files.
 const MAX_LINE_BYTES: u64 = 16 * 1024;
 const MAX_FILE_BYTES: usize = 4 * 1024 * 1024;
 const MAX_FILES: usize = 4;

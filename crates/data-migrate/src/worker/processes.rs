@@ -63,7 +63,9 @@ pub(super) fn stop(recorded: Vec<Process>, tasks: &[PathBuf]) -> io::Result<()> 
             return Ok(());
         }
         if started.elapsed() > 3 * GRACE_PERIOD {
-            return Err(io::Error::other(format!("processes {remaining:?} of old tasks did not exit")));
+            return Err(io::Error::other(format!(
+                "cannot migrate the worker: old task processes {remaining:?} did not exit"
+            )));
         }
         if let Some(signal) = signal {
             for pid in remaining.into_iter().filter_map(Pid::from_raw) {

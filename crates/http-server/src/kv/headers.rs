@@ -6,7 +6,8 @@ use longshore_wire::kv::{Condition, WriteId};
 
 /// The id of a write, a ULID. A retry with the same id returns the original outcome.
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-longshore-request-id");
-/// The log index from an earlier response (`X-Longshore-Index`). It accompanies the id and is the same in every retry.
+/// The header with a Raft log index from an earlier response (`X-Longshore-Index`). A client sends it together with the
+/// request id, unchanged in every retry.
 const SINCE: HeaderName = HeaderName::from_static("x-longshore-since");
 
 /// Parses the precondition of a write (RFC 9110 §13.1): `If-Match: 17`, with or without quotes, or `If-None-Match: *`.
@@ -22,6 +23,7 @@ pub(super) fn parse_condition(headers: &HeaderMap) -> Result<Option<Condition>, 
     }
 }
 
+/// Parses the value of `If-Match` into the condition that the key has this revision.
 fn parse_revision(text: &str) -> Result<Condition, Problem> {
     let unquoted = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(text);
     // `parse` alone would accept a sign.
@@ -69,7 +71,9 @@ fn single_header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option
     if values.next().is_some() {
         return Err(Problem::invalid(format!("the header {name} occurs more than once")));
     }
-    let text = value.to_str().map_err(|_| Problem::invalid(format!("the header {name} is not plain text")))?;
+    let text = value
+        .to_str()
+        .map_err(|_| Problem::invalid(format!("the header {name} contains characters other than printable ASCII")))?;
     Ok(Some(text.trim()))
 }
 
@@ -102,6 +106,7 @@ mod tests {
 
     #[test]
     fn write_ids_are_parsed_strictly() {
+        /// A valid request id (ULID).
         const ID: &str = "01J8ZJ3V5T0000000000000000";
         let id = ID.parse().unwrap();
         assert_eq!(write_id(&headers(&[])).unwrap(), None);

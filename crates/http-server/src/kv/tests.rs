@@ -25,8 +25,10 @@ impl Store for FakeStore {
     }
 }
 
+/// An HTTP server on a Unix socket that serves the key-value routes from a `FakeStore`.
 struct TestServer {
     store: FakeStore,
+    /// The server's async task, which is aborted on drop.
     _serving: JoinSet<()>,
     dir: tempfile::TempDir,
 }
@@ -51,8 +53,8 @@ impl TestServer {
         Self { store, _serving: serving, dir }
     }
 
-    /// Sends one request, to which the store will return `reply`. Returns the response head in lower case, and the
-    /// body.
+    /// Sends one HTTP request, to which the store will return `reply`. `line` is the method and path. Returns the
+    /// response head in lower case, and the body.
     async fn send(&self, reply: Result<KvReply, Failure>, line: &str, headers: &str, body: &[u8]) -> (String, String) {
         *self.store.replies.lock().unwrap() = vec![reply];
         let mut stream = UnixStream::connect(self.dir.path().join("socket")).await.unwrap();
@@ -74,6 +76,7 @@ impl TestServer {
     }
 }
 
+/// Builds an entry with fixed revisions and a fixed lease.
 fn entry(key: &str, value: &[u8]) -> KvEntry {
     KvEntry { key: key.into(), value: value.into(), revision: 7, created_revision: 5, lease: Some(3) }
 }

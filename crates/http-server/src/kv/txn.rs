@@ -58,7 +58,9 @@ fn parse_compare(body: api::Compare) -> Result<Compare, Problem> {
         (None, None, None, Some(text)) => Condition::Value(decode_value(&key, text, encoding)?),
         _ => {
             let choices = "one of \"absent\": true, \"exists\": true, \"revision\": N, \"value\": TEXT";
-            return Err(Problem::invalid(format!("the comparison of '{key}' needs {choices}")));
+            return Err(Problem::invalid(format!(
+                "invalid transaction: the comparison for key '{key}' must have {choices}"
+            )));
         }
     };
     Ok(Compare { key, condition })
@@ -110,6 +112,7 @@ fn take_records(topic: &str, body: &mut api::TxnOp) -> Result<Vec<NewRecord>, Pr
     Ok(vec![NewRecord { key: body.key.take(), value, partition: body.partition.take() }])
 }
 
+/// The error for a transaction operation that has none of the valid forms.
 fn invalid_op() -> Problem {
     Problem::invalid(concat!(
         r#"an operation must be {"put": KEY, "value": TEXT}, with or without a lease, {"delete": KEY}, {"get": KEY}, "#,
@@ -124,10 +127,12 @@ fn decode_value(key: &str, text: String, encoding: Encoding) -> Result<Vec<u8>, 
         .ok_or_else(|| Problem::invalid(format!("the value of '{key}' is not base64 (RFC 4648 §4, with padding)")))
 }
 
+/// The key or topic that a transaction operation refers to.
 fn key_or_topic(op: &TxnOp) -> &str {
     op.key().or(op.topic()).unwrap_or_default()
 }
 
+/// Converts the store's reply to one transaction operation to the HTTP API's type.
 fn txn_result(key: String, reply: KvReply) -> TxnResult {
     match reply {
         KvReply::Written { revision, created } => TxnResult::Written(KeyWritten { key, revision, created }),
@@ -143,6 +148,7 @@ fn txn_result(key: String, reply: KvReply) -> TxnResult {
 mod tests {
     use super::*;
 
+    /// Parses a transaction from its JSON request body.
     fn parse(text: &str) -> Result<Txn, Problem> {
         parse_txn(crate::json(&text.to_owned().into())?)
     }

@@ -65,6 +65,7 @@ pub fn remote_route<S: Store>(store: S, stop: CancellationToken) -> Routes<(S, C
     Routes::new((store, stop)).add(watch::KEYS, watch_remote::<S>)
 }
 
+/// Handles a watch request by polling the store on another node.
 async fn watch_remote<S: Store>(
     State((store, stop)): State<(S, CancellationToken)>,
     input: Input<0, WatchQuery>,

@@ -16,6 +16,7 @@ use longshore_wire::{Code, Failure};
 /// Maximum body size. It allows for a full batch of base64 or escaped values.
 pub(super) const MAX_BODY_BYTES: usize = 4 * MAX_BATCH_BYTES;
 
+/// Handles the request that appends one record, or a batch of JSON lines, to a topic.
 pub(super) async fn append<S: Store>(
     State(store): State<S>,
     input: Input<1, AppendQuery, Bytes>,
@@ -34,6 +35,7 @@ pub(super) async fn append<S: Store>(
     }
 }
 
+/// Builds the response to an append from the offset ranges that were written in each partition.
 pub(crate) fn describe_appended(topic: String, ranges: &[OffsetRange]) -> Appended {
     let (partition, offset) = ranges.first().map(|first| (first.partition, first.offset)).unwrap_or_default();
     let convert =
@@ -88,6 +90,7 @@ fn parse_batch(body: Bytes, defaults: &AppendQuery) -> Result<Vec<NewRecord>, Pr
     Ok(records)
 }
 
+/// Parses one JSON line of a batch into a record.
 fn parse_line(line: &str) -> Result<NewRecord, String> {
     // serde would also accept an array of the field values.
     if !line.starts_with('{') {

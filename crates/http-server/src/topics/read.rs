@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 /// The end of the year 9999, the last time that RFC 3339 can represent.
 const MAX_TIME_MS: u64 = 253_402_300_799_999;
 
+/// Handles the request that streams a topic's records as JSON lines.
 pub(super) async fn read<S: Store>(
     store: S,
     stop: CancellationToken,
@@ -132,7 +133,7 @@ fn first_request(topic: String, query: &RecordsQuery) -> Result<Read, Problem> {
         && !partitions.is_empty()
         && (position.len() != partitions.len() || position.iter().any(|(number, _)| !partitions.contains(number)))
     {
-        return Err(Problem::invalid("`from` and `partition` must name the same partitions"));
+        return Err(Problem::invalid("the parameters `from` and `partition` must name the same partitions"));
     }
     if query.limit == Some(0) {
         return Err(Problem::invalid("limit: must be at least 1"));

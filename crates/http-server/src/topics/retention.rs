@@ -25,6 +25,7 @@ pub fn parse_retention(text: &str) -> Result<Retention, Problem> {
 /// which trims itself.
 pub fn format_retention(topic: &str, keep: Retention) -> String {
     const DAY_MS: u64 = 24 * 3600 * 1000;
+    /// The size units with their values in bytes, largest first.
     const UNITS: [(&str, u64); 6] =
         [("GiB", 1 << 30), ("GB", 1_000_000_000), ("MiB", 1 << 20), ("MB", 1_000_000), ("KiB", 1 << 10), ("kB", 1000)];
     match keep {

@@ -25,18 +25,19 @@ use std::sync::Arc;
 /// Maximum number of admission entries: enough for a whole fleet, in about 12 MiB.
 const MAX_ADMISSIONS: usize = 16_384;
 
-/// The readmission state of one worker.
+/// The record of a worker that was removed, or lost in a restore, and that may be admitted to the cluster again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admission {
     pub node: NodeId,
-    /// The worker's identity and secret as the cluster last knew them.
+    /// The worker's admission ticket: its identity and secret as the cluster last knew them.
     pub ticket: Ticket,
     pub status: AdmissionStatus,
     /// When the status was set, in Unix milliseconds.
     pub since_ms: u64,
 }
 
-/// The stage of a readmission. The module documentation shows the transitions.
+/// How far a removed or lost worker is on its way back into the cluster. The module documentation shows the
+/// transitions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AdmissionStatus {
@@ -57,13 +58,14 @@ pub enum AdmissionStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AdmissionCommand {
-    /// Sets the ticket key, unless one exists.
+    /// Sets the key that encrypts workers' admission tickets, unless one exists.
     CreateKey(TicketKey),
-    /// Replaces the ticket key, which invalidates all tickets.
+    /// Replaces the key that encrypts workers' admission tickets, which invalidates all tickets.
     ReplaceKey(TicketKey),
     /// Puts a worker on the waiting list after it has proven that it holds the ticket's secret.
     Wait {
         node: NodeId,
+        /// The decrypted admission ticket that the worker presented.
         ticket: Box<Ticket>,
         /// The remote address of the worker's connection.
         address: Option<String>,

@@ -61,6 +61,7 @@ impl Credential {
         if secret == 0 { self.revoked_ms.is_none() } else { self.valid_secrets().any(|valid| valid.number == secret) }
     }
 
+    /// Creates a credential whose first secret is `verifier`, optionally restricted to the node `holder`.
     fn new(ctx: ApplyContext, verifier: &Verifier, holder: Option<Holder>) -> Self {
         let secret = StoredSecret { number: 1, verifier: verifier.clone(), created_ms: ctx.now_ms, retired_ms: None };
         Self {
@@ -151,8 +152,9 @@ impl Auth {
             }
             Some(existing) => credential.secrets[0].number = existing.next_secret_number(),
             None if self.credentials.len() >= MAX_CREDENTIALS => {
-                let message =
-                    format!("the limit of {MAX_CREDENTIALS} credentials is reached; share one between several nodes");
+                let message = format!(
+                    "cannot create the credential: the limit of {MAX_CREDENTIALS} is reached; share one between nodes"
+                );
                 return Err(Failure::new(Code::TooLarge, message));
             }
             None => (),

@@ -26,7 +26,7 @@ pub enum Scope {
     Read,
     /// Modify keys, apps and flows, and send requests to workers.
     Operate,
-    /// Everything else: nodes, credentials, tokens, the control group and full snapshots.
+    /// Everything else: nodes, credentials, tokens, the Raft group and full snapshots.
     Admin,
 }
 
@@ -201,6 +201,7 @@ mod tests {
         state.apply(index, &[proposal]).remove(0)
     }
 
+    /// Builds a token with the scope `operate` and this name.
     fn token(name: &str) -> Token {
         let scope = Scope::Operate;
         let digest = Digest([7; 32]);

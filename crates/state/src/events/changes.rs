@@ -12,7 +12,7 @@ use imbl::OrdMap;
 use longshore_wire::task::NodeState;
 use std::sync::Arc;
 
-/// Returns the events for all differences between two states.
+/// Returns the events that describe all differences between two versions of the replicated state.
 pub(crate) fn between(before: &Flows, now: &Flows) -> Vec<NewEvent> {
     let mut events = Vec::new();
     if before.level() != now.level() {

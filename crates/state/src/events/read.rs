@@ -83,8 +83,8 @@ impl Event {
         })
     }
 
-    /// Filters the event for a site token. Returns `None` unless it names a node that the trusted selector currently
-    /// matches, and removes the names of all other nodes.
+    /// Filters the event for a token that is limited to the nodes matching `selector`. Returns `None` unless the event
+    /// names a node that currently matches, and removes the names of all other nodes.
     pub fn filter_for_site(mut self, selector: &Selector, nodes: &Nodes) -> Option<Self> {
         if let Some(id) = self.detail("node") {
             return nodes.node(id.parse().ok()?)?.matches_trusted(selector).then_some(self);
@@ -147,7 +147,8 @@ impl Topics {
     }
 }
 
-/// Binary-searches a partition for the first offset whose record has at least this `seq`. No offset exceeds `appended`.
+/// Binary-searches a partition of the `events` topic for the first offset whose record has a sequence number of at
+/// least `seq`.
 fn first_offset(topic: &Topic, partition: u32, seq: u64) -> u64 {
     let mut low = 0;
     let mut high = topic.appended();

@@ -15,15 +15,18 @@ pub(super) enum Transition {
     Ready,
     Paused,
     Resumed,
+    /// The task's process exited, or the task was lost or removed.
     Ended {
         reason: String,
         exit_code: Option<i32>,
+        /// Whether the exit counts as a failure, as opposed to a completion or a deliberate stop.
         failed: bool,
     },
     /// One run of a scheduled task finished.
     RunEnded(RunResult),
     /// The health check failed for this reason.
     Unhealthy(String),
+    /// The health check passes again after a failure.
     Healthy,
 }
 
@@ -158,6 +161,7 @@ fn has_exited(status: &TaskStatus) -> bool {
     status.state.is_final() || (status.state == Pending && (status.exit_code.is_some() || status.restarts > 0))
 }
 
+/// Describes an exit code for the text of an event.
 fn exit_reason(code: Option<i32>) -> String {
     code.map_or_else(|| "its exit code was not reported".to_owned(), |code| format!("exit code {code}"))
 }

@@ -18,12 +18,13 @@ const MAX_UNUSED_VERSIONS: usize = 10;
 const MAX_UNUSED_BYTES: u64 = 1 << 30;
 /// An unused version is pruned once this much time has passed since its deployment.
 const MAX_UNUSED_AGE_MS: u64 = 30 * 24 * 3600 * 1000;
-/// Length limit of `Cluster::removed_apps`.
+/// Maximum number of app names in `Cluster::removed_apps`.
 const MAX_REMOVED_APPS: usize = 256;
 
 /// An archive that is stored on the control nodes.
 pub(crate) struct StoredArchive {
     pub(crate) digest: Digest,
+    /// The archive's size in bytes.
     pub(crate) size: u64,
 }
 

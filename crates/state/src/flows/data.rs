@@ -14,17 +14,20 @@ use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::{Code, Failure};
 
 impl Flows {
-    /// Whether the feature level allows recording locations and removals.
+    /// Whether the cluster's feature level allows recording which workers have instance data, and which apps were
+    /// removed.
     pub fn tracks_data(&self) -> bool {
         self.level() >= DURABLE_WORKERS
     }
 
-    /// The data policy of an instance's flow.
+    /// The data policy (`data` in app.toml) of an instance's flow, which says how its tasks' data directories are
+    /// treated.
     pub fn data_policy(&self, instance: &Instance) -> DataPolicy {
         self.flow_of(instance, instance.version).map(|(_, flow)| flow.data).unwrap_or_default()
     }
 
-    /// Rejects an upgrade that pins or unpins exclusive tasks, because whether they use leases was fixed at the start.
+    /// Rejects an upgrade that adds or removes `data = "pinned"` for exclusive tasks, because whether they use leases
+    /// was fixed when the instance started.
     pub(crate) fn check_policy_change(
         &self,
         instance: &Instance,

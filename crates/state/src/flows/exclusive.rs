@@ -31,7 +31,10 @@ impl Closing {
         let until_ms = self.until_ms.saturating_sub(LEASE_WAIT_MS - lease.wait_ms());
         let unix_s = until_ms.div_ceil(1000);
         match until_ms.saturating_sub(now_ms).div_ceil(1000) {
-            0 => format!("soon (a new leader restarts the {} s wait)", lease.wait_ms().div_ceil(1000)),
+            0 => format!(
+                "soon (a leader change restarts the {} s wait for lease expiry)",
+                lease.wait_ms().div_ceil(1000)
+            ),
             remaining_s => format!(
                 "at {:02}:{:02}:{:02} UTC, in {remaining_s} s",
                 unix_s / 3600 % 24,
@@ -155,7 +158,8 @@ impl Flows {
         Err(Failure::new(Code::Conflict, message))
     }
 
-    /// Checks that a task may write: until it is known to have exited, and under a partition until it has released it.
+    /// Checks that a write by an exclusive task is still allowed: the task revision in `fence` must not be known to
+    /// have exited, and the task must still hold the partition that `fence` names, if any.
     pub(crate) fn check_fence(&self, id: &TaskId, fence: Fence) -> Result<(), Failure> {
         let reject = |reason: String| Err(Failure::new(Code::Conflict, format!("{reason}; nothing was written")));
         let Some(task) = self.task(id).filter(|task| task.may_run(fence.revision)) else {

@@ -35,7 +35,8 @@ impl Flows {
         }
         Selector::parse_for_flow(&spec.selector)?;
         let app = self.app(&spec.app).ok_or_else(|| app_not_found(&spec.app))?;
-        let missing = || format!("the app '{0}' does not have this version; see `longshore app show {0}`", spec.app);
+        let missing =
+            || format!("the app '{0}' does not have the requested version; see `longshore app show {0}`", spec.app);
         let app = spec.version.map_or(app.newest(), |version| app.versions.get(&version));
         let app = app.ok_or_else(|| Failure::new(Code::NotFound, missing()))?;
         let flow = app.manifest.flows.get(&spec.flow).ok_or_else(|| flow_not_found(spec, &app.manifest.flows))?;

@@ -32,10 +32,11 @@ pub struct Specification {
     pub selector: String,
     /// What happens to a task whose worker is lost.
     pub when_lost: WhenLost,
-    /// The secrets pin: tasks get the newest version of each secret at or below this revision. It is not a log index,
-    /// because one log entry may hold several puts.
+    /// The revision at which the instance's secrets are pinned: tasks get the newest version of each secret at or below
+    /// it. It is not a log index, because one log entry may hold several puts.
     pub secrets: u64,
-    /// Later pins for secrets that a new app version has declared since, and that have no earlier value to preserve.
+    /// Later pinned revisions, by secret name, for secrets that a new app version has declared since, and that have no
+    /// earlier value to preserve.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub added_secrets: BTreeMap<String, u64>,
 }
@@ -51,7 +52,7 @@ impl Specification {
         (self.on, &self.selector, self.when_lost) == (other.on, &other.selector, other.when_lost)
     }
 
-    /// Whether both specifications are equal except for their secrets pins.
+    /// Whether both specifications are equal except for the revisions at which their secrets are pinned.
     pub(crate) fn eq_ignoring_secrets(&self, other: &Self) -> bool {
         self.has_same_placement(other) && self.version == other.version && self.args == other.args
     }
@@ -82,7 +83,8 @@ impl Instance {
         self.previous_spec.or(self.previous)
     }
 
-    /// Returns a stored or implied specification. `number` must be one that the instance, its rollout or a task uses.
+    /// Returns the specification with this number. If none is stored, it is derived from the instance's fields.
+    /// `number` must be one that the instance, its rollout or a task uses.
     pub fn specification(&self, number: u32) -> Cow<'_, Specification> {
         let implied = || Specification {
             version: number,
@@ -101,7 +103,7 @@ impl Instance {
         self.specs.iter().map(|(number, spec)| (*number, spec))
     }
 
-    /// The numbers of all stored specifications, and of the implied ones that the instance refers to.
+    /// The numbers of all stored specifications, and of those that the instance refers to without storing them.
     pub fn spec_numbers(&self) -> BTreeSet<u32> {
         let referenced = [Some(self.spec()), self.previous_spec(), self.unfinished_rollout().map(Rollout::spec)];
         self.specs.keys().copied().chain(referenced.into_iter().flatten()).collect()
@@ -153,7 +155,8 @@ impl Flows {
         from.version != to.version || (from.args != to.args && filled(from) != filled(to))
     }
 
-    /// Returns a copy of the instance with its implied specifications stored, if the feature level allows that.
+    /// Returns a copy of the instance in which the specifications that were only derived from its fields are stored
+    /// explicitly, if the feature level allows that.
     pub(crate) fn with_stored_specs(&self, instance: &Instance) -> Instance {
         let mut copy = instance.clone();
         if instance.specs.is_empty() && self.level() >= TASK_CONFIG {

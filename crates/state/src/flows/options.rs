@@ -37,7 +37,7 @@ pub struct InstanceSpec {
     /// The topic whose partitions the workers share. Apply replaces `on` with their number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic: Option<String>,
-    /// The `name` of the apply file that manages the instance.
+    /// The `name` field of the `longshore apply` file that manages the instance, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "owner")]
     pub managed_by: Option<String>,
@@ -142,7 +142,7 @@ impl<'de> Deserialize<'de> for Distribution {
 /// The parsed value of `--on`, or of `on` in a request or an apply file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PlacementSpec {
-    /// `all`, `one`, a number, or `partitions:N`.
+    /// A placement that does not depend on a topic: `all`, `one`, a number, or `partitions:N`.
     On(Distribution),
     /// `partitions:TOPIC`: the matching workers share the partitions of this topic.
     TopicPartitions(String),
@@ -197,6 +197,7 @@ impl fmt::Display for PlacementSpec {
 pub enum UpgradeTarget {
     /// The app's newest version.
     Newest,
+    /// The app version with this number.
     Version(u32),
     /// A rollback: the version that the instance had before its last upgrade started.
     #[serde(rename = "back")]
@@ -223,7 +224,7 @@ impl Default for UpgradeOptions {
     }
 }
 
-/// The size of a wave. The text form is `10` or `10%`.
+/// The number of tasks in one rollout wave. The text form is `10` or `10%`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Batch {

@@ -102,7 +102,7 @@ pub struct Instance {
     pub desired_state: DesiredInstanceState,
     /// Start time in Unix milliseconds.
     pub started_ms: u64,
-    /// The claims of leased tasks on the newest claimed tick of the schedule.
+    /// The newest scheduled run that has been claimed, and the workers that have claimed it.
     #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
     pub(crate) claims: TickClaims,
     /// The last revision in the restored snapshot. Set after a restore, while the instance's tasks may be running on
@@ -118,7 +118,7 @@ pub struct Instance {
     /// The number of the previous specification; `None` if it is not stored, in which case `previous` identifies it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) previous_spec: Option<u32>,
-    /// The `name` of the apply file that manages the instance.
+    /// The `name` field of the `longshore apply` file that manages the instance, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "owner")]
     pub managed_by: Option<String>,

@@ -22,7 +22,7 @@ enum TaskChange {
     Status(Option<TaskStatus>),
     /// The task had to stop, and has exited.
     Ended,
-    /// The worker is ahead of the state: it has received commands that were lost in a recovery.
+    /// The worker has a newer task assignment than the state, from commands that were lost in a recovery.
     Ahead,
 }
 

@@ -54,7 +54,8 @@ pub struct Rollout {
     /// The number of the target specification; `None` if none is stored, in which case `to` identifies it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) spec: Option<u32>,
-    /// The specification of the current wave's tasks, if a newer secrets pin has changed the target since it started.
+    /// The specification number of the current wave's tasks, if a secret update has changed the rollout's target since
+    /// the wave started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) wave_spec: Option<u32>,
     /// How many tasks the instance may have during the current wave. Set only if the rollout changes placement.
@@ -150,7 +151,7 @@ impl Flows {
             RolloutState::Running
                 if self.placed_tasks(instance).any(|(task, _)| self.restore_wait_reason(task).is_some()) =>
             {
-                Some("its tasks are waiting after a restore")
+                Some("its tasks are waiting for their workers to report after a restore")
             }
             RolloutState::Running if instance.desired_state == DesiredInstanceState::Paused => {
                 Some("the instance is paused")

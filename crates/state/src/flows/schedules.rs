@@ -10,15 +10,16 @@ use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// How far a claimed tick may be ahead of the leader's clock. A claim from a worker with a wrong clock would block all
-/// earlier ticks.
+/// How far the time of a claimed scheduled run may be ahead of the leader's clock. A claim from a worker with a wrong
+/// clock would block all earlier runs.
 const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 
-/// The newest claimed tick of an instance, and the tasks that have claimed it.
+/// The newest scheduled run (tick) of an instance that has been claimed, and the workers that have claimed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TickClaims {
     /// The scheduled time of the tick, in Unix milliseconds.
     tick_ms: u64,
+    /// The workers that have claimed this scheduled run.
     holders: Vec<Claimant>,
 }
 
@@ -85,8 +86,8 @@ impl Flows {
         Ok(Reply::Done)
     }
 
-    /// Grants a tick to at most the instance's task count, and once per partition. [`Code::Conflict`] means that the
-    /// worker must not retry.
+    /// Grants a scheduled run (tick) to a worker's task. A run is granted to at most the instance's task count, and
+    /// once per partition. [`Code::Conflict`] means that the worker must not retry.
     pub(crate) fn claim_tick(&mut self, ctx: ApplyContext, node: NodeId, claim: &TickClaim) -> Outcome {
         let TickClaim { task: id, revision, tick_ms, token } = claim;
         let is_current = |task: &&Task| task.node == node && task.should_run() && task.may_run(*revision);

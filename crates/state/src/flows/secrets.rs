@@ -148,8 +148,8 @@ impl Flows {
         Ok(())
     }
 
-    /// Checks that a site's value only goes to a worker with a bound credential. A peer with a shared credential can
-    /// claim any node id, and with it that node's labels.
+    /// Checks that a site-specific secret value only goes to a worker with a bound credential. A peer with a shared
+    /// credential can claim any node id, and with it that node's labels.
     fn check_recipient(&self, stored: &SecretVersion, worker: NodeId, credential: &str) -> Result<(), Failure> {
         let SecretName { app, name, selector } = &stored.secret;
         let holder = self.credential(credential).and_then(|credential| credential.holder.as_ref());
@@ -173,12 +173,14 @@ impl Flows {
         )
     }
 
-    /// Each secret that a task declares, with its value at the task's pin.
+    /// Each secret that a task declares, with its value at the revision to which the task's secrets are pinned; `None`
+    /// if the value is missing.
     fn resolve_secrets(&self, task: &Task) -> Vec<(&str, Option<&SecretVersion>)> {
         self.stored_spec(task).map(|spec| self.resolve_for_spec(task, spec)).unwrap_or_default()
     }
 
-    /// Each secret that a task declares, with its value at the pins of `spec`; `None` if the value is missing.
+    /// Each secret that a task declares, with its value at the revision to which `spec` pins it; `None` if the value is
+    /// missing.
     fn resolve_for_spec(&self, task: &Task, spec: &Specification) -> Vec<(&str, Option<&SecretVersion>)> {
         let flow = self.instance(&task.instance).and_then(|instance| self.flow_of(instance, task.version));
         let Some(((_, flow), node)) = flow.zip(self.node(task.node)) else { return Vec::new() };
@@ -224,7 +226,7 @@ impl Flows {
             .filter(move |instance| self.declares(instance, instance.base_spec().version, name))
     }
 
-    /// The pins that refer to a secret: those of existing tasks, of new tasks, and of the rollback target.
+    /// The revisions at which a secret is pinned: by existing tasks, for new tasks, and by the rollback target.
     fn pins_of(&self, app: &str, name: &str) -> Vec<u64> {
         let mut pins = Vec::new();
         for instance in self.active_instances_of(app) {

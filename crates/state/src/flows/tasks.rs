@@ -34,7 +34,8 @@ pub struct Task {
     /// The oldest revision whose process may still be running.
     #[serde(rename = "oldest")]
     pub(crate) oldest_revision: u64,
-    /// Increases when the task is paused or resumed, and when its partitions change.
+    /// A counter of changes that need no restart. It increases when the task is paused or resumed, and when its
+    /// partitions change.
     pub(crate) update: u64,
     /// The revision at which an operator requested an unscheduled run; 0 once that run has finished.
     #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
@@ -54,7 +55,7 @@ pub struct Task {
     pub(crate) unconfirmed: bool,
     /// Set if an operator has stopped the task.
     pub(crate) stop: Option<StopState>,
-    /// The task's partitions, with their fencing numbers.
+    /// The task's partitions, as a map from partition number to fencing number.
     pub partitions: BTreeMap<u32, u64>,
     /// Revoked partitions that the task has not released yet.
     #[serde(rename = "leaving")]
@@ -64,7 +65,7 @@ pub struct Task {
     /// Why the owner could not start the task on its worker.
     #[serde(rename = "problem")]
     pub start_error: Option<StatusMessage>,
-    /// Set if the task was placed on a worker that lacks its instance's newest data.
+    /// A note for the operator, set if the task was placed on a worker that lacks its instance's newest data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_note: Option<String>,
 }
@@ -85,7 +86,8 @@ pub(crate) enum StopState {
 pub(crate) struct RevokedPartition {
     /// The fencing number under which the task held the partition.
     pub(crate) fence: u64,
-    /// The update that revoked the partition. Only a report of this or a later update can prove that it was released.
+    /// The task's `update` counter when the partition was revoked. Only a report of this or a later update can prove
+    /// that the partition was released.
     pub(crate) update: u64,
 }
 

@@ -48,7 +48,7 @@ impl Flows {
         let Some(instance) = active.find(|instance| instance.topic.as_deref() == Some(topic)) else { return Ok(()) };
         let name = &instance.name;
         let message = format!(
-            "cannot delete the topic: the instance '{name}' runs on topic '{topic}'; run `longshore flow stop {name}` first"
+            "cannot delete the topic: the instance '{name}' consumes topic '{topic}'; run `longshore flow stop {name}` first"
         );
         Err(Failure::new(Code::Conflict, message))
     }

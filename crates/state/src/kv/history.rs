@@ -10,7 +10,7 @@ use crate::history::HistoryItem;
 /// The memory that a change uses in addition to its key and value.
 const OVERHEAD_BYTES: usize = 64;
 
-/// Some of the requested changes have been compacted.
+/// The error for a watch whose start revision is too old: some of the requested changes have been compacted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KvGap {
     /// The revision of the newest compacted change.
@@ -35,10 +35,12 @@ mod tests {
     use super::*;
     use crate::history::{History, MAX_BYTES, MAX_ITEMS};
 
+    /// Builds the record of a put at `revision` with a value of `size` bytes.
     fn change(revision: u64, size: usize) -> KvRecord {
         KvRecord::written(revision, 1, None, "k", &vec![0; size])
     }
 
+    /// The revisions of the changes after `after`, or a gap if some were compacted.
     fn revisions(history: &History<KvRecord>, after: u64) -> Result<Vec<u64>, KvGap> {
         history
             .after(after)

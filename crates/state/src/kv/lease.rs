@@ -57,6 +57,7 @@ impl Leases {
         Ok(())
     }
 
+    /// Adds a key to the set of keys that are deleted with this lease.
     pub(super) fn attach(&mut self, lease: u64, key: &str) {
         if let Some(entry) = self.0.get_mut(&lease) {
             entry.keys.insert(Arc::from(key));

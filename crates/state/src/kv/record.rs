@@ -85,6 +85,7 @@ impl KvRecord {
         self.0.get(self.value_offset()..).unwrap_or_default()
     }
 
+    /// The byte offset at which the value starts in the encoded record.
     fn value_offset(&self) -> usize {
         let length = self.0.get(24..).and_then(|rest| rest.first_chunk()).copied().map_or(0, u32::from_le_bytes);
         HEADER_BYTES + length as usize

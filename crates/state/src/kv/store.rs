@@ -20,6 +20,7 @@ const MAX_LIST_BYTES: usize = 512 * 1024;
 /// The keys with their values, leases and change history.
 #[derive(Clone)]
 pub(crate) struct Store {
+    /// The current record of each key, in key order.
     entries: OrdSet<ByKey>,
     /// The revision of the last write; 0 before the first.
     revision: u64,
@@ -163,6 +164,7 @@ impl Store {
         self.revision
     }
 
+    /// Looks up the current record of a key.
     pub(super) fn record(&self, key: &str) -> Option<&KvRecord> {
         self.entries.get(key.as_bytes()).map(|ByKey(record)| record)
     }
@@ -240,6 +242,7 @@ impl Store {
     }
 }
 
+/// The bytes that a key and its value count toward the quota.
 fn entry_size(key: &str, value: &[u8]) -> u64 {
     (key.len() + value.len()) as u64
 }

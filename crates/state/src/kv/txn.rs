@@ -110,7 +110,7 @@ fn check_reply_size(bytes: usize, reply_budget: usize) -> Result<(), Failure> {
     }
     if bytes > reply_budget {
         // The outcome is unknown, because another copy of the same request may still be in flight.
-        let message = "concurrent transactions are reading too much data; retry the same request";
+        let message = "cannot run the transaction: concurrent ones are reading too much data; retry the same request";
         return Err(Failure::unknown(Code::Busy, message));
     }
     Ok(())

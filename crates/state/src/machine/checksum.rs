@@ -7,8 +7,8 @@ use crc32fast::Hasher;
 use longshore_wire::kv::TxnOp;
 use longshore_wire::topic::{Append, Commit};
 
-/// The CRC-32 of a command's appends and commits, if it has any. Caller and fence are excluded, since they may differ
-/// in a retry.
+/// The CRC-32 of a command's topic appends and offset commits, if it has any, which detects a reused request id. Caller
+/// and fence are excluded, since they may differ in a retry.
 pub(super) fn checksum(command: &Command) -> Option<u32> {
     let mut hasher = None;
     match command {

@@ -29,7 +29,7 @@ impl State {
         let requirement = legacy::needs_feature_level(needed);
         if self.is_level_held() {
             let message = format!(
-                "{requirement}, and the cluster is held at level {level}; release the hold with `longshore cluster level --release`"
+                "{requirement}, and an operator is holding the cluster at level {level}; release the hold with `longshore cluster level --release`"
             );
             return Err(Failure::new(Code::Unsupported, message));
         }
@@ -50,13 +50,15 @@ impl State {
         Err(Failure::new(Code::Unsupported, message))
     }
 
-    /// Whether an operator is holding the level. Apply must not depend on this, because release 0.1.0 ignores the hold.
+    /// Whether an operator has pinned the cluster's feature level, so that it does not rise. Apply must not depend on
+    /// this, because release 0.1.0 ignores that setting.
     pub fn is_level_held(&self) -> bool {
         self.kv_get(HOLD_KEY).is_some()
     }
 
-    /// The level that a control node registers if its binary supports `supported`. During a hold it registers no more
-    /// than the cluster's level, because a leader downgraded to 0.1.0 would raise the level to the registered values.
+    /// The feature level that a control node registers if its binary supports `supported`. While an operator has pinned
+    /// the level, the node registers no more than the cluster's level, because a leader downgraded to 0.1.0 would raise
+    /// the level to the registered values.
     pub fn level_to_register(&self, supported: u32) -> u32 {
         if self.is_level_held() { supported.min(self.level()) } else { supported }
     }

@@ -8,7 +8,7 @@ use longshore_wire::level::TASK_CONFIG;
 use longshore_wire::{Code, Failure, Labels, NodeId};
 use std::sync::Arc;
 
-/// Size limit of both labels together.
+/// Size limit of a worker's `arch` and `os` labels together.
 const MAX_PLATFORM_BYTES: usize = 64;
 
 impl State {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 pub struct Counts {
     pub control_nodes: usize,
     pub workers: usize,
-    /// Includes revoked credentials.
+    /// The number of credentials, including revoked ones.
     pub credentials: usize,
     pub apps: usize,
     pub instances: usize,
@@ -37,7 +37,7 @@ impl State {
         }
     }
 
-    /// Prepares the state for a new control group with a single node, as if by log entry `index`.
+    /// Prepares the state for a new Raft group with a single node, as if by log entry `index`.
     ///
     /// - The cluster id, credentials, workers, apps, flows and keys are preserved, and counters jump ahead.
     /// - All control nodes are removed. A control credential bound to `old_node` is rebound to `new_node`.
@@ -110,8 +110,8 @@ impl State {
         }
     }
 
-    /// Raises the feature level to the minimum for a safe restore, unless an operator is holding it. The restored node
-    /// is its group's only member, so it would raise the level at its first start anyway.
+    /// Raises the feature level to the minimum for a safe restore, unless an operator has pinned the level. The
+    /// restored node is its Raft group's only member, so it would raise the level at its first start anyway.
     pub fn raise_level_for_restore(&mut self) {
         if self.level() < DURABLE_WORKERS
             && !self.is_level_held()

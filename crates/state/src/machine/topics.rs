@@ -43,7 +43,8 @@ impl State {
     fn budget_after_append(&self, reply_budget: usize, append: &Append) -> Result<usize, Failure> {
         let partitions = self.topics.get(&append.topic).map_or(0, |topic| topic.partitions() as usize);
         // The outcome is unknown, because another copy of the same request may still be in flight.
-        let busy = || Failure::unknown(Code::Busy, "too many large replies at once; retry the same request");
+        let busy =
+            || Failure::unknown(Code::Busy, "cannot append: too many large replies at once; retry the same request");
         reply_budget.checked_sub(append.records.len().min(partitions) * RANGE_BYTES).ok_or_else(busy)
     }
 

@@ -28,10 +28,11 @@ pub struct Cluster {
     pub level_release: String,
     /// The control nodes from before a recovery. They are banned, because their logs could overwrite newer writes.
     pub replaced: BTreeSet<NodeId>,
-    /// Set from a restore until the leases of the old control group have expired.
+    /// Set from a restore until the leases that the previous Raft group granted have expired.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lease_wait: bool,
-    /// Set by a restore, and filled in from workers' reports.
+    /// The runs from between the restored snapshot and the restore. Set by a restore, and filled in from workers'
+    /// reports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_history: Option<LostHistory>,
     /// The most recently removed apps, newest first.
@@ -75,6 +76,7 @@ pub struct LostHistory {
 /// The newest reported run of an instance or task that started after the restored snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LastRun {
+    /// The task revision of the run.
     pub(crate) revision: u64,
     /// The run's worker, if the snapshot lacks the instance or has it stopped. The next start prefers that worker.
     pub(crate) unplaced: Option<NodeId>,

@@ -30,7 +30,7 @@ impl Node {
     "the cluster uses feature level {level}, and this binary supports only level {supported}; install release {release} of longshore or a newer one"
 )]
 pub struct BinaryTooOldError {
-    /// The cluster's level.
+    /// The cluster's feature level.
     pub level: u32,
     /// The highest level that the binary supports.
     pub supported: u32,

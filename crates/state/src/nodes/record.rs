@@ -30,8 +30,8 @@ pub struct Node {
     /// The worker's last reported state; [`NodeState::Launching`] until its owner reports one. For display, use
     /// `node_state` instead.
     pub state: NodeState,
-    /// The epoch of the owner that reported `state` and `via` (workers). If the slot's epoch is higher, the new owner
-    /// has not reported yet.
+    /// The epoch of the owner that reported `state` and `via` (workers). If the epoch of the worker's ring slot is
+    /// higher, its new owner has not reported yet.
     pub reported_epoch: Epoch,
     /// The labels from the node's own configuration (workers).
     pub labels: Arc<Labels>,
@@ -61,7 +61,7 @@ pub struct Node {
     pub via: Option<ConnectionInfo>,
     /// Another running process that uses the same node id (workers).
     pub clone: Option<CloneAlarm>,
-    /// Set while the node is denied new leases (workers).
+    /// Set while the worker is disconnected and is granted no new leases, so that its existing ones expire.
     pub closing: Option<Closing>,
     /// Whether the node is connected to the leader (control nodes).
     pub alive: bool,
@@ -145,7 +145,7 @@ impl Node {
 /// The phase in which a worker is disconnected and the leader is waiting for its leases to expire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Closing {
-    /// Distinguishes this closing from earlier ones.
+    /// The revision at which the wait started, which distinguishes it from earlier waits for the same worker.
     pub revision: u64,
     /// When the wait is over, in Unix milliseconds. For display only, since each leader measures the time itself.
     pub until_ms: u64,

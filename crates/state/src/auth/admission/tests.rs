@@ -12,6 +12,7 @@ struct Fixture {
     now_ms: u64,
 }
 
+/// The node id of the worker that all tests use.
 fn worker() -> NodeId {
     NodeId::from_u128(7)
 }
@@ -50,7 +51,8 @@ impl Fixture {
         self.apply(&Command::RegisterWorker(node));
     }
 
-    /// Runs a complete rotation to the secret `key`. If the worker is registered, it adds its own secret `key + 100`.
+    /// Runs a complete credential rotation to the secret `key`, and returns the worker's new admission ticket. If the
+    /// worker is registered, it adds its own secret `key + 100`.
     fn rotate(&mut self, key: u8) -> Ticket {
         let secret = self.state.credential("worker").unwrap().next_secret_number();
         self.apply(&Command::AddSecret { verifier: verifier("worker", 1, key) });
@@ -61,13 +63,14 @@ impl Fixture {
         self.state.ticket(Some(worker()), "worker", secret).unwrap()
     }
 
-    /// Presents a ticket, and returns whether the worker is on the waiting list afterwards.
+    /// Presents an admission ticket for the test's worker, and returns whether the worker then waits for `node admit`.
     fn present(&mut self, ticket: &Ticket) -> bool {
         let ticket = Box::new(ticket.clone());
         self.apply(&Command::Admission(AdmissionCommand::Wait { node: worker(), ticket, address: None }));
         self.state.admissions().any(Admission::is_waiting)
     }
 
+    /// Admits the test's worker, as `node admit` does.
     fn admit(&mut self) {
         self.apply(&Command::Admission(AdmissionCommand::Admit(worker())));
     }

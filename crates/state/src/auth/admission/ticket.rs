@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
 
-/// The key that seals admission tickets. Snapshots include it, so a restored cluster can open tickets issued after the
-/// snapshot.
+/// The key that encrypts admission tickets, with which workers prove their earlier membership. Snapshots include it, so
+/// a restored cluster can decrypt tickets issued after the snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TicketKey(pub [u8; 32]);
 
@@ -20,7 +20,8 @@ impl fmt::Debug for TicketKey {
     }
 }
 
-/// The contents of a ticket. Workers store tickets for months: only add fields with defaults, and never change one.
+/// The contents of an admission ticket, with which a worker proves its membership to a cluster that has lost its
+/// record. Workers store tickets for months: only add fields with defaults, and never change one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ticket {
     /// The worker; `None` for a machine that has joined but has not connected yet.
@@ -41,7 +42,8 @@ impl Auth {
         self.ticket_key
     }
 
-    /// Builds the ticket for a worker that uses secret `number` of `credential`; `None` if that secret is not valid.
+    /// Builds the admission ticket for a worker that uses secret `number` of `credential`; `None` if that secret is not
+    /// valid.
     pub fn ticket(&self, node: Option<NodeId>, credential: &str, number: u32) -> Option<Ticket> {
         let credential = self.credential(credential).filter(|entry| entry.role == Role::Worker)?;
         let secret = credential.valid_secrets().find(|secret| secret.number == number)?.clone();
@@ -101,7 +103,8 @@ impl Auth {
         }
     }
 
-    /// Replays the lost creation or rotation of the ticket's credential. Returns the secret that the worker may use.
+    /// Reapplies the creation or rotation of a credential that a restore has lost, using a worker's admission ticket.
+    /// Returns the secret that the worker may use.
     pub(super) fn redeem(&mut self, node: NodeId, ticket: &Ticket) -> StoredSecret {
         let secret = &ticket.secret;
         let name = &secret.verifier.credential;

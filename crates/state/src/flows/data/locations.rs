@@ -17,7 +17,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Maximum number of unpinned locations. Above it, the older half is evicted, but the data itself is not deleted.
+/// Maximum number of recorded data locations that are not pinned. Above it, the older half of the records is evicted,
+/// but the data itself is not deleted.
 const MAX_LOCATIONS: usize = 100_000;
 
 /// Records that a worker has data of an instance.
@@ -56,6 +57,7 @@ impl Locations {
         self.all.insert(key, Arc::new(location));
     }
 
+    /// Removes the data locations that match the predicate.
     pub(super) fn remove_where(&mut self, predicate: impl Fn(&Location) -> bool) {
         let matching = self.all.iter().filter(|(_, location)| predicate(location));
         let keys: Vec<Key> = matching.map(|(key, _)| key.clone()).collect();
@@ -114,7 +116,7 @@ impl Flows {
         self.apps.keys().map(String::as_str).filter(move |app| self.locations.get(instance, app, node).is_some())
     }
 
-    /// The locations of an instance on whose workers it has no task, in order of preference.
+    /// The recorded data locations of an instance on workers where it currently has no task, in order of preference.
     pub(crate) fn vacant_locations(&self, instance: &Instance) -> Vec<&Location> {
         let mut found = self.locations.of_instance(instance);
         found.retain(|location| self.task_at(&instance.name, location.node).is_none());
@@ -171,7 +173,7 @@ impl Flows {
         }
     }
 
-    /// Releases all pins on a node that an operator has removed.
+    /// Unpins all instance data on a node that an operator has removed, so that its tasks can start elsewhere.
     pub(crate) fn release_pins(&mut self, node: NodeId) {
         let pins: Vec<_> = self.locations.pins_on(node).cloned().collect();
         for pin in pins {
@@ -218,7 +220,7 @@ impl Flows {
         }
     }
 
-    /// The note to display for a new task on `node` when the data at `skipped` stays unused.
+    /// The note that tells the operator that a new task on `node` does not use the instance's newer data at `skipped`.
     pub(crate) fn data_note(&self, skipped: &Location, node: NodeId) -> Option<String> {
         let name = &skipped.node_name;
         match self.locations.get(&skipped.instance, &skipped.app, node) {

@@ -15,7 +15,8 @@ const MAX_REMOVALS: usize = 1024;
 const RETENTION_MS: u64 = RETENTION_DAYS * 24 * 3600 * 1000;
 
 impl Flows {
-    /// The removals of an app, oldest first, each with the action that workers must take at `now_ms`.
+    /// The recorded `app remove` operations for an app, oldest first, each with what workers must do with its data at
+    /// `now_ms`.
     pub fn removals(&self, app: &str, now_ms: u64) -> Vec<Removal> {
         let redeployed = self.app(app).is_some();
         let removal = |revision, action| Removal { app: app.to_owned(), revision, action, redeployed };
@@ -31,7 +32,8 @@ impl Flows {
         removals
     }
 
-    /// When the data set aside by the removal at `revision` is due for deletion; `None` if only a command deletes it.
+    /// When workers delete the data that was retained after the app's removal at `revision`, in Unix milliseconds;
+    /// `None` if only a command deletes it.
     pub fn data_expiry(&self, app: &str, revision: u64, now_ms: u64) -> Option<u64> {
         let due = self.removals_of(app).filter_map(|removal| match removal.deletion {
             Deletion::At(time) if removal.revision == revision => Some(time),
@@ -53,7 +55,7 @@ impl Flows {
         self.removals_of(app).next_back().map_or(0, |removal| removal.revision)
     }
 
-    /// A revision that is at least that of every past removal, and below that of every future one.
+    /// A revision that is at least that of every past app removal, and below that of every future one.
     pub fn newest_revision(&self) -> u64 {
         self.last_revision
     }
@@ -101,6 +103,7 @@ impl Flows {
         }
     }
 
+    /// Iterates over the recorded removals of an app, oldest first.
     fn removals_of(&self, app: &str) -> impl DoubleEndedIterator<Item = &AppRemoval> {
         self.cluster().into_iter().flat_map(|cluster| &cluster.removals).filter(move |removal| removal.app == app)
     }

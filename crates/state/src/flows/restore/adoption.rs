@@ -18,13 +18,13 @@ pub(crate) fn instance_of(task: &TaskId) -> &str {
 }
 
 impl Flows {
-    /// Whether committing this report would adopt a task or locate its data. Until it is committed, the worker must get
-    /// no commands, because they would stop that task.
+    /// Whether committing this report would adopt a task (accept it as already running after a restore) or locate its
+    /// data. Until the report is committed, the worker must get no commands, because they would stop that task.
     pub fn would_adopt(&self, worker: NodeId, reported: &[TaskStatus]) -> bool {
         reported.iter().any(|status| self.adopting_instance(worker, status).is_some() || self.is_later_run(status))
     }
 
-    /// The instance that would adopt this reported task, if any.
+    /// The instance that would adopt this reported task, that is, accept it as already running after a restore.
     pub(crate) fn adopting_instance(&self, worker: NodeId, status: &TaskStatus) -> Option<&Instance> {
         let instance = self
             .instance(instance_of(&status.task))
@@ -66,8 +66,8 @@ impl Flows {
         }
     }
 
-    /// Ends adoption because the operator asserts that the missing tasks are not running anywhere. They start on their
-    /// workers from the snapshot, where their data is.
+    /// Stops waiting for workers to report an instance's tasks after a restore, because the operator asserts that the
+    /// missing tasks are not running anywhere. They start on their workers from the snapshot, where their data is.
     pub(crate) fn release_instance(&mut self, ctx: ApplyContext, name: &str) -> Outcome {
         if self.active_instance(name)?.adopt_after.is_none() {
             let message = format!(
@@ -83,7 +83,8 @@ impl Flows {
         Ok(Reply::Done)
     }
 
-    /// Starts an unconfirmed task with new fencing numbers, minus the partitions that were adopted elsewhere.
+    /// Starts a task that no worker has reported since a restore. It gets new fencing numbers, and loses the partitions
+    /// that other workers have reported.
     pub(crate) fn confirm_task(&mut self, name: &str, node: NodeId, new_revision: u64) {
         let Some(unclaimed) = self.instance(name).map(|instance| self.unclaimed_partitions(instance)) else { return };
         self.modify_task(name, node, |task| {
@@ -95,7 +96,8 @@ impl Flows {
         self.end_adoption_if_complete(name);
     }
 
-    /// Ends adoption and removes the unconfirmed tasks, once confirmed tasks cover all of the instance's work.
+    /// Stops waiting for reports after a restore and removes the unreported tasks, once the reported tasks cover all of
+    /// the instance's work.
     pub(super) fn end_adoption_if_complete(&mut self, name: &str) {
         if self.instance(name).is_some_and(|instance| self.unclaimed_count(instance) == 0) {
             for node in self.unconfirmed_workers(name) {
@@ -107,7 +109,7 @@ impl Flows {
         }
     }
 
-    /// How many tasks, or partitions, have no confirmed holder.
+    /// How many of an instance's tasks, or partitions, no worker has reported as its own since a restore.
     pub(crate) fn unclaimed_count(&self, instance: &Instance) -> usize {
         if matches!(instance.on, Distribution::Partitions(_)) {
             return self.unclaimed_partitions(instance).len();

@@ -12,11 +12,13 @@ use longshore_wire::task::TaskStatus;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Maximum number of tracked instances. The names come from workers, so the map must be bounded.
+/// Maximum number of instances for which runs from after a restored snapshot are tracked. The names come from workers,
+/// so the map must be bounded.
 const MAX_TRACKED_INSTANCES: usize = 4096;
 
 impl Flows {
-    /// Starts tracking the lost history. Must run after the revision counter has jumped from `snapshot_revision`.
+    /// Starts tracking the runs that happened between a snapshot and its restore. Must run after the revision counter
+    /// has jumped from `snapshot_revision`.
     pub(crate) fn start_lost_history(&mut self, snapshot_revision: u64) {
         let revisions = snapshot_revision + 1..self.last_revision;
         if self.tracks_data()
@@ -26,7 +28,8 @@ impl Flows {
         }
     }
 
-    /// Whether the status belongs to the lost history, and is newer than any run reported so far.
+    /// Whether the status is of a run that started between a snapshot and its restore, and is newer than any such run
+    /// reported so far.
     pub(super) fn is_later_run(&self, status: &TaskStatus) -> bool {
         let Some(lost) = self.cluster().and_then(|cluster| cluster.lost_history.as_ref()) else { return false };
         let name = instance_of(&status.task);
@@ -71,7 +74,8 @@ impl Flows {
         }
     }
 
-    /// Called when an instance starts, to prefer the worker on which it ran in the lost history.
+    /// Called when an instance starts, to prefer the worker on which it ran between the restored snapshot and the
+    /// restore.
     pub(crate) fn prefer_lost_run_worker(&mut self, name: &str) {
         if let Some(worker) = self.lost_history_mut().and_then(|lost| lost.newest.get_mut(name)?.unplaced.take()) {
             // The instance ran on that worker, so an operator must have released any other pin.
@@ -124,6 +128,7 @@ impl Flows {
         }
     }
 
+    /// The record of runs from between the restored snapshot and the restore; `None` if no such record exists.
     fn lost_history_mut(&mut self) -> Option<&mut LostHistory> {
         Arc::make_mut(self.cluster.as_mut().filter(|cluster| cluster.lost_history.is_some())?).lost_history.as_mut()
     }

@@ -19,6 +19,7 @@ use std::collections::BTreeSet;
 /// The placement requirements of a specification.
 pub(super) struct TargetPlacement<'a> {
     selector: Selector,
+    /// The runtime that a worker must offer.
     pub(super) runtime: &'a String,
     /// The feature level that a worker must support.
     level: u32,
@@ -28,6 +29,8 @@ pub(super) struct TargetPlacement<'a> {
 }
 
 impl<'a> TargetPlacement<'a> {
+    /// Derives the requirements of the instance's specification with this number; `None` if its flow is missing or its
+    /// selector is invalid.
     pub(super) fn for_spec(flows: &'a Flows, instance: &Instance, number: u32) -> Option<Self> {
         let spec = instance.specification(number);
         let manifest = &flows.flow_of(instance, spec.version)?.0.manifest;
@@ -90,7 +93,7 @@ impl Flows {
             || used.into_iter().any(|number| !instance.specification(number).has_same_placement(target))
     }
 
-    /// How many more tasks the placer may add in this wave.
+    /// How many more tasks may be placed in the instance's current rollout wave.
     pub(crate) fn wave_capacity(&self, instance: &Instance) -> usize {
         let limit = instance.moving_rollout().and_then(|rollout| rollout.limit);
         limit.map_or(usize::MAX, |limit| limit.saturating_sub(self.assigned_tasks(instance).count()))
@@ -176,6 +179,7 @@ impl Flows {
         leaving.into_iter().map(|(_, node)| node.id).collect()
     }
 
+    /// Iterates over the instance's tasks, except those that are unassigned and must stop.
     pub(super) fn assigned_tasks(&self, instance: &Instance) -> impl Iterator<Item = &Task> {
         self.tasks_of_instance(&instance.name).filter(|task| task.assigned)
     }

@@ -32,7 +32,7 @@ pub struct Update {
     pub selector: Option<String>,
     /// What happens to a task whose worker is lost.
     pub when_lost: Option<WhenLost>,
-    /// The `name` of the apply file that manages the instance.
+    /// The `name` field of the `longshore apply` file that manages the instance.
     #[serde(rename = "owner")]
     pub managed_by: Option<String>,
     pub options: UpgradeOptions,

@@ -18,7 +18,8 @@ struct Wave {
     unchanged: Vec<NodeId>,
     /// The workers whose tasks are restarted with the target specification.
     replaced: Vec<NodeId>,
-    /// For exclusive tasks only the length matters, because the placer chooses the workers.
+    /// The workers that get a new task. For exclusive tasks only their number matters, because placement chooses the
+    /// workers later.
     added: Vec<NodeId>,
     /// The workers whose tasks are unassigned.
     removed: Vec<NodeId>,
