@@ -29,7 +29,7 @@ pub(crate) mod duration {
         type Value = Duration;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("a duration with its unit, such as \"5s\" or \"250ms\"")
+            f.write_str("a duration with a unit, such as \"5s\" or \"250ms\"")
         }
 
         fn visit_str<E: Error>(self, text: &str) -> Result<Duration, E> {

@@ -136,7 +136,7 @@ fn invalid_values_are_rejected_with_file_and_line() {
     for (text, expected) in [
         (
             "[timers]\nping_every = 5\n",
-            "node.toml:2: invalid type: integer `5`, expected a duration with its unit, such as \"5s\"",
+            "node.toml:2: invalid type: integer `5`, expected a duration with a unit, such as \"5s\"",
         ),
         ("[timers]\nheartbeat = \"0s\"\n", "node.toml:2: '0s' must be greater than 0 and at most 24h"),
         ("[timers]\n\nheartbeat = \"soon\"\n", "node.toml:3: 'soon' is not a duration"),

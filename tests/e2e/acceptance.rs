@@ -1,4 +1,4 @@
-//! Acceptance tests of the control group, one for each requirement: `a1_…`, `a2_…` and so on. They treat the built
+//! Acceptance tests of the Raft group, one for each requirement: `a1_…`, `a2_…` and so on. They treat the built
 //! binary as a black box and use only its status, keys, events and signals.
 //!
 //! The ordinary suite uses small counts and relaxed time limits, because other tests share the CPUs. `LONGSHORE_FULL=1`

@@ -104,7 +104,7 @@ fn the_corpora_stay_small() {
 }
 
 #[test]
-fn every_target_has_its_fuzzer() {
+fn every_target_has_a_fuzz_binary() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     for (name, _) in targets::ALL {
         assert!(root.join(format!("crates/fuzz/fuzz_targets/{name}.rs")).exists(), "{name}");

@@ -81,7 +81,7 @@ fn check(path: &str, text: &str) -> Vec<Violation> {
         let mut line = without_stored_names(line.trim());
         if path.starts_with("crates/data-migrate/") {
             // The string literals of this crate reproduce text that an old build stored.
-            line = outside(&line, '"');
+            line = strip_delimited(&line, '"');
         }
         if line.starts_with("```") {
             in_code_block = !in_code_block;
@@ -99,7 +99,7 @@ fn check(path: &str, text: &str) -> Vec<Violation> {
             previous_token = token;
         }
         let prose = if is_markdown && !in_code_block { line.clone() } else { comments_and_messages(&line) };
-        for word in outside(&prose, '`').to_lowercase().split_whitespace() {
+        for word in strip_delimited(&prose, '`').to_lowercase().split_whitespace() {
             let word = word.trim_matches(|letter| ".,:;!?()[]*|\"'".contains(letter)).trim_end_matches("'s");
             if BANNED_IN_PROSE.0.contains(&word) {
                 report(word, BANNED_IN_PROSE.1);
@@ -130,7 +130,7 @@ fn without_stored_names(line: &str) -> String {
 }
 
 /// Removes the text between each pair of `delimiter`s.
-fn outside(line: &str, delimiter: char) -> String {
+fn strip_delimited(line: &str, delimiter: char) -> String {
     line.split(delimiter).step_by(2).collect::<Vec<_>>().join(" ")
 }
 

@@ -109,7 +109,7 @@ impl Engine {
         self.fatal_error.send_if_modified(|error| {
             let is_first = error.is_none() && !self.stop.is_cancelled();
             if is_first {
-                tracing::error!(reason, "the control group has failed on this node");
+                tracing::error!(reason, "Raft has failed on this node");
                 *error = Some(reason);
             }
             is_first

@@ -82,7 +82,7 @@ async fn revocation_reaches_clients_tunnels_and_control_nodes() {
         .await;
     }
     let last = first.request("POST /v1/credentials/control/revoke", "", b"").await;
-    assert_eq!(last.status, 409, "the control group must not revoke its own last credential: {:?}", last.json());
+    assert_eq!(last.status, 409, "the Raft group must not revoke its own last credential: {:?}", last.json());
     for node in [third, second, first] {
         node.stop().await;
     }

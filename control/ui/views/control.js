@@ -1,4 +1,4 @@
-// The view of the control group: its members, consensus status and settings.
+// The view of the Raft group: its members, consensus status and settings.
 
 import { formatCount, formatDuration, formatNumber, formatSize } from "../format.js";
 import { html } from "../html.js";
@@ -16,7 +16,7 @@ export const memberState = (member, quorum) => (member.alive && member.answers !
 
 /** @param {import("../app.js").ViewProps} props */
 export const Control = ({ contact }) => html`
-  <${Heading} title="Control group" />
+  <${Heading} title="Raft group" />
   ${renderLive(contact, ({ cluster }) => !cluster ? html`<${Note}>This session is limited to some workers.<//>` : html`
     <${Panel} title=${formatCount(cluster.members.length, "control node")} id="members">${members(cluster)}<//>
     <div class="columns even">

@@ -25,7 +25,7 @@ fn apply(state: &mut State, command: Command) -> Outcome {
 }
 
 /// Wraps a command so that its audit event is attributed to `ci`.
-fn by(command: Command) -> Command {
+fn audited(command: Command) -> Command {
     Command::Audited { who: "ci".into(), command: Box::new(command) }
 }
 
@@ -66,25 +66,25 @@ fn lines(events: impl Iterator<Item = Event>) -> Vec<String> {
 }
 
 #[test]
-fn no_events_are_recorded_below_their_feature_level() {
+fn no_events_are_recorded_below_required_feature_level() {
     let mut state = cluster(TOPICS - 1);
     apply(&mut state, worker(2)).unwrap();
     assert_eq!(state.topics().iter().count(), 0);
-    assert!(state.check_command(&by(Command::SetVoters { desired: 1 })).is_err());
+    assert!(state.check_command(&audited(Command::SetVoters { desired: 1 })).is_err());
 }
 
 #[test]
 fn action_is_recorded_once_without_values_and_only_if_it_took_effect() {
     let mut state = cluster(TOPICS);
     for _ in 0..2 {
-        apply_as(&mut state, 1000, by(Command::Kv(KvRequest::put("db", "hunter2")))).unwrap();
+        apply_as(&mut state, 1000, audited(Command::Kv(KvRequest::put("db", "hunter2")))).unwrap();
     }
-    apply(&mut state, by(Command::SetVoters { desired: 2 })).unwrap_err();
-    apply(&mut state, by(Command::Kv(KvRequest::delete("missing")))).unwrap();
+    apply(&mut state, audited(Command::SetVoters { desired: 2 })).unwrap_err();
+    apply(&mut state, audited(Command::Kv(KvRequest::delete("missing")))).unwrap();
     let [then, otherwise] =
         ["then", "else"].map(|key| vec![TxnOp::Put { key: key.into(), value: "hunter2".into(), lease: None }]);
     let compare = vec![Compare { key: "db".into(), condition: Condition::Absent }];
-    apply(&mut state, by(Command::Txn(Txn { compare, then, otherwise }))).unwrap();
+    apply(&mut state, audited(Command::Txn(Txn { compare, then, otherwise }))).unwrap();
     assert_eq!(lines(state.events_after(1)), ["ci kv.put: wrote key db", "ci kv.txn: ran a transaction: put else"]);
     assert!(state.events_after(0).all(|event| !format!("{event:?}").contains("hunter2")));
 }
@@ -92,7 +92,7 @@ fn action_is_recorded_once_without_values_and_only_if_it_took_effect() {
 #[test]
 fn flooding_other_categories_does_not_evict_audit_events() {
     let mut state = cluster(TOPICS);
-    apply(&mut state, by(Command::SetVoters { desired: 5 })).unwrap();
+    apply(&mut state, audited(Command::SetVoters { desired: 5 })).unwrap();
     let flood =
         [Category::Cluster, Category::Nodes, Category::Tasks, Category::Custom, Category::Data, Category::Summary];
     let flood = flood.map(|category| NewEvent::new(category, "noise", String::new()).with("data", "x".repeat(500_000)));
@@ -114,7 +114,7 @@ fn replica_started_from_snapshot_records_identical_events() {
     let mut state = cluster(TOPICS);
     let mut replica = cluster(TOPICS);
     let numbers = || (0..500).map(|step| step * 211 % 500 + 2);
-    let removals = numbers().map(|number| by(Command::RemoveNode { node: NodeId::from_u128(number) }));
+    let removals = numbers().map(|number| audited(Command::RemoveNode { node: NodeId::from_u128(number) }));
     for (step, command) in numbers().map(worker).chain(removals).enumerate() {
         if step % 150 == 0 {
             replica = reloaded(&replica);
@@ -129,8 +129,8 @@ fn replica_started_from_snapshot_records_identical_events() {
 fn selector_matches_events_of_current_and_removed_nodes() {
     let mut state = cluster(TOPICS);
     let nodes = vec![NodeId::from_u128(2), NodeId::from_u128(3)];
-    let removal = by(Command::RemoveNode { node: nodes[1] });
-    let labels = by(Command::SetLabels { nodes, set: "gpu".parse().unwrap(), removed: vec![] });
+    let removal = audited(Command::RemoveNode { node: nodes[1] });
+    let labels = audited(Command::SetLabels { nodes, set: "gpu".parse().unwrap(), removed: vec![] });
     for command in [worker(2), worker(3), labels, removal] {
         apply(&mut state, command).unwrap();
     }

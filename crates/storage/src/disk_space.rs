@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_full_disk_accepts_four_more_mebibytes() {
+    async fn full_disk_accepts_entries_up_to_grace_limit() {
         let dir = tempfile::tempdir().unwrap();
         // No disk has this much free space.
         let disk_space = DiskSpace::new(dir.path(), u64::MAX, CancellationToken::new());

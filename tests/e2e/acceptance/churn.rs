@@ -106,7 +106,7 @@ impl Lcg {
 }
 
 /// Waits until the leader lists all of `live` as live members and enough of them vote. Returns the leader.
-fn wait_settled(group: &ControlGroup, live: &[usize]) -> usize {
+fn wait_membership_stable(group: &ControlGroup, live: &[usize]) -> usize {
     wait_for("the membership to settle", || {
         let leader = group.leader(live[0])?;
         for index in live {
@@ -138,7 +138,7 @@ fn a4_no_short_id_is_used_twice() {
     let mut counts = [0; 5];
     let started_at = Instant::now();
     for step in 0..steps {
-        let leader = wait_settled(&group, &live);
+        let leader = wait_membership_stable(&group, &live);
         let victim = live[rng.below(live.len())];
         let kind = match rng.below(5) {
             0 if live.len() >= MAX_LIVE_NODES => 1,
@@ -175,7 +175,7 @@ fn a4_no_short_id_is_used_twice() {
         }
         sampler.set_live(&group, &live);
     }
-    wait_settled(&group, &live);
+    wait_membership_stable(&group, &live);
     println!(
         "{steps} steps (joins, leaves, kills, suspensions, leader kills: {counts:?}), {} samples",
         sampler.finish()
@@ -192,7 +192,7 @@ fn join(group: &mut ControlGroup, live: &mut Vec<usize>) {
 
 /// Suspends a member for a long time, lets another node join meanwhile, and then resumes the member.
 fn join_while_member_is_suspended(group: &mut ControlGroup, live: &mut Vec<usize>, sampler: &Sampler) {
-    let leader = wait_settled(group, live);
+    let leader = wait_membership_stable(group, live);
     let suspended = *live.iter().find(|index| **index != leader).unwrap();
     let before = group.live_member(suspended, leader).unwrap();
     group.nodes[suspended].suspend();

@@ -15,7 +15,7 @@ fn click_and_confirm(page: &Page<'_>, label: &str) {
 }
 
 /// Waits until nothing on the page has the colour of a healthy state.
-fn wait_no_green(page: &Page<'_>) {
+fn wait_no_healthy_colour(page: &Page<'_>) {
     page.wait_script(
         "const tone = (each, name) => getComputedStyle(each).getPropertyValue(name);
          return [...document.querySelectorAll('.ok')].every((each) => tone(each, '--tone') === tone(each, '--idle'))",
@@ -96,10 +96,10 @@ fn check_control_node_failures(page: &Page<'_>, cluster: &mut Cluster) {
     cluster.controls[2].kill();
     page.wait_texts("#contact, .banner strong", &["No quorum", "The cluster has no quorum."]);
     page.wait_texts(".total:last-child .legend .state", &["1 connected", "2 unknown"]);
-    wait_no_green(page);
+    wait_no_healthy_colour(page);
     cluster.controls[0].kill();
     page.wait_texts("#contact", &["No contact"]);
-    wait_no_green(page);
+    wait_no_healthy_colour(page);
     for control in &mut cluster.controls {
         control.start(&[]);
     }

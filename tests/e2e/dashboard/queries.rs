@@ -7,7 +7,7 @@ use longshore_api::events::{HISTORY, HistoryQuery};
 use serde_json::json;
 
 #[test]
-fn the_server_filters_summarizes_and_tails() {
+fn api_supports_the_dashboards_filter_summary_and_tail_queries() {
     let cluster = super::start_cluster("hello");
     cluster.cli(0).text(&["node", "label", "worker-1", "dc=eu"]);
     let request = |path: &str| http::call(cluster.socket(0), "GET", &format!("/v1/{path}"), b"").unwrap();

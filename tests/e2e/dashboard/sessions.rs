@@ -133,7 +133,7 @@ async fn read_all(
 }
 
 #[test]
-fn every_file_of_the_page_is_embedded() {
+fn every_dashboard_asset_is_embedded_in_the_binary() {
     let single = crate::harness::single::SingleNode::start();
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("control/ui");
     for dir in ["", "views", "vendor"] {

@@ -25,7 +25,7 @@ fn wait_record(cluster: &Cluster, index: usize, what: &str, predicate: impl Fn(&
 }
 
 #[test]
-fn a_copied_data_directory_raises_an_alarm() {
+fn a_worker_with_a_copied_data_directory_is_reported_as_cloned() {
     let mut cluster = Cluster::start(1, Reachability::All);
     let before = worker_record(&cluster, 0).unwrap();
     let dir = cluster.dir.path().join("worker-1");

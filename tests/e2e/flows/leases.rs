@@ -87,7 +87,7 @@ impl Fixture {
 }
 
 /// Waits until the cluster has noticed that the task's worker is gone and is waiting for the lease to expire.
-fn wait_closing(cli: &Cli, name: &str) {
+fn wait_lease_expiry_pending(cli: &Cli, name: &str) {
     let is_closing =
         |flow: &Value| flow["tasks"][0]["reason"].as_str().is_some_and(|reason| reason.contains("lease expires"));
     wait_for("the disconnect to be detected", || check_instance(cli, name, is_closing));
@@ -147,7 +147,7 @@ fn a_new_leader_also_waits_for_a_short_lease_to_expire() {
     run(&fixture.cluster.cli(0), "node ready worker-4", 0);
     let leader = wait_for("a leader", || fixture.cluster.leader_seen_by(0));
     fixture.cut.store(true, Ordering::Relaxed);
-    wait_closing(&fixture.cluster.cli(leader), "cut");
+    wait_lease_expiry_pending(&fixture.cluster.cli(leader), "cut");
     fixture.cluster.controls[leader].suspend();
     fixture.wait_running_on("cut", 4);
 

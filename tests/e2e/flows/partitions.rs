@@ -66,7 +66,7 @@ fn ledger_entries(ledger: &str, kind: &str) -> Vec<[u64; 3]> {
 }
 
 /// Asserts that no holder of a partition acted after its successor did. Returns the number of partition moves.
-fn audit(ledger: &str) -> usize {
+fn assert_no_overlapping_holders(ledger: &str) -> usize {
     let holds = ledger_entries(ledger, "holds");
     let mut writes = ledger_entries(ledger, "wrote");
     writes.sort_by_key(|[.., revision]| *revision);
@@ -145,7 +145,7 @@ fn no_partition_has_two_holders() {
     wait_for("a write of an old holder to be rejected", || {
         ledger_entries(&ledger(), "rejected").pop().ok_or("none".to_owned())
     });
-    let moves = audit(&ledger());
+    let moves = assert_no_overlapping_holders(&ledger());
     println!(
         "{moves} moves, {min_moves} are needed; {} late writes rejected",
         ledger_entries(&ledger(), "rejected").len()

@@ -44,13 +44,13 @@ impl ControlGroup {
         }
         group.wait_members(count);
         for index in 0..count {
-            group.wait_settled(index);
+            group.wait_membership_stable(index);
         }
         group
     }
 
     /// Waits until node `index` reports the desired number of voters and no membership change in progress.
-    fn wait_settled(&self, index: usize) {
+    fn wait_membership_stable(&self, index: usize) {
         wait_for("the desired number of voters", || {
             let status = self.get(index, "/v1/cluster")?;
             let members = status["members"].as_array().ok_or("no members")?;

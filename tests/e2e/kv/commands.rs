@@ -56,7 +56,7 @@ impl Drop for WatchProcess {
 }
 
 #[test]
-fn watches_transactions_leases_and_limits() {
+fn kv_commands_support_watches_transactions_and_leases_and_enforce_limits() {
     let single = SingleNode::start();
     let cli = single.cli();
     let watch = WatchProcess::start(&cli, &["w/"]);

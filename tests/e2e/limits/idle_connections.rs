@@ -36,7 +36,7 @@ struct Flood {
     /// The number of connections that the node has closed.
     closed: AtomicUsize,
     /// The longest time for which a connection stayed open.
-    oldest_ms: AtomicU64,
+    max_age_ms: AtomicU64,
     stop: AtomicBool,
 }
 
@@ -53,7 +53,7 @@ async fn run_silent_peer(flood: Arc<Flood>, from: IpAddr, to: SocketAddr) {
         let _ = stream.read_to_end(&mut response).await;
         flood.closed.fetch_add(1, Relaxed);
         let age = u64::try_from(start.elapsed().as_millis()).unwrap();
-        flood.oldest_ms.fetch_max(age, Relaxed);
+        flood.max_age_ms.fetch_max(age, Relaxed);
         // Back off after a quick rejection. A flood without backoff would only measure this machine's speed.
         if age < 1000 {
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -110,7 +110,7 @@ fn ten_thousand_silent_connections_delay_no_worker() {
         held => Err(format!("the node still holds {held}")),
     });
     let closed = flood.closed.load(Relaxed);
-    let oldest = Duration::from_millis(flood.oldest_ms.load(Relaxed));
+    let oldest = Duration::from_millis(flood.max_age_ms.load(Relaxed));
     println!(
         "{count} silent peers from {SOURCE_ADDRESSES} addresses ({open} open when the worker connected after {connect_time:?}): \
          control node {before} KiB before, {peak} KiB at its peak; {closed} closed, the oldest after {oldest:?}"

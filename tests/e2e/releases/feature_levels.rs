@@ -77,7 +77,7 @@ fn an_old_control_node_holds_back_new_commands_until_it_is_upgraded() {
 }
 
 #[test]
-fn held_level_allows_downgrading_a_control_node() {
+fn pinned_feature_level_allows_downgrading_a_control_node() {
     let mut cluster = Cluster::prepare(0, Reachability::All);
     let cli = cluster.cli(0);
     let mut restart = |old: bool| {

@@ -197,7 +197,7 @@ fn every_route_enforces_token_restrictions() {
     assert!(web.contains("ours") && !web.contains("theirs"), "{web}");
     let (_, exec) = fixture.call(&site, ("get", "/v1/events/history?kind=exec"), "");
     assert_eq!(
-        exec.matches("asked to run `true` on ours\"").count(),
+        exec.matches("requested execution of `true` on ours\"").count(),
         2,
         "expected one fleet-wide and one site exec: {exec}"
     );

@@ -44,7 +44,7 @@ fn node_that_detects_corruption_at_runtime_rejoins() {
 
     // The leader reads its log from disk when the lagging node catches up.
     cluster.controls[lagging].start(&[]);
-    cluster.controls[leader].wait_log(&["ERROR", "the control group has failed on this node", &segment, "corrupt"]);
+    cluster.controls[leader].wait_log(&["ERROR", "Raft has failed on this node", &segment, "corrupt"]);
     cluster.controls[leader].wait_log(&["ERROR", "was quarantined", &old_id, "restart this node"]);
     assert!(dir.join(format!("damaged-{old_id}/log")).join(&segment).exists(), "the corrupt data should be retained");
     wait_for("the lagging node to catch up from the third node", || {

@@ -81,7 +81,7 @@ fn assert_rejected(cli: &Cli, line: &str, reason: &str) {
 }
 
 #[test]
-fn a_task_uses_its_declared_topics_under_its_fence() {
+fn a_task_uses_only_declared_topics_and_commits_are_fenced() {
     let (mut single, _workers) = start_with_two_workers(("LONGSHORE_LOG", "info"));
     let cli = single.cli();
     let dir = single.dir.path().join("app");

@@ -133,7 +133,7 @@ fn bad_requests_store_nothing(node: &SingleNode) {
 }
 
 #[tokio::test]
-async fn a_follower_gets_each_record_once_across_a_kill_of_its_node() {
+async fn a_streaming_reader_gets_each_record_once_when_its_node_is_killed() {
     let mut cluster = Cluster::start(0, Reachability::All);
     cluster.cli(0).text(&["topic", "create", "t", "--partitions", "4"]);
     let leader = wait_for("a leader", || cluster.leader_seen_by(0));

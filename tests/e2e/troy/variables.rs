@@ -9,7 +9,7 @@ use serde_json::json;
 use std::net::SocketAddr;
 
 #[test]
-fn a_variable_sets_the_argument_of_its_name() {
+fn a_variable_sets_the_flow_argument_with_the_same_name() {
     if !is_built() {
         return;
     }

@@ -49,7 +49,7 @@ fn every_accepted_event_is_processed_in_order_while_vnodes_move() {
         "",
     );
     cli.text(&["flow", "start", "process", "--on=partitions:orders"]);
-    wait_shares(&cli, "process", &[16; 4]);
+    wait_partition_counts(&cli, "process", &[16; 4]);
     let stop = Arc::new(AtomicBool::new(false));
     let sources = [1, 2, 3, 4].map(|number| Source::start(&cluster, number, stop.clone()));
 
@@ -60,14 +60,14 @@ fn every_accepted_event_is_processed_in_order_while_vnodes_move() {
     // vnodes to move.
     sources[..3].iter().for_each(Source::wait_progress);
     if is_full_run() {
-        wait_shares(&cli, "process", &[21, 21, 22]);
+        wait_partition_counts(&cli, "process", &[21, 21, 22]);
     }
     cluster.workers[3].start(&[]);
     sources.iter().for_each(Source::wait_progress);
-    wait_shares(&cli, "process", &[16; 4]);
+    wait_partition_counts(&cli, "process", &[16; 4]);
     cluster.workers.push(cluster.worker("worker-5", "worker.secret", ""));
     cluster.workers[4].start(&[]);
-    let tasks = wait_shares(&cli, "process", &[12, 13, 13, 13, 13]);
+    let tasks = wait_partition_counts(&cli, "process", &[12, 13, 13, 13, 13]);
     assert!(tasks.iter().all(|task| task["restarts"] == 0 || task["node_name"] == "worker-4"), "{tasks:?}");
     sources.iter().for_each(Source::wait_progress);
     stop.store(true, Relaxed);
@@ -142,7 +142,7 @@ fn count_by(events: &[Value], field: &str) -> Vec<usize> {
 }
 
 /// Waits until the running tasks hold these numbers of partitions, in ascending order.
-fn wait_shares(cli: &Cli, instance: &str, expected: &[usize]) -> Vec<Value> {
+fn wait_partition_counts(cli: &Cli, instance: &str, expected: &[usize]) -> Vec<Value> {
     wait_tasks(cli, instance, |tasks| {
         let running = tasks.iter().filter(|task| task["state"] == "running");
         let mut shares: Vec<_> = running.map(|task| task["partitions"].as_array().map_or(0, Vec::len)).collect();
@@ -165,7 +165,7 @@ fn throttle_example_limits_each_key(cluster: &Cluster) {
         cli.text(&["topic", "create", topic, "--partitions", partitions]);
     }
     cluster.run_app("throttle", &["--on=partitions:requests", "--arg=rate=3", "--arg=per_ms=3600000"]);
-    wait_shares(&cli, "throttle", &[12, 13, 13, 13, 13]);
+    wait_partition_counts(&cli, "throttle", &[12, 13, 13, 13, 13]);
     cli.text(&["flow", "start", "throttle/traffic", "--name=traffic"]);
     wait_values(&cli, "rejected", |rejected| BTreeSet::from_iter(rejected.iter().map(Value::to_string)).len() == 50);
     assert_eq!(count_by(&wait_values(&cli, "allowed", |allowed| allowed.len() >= 30), "user"), [3; 10]);
@@ -189,7 +189,7 @@ fn open_windows_are_rebuilt_by_replay(cli: &Cli) {
     (0..5).for_each(append);
     cli.text(&["flow", "start", "windows", "--on=partitions:numbers"]);
     wait_lag(cli, "numbers", 2);
-    let holder = wait_shares(cli, "windows", &[1]).remove(0)["node_name"].clone();
+    let holder = wait_partition_counts(cli, "windows", &[1]).remove(0)["node_name"].clone();
     cli.text(&["node", "drain", holder.as_str().unwrap()]);
     wait_tasks(cli, "windows", |tasks| tasks.iter().all(|task| task["node_name"] != holder));
     append(5);

@@ -81,7 +81,7 @@ fn record_app_request(group: &Group, request: &FanOutRequest, AppRequest { app, 
 
 fn exec_event(ExecRequest { mut command, input }: ExecRequest) -> NewEvent {
     let line = command.join(" ");
-    let event = NewEvent::action("exec", format!("asked to run `{line}`"));
+    let event = NewEvent::action("exec", format!("requested execution of `{line}`"));
     let truncated = line.len() > MAX_TEXT_BYTES;
     if truncated {
         command = vec![shorten(line, MAX_TEXT_BYTES)];

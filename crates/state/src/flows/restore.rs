@@ -1,6 +1,6 @@
 //! Prevents exclusive tasks from running twice after a restore, when the workers are ahead of the state.
 //!
-//! No lease is granted until those of the old control group have expired. Tasks without a lease never expire, so
+//! No lease is granted until those of the old Raft group have expired. Tasks without a lease never expire, so
 //! `adoption` waits for their workers to report them.
 
 mod adoption;

@@ -1,4 +1,4 @@
-//! Moves the state to a new control group, when a snapshot is restored or a lost quorum is recovered.
+//! Moves the state to a new Raft group, when a snapshot is restored or a lost quorum is recovered.
 
 use crate::auth::credentials::{Credential, Holder};
 use crate::event::{CLUSTER_ACTOR, NewEvent};

@@ -144,7 +144,7 @@ mod tests {
     use longshore_wire::{ClusterId, Generation, RequestId};
 
     /// Applies one command as one log entry, and returns the resulting changes.
-    fn step(state: &mut State, index: u64, command: Command) -> Vec<Change> {
+    fn apply_and_diff(state: &mut State, index: u64, command: Command) -> Vec<Change> {
         let before = state.roster();
         let proposal = Proposal { request_id: RequestId::from_u128(u128::from(index)), since: 0, now_ms: 0, command };
         assert!(state.apply(index, &[proposal]).iter().all(Result::is_ok));
@@ -155,7 +155,7 @@ mod tests {
     fn bootstrapped() -> State {
         let mut state = State::default();
         let init = Command::InitCluster { cluster_id: ClusterId::default(), name: "c".into(), verifiers: vec![] };
-        assert!(step(&mut state, 1, init).is_empty());
+        assert!(apply_and_diff(&mut state, 1, init).is_empty());
         state
     }
 
@@ -184,32 +184,34 @@ mod tests {
     #[test]
     fn each_generation_joins_once_and_leaves_once() {
         let mut state = bootstrapped();
-        let joined = step(&mut state, 2, control(1, 10));
+        let joined = apply_and_diff(&mut state, 2, control(1, 10));
         let [Change::Joined(first)] = joined.as_slice() else { panic!("{joined:?}") };
         assert_eq!((first.node.generation, first.state), (Generation(1), NodeState::Ready));
-        assert!(step(&mut state, 3, control(1, 10)).is_empty(), "the same boot id must cause no change");
-        let restarted = step(&mut state, 4, control(1, 11));
+        assert!(apply_and_diff(&mut state, 3, control(1, 10)).is_empty(), "the same boot id must cause no change");
+        let restarted = apply_and_diff(&mut state, 4, control(1, 11));
         let [Change::Left(old, LeaveReason::Restarted), Change::Joined(now)] = restarted.as_slice() else {
             panic!("{restarted:?}")
         };
         assert_eq!((old.node.generation, now.node.generation), (Generation(1), Generation(2)));
-        let down = step(&mut state, 5, Command::SetAlive { node: NodeId::from_u128(1), alive: false });
+        let down = apply_and_diff(&mut state, 5, Command::SetAlive { node: NodeId::from_u128(1), alive: false });
         let [Change::State { now, before: NodeState::Ready }] = down.as_slice() else { panic!("{down:?}") };
         assert_eq!(now.state, NodeState::NotConnected);
-        let removed = step(&mut state, 6, Command::RemoveNode { node: NodeId::from_u128(1) });
+        let removed = apply_and_diff(&mut state, 6, Command::RemoveNode { node: NodeId::from_u128(1) });
         assert!(matches!(removed.as_slice(), [Change::Left(_, LeaveReason::Removed)]), "{removed:?}");
     }
 
     #[test]
     fn owner_change_is_reported_with_new_epoch() {
         let mut state = bootstrapped();
-        step(&mut state, 2, control(1, 10));
-        step(&mut state, 3, control(2, 20));
-        step(&mut state, 4, Command::SetRing { owners: vec![NodeId::from_u128(1)] });
-        let [Change::Joined(joined)] = &step(&mut state, 5, worker(7, 70))[..] else { panic!("expected one join") };
+        apply_and_diff(&mut state, 2, control(1, 10));
+        apply_and_diff(&mut state, 3, control(2, 20));
+        apply_and_diff(&mut state, 4, Command::SetRing { owners: vec![NodeId::from_u128(1)] });
+        let [Change::Joined(joined)] = &apply_and_diff(&mut state, 5, worker(7, 70))[..] else {
+            panic!("expected one join")
+        };
         let (first, epoch) = joined.owner.unwrap();
         assert_eq!(first, NodeId::from_u128(1));
-        let moved = step(&mut state, 6, Command::SetRing { owners: vec![NodeId::from_u128(2)] });
+        let moved = apply_and_diff(&mut state, 6, Command::SetRing { owners: vec![NodeId::from_u128(2)] });
         let [Change::Owner { now, before }] = moved.as_slice() else { panic!("{moved:?}") };
         assert_eq!(*before, Some((first, epoch)));
         assert_eq!(now.owner.map(|(owner, now)| (owner, now > epoch)), Some((NodeId::from_u128(2), true)));
@@ -218,10 +220,10 @@ mod tests {
     #[test]
     fn leave_precedes_join_that_reuses_short_id() {
         let mut before = bootstrapped();
-        step(&mut before, 2, worker(9, 90));
+        apply_and_diff(&mut before, 2, worker(9, 90));
         let mut after = before.clone();
-        step(&mut after, 3, Command::RemoveNode { node: NodeId::from_u128(9) });
-        step(&mut after, 5_000, worker(1, 10));
+        apply_and_diff(&mut after, 3, Command::RemoveNode { node: NodeId::from_u128(9) });
+        apply_and_diff(&mut after, 5_000, worker(1, 10));
         let changes = after.roster().changes_since(&before.roster());
         let [Change::Left(old, _), Change::Joined(now)] = changes.as_slice() else { panic!("{changes:?}") };
         assert_eq!(old.node.short_id, now.node.short_id);

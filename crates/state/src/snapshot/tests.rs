@@ -96,7 +96,7 @@ pub(crate) fn populated_state() -> State {
 }
 
 /// Encodes the state as a snapshot, with the literal bytes `meta` as its metadata.
-fn bytes_of(state: &State) -> Vec<u8> {
+fn encode_snapshot(state: &State) -> Vec<u8> {
     let mut bytes = Vec::new();
     write(state, b"meta", &mut bytes).unwrap();
     bytes
@@ -105,12 +105,12 @@ fn bytes_of(state: &State) -> Vec<u8> {
 #[test]
 fn state_round_trips_with_its_indexes() {
     let state = populated_state();
-    let bytes = bytes_of(&state);
+    let bytes = encode_snapshot(&state);
     assert!(bytes.len() > 3 * 64 * 1024, "the snapshot must span several blocks");
     let mut input = bytes.as_slice();
     let (mut restored, meta) = read(&mut input).unwrap();
     assert_eq!((meta.as_slice(), input.len()), (b"meta".as_slice(), 0));
-    assert_eq!(bytes_of(&restored), bytes, "rewriting must produce the same bytes");
+    assert_eq!(encode_snapshot(&restored), bytes, "rewriting must produce the same bytes");
     assert_eq!(restored.ring(), state.ring());
     assert_eq!(restored.ring().workers_of(NodeId::from_u128(1)), 2);
     assert_eq!(restored.desired_tasks_on(NodeId::from_u128(2)).count(), 1);
@@ -130,7 +130,7 @@ fn state_round_trips_with_its_indexes() {
         propose(state, Command::RegisterWorker(WorkerNode { node, name: "w77".into(), ..WorkerNode::default() }));
         assert_eq!(state.node(node).unwrap().short_id.0, 5, "short id 4 is reserved");
     }
-    assert_eq!(bytes_of(&both[0]), bytes_of(&both[1]));
+    assert_eq!(encode_snapshot(&both[0]), encode_snapshot(&both[1]));
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn leases_quota_and_write_limit_are_restored_and_history_restarts() {
     propose(&mut state, Command::SetQuota { bytes: Some(3 << 20) });
     propose(&mut state, Command::SetWriteLimit { writes: Some(7) });
     assert_eq!(state.kv_changes(0).unwrap().count(), 201);
-    let (mut restored, _) = read(&mut bytes_of(&state).as_slice()).unwrap();
+    let (mut restored, _) = read(&mut encode_snapshot(&state).as_slice()).unwrap();
     assert_eq!(restored.leases().collect::<Vec<_>>(), state.leases().collect::<Vec<_>>());
     assert_eq!((restored.kv_usage(), restored.cluster().unwrap().kv_write_limit), (state.kv_usage(), Some(7)));
     assert_eq!(restored.kv_changes(200).map(Iterator::count), Err(KvGap { compacted: 201 }));
@@ -158,14 +158,14 @@ fn leases_quota_and_write_limit_are_restored_and_history_restarts() {
 
 #[test]
 fn empty_state_round_trips() {
-    let (restored, _) = read(&mut bytes_of(&State::default()).as_slice()).unwrap();
+    let (restored, _) = read(&mut encode_snapshot(&State::default()).as_slice()).unwrap();
     assert_eq!(restored.applied(), 0);
     assert_eq!(restored.owner_of(NodeId::from_u128(1)), None::<(NodeId, Epoch)>);
 }
 
 #[test]
 fn changed_byte_is_detected() {
-    let bytes = bytes_of(&populated_state());
+    let bytes = encode_snapshot(&populated_state());
     // Test every byte near both ends, and a sample of the middle.
     let offsets = (0..100).chain((100..bytes.len() - 60).step_by(4999)).chain(bytes.len() - 60..bytes.len());
     for offset in offsets {
@@ -177,7 +177,7 @@ fn changed_byte_is_detected() {
 
 #[test]
 fn truncation_is_detected() {
-    let bytes = bytes_of(&populated_state());
+    let bytes = encode_snapshot(&populated_state());
     for length in (0..50).chain((50..bytes.len()).step_by(4999)).chain([bytes.len() - 1]) {
         let result = read(&mut &bytes[..length]);
         assert!(matches!(result, Err(SnapshotError::Truncated { .. })), "{length}");
@@ -186,7 +186,7 @@ fn truncation_is_detected() {
 
 #[test]
 fn missing_or_swapped_block_is_detected() {
-    let bytes = bytes_of(&populated_state());
+    let bytes = encode_snapshot(&populated_state());
     let mut blocks = Vec::new();
     let mut rest = &bytes[12..];
     while !rest.is_empty() {
@@ -214,13 +214,13 @@ fn missing_or_swapped_block_is_detected() {
 #[test]
 fn wrong_magic_format_or_block_length_is_rejected() {
     assert!(matches!(read(&mut [0; 64].as_slice()), Err(SnapshotError::Magic)));
-    let mut other = bytes_of(&State::default());
+    let mut other = encode_snapshot(&State::default());
     other[11] = 2;
     let error = read(&mut other.as_slice()).unwrap_err();
     assert!(matches!(error, SnapshotError::Format { found: 2 }), "{error}");
     assert!(error.to_string().contains("use the release of longshore that wrote it"), "{error}");
     // An oversized length is rejected before anything is allocated.
-    let mut long = bytes_of(&State::default());
+    let mut long = encode_snapshot(&State::default());
     long[12..16].copy_from_slice(&u32::MAX.to_be_bytes());
     assert!(matches!(read(&mut long.as_slice()), Err(SnapshotError::Corrupt { block: 0 })));
 }

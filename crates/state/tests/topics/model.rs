@@ -29,7 +29,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// Generates a retention policy.
-fn keep() -> impl Strategy<Value = Retention> {
+fn retention_strategy() -> impl Strategy<Value = Retention> {
     prop_oneof![
         Just(Retention::All),
         (1..2000_u64).prop_map(Retention::Records),
@@ -90,7 +90,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn topic_behaves_like_a_list(partitions in 1..4_u32, keep in keep(), steps in prop::collection::vec(step(), 1..24)) {
+    fn topic_behaves_like_a_list(partitions in 1..4_u32, keep in retention_strategy(), steps in prop::collection::vec(step(), 1..24)) {
         let mut model = Model { ends: vec![0; partitions as usize], ..Model::default() };
         // Only the first replica restarts.
         let mut fixtures = [Fixture::new(partitions, keep), Fixture::new(partitions, keep)];

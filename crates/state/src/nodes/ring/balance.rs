@@ -42,13 +42,13 @@ pub(super) fn distribute(slots: &[SlotState], owners: &[NodeId]) -> Vec<(usize, 
         load.workers += slots[slot_index].workers;
         load.busy.push(slot_index);
     }
-    while let Some((from, position, to)) = next_busy_move(slots, &loads) {
+    while let Some((from, position, to)) = next_occupied_slot_move(slots, &loads) {
         let slot_index = loads[from].busy.remove(position);
         loads[from].workers -= slots[slot_index].workers;
         loads[to].workers += slots[slot_index].workers;
         loads[to].busy.push(slot_index);
     }
-    distribute_empty(&mut loads, empty);
+    distribute_empty_slots(&mut loads, empty);
     loads
         .iter()
         .flat_map(|load| load.busy.iter().chain(&load.empty).map(|slot_index| (*slot_index, load.owner)))
@@ -82,20 +82,20 @@ fn least_loaded(loads: &[Load]) -> usize {
 ///
 /// The target is always the least loaded owner: if a move to any owner helps, a move to that one does. Each move
 /// reduces the sum of squared loads, so repeating this terminates.
-fn next_busy_move(slots: &[SlotState], loads: &[Load]) -> Option<(usize, usize, usize)> {
+fn next_occupied_slot_move(slots: &[SlotState], loads: &[Load]) -> Option<(usize, usize, usize)> {
     let to = least_loaded(loads);
     let mut donors: Vec<usize> = (0..loads.len()).filter(|number| *number != to).collect();
     donors.sort_by_key(|number| std::cmp::Reverse((loads[*number].workers, loads[*number].slots())));
     donors.into_iter().find_map(|from| {
         let gap = loads[from].workers.saturating_sub(loads[to].workers);
-        let position = best_to_move(slots, &loads[from].busy, gap)?;
+        let position = best_slot_to_move(slots, &loads[from].busy, gap)?;
         Some((from, position, to))
     })
 }
 
 /// The position in `busy` of the slot whose move best balances two owners whose worker counts differ by `gap`. Only
 /// slots with fewer workers than `gap` qualify.
-fn best_to_move(slots: &[SlotState], busy: &[usize], gap: u32) -> Option<usize> {
+fn best_slot_to_move(slots: &[SlotState], busy: &[usize], gap: u32) -> Option<usize> {
     if gap < 2 {
         return None;
     }
@@ -104,7 +104,7 @@ fn best_to_move(slots: &[SlotState], busy: &[usize], gap: u32) -> Option<usize> 
 }
 
 /// Assigns the ownerless empty slots, and equalizes slot counts by moving only empty slots.
-fn distribute_empty(loads: &mut [Load], orphans: Vec<usize>) {
+fn distribute_empty_slots(loads: &mut [Load], orphans: Vec<usize>) {
     let fewest = |loads: &[Load]| (0..loads.len()).min_by_key(|number| loads[*number].slots()).unwrap_or(0);
     for slot_index in orphans {
         let to = fewest(loads);

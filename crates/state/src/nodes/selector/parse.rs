@@ -86,7 +86,7 @@ pub(super) fn parse(text: &str, grammar: Grammar) -> Result<Option<Expr>, Failur
         return Ok(None);
     }
     let mut parser = Parser { tokens: &tokens, end: text.len(), grammar };
-    let expr = parser.parse_any(0).map_err(to_failure)?;
+    let expr = parser.parse_or(0).map_err(to_failure)?;
     match parser.tokens.first() {
         None => Ok(Some(expr)),
         Some((offset, Token::Close)) => Err(to_failure((*offset, "unmatched closing parenthesis".to_owned()))),
@@ -186,17 +186,17 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses operands joined by `||`.
-    fn parse_any(&mut self, depth: usize) -> ParseResult<Expr> {
-        let first = self.parse_all(depth)?;
+    fn parse_or(&mut self, depth: usize) -> ParseResult<Expr> {
+        let first = self.parse_and(depth)?;
         let mut operands = vec![first];
         while self.consume(Token::Or) {
-            operands.push(self.parse_all(depth)?);
+            operands.push(self.parse_and(depth)?);
         }
         Ok(if operands.len() == 1 { operands.remove(0) } else { Expr::Any(operands) })
     }
 
     /// Parses operands joined by `&&`.
-    fn parse_all(&mut self, depth: usize) -> ParseResult<Expr> {
+    fn parse_and(&mut self, depth: usize) -> ParseResult<Expr> {
         let first = self.parse_term(depth)?;
         let mut operands = vec![first];
         while self.consume(Token::And) {
@@ -214,7 +214,7 @@ impl<'a> Parser<'a> {
         match self.next() {
             Some(Token::Not) => Ok(Expr::Not(Box::new(self.parse_term(depth + 1)?))),
             Some(Token::Open) => {
-                let expr = self.parse_any(depth + 1)?;
+                let expr = self.parse_or(depth + 1)?;
                 let end = self.offset();
                 if self.consume(Token::Close) {
                     Ok(expr)

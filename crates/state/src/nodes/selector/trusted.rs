@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_and_bare_negations_grant_nothing() {
+    fn selectors_on_fields_or_only_negations_grant_no_access() {
         for selector in ["", "!gpu", "site=a || !gpu", "name=edge-7", "id~*", "short_id=1", "site=a || version=1"] {
             assert_eq!(Selector::parse_trusted(selector).unwrap_err().code, Code::Invalid, "{selector}");
             assert!(!matches(selector, "", "site=a"), "{selector}");
