@@ -2,7 +2,7 @@
 
 use crate::data::{DataPolicy, is_default};
 use crate::settings::TaskSettings;
-use crate::{Digest, level};
+use crate::{Digest, level, secret};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,7 +71,7 @@ pub struct Flow {
     pub data: DataPolicy,
     /// The topics that the flow's tasks may use.
     pub topics: BTreeSet<String>,
-    /// The names of the app's secrets that the flow's tasks receive.
+    /// The secrets that the flow's tasks receive: `NAME` for the app's own, or `APP/NAME`.
     pub secrets: BTreeSet<String>,
 }
 
@@ -83,6 +83,7 @@ impl Flow {
             (!is_default(data), level::DURABLE_WORKERS),
             (!topics.is_empty(), level::TOPICS),
             (!secrets.is_empty(), level::TASK_CONFIG),
+            (secrets.iter().any(|name| secret::is_of_other_app(name)), level::SAFE_CHANGES),
         ]))
     }
 }

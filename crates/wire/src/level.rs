@@ -21,8 +21,10 @@ pub const HEARTBEATS: u32 = 7;
 pub const SHORT_LEASES: u32 = HEARTBEATS;
 /// The feature level that adds tokens with a selector, and the scope `metrics`.
 pub const SITE_TOKENS: u32 = 8;
+/// The feature level that adds deployments, canaries, windows, `watch`, and secrets that move forward on their own.
+pub const SAFE_CHANGES: u32 = 9;
 /// The highest level that this build supports.
-pub const CURRENT: u32 = SITE_TOKENS;
+pub const CURRENT: u32 = SAFE_CHANGES;
 
 /// The key with which an operator pins the cluster's feature level: the level does not rise while the key exists. It is
 /// an ordinary key so that every release can store it.

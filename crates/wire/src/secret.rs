@@ -12,7 +12,7 @@ pub const MAX_SECRETS_PER_FLOW: usize = 24;
 /// One version of a secret. `Debug` hides the value.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretValue {
-    /// The secret's name within its app.
+    /// The name as the flow declares it: `NAME`, or `APP/NAME`.
     pub name: String,
     /// The version listed in [`TaskSpec::secrets`](crate::task::TaskSpec::secrets).
     pub version: u64,
@@ -23,6 +23,16 @@ impl fmt::Debug for SecretValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SecretValue").field("name", &self.name).field("version", &self.version).finish_non_exhaustive()
     }
+}
+
+/// Splits a secret that a flow of `app` declares, as `NAME` or `APP/NAME`, into its app and its name.
+pub fn split_declared<'a>(app: &'a str, declared: &'a str) -> (&'a str, &'a str) {
+    declared.split_once('/').unwrap_or((app, declared))
+}
+
+/// Whether a declared secret has the form `APP/NAME`.
+pub(crate) fn is_of_other_app(declared: &str) -> bool {
+    declared.contains('/')
 }
 
 /// Validates the name of a secret.

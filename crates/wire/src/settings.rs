@@ -39,6 +39,8 @@ pub struct TaskSettings {
     pub files: BTreeMap<String, String>,
     /// The name of the secret that holds `USER:PASSWORD` for the image's registry.
     pub registry_login: Option<String>,
+    /// The digest of the files that the flow depends on, if it declares `watch`. Other files do not restart its tasks.
+    pub watch_digest: Option<Digest>,
 }
 
 impl TaskSettings {
@@ -60,6 +62,7 @@ impl TaskSettings {
             env,
             files,
             registry_login,
+            watch_digest,
         } = self;
         level::required([
             (stop_timeout_ms.is_some(), level::TOPICS),
@@ -69,6 +72,7 @@ impl TaskSettings {
             (!env.is_empty(), level::TASK_CONFIG),
             (!files.is_empty(), level::TASK_CONFIG),
             (registry_login.is_some(), level::TASK_CONFIG),
+            (watch_digest.is_some(), level::SAFE_CHANGES),
         ])
     }
 }
@@ -165,6 +169,8 @@ impl_flat_serde! {
         settings {
             #[serde(default, skip_serializing_if = "Option::is_none")]
             registry_login: Option<String>,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            watch_digest: Option<Digest>,
         }
     }
 }
@@ -236,7 +242,10 @@ impl_flat_serde! {
             #[serde(default, skip_serializing_if = "Option::is_none")]
             topic: Option<String>,
         }
-        settings {}
+        settings {
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            watch_digest: Option<Digest>,
+        }
     }
 }
 

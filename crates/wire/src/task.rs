@@ -3,10 +3,11 @@
 use crate::app::{is_installed, is_template};
 use crate::codec::deserialize_known_variant;
 use crate::data::{DataSpec, is_default};
+use crate::deployment::DeploymentStatus;
 use crate::health::HealthStatus;
 use crate::schedule::ScheduleStatus;
 use crate::settings::TaskSettings;
-use crate::{Digest, StatusMessage, TaskId, level};
+use crate::{Digest, StatusMessage, TaskId, level, secret};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -298,6 +299,37 @@ impl TaskSpec {
         }
     }
 
+    /// Whether a process that was started for `other` also serves this specification, apart from its secret values.
+    #[deny(unused_variables)]
+    pub fn is_same_workload(&self, other: &Self) -> bool {
+        let Self {
+            task: _,
+            revision: _,
+            update: _,
+            instance,
+            app,
+            version,
+            digest,
+            flow,
+            runtime,
+            settings,
+            args,
+            run_request: _,
+            secrets,
+            data: _,
+            paused: _,
+            exclusive,
+            partitions: _,
+            topic,
+        } = self;
+        // The settings include the digest of the watched files, which then stands in for the archive.
+        let has_same_files = settings.watch_digest.is_some() || (*version, *digest) == (other.version, other.digest);
+        has_same_files
+            && (instance, app, flow, runtime) == (&other.instance, &other.app, &other.flow, &other.runtime)
+            && (settings, args, exclusive, topic) == (&other.settings, &other.args, &other.exclusive, &other.topic)
+            && secrets.keys().eq(other.secrets.keys())
+    }
+
     /// The lowest feature level that supports every field of this spec.
     #[deny(unused_variables)]
     pub fn level(&self) -> u32 {
@@ -327,6 +359,7 @@ impl TaskSpec {
             (!is_default(data), level::DURABLE_WORKERS),
             (topic.is_some(), level::TOPICS),
             (!secrets.is_empty(), level::TASK_CONFIG),
+            (secrets.keys().any(|name| secret::is_of_other_app(name)), level::SAFE_CHANGES),
             (runtime == "exec" && settings.entry.first().is_some_and(is_outside_archive), level::TASK_CONFIG),
         ]))
     }
@@ -360,4 +393,7 @@ pub struct TaskStatus {
     /// The partitions that the task holds or may still hold, including in a process that is being replaced.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub partitions: Vec<u32>,
+    /// Set if the task's latest command was a [`Deployment`](crate::deployment::Deployment).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deployment: Option<Box<DeploymentStatus>>,
 }

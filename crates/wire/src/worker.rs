@@ -1,5 +1,6 @@
 //! Messages between a worker and a control node after authentication. [`crate::class`] lists when each is sent.
 
+use crate::deployment::Deployment;
 use crate::kv::{KvRequest, WriteId};
 use crate::task::{DesiredNodeState, NodeState, TaskSpec, TaskStatus};
 use crate::topic::{TopicReply, TopicRequest};
@@ -175,7 +176,7 @@ pub struct OwnerCommand {
     pub epoch: Epoch,
     #[serde(rename = "order")]
     pub command: WorkerCommand,
-    /// With [`WorkerCommand::Start`]: the task's [`SecretValue`](crate::secret::SecretValue)s as a list, sealed with
+    /// With a start or deploy command: the task's [`SecretValue`](crate::secret::SecretValue)s as a list, sealed with
     /// the session key.
     #[serde(default, with = "serde_bytes", skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<u8>,
@@ -187,6 +188,9 @@ pub struct OwnerCommand {
 pub enum WorkerCommand {
     /// Runs a task; idempotent. With an unchanged revision, it updates the running task's paused flag and partitions.
     Start(Box<TaskSpec>),
+    /// Prepares a specification while the task keeps running, and then switches to it; idempotent. It replaces `Start`
+    /// from [`SAFE_CHANGES`](crate::level::SAFE_CHANGES) on.
+    Deploy(Box<Deployment>),
     /// Stops a task and removes it from the worker; idempotent.
     Stop {
         task: TaskId,

@@ -354,6 +354,7 @@ impl TaskMachine {
             health: spec.settings.health.as_ref().map(|_| self.history.health.clone()),
             schedule: spec.settings.schedule.as_ref().and(self.calendar.as_ref()).map(|calendar| calendar.status(spec)),
             partitions: partitions.into_iter().collect(),
+            deployment: None,
         }
     }
 

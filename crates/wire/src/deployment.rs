@@ -1,0 +1,192 @@
+//! Deployments: how an owner changes a task without stopping it for a version that cannot start.
+//!
+//! A worker holds up to three specifications of a task: the **active** one, which it starts after a crash or reboot,
+//! a **staged** one, and the **last good** one.
+//!
+//! ```text
+//! deploy ─▶ downloading ─▶ preparing ─▶ staged ─▶ switching ─▶ on trial ─▶ last good
+//!                              │ error       (hold, window)        │ fails
+//!                              ▼                                   ▼
+//!                   the active one stays                 the last good one returns
+//! ```
+//!
+//! The worker acknowledges a deployment by reporting its revision at once. The task's state always describes the
+//! active specification, and [`DeploymentStatus`] the progress of the change.
+
+use crate::StatusMessage;
+use crate::codec::deserialize_known_variant;
+use crate::data::is_default;
+use crate::task::TaskSpec;
+use serde::{Deserialize, Deserializer, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// The version of a secret that has no value for this worker. A specification that refers to it starts no process.
+pub const NO_SECRET_VALUE: u64 = 0;
+/// A new process counts as working once it has been ready for this long without a restart.
+pub const MIN_READY_TIME_MS: u64 = 10_000;
+/// A worker counts as offline for [`Hold::WhileConnected`] after this long without a session. A restart or a change of
+/// owner takes less, and must not let a worker bypass the waves.
+pub const OFFLINE_AFTER_MS: u64 = 30_000;
+/// A worker reports the progress of a download at most this often, because each report is a Raft command.
+pub const PROGRESS_INTERVAL_MS: u64 = 5000;
+/// The [`Window::time_zone`] that stands for each worker's own time zone.
+pub const LOCAL_TIME_ZONE: &str = "local";
+
+/// The desired specification of a task, and the conditions under which the worker switches to it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Deployment {
+    /// The desired specification. Its revision, update, pause flag, partitions and run request apply to the active
+    /// specification immediately. Its archive may not be on the worker yet.
+    pub spec: TaskSpec,
+    /// The revision at which this specification was last requested. A worker that has rolled it back tries again only
+    /// when this number increases.
+    pub attempt: u64,
+    /// The task must be restarted if it was last started for an earlier revision, even if nothing else has changed.
+    pub restart_revision: u64,
+    /// The version of every secret that the active, staged or last good specification may declare. It replaces the
+    /// version in all three.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<String, u64>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub hold: Hold,
+    /// If set, the worker switches only while this window is open, or the task is failing anyway.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub window: Option<Window>,
+    /// If set, the worker returns to the last good specification when the new one fails this trial.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trial: Option<Trial>,
+}
+
+/// Whether a prepared specification must wait for its rollout wave.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Hold {
+    /// The worker switches as soon as the window allows.
+    #[default]
+    Released,
+    /// The worker waits for its wave, unless it has been offline for [`OFFLINE_AFTER_MS`].
+    WhileConnected,
+    /// The worker waits for its wave.
+    Always,
+}
+
+/// A recurring maintenance window.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Window {
+    /// A cron expression for the times at which the window opens.
+    pub cron: String,
+    /// How long the window stays open.
+    pub length_ms: u64,
+    /// An IANA time zone name, or [`LOCAL_TIME_ZONE`].
+    pub time_zone: String,
+}
+
+/// The test that a new specification must pass on its worker: to become ready in time, and to stay ready for
+/// [`MIN_READY_TIME_MS`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trial {
+    /// How long the new process may take to become ready, including the flow's readiness delay and start timeout.
+    pub deadline_ms: u64,
+}
+
+/// What a task actually runs, and how far its latest deployment has progressed.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct DeploymentStatus {
+    /// The app version of the active specification, or of the process that it is replacing.
+    pub version: u32,
+    /// The app version of the last good specification, if it differs from `version`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_good_version: Option<u32>,
+    /// The revision for which the task was last started anew. The status's restart count and exit code begin there.
+    pub started_revision: u64,
+    /// The version of each secret that the current process has, or else that the next one gets.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<String, u64>,
+    /// Set while the current process has older secret values than the deployment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secrets_change: Option<Change>,
+    /// Whether the task has failed for good, or is in a crash loop.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_failing: bool,
+    /// Set while the task does not run the desired specification.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub change: Option<Change>,
+}
+
+/// The progress of a change that has not taken effect.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Change {
+    #[serde(deserialize_with = "Phase::or_preparing")]
+    pub phase: Phase,
+    /// Set in [`Phase::Downloading`] once the download has started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub download: Option<Download>,
+    /// In [`Phase::Staged`] and [`Phase::Due`]: when the window next opens, in Unix milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub opens_ms: Option<u64>,
+    /// The cause of [`Phase::PrepareFailed`] or [`Phase::RolledBack`], or the current step of [`Phase::Preparing`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<StatusMessage>,
+}
+
+/// A step on the way from a deployment to a process that runs it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Phase {
+    /// The archive is not on the worker yet.
+    Downloading,
+    /// The worker is verifying the archive, pulling the image or rendering the templates. It bounds this step itself.
+    #[default]
+    Preparing,
+    /// The specification cannot start on this worker. The worker retries with backoff.
+    PrepareFailed,
+    /// The specification is prepared, and its window is closed.
+    Staged,
+    /// The specification is prepared, and waits only for its rollout wave.
+    Due,
+    /// The specification is prepared, and takes effect when the current run of the job has finished.
+    AfterRun,
+    /// The previous process is stopping.
+    Switching,
+    /// The specification failed its trial, and the task has returned to the last good one.
+    RolledBack,
+}
+
+/// The progress of an archive's download to a worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Download {
+    /// The bytes received so far.
+    pub bytes: u64,
+    /// The archive's size in bytes.
+    pub size: u64,
+    /// The rate since the previous report.
+    pub bytes_per_second: u64,
+}
+
+impl Phase {
+    /// Whether the change has failed on this worker.
+    pub const fn is_failure(self) -> bool {
+        matches!(self, Self::PrepareFailed | Self::RolledBack)
+    }
+
+    /// Deserializes a phase from a later release as `Preparing`, which makes a rollout wait.
+    fn or_preparing<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(deserialize_known_variant(deserializer)?.unwrap_or(Self::Preparing))
+    }
+}
+
+impl From<Phase> for Change {
+    fn from(phase: Phase) -> Self {
+        Self { phase, ..Self::default() }
+    }
+}
+
+impl fmt::Display for Download {
+    /// Formats the progress as `1.5 of 16.0 MiB at 64 KiB/s`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mebibytes = |bytes: u64| bytes as f64 / f64::from(1 << 20);
+        let rate = self.bytes_per_second.div_ceil(1024);
+        write!(f, "{:.1} of {:.1} MiB at {rate} KiB/s", mebibytes(self.bytes), mebibytes(self.size))
+    }
+}
