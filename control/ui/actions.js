@@ -1,7 +1,7 @@
 // Buttons that change the cluster. They appear only if the session's scope allows the action, and need confirmation.
 
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
-import { asApiError, hasScope } from "./api.js";
+import { ApiError, asApiError, hasScope } from "./api.js";
 import { toSentence } from "./format.js";
 import { html } from "./html.js";
 import { refresh, useEvent } from "./live.js";
@@ -9,11 +9,17 @@ import { renderMessage, submitHandler } from "./parts.js";
 
 /** @import { Content } from "./html.js" */
 /**
+ * @typedef {object} Preview What an action would change, according to the server.
+ * @property {Content} content
+ * @property {() => Promise<boolean>} isCurrent Checks that the action would still do what `content` says.
+ */
+/**
  * @typedef {object} Confirmation
  * @property {string} label The text of the action button, and by default of the confirm button.
  * @property {string} [confirm] A different text for the confirm button.
  * @property {string} title
- * @property {Content} children A description of the consequences, and any form fields.
+ * @property {Content} [children] A description of the consequences, and any form fields.
+ * @property {() => Promise<Preview>} [preview] If set, the action cannot be confirmed until its preview is shown.
  * @property {(fields: Record<string, string>) => Promise<string>} run Performs the action, and returns the message to show.
  * @property {boolean} [destructive]
  */
@@ -52,14 +58,32 @@ export function ConfirmationHost() {
     <div class="toast" role="status">${result && renderMessage(result)}</div>`;
 }
 
+/**
+ * Loads an action's preview when its dialog opens, and again on `reload`.
+ * @param {Confirmation["preview"]} load
+ */
+function usePreview(load) {
+  const [state, setState] = useState(/** @type {{preview?: Preview, failure?: string}} */ ({}));
+  const reload = async () => {
+    if (load) setState(await load().then((preview) => ({ preview }), (caught) => ({ failure: asApiError(caught).message })));
+  };
+  useLayoutEffect(() => void reload(), []);
+  return { ...state, isMissing: Boolean(load && !state.preview), reload };
+}
+
 /** @param {{confirmation: Confirmation, onResult: (text: string) => void, onClose: () => void}} props */
 function Dialog({ confirmation, onResult, onClose }) {
   const dialog = useRef(/** @type {HTMLDialogElement | null} */ (null));
   const [{ busy, error }, setProgress] = useState({ busy: false, error: "" });
+  const { preview, failure, isMissing, reload } = usePreview(confirmation.preview);
   useLayoutEffect(() => dialog.current?.showModal(), []);
   const handleSubmit = submitHandler(async (fields) => {
     setProgress({ busy: true, error: "" });
     try {
+      if (preview && !(await preview.isCurrent())) {
+        await reload();
+        throw new ApiError("something has changed since this dialog opened. Check the new plan above", 409, "not_done");
+      }
       onResult(await confirmation.run(fields));
       dialog.current?.close();
     } catch (caught) {
@@ -81,11 +105,14 @@ function Dialog({ confirmation, onResult, onClose }) {
     <dialog ref=${dialog} aria-labelledby="dialog-title" onClose=${handleClose}>
       <form onSubmit=${handleSubmit}>
         <h2 id="dialog-title">${confirmation.title}</h2>
+        ${isMissing && !failure && html`<p class="muted loading">Checking what would change…</p>`}
+        ${failure && html`<p class="error" role="alert">${renderMessage(toSentence(failure))}</p>`}
+        ${preview?.content}
         ${confirmation.children}
         ${error && html`<p class="error" role="alert">${renderMessage(error)}</p>`}
         <div class="tools">
           <button type="button" autofocus=${confirmation.destructive} disabled=${busy} onClick=${() => dialog.current?.close()}>Cancel</button>
-          <button class=${confirmation.destructive ? "destructive" : "primary"} disabled=${busy}>${confirmation.confirm ?? confirmation.label}</button>
+          <button class=${confirmation.destructive ? "destructive" : "primary"} disabled=${busy || isMissing}>${confirmation.confirm ?? confirmation.label}</button>
         </div>
       </form>
     </dialog>`;

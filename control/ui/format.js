@@ -9,6 +9,18 @@ export const formatNumber = (value) => value.toLocaleString("en");
  */
 export const formatCount = (value, noun) => `${formatNumber(value)} ${noun}${value === 1 ? "" : "s"}`;
 
+const MAX_LISTED_NAMES = 20;
+
+/**
+ * Lists the first names, and counts the rest.
+ * @param {string[]} names
+ * @param {number} count The total, if `names` is already truncated.
+ */
+export function formatNames(names, count = names.length) {
+  const listed = names.slice(0, MAX_LISTED_NAMES);
+  return listed.join(", ") + (count > listed.length ? ` and ${formatNumber(count - listed.length)} more` : "");
+}
+
 /** @param {string} name An identifier from the API, such as `not_connected`. */
 export const humanize = (name) => name.replaceAll("_", " ");
 
@@ -35,6 +47,12 @@ export function formatDuration(ms) {
   if (seconds < 60) return `${seconds} s`;
   if (seconds < 3600) return `${Math.floor(seconds / 60)} min`;
   return seconds < 48 * 3600 ? `${Math.floor(seconds / 3600)} h` : `${Math.floor(seconds / 86400)} d`;
+}
+
+/** @param {number} ms A configured duration, which is shown without rounding, such as `90 min`. */
+export function formatExactDuration(ms) {
+  if (ms % 3600000 === 0) return `${ms / 3600000} h`;
+  return ms % 60000 === 0 ? `${ms / 60000} min` : `${ms / 1000} s`;
 }
 
 /** @param {number | string} time */

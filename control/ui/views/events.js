@@ -27,7 +27,7 @@ const useEvents = (query) => useLive(async () => {
 const eventText = ({ kind, text }) => (kind.startsWith("exec") && text.split("`").length > 3 ? text : renderMessage(text));
 
 /** @param {Event} event */
-const eventTone = ({ kind, failed }) => (failed || ["node.lost", "rollout.failed", "audit.dropped", "gap"].includes(kind) ? "bad" : "idle");
+const eventTone = ({ kind, failed }) => (failed || ["node.lost", "rollout.failed", "rollout.task_failed", "audit.dropped", "gap"].includes(kind) ? "bad" : "idle");
 
 /** @param {import("../app.js").ViewProps} props */
 export function Events({ query: { where, kind = "", after } }) {

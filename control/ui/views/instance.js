@@ -1,17 +1,19 @@
 // The view of one instance: its rollout, tasks and logs.
 
 import { Action } from "../actions.js";
-import { ApiError, get, isSiteLimited, write } from "../api.js";
-import { formatCount, formatNumber, formatSize, humanize, toSentence } from "../format.js";
+import { get, isSiteLimited } from "../api.js";
+import { formatCount, formatExactDuration, formatNumber, humanize, toSentence } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
 import { Heading, Panel, definitionList, detail, relativeTime, renderLive, renderMessage, table } from "../parts.js";
 import { link, withQuery } from "../route.js";
 import { SelectorBox } from "../selector.js";
 import { Bar, Legend, State, total } from "../states.js";
+import { RollBack, Upgrade, getInstance, postToInstance } from "./plans.js";
+import { FailedChanges, MissingProtections, OutdatedSecrets, RolloutProgress, currentRollouts } from "./rollout.js";
 import { TasksAndLogs } from "./tasks.js";
 
-/** @import { AppDetails, Instance, Rollout, Summary } from "api" */
+/** @import { AppDetails, Instance, RolloutOptions, Summary, Window } from "api" */
 /** @import { Counts } from "../states.js" */
 
 /** Shorter than the default, because a rollout's waves can be brief. */
@@ -23,11 +25,10 @@ const POLL_INTERVAL_MS = 1000;
  * @returns {Promise<{instance: Instance, versions: Summary}>}
  */
 async function loadInstance(name, where) {
-  const [[instance], versions] = await Promise.all([
-    get("instances", { instance: name, brief: true }),
+  const [instance, versions] = await Promise.all([
+    getInstance(name),
     get("summary/tasks", { instance: name, where, by: "version", states: true }),
   ]);
-  if (!instance) throw new ApiError(`there is no instance '${name}'`, 404);
   return { instance, versions };
 }
 
@@ -47,10 +48,12 @@ export function InstanceView({ name, query }) {
       ${instance.pending > 0 && html`<p class="banner warn">${formatCount(instance.pending, "task")} without a worker: ${renderMessage(instance.reason ?? "")}</p>`}
       <div class="columns">
         <div>
-          ${instance.upgrade && instance.wanted !== "stopped" && html`<${RolloutProgress} rollout=${instance.upgrade} />`}
-          <${TasksAndLogs} instance=${name} query=${query} />
+          ${currentRollouts(instance).map((rollout) => html`<${RolloutProgress} name=${name} rollout=${rollout} />`)}
+          ${instance.wanted !== "stopped" && html`<${FailedChanges} instance=${instance} /><${OutdatedSecrets} secrets=${instance.outdated_secrets} />`}
+          <${TasksAndLogs} instance=${name} query=${query} defaultTask=${failedTask(instance)} />
         </div>
         <div>
+          ${instance.unprotected && html`<${MissingProtections} workers=${instance.unprotected} />`}
           <${Panel} title="Versions" id="versions">${versionTable(instance, versions, app.data)}<//>
           ${(instance.specifications?.length ?? 0) > 1 && html`<${Panel} title="Specifications" id="specifications">${specificationTable(instance)}<//>`}
           <${Panel} title="Details">${details(instance)}<//>
@@ -58,21 +61,8 @@ export function InstanceView({ name, query }) {
       </div>`)}`;
 }
 
-/** @param {{rollout: Rollout}} props */
-function RolloutProgress({ rollout: { to, state, wave, tasks, ready, away, failures, reason, waits, specification, undoes } }) {
-  const remaining = Math.max(0, tasks - ready - away - failures);
-  const parts = [specification && `specification ${specification}`, state !== "complete" && `wave ${wave}`, failures && `${formatNumber(failures)} failed`, away && `${formatNumber(away)} on offline workers`];
-  return html`
-    <${Panel} title="Rollout of version ${to}" id="rollout"
-      tools=${html`<${State} state=${state} tone=${state === "running" ? "busy" : undefined} />`}>
-      <div class="total">
-        <p class="figure"><strong>${formatNumber(ready)}</strong> of ${[`${formatNumber(tasks)} ready`, ...parts].filter(Boolean).join(" · ")}</p>
-        <${Bar} counts=${{ ready, stopped: remaining, unknown: away, failed: failures }} />
-        ${undoes && html`<p>This undoes the failed rollout of version ${undoes.to}. ${undoes.reason && renderMessage(toSentence(undoes.reason))}</p>`}
-        ${[reason, waits].map((text) => text && html`<p>${renderMessage(toSentence(text))}</p>`)}
-      </div>
-    <//>`;
-}
+/** @param {Instance} instance */
+const failedTask = (instance) => currentRollouts(instance).find((rollout) => rollout.state === "failed" || rollout.undoes)?.failed_task;
 
 /**
  * Lists the versions that tasks run, and the newest deployed versions.
@@ -108,6 +98,19 @@ const specificationTable = ({ specifications = [], specification: current }) =>
     ["Runs on", (spec) => html`${spec.on} ${spec.where && html`<code>${spec.where}</code>`}${argumentChips(spec.args)}`],
   ]);
 
+/** @param {RolloutOptions} options */
+const describeOptions = ({ batch, canary, max_failures: maxFailures, deadline_ms: deadline, auto_rollback: autoRollback }) => [
+  batch && `${batch} per wave`,
+  canary && `canary ${canary}`,
+  maxFailures && `tolerates ${formatCount(maxFailures, "failure")}`,
+  deadline && `deadline ${formatExactDuration(deadline)}`,
+  autoRollback && "automatic rollback",
+].filter(Boolean).join(" · ");
+
+/** @param {Window} window */
+const describeWindow = ({ cron, length_ms: length, time_zone: zone }) =>
+  html`<code>${cron}</code> for ${formatExactDuration(length)} (${zone === "local" ? "each worker's time zone" : (zone ?? "UTC")})`;
+
 /** @param {Instance} instance */
 const details = (instance) => definitionList([
   ["Flow", `${instance.app}/${instance.flow}`],
@@ -115,6 +118,8 @@ const details = (instance) => definitionList([
   ["Where", instance.where && html`<a href=${link("nodes", "", { where: instance.where })}><code>${instance.where}</code></a>`],
   ["Runtime", instance.runtime],
   ["When lost", instance.when_lost],
+  ["Rollouts", instance.rollout_options && describeOptions(instance.rollout_options)],
+  ["Window", instance.window && describeWindow(instance.window)],
   ["Data", instance.data],
   ["Started", relativeTime(instance.started)],
   ["Arguments", argumentChips(instance.args)],
@@ -123,30 +128,12 @@ const details = (instance) => definitionList([
 ]);
 
 /** @param {{instance: Instance, app?: AppDetails}} props */
-function Actions({ instance: { instance: name, version, previous_version: previous, previous_specification: previousSpec, upgrade, wanted }, app }) {
-  /** @type {(verb: string, body?: object) => Promise<Instance & {data_warning?: string}>} */
-  const post = (verb, body = {}) => write("POST", `instances/${encodeURIComponent(name)}/${verb}`, body);
-  /** @type {(verb: string, body?: object) => Promise<string>} */
-  const startRollout = async (verb, body) => {
-    const result = await post(verb, body);
-    return `Started the ${verb} of ${name} to version ${result.upgrade?.to ?? result.version}.`;
-  };
-  const isUnfinished = upgrade && upgrade.state !== "complete";
-  const newerVersions = (app?.versions ?? []).filter((entry) => entry.version > version).sort((a, b) => b.version - a.version);
+function Actions({ instance, app }) {
+  const { instance: name, wanted } = instance;
+  const post = (/** @type {string} */ verb) => postToInstance(name, verb);
   return html`
-    ${newerVersions.length > 0 && html`
-      <${Action} label="Upgrade" title="Upgrade ${name}?"
-        run=${(/** @type {Record<string, string>} */ { to, batch }) => startRollout("upgrade", { to: Number(to), batch: batch || undefined })}>
-        <p>Tasks restart in waves. The rollout stops at the first failure.</p>
-        <label>Version <select name="to">
-          ${newerVersions.map((entry) => html`<option value=${entry.version}>${entry.version} (${entry.warning ? humanize(entry.warning) : formatSize(entry.size)})</option>`)}
-        </select></label>
-        <label>Tasks per wave <input name="batch" placeholder="10%" /></label>
-      <//>`}
-    ${(isUnfinished || previous || previousSpec) && html`
-      <${Action} label="Roll back" destructive title="Roll back ${name}?" run=${() => startRollout("rollback")}>
-        <p>Tasks return to what they ran before the ${isUnfinished ? "unfinished" : "last"} rollout${!isUnfinished && previous && ` (version ${previous})`}, in waves.</p>
-      <//>`}
+    <${Upgrade} instance=${instance} app=${app} />
+    ${instance.rollback && html`<${RollBack} name=${name} />`}
     ${wanted === "paused" ? html`
       <${Action} label="Resume" title="Resume ${name}?" run=${() => post("resume").then(() => `Resuming ${name}.`)}><p>All its tasks continue.</p><//>`
     : html`

@@ -8,6 +8,7 @@ import { Heading, PAGE_SIZE, Pager, Panel, detail, relativeTime, renderLive, tab
 import { link } from "../route.js";
 import { SelectorBox } from "../selector.js";
 import { Bar, Legend, State, total } from "../states.js";
+import { currentRollouts } from "./rollout.js";
 
 /** @import { Instance, Summary } from "api" */
 
@@ -25,10 +26,15 @@ export function Instances({ query: { where, after } }) {
 }
 
 /** @param {Instance} instance */
-function version({ version, upgrade, wanted }) {
-  if (!upgrade || upgrade.state === "complete" || wanted === "stopped") return version;
-  const text = upgrade.state === "failed" ? "failed" : `${formatNumber(upgrade.ready)} of ${formatNumber(upgrade.tasks)}`;
-  return html`<${State} tone=${upgrade.state === "failed" ? "bad" : "busy"}>${upgrade.to === version ? `${version}, update` : `to ${upgrade.to}`}<//>${detail(text)}`;
+function version(instance) {
+  const rollout = currentRollouts(instance).find(({ state }) => state !== "complete");
+  if (!rollout) return instance.version;
+  const target = rollout.kind === "secrets" ? `${instance.version}, secrets` : rollout.to === instance.version ? `${rollout.to}, update` : `to ${rollout.to}`;
+  const [tone, text] = rollout.state === "failed" ? ["bad", "failed"]
+    : rollout.state === "held" ? ["warn", "held"]
+    : rollout.waiting_for_window ? ["idle", "waiting for window"]
+    : ["busy", `${formatNumber(rollout.ready)} of ${formatNumber(rollout.tasks)}`];
+  return html`<${State} tone=${tone}>${target}<//>${detail(text)}`;
 }
 
 /**
@@ -39,10 +45,11 @@ function version({ version, upgrade, wanted }) {
 export function instanceTable(instances, tasks, { where, brief }) {
   const states = new Map(Object.entries(tasks.states ?? {}));
   const empty = html`Nothing is running. Deploy an app, then: <code>longshore flow start APP</code>`;
-  const counts = (/** @type {Instance} */ { instance, wanted, pending }) => {
+  const counts = (/** @type {Instance} */ { instance, wanted, pending, failed_changes: failed }) => {
     const taskCounts = states.get(instance) ?? {};
     return html`
       ${total(taskCounts) ? html`<${Bar} counts=${taskCounts} /><${Legend} counts=${taskCounts} />` : html`<span class="muted">${wanted === "stopped" ? "stopped" : "none"}</span>`}
+      ${failed && wanted !== "stopped" && html`<div><${State} tone="bad">change failed on ${formatCount(failed.count, "task")}<//></div>`}
       ${pending > 0 && html`<div><${State} tone="warn">${formatCount(pending, "task")} without a worker<//></div>`}`;
   };
   return table(instances, { key: (row) => row.instance, empty }, [

@@ -69,7 +69,7 @@ export function Overview({ query: { where, by }, contact }) {
       <div>
         <${Panel} title="Instances" tools=${html`<a href=${link("instances", "", { where })}>All instances</a>`}>
           ${renderLive(fleet, ({ instances, tasks }) => {
-            const problems = (/** @type {Instance} */ item) => problemCount(tasks.states?.[item.instance] ?? {}) + item.pending;
+            const problems = (/** @type {Instance} */ item) => problemCount(tasks.states?.[item.instance] ?? {}) + item.pending + (item.failed_changes?.count ?? 0);
             const listed = instances.items.filter((item) => item.wanted !== "stopped").sort((a, b) => problems(b) - problems(a));
             return instanceTable(listed.slice(0, MAX_LISTED_INSTANCES), tasks, { where, brief: true });
           })}

@@ -7,8 +7,9 @@ import { link } from "../route.js";
 import { allOf } from "../selector.js";
 import { State, toneOf } from "../states.js";
 import { memberState } from "./control.js";
+import { currentRollouts, describeFailedChange, describeOutdatedSecret, rolloutSubject, withdrawalAdvice } from "./rollout.js";
 
-/** @import { ClusterStatus } from "api" */
+/** @import { ClusterStatus, Instance } from "api" */
 /** @import { Fleet } from "./overview.js" */
 /** @typedef {{tone: import("../states.js").Tone, text: string, href: string, reason?: string | null}} Problem */
 
@@ -59,26 +60,56 @@ function* workerProblems({ workers, offline, admissions }, where) {
 }
 
 /**
+ * Yields the rollouts that need a decision, and the tasks that a change has not reached.
+ * @param {Instance} instance
+ * @returns {Generator<Problem>}
+ */
+function* changeProblems(instance) {
+  const { instance: name, failed_changes: failed, outdated_secrets: outdatedSecrets = [] } = instance;
+  const rollouts = currentRollouts(instance);
+  for (const rollout of rollouts) {
+    const { state, reason, undoes } = rollout;
+    const href = link("instances", name, { task: rollout.failed_task });
+    const subject = `${name}: the rollout of ${rolloutSubject(rollout)}`;
+    if (state === "failed") yield { tone: "bad", text: `${subject} failed`, href, reason };
+    if (state === "held") yield { tone: "warn", text: `${subject} is held until it is promoted`, href };
+    if (undoes) {
+      yield { tone: "warn", text: `${name}: the rollout of version ${undoes.to} failed; automatic rollback: ${state}`, href, reason: undoes.reason };
+    }
+  }
+  const example = failed?.tasks.at(0);
+  if (failed && example) {
+    const href = link("instances", name, { task: example.task });
+    if (failed.count === 1) yield { tone: "bad", text: `${name}: ${describeFailedChange(example)}`, href, reason: example.reason };
+    else yield { tone: "bad", text: `${name}: the last change failed on ${formatCount(failed.count, "task")}`, href, reason: `On ${example.node}: ${example.reason}` };
+  }
+  for (const outdated of outdatedSecrets) {
+    // Older values are expected while the newest is being rolled out.
+    const isRollingOut = rollouts.some(({ state, secrets }) => state === "running" && secrets?.includes(outdated.secret));
+    if (isRollingOut && !outdated.withdrawn) continue;
+    const href = link("instances", name, { state: "outdated" });
+    yield { tone: "warn", text: `${name}: ${describeOutdatedSecret(outdated)}`, href, reason: withdrawalAdvice(outdated) };
+  }
+}
+
+/**
  * @param {Fleet} fleet
  * @param {string} [where]
  * @returns {Generator<Problem>}
  */
 function* instanceProblems({ instances, tasks, unhealthy, stuck }, where) {
-  for (const { instance, upgrade, pending, reason, wanted } of instances.items) {
+  for (const item of instances.items) {
+    const { instance, pending, reason, wanted } = item;
     if (wanted === "stopped") continue;
-    const href = link("instances", instance);
-    if (upgrade?.state === "failed") {
-      yield { tone: "bad", text: `${instance}: the rollout of version ${upgrade.to} failed`, href, reason: upgrade.reason };
-    }
-    if (upgrade?.undoes) {
-      const { to, reason: cause } = upgrade.undoes;
-      yield { tone: "warn", text: `${instance}: the rollout of version ${to} failed; automatic rollback: ${upgrade.state}`, href, reason: cause };
-    }
-    if (pending) yield { tone: "warn", text: `${instance}: ${formatCount(pending, "task")} without a worker`, href, reason };
+    yield* changeProblems(item);
+    if (pending) yield { tone: "warn", text: `${instance}: ${formatCount(pending, "task")} without a worker`, href: link("instances", instance), reason };
   }
   for (const [instance, tasks] of Object.entries(unhealthy.counts)) {
+    // The server counts a failed change as unhealthy, and those are listed above.
+    const failedChanges = instances.items.find((item) => item.instance === instance)?.failed_changes?.count ?? 0;
+    if (!where && tasks <= failedChanges) continue;
     const href = link("instances", instance, { where, state: "unhealthy" });
-    yield { tone: "bad", text: `${instance}: ${formatCount(tasks, "task")} unhealthy`, href };
+    yield { tone: "bad", text: `${instance}: ${formatCount(tasks, "task")} unhealthy${failedChanges ? " or with a failed change" : ""}`, href };
   }
   for (const [instance, counts] of Object.entries(tasks.states ?? {})) {
     for (const [state, text] of Object.entries(TASK_PROBLEM_LABELS).filter(([state]) => counts[state])) {

@@ -2,21 +2,23 @@
 
 import { useEffect } from "preact/hooks";
 import { Action } from "../actions.js";
-import { getPage, hasScope, write } from "../api.js";
-import { formatDateTime, humanize } from "../format.js";
+import { get, getPage, hasScope, write } from "../api.js";
+import { formatDateTime, formatSize, humanize } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
 import { Heading, PAGE_SIZE, Pager, Panel, Select, detail, relativeTime, renderLive, table } from "../parts.js";
 import { link, setQuery, withQuery } from "../route.js";
 import { SelectorBox } from "../selector.js";
-import { State, isOffline } from "../states.js";
+import { Bar, State, isOffline } from "../states.js";
 import { Logs } from "./logs.js";
 
-/** @import { Task } from "api" */
+/** @import { Task, TaskChange } from "api" */
 /** @import { Route } from "../route.js" */
 /** @typedef {{instance?: string, node?: string, query: Route["query"]}} Scope */
 
-const STATES = ["running", "unhealthy", "scheduled", "pending", "fetching", "starting", "paused", "stopping", "complete", "stopped", "failed", "unknown", "lost"];
+const STATES = ["running", "unhealthy", "outdated", "scheduled", "pending", "fetching", "starting", "paused", "stopping", "complete", "stopped", "failed", "unknown", "lost"];
+/** The entries of `STATES` that are separate filters in the API. */
+const CONDITIONS = ["unhealthy", "outdated"];
 /** Few enough that the logs below the list stay in view. */
 const PAGE_SIZE_WITH_LOGS = 10;
 
@@ -26,12 +28,16 @@ export function Tasks({ query }) {
   return html`<${Heading} title="Tasks"><${SelectorBox} /><//>${tasksPanel(live, { query })}`;
 }
 
-/** @param {Scope} scope */
+/** @param {Scope & {defaultTask?: string | null}} scope Unless the URL names a task, the logs are those of `defaultTask`, or of the first. */
 export function TasksAndLogs(scope) {
   const live = useTasks(scope, PAGE_SIZE_WITH_LOGS);
   const tasks = live.data?.items ?? [];
-  const id = scope.query.task ?? tasks.at(0)?.task;
-  const task = tasks.find((candidate) => candidate.task === id);
+  const id = scope.query.task ?? scope.defaultTask ?? tasks.at(0)?.task;
+  const listed = tasks.find((candidate) => candidate.task === id);
+  const unlistedId = live.data && !listed ? id : undefined;
+  /** @type {import("../live.js").Live<Task | undefined>} */
+  const unlisted = useLive(async () => (unlistedId ? get(`tasks/${encodeURIComponent(unlistedId)}`) : undefined), [unlistedId], 10000);
+  const task = listed ?? unlisted.data;
   useEffect(() => {
     if (scope.query.task) document.getElementById("logs")?.scrollIntoView({ block: "center" });
   }, [scope.query.task]);
@@ -46,12 +52,55 @@ export function TasksAndLogs(scope) {
  * @returns {import("../live.js").Live<import("../api.js").Page<Task>>}
  */
 function useTasks({ instance, node, query: { where, state, after } }, limit) {
-  const query = { instance, node, where, after, limit, ...(state === "unhealthy" ? { unhealthy: true } : { state }) };
+  const query = { instance, node, where, after, limit, ...(state && CONDITIONS.includes(state) ? { [state]: true } : { state }) };
   return useLive(() => getPage("tasks", query), [query]);
 }
 
 /** @param {Task} task */
 const describe = (task) => `${task.instance} on ${task.node_name ?? task.node}`;
+
+/**
+ * @param {TaskChange} change
+ * @param {string} target What the task is changing to, such as `version 2`.
+ */
+function describeChange({ phase, bytes, size, bytes_per_second: rate, opens }, target) {
+  const progress = size ? `: ${formatSize(bytes ?? 0)} of ${formatSize(size)} at ${formatSize(rate ?? 0)}/s` : "";
+  /** @type {Record<string, string>} */
+  const texts = {
+    downloading: `downloading ${target}${progress}`,
+    preparing: `preparing ${target}`,
+    prepare_failed: `cannot prepare ${target}`,
+    staged: `${target} waits for the window${opens ? ` at ${formatDateTime(opens)}` : ""}`,
+    due: `${target} waits for its wave`,
+    after_run: `${target} waits for the current run to finish`,
+    switching: `switching to ${target}`,
+    rolled_back: `went back from ${target}`,
+  };
+  return texts[phase] ?? `${target}: ${humanize(phase)}`;
+}
+
+/**
+ * Describes how a task differs from what it should run.
+ * @param {Task} task
+ */
+function changeStatus({ version, wanted_version: wanted, change, change_failure: failure, outdated_secrets: secrets = [], reason }) {
+  const isOtherVersion = Boolean(wanted) && wanted !== version;
+  const target = isOtherVersion ? `version ${wanted}` : "the change";
+  const text = change ? describeChange(change, target) : failure ? `${target} failed` : isOtherVersion && `should run ${target}`;
+  const cause = change?.reason ?? failure;
+  return html`
+    ${text && html`
+      <div class="change">
+        <${State} tone=${failure ? "bad" : "busy"}>${text}<//>
+        ${cause !== reason && detail(cause)}
+        ${change?.size ? html`<${Bar} counts=${{ fetching: change.bytes ?? 0, stopped: change.size - (change.bytes ?? 0) }} />` : null}
+      </div>`}
+    ${secrets.length > 0 && html`<div class="change"><${State} tone="warn">older value of ${secrets.join(", ")}<//></div>`}`;
+}
+
+/** @param {Task} task */
+const versionCell = ({ version, wanted_version: wanted }) =>
+  (wanted && wanted !== version ? html`${version}${detail(`wants ${wanted}`)}` : version);
 
 /** @param {Task} task */
 function statusCell({ state, health, health_reason: healthReason, reason, message, schedule, data_note: note }) {
@@ -78,9 +127,9 @@ function tasksPanel(live, { instance, node, query }, selectedTask) {
         ${table(items, { key: (task) => task.task, empty }, [
           !instance && ["Instance", (task) => html`<a href=${link("instances", task.instance)}>${task.instance}</a>`],
           !node && ["Worker", (task) => html`<a href=${link("nodes", task.node)}>${task.node_name ?? task.node}</a>`],
-          ["State", statusCell],
+          ["State", (task) => html`${statusCell(task)}${changeStatus(task)}`],
           ["Since", (task) => relativeTime(task.since), "wide"],
-          ["Version", (task) => task.version, "number wide"],
+          ["Version", versionCell, "number wide"],
           ["Restarts", (task) => task.restarts, "number wide"],
           [hasScope("operate") ? "Actions" : "Output", (task) => html`
             <div class="tools">

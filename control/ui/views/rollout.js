@@ -1,0 +1,137 @@
+// The progress of an instance's rollouts, and the tasks that its changes have not reached.
+
+import { isSiteLimited } from "../api.js";
+import { formatCount, formatDateTime, formatNames, formatNumber, humanize, toSentence } from "../format.js";
+import { html } from "../html.js";
+import { Note, Panel, detail, renderMessage } from "../parts.js";
+import { withQuery } from "../route.js";
+import { Bar, State } from "../states.js";
+import { Promote, Retry, SwitchNow } from "./plans.js";
+
+/** @import { FailedChange, Instance, OutdatedSecret, Rollout, UnprotectedWorkers } from "api" */
+
+/** @type {Record<string, string>} What happens on a worker that lacks each protection. */
+const MISSING_PROTECTIONS = {
+  prepare: "A task is stopped before its new version is known to be able to start.",
+  local_rollback: "A task that fails after a missed rollout does not go back to its last good version.",
+  window: "Tasks switch outside the maintenance window.",
+  run_to_completion: "A new secret value interrupts a running job.",
+};
+
+/**
+ * Returns the rollouts worth showing: the latest, and an unfinished rollout of secrets alongside it.
+ * @param {Instance} instance
+ * @returns {Rollout[]}
+ */
+export function currentRollouts({ upgrade, secret_rollout: secrets, wanted }) {
+  if (!upgrade || wanted === "stopped") return [];
+  return secrets && secrets.state !== "complete" && upgrade.kind !== "secrets" ? [upgrade, secrets] : [upgrade];
+}
+
+/** @param {Rollout} rollout Names what is rolled out, such as `version 2` or `secret shop/db`. */
+export function rolloutSubject({ kind, to, secrets = [], secret_operation: operation }) {
+  if (kind !== "secrets") return `version ${to}`;
+  const names = `${secrets.length === 1 ? "secret" : "secrets"} ${secrets.join(", ")}`.trim();
+  if (operation === "rollback") return `an older value of ${names}`;
+  return operation === "remove" ? `the removal of ${names}` : names;
+}
+
+/** @param {FailedChange} failure */
+export const describeFailedChange = ({ node, version, rolled_back: rolledBack }) =>
+  (rolledBack ? `${node} went back to version ${version}` : `the change failed on ${node}, which has version ${version}`);
+
+/** @param {OutdatedSecret} outdated */
+export const describeOutdatedSecret = ({ secret, tasks }) =>
+  `${formatCount(tasks, "task")} ${tasks === 1 ? "has" : "have"} an older value of secret ${secret}`;
+
+/** @param {OutdatedSecret} outdated */
+export const withdrawalAdvice = ({ secret, withdrawn }) =>
+  (withdrawn ? `A rollback withdrew the newest value. To replace the older one: \`longshore secret put ${secret}\`` : null);
+
+/** @param {Rollout} rollout */
+function rolloutState({ state, waiting_for_window: isWaiting }) {
+  if (isWaiting) return html`<${State} tone="idle">waiting for window<//>`;
+  return html`<${State} state=${state} tone=${state === "running" ? "busy" : undefined} />`;
+}
+
+/** @param {Rollout} rollout */
+function rolloutCounts({ kind, state, wave, tasks, ready, away, failures, specification, staged = 0, downloading = 0, excused = 0 }) {
+  /** @type {[number, string][]} */
+  const counts = [[downloading, "downloading"], [staged, "prepared"], [failures, "failed"], [excused, "already failing"], [away, "on offline workers"]];
+  const parts = [
+    `${formatNumber(tasks)} ready`,
+    kind !== "secrets" && specification && `specification ${specification}`,
+    state !== "complete" && wave > 0 && `wave ${wave}`,
+    ...counts.map(([count, text]) => count > 0 && `${formatNumber(count)} ${text}`),
+  ];
+  const remaining = Math.max(0, tasks - ready - away - failures);
+  const inProgress = Math.min(remaining, staged + downloading);
+  return html`
+    <p class="figure"><strong>${formatNumber(ready)}</strong> of ${parts.filter(Boolean).join(" · ")}</p>
+    <${Bar} counts=${{ ready, fetching: inProgress, stopped: remaining - inProgress, unknown: away, failed: failures }} />`;
+}
+
+/** @param {{name: string, rollout: Rollout}} props */
+export function RolloutProgress({ name, rollout }) {
+  const { state, reason, waits, undoes, canary, window_opens: opens, failed_task: failedTask } = rollout;
+  const isHeld = state === "held";
+  const waitsForWindow = !isHeld && state !== "failed" && !canary && Boolean(rollout.waiting_for_window || opens);
+  const tools = html`
+    ${rolloutState(rollout)}
+    ${isHeld && !isSiteLimited() && html`<${Promote} name=${name} />`}
+    ${waitsForWindow && !isSiteLimited() && html`<${SwitchNow} name=${name} rollout=${rollout} />`}`;
+  return html`
+    <${Panel} title="Rollout of ${rolloutSubject(rollout)}" id=${rollout.kind === "secrets" ? "secret-rollout" : "rollout"} tools=${tools}>
+      <div class="total">
+        ${rolloutCounts(rollout)}
+        ${undoes && html`<p>This undoes the failed rollout of version ${undoes.to}. ${undoes.reason && renderMessage(toSentence(undoes.reason))}</p>`}
+        ${canary && html`<p>Canary: <code>${canary}</code>. The other tasks wait until the rollout is promoted.</p>`}
+        ${rollout.secret_operation === "revoke" && html`<p>The earlier values are revoked.</p>`}
+        ${[reason, !isHeld && !waitsForWindow && waits].map((text) => text && html`<p>${renderMessage(toSentence(text))}</p>`)}
+        ${waitsForWindow && html`<p>Prepared tasks switch in the maintenance window${opens && `, which next opens at ${formatDateTime(opens)}`}.</p>`}
+        ${failedTask && html`<p><a href=${withQuery({ task: failedTask })}>Logs of the failed task</a></p>`}
+      </div>
+    <//>`;
+}
+
+/** @param {{instance: Instance}} props */
+export function FailedChanges({ instance }) {
+  if (!instance.failed_changes) return null;
+  const { count, tasks } = instance.failed_changes;
+  // An unfinished rollout has another target than the instance's version, and a retry would replace it.
+  const isSettled = currentRollouts(instance).every(({ kind, state }) => kind === "secrets" || state === "complete");
+  return html`
+    <${Panel} title="The last change failed on ${formatCount(count, "task")}" id="failed-changes"
+      tools=${isSettled && !isSiteLimited() && html`<${Retry} instance=${instance} />`}>
+      <ul class="problems">
+        ${tasks.map((failure) => html`
+          <li key=${failure.task}>
+            <a href=${withQuery({ task: failure.task })}><${State} tone="bad">${describeFailedChange(failure)}<//>${detail(failure.reason)}</a>
+          </li>`)}
+      </ul>
+      ${count > tasks.length && html`<${Note}>And ${formatNumber(count - tasks.length)} more; see <a href=${withQuery({ state: "unhealthy", task: "" })}>all unhealthy tasks</a>.<//>`}
+    <//>`;
+}
+
+/** @param {{secrets?: OutdatedSecret[]}} props */
+export const OutdatedSecrets = ({ secrets = [] }) => secrets.length > 0 && html`
+  <${Panel} title="Older secret values" id="outdated-secrets">
+    <ul class="problems">
+      ${secrets.map((outdated) => html`
+        <li key=${outdated.secret}>
+          <a href=${withQuery({ state: "outdated", task: "" })}>
+            <${State} tone="warn">${describeOutdatedSecret(outdated)}<//>${detail(withdrawalAdvice(outdated))}
+          </a>
+        </li>`)}
+    </ul>
+  <//>`;
+
+/** @param {{workers: UnprotectedWorkers}} props */
+export const MissingProtections = ({ workers: { count, nodes, lacks, cluster_level: isClusterLevel } }) => html`
+  <${Panel} title="Missing protections" id="unprotected">
+    <div class="total">
+      <p>On ${formatCount(count, "worker")}: ${formatNames(nodes, count)}</p>
+      <ul>${lacks.map((protection) => html`<li><${State} tone="warn">${MISSING_PROTECTIONS[protection] ?? humanize(protection)}<//></li>`)}</ul>
+      <p class="muted">${isClusterLevel ? "The cluster's feature level is too low. Upgrade all control nodes, and then the workers." : "Upgrade these workers to protect their tasks."}</p>
+    </div>
+  <//>`;
