@@ -52,6 +52,10 @@ responses! {
         /// The number of items in each state, for each value. Present with `states=true`.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         pub states: BTreeMap<String, BTreeMap<String, u64>>,
+        /// The number of tasks that a change has left behind, for each value that has any: the change failed there, or
+        /// the task keeps an old secret value. Present in a summary of tasks with `states=true`.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        pub problems: BTreeMap<String, u64>,
         /// The number of values omitted because of `limit`.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub omitted: u64,

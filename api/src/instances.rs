@@ -1,7 +1,18 @@
 //! Instances: started flows, and their rollouts.
 
+mod changes;
+mod rollouts;
+
+pub use changes::{
+    FailedChange, FailedChanges, InstancePlan, OutdatedSecret, Protection, RollbackPreview, SecretPlan,
+    UnprotectedWorkers,
+};
+pub use rollouts::{
+    FailedRollout, PromoteRollout, Rollout, RolloutKind, RolloutOptions, RolloutState, SecretOperation, StartRollout,
+    Window,
+};
+
 use crate::apps::{DataPolicy, VersionWarning};
-use crate::requests::Batch;
 use crate::tasks::Task;
 use crate::{Consistency, Empty, ReadQuery, Summary};
 use serde::{Deserialize, Serialize};
@@ -34,8 +45,10 @@ routes! {
     ///
     /// The change applies on top of the target of a running rollout, or else on top of the current specification.
     UPDATE: POST "/v1/instances/{instance}/update", Operate, ((), Json<UpdateInstance>) -> Json<Instance>;
-    /// Rolls back to the specification before the last rollout.
+    /// Reverts the last rollout. The instance's `rollback` field shows what that changes.
     ROLLBACK: POST "/v1/instances/{instance}/rollback", Operate, ((), Json<StartRollout>) -> Json<Instance>;
+    /// Continues a rollout that is held after its canaries.
+    PROMOTE: POST "/v1/instances/{instance}/promote", Operate, ((), Json<PromoteRollout>) -> Json<Instance>;
 }
 
 requests! {
@@ -76,6 +89,12 @@ requests! {
         /// The `name` of the `longshore apply` file that manages the instance.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub owner: Option<String>,
+        /// The rollout options to store with the instance.
+        #[serde(default, deserialize_with = "rollouts::deny_unknown_fields", skip_serializing_if = "Option::is_none")]
+        pub rollout: Option<RolloutOptions>,
+        /// The maintenance window. Not valid for tasks with leases.
+        #[serde(default, deserialize_with = "rollouts::deny_unknown_fields", skip_serializing_if = "Option::is_none")]
+        pub window: Option<Window>,
     }
 
     /// An update of an instance. Unset fields are left unchanged.
@@ -103,24 +122,18 @@ requests! {
         /// The rollout options. `to` must not be set.
         #[serde(default)]
         pub rollout: StartRollout,
+        /// Replaces the rollout options that are stored with the instance. They also apply to this update.
+        #[serde(default, deserialize_with = "rollouts::deny_unknown_fields", skip_serializing_if = "Option::is_none")]
+        pub rollout_options: Option<RolloutOptions>,
+        /// Sets the maintenance window. Not valid for tasks with leases.
+        #[serde(default, deserialize_with = "rollouts::deny_unknown_fields", skip_serializing_if = "Option::is_none")]
+        pub window: Option<Window>,
+        /// Whether to remove the maintenance window.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub no_window: bool,
         /// Whether to only validate the update and show the instance as it would be in the first wave.
         #[serde(default)]
         pub dry_run: bool,
-    }
-
-    /// Options for a rollout. If that rollout is already running, unset options keep their values.
-    pub struct StartRollout {
-        /// The target version; for an upgrade, by default the latest.
-        pub to: Option<u32>,
-        /// The number of tasks per wave; by default 10%.
-        pub batch: Option<Batch>,
-        /// The number of failed tasks to tolerate before the rollout stops; by default 0.
-        pub max_failures: Option<usize>,
-        /// How long a task may take to become ready, in milliseconds; by default 2 minutes.
-        pub deadline_ms: Option<u64>,
-        /// Whether the cluster rolls back automatically after a failure; by default false.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        pub auto_rollback: Option<bool>,
     }
 
     /// Selects the instances to list.
@@ -187,8 +200,26 @@ responses! {
         pub specifications: Vec<Specification>,
         /// The `name` of the `longshore apply` file that manages the instance.
         pub owner: Option<String>,
-        /// The most recent rollout.
+        /// The unfinished rollout of a specification, or else the most recent rollout of any kind.
         pub upgrade: Option<Rollout>,
+        /// The most recent rollout of secrets. It can run alongside a rollout of a specification.
+        pub secret_rollout: Option<Rollout>,
+        /// The stored rollout options, if there are any.
+        pub rollout_options: Option<RolloutOptions>,
+        /// The maintenance window.
+        pub window: Option<Window>,
+        /// What a rollback would change; `null` if there is nothing to roll back. Releases before 0.5 omit this.
+        pub rollback: Option<RollbackPreview>,
+        /// The secrets whose newest value some tasks lack.
+        #[serde(default)]
+        pub outdated_secrets: Vec<OutdatedSecret>,
+        /// The tasks on which the latest change failed, if there are any.
+        pub failed_changes: Option<FailedChanges>,
+        /// The workers whose release lacks a protection that the instance would otherwise have, if there are any.
+        pub unprotected: Option<UnprotectedWorkers>,
+        /// What the request changes. Present in the response to an upgrade, update, rollback or promotion.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub plan: Option<InstancePlan>,
         /// The number of tasks that completed on workers that have since been removed.
         pub completed: usize,
         /// The number of tasks or partitions that have no worker.
@@ -243,51 +274,6 @@ responses! {
         pub secrets: u64,
     }
 
-    /// A failed rollout that is rolled back automatically.
-    pub struct FailedRollout {
-        /// The rollout's id.
-        pub id: u64,
-        /// The target version.
-        pub to: u32,
-        /// The number of the target specification.
-        pub specification: u32,
-        /// The wave in which the rollout stopped.
-        pub wave: u32,
-        /// A description of the last failure.
-        pub reason: Option<String>,
-    }
-
-    /// The progress of an upgrade, update or rollback.
-    pub struct Rollout {
-        /// The rollout's id, which is unique within the instance.
-        pub id: u64,
-        /// The target version.
-        pub to: u32,
-        /// The number of the target specification.
-        pub specification: Option<u32>,
-        /// Whether the rollout is running, failed or complete.
-        pub state: RolloutState,
-        /// The current wave, starting at 1.
-        pub wave: u32,
-        /// The total number of tasks.
-        pub tasks: usize,
-        /// The number of tasks that have the target specification and are ready or complete.
-        pub ready: usize,
-        /// How many of the tasks counted in `ready` are complete.
-        #[serde(default)]
-        pub complete: usize,
-        /// The number of tasks that will be updated when their workers reconnect.
-        pub away: usize,
-        /// The number of failed tasks.
-        pub failures: usize,
-        /// A description of the last failure.
-        pub reason: Option<String>,
-        /// Why the rollout is not making progress.
-        pub waits: Option<String>,
-        /// The rollout being reverted, if this is an automatic rollback.
-        pub undoes: Option<FailedRollout>,
-    }
-
     /// The workers that an instance skips for one reason.
     pub struct SkippedWorkers {
         /// Why the workers cannot take a task.
@@ -329,16 +315,6 @@ enums! {
         Wait,
     }
 
-    /// The state of a rollout.
-    pub enum RolloutState {
-        /// The rollout is in progress.
-        Running,
-        /// The rollout has stopped and needs operator action.
-        Failed,
-        /// The instance has the new specification.
-        Complete,
-    }
-
     /// Why tasks or partitions have no worker.
     pub enum PendingReason {
         /// An eligible worker exists, and the work is about to be assigned.
@@ -374,9 +350,10 @@ impl Instance {
         self.on.starts_with("partitions")
     }
 
-    /// The specification that an update applies to: the target of a running rollout, or else the current one.
+    /// The specification that an update applies to: the target of a running or held rollout, or else the current one.
     pub fn base_specification(&self) -> Option<&Specification> {
-        let running = self.upgrade.as_ref().filter(|rollout| rollout.state == RolloutState::Running);
+        let rollout = self.upgrade.as_ref().filter(|rollout| rollout.kind != Some(RolloutKind::Secrets));
+        let running = rollout.filter(|rollout| rollout.state.is_in_progress());
         let number = running.map_or(self.specification, |rollout| rollout.specification)?;
         self.specifications.iter().find(|spec| spec.number == number)
     }

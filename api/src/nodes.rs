@@ -4,6 +4,7 @@ mod node;
 
 pub use node::{CloneAlarm, MachineSummary, Node, NodeState, OtherRole, Role, Stranded, WantedState};
 
+use crate::instances::InstancePlan;
 use crate::{Consistency, ReadQuery, Summary};
 use serde_json::value::{RawValue, to_raw_value};
 use std::collections::BTreeMap;
@@ -15,6 +16,8 @@ routes! {
     SUMMARY: GET "/v1/summary/nodes", Read, (NodeSummaryQuery, ()) -> Json<Summary>, site();
     /// Sets the desired state or labels of all nodes that match a selector.
     UPDATE_ALL: PATCH "/v1/nodes", Operate, (NodeSelector, Json<NodeUpdate>) -> Json<Vec<Node>>, site();
+    /// Shows what a change of labels would do to tasks, without changing anything.
+    PLAN_LABELS: POST "/v1/plans/labels", Operate, (LabelTarget, Json<NodeUpdate>) -> Json<LabelPlan>;
     /// Connects to a worker that listens for incoming connections.
     CONNECT: POST "/v1/nodes/connect", Admin, ((), Json<Connect>) -> Json<Connected>;
     /// Shows a node by name, id or short id.
@@ -79,6 +82,15 @@ requests! {
         pub selector: String,
     }
 
+    /// Selects the nodes whose labels would change. Set exactly one field.
+    pub struct LabelTarget {
+        /// One node, by name or id.
+        pub node: Option<String>,
+        /// All nodes that match this selector.
+        #[serde(rename = "where")]
+        pub selector: Option<String>,
+    }
+
     /// An update of one or more nodes. Absent fields are left unchanged.
     pub struct NodeUpdate {
         /// The desired state. Applies to workers only.
@@ -124,6 +136,14 @@ responses! {
         pub transport: String,
         /// The Longshore release that the worker runs.
         pub version: String,
+    }
+
+    /// What a change of labels would do.
+    pub struct LabelPlan {
+        /// The names of the selected nodes, sorted.
+        pub nodes: Vec<String>,
+        /// The instances in which a task would restart, end or start.
+        pub plan: Vec<InstancePlan>,
     }
 
     /// The result of removing a node.

@@ -29,9 +29,13 @@ requests! {
         pub selector: Option<String>,
         /// Only tasks in one of these comma-separated states.
         pub state: Option<String>,
-        /// Only tasks whose health check is failing.
+        /// Only tasks that fail their health check, on which the latest change failed, or that keep an old secret value
+        /// although no rollout of secrets is running.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub unhealthy: bool,
+        /// Only tasks that do not run their wanted specification, or lack the newest value of a secret.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub outdated: bool,
         /// The maximum number of items in the response; unlimited by default.
         pub limit: Option<u32>,
         /// The pagination cursor: the `X-Longshore-Next` header of the previous page.
@@ -52,9 +56,13 @@ requests! {
         pub selector: Option<String>,
         /// Only tasks in one of these comma-separated states.
         pub state: Option<String>,
-        /// Only tasks whose health check is failing.
+        /// Only tasks that fail their health check, on which the latest change failed, or that keep an old secret value
+        /// although no rollout of secrets is running.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub unhealthy: bool,
+        /// Only tasks that do not run their wanted specification, or lack the newest value of a secret.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub outdated: bool,
         /// The field to group by: `state` (the default), `instance`, `node` or `version`.
         pub by: Option<String>,
         /// Whether to also count the tasks in each state within each group.
@@ -110,14 +118,39 @@ responses! {
         pub schedule: Option<TaskSchedule>,
         /// The app version that the task runs.
         pub version: u32,
-        /// The number of the instance's specification that the task runs.
+        /// The number of the instance's specification that is assigned to the task.
         pub specification: Option<u32>,
+        /// The app version that the task should run. Releases before 0.5 omit this.
+        pub wanted_version: Option<u32>,
+        /// The progress of a change that has not taken effect on the worker.
+        pub change: Option<TaskChange>,
+        /// Why the latest change failed on this task: it could not be prepared, was rolled back, or does not work.
+        pub change_failure: Option<String>,
+        /// The secrets whose newest value the task lacks, as `APP/NAME`.
+        #[serde(default)]
+        pub outdated_secrets: Vec<String>,
         /// The partitions that the task holds.
         pub partitions: Vec<u32>,
         /// The fencing number of an exclusive task.
         pub lease: Option<u64>,
         /// False while the task is being removed.
         pub assigned: bool,
+    }
+
+    /// The progress of a change on a worker. The task's state describes the process from before the change.
+    pub struct TaskChange {
+        /// The step that the change has reached.
+        pub phase: ChangePhase,
+        /// The cause of a failure, or the current step of the preparation.
+        pub reason: Option<String>,
+        /// The bytes of the archive that the worker has downloaded.
+        pub bytes: Option<u64>,
+        /// The size of the archive in bytes.
+        pub size: Option<u64>,
+        /// The recent download rate.
+        pub bytes_per_second: Option<u64>,
+        /// When the maintenance window next opens, in Unix milliseconds.
+        pub opens: Option<u64>,
     }
 
     /// The schedule of a task and the history of its runs on its worker.
@@ -197,6 +230,26 @@ enums! {
         Lost,
         /// The task is waiting for its next scheduled run.
         Scheduled,
+    }
+
+    /// A step between the request for a change and a process that runs it.
+    pub enum ChangePhase {
+        /// The worker is downloading the app's archive.
+        Downloading,
+        /// The worker is verifying the archive, pulling the image or rendering the templates.
+        Preparing,
+        /// The change cannot start on this worker, which keeps the old version and retries.
+        PrepareFailed,
+        /// The change is prepared, and the maintenance window is closed.
+        Staged,
+        /// The change is prepared, and waits for its rollout wave.
+        Due,
+        /// The change takes effect when the job's current run has finished.
+        AfterRun,
+        /// The previous process is stopping.
+        Switching,
+        /// The new version failed, and the worker returned to the last one that worked.
+        RolledBack,
     }
 
     /// The result of a task's health check.

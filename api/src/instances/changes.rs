@@ -1,0 +1,103 @@
+//! What a change will do to an instance, and which tasks it has not reached.
+
+use super::Specification;
+
+responses! {
+    /// What a change does to the tasks of one instance, once its rollout has finished.
+    pub struct InstancePlan {
+        /// The instance's name.
+        pub instance: String,
+        /// The app version before the change.
+        pub from_version: u32,
+        /// The app version after the change.
+        pub to_version: u32,
+        /// The names of the workers whose task restarts, sorted.
+        pub restart: Vec<String>,
+        /// The names of the workers whose task ends, sorted.
+        pub end: Vec<String>,
+        /// The names of the workers that get a new task, sorted.
+        pub start: Vec<String>,
+        /// The number of tasks that keep running without a restart.
+        pub unchanged: usize,
+        /// The secrets whose value changes for some tasks.
+        pub secrets: Vec<SecretPlan>,
+    }
+
+    /// A secret whose value a change replaces.
+    pub struct SecretPlan {
+        /// The secret, as `APP/NAME`.
+        pub secret: String,
+        /// The number of tasks that get another value.
+        pub tasks: usize,
+        /// Whether the tasks return to an older value.
+        pub older: bool,
+    }
+
+    /// What a rollback would change: either the specification, or the values of secrets.
+    pub struct RollbackPreview {
+        /// The specification that the rollback leaves.
+        pub from: Specification,
+        /// The specification that the rollback returns to. It equals `from` if only secrets change.
+        pub to: Specification,
+        /// The secrets that return to an older value, as `APP/NAME`. All other secrets keep their newest value.
+        pub secrets: Vec<String>,
+    }
+
+    /// A secret whose newest value some tasks of an instance lack.
+    pub struct OutdatedSecret {
+        /// The secret, as `APP/NAME`.
+        pub secret: String,
+        /// The number of tasks that have an older value.
+        pub tasks: usize,
+        /// Whether a rollback withdrew the newest value from the instance. Store a value again to end that.
+        pub withdrawn: bool,
+    }
+
+    /// The tasks that could not prepare the latest change, were rolled back by their worker, or failed after it.
+    pub struct FailedChanges {
+        /// The number of tasks.
+        pub count: usize,
+        /// The first ten tasks, sorted by worker.
+        pub tasks: Vec<FailedChange>,
+    }
+
+    /// A task on which a change failed.
+    pub struct FailedChange {
+        /// The task's id.
+        pub task: String,
+        /// The worker's name.
+        pub node: String,
+        /// The app version that the task runs.
+        pub version: u32,
+        /// A description of the failure.
+        pub reason: String,
+        /// Whether the worker returned to the last version that worked.
+        pub rolled_back: bool,
+    }
+
+    /// Workers that lack protections because of their release or the cluster's feature level.
+    pub struct UnprotectedWorkers {
+        /// The number of workers.
+        pub count: usize,
+        /// The names of the first ten workers.
+        pub nodes: Vec<String>,
+        /// The protections that the workers lack.
+        pub lacks: Vec<Protection>,
+        /// Whether the cause is the cluster's feature level, so that upgrading the workers is not enough.
+        pub cluster_level: bool,
+    }
+}
+
+enums! {
+    /// A way in which a worker keeps a change from interrupting a task.
+    pub enum Protection {
+        /// The old process runs until the new specification is prepared.
+        Prepare,
+        /// The worker returns to the last good version by itself.
+        LocalRollback,
+        /// The worker switches only in the maintenance window.
+        Window,
+        /// A job's run finishes before a new secret value takes effect.
+        RunToCompletion,
+    }
+}

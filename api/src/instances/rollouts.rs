@@ -1,0 +1,202 @@
+//! The options and the progress of rollouts.
+
+use crate::requests::Batch;
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
+
+requests! {
+    /// Options for a rollout. An unset option has the value from that rollout if it is already running, or else from
+    /// the instance's `rollout_options`, or else its default.
+    pub struct StartRollout {
+        /// The target version; for an upgrade, by default the latest.
+        pub to: Option<u32>,
+        /// The number of tasks per wave; by default 10%.
+        pub batch: Option<Batch>,
+        /// The number of failed tasks to tolerate before the rollout stops; by default 0.
+        pub max_failures: Option<usize>,
+        /// How long a task may take to become ready, in milliseconds; by default 2 minutes.
+        pub deadline_ms: Option<u64>,
+        /// Whether the cluster rolls back automatically after a failure; by default false.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub auto_rollback: Option<bool>,
+        /// The first wave, after which the rollout is held until it is promoted: a number of tasks, or a selector. An
+        /// empty string means no canary.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub canary: Option<String>,
+        /// Whether to ignore the instance's maintenance window.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub now: bool,
+        /// Whether to only return the `plan`, without changing anything.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub dry_run: bool,
+    }
+
+    /// Options for continuing a held rollout.
+    pub struct PromoteRollout {
+        /// Whether to continue even if a canary is failing.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub force: bool,
+        /// Whether to only return the `plan`, without changing anything.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub dry_run: bool,
+    }
+}
+
+responses! {
+    /// The rollout options that are stored with an instance. They apply wherever a request leaves an option unset.
+    #[derive(PartialEq)]
+    pub struct RolloutOptions {
+        /// The number of tasks per wave.
+        pub batch: Option<Batch>,
+        /// The number of failed tasks to tolerate before a rollout stops.
+        pub max_failures: Option<usize>,
+        /// How long a task may take to become ready, in milliseconds.
+        pub deadline_ms: Option<u64>,
+        /// Whether a failed rollout is rolled back automatically.
+        pub auto_rollback: Option<bool>,
+        /// The first wave, after which a rollout is held: a number of tasks, or a selector.
+        pub canary: Option<String>,
+    }
+
+    /// A recurring maintenance window. Tasks switch to a new specification only while it is open.
+    #[derive(PartialEq, Eq)]
+    pub struct Window {
+        /// A cron expression for the times at which the window opens.
+        pub cron: String,
+        /// How long the window stays open, in milliseconds.
+        pub length_ms: u64,
+        /// An IANA time zone name, or `local` for each worker's own zone; by default `UTC`.
+        pub time_zone: Option<String>,
+    }
+
+    /// A failed rollout that is rolled back automatically.
+    pub struct FailedRollout {
+        /// The rollout's id.
+        pub id: u64,
+        /// The target version.
+        pub to: u32,
+        /// The number of the target specification.
+        pub specification: u32,
+        /// The wave in which the rollout stopped.
+        pub wave: u32,
+        /// A description of the last failure.
+        pub reason: Option<String>,
+    }
+
+    /// The progress of an upgrade, update or rollback, or of a change of secrets.
+    pub struct Rollout {
+        /// The rollout's id, which is unique within the instance.
+        pub id: u64,
+        /// The target version.
+        pub to: u32,
+        /// The number of the target specification.
+        pub specification: Option<u32>,
+        /// Whether the rollout is running, held, failed or complete.
+        pub state: RolloutState,
+        /// The current wave, starting at 1.
+        pub wave: u32,
+        /// The total number of tasks.
+        pub tasks: usize,
+        /// The number of tasks that run the target specification and are ready or complete.
+        pub ready: usize,
+        /// How many of the tasks counted in `ready` are complete.
+        #[serde(default)]
+        pub complete: usize,
+        /// The number of tasks that will be updated when their workers reconnect.
+        pub away: usize,
+        /// The number of failed tasks.
+        pub failures: usize,
+        /// A description of the last failure.
+        pub reason: Option<String>,
+        /// Why the rollout is not making progress.
+        pub waits: Option<String>,
+        /// The rollout being reverted, if this is an automatic rollback.
+        pub undoes: Option<FailedRollout>,
+        /// What the rollout changes. Releases before 0.5 omit this.
+        pub kind: Option<RolloutKind>,
+        /// The secrets that the rollout changes, as `APP/NAME`.
+        #[serde(default)]
+        pub secrets: Vec<String>,
+        /// The operation that changed the secrets.
+        pub secret_operation: Option<SecretOperation>,
+        /// The canary, until the rollout is promoted: a number of tasks, or a selector.
+        pub canary: Option<String>,
+        /// The number of tasks that have prepared the target and wait for their wave or window.
+        #[serde(default)]
+        pub staged: usize,
+        /// The number of tasks whose workers are downloading the target's archive.
+        #[serde(default)]
+        pub downloading: usize,
+        /// Whether every connected worker has staged the target, and only the maintenance window is awaited.
+        #[serde(default)]
+        pub waiting_for_window: bool,
+        /// When the window next opens for a staged task, in Unix milliseconds.
+        pub window_opens: Option<u64>,
+        /// The number of tasks that were failing before the rollout and still are. They do not count as failures.
+        #[serde(default)]
+        pub excused: usize,
+        /// The id of a task that failed in this rollout, whose log may show why.
+        pub failed_task: Option<String>,
+    }
+}
+
+enums! {
+    /// The state of a rollout.
+    pub enum RolloutState {
+        /// The rollout is in progress.
+        Running,
+        /// The rollout has stopped and needs operator action.
+        Failed,
+        /// The instance has the new specification.
+        Complete,
+        /// The canaries are ready, and the rollout waits to be promoted.
+        Held,
+    }
+
+    /// What a rollout changes.
+    pub enum RolloutKind {
+        /// The app version, and possibly other settings.
+        Upgrade,
+        /// Arguments or placement, at the same app version.
+        Update,
+        /// The instance returns to its previous specification.
+        Rollback,
+        /// The values of secrets. Every task keeps its specification.
+        Secrets,
+    }
+
+    /// The operation that started a rollout of secrets.
+    pub enum SecretOperation {
+        /// A new value was stored.
+        Put,
+        /// A new value was stored, and the earlier ones were erased.
+        Revoke,
+        /// A value was removed.
+        Remove,
+        /// The newest value was withdrawn, and tasks return to an older one.
+        Rollback,
+    }
+}
+
+impl RolloutState {
+    /// Whether the rollout is running or held.
+    pub const fn is_in_progress(self) -> bool {
+        matches!(self, Self::Running | Self::Held)
+    }
+}
+
+/// Deserializes a response type as part of a request, where a misspelled field must be an error.
+pub(super) fn deny_unknown_fields<'de, T, D>(deserializer: D) -> Result<Option<T>, D::Error>
+where
+    T: Serialize + DeserializeOwned,
+    D: Deserializer<'de>,
+{
+    let Some(fields) = Option::<serde_json::Map<String, Value>>::deserialize(deserializer)? else { return Ok(None) };
+    let parsed = T::deserialize(&fields).map_err(D::Error::custom)?;
+    let known = serde_json::to_value(&parsed).map_err(D::Error::custom)?;
+    match fields.keys().find(|name| known.get(name).is_none()) {
+        Some(name) => Err(D::Error::custom(format!("unknown field `{name}`"))),
+        None => Ok(Some(parsed)),
+    }
+}
