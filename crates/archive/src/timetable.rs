@@ -9,8 +9,8 @@ use longshore_wire::schedule::Schedule;
 /// A parsed schedule. Times are Unix milliseconds.
 #[derive(Debug, Clone)]
 pub struct CronSchedule {
-    cron: Cron,
-    zone: TimeZone,
+    pub(crate) cron: Cron,
+    pub(crate) zone: TimeZone,
 }
 
 impl CronSchedule {
