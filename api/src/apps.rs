@@ -102,7 +102,7 @@ responses! {
         /// The topics that the tasks may use.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub topics: Vec<String>,
-        /// The names of the secrets that the tasks receive.
+        /// The secrets that the tasks receive: `NAME` for the app's own, or `APP/NAME`.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub secrets: Vec<String>,
         /// The name of the secret that holds the login for the image's registry.
@@ -120,6 +120,10 @@ responses! {
         /// The files to render, each mapped to the path of its template.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         pub files: BTreeMap<String, String>,
+        /// The SHA-256 of the files that the flow depends on. Absent unless it declares `watch`. A new version of the app
+        /// restarts no task of a flow whose definition, including this digest, is unchanged.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub watch_digest: Option<String>,
     }
 
     /// A health check. Exactly one of `http`, `tcp` and `command` is set.
@@ -200,6 +204,10 @@ responses! {
         /// The default arguments of each flow. Release 0.1.0 omits them.
         #[serde(default)]
         pub args: BTreeMap<String, BTreeMap<String, Value>>,
+        /// For each flow that declares `watch`, a digest of its watched files and settings. Changing between two versions
+        /// with the same digest restarts no task, unless the arguments change too.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        pub workloads: BTreeMap<String, String>,
         /// Set if a rollout of this version failed or was rolled back.
         pub warning: Option<VersionWarning>,
     }

@@ -4,6 +4,7 @@ pub(crate) mod diagnostics;
 mod secrets;
 mod supervision;
 mod templates;
+mod watch;
 
 pub(crate) use diagnostics::{line_of, suggestion};
 
@@ -17,7 +18,7 @@ use longshore_wire::task::{Limits, Ready, RestartPolicy, StopSignal};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use toml::Spanned;
 
 pub(crate) const APP_TOML: &str = "app.toml";
@@ -37,6 +38,24 @@ pub(crate) struct AppToml {
     pub(crate) flows: BTreeMap<String, Flow>,
     /// The named requests that the app handles, from the `[requests.NAME]` tables.
     pub(crate) requests: BTreeMap<String, RequestEntry>,
+    /// The watched archive paths of each flow that declares `watch`.
+    pub(crate) watch: BTreeMap<String, Vec<String>>,
+    pub(crate) file: SourceFile,
+}
+
+/// The path and text of `app.toml`, which locate the errors that are found after parsing.
+#[derive(Default)]
+pub(crate) struct SourceFile {
+    path: PathBuf,
+    text: String,
+}
+
+impl SourceFile {
+    /// Creates an error that names a key of a flow, and its line.
+    fn error_in_flow(&self, flow: &str, key: &str, reason: &str) -> ArchiveError {
+        let line = line_of(&self.text, &["flows", flow, key]).unwrap_or(1);
+        ArchiveError::AppToml { file: self.path.clone(), line, reason: format!("flows.{flow}.{key}: {reason}") }
+    }
 }
 
 /// `app.toml` as deserialized, before validation.
@@ -70,7 +89,9 @@ struct RawRequest {
 struct RawFlow {
     entry: Option<Spanned<Vec<String>>>,
     image: Option<Spanned<String>>,
-    /// The names of the secrets that the flow's tasks receive.
+    /// The files and directories that the flow depends on. If absent, it depends on the whole app.
+    watch: Option<Vec<Spanned<String>>>,
+    /// The secrets that the flow's tasks receive, as `NAME` or `APP/NAME`.
     #[serde(default)]
     secrets: Vec<Spanned<String>>,
     /// The name of the secret that holds the container registry's login.
@@ -153,6 +174,7 @@ pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
         Some(runtime) => source.runtime(runtime)?,
         None => EXEC.to_owned(),
     };
+    let watch = source.watched_paths(&raw.flows)?;
     let flows = raw.flows.into_iter().map(|(name, flow)| {
         let offset = flow.span().start;
         check_name("flow", &name).map_err(|reason| source.error_at(offset, reason))?;
@@ -176,6 +198,8 @@ pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
         include: raw.include,
         flows,
         requests,
+        watch,
+        file: SourceFile { path: path.to_owned(), text: text.to_owned() },
     })
 }
 
@@ -323,6 +347,8 @@ impl Source<'_> {
             files: self.files(raw.files)?,
             image: self.convert_value(raw.image, "an image name or a file path", single_word)?,
             user: self.convert_value(raw.user, "a user name", single_word)?,
+            // Packing computes the digest, once the build command has run.
+            watch_digest: None,
         };
         Ok(Flow { settings, args, data: raw.data, topics, secrets })
     }

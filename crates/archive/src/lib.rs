@@ -25,6 +25,8 @@ pub mod template;
 mod timetable;
 mod troy;
 mod unpack;
+mod watch;
+pub mod window;
 
 pub use app_toml::diagnostics::{key_at as toml_key_at, reword as reword_toml_error};
 pub use app_toml::toml_to_json;
@@ -37,3 +39,4 @@ pub use read::{Inspection, Limits, inspect, peek};
 pub use sniff::sniff;
 pub use timetable::CronSchedule;
 pub use unpack::{Fingerprint, remove, repair, unpack, verify};
+pub use watch::workload_digest;

@@ -29,13 +29,24 @@ pub(crate) fn destination(link: &str, target: &str) -> Option<String> {
 
 /// Resolves all links in a path. Returns `None` for a link loop.
 pub(crate) fn resolve(files: &HashMap<&str, &FileEntry>, path: &str) -> Option<String> {
+    follow(files, path, |_| {})
+}
+
+/// Like [`resolve`], and calls `visit` with each link that it follows.
+pub(crate) fn follow<'a>(
+    files: &HashMap<&str, &'a FileEntry>,
+    path: &str,
+    mut visit: impl FnMut(&'a FileEntry),
+) -> Option<String> {
     let mut path = path.to_owned();
     for _ in 0..MAX_LINKS {
-        let link = path::parents(&path)
-            .chain([path.as_str()])
-            .find_map(|link_path| Some((link_path, files.get(link_path)?.link.as_ref()?)));
-        let Some((link_path, target)) = link else { return Some(path) };
-        path = (destination(link_path, target)? + &path[link_path.len()..]).trim_start_matches('/').to_owned();
+        let found = path::parents(&path).chain([path.as_str()]).find_map(|prefix| {
+            let entry = *files.get(prefix)?;
+            Some((entry, entry.link.as_ref()?))
+        });
+        let Some((link, target)) = found else { return Some(path) };
+        visit(link);
+        path = (destination(&link.path, target)? + &path[link.path.len()..]).trim_start_matches('/').to_owned();
     }
     None
 }

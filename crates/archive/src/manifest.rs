@@ -6,8 +6,9 @@ use longshore_wire::app::{
     FileEntry, LINKS_FORMAT, MANIFEST_FORMAT, MANIFEST_NAME, Manifest, check_name, is_installed, is_template,
 };
 use longshore_wire::health::Probe;
+use longshore_wire::secret;
 use sha2::{Digest as _, Sha256};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt::Write;
 
 /// The runtime that runs executables directly.
@@ -31,7 +32,7 @@ pub(crate) fn entry(path: &str, content: &[u8]) -> FileEntry {
 }
 
 /// SHA-256 over the files index: a line `path NUL size NUL l|x|- NUL sha256 LF` for each file, in order.
-pub(crate) fn index_digest(files: &[FileEntry]) -> Digest {
+pub(crate) fn index_digest<'a>(files: impl IntoIterator<Item = &'a FileEntry>) -> Digest {
     let mut index = String::new();
     for FileEntry { path, size, sha256, executable, link } in files {
         let mode = if link.is_some() {
@@ -79,6 +80,7 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
         }
         let invalid = |reason: &str| Err(ArchiveError::ManifestInvalid(format!("flow '{name}' {reason}")));
         template::check_names(&flow.settings.env, &flow.settings.files)
+            .and_then(|()| check_secrets(&flow.secrets))
             .or_else(|reason| invalid(&format!("is invalid: {reason}")))?;
         if let Some(path) = flow.settings.files.values().find(|path| find_file(&files, path).is_none()) {
             return invalid(&format!("uses the template '{path}', which is not in the archive; add it to `include`"));
@@ -112,6 +114,32 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
         }
     }
     Ok(())
+}
+
+/// Checks that the references to other apps' secrets are well formed, and that templates can tell all secrets apart.
+pub(crate) fn check_secrets(declared: &BTreeSet<String>) -> Result<(), String> {
+    let mut by_name = HashMap::new();
+    for secret in declared {
+        if secret.contains('/') {
+            check_declared_secret(secret)?;
+        }
+        let name = template::secret_name(secret);
+        if let Some(other) = by_name.insert(name, secret) {
+            return Err(format!(
+                "the secrets '{other}' and '{secret}' have the same name, so templates would see both as \
+                 `secrets.{name}`; store one of them under another name"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Validates `NAME` or `APP/NAME`. The error omits the text, which may be a secret value typed in the wrong place.
+pub(crate) fn check_declared_secret(declared: &str) -> Result<(), &'static str> {
+    if declared.split_once('/').is_some_and(|(app, _)| check_name("app", app).is_err()) {
+        return Err("a secret must be NAME or APP/NAME, where APP has 1 to 64 of the characters a-z 0-9 - _ .");
+    }
+    secret::check_name(template::secret_name(declared))
 }
 
 /// Checks that a symbolic link's entry is consistent and that its target stays inside the archive.

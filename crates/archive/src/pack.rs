@@ -52,6 +52,7 @@ pub struct PackReport {
 pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<PackReport, ArchiveError> {
     let mut app = read_app_toml(dir)?;
     let name = app_name(dir, options, &app)?;
+    app.normalize_secrets(&name)?;
     run_build_command(dir, &app.build)?;
     let libraries = if app.runtime == TROY { troy::add_flows(dir, &mut app)? } else { Libraries::new() };
     check_templates(dir, &app)?;
@@ -66,6 +67,7 @@ pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<P
     files.retain(|file| !libraries.contains_key(&file.path));
     files.extend(libraries.iter().map(|(path, text)| manifest::entry(path, text.as_bytes())));
     files.sort_by(|one, other| one.path.cmp(&other.path));
+    app.set_watch_digests(&files)?;
     let sha256 = manifest::index_digest(&files);
     let AppToml { runtime, flows, requests, .. } = app;
     let fits_format_1 = |file: &FileEntry| file.link.is_none() && fits_ustar(&file.path);
@@ -107,7 +109,8 @@ fn check_templates(dir: &Path, app: &AppToml) -> Result<(), ArchiveError> {
             env: &flow.settings.env,
             files: &flow.settings.files,
         };
-        template::check_templates(&templates, &flow.args, &Vec::from_iter(flow.secrets.iter().map(String::as_str)))?;
+        let secrets: Vec<&str> = flow.secrets.iter().map(|declared| template::secret_name(declared)).collect();
+        template::check_templates(&templates, &flow.args, &secrets)?;
     }
     Ok(())
 }

@@ -57,7 +57,7 @@ pub struct Inputs {
     pub labels: Labels,
     /// The task's arguments.
     pub args: BTreeMap<String, serde_json::Value>,
-    /// The values of the secrets that the flow declares.
+    /// The values of the secrets that the flow declares, by `NAME` or `APP/NAME`. Templates see only `NAME`.
     pub secrets: BTreeMap<String, String>,
     /// The task's directories.
     pub dirs: Dirs,
@@ -145,13 +145,14 @@ impl<'a> Templates<'a> {
         let mut rendered = Rendered::default();
         check_names(self.env, self.files).map_err(TemplateError)?;
         let context = inputs.context();
+        let secrets: BTreeMap<_, _> = inputs.secrets.iter().map(|(name, value)| (secret_name(name), value)).collect();
         let mut env_bytes = 0;
         let mut file_bytes = 0;
         self.try_for_each(|engine, template, source| {
             let mut context = context.clone();
             // Only a template that mentions `secrets` gets them, because its error messages must then omit details.
             if source.contains("secrets") && !matches!(template, Template::Executable(_) | Template::Probe(_)) {
-                context.insert("secrets", Value::from(Serde(&inputs.secrets)));
+                context.insert("secrets", Value::from(Serde(&secrets)));
             }
             let text = engine.render(source, context)?;
             let (name, results, used, max_bytes) = match template {
@@ -249,6 +250,11 @@ impl Inputs {
             ("dirs", Value::from(Serde(&self.dirs))),
         ])
     }
+}
+
+/// Returns the name under which templates see a secret that is declared as `NAME` or `APP/NAME`.
+pub(crate) fn secret_name(declared: &str) -> &str {
+    longshore_wire::secret::split_declared("", declared).1
 }
 
 /// Reads a text file, strips its byte order mark, and converts CRLF to LF.

@@ -1,6 +1,7 @@
 //! Converts stored apps to the API's types.
 
 use longshore_api::apps as api;
+use longshore_archive::workload_digest;
 use longshore_state::{App, AppVersion, VersionWarning};
 use longshore_wire::app::{FileEntry, Flow, RequestEntry};
 use longshore_wire::data::DataPolicy;
@@ -52,12 +53,14 @@ pub(in crate::api) fn version_warning(warning: VersionWarning) -> api::VersionWa
 
 /// Converts a stored app version to the API's type.
 fn app_version(version: &AppVersion) -> api::AppVersion {
+    let workload = |name: &String| Some((name.clone(), workload_digest(&version.manifest, name)?.to_string()));
     api::AppVersion {
         version: version.version,
         sha256: version.digest.to_string(),
         size: version.size,
         installed: version.installed_ms,
         args: version.manifest.flows.iter().map(|(name, flow)| (name.clone(), flow.args.clone())).collect(),
+        workloads: version.manifest.flows.keys().filter_map(workload).collect(),
         warning: version.warning.map(version_warning),
     }
 }
@@ -79,6 +82,7 @@ fn flow(Flow { settings, args, data, topics, secrets }: Flow) -> api::Flow {
         env,
         files,
         registry_login,
+        watch_digest,
     } = settings;
     let Limits { memory, cpu, open_files } = limits;
     let restart = match restart {
@@ -113,6 +117,7 @@ fn flow(Flow { settings, args, data, topics, secrets }: Flow) -> api::Flow {
         topics: topics.into_iter().collect(),
         secrets: secrets.into_iter().collect(),
         registry_login,
+        watch_digest: watch_digest.map(|digest| digest.to_string()),
     }
 }
 

@@ -1,10 +1,25 @@
 //! Parses a flow's `secrets` and `registry_login` keys.
 
-use super::Source;
-use crate::ArchiveError;
-use longshore_wire::secret::{MAX_SECRETS_PER_FLOW, check_name};
+use super::{AppToml, Source};
+use crate::{ArchiveError, manifest};
+use longshore_wire::secret::MAX_SECRETS_PER_FLOW;
 use std::collections::BTreeSet;
 use toml::Spanned;
+
+impl AppToml {
+    /// Shortens `APP/NAME` to `NAME` where `APP` is the app's own name, and rejects two secrets with the same `NAME`.
+    pub(crate) fn normalize_secrets(&mut self, app: &str) -> Result<(), ArchiveError> {
+        let own_prefix = format!("{app}/");
+        let shorten = |declared: &String| declared.strip_prefix(&own_prefix).unwrap_or(declared).to_owned();
+        for (name, flow) in &mut self.flows {
+            flow.secrets = flow.secrets.iter().map(shorten).collect();
+            flow.settings.registry_login = flow.settings.registry_login.as_ref().map(shorten);
+            manifest::check_secrets(&flow.secrets)
+                .map_err(|reason| self.file.error_in_flow(name, "secrets", &reason))?;
+        }
+        Ok(())
+    }
+}
 
 impl Source<'_> {
     /// Returns the secrets that a flow declares, including its registry login.
@@ -27,7 +42,7 @@ impl Source<'_> {
             let offset = name.span().start;
             let invalid =
                 |rule| self.error_at(offset, format!("{rule}; set the value with `longshore secret put APP/NAME`"));
-            check_name(name.get_ref()).map_err(invalid)?;
+            manifest::check_declared_secret(name.get_ref()).map_err(invalid)?;
             names.insert(name.into_inner());
             if names.len() > MAX_SECRETS_PER_FLOW {
                 return Err(self.error_at(offset, format!("a flow can have at most {MAX_SECRETS_PER_FLOW} secrets")));
