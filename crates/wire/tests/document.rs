@@ -3,6 +3,7 @@
 
 use longshore_wire::client::ClientKv;
 use longshore_wire::credential::{JoinWorker, MAX_ITERATIONS, MIN_ITERATIONS, NewSecret, OwnSecret};
+use longshore_wire::deployment::{Change, Deployment, DeploymentStatus, Download, Hold, Phase, Trial, Window};
 use longshore_wire::file::{FileContent, FileGet, FileHead, FileRead};
 use longshore_wire::frame::{self, Goodbye, Kind};
 use longshore_wire::handshake::{
@@ -186,6 +187,7 @@ fn worker_message_fields_are_documented() {
         schedule: Some(Default::default()),
         update: 0,
         partitions: vec![1],
+        deployment: Some(Box::default()),
     };
     assert_fields_documented("### TaskStatus", &status);
     let request = KvRequest::delete("");
@@ -212,6 +214,7 @@ fn worker_message_fields_are_documented() {
         env: [(String::new(), String::new())].into(),
         files: [(String::new(), String::new())].into(),
         user: Some(String::new()),
+        watch_digest: Some(Digest([0; 32])),
     };
     let spec = TaskSpec {
         settings,
@@ -234,12 +237,42 @@ fn worker_message_fields_are_documented() {
         topic: Some(String::new()),
     };
     assert_fields_documented("### TaskSpec", &spec);
+    let deployment = Deployment {
+        spec,
+        attempt: 1,
+        restart_revision: 1,
+        secrets: [("db".to_owned(), 1)].into(),
+        hold: Hold::Always,
+        window: Some(Window { cron: String::new(), length_ms: 1, time_zone: String::new() }),
+        trial: Some(Trial { deadline_ms: 1 }),
+    };
+    assert_fields_documented("### Deployment", &deployment);
     let replies = [
         AttachReply::Accepted(accepted),
         AttachReply::Redirect { owner: id(), name: String::new(), addresses: Vec::new() },
         AttachReply::Wait { retry_after_ms: 1, reason: String::new() },
     ];
     assert_eq!(first_column("### Attach", "variant"), replies.iter().map(|reply| variant_fields(reply).0).collect());
+}
+
+#[test]
+fn deployment_status_fields_are_documented() {
+    let reason = Some(String::new().into());
+    let change = Change { phase: Phase::Due, download: Some(Download::default()), opens_ms: Some(1), reason };
+    assert_fields_documented("### Change", &change);
+    let status = DeploymentStatus {
+        version: 1,
+        last_good_version: Some(1),
+        started_revision: 1,
+        secrets: [("db".to_owned(), 1)].into(),
+        secrets_change: Some(change.clone()),
+        is_failing: true,
+        change: Some(change),
+    };
+    assert_fields_documented("### DeploymentStatus", &status);
+    for phase in first_column("### Change", "phase") {
+        assert!(serde_json::from_value::<Phase>(phase.as_str().into()).is_ok(), "{phase}");
+    }
 }
 
 #[test]
