@@ -17,7 +17,6 @@ mod archive;
 mod clones;
 mod connection;
 mod lease;
-mod reconcile;
 mod report;
 mod secrets;
 

@@ -11,18 +11,20 @@
 //! the next reconciliation finds the same difference and retries it.
 
 use super::connection::{ConnectionView, WorkerConnection};
-use super::reconcile::{self, DesiredState, Step, StepKey};
+use super::secrets::SealedSecrets;
 use super::{Proxies, ProxyOptions};
 use super::{archive, report};
 use crate::clock::now_ms;
 use crate::consensus::Group;
-use longshore_state::{Command, State};
+use longshore_state::reconcile::{Reconciliation, Step, StepKey};
+use longshore_state::{Command, State, Task};
 use longshore_transport::Session;
-use longshore_wire::level::{DURABLE_WORKERS, TOPICS};
-use longshore_wire::task::NodeState;
+use longshore_wire::deployment::Phase;
+use longshore_wire::level::TOPICS;
+use longshore_wire::task::{NodeState, TaskSpec};
 use longshore_wire::worker::{OwnerCommand, WorkerCommand};
-use longshore_wire::{Code, Digest, Epoch, Failure, Labels, NodeId, StatusMessage, TaskId, class, encode};
-use std::collections::{HashMap, HashSet};
+use longshore_wire::{Code, Epoch, Failure, Labels, NodeId, StatusMessage, TaskId, class, encode};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::{JoinError, JoinSet};
@@ -270,33 +272,10 @@ impl Actor {
     /// Starts a job for each step that brings the worker closer to its desired state.
     fn send_commands(&mut self, state: &State, view: &ConnectionView, epoch: Epoch) {
         let (Some(attached), Some(report)) = (&view.attached, &view.report) else { return };
-        let Some(node) = state.node(self.worker()) else { return };
-        if state.would_adopt(node.id, &report.tasks) {
-            return;
-        }
-        let desired = DesiredState::for_worker(state, node, report);
-        self.report_start_error(state, &desired);
-        let referenced: HashSet<Digest> = state.blobs().into_keys().collect();
-        let repairs =
-            if attached.level >= DURABLE_WORKERS { reconcile::repair_steps(&desired, report) } else { Vec::new() };
-        for step in reconcile::steps(&desired, report, &referenced).into_iter().chain(repairs) {
-            // The worker would ignore features above its level, so skip the step. An older version of the task keeps
-            // running.
-            if step.archive().is_some_and(|digest| state.archive_level(digest) > attached.level) {
-                continue;
-            }
-            // Also skip a start while one of its secrets is missing.
-            if let Step::Start(spec) = &step
-                && state.task(&spec.task).is_some_and(|task| state.secret_error(task).is_some())
-            {
-                continue;
-            }
-            // A stop command carries no revision, so a start must not overtake it.
-            if let Step::Start(spec) = &step
-                && self.attempt(StepKey::Stop(spec.task.clone())).is_some_and(|stop| stop.is_running)
-            {
-                continue;
-            }
+        let Some(reconciliation) = Reconciliation::new(state, self.worker(), attached.level, report) else { return };
+        self.report_start_error(state, reconciliation.desired_tasks());
+        let is_stopping = |task: &TaskId| self.attempt(StepKey::Stop(task.clone())).is_some_and(|stop| stop.is_running);
+        for step in reconciliation.steps(is_stopping) {
             let runner = StepRunner {
                 proxies: self.proxies.clone(),
                 connection: Arc::clone(&self.connection),
@@ -314,14 +293,14 @@ impl Actor {
 
     /// Proposes the reason why a task cannot be delivered to the worker. A single failure is normal, and is not
     /// reported.
-    fn report_start_error(&mut self, state: &State, desired: &DesiredState) {
+    fn report_start_error(&mut self, state: &State, desired: &[TaskSpec]) {
         let persistent_error = |step| {
             let attempt = self.attempt(step)?;
             let is_persistent = attempt.failures > 1 || (attempt.failures > 0 && attempt.resends > 0);
             if is_persistent { attempt.last_error.as_ref() } else { None }
         };
-        let new = desired.tasks.iter().find_map(|spec| {
-            let start_error = persistent_error(StepKey::Start(spec.task.clone(), (spec.revision, spec.update)));
+        let new = desired.iter().find_map(|spec| {
+            let start_error = persistent_error(StepKey::start(spec));
             let push = self.attempt(StepKey::Push(spec.digest));
             let has_recovered = push.is_some_and(|attempt| attempt.failures == 0 && attempt.last_error.is_some());
             let problem = StatusMessage::from(match start_error {
@@ -336,7 +315,7 @@ impl Actor {
             });
             let task = state
                 .task(&spec.task)
-                .filter(|task| task.current_status().is_none() && task.start_error.as_ref() != Some(&problem))?;
+                .filter(|task| awaits_delivery(task) && task.start_error.as_ref() != Some(&problem))?;
             Some(Command::SetStartError { task: task.id.clone(), revision: task.revision, error: problem })
         });
         if let Some(command) = new {
@@ -410,6 +389,11 @@ impl Actor {
     }
 }
 
+/// Whether the worker still lacks the task's specification or its archive.
+fn awaits_delivery(task: &Task) -> bool {
+    task.current_status().is_none() || task.change().is_some_and(|change| change.phase == Phase::Downloading)
+}
+
 /// Commits a Raft command, and waits until this node has applied it, so that the next reconciliation sees its effect.
 async fn propose(group: Group, command: Command) -> Result<(), Failure> {
     group.propose_one(command).await?;
@@ -431,14 +415,23 @@ impl StepRunner {
             Step::Push(digest) => self.proxies.deliver_archive(&self.connection, digest, self.epoch).await,
             Step::Start(spec) => {
                 let secrets = self.proxies.seal_secrets(&spec, self.session.peer())?;
-                let result = self.send_with_secrets(WorkerCommand::Start(spec), secrets.sealed.clone()).await;
-                self.connection.mark_report_outdated();
-                result.map_err(|failure| secrets.with_advice(failure))
+                self.send_task(WorkerCommand::Start(spec), secrets).await
+            }
+            Step::Deploy(deployment) => {
+                let secrets = self.proxies.seal_deployment_secrets(&deployment, self.session.peer())?;
+                self.send_task(WorkerCommand::Deploy(deployment), secrets).await
             }
             Step::Stop(task, grace_ms) => self.send_command(WorkerCommand::Stop { task, grace_ms }).await,
             Step::SetState(desired) => self.send_command(WorkerCommand::SetState { desired }).await,
             Step::DropArchives(digests) => self.send_command(WorkerCommand::DropArchives { digests }).await,
         }
+    }
+
+    /// Sends a start or deploy command.
+    async fn send_task(&self, command: WorkerCommand, secrets: SealedSecrets) -> Result<(), Failure> {
+        let result = self.send_with_secrets(command, secrets.sealed.clone()).await;
+        self.connection.mark_report_outdated();
+        result.map_err(|failure| secrets.with_advice(failure))
     }
 
     async fn send_command(&self, command: WorkerCommand) -> Result<(), Failure> {

@@ -1,12 +1,14 @@
-//! Seals a task's secrets for the session over which its start command is sent.
+//! Seals a task's secrets for the session over which its start or deploy command is sent.
 
 use super::Proxies;
+use longshore_state::SecretVersion;
 use longshore_transport::Peer;
+use longshore_wire::deployment::Deployment;
 use longshore_wire::secret::SecretValue;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure, encode};
 
-/// The secrets that accompany a start command.
+/// The secrets that accompany a start or deploy command.
 #[derive(Default)]
 pub(super) struct SealedSecrets {
     /// The secret values, encrypted for the worker's session, as sent in
@@ -38,18 +40,36 @@ impl Proxies {
             return Ok(SealedSecrets::default());
         }
         let state = self.options.group.state();
+        // Authorize with the session's credential, because the worker's record may stem from another session.
+        let stored = state.deliverable_secrets(spec, peer.node, &peer.credential)?;
+        // A start command never carries another app's secret, so the stored name is the declared one.
+        Ok(self.seal(stored.into_iter().map(|stored| (stored.secret.name.clone(), stored)), peer))
+    }
+
+    /// Seals the secret values that a deployment references, so that only `peer` can open them.
+    pub(super) fn seal_deployment_secrets(
+        &self,
+        deployment: &Deployment,
+        peer: &Peer,
+    ) -> Result<SealedSecrets, Failure> {
+        if deployment.secrets.is_empty() && deployment.spec.secrets.is_empty() {
+            return Ok(SealedSecrets::default());
+        }
+        let state = self.options.group.state();
+        Ok(self.seal(state.deployment_secrets(deployment, peer.node, &peer.credential)?, peer))
+    }
+
+    /// Decrypts stored values, and seals them for `peer` under their declared names.
+    fn seal<'a>(&self, secrets: impl IntoIterator<Item = (String, &'a SecretVersion)>, peer: &Peer) -> SealedSecrets {
         let mut values = Vec::new();
         let mut unreadable = None;
-        // Authorize with the session's credential, because the worker's record may stem from another session.
-        for stored in state.deliverable_secrets(spec, peer.node, &peer.credential)? {
+        for (name, stored) in secrets {
             let plaintext = stored.value.as_ref().and_then(|sealed| self.options.secret_keys.unseal(sealed));
             match plaintext.and_then(|plaintext| String::from_utf8(plaintext).ok()) {
-                Some(value) => {
-                    values.push(SecretValue { name: stored.secret.name.clone(), version: stored.version, value })
-                }
+                Some(value) => values.push(SecretValue { name, version: stored.version, value }),
                 None => unreadable = Some(stored.secret.to_string()),
             }
         }
-        Ok(SealedSecrets { sealed: peer.key.seal(&encode(&values)), unreadable })
+        SealedSecrets { sealed: peer.key.seal(&encode(&values)), unreadable }
     }
 }
