@@ -22,7 +22,7 @@ import { Problems } from "./problems.js";
  * @property {Summary} workers
  * @property {Page<Node>} offline The first few disconnected workers.
  * @property {Summary} tasks Grouped by instance, with states.
- * @property {Summary} unhealthy Unhealthy tasks, grouped by instance.
+ * @property {Summary} unhealthy Tasks that fail their health check, grouped by instance.
  * @property {Task[]} stuck A sample of failed and pending tasks, whose reasons serve as examples.
  * @property {Page<Instance>} instances
  * @property {Admission[]} admissions
@@ -45,7 +45,7 @@ async function loadFleet(where) {
     get("summary/nodes", { where: allOf(where, "role=worker") }),
     getPage("nodes", { where: allOf(where, "role=worker && state=not_connected"), limit: MAX_LISTED_WORKERS }),
     get("summary/tasks", { where, by: "instance", states: true }),
-    get("summary/tasks", { where, by: "instance", unhealthy: true }),
+    get("summary/tasks", { where, by: "instance", health: "unhealthy" }),
     get("tasks", { where, state: "failed,pending", limit: MAX_SAMPLE_TASKS }),
     getPage("instances", { brief: true, limit: MAX_CHECKED_INSTANCES }),
     isSiteLimited() ? [] : get("admissions"),

@@ -105,11 +105,8 @@ function* instanceProblems({ instances, tasks, unhealthy, stuck }, where) {
     if (pending) yield { tone: "warn", text: `${instance}: ${formatCount(pending, "task")} without a worker`, href: link("instances", instance), reason };
   }
   for (const [instance, tasks] of Object.entries(unhealthy.counts)) {
-    // The server counts a failed change as unhealthy, and those are listed above.
-    const failedChanges = instances.items.find((item) => item.instance === instance)?.failed_changes?.count ?? 0;
-    if (!where && tasks <= failedChanges) continue;
     const href = link("instances", instance, { where, state: "unhealthy" });
-    yield { tone: "bad", text: `${instance}: ${formatCount(tasks, "task")} unhealthy${failedChanges ? " or with a failed change" : ""}`, href };
+    yield { tone: "bad", text: `${instance}: ${formatCount(tasks, "task")} unhealthy`, href };
   }
   for (const [instance, counts] of Object.entries(tasks.states ?? {})) {
     for (const [state, text] of Object.entries(TASK_PROBLEM_LABELS).filter(([state]) => counts[state])) {

@@ -109,7 +109,7 @@ export function FailedChanges({ instance }) {
             <a href=${withQuery({ task: failure.task })}><${State} tone="bad">${describeFailedChange(failure)}<//>${detail(failure.reason)}</a>
           </li>`)}
       </ul>
-      ${count > tasks.length && html`<${Note}>And ${formatNumber(count - tasks.length)} more; see <a href=${withQuery({ state: "unhealthy", task: "" })}>all unhealthy tasks</a>.<//>`}
+      ${count > tasks.length && html`<${Note}>And ${formatNumber(count - tasks.length)} more; see <a href=${withQuery({ state: "needs_attention", task: "" })}>all tasks that need attention</a>.<//>`}
     <//>`;
 }
 

@@ -16,9 +16,9 @@ import { Logs } from "./logs.js";
 /** @import { Route } from "../route.js" */
 /** @typedef {{instance?: string, node?: string, query: Route["query"]}} Scope */
 
-const STATES = ["running", "unhealthy", "outdated", "scheduled", "pending", "fetching", "starting", "paused", "stopping", "complete", "stopped", "failed", "unknown", "lost"];
+const STATES = ["running", "unhealthy", "outdated", "needs_attention", "scheduled", "pending", "fetching", "starting", "paused", "stopping", "complete", "stopped", "failed", "unknown", "lost"];
 /** The entries of `STATES` that are separate filters in the API. */
-const CONDITIONS = ["unhealthy", "outdated"];
+const FILTERS = new Map([["unhealthy", { health: "unhealthy" }], ["outdated", { outdated: true }], ["needs_attention", { unhealthy: true }]]);
 /** Few enough that the logs below the list stay in view. */
 const PAGE_SIZE_WITH_LOGS = 10;
 
@@ -52,7 +52,7 @@ export function TasksAndLogs(scope) {
  * @returns {import("../live.js").Live<import("../api.js").Page<Task>>}
  */
 function useTasks({ instance, node, query: { where, state, after } }, limit) {
-  const query = { instance, node, where, after, limit, ...(state && CONDITIONS.includes(state) ? { [state]: true } : { state }) };
+  const query = { instance, node, where, after, limit, ...(FILTERS.get(state ?? "") ?? { state }) };
   return useLive(() => getPage("tasks", query), [query]);
 }
 
