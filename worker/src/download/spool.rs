@@ -53,6 +53,11 @@ impl Spool {
         })
     }
 
+    /// Returns the length of the partial download for `key`, or 0 if there is none.
+    pub(crate) fn received_bytes(&self, key: Digest) -> u64 {
+        fs::metadata(self.dir.join(key.to_string())).map_or(0, |metadata| metadata.len())
+    }
+
     /// Checks that there is enough disk space for `file` to grow to `size`, counting idle downloads as free space.
     pub(crate) fn check_space(&self, file: &File, size: u64) -> Result<(), Failure> {
         self.select_evictions(file, size, Duration::ZERO).map(drop)

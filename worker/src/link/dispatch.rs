@@ -137,7 +137,7 @@ impl SessionHandler for ControlSessionHandler {
     }
 }
 
-/// Decrypts the secrets of a start command with the session's key.
+/// Decrypts the secrets of a start or deploy command with the session's key.
 fn unseal_secrets(session: &Session, sealed: &[u8]) -> Result<Vec<SecretValue>, Failure> {
     if sealed.is_empty() {
         return Ok(Vec::new());

@@ -12,7 +12,7 @@ use longshore_http::{Input, Problem, Reply, Routes};
 use longshore_wire::worker::Fence;
 use longshore_wire::{Code, Failure};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
@@ -40,6 +40,8 @@ pub(crate) struct Partitions {
 pub(crate) struct RunState {
     /// Whether the task has reported that it is ready.
     ready: AtomicBool,
+    /// The latest revision under which the process keeps running, or 0 if it has only the one that it was started with.
+    revision: AtomicU64,
     /// Publishes the task's partitions. Each receiver is a connection that is watching them.
     pub(super) partitions: watch::Sender<Partitions>,
     /// The partitions that the task has released, and that the supervisor has not collected yet.
@@ -56,6 +58,7 @@ impl RunState {
     pub(super) fn new(partitions: Partitions, supervisor_wakeup: Arc<Notify>) -> Self {
         Self {
             ready: false.into(),
+            revision: 0.into(),
             partitions: watch::Sender::new(partitions),
             released: Mutex::default(),
             kill_at: Mutex::default(),
@@ -66,6 +69,11 @@ impl RunState {
 
     pub(crate) fn is_ready(&self) -> bool {
         self.ready.load(Ordering::Relaxed)
+    }
+
+    /// Fences the task's later writes with a revision under which its process keeps running.
+    pub(crate) fn set_revision(&self, revision: u64) {
+        self.revision.store(revision, Ordering::Relaxed);
     }
 
     /// Returns the counts of dropped and invalid events that the task last reported.
@@ -133,7 +141,8 @@ pub(super) fn routes(routes: Routes<AppState>) -> Routes<AppState> {
 pub(super) async fn with_fence(State(app): State<AppState>, request: Request, next: Next) -> Result<Response, Problem> {
     let header = request.headers().get(PARTITION).map(|header| header.to_str().unwrap_or_default());
     let partition = header.map(|header| app.run.parse_partition_header(header)).transpose()?;
-    Ok(FENCE.scope(Fence { revision: app.spec.revision, partition }, next.run(request)).await)
+    let revision = app.spec.revision.max(app.run.revision.load(Ordering::Relaxed));
+    Ok(FENCE.scope(Fence { revision, partition }, next.run(request)).await)
 }
 
 /// Handles a task's report that it is ready.

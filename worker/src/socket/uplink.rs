@@ -130,8 +130,13 @@ impl Uplink {
         self.log_index.last()
     }
 
+    /// Returns a receiver that is signaled when the worker gains or loses its session.
+    pub(crate) fn sessions(&self) -> watch::Receiver<CurrentSession> {
+        self.session.clone()
+    }
+
     /// Whether there is an open session with the owner.
-    pub(super) fn is_connected(&self) -> bool {
+    pub(crate) fn is_connected(&self) -> bool {
         is_live(&self.session.borrow())
     }
 

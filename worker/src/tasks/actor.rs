@@ -2,21 +2,21 @@
 //! executes the resulting action.
 
 mod claim;
+mod commands;
+mod deployment;
 mod task;
 
 use super::clock::{boot_ms, millis};
 use super::data::data_key;
 use super::guard::Lease;
 use super::janitor::Garbage;
-use super::machine::{Action, MAX_STOP_TIMEOUT_MS, TaskMachine, stop_timeout_ms};
+use super::machine::{Action, TaskMachine};
 use super::process::kill_user_processes;
 use super::{Context, Message, RequiredLeases, blocking, record, secrets};
 use crate::data_dir::is_valid_task_id;
-use longshore_wire::app::check_name;
-use longshore_wire::secret::SecretValue;
-use longshore_wire::task::{NodeState, TaskSpec, TaskStatus};
-use longshore_wire::worker::WorkerCommand;
-use longshore_wire::{Code, Digest, Epoch, Failure, TaskId};
+
+use longshore_wire::task::{NodeState, TaskStatus};
+use longshore_wire::{Digest, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
@@ -35,6 +35,8 @@ pub(super) struct Actor {
     /// Set once the worker is shutting down, which prevents new starts. The senders are dropped when no task is
     /// running.
     shutdown_waiters: Option<Vec<oneshot::Sender<()>>>,
+    /// Since when this worker process has had no session, in boot-clock milliseconds. `None` while it has one.
+    offline_since: Option<u64>,
 }
 
 impl Actor {
@@ -49,6 +51,7 @@ impl Actor {
             statuses: watch::Sender::default(),
             required_leases: watch::Sender::default(),
             shutdown_waiters: None,
+            offline_since: None,
         };
         for (id, machine) in records {
             let guard = actor.context.guard(&id);
@@ -65,6 +68,7 @@ impl Actor {
             };
             let mut task = Task::new(machine, &actor.context);
             task.adopt(&mut actor.runs).await;
+            task.observe(None, boot_ms());
             actor.tasks.insert(id, task);
         }
         actor.publish();
@@ -75,6 +79,8 @@ impl Actor {
     pub(super) async fn run(mut self, mut messages: mpsc::Receiver<Message>) {
         let wakeup = self.context.sockets.supervisor_wakeup();
         let mut labels = self.context.sockets.labels().changes();
+        let mut archives = self.context.archives.cached();
+        let mut sessions = self.context.sockets.uplink().sessions();
         loop {
             let delay = self.reconcile().await.map(|next| Duration::from_millis(next.saturating_sub(boot_ms())));
             tokio::select! {
@@ -97,6 +103,8 @@ impl Actor {
                 Some(message) = messages.recv() => self.handle(message).await,
                 () = wakeup.notified() => {}
                 Ok(()) = labels.changed() => {}
+                Ok(()) = archives.changed() => {}
+                Ok(()) = sessions.changed() => {}
                 () = sleep(delay.unwrap_or_default()), if delay.is_some() => {}
             }
         }
@@ -106,11 +114,14 @@ impl Actor {
     async fn reconcile(&mut self) -> Option<u64> {
         let now = boot_ms();
         let is_winding_down = self.is_winding_down();
+        let is_connected = self.context.sockets.uplink().is_connected();
+        self.offline_since = if is_connected { None } else { self.offline_since.or(Some(now)) };
         let mut to_remove = Vec::new();
         let mut data_in_use: BTreeSet<_> =
             self.machines().filter_map(TaskMachine::run).map(|run| data_key(run.spec())).collect();
         for (id, task) in &mut self.tasks {
             task.handle_label_change().await;
+            task.observe(self.offline_since, now);
             match task.tick(now) {
                 Some(Action::Start) if is_winding_down => {}
                 // After the short id changes, the task with the old name must release the data directory first.
@@ -120,6 +131,8 @@ impl Actor {
                         task.start(&mut self.runs).await;
                         data_in_use.extend(task.machine.run().map(|run| data_key(run.spec())));
                     }
+                    // A deployed task observes the eviction of its archive, and waits for a new copy.
+                    Some(false) if task.machine.is_deployed() => {}
                     // The report then lacks this revision, so the owner resends the task with its archive and secrets.
                     Some(has_archive) => {
                         let corrupt_file = if has_archive { "secrets file" } else { "archive" };
@@ -190,91 +203,6 @@ impl Actor {
         }
     }
 
-    /// Executes a command from the worker's owner, unless its epoch is stale.
-    async fn execute(
-        &mut self,
-        epoch: Epoch,
-        command: WorkerCommand,
-        secrets: Vec<SecretValue>,
-    ) -> Result<(), Failure> {
-        self.context.fence.admit(epoch).await?;
-        match command {
-            WorkerCommand::Start(spec) => return self.start_task(*spec, epoch, secrets).await,
-            WorkerCommand::Stop { task, grace_ms } => self.stop_task(&task, grace_ms, epoch).await,
-            WorkerCommand::SetState { desired } => self.context.status.set_desired(desired),
-            WorkerCommand::DropArchives { digests } => {
-                let to_failure = |error| Failure::unknown(Code::Internal, format!("cannot remove an archive: {error}"));
-                self.drop_archives(digests).await.map_err(to_failure)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Validates a start command, and creates or updates the task. The process starts at the next reconciliation.
-    async fn start_task(&mut self, spec: TaskSpec, epoch: Epoch, secrets: Vec<SecretValue>) -> Result<(), Failure> {
-        if self.shutdown_waiters.is_some() {
-            return Err(Failure::new(Code::NotReady, "this worker is stopping and accepts no new tasks"));
-        }
-        if !is_valid_task_id(&spec.task) {
-            return Err(Failure::new(Code::Invalid, format!("invalid task name '{}'", spec.task)));
-        }
-        check_name("app", &spec.app).map_err(|reason| Failure::new(Code::Invalid, reason))?;
-        if self.context.archives.find(spec.digest).is_none() {
-            return Err(Failure::new(Code::NotFound, format!("archive {} is not on this worker", spec.digest)));
-        }
-        self.store_secrets(&spec, secrets).await?;
-        let id = spec.task.clone();
-        let task = self.tasks.entry(id.clone()).or_insert_with(|| {
-            let was_stopped = record::was_stopped(&self.context.data_dir.task_dir(&id), epoch, spec.revision);
-            let machine = if was_stopped { TaskMachine::stopped(spec.clone()) } else { TaskMachine::new(spec.clone()) };
-            Task::new(machine, &self.context)
-        });
-        let previous = task.machine.clone();
-        task.machine.apply_spec(spec, boot_ms());
-        if previous.is_orphan() {
-            task.reopen_socket();
-        }
-        task.record_state_change(boot_ms());
-        // The change takes effect only once it is on disk: a restarted worker must not reclaim a released partition.
-        task.save().await.map_err(|error| {
-            task.machine = previous;
-            Failure::new(Code::Internal, format!("cannot save task '{id}': {error}"))
-        })
-    }
-
-    /// Writes the secrets of a start command to disk. This happens before the command is applied, so that a running
-    /// process is never stopped for a replacement that cannot start.
-    async fn store_secrets(&mut self, spec: &TaskSpec, values: Vec<SecretValue>) -> Result<(), Failure> {
-        if spec.secrets.is_empty() {
-            return Ok(());
-        }
-        let dir = self.context.data_dir.task_dir(&spec.task);
-        let task = self.tasks.get_mut(&spec.task);
-        let in_use = secrets::versions(task.iter().flat_map(|task| task.machine.specs()));
-        let requested = secrets::versions([spec]);
-        if let Some(task) = task {
-            task.stored_secrets = None;
-        }
-        let stored = blocking(move || secrets::add(&dir, values, &requested, &in_use)).await;
-        stored.map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => Failure::new(Code::NotFound, error.to_string()),
-            _ => Failure::new(Code::Internal, format!("cannot save the task's secrets: {error}")),
-        })
-    }
-
-    /// Applies and persists a stop command. `grace` is in milliseconds, and defaults to the task's stop timeout.
-    async fn stop_task(&mut self, id: &TaskId, grace: Option<u64>, epoch: Epoch) {
-        let Some(task) = self.tasks.get_mut(id) else { return };
-        let grace = grace.or(task.machine.run().map(|run| stop_timeout_ms(run.spec()))).unwrap_or(0);
-        task.machine.stop(grace.min(MAX_STOP_TIMEOUT_MS), boot_ms());
-        let _ = task.save().await;
-        let dir = self.context.data_dir.task_dir(id);
-        let revision = task.machine.spec().revision;
-        if let Err(error) = blocking(move || record::persist_stop(&dir, epoch, revision)).await {
-            tracing::warn!(task = %id, %error, "cannot persist the stop command");
-        }
-    }
-
     /// Kills all remaining processes of an app's Unix user, unless the app has a running task or request handler.
     async fn kill_leftovers(&self, app: &str) {
         if self.machines().filter_map(TaskMachine::run).any(|run| run.spec().app == app) {
@@ -292,7 +220,8 @@ impl Actor {
     }
 
     fn archives_in_use(&self) -> BTreeSet<Digest> {
-        self.machines().flat_map(TaskMachine::specs).map(|spec| spec.digest).collect()
+        let specs = self.machines().flat_map(|machine| machine.specs().chain(machine.startable_specs()));
+        specs.map(|spec| spec.digest).collect()
     }
 
     /// Removes the given archives from the cache, except those that a task uses.

@@ -45,8 +45,10 @@ struct CacheState {
     verified: BTreeMap<Digest, (Fingerprint, Instant)>,
     /// The archives that running tasks use.
     running: BTreeSet<Digest>,
-    /// The downloads in progress, each with the channel that broadcasts its result.
-    fetches: BTreeMap<Digest, fetch::FetchResultSender>,
+    /// The downloads in progress.
+    fetches: BTreeMap<Digest, fetch::Fetch>,
+    /// The downloads that have recently failed because of this worker, each with the time and the reason.
+    failed_fetches: BTreeMap<Digest, (Instant, String)>,
 }
 
 impl Archives {

@@ -7,13 +7,18 @@ use rustix::time::{
 };
 use std::io;
 use std::os::fd::OwnedFd;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tokio::io::{Interest, unix::AsyncFd};
 
 /// Returns the milliseconds since boot, including time spent suspended.
 pub(crate) fn boot_ms() -> u64 {
     let now = clock_gettime(ClockId::Boottime);
     now.tv_sec.unsigned_abs() * 1000 + millis(Duration::from_nanos(u64::try_from(now.tv_nsec).unwrap_or(0)))
+}
+
+/// Returns the wall-clock time, for schedules, windows and reports.
+pub(super) fn unix_ms() -> u64 {
+    millis(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
 }
 
 /// Converts a duration to milliseconds, saturating at `u64::MAX`.

@@ -31,8 +31,8 @@ pub(super) struct HealthMonitor {
 
 impl HealthMonitor {
     /// Starts checking a run that has just started, resumed or been adopted. Returns `None` if it has no health check.
-    pub(super) fn start(run: &Run, context: Arc<Context>) -> Option<Self> {
-        let spec = run.spec().clone();
+    /// The check's templates are rendered from `spec`.
+    pub(super) fn start(run: &Run, spec: TaskSpec, context: Arc<Context>) -> Option<Self> {
         let mut tracker = HealthTracker {
             check: spec.settings.health.clone()?,
             started_at: 0,

@@ -7,24 +7,35 @@
 //!     └── restart, new revision, new partitions ┴─▶ complete | failed | stopped | removed
 //! ```
 //!
+//! A start command replaces the process at once. A deployment first stages its specification: see [`deployment`].
+//!
 //! Times are milliseconds of [`super::clock`].
 
 mod calendar;
+mod deployment;
+mod environment;
 mod health;
 mod labels;
 mod losses;
 mod orphan;
+mod preparation;
+mod progress;
 mod run;
 mod scheduled;
 mod stored;
+mod switch;
+mod trial;
 
 use super::guard::{Lease, RunOutcome, StopCause};
 use calendar::Calendar;
+use deployment::DeploymentState;
+pub(super) use environment::Environment;
 pub(super) use health::HealthVerdict;
 use longshore_wire::health::HealthStatus;
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState, TaskStatus};
 pub(super) use losses::EventLosses;
+pub(super) use preparation::PrepareJob;
 use run::StopReason;
 pub(super) use run::{MAX_STOP_TIMEOUT_MS, Run, SocketActivity, stop_timeout_ms};
 use std::collections::BTreeSet;
@@ -49,7 +60,7 @@ pub(super) enum Action {
 /// The state of one task on this worker, across its runs and revisions.
 #[derive(Debug, Clone)]
 pub(super) struct TaskMachine {
-    /// The specification of the latest start command. A run that is being replaced has an older one.
+    /// The active specification, with which the next run starts. A run that is being replaced has an older one.
     spec: TaskSpec,
     /// Whether the owner has sent a stop command.
     stop_requested: bool,
@@ -64,6 +75,8 @@ pub(super) struct TaskMachine {
     lease: Option<Lease>,
     /// For a task whose `task.json` was lost: the revision whose start command may adopt the running process.
     adoptable_revision: Option<u64>,
+    /// Set if the latest command was a deployment rather than a start command.
+    deployment: Option<Box<DeploymentState>>,
 }
 
 /// The accumulated results of the runs of one revision.
@@ -108,6 +121,7 @@ impl TaskMachine {
             since: None,
             lease: None,
             adoptable_revision: None,
+            deployment: None,
         }
     }
 
@@ -121,12 +135,12 @@ impl TaskMachine {
         }
     }
 
-    /// Returns the desired specification.
+    /// Returns the active specification.
     pub(super) const fn spec(&self) -> &TaskSpec {
         &self.spec
     }
 
-    /// Returns the specification of the current run, if any, and the desired one.
+    /// Returns the specification of the current run, if any, and the active one.
     pub(super) fn specs(&self) -> impl Iterator<Item = &TaskSpec> {
         self.run.iter().map(Run::spec).chain([&self.spec])
     }
@@ -151,16 +165,16 @@ impl TaskMachine {
 
     /// Applies a start command. A higher revision replaces the current run. A duplicate or stale command is ignored.
     pub(super) fn apply_spec(&mut self, spec: TaskSpec, now: u64) {
+        if spec.revision >= self.spec.revision && self.take_deployment().is_some_and(|state| state.restart.is_some()) {
+            self.reset_history();
+        }
         self.adopt(&spec);
         if spec.revision == self.spec.revision && std::mem::take(&mut self.history.awaits_resend) {
             self.history.message = None;
         }
         if spec.revision > self.spec.revision {
-            let mut calendar = self.calendar.take();
-            let phase = self.phase();
-            if spec.settings.schedule != self.spec.settings.schedule {
-                calendar.get_or_insert_default().reset(phase);
-            }
+            self.reset_calendar_for(&spec);
+            let calendar = self.calendar.take();
             let mut run = self.run.take();
             if let Some(run) = &mut run {
                 run.replace(StopReason::Revision, now);
@@ -211,18 +225,19 @@ impl TaskMachine {
 
     /// Advances the state machine after an event or a deadline, and returns the action to take, if any.
     pub(super) fn tick(&mut self, activity: SocketActivity, now: u64) -> Option<Action> {
-        let is_orphan = self.is_orphan();
-        match &mut self.run {
-            Some(run) => {
-                run.tick(activity, now);
-                None
-            }
-            None if self.stop_requested || is_orphan => Some(Action::Remove),
+        if let Some(run) = &mut self.run {
+            run.tick(activity, now);
+        }
+        self.advance_deployment(now);
+        match &self.run {
+            Some(_) => None,
+            None if self.stop_requested || self.is_orphan() => Some(Action::Remove),
             None => {
                 let must_wait = self.spec.paused
                     || self.lacks_lease(now)
                     || now < self.history.next_start
                     || self.history.awaits_resend
+                    || self.blocked_state().is_some()
                     || self.awaits_tick()
                     || self.pending_claim().is_some();
                 if must_wait || self.is_finished() { None } else { Some(Action::Start) }
@@ -241,7 +256,7 @@ impl TaskMachine {
             Some(calendar) if self.spec.settings.schedule.is_some() => Some(calendar.deadline(now)),
             _ => None,
         };
-        run_deadline.into_iter().chain(schedule_deadline).min()
+        [run_deadline, schedule_deadline, self.deployment_deadline(now)].into_iter().flatten().min()
     }
 
     /// Creates the next run. The supervisor calls this just before it starts the guard.
@@ -251,19 +266,40 @@ impl TaskMachine {
         if let Some(calendar) = &mut self.calendar {
             calendar.start_run(&self.spec);
         }
+        if let Some(state) = &mut self.deployment {
+            state.is_new = false;
+        }
         let lease = if self.spec.exclusive { self.lease } else { None };
         self.run.insert(Run::new(self.spec.clone(), lease, now))
     }
 
-    /// Records the outcome of the current run once none of its processes is left, and applies the restart policy.
+    /// Ends the current run once none of its processes is left.
     pub(super) fn finish_run(&mut self, outcome: RunOutcome, now: u64) {
         let Some(run) = self.run.take() else { return };
-        if run.spec.settings.schedule.is_some() {
-            return self.finish_scheduled_run(&run, outcome, now);
+        if self.is_deployed() {
+            self.finish_deployed_run(&run, outcome, now);
+        } else {
+            self.record_outcome(&run, outcome, now);
         }
+    }
+
+    /// Whether the task starts anew after this run, so that the run's outcome is not part of the history.
+    fn is_replaced(&self, run: &Run) -> bool {
+        match &self.deployment {
+            Some(state) => state.restart.is_some() || run.is_orphan(),
+            None => run.spec.revision != self.spec.revision,
+        }
+    }
+
+    /// Records the outcome of a finished run, and applies the restart policy.
+    fn record_outcome(&mut self, run: &Run, outcome: RunOutcome, now: u64) {
+        if run.spec.settings.schedule.is_some() {
+            return self.finish_scheduled_run(run, outcome, now);
+        }
+        let is_replaced = self.is_replaced(run);
         let history = &mut self.history;
         let policy = self.spec.settings.restart;
-        if run.spec().revision != self.spec.revision {
+        if is_replaced {
             // An exit code without a restart tells the rollout that events were lost during the replacement.
             if let RunOutcome::Exited { code, .. } = outcome
                 && run.has_failed_to_drain(code)
@@ -331,7 +367,8 @@ impl TaskMachine {
         }
     }
 
-    /// Builds the status to report to the owner. It names a new revision only after the old process has exited.
+    /// Builds the status to report to the owner. It names the revision of a deployment immediately, but that of a
+    /// start command only after the old process has exited.
     pub(super) fn status(&self, now: u64) -> TaskStatus {
         let (state, message) = self.state(now);
         let spec = self.run.as_ref().map_or(&self.spec, Run::spec);
@@ -342,10 +379,12 @@ impl TaskMachine {
         if !self.stop_requested {
             partitions.extend(self.spec.partitions.keys());
         }
+        let acknowledged = if self.is_deployed() { &self.spec } else { spec };
+        let completed_update = if self.staged().is_some() { None } else { self.history.last_update };
         TaskStatus {
             task: spec.task.clone(),
-            revision: if self.history.awaits_resend { 0 } else { spec.revision },
-            update: self.history.last_update.unwrap_or(spec.update),
+            revision: if self.history.awaits_resend { 0 } else { acknowledged.revision },
+            update: completed_update.unwrap_or(acknowledged.update),
             state,
             restarts: self.history.restarts,
             exit_code: self.history.exit_code,
@@ -354,7 +393,7 @@ impl TaskMachine {
             health: spec.settings.health.as_ref().map(|_| self.history.health.clone()),
             schedule: spec.settings.schedule.as_ref().and(self.calendar.as_ref()).map(|calendar| calendar.status(spec)),
             partitions: partitions.into_iter().collect(),
-            deployment: None,
+            deployment: self.deployment_status(now),
         }
     }
 
@@ -379,6 +418,10 @@ impl TaskMachine {
     /// Returns the task's current state, with a message that explains it to users.
     fn state(&self, now: u64) -> (TaskState, Option<String>) {
         let message = self.history.message.clone();
+        let is_waiting = self.run.is_none() && self.history.result.is_none() && !self.spec.paused;
+        if is_waiting && let Some(blocked) = self.blocked_state() {
+            return blocked;
+        }
         match (&self.run, self.history.result) {
             (Some(run), _) => {
                 let (state, reason) = run.state();
@@ -395,9 +438,13 @@ impl TaskMachine {
                 }
                 (state, reason.map(str::to_owned))
             }
-            (None, Some(result)) => (result, message),
+            (None, Some(result)) => match self.superseded_result(result) {
+                Some(message) => (TaskState::Pending, Some(message)),
+                None => (result, message),
+            },
             (None, None) if self.history.awaits_resend => (TaskState::Pending, message),
             (None, None) if self.spec.paused => (TaskState::Paused, None),
+
             (None, None) if self.awaits_tick() => (TaskState::Scheduled, None),
             (None, None) if self.lacks_lease(now) => {
                 let prefix = message.map(|message| message + "; ").unwrap_or_default();
@@ -421,13 +468,17 @@ impl RunHistory {
 
     /// Schedules a restart with exponential backoff.
     fn schedule_restart(&mut self, reason: &str, now: u64) {
-        let backoff_ms =
-            RESTART_BACKOFF_INITIAL_MS.saturating_mul(2_u64.saturating_pow(self.failures)).min(RESTART_BACKOFF_MAX_MS);
+        let backoff_ms = backoff_ms(self.failures);
         self.failures = self.failures.saturating_add(1);
         self.message = Some(reason.to_owned());
         self.backoff_ms = backoff_ms;
         self.next_start = now + backoff_ms;
     }
+}
+
+/// Returns the delay before another attempt, given the number of consecutive failures before the latest one.
+fn backoff_ms(earlier_failures: u32) -> u64 {
+    RESTART_BACKOFF_INITIAL_MS.saturating_mul(2_u64.saturating_pow(earlier_failures)).min(RESTART_BACKOFF_MAX_MS)
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
 //! The worker's copy of a task's secrets, which lets the task start while the worker is disconnected.
 //!
 //! The copy is one file in the task's directory, readable only by the worker's user. It contains only the versions that
-//! the current or the next run uses. All functions block.
+//! a later run may use, and for a task without a deployment those of its current run. All functions block.
 
 use crate::data_dir::{create_private_dir, replace_file};
+use longshore_wire::deployment::NO_SECRET_VALUE;
 use longshore_wire::secret::SecretValue;
 use longshore_wire::task::TaskSpec;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +18,7 @@ pub(super) type Versions = BTreeSet<(String, u64)>;
 
 /// Returns the secret versions that these specifications refer to.
 pub(super) fn versions<'a>(specs: impl IntoIterator<Item = &'a TaskSpec>) -> Versions {
-    specs.into_iter().flat_map(|spec| spec.secrets.clone()).collect()
+    specs.into_iter().flat_map(|spec| spec.secrets.clone()).filter(|(_, version)| *version != NO_SECRET_VALUE).collect()
 }
 
 /// Reads the values of a specification's secrets, by name.
@@ -33,18 +34,25 @@ pub(super) fn values(dir: &Path, spec: &TaskSpec) -> io::Result<BTreeMap<String,
     spec.secrets.iter().map(find).collect()
 }
 
-/// Stores the requested versions, and retains those that are `in_use`. All other versions are dropped.
+/// Whether the file is missing, corrupt or lacks one of the specification's secrets.
+pub(super) fn is_incomplete(dir: &Path, spec: &TaskSpec) -> bool {
+    values(dir, spec).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+}
+
+/// Stores the requested versions, and retains those that are `in_use`. All other versions are dropped. Returns the
+/// versions that are then stored.
 ///
 /// # Errors
 /// [`io::ErrorKind::NotFound`] if a requested version is neither in `new` nor stored. Nothing is written in that case.
-pub(super) fn add(dir: &Path, new: Vec<SecretValue>, requested: &Versions, in_use: &Versions) -> io::Result<()> {
+pub(super) fn add(dir: &Path, new: Vec<SecretValue>, requested: &Versions, in_use: &Versions) -> io::Result<Versions> {
     let stored = read(dir)?;
     let mut all: BTreeMap<_, _> = stored.iter().cloned().chain(new).map(|secret| (key(&secret), secret)).collect();
     if let Some((name, _)) = requested.iter().find(|key| !all.contains_key(key)) {
         return Err(not_found(name));
     }
     all.retain(|key, _| requested.contains(key) || in_use.contains(key));
-    write(dir, &stored, &Vec::from_iter(all.into_values()))
+    write(dir, &stored, &Vec::from_iter(all.values().cloned()))?;
+    Ok(all.into_keys().collect())
 }
 
 /// Removes all versions except the given ones.

@@ -14,6 +14,7 @@ use crate::users::{AppUser, UnixIdentity};
 use longshore_archive::template::Rendered;
 use longshore_wire::Digest;
 use longshore_wire::app::is_installed;
+use longshore_wire::secret::split_declared;
 use longshore_wire::task::TaskSpec;
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
@@ -117,10 +118,22 @@ pub(super) fn build_plan(
     desired: DesiredState,
 ) -> Result<RunPlan, SpawnError> {
     let rendered = render_templates(spec, context)?;
-    let launch = task_launch_spec(spec, context, &rendered)?;
-    let file_owner = launch.user.as_ref().zip(context.users.find(&spec.app)?);
-    let file_owner = file_owner.map(|(user, group)| FileOwner { uid: user.uid, group });
+    let plan = draft_plan(spec, context, &rendered, run, desired)?;
+    let user = plan.container.as_ref().map(Container::user).or(plan.launch.user.as_ref());
+    let file_owner = user.zip(context.users.find(&spec.app)?).map(|(user, group)| FileOwner { uid: user.uid, group });
     render::write(&render::config_dir(spec, context), &rendered.files, file_owner)?;
+    Ok(plan)
+}
+
+/// Builds the plan of a run without writing to the task's directory. Blocks.
+pub(super) fn draft_plan(
+    spec: &TaskSpec,
+    context: &Context,
+    rendered: &Rendered,
+    run: u32,
+    desired: DesiredState,
+) -> Result<RunPlan, SpawnError> {
+    let launch = task_launch_spec(spec, context, rendered)?;
     let id = format!("{}-{}", spec.task, Ulid::generate());
     let mut plan = RunPlan {
         cgroup: Cgroup::for_run(&id),
@@ -134,21 +147,22 @@ pub(super) fn build_plan(
         pause: PauseMode::Stop,
         cleanup: Vec::new(),
         stop_signal: spec.settings.stop_signal,
-        rendered: render::fingerprint(&rendered),
+        rendered: render::fingerprint(rendered),
         desired,
     };
     let mut spec = spec.clone();
     if let Some(template) = spec.settings.entry.first_mut()
-        && let Some(program) = rendered.program
+        && let Some(program) = &rendered.program
     {
-        *template = program;
+        template.clone_from(program);
     }
     context.runtimes.complete_plan(&spec, &mut plan)?;
     if let Some(name) = &spec.settings.registry_login
         && plan.container.is_some()
     {
         let value = secrets::values(&context.data_dir.task_dir(&spec.task), &spec)?.remove(name).unwrap_or_default();
-        RegistryLogin::parse(&value).ok_or_else(|| SpawnError::InvalidLogin(format!("{}/{name}", spec.app)))?;
+        let (app, name) = split_declared(&spec.app, name);
+        RegistryLogin::parse(&value).ok_or_else(|| SpawnError::InvalidLogin(format!("{app}/{name}")))?;
         plan.launch.variables.0.insert(RegistryLogin::ENV_VAR.to_owned(), value);
     }
     plan.launch.bind_mounts = bind_mounts_for(&plan.launch, context);

@@ -1,5 +1,6 @@
 //! Tests of the supervisor with real processes.
 
+mod deployments;
 mod guards;
 
 use super::process::signal_process;

@@ -1,19 +1,21 @@
 //! One task and its resources: state machine, task file, app socket and guard.
 
 use super::claim::PendingClaim;
+use super::deployment::DeploymentDriver;
 use crate::socket::{AppSocket, IntakeState, MailboxRegistration};
-use crate::tasks::clock::{boot_ms, millis};
+use crate::tasks::clock::{boot_ms, unix_ms};
 use crate::tasks::guard::{DesiredState, GuardUpdate, RunOutcome};
 use crate::tasks::health::HealthMonitor;
-use crate::tasks::machine::{Action, EventLosses, SocketActivity, TaskMachine};
+use crate::tasks::machine::{Action, EventLosses, Run, SocketActivity, TaskMachine};
 use crate::tasks::spawn::{SpawnError, build_plan, render_templates};
 use crate::tasks::workload::Workload;
 use crate::tasks::{Context, blocking, descriptors, record, render, secrets};
 use longshore_wire::task::{NodeState, TaskState};
 use longshore_wire::{Digest, Labels, TaskId};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use tokio::process::Child;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
@@ -44,11 +46,15 @@ pub(super) struct Task {
     render_fingerprint: Option<Digest>,
     /// Signals label changes, after which the templates are rendered again.
     labels: watch::Receiver<Labels>,
+    /// The versions of the secrets that the rendered files on disk may contain.
+    rendered_secrets: BTreeMap<String, u64>,
+    deployment: DeploymentDriver,
 }
 
 impl Task {
     pub(super) fn new(machine: TaskMachine, context: &Arc<Context>) -> Self {
         let requests = context.sockets.mailbox().register(&machine.spec().task);
+        let rendered_secrets = machine.run().map_or(machine.spec(), Run::spec).secrets.clone();
         Self {
             machine,
             context: Arc::clone(context),
@@ -62,6 +68,8 @@ impl Task {
             guard: None,
             render_fingerprint: None,
             labels: context.sockets.labels().changes(),
+            rendered_secrets,
+            deployment: DeploymentDriver::new(context),
         }
     }
 
@@ -100,16 +108,16 @@ impl Task {
     /// Renders the templates again after a label change, and restarts the run if the result differs. If rendering
     /// fails, the run continues and the task's status reports the error.
     pub(super) async fn handle_label_change(&mut self) {
-        let spec = self.machine.spec();
-        if spec.paused || self.machine.is_orphan() || !self.labels.has_changed().unwrap_or(false) {
+        if self.machine.defers_label_change() || !self.labels.has_changed().unwrap_or(false) {
             return;
         }
         self.labels.mark_unchanged();
-        let Some(run) = self.machine.run() else { return self.machine.retry_now() };
-        if self.render_fingerprint.is_none() || run.spec().revision != spec.revision {
-            return;
+        if self.machine.run().is_none() {
+            return self.machine.retry_now();
         }
-        let spec = spec.clone();
+        let (Some(spec), Some(_)) = (self.machine.spec_to_render_again().cloned(), self.render_fingerprint) else {
+            return;
+        };
         let context = Arc::clone(&self.context);
         let Ok(result) = blocking(move || Ok(render_templates(&spec, &context))).await else { return };
         if result.as_ref().is_ok_and(|new| render::fingerprint(new) != self.render_fingerprint) {
@@ -119,6 +127,21 @@ impl Task {
             run.render_error = result
                 .err()
                 .map(|error| format!("the templates fail to render with the new labels, so the task keeps its old values and cannot restart: {error}"));
+        }
+    }
+
+    /// Feeds the worker's state and the results of background jobs into the state machine of a deployed task.
+    pub(super) fn observe(&mut self, offline_since: Option<u64>, now: u64) {
+        self.deployment.feed(&mut self.machine, offline_since, now);
+    }
+
+    /// Makes the process write under the revision that the status reports. The cluster rejects writes under an earlier
+    /// revision once it has that report.
+    pub(super) fn update_fence(&self) {
+        if let Some(socket) = &self.socket
+            && self.machine.is_deployed()
+        {
+            socket.state().set_revision(self.machine.spec().revision);
         }
     }
 
@@ -145,6 +168,7 @@ impl Task {
             activity.released = state.take_released();
         }
         let action = self.machine.tick(activity, now);
+        self.deployment.update_jobs(&self.machine);
         self.archive_check
             .take_if(|(digest, _)| action != Some(Action::Start) || *digest != self.machine.spec().digest);
         action
@@ -160,8 +184,9 @@ impl Task {
         if needs_checks
             && self.monitor.is_none()
             && let Some(run) = self.machine.run()
+            && let Some(spec) = self.machine.run_spec_with_newest_secrets()
         {
-            self.monitor = HealthMonitor::start(run, Arc::clone(&self.context));
+            self.monitor = HealthMonitor::start(run, spec, Arc::clone(&self.context));
         }
     }
 
@@ -216,6 +241,7 @@ impl Task {
         // A failed save is ignored: a full disk must not prevent a task from being stopped.
         if self.save().await.is_ok() {
             self.prune_secrets().await;
+            self.remove_outdated_files().await;
         }
         if let Some(run) = self.machine.run() {
             let deadlines = run.desired_state().deadlines();
@@ -243,14 +269,14 @@ impl Task {
     pub(super) async fn lacks_secrets(&self) -> bool {
         let dir = self.context.data_dir.task_dir(&self.id());
         let spec = self.machine.spec().clone();
-        let values = blocking(move || secrets::values(&dir, &spec)).await;
-        values.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+        blocking(move || Ok(secrets::is_incomplete(&dir, &spec))).await.unwrap_or(false)
     }
 
     /// Deletes the secret versions that no current or future run needs.
     async fn prune_secrets(&mut self) {
-        let is_finished = self.machine.is_finished() && self.machine.run().is_none();
-        let needed = if is_finished { secrets::Versions::new() } else { secrets::versions(self.machine.specs()) };
+        let specs = self.machine.specs_with_secrets();
+        let is_finished = specs.is_empty();
+        let needed = secrets::versions(specs);
         if self.stored_secrets.as_ref() == Some(&needed) || self.machine.is_orphan() {
             return;
         }
@@ -261,6 +287,19 @@ impl Task {
         match pruned.await {
             Ok(()) => self.stored_secrets = Some(needed),
             Err(error) => tracing::warn!(task = %self.id(), %error, "cannot remove the task's old secrets"),
+        }
+    }
+
+    /// Deletes rendered files that may contain an earlier secret value, once no process uses them.
+    async fn remove_outdated_files(&mut self) {
+        let spec = self.machine.spec();
+        if self.machine.run().is_some() || self.rendered_secrets == spec.secrets {
+            return;
+        }
+        let dir = render::config_dir(spec, &self.context);
+        self.rendered_secrets.clone_from(&spec.secrets);
+        if let Err(error) = blocking(move || render::remove(&dir)).await {
+            tracing::warn!(task = %self.id(), %error, "cannot remove the task's old rendered files");
         }
     }
 
@@ -293,6 +332,7 @@ impl Task {
         let desired = self.machine.start_run(boot_ms()).desired_state();
         let guard = self.context.guard(&self.id());
         let spec = self.machine.spec().clone();
+        self.rendered_secrets.clone_from(&spec.secrets);
         let run_number = guard.prepare_next_run()?;
         descriptors::ensure_capacity(running_tasks + 1)?;
         let context = Arc::clone(&self.context);
@@ -313,6 +353,7 @@ impl Task {
         let user = self.context.users.create_task_data_dir(&spec.task, &spec.app, spec.settings.user.as_deref())?;
         let short_id = self.context.fence.state().short_id;
         self.socket = Some(self.context.sockets.open(spec, run.partitions(), short_id, user)?);
+        self.update_fence();
         Ok(())
     }
 
@@ -346,8 +387,4 @@ impl Task {
         self.requests.fail_in_flight();
         self.machine.finish_run(outcome, boot_ms());
     }
-}
-
-fn unix_ms() -> u64 {
-    millis(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
 }

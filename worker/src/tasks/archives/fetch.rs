@@ -10,18 +10,27 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::io::AsyncRead;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 /// A download is paused after it has had no waiter for this long. The owner polls more often than that.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the failure of a download is remembered. The tasks that await the archive poll more often than that.
+const FAILURE_RETENTION: Duration = Duration::from_secs(3);
 /// The space that a file system allocates for the smallest file or directory.
 const DISK_BLOCK_BYTES: u64 = 4096;
 
 /// Broadcasts the result of a download to all its waiters.
-pub(super) type FetchResultSender = watch::Sender<Option<Result<(), Failure>>>;
+type FetchResultSender = watch::Sender<Option<Result<(), Failure>>>;
+
+/// A download in progress.
+pub(super) struct Fetch {
+    outcome: FetchResultSender,
+    /// The archive's size in bytes, if it is known.
+    size: Option<u64>,
+}
 
 impl Archives {
     /// Downloads an archive unless it is cached and intact. Concurrent callers share one download, which continues for
@@ -38,12 +47,24 @@ impl Archives {
             let outcome = FetchResultSender::default();
             let fetch = Arc::clone(self).run_fetch(digest, size, outcome.clone());
             self.background.tracker.spawn(self.background.stop.clone().run_until_cancelled_owned(fetch));
-            outcome
+            Fetch { outcome, size }
         };
-        let mut outcome = self.state().fetches.entry(digest).or_insert_with(start_fetch).subscribe();
+        let mut outcome = self.state().fetches.entry(digest).or_insert_with(start_fetch).outcome.subscribe();
         let result = outcome.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
         result
             .unwrap_or_else(|| Err(Failure::new(Code::Unavailable, "the archive download was interrupted; try again")))
+    }
+
+    /// Returns the bytes received so far and the archive's size, if it is being downloaded.
+    pub(in crate::tasks) fn download_progress(&self, digest: Digest) -> Option<(u64, u64)> {
+        let size = self.state().fetches.get(&digest)?.size?;
+        Some((self.downloader.spool.received_bytes(digest), size))
+    }
+
+    /// Returns the reason if a download has just failed because this worker cannot store or unpack the archive.
+    pub(in crate::tasks) fn recent_download_failure(&self, digest: Digest) -> Option<String> {
+        let (failed_at, reason) = self.state().failed_fetches.get(&digest)?.clone();
+        (failed_at.elapsed() < FAILURE_RETENTION).then_some(reason)
     }
 
     /// Receives an archive pushed by an owner that runs release 0.1.0. If it is already cached, the stream is not read.
@@ -78,7 +99,12 @@ impl Archives {
             result = self.download(digest, size) => Some(result),
             () = abandoned => None,
         };
-        self.state().fetches.remove(&digest);
+        let mut state = self.state();
+        state.fetches.remove(&digest);
+        state.failed_fetches.retain(|_, (failed_at, _)| failed_at.elapsed() < FAILURE_RETENTION);
+        if let Some(Err(Failure { code: Code::NoSpace | Code::Unsupported, message, .. })) = &result {
+            state.failed_fetches.insert(digest, (Instant::now(), message.to_string()));
+        }
         outcome.send_replace(result);
     }
 

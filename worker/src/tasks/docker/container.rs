@@ -75,19 +75,26 @@ impl Container {
         });
     }
 
+    /// Returns the Unix identity of the container's processes.
+    pub(in crate::tasks) const fn user(&self) -> &UnixIdentity {
+        &self.user
+    }
+
+    /// Pulls or loads the image unless the engine has it, and returns its name. An error is a message for users.
+    pub(in crate::tasks) async fn provide_image(&self, launch: &LaunchSpec) -> Result<String, String> {
+        let docker = self.engine.client().map_err(describe_error)?;
+        let login = launch.variables.0.get(RegistryLogin::ENV_VAR).and_then(|value| RegistryLogin::parse(value));
+        let image = image::ensure_present(&docker, &launch.dir, &self.image, login.as_ref()).await;
+        image.map_err(|error| format!("cannot get the image '{}': {}", self.image, describe_error(error)))
+    }
+
     /// Runs the container until it exits. Returns the exit code, or an error if the code alone does not describe the
     /// outcome. Blocks.
     pub(in crate::tasks) fn run(&self, plan: &RunPlan, on_started: impl FnOnce()) -> Result<i32, RunOutcome> {
         let not_started = |reason| RunOutcome::NotStarted { reason, permanent: false };
         let run_to_exit = async {
             let docker = self.engine.client().map_err(|error| not_started(describe_error(error)))?;
-            let login =
-                plan.launch.variables.0.get(RegistryLogin::ENV_VAR).and_then(|value| RegistryLogin::parse(value));
-            let image_error =
-                |error| not_started(format!("cannot get the image '{}': {}", self.image, describe_error(error)));
-            let image = image::ensure_present(&docker, &plan.launch.dir, &self.image, login.as_ref())
-                .await
-                .map_err(image_error)?;
+            let image = self.provide_image(&plan.launch).await.map_err(not_started)?;
             let start_error = |error| not_started(format!("cannot start the container: {}", describe_error(error)));
             let output = self.start(&docker, self.config(image, plan)).await.map_err(start_error)?;
             let engine_error = |error| RunOutcome::Exited {

@@ -7,10 +7,13 @@ use bollard::query_parameters::{CreateImageOptions, ImportImageOptions, ListImag
 use futures_util::TryStreamExt as _;
 use serde_json::{Value, json};
 use std::fs::File;
+use std::future::ready;
 use std::io::{self, Read, Write};
 use std::path::Path;
+use std::pin::pin;
 use std::time::Duration;
 use tokio::net::unix::pipe::Receiver;
+use tokio::time::timeout;
 use tokio_util::io::ReaderStream;
 
 /// Images loaded from archives are named `longshore.invalid/WORKER:ARCHIVE-FILE`. No registry can have this host name
@@ -23,6 +26,9 @@ const MAX_MANIFEST_BYTES: u64 = 1024 * 1024;
 const TAG_FILES: [&str; 3] = ["repositories", "index.json", "oci-layout"];
 /// Long enough to load the largest archive on a slow disk.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1800);
+/// A pull fails after this long without a progress message. The engine sends one for every 512 KiB, so this still
+/// allows a link of 10 kbit/s.
+const PULL_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Pulls or loads the image unless the engine already has it. Returns the image's name in the engine.
 pub(super) async fn ensure_present(
@@ -52,11 +58,11 @@ async fn pull(docker: &Docker, name: &str, login: Option<&RegistryLogin>) -> Res
         }
         Err(error) if is_not_found(&error) => {
             let options = CreateImageOptions { from_image: Some(name.clone()), ..Default::default() };
-            RegistryLogin::with_url_safe_auth(docker)
-                .create_image(Some(options), None, login.map(RegistryLogin::credentials))
-                .try_for_each(async |_| Ok(()))
-                .await
-                .map(|()| name)
+            let docker = RegistryLogin::with_url_safe_auth(docker);
+            let mut progress = pin!(docker.create_image(Some(options), None, login.map(RegistryLogin::credentials)));
+            let stalled = |_| invalid_image("the pull has stalled; check this machine's connection to the registry");
+            while timeout(PULL_STALL_TIMEOUT, progress.try_next()).await.map_err(stalled)??.is_some() {}
+            Ok(name)
         }
         inspected => inspected.map(|_| name),
     }
@@ -77,7 +83,7 @@ async fn load(docker: &Docker, archive: &Path, file: &str) -> Result<String, Err
         bollard::body_try_stream(ReaderStream::with_capacity(Receiver::from_owned_fd(reader.into())?, 64 * 1024));
     let retag_task = tokio::task::spawn_blocking(move || retag(saved, &new_name, writer));
     let docker = docker.clone().with_timeout(LOAD_TIMEOUT);
-    let loaded = docker.import_image(ImportImageOptions::default(), body, None).try_for_each(async |_| Ok(())).await;
+    let loaded = docker.import_image(ImportImageOptions::default(), body, None).try_for_each(|_| ready(Ok(()))).await;
     match retag_task.await.map_err(io::Error::other)? {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             Err(invalid_image(&format!("{error}; write the file with `docker save`, and do not compress it")))

@@ -1,15 +1,25 @@
 //! How a task with templates reacts to a change of the worker's labels.
 
 use super::{StopReason, TaskMachine};
-use longshore_wire::task::RestartPolicy;
+use longshore_wire::task::TaskSpec;
 
 impl TaskMachine {
-    /// Restarts the run because its templates now render differently. A run that must not execute twice, because it is
-    /// scheduled or never restarts, finishes with the old values.
+    /// Whether the reaction to a label change must wait, because the task cannot or must not be restarted for it now.
+    pub(in crate::tasks) fn defers_label_change(&self) -> bool {
+        self.spec.paused || self.is_orphan() || self.is_run_outdated() || !self.has_inputs(&self.spec)
+    }
+
+    /// Returns the specification of the current run, unless that is being replaced. Its templates must be rendered
+    /// again after a label change.
+    pub(in crate::tasks) fn spec_to_render_again(&self) -> Option<&TaskSpec> {
+        let run = self.run.as_ref()?;
+        if self.is_replaced(run) { None } else { Some(&run.spec) }
+    }
+
+    /// Restarts the run because its templates now render differently, unless it must finish with the old values.
     pub(in crate::tasks) fn restart_for_labels(&mut self, now: u64) {
         if let Some(run) = &mut self.run
-            && run.spec.settings.restart != RestartPolicy::Never
-            && run.spec.settings.schedule.is_none()
+            && !run.must_finish()
         {
             run.replace(StopReason::Labels, now);
         }

@@ -9,6 +9,13 @@ use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{Ready, RestartPolicy, TaskSpec};
 use longshore_wire::{Digest, TaskId};
 
+impl Run {
+    /// Whether the run has only a placeholder specification.
+    pub(super) const fn is_orphan(&self) -> bool {
+        self.spec.revision == 0
+    }
+}
+
 impl TaskMachine {
     /// Reconstructs a task whose `task.json` is unreadable from its guard's plan. Without a readable plan, the process
     /// is replaced at the owner's next start command.
@@ -23,6 +30,8 @@ impl TaskMachine {
             instance: variable_or_empty("INSTANCE").to_owned(),
             app: variable_or_empty("APP").to_owned(),
             flow: variable_or_empty("FLOW").to_owned(),
+            version: variable_or_empty("VERSION").parse().unwrap_or_default(),
+            args: serde_json::from_str(variable_or_empty("ARGS")).unwrap_or_default(),
             settings: TaskSettings { restart: RestartPolicy::Never, ready: Ready::Socket, ..TaskSettings::default() },
             ..TaskSpec::empty(task.clone(), digest.unwrap_or(Digest([0; 32])))
         };

@@ -6,7 +6,7 @@ use crate::socket::Partitions;
 use crate::tasks::STOP_GRACE_PERIOD;
 use crate::tasks::clock::millis;
 use crate::tasks::guard::{Deadlines, DesiredState, Lease, StopCause};
-use longshore_wire::task::{Ready, TaskSpec, TaskState};
+use longshore_wire::task::{Ready, RestartPolicy, TaskSpec, TaskState};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How long a stopping task has to respond to the requests it has accepted. This is the default request timeout.
@@ -138,6 +138,12 @@ impl Run {
     /// Returns the milliseconds since the run's guard was launched.
     pub(super) const fn age(&self, now: u64) -> u64 {
         now.saturating_sub(self.launched_at)
+    }
+
+    /// Whether the run must not execute twice, because it is scheduled or never restarts. It is not restarted for new
+    /// labels or secret values.
+    pub(super) fn must_finish(&self) -> bool {
+        self.spec.settings.schedule.is_some() || self.spec.settings.restart == RestartPolicy::Never
     }
 
     pub(super) fn stop_reason(&self) -> Option<StopReason> {

@@ -45,13 +45,17 @@ impl TaskMachine {
     /// the task moves.
     pub(in crate::tasks) fn claim_to_send(&self, now: u64) -> Option<TickClaim> {
         let could_start = self.run.is_none() && !self.is_finished() && !self.history.awaits_resend;
-        if could_start && !self.lacks_lease(now) { self.pending_claim() } else { None }
+        if could_start && self.blocked_state().is_none() && !self.lacks_lease(now) {
+            self.pending_claim()
+        } else {
+            None
+        }
     }
 
-    /// Handles a corrupt archive or secrets file. A scheduled task retains its due run and its results, and reports
-    /// revision 0 so that the owner resends it. Returns false for any other task, which the caller must remove.
+    /// Handles a corrupt archive or secrets file. A scheduled or deployed task retains its state, and reports revision
+    /// 0 so that the owner resends it. Returns false for any other task, which the caller must remove.
     pub(in crate::tasks) fn await_resend(&mut self, corrupt_file: &str) -> bool {
-        if self.spec.settings.schedule.is_some() {
+        if self.spec.settings.schedule.is_some() || self.is_deployed() {
             self.history.awaits_resend = true;
             self.history.message =
                 Some(format!("the task's {corrupt_file} is corrupt on the worker; waiting for a new copy"));
@@ -94,13 +98,17 @@ impl TaskMachine {
         };
         // Without an exit code the machine may have rebooted during the run, which resets the boot clock.
         let duration_ms = if exit_code.is_some() { run.age(now) } else { 0 };
-        let revision = run.spec.revision;
+        // While a change is staged, the result must not count as one of the desired specification.
+        let revision = match &self.deployment {
+            Some(state) if state.staged.is_some() => run.spec.revision.min(state.requested_revision),
+            _ => run.spec.revision,
+        };
         let failure = failure.map(Into::into);
         let result = RunResult { revision, duration_ms, exit_code, failure, ..RunResult::default() };
         if let Some(calendar) = &mut self.calendar {
             calendar.record(result);
         }
-        if revision == self.spec.revision {
+        if !self.is_replaced(run) {
             self.history.exit_code = exit_code;
             self.history.failures = 0;
             self.history.message = None;

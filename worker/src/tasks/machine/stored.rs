@@ -2,6 +2,7 @@
 //! and a new field needs a default. The fields are documented on [`TaskMachine`], [`RunHistory`] and [`Run`].
 
 use super::calendar::Calendar;
+use super::deployment::DeploymentState;
 use super::run::{PendingStop, StopReason};
 use super::{EventLosses, Run, RunHistory, TaskMachine};
 use crate::tasks::guard::{Deadlines, StopCause};
@@ -25,6 +26,20 @@ pub(in crate::tasks) struct StoredTask {
     /// The state of the task's schedule, if it has had one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     calendar: Option<Calendar>,
+    /// Set if the latest command was a deployment. Earlier releases ignore this field, so the others describe the task
+    /// as those releases must see it: see [`TaskMachine::take_deployment`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    deployment: Option<StoredDeployment>,
+}
+
+/// The form of `DeploymentState` in `task.json`, with the revisions that earlier releases must not see.
+#[derive(Serialize, Deserialize)]
+struct StoredDeployment {
+    /// The revision of the latest deployment.
+    revision: u64,
+    /// The revision under which the current run was started.
+    run_revision: Option<u64>,
+    state: Box<DeploymentState>,
 }
 
 /// The form of `RunHistory` in `task.json`.
@@ -109,9 +124,21 @@ enum StoredReason {
 }
 
 impl From<TaskMachine> for StoredTask {
-    fn from(
-        TaskMachine { spec, stop_requested, run, history, since, calendar, lease: _, adoptable_revision: _ }: TaskMachine,
-    ) -> Self {
+    fn from(mut machine: TaskMachine) -> Self {
+        let revision = machine.spec.revision;
+        let run_revision = machine.run.as_ref().map(|run| run.spec.revision);
+        let deployment = machine.take_deployment().map(|state| StoredDeployment { revision, run_revision, state });
+        let TaskMachine {
+            spec,
+            stop_requested,
+            run,
+            history,
+            since,
+            calendar,
+            lease: _,
+            adoptable_revision: _,
+            deployment: _,
+        } = machine;
         let RunHistory {
             result,
             last_update,
@@ -128,12 +155,12 @@ impl From<TaskMachine> for StoredTask {
         } = history;
         let history =
             StoredHistory { result, last_update, restarts, is_restart, failures, exit_code, message, health, losses };
-        Self { spec, stop_requested, run: run.map(Into::into), history, since, calendar }
+        Self { spec, stop_requested, run: run.map(Into::into), history, since, calendar, deployment }
     }
 }
 
 impl From<StoredTask> for TaskMachine {
-    fn from(StoredTask { spec, stop_requested, run, history, since, calendar }: StoredTask) -> Self {
+    fn from(StoredTask { spec, stop_requested, run, history, since, calendar, deployment }: StoredTask) -> Self {
         let StoredHistory { result, last_update, restarts, is_restart, failures, exit_code, message, health, losses } =
             history;
         let history = RunHistory {
@@ -148,7 +175,16 @@ impl From<StoredTask> for TaskMachine {
             losses,
             ..RunHistory::default()
         };
-        Self { stop_requested, run: run.map(Into::into), history, since, calendar, ..Self::new(spec) }
+        let mut machine =
+            Self { stop_requested, run: run.map(Into::into), history, since, calendar, ..Self::new(spec) };
+        if let Some(StoredDeployment { revision, run_revision, state }) = deployment {
+            machine.spec.revision = revision;
+            machine.deployment = Some(state);
+            if let Some((run, revision)) = machine.run.as_mut().zip(run_revision) {
+                run.spec.revision = revision;
+            }
+        }
+        machine
     }
 }
 

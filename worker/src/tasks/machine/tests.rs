@@ -1,5 +1,6 @@
 //! Tests of the task state machine, without processes.
 
+mod deployments;
 mod schedules;
 
 use super::*;

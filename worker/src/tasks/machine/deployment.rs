@@ -1,0 +1,356 @@
+//! Applies deployments: the staged and last good specifications of a task, and the versions of their secrets.
+//!
+//! [`longshore_wire::deployment`] describes the steps. The active specification is the machine's own, and always has
+//! the latest revision. A run keeps the revision, the archive and the secret versions that it was started with.
+
+use super::environment::Observations;
+use super::preparation::Preparation;
+use super::trial::RunTimers;
+use super::{Calendar, Run, RunHistory, StopReason, TaskMachine};
+use longshore_wire::deployment::{Deployment, Hold, NO_SECRET_VALUE, Trial, Window};
+use longshore_wire::task::{TaskSpec, TaskState};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The additional state of a task whose latest command was a deployment. It is stored in `task.json`, so no serialized
+/// name may change.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct DeploymentState {
+    /// The desired specification, while it is not the active one.
+    pub(super) staged: Option<Staged>,
+    /// The specification to return to if the active one fails its trial, with the revision that requested it.
+    pub(super) last_good: Option<TaskSpec>,
+    /// The latest [`Deployment::attempt`].
+    attempt: u64,
+    pub(super) hold: Hold,
+    pub(super) window: Option<Window>,
+    /// The trial that the active specification must pass, unless it is the last good one.
+    pub(super) trial: Option<Trial>,
+    /// The latest revision at which the active specification was the desired one.
+    pub(super) requested_revision: u64,
+    /// The revision at which the run history was last reset.
+    pub(super) started_revision: u64,
+    /// Set while the current run is stopping so that the task can start anew.
+    pub(super) restart: Option<RestartReason>,
+    /// Whether the task has had neither a process nor a prepared specification on this worker.
+    pub(super) is_new: bool,
+    /// Whether any run of the active specification has been ready.
+    pub(super) has_been_ready: bool,
+    /// The preparation of the active specification. See [`TaskMachine::must_prepare_active`].
+    #[serde(skip)]
+    pub(super) preparation: Preparation,
+    /// The id of the most recent preparation job.
+    #[serde(skip)]
+    pub(super) last_job: u64,
+    #[serde(skip)]
+    pub(super) observed: Observations,
+    #[serde(skip)]
+    pub(super) timers: RunTimers,
+}
+
+/// A desired specification that has not replaced the active one.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Staged {
+    pub(super) spec: TaskSpec,
+    /// The trial that the specification must pass after the switch.
+    pub(super) trial: Option<Trial>,
+    /// Why the specification failed its trial, if it did. It is then not tried again.
+    pub(super) trial_failure: Option<String>,
+    #[serde(skip)]
+    pub(super) preparation: Preparation,
+}
+
+/// Why a task is started anew.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum RestartReason {
+    /// The active specification has changed, or an operator has requested a restart.
+    Deployment,
+    /// Only the values of secrets have changed.
+    Secrets,
+}
+
+impl TaskMachine {
+    /// Creates a task from its first deployment. With nothing to protect, it ignores the hold and the window.
+    pub(in crate::tasks) fn deployed(deployment: Deployment) -> Self {
+        let Deployment { mut spec, attempt, secrets, hold, window, .. } = deployment;
+        update_secrets(&mut spec, &secrets);
+        let state = DeploymentState {
+            attempt,
+            hold,
+            window,
+            requested_revision: spec.revision,
+            started_revision: spec.revision,
+            is_new: true,
+            ..DeploymentState::default()
+        };
+        Self { deployment: Some(Box::new(state)), ..Self::new(spec) }
+    }
+
+    /// Whether the task's latest command was a deployment.
+    pub(in crate::tasks) const fn is_deployed(&self) -> bool {
+        self.deployment.is_some()
+    }
+
+    /// Applies a deployment, unless it is stale. Call [`TaskMachine::observe`] before the next tick.
+    pub(in crate::tasks) fn deploy(&mut self, mut deployment: Deployment, now: u64) {
+        update_secrets(&mut deployment.spec, &deployment.secrets);
+        let desired = &deployment.spec;
+        if (desired.digest, &desired.args) == (self.spec.digest, &self.spec.args) {
+            self.adopt(desired);
+        }
+        if (desired.revision, desired.update) < (self.spec.revision, self.spec.update) {
+            return;
+        }
+        if self.must_start_over(&deployment) {
+            return self.start_over(deployment, now);
+        }
+        if self.deployment.is_none() {
+            self.deployment = Some(Box::new(self.initial_deployment_state()));
+        }
+        if std::mem::take(&mut self.history.awaits_resend) {
+            self.history.message = None;
+        }
+        self.update_assignment(desired);
+        let restart_revision = deployment.restart_revision.min(desired.revision);
+        let previous_secrets = self.spec.secrets.clone();
+        self.update_all_secrets(&deployment.secrets);
+        self.stage(deployment);
+        if self.spec.secrets != previous_secrets {
+            self.retry_with_new_secrets(now);
+        }
+        if self.deployment.as_ref().is_some_and(|state| restart_revision > state.started_revision) {
+            self.restart(RestartReason::Deployment, now);
+        }
+    }
+
+    /// Whether the active specification must not, or cannot, stay until the desired one is prepared.
+    fn must_start_over(&self, Deployment { spec: desired, hold, .. }: &Deployment) -> bool {
+        let is_reassigned = self.stop_requested && desired.revision > self.spec.revision;
+        // The process of another app must not receive this app's secrets.
+        let is_other_app = desired.app != self.spec.app || desired.data.app_removed > self.spec.data.app_removed;
+        let is_download_obsolete = *hold == Hold::Released
+            && desired.digest != self.spec.digest
+            && self.deployment.as_ref().is_some_and(|state| state.is_new && !state.observed.has_archive(&self.spec));
+        // The cluster decides from the desired specification whether a process needs a lease.
+        let is_lease_changed = desired.exclusive != self.spec.exclusive;
+        self.is_orphan() || is_reassigned || is_other_app || is_download_obsolete || is_lease_changed
+    }
+
+    /// Treats the task as new on this worker. Its process is stopped, but that of an orphan only once the desired
+    /// specification is prepared.
+    fn start_over(&mut self, deployment: Deployment, now: u64) {
+        let must_stop = !self.is_orphan() || self.stop_requested;
+        let started_revision = self.deployment.as_ref().map_or(self.spec.revision, |state| state.started_revision);
+        let last_job = self.deployment.as_ref().map_or(0, |state| state.last_job);
+        self.reset_calendar_for(&deployment.spec);
+        *self = Self { run: self.run.take(), calendar: self.calendar.take(), ..Self::deployed(deployment) };
+        if let Some(state) = &mut self.deployment {
+            state.last_job = last_job;
+            if self.run.is_some() {
+                state.started_revision = started_revision;
+            }
+        }
+        if must_stop {
+            self.restart(RestartReason::Deployment, now);
+        }
+    }
+
+    /// Derives the deployment state of a task that has so far received only start commands.
+    fn initial_deployment_state(&self) -> DeploymentState {
+        let is_replacing = self.run.as_ref().is_some_and(|run| self.is_replaced(run));
+        DeploymentState {
+            requested_revision: self.spec.revision,
+            started_revision: self.run.as_ref().map_or(&self.spec, Run::spec).revision,
+            restart: is_replacing.then_some(RestartReason::Deployment),
+            // Readiness is not recorded across runs for such a task, so any run counts.
+            has_been_ready: !is_replacing && (self.run.is_some() || self.history.is_restart),
+            ..DeploymentState::default()
+        }
+    }
+
+    /// Applies the fields that take effect immediately to the active specification and to its process.
+    fn update_assignment(&mut self, desired: &TaskSpec) {
+        if desired.revision > self.spec.revision {
+            self.lease = None;
+        }
+        copy_assignment(desired, &mut self.spec);
+        let is_current = self.run.as_ref().is_some_and(|run| !self.is_replaced(run));
+        if is_current && let Some(run) = &mut self.run {
+            let process_revision = run.spec.revision;
+            copy_assignment(desired, &mut run.spec);
+            run.spec.revision = process_revision;
+        }
+    }
+
+    /// Replaces the versions of the given secrets in the active, staged and last good specifications.
+    pub(in crate::tasks) fn update_all_secrets(&mut self, versions: &BTreeMap<String, u64>) {
+        let Some(state) = &mut self.deployment else { return };
+        if update_secrets(&mut self.spec, versions) {
+            state.preparation = Preparation::default();
+        }
+        if let Some(staged) = &mut state.staged
+            && update_secrets(&mut staged.spec, versions)
+        {
+            staged.preparation.invalidate();
+        }
+        if let Some(last_good) = &mut state.last_good {
+            update_secrets(last_good, versions);
+        }
+    }
+
+    /// Records the desired specification and its conditions. A repeated request retains the progress made so far.
+    fn stage(&mut self, Deployment { spec, attempt, hold, window, trial, .. }: Deployment) {
+        let Some(state) = &mut self.deployment else { return };
+        let is_retry = attempt > state.attempt;
+        state.attempt = attempt;
+        state.hold = hold;
+        state.window = window;
+        if is_retry {
+            state.preparation = Preparation::default();
+        }
+        let is_same_workload = spec.is_same_workload(&self.spec);
+        let has_same_archive = spec.digest == self.spec.digest;
+        match &mut state.staged {
+            Some(staged) if !is_retry && staged.spec.is_same_workload(&spec) => {
+                if (staged.spec.digest, &staged.spec.secrets) != (spec.digest, &spec.secrets) {
+                    staged.preparation.invalidate();
+                }
+                staged.spec = spec;
+                staged.trial = trial;
+            }
+            _ => state.staged = Some(Staged { spec, trial, trial_failure: None, preparation: Preparation::default() }),
+        }
+        if is_same_workload {
+            state.trial = trial;
+            if has_same_archive {
+                self.activate_equivalent();
+            }
+        }
+    }
+
+    /// Starts a failed or backing-off task again, because the new values may have fixed it.
+    fn retry_with_new_secrets(&mut self, now: u64) {
+        if self.run.is_some() || missing_secret(&self.spec).is_some() {
+            return;
+        }
+        let has_failed = match self.history.result {
+            Some(result) => result == TaskState::Failed,
+            None => self.history.failures > 0,
+        };
+        if has_failed {
+            self.restart(RestartReason::Secrets, now);
+        }
+    }
+
+    /// Starts the active specification anew, with an empty history, as soon as the current process has exited.
+    pub(super) fn restart(&mut self, reason: RestartReason, now: u64) {
+        let Some(state) = &mut self.deployment else { return };
+        let Some(run) = &mut self.run else { return self.reset_history() };
+        run.replace(StopReason::Revision, now);
+        if state.restart != Some(RestartReason::Deployment) {
+            state.restart = Some(reason);
+        }
+    }
+
+    /// Begins a new run history at the current revision. No process may be running.
+    pub(super) fn reset_history(&mut self) {
+        self.history = RunHistory::default();
+        if let Some(state) = &mut self.deployment {
+            state.started_revision = self.spec.revision;
+        }
+    }
+
+    /// Makes only future ticks count if `next` has another schedule than the active specification.
+    pub(super) fn reset_calendar_for(&mut self, next: &TaskSpec) {
+        if next.settings.schedule != self.spec.settings.schedule {
+            let phase = self.phase();
+            self.calendar.get_or_insert_with(Calendar::default).reset(phase);
+        }
+    }
+
+    /// Returns the active specification, and the staged and last good ones if there are any.
+    pub(in crate::tasks) fn startable_specs(&self) -> impl Iterator<Item = &TaskSpec> {
+        let state = self.deployment.as_deref();
+        let last_good = state.and_then(|state| state.last_good.as_ref());
+        [Some(&self.spec), self.staged().map(|staged| &staged.spec), last_good].into_iter().flatten()
+    }
+
+    /// Returns the specifications whose secret values must stay on disk. All other values are erased.
+    pub(in crate::tasks) fn specs_with_secrets(&self) -> Vec<&TaskSpec> {
+        let may_switch = self.staged().is_some() && !self.stop_requested;
+        if self.is_finished() && self.run.is_none() && !may_switch {
+            Vec::new()
+        } else if self.is_deployed() {
+            self.startable_specs().collect()
+        } else {
+            self.specs().collect()
+        }
+    }
+
+    /// Returns the specification of the current run with the newest secret versions, because the values that the
+    /// process was started with may have been erased.
+    pub(in crate::tasks) fn run_spec_with_newest_secrets(&self) -> Option<TaskSpec> {
+        let mut spec = self.run.as_ref()?.spec.clone();
+        update_secrets(&mut spec, &self.spec.secrets);
+        Some(spec)
+    }
+
+    pub(super) fn staged(&self) -> Option<&Staged> {
+        self.deployment.as_ref()?.staged.as_ref()
+    }
+
+    /// Whether the current run, which is not stopping for a restart yet, lacks the active specification's secret
+    /// values, or is that of an orphan.
+    pub(in crate::tasks) fn is_run_outdated(&self) -> bool {
+        let (Some(state), Some(run)) = (&self.deployment, &self.run) else { return false };
+        state.restart.is_none() && (run.is_orphan() || run.spec.secrets != self.spec.secrets)
+    }
+
+    /// Removes and returns the deployment state. The task is then as if it had received only start commands: if a
+    /// change is pending, it has an earlier revision, so that the owner's next start command makes that change.
+    pub(super) fn take_deployment(&mut self) -> Option<Box<DeploymentState>> {
+        let is_pending = self.staged().is_some() || self.is_run_outdated();
+        let is_replacing = self.run.as_ref().is_some_and(|run| self.is_replaced(run));
+        let state = self.deployment.take()?;
+        if is_pending {
+            // Revision 0 would mark the task as an orphan.
+            self.spec.revision = state.requested_revision.min(self.spec.revision.saturating_sub(1)).max(1);
+        }
+        if let Some(run) = &mut self.run {
+            let revision = self.spec.revision;
+            run.spec.revision = if is_replacing { run.spec.revision.min(revision.saturating_sub(1)) } else { revision };
+        }
+        Some(state)
+    }
+}
+
+/// Copies the fields that describe a task's assignment rather than its workload.
+pub(super) fn copy_assignment(from: &TaskSpec, to: &mut TaskSpec) {
+    to.revision = from.revision;
+    to.update = from.update;
+    to.paused = from.paused;
+    to.partitions.clone_from(&from.partitions);
+    to.run_request = from.run_request;
+    to.data = from.data;
+}
+
+/// Returns why a specification cannot start, if one of its secrets has no value.
+pub(super) fn missing_secret(spec: &TaskSpec) -> Option<String> {
+    let (declared, _) = spec.secrets.iter().find(|(_, version)| **version == NO_SECRET_VALUE)?;
+    let (app, name) = longshore_wire::secret::split_declared(&spec.app, declared);
+    Some(format!("the secret '{name}' has no value for this worker; set one with `longshore secret put {app}/{name}`"))
+}
+
+/// Replaces the versions of those secrets that the specification declares. Returns whether any has changed.
+fn update_secrets(spec: &mut TaskSpec, versions: &BTreeMap<String, u64>) -> bool {
+    let mut has_changed = false;
+    for (name, version) in &mut spec.secrets {
+        if let Some(new) = versions.get(name) {
+            has_changed |= version != new;
+            *version = *new;
+        }
+    }
+    has_changed
+}

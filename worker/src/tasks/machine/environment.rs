@@ -1,0 +1,129 @@
+//! What a deployment depends on outside the task: archives and their downloads, the session, and the window.
+
+use super::TaskMachine;
+use longshore_archive::window::WindowState;
+use longshore_wire::Digest;
+use longshore_wire::deployment::{Download, OFFLINE_AFTER_MS, PROGRESS_INTERVAL_MS, Window};
+use longshore_wire::task::TaskSpec;
+use std::collections::BTreeSet;
+
+/// How often the progress of an awaited download is read.
+const DOWNLOAD_POLL_INTERVAL_MS: u64 = 1000;
+/// The maximum interval between two evaluations of a window, because the wall clock can be set at any time.
+const WINDOW_POLL_INTERVAL_MS: u64 = 10_000;
+
+/// A snapshot of the worker, as input for [`TaskMachine::observe`].
+#[derive(Debug, Clone)]
+pub(in crate::tasks) struct Environment<'a> {
+    /// The archives in the worker's cache.
+    pub(in crate::tasks) archives: &'a BTreeSet<Digest>,
+    /// Since when the worker has had no session, in boot-clock milliseconds. `None` while it has one.
+    pub(in crate::tasks) offline_since: Option<u64>,
+    /// The state of [`TaskMachine::window`], if there is one, or why this worker cannot evaluate it.
+    pub(in crate::tasks) window: Option<Result<WindowState, String>>,
+    /// The wall-clock time.
+    pub(in crate::tasks) unix_ms: u64,
+}
+
+/// What the task has last observed of its environment.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Observations {
+    /// The archives of the task's specifications that are not in the cache.
+    missing_archives: BTreeSet<Digest>,
+    offline_since: Option<u64>,
+    pub(super) window: Option<Result<WindowState, String>>,
+    pub(super) unix_ms: u64,
+    /// The archive whose download `progress` and `download_failure` describe.
+    awaited_archive: Option<Digest>,
+    /// The reported progress of the download, and when it was measured.
+    pub(super) progress: Option<(Download, u64)>,
+    /// Why the download has failed, unless it has advanced since.
+    pub(super) download_failure: Option<String>,
+}
+
+impl Observations {
+    pub(super) fn has_archive(&self, spec: &TaskSpec) -> bool {
+        !self.missing_archives.contains(&spec.digest)
+    }
+
+    /// Returns when the worker counts as offline, if it has no session.
+    pub(super) fn offline_at(&self) -> Option<u64> {
+        self.offline_since.map(|since| since + OFFLINE_AFTER_MS)
+    }
+
+    /// Returns the state of the window, if there is one and it could be evaluated.
+    pub(super) fn window_state(&self) -> Option<&WindowState> {
+        self.window.as_ref()?.as_ref().ok()
+    }
+
+    /// Returns when the environment must be observed again, given that it was last observed at `now`.
+    pub(super) fn deadline(&self, now: u64) -> Option<u64> {
+        let download = self.awaited_archive.map(|_| now + DOWNLOAD_POLL_INTERVAL_MS);
+        let window = self.window.as_ref().map(|_| {
+            let changes_ms = self.window_state().and_then(|window| window.changes_ms).unwrap_or(u64::MAX);
+            now + changes_ms.saturating_sub(self.unix_ms).clamp(1, WINDOW_POLL_INTERVAL_MS)
+        });
+        [download, window, self.offline_at().filter(|time| *time > now)].into_iter().flatten().min()
+    }
+}
+
+impl TaskMachine {
+    /// Returns the window that a staged specification must wait for, if any.
+    pub(in crate::tasks) fn window(&self) -> Option<&Window> {
+        self.staged()?;
+        self.deployment.as_ref()?.window.as_ref()
+    }
+
+    /// Records the state of the worker. Call this before [`TaskMachine::tick`].
+    pub(in crate::tasks) fn observe(&mut self, Environment { archives, offline_since, window, unix_ms }: Environment) {
+        let digests = self.startable_specs().map(|spec| spec.digest);
+        let missing_archives: BTreeSet<_> = digests.filter(|digest| !archives.contains(digest)).collect();
+        let awaited_archive = match self.staged() {
+            Some(staged) if staged.trial_failure.is_some() => None,
+            Some(staged) => Some(staged.spec.digest),
+            None if self.is_finished() => None,
+            None => Some(self.spec.digest),
+        };
+        let awaited_archive = awaited_archive.filter(|digest| missing_archives.contains(digest));
+        let Some(state) = &mut self.deployment else { return };
+        let mut previous = std::mem::take(&mut state.observed);
+        if previous.awaited_archive != awaited_archive {
+            previous = Observations::default();
+        }
+        state.observed = Observations { missing_archives, offline_since, window, unix_ms, awaited_archive, ..previous };
+    }
+
+    /// Returns the archive of the desired specification while it is missing. The owner has the worker download it.
+    pub(in crate::tasks) fn awaited_archive(&self) -> Option<Digest> {
+        self.deployment.as_ref()?.observed.awaited_archive
+    }
+
+    /// Returns the archive of the active specification if it is missing and is not the desired one. The owner does not
+    /// know that it is needed, so the worker must download it by itself.
+    pub(in crate::tasks) fn archive_to_restore(&self) -> Option<Digest> {
+        let is_missing = !self.deployment.as_ref()?.observed.has_archive(&self.spec);
+        let is_desired = self.staged()?.spec.digest == self.spec.digest;
+        (is_missing && !is_desired && !self.is_finished()).then_some(self.spec.digest)
+    }
+
+    /// Records how many of the awaited archive's `size` bytes have arrived.
+    pub(in crate::tasks) fn record_download(&mut self, bytes: u64, size: u64, now: u64) {
+        let Some(state) = &mut self.deployment else { return };
+        let bytes_per_second = match state.observed.progress {
+            Some((_, measured_at)) if now < measured_at + PROGRESS_INTERVAL_MS => return,
+            Some((previous, measured_at)) => bytes.saturating_sub(previous.bytes) * 1000 / (now - measured_at),
+            None => 0,
+        };
+        if bytes_per_second > 0 {
+            state.observed.download_failure = None;
+        }
+        state.observed.progress = Some((Download { bytes, size, bytes_per_second }, now));
+    }
+
+    /// Records that this worker cannot store or unpack the awaited archive.
+    pub(in crate::tasks) fn record_download_failure(&mut self, reason: String) {
+        if let Some(state) = &mut self.deployment {
+            state.observed.download_failure = Some(reason);
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! Decides which specifications the supervisor must prepare, and records the results.
+//!
+//! To prepare a specification is to check that it can start, without affecting the running process.
+
+use super::deployment::missing_secret;
+use super::{TaskMachine, backoff_ms};
+use longshore_wire::task::TaskSpec;
+
+/// A request to prepare a specification. The supervisor responds with [`TaskMachine::finish_preparation`].
+#[derive(Debug, Clone, Copy)]
+pub(in crate::tasks) struct PrepareJob<'a> {
+    /// Identifies the attempt. Each retry has a new id.
+    pub(in crate::tasks) id: u64,
+    pub(in crate::tasks) spec: &'a TaskSpec,
+}
+
+/// The progress of preparing one specification. It is not stored, so a restarted worker prepares again.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Preparation {
+    /// The id of the job in progress.
+    job: Option<u64>,
+    /// When the preparation succeeded, unless its inputs have changed since.
+    pub(super) prepared_at: Option<u64>,
+    /// Why the latest finished attempt failed.
+    pub(super) failure: Option<String>,
+    /// The number of consecutive failed attempts, which determines the backoff.
+    failures: u32,
+    /// The earliest time of the next attempt.
+    retry_at: u64,
+}
+
+impl Preparation {
+    /// Requires a new attempt without delay. A failure stays visible until an attempt succeeds.
+    pub(super) fn invalidate(&mut self) {
+        *self = Self { failure: self.failure.take(), ..Self::default() };
+    }
+
+    /// Starts a job with the id after `last_job`, if an attempt is due.
+    fn start_if_due(&mut self, last_job: &mut u64, now: u64) {
+        if self.job.is_none() && self.prepared_at.is_none() && self.retry_at <= now {
+            *last_job += 1;
+            self.job = Some(*last_job);
+        }
+    }
+
+    fn finish(&mut self, result: Result<(), String>, now: u64) {
+        *self = match result {
+            Ok(()) => Self { prepared_at: Some(now), ..Self::default() },
+            Err(reason) => Self {
+                failure: Some(reason),
+                failures: self.failures.saturating_add(1),
+                retry_at: now + backoff_ms(self.failures),
+                ..Self::default()
+            },
+        };
+    }
+
+    /// Returns the time of the next attempt, if it is after `now`.
+    pub(super) fn deadline(&self, now: u64) -> Option<u64> {
+        (self.retry_at > now).then_some(self.retry_at)
+    }
+}
+
+impl TaskMachine {
+    /// Returns the jobs that must be in progress after the latest tick. Any other job is obsolete.
+    pub(in crate::tasks) fn prepare_jobs(&self) -> impl Iterator<Item = PrepareJob<'_>> {
+        let active = self.deployment.as_ref().map(|state| (&state.preparation, &self.spec));
+        let staged = self.staged().map(|staged| (&staged.preparation, &staged.spec));
+        active
+            .into_iter()
+            .chain(staged)
+            .filter_map(|(preparation, spec)| Some(PrepareJob { id: preparation.job?, spec }))
+    }
+
+    /// Records the result of a job, unless the job is obsolete. An error is a message for users.
+    pub(in crate::tasks) fn finish_preparation(&mut self, id: u64, result: Result<(), String>, now: u64) {
+        let Some(state) = &mut self.deployment else { return };
+        if state.preparation.job == Some(id) {
+            state.is_new &= result.is_err();
+            state.preparation.finish(result, now);
+        } else if let Some(staged) = &mut state.staged
+            && staged.preparation.job == Some(id)
+        {
+            staged.preparation.finish(result, now);
+        }
+    }
+
+    /// Repeats all preparations, because the templates may render differently with the worker's new labels.
+    pub(in crate::tasks) fn labels_changed(&mut self) {
+        let Some(state) = &mut self.deployment else { return };
+        state.preparation.invalidate();
+        if let Some(staged) = &mut state.staged {
+            staged.preparation.invalidate();
+        }
+    }
+
+    /// Whether the active specification must be prepared: before it replaces an outdated run, or because it is a new
+    /// scheduled task, whose errors would otherwise show only at its first tick.
+    pub(super) fn must_prepare_active(&self) -> bool {
+        match &self.run {
+            Some(run) => self.is_run_outdated() && (run.is_orphan() || !run.must_finish()),
+            None => self.is_unprepared_schedule(),
+        }
+    }
+
+    /// Whether the task is scheduled, and has never been prepared on this worker.
+    pub(super) fn is_unprepared_schedule(&self) -> bool {
+        let is_new = self.deployment.as_ref().is_some_and(|state| state.is_new);
+        is_new && self.spec.settings.schedule.is_some() && !self.is_finished()
+    }
+
+    /// Starts the jobs that are due, and withdraws those whose archive or secrets are missing.
+    pub(super) fn update_preparations(&mut self, now: u64) {
+        let must_prepare_active = self.must_prepare_active();
+        let is_suspended = self.stop_requested || self.history.awaits_resend;
+        let Some(state) = self.deployment.as_deref_mut() else { return };
+        let mut update = |preparation: &mut Preparation, spec: &TaskSpec| {
+            if is_suspended || !state.observed.has_archive(spec) || missing_secret(spec).is_some() {
+                *preparation = Preparation::default();
+            } else {
+                preparation.start_if_due(&mut state.last_job, now);
+            }
+        };
+        if must_prepare_active {
+            update(&mut state.preparation, &self.spec);
+        } else {
+            state.preparation = Preparation::default();
+        }
+        if let Some(staged) = &mut state.staged
+            && staged.trial_failure.is_none()
+        {
+            update(&mut staged.preparation, &staged.spec);
+        }
+    }
+}

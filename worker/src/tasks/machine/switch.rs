@@ -1,0 +1,145 @@
+//! Decides when a staged specification becomes the active one, and when a process is restarted for new secret values.
+
+use super::deployment::{RestartReason, missing_secret};
+use super::preparation::Preparation;
+use super::{Run, TaskMachine};
+use longshore_wire::deployment::Hold;
+use longshore_wire::task::TaskSpec;
+
+/// A process is stopped only for a specification that was prepared this recently. While a specification waits for its
+/// window, its image may be pruned or its archive damaged.
+const MAX_PREPARATION_AGE_MS: u64 = 600_000;
+
+/// What keeps a prepared specification from becoming the active one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Gate {
+    /// The window is closed.
+    Window,
+    /// The task's rollout wave has not begun.
+    Hold,
+    /// A scheduled run is in progress.
+    ScheduledRun,
+}
+
+impl TaskMachine {
+    /// Takes every step of the deployment that is possible now.
+    pub(super) fn advance_deployment(&mut self, now: u64) {
+        if !self.is_deployed() {
+            return;
+        }
+        // This comes first, because it discards a preparation whose archive has been lost since.
+        self.update_preparations(now);
+        if !self.stop_requested {
+            self.advance_trial(now);
+            self.advance_staged(now);
+            self.replace_outdated_run(now);
+            self.update_preparations(now);
+        }
+    }
+
+    /// Returns when [`TaskMachine::advance_deployment`] must be called again even if no event occurs.
+    pub(super) fn deployment_deadline(&self, now: u64) -> Option<u64> {
+        let state = self.deployment.as_ref()?;
+        let staged_retry = self.staged().and_then(|staged| staged.preparation.deadline(now));
+        let deadlines =
+            [state.observed.deadline(now), state.preparation.deadline(now), staged_retry, self.trial_deadline(now)];
+        deadlines.into_iter().flatten().min()
+    }
+
+    /// Returns the first gate that is closed to the staged specification, if any.
+    pub(super) fn closed_gate(&self, now: u64) -> Option<Gate> {
+        let state = self.deployment.as_ref()?;
+        let is_window_open = state.window.is_none() || state.observed.window_state().is_some_and(|state| state.is_open);
+        let cannot_start = self.run.is_none() && !self.is_finished() && !self.has_inputs(&self.spec);
+        let is_working = !state.is_new && !cannot_start && !self.is_failing(now);
+        let is_held = match state.hold {
+            Hold::Released => false,
+            Hold::WhileConnected => state.observed.offline_at().is_none_or(|time| now < time),
+            Hold::Always => true,
+        };
+        if !is_window_open && is_working {
+            Some(Gate::Window)
+        } else if is_held {
+            Some(Gate::Hold)
+        } else if self.run.as_ref().is_some_and(|run| run.spec.settings.schedule.is_some()) {
+            Some(Gate::ScheduledRun)
+        } else {
+            None
+        }
+    }
+
+    /// Whether a deployed specification has its archive, and a value for each of its secrets.
+    pub(super) fn has_inputs(&self, spec: &TaskSpec) -> bool {
+        self.deployment.as_ref().is_none_or(|state| state.observed.has_archive(spec) && missing_secret(spec).is_none())
+    }
+
+    /// Activates the staged specification if it needs no restart, or if it is prepared and all gates are open.
+    fn advance_staged(&mut self, now: u64) {
+        let is_open = self.closed_gate(now).is_none();
+        let Some(state) = self.deployment.as_deref_mut() else { return };
+        let Some(staged) = &mut state.staged else { return };
+        if staged.spec.is_same_workload(&self.spec) {
+            if state.observed.has_archive(&staged.spec) {
+                self.activate_equivalent();
+            }
+        } else if is_open && let Some(prepared_at) = staged.preparation.prepared_at {
+            if self.run.is_some() && now > prepared_at + MAX_PREPARATION_AGE_MS {
+                staged.preparation.invalidate();
+            } else {
+                self.switch(now);
+            }
+        }
+    }
+
+    /// Activates a staged specification that has the same workload as the active one. The process keeps running.
+    pub(super) fn activate_equivalent(&mut self) {
+        let Some(state) = &mut self.deployment else { return };
+        let Some(staged) = state.staged.take() else { return };
+        self.spec = staged.spec;
+        state.requested_revision = self.spec.revision;
+        if let Some(last_good) = &mut state.last_good
+            && last_good.is_same_workload(&self.spec)
+        {
+            last_good.clone_from(&self.spec);
+        }
+    }
+
+    /// Activates the staged specification, and replaces the process.
+    fn switch(&mut self, now: u64) {
+        let has_been_ready = self.deployment.as_ref().is_some_and(|state| state.has_been_ready);
+        if has_been_ready && self.pending_trial().is_none() && !self.is_failing(now) {
+            self.mark_good();
+        }
+        let Some(state) = &mut self.deployment else { return };
+        let Some(staged) = state.staged.take() else { return };
+        state.trial = staged.trial;
+        state.is_new = false;
+        state.has_been_ready = false;
+        // A scheduled task has no readiness to test, so it passes its trial immediately.
+        if staged.spec.settings.schedule.is_some() {
+            state.last_good = None;
+        }
+        self.activate(staged.spec, now);
+    }
+
+    /// Replaces the active specification with one that has another workload, and starts the task anew.
+    pub(super) fn activate(&mut self, spec: TaskSpec, now: u64) {
+        self.reset_calendar_for(&spec);
+        self.spec = spec;
+        self.restart(RestartReason::Deployment, now);
+        let Some(state) = &mut self.deployment else { return };
+        state.requested_revision = self.spec.revision;
+        state.preparation = Preparation::default();
+        let unix_ms = state.observed.unix_ms;
+        self.advance_schedule(unix_ms);
+    }
+
+    /// Restarts an outdated run once the active specification is prepared.
+    fn replace_outdated_run(&mut self, now: u64) {
+        let is_prepared = self.deployment.as_ref().is_some_and(|state| state.preparation.prepared_at.is_some());
+        if is_prepared && self.is_run_outdated() {
+            let is_orphan = self.run.as_ref().is_some_and(Run::is_orphan);
+            self.restart(if is_orphan { RestartReason::Deployment } else { RestartReason::Secrets }, now);
+        }
+    }
+}

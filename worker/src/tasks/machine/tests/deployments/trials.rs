@@ -1,0 +1,73 @@
+//! Tests of the trial and the local rollback.
+
+use super::*;
+use longshore_wire::deployment::Trial;
+
+fn on_trial(deployment: Deployment) -> Deployment {
+    Deployment { trial: Some(Trial { deadline_ms: 20_000 }), ..deployment }
+}
+
+#[test]
+fn failed_version_stays_rolled_back_until_it_is_requested_again() {
+    let mut site = Site::running(deployment(1, 1));
+    site.deploy(on_trial(deployment(2, 5)));
+    site.wait(MIN_READY_TIME_MS);
+    site.exit(1);
+    site.reboot();
+    site.deploy(Deployment { attempt: 5, ..on_trial(deployment(2, 6)) });
+    assert_eq!((site.phase(), site.status().revision, site.progress().version), (Some(Phase::RolledBack), 6, 1));
+    assert_eq!(fall_back(&site.machine).status(0).revision, 1);
+    site.deploy(on_trial(deployment(2, 7)));
+    assert_eq!(site.starts, [1, 2, 1, 1, 2]);
+}
+
+#[test]
+fn version_is_not_rolled_back_after_its_trial_or_without_one() {
+    for (deployment, uptime_ms) in [(on_trial(deployment(2, 5)), 1000 + MIN_READY_TIME_MS), (deployment(2, 5), 0)] {
+        let mut site = Site::running(super::deployment(1, 1));
+        site.deploy(deployment);
+        site.wait(uptime_ms);
+        site.exit(1);
+        site.wait(1000);
+        assert_eq!(site.starts, [1, 2, 2]);
+    }
+}
+
+#[test]
+fn reboot_restarts_the_deadline_of_a_trial() {
+    let mut never_ready = on_trial(deployment(2, 5));
+    never_ready.spec.settings.ready = Ready::Socket;
+    let mut site = Site::running(deployment(1, 1));
+    site.deploy(never_ready);
+    site.wait(15_000);
+    site.reboot();
+    site.wait(19_999);
+    assert_eq!(site.starts, [1, 2, 2]);
+    site.wait(1);
+    assert_eq!(site.progress().change.unwrap().reason.unwrap().to_string(), "not ready within 20s");
+    assert_eq!(site.starts, [1, 2, 2, 1]);
+}
+
+#[test]
+fn version_on_trial_does_not_become_the_last_good_one_when_it_is_replaced() {
+    let mut site = Site::running(deployment(1, 1));
+    site.deploy(on_trial(deployment(2, 5)));
+    site.wait(2000);
+    site.deploy(on_trial(deployment(3, 6)));
+    site.exit(1);
+    assert_eq!(site.starts, [1, 2, 3, 1]);
+}
+
+#[test]
+fn job_is_never_run_again_by_a_rollback() {
+    let job = |version, revision| {
+        let mut job = on_trial(deployment(version, revision));
+        job.spec.settings.restart = RestartPolicy::Never;
+        job
+    };
+    let mut site = Site::running(job(1, 1));
+    site.exit(0);
+    site.deploy(job(2, 5));
+    site.exit(1);
+    assert_eq!((site.status().state, &site.starts[..]), (TaskState::Failed, &[1, 2][..]));
+}

@@ -1,0 +1,158 @@
+//! Judges whether the active specification works: the last good specification, the trial, and the local rollback.
+
+use super::deployment::{Staged, copy_assignment};
+use super::preparation::Preparation;
+use super::{BACKOFF_RESET_AFTER_MS, Run, StopReason, TaskMachine};
+use crate::tasks::guard::RunOutcome;
+use longshore_wire::deployment::{MIN_READY_TIME_MS, Trial};
+use longshore_wire::task::{RestartPolicy, TaskSpec, TaskState};
+use std::time::Duration;
+
+/// A task is in a crash loop after this many consecutive failures.
+const CRASH_LOOP_FAILURES: u32 = 3;
+
+/// The timers of the current run. They start again after a pause or a restart of the worker.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct RunTimers {
+    /// Since when the run has been on trial without being ready.
+    waiting_since: Option<u64>,
+    ready_since: Option<u64>,
+}
+
+impl TaskMachine {
+    /// Whether the task has failed for good, or is in a crash loop.
+    pub(super) fn is_failing(&self, now: u64) -> bool {
+        let is_stable = self.run.as_ref().is_some_and(|run| run.is_confirmed && run.age(now) >= BACKOFF_RESET_AFTER_MS);
+        match self.history.result {
+            Some(result) => result == TaskState::Failed,
+            None => self.history.failures >= CRASH_LOOP_FAILURES && !is_stable,
+        }
+    }
+
+    /// Returns the trial that the active specification has yet to pass, provided that the last good one could start.
+    pub(super) fn pending_trial(&self) -> Option<Trial> {
+        let state = self.deployment.as_ref()?;
+        let last_good = state.last_good.as_ref()?;
+        if last_good.is_same_workload(&self.spec) || !self.has_inputs(last_good) { None } else { state.trial }
+    }
+
+    /// Records that the active specification works. A job or a leased task is never returned to, because that could
+    /// repeat its work.
+    pub(super) fn mark_good(&mut self) {
+        let Some(state) = &mut self.deployment else { return };
+        let is_job = self.spec.settings.schedule.is_some()
+            || self.spec.settings.restart == RestartPolicy::Never
+            || self.history.result == Some(TaskState::Complete);
+        if is_job || self.spec.exclusive {
+            state.last_good = None;
+        } else if state.last_good.as_ref().is_none_or(|last_good| !last_good.is_same_workload(&self.spec)) {
+            state.last_good = Some(TaskSpec { revision: state.requested_revision, ..self.spec.clone() });
+        }
+    }
+
+    /// Updates the run's timers. Marks the active specification as good once it has been ready for long enough, and
+    /// fails a run that misses the deadline of its trial.
+    pub(super) fn advance_trial(&mut self, now: u64) {
+        let trial = self.pending_trial();
+        let (Some(state), Some(run)) = (&mut self.deployment, &mut self.run) else { return };
+        // A reboot resets the clock, so the length of a run that it ends is unknown afterwards.
+        if run.is_confirmed && run.age(now) >= BACKOFF_RESET_AFTER_MS {
+            self.history.failures = 0;
+        }
+        let previous = std::mem::take(&mut state.timers);
+        match run.state().0 {
+            TaskState::Running if run.is_confirmed && !run.is_orphan() => {
+                let ready_since = previous.ready_since.unwrap_or(now);
+                state.timers.ready_since = Some(ready_since);
+                state.has_been_ready = true;
+                if now >= ready_since + MIN_READY_TIME_MS {
+                    self.mark_good();
+                }
+            }
+            TaskState::Starting => {
+                let Some(Trial { deadline_ms }) = trial else { return };
+                let waiting_since = previous.waiting_since.unwrap_or(now);
+                state.timers.waiting_since = Some(waiting_since);
+                if now >= waiting_since.saturating_add(deadline_ms) {
+                    let deadline = humantime::format_duration(Duration::from_millis(deadline_ms));
+                    run.fail(format!("not ready within {deadline}"), now);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns when [`TaskMachine::advance_trial`], last called at `now`, must be called again.
+    pub(super) fn trial_deadline(&self, now: u64) -> Option<u64> {
+        let RunTimers { waiting_since, ready_since } = self.deployment.as_ref()?.timers;
+        let fails_at =
+            waiting_since.zip(self.pending_trial()).map(|(since, trial)| since.saturating_add(trial.deadline_ms));
+        let passes_at = ready_since.map(|since| since + MIN_READY_TIME_MS);
+        let stable_at = self.run.as_ref()?.launched_at + BACKOFF_RESET_AFTER_MS;
+        let stable_at = (self.history.failures > 0).then_some(stable_at);
+        [fails_at, passes_at, stable_at].into_iter().flatten().filter(|time| *time > now).min()
+    }
+
+    /// Records the outcome of a run of a deployed task, and rolls the task back if the run has failed its trial.
+    pub(super) fn finish_deployed_run(&mut self, run: &Run, outcome: RunOutcome, now: u64) {
+        let is_replaced = self.is_replaced(run);
+        if is_replaced {
+            self.reset_history();
+        }
+        let is_interrupted = run.is_interrupted(&outcome);
+        let failures = self.history.failures;
+        self.record_outcome(run, outcome, now);
+        let Some(state) = &mut self.deployment else { return };
+        state.restart = None;
+        state.timers = RunTimers::default();
+        if is_replaced || self.stop_requested {
+            return;
+        }
+        if self.history.result == Some(TaskState::Complete) {
+            self.mark_good();
+        } else if is_interrupted {
+            // Otherwise a few power cuts would look like a crash loop, which ignores the window.
+            self.history.failures = self.history.failures.min(failures);
+        } else if self.pending_trial().is_some() {
+            self.roll_back(now);
+        } else if run.spec.secrets != self.spec.secrets && !run.must_finish() && self.has_inputs(&self.spec) {
+            // The process has exited before it could be restarted for the new values.
+            self.reset_history();
+        }
+    }
+
+    /// Returns to the last good specification after the active one has failed its trial.
+    fn roll_back(&mut self, now: u64) {
+        let Some(state) = &mut self.deployment else { return };
+        let Some(mut last_good) = state.last_good.clone() else { return };
+        let staged = state.staged.get_or_insert_with(|| Staged {
+            spec: self.spec.clone(),
+            trial: state.trial,
+            trial_failure: None,
+            preparation: Preparation::default(),
+        });
+        // If another specification has been staged during the trial, that one still gets its turn.
+        if staged.spec.is_same_workload(&self.spec) {
+            staged.trial_failure = Some(self.history.message.take().unwrap_or_default());
+            staged.preparation = Preparation::default();
+        }
+        state.has_been_ready = true;
+        let requested_revision = last_good.revision;
+        copy_assignment(&self.spec, &mut last_good);
+        self.activate(last_good, now);
+        if let Some(state) = &mut self.deployment {
+            state.requested_revision = requested_revision;
+        }
+    }
+}
+
+impl Run {
+    /// Whether the run has ended for a reason that says nothing about its specification, such as a reboot.
+    fn is_interrupted(&self, outcome: &RunOutcome) -> bool {
+        match (self.stop_reason(), outcome) {
+            (Some(reason), _) => reason != StopReason::Failure,
+            (None, RunOutcome::NotStarted { .. }) => self.cause.is_some(),
+            (None, RunOutcome::Exited { code, cause, .. }) => cause.is_some() || (code.is_none() && !self.is_confirmed),
+        }
+    }
+}
