@@ -24,6 +24,7 @@ mod janitor;
 mod log;
 mod log_page;
 mod machine;
+mod prepare;
 mod process;
 mod record;
 mod render;
@@ -122,7 +123,7 @@ enum Message {
         /// The ownership epoch of the control node that sent the command.
         epoch: Epoch,
         command: WorkerCommand,
-        /// The secret values that a start command carries.
+        /// The secret values that a start or deploy command carries.
         secrets: Vec<SecretValue>,
         /// Receives the result of the command.
         done: oneshot::Sender<Result<(), Failure>>,
@@ -235,5 +236,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
+#[cfg(test)]
+mod simulation;
 #[cfg(test)]
 mod tests;
